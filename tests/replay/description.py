@@ -1,8 +1,7 @@
-"""The shape of a history: which commands its workflow gave, whatever their order, number and content.
+"""Summaries of histories as sets of command types, ignoring order, count and arguments.
 
-Two histories of one play differ in how often the workflow was called and in which order answers came. They do
-not differ in what kinds of commands the code gives: one that is in no stored history is a path that no stored
-history replays.
+Two recordings of a scenario differ in timing but use the same command types. A command that appears in no
+stored history therefore indicates a code path without replay coverage.
 """
 
 import json
@@ -13,21 +12,21 @@ from temporalio.api.history.v1 import HistoryEvent
 from temporalio.client import WorkflowHistory
 
 _VARIABLE: Final = re.compile(r"[0-9a-f]{8}-[0-9a-f-]{27}|\d+")
-"""What differs from play to play in a text: ids and numbers."""
+"""Ids and numbers, which differ between recordings."""
 
 
 def describe(history: WorkflowHistory) -> tuple[str, ...]:
-    """The kinds of commands in a history, and how it ended; sorted."""
-    return tuple(sorted({said for event in history.events if (said := _command(event))}))
+    """Return the sorted command types of a history, including the one that closed it."""
+    return tuple(sorted({command for event in history.events if (command := _command(event))}))
 
 
 def _command(event: HistoryEvent) -> str:
-    """What a command is; empty for an event that no command caused."""
+    """Describe the command behind an event, or return an empty string if there is none."""
     kind = str(event.WhichOneof("attributes")).removesuffix("_event_attributes")
     match kind:
         case "activity_task_scheduled":
-            asked = event.activity_task_scheduled_event_attributes
-            return f"activity {asked.activity_type.name}"
+            scheduled = event.activity_task_scheduled_event_attributes
+            return f"activity {scheduled.activity_type.name}"
         case "start_child_workflow_execution_initiated":
             child = event.start_child_workflow_execution_initiated_event_attributes
             return f"child {child.workflow_type.name}"
@@ -49,14 +48,14 @@ def _command(event: HistoryEvent) -> str:
 
 
 def _marker(event: HistoryEvent) -> str:
-    """A local activity by its type, a patch by its id."""
+    """Describe a local activity by its type, or a patch by its id."""
     marker = event.marker_recorded_event_attributes
     if marker.marker_name == "core_local_activity":
-        said = json.loads(marker.details["data"].payloads[0].data)
-        return f"local activity {said['activity_type']}"
+        details = json.loads(marker.details["data"].payloads[0].data)
+        return f"local activity {details['activity_type']}"
     if marker.marker_name == "core_patch":
-        said = json.loads(marker.details["patch-data"].payloads[0].data)
-        return f"patch {said['id']}"
+        details = json.loads(marker.details["patch-data"].payloads[0].data)
+        return f"patch {details['id']}"
     return f"marker {marker.marker_name}"
 
 

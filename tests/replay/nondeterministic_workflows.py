@@ -1,4 +1,4 @@
-"""The run workflow with faults planted: it orders one effect more, before the others."""
+"""Variants of the run workflow with an extra command, used as negative controls."""
 
 from temporalio import workflow
 
@@ -8,8 +8,8 @@ with workflow.unsafe.imports_passed_through():
 
 
 @workflow.defn(name=names.RUN_WORKFLOW)
-class HastyRunWorkflow(RunWorkflow):
-    """Shows a status before it has read the run."""
+class ExtraCommandRunWorkflow(RunWorkflow):
+    """An unpatched extra command, which must break replay."""
 
     @workflow.init
     def __init__(self, request: RunInput) -> None:
@@ -17,14 +17,13 @@ class HastyRunWorkflow(RunWorkflow):
 
     @workflow.run
     async def run(self, request: RunInput) -> RunOutcome:
-        """As the run workflow."""
         workflow.upsert_search_attributes([RUN_STATUS.value_set("running")])
         return await super().run(request)
 
 
 @workflow.defn(name=names.RUN_WORKFLOW)
 class PatchedRunWorkflow(RunWorkflow):
-    """Waits a moment first, behind a patch: right for old histories, and a path that none has taken."""
+    """A patched extra timer, which replays old histories but has no history of its own."""
 
     @workflow.init
     def __init__(self, request: RunInput) -> None:
@@ -32,7 +31,6 @@ class PatchedRunWorkflow(RunWorkflow):
 
     @workflow.run
     async def run(self, request: RunInput) -> RunOutcome:
-        """As the run workflow."""
         if workflow.patched("planted"):
             await workflow.sleep(0.01, summary="planted")
         return await super().run(request)

@@ -1,7 +1,6 @@
-"""Every dataclass that travels through Temporal: inputs and results, and what is in them.
+"""Discovery of the dataclasses in Temporal inputs and results.
 
-Run as a program, before each release, it writes down which of their fields have no default:
-`python -m tests.replay.payload_types`.
+Before each release, run `python -m tests.replay.payload_types` to record their required fields as a baseline.
 """
 
 import inspect
@@ -17,40 +16,52 @@ from uuid import UUID
 
 from temporalio import activity, workflow
 
+from activities.deliveries import DeliveryActivities
 from activities.results import ResultActivities
 from activities.runs import RunActivities
 from activities.schedules import ScheduleActivities
 from activities.sweeps import SweepActivities
+from activities.work import WorkActivities
 from runlane.scanner.activity import ScanActivities
 from workflows.registration import WORKFLOWS
 
-PROMISED: Final = Path(__file__).parent / "promised.json"
-ACTIVITIES: Final = (RunActivities, ResultActivities, SweepActivities, ScheduleActivities, ScanActivities)
+BASELINE: Final = Path(__file__).parent / "payload_baseline.json"
+ACTIVITIES: Final = (
+    RunActivities,
+    ResultActivities,
+    SweepActivities,
+    ScheduleActivities,
+    ScanActivities,
+    DeliveryActivities,
+    WorkActivities,
+)
 
 
-def travelling() -> dict[str, type]:
-    """The dataclasses by their full names."""
+def find_payload_types() -> dict[str, type]:
+    """Return the payload dataclasses by qualified name."""
     found: dict[str, type] = {}
     for hint in _hints():
         _collect(hint, found)
     return dict(sorted(found.items()))
 
 
-def required_of(cls: type) -> list[str]:
-    """Fields without a default: every sender must know them."""
-    return [each.name for each in fields(cls) if each.default is MISSING and each.default_factory is MISSING]
+def required_fields(cls: type) -> list[str]:
+    """Return the fields without a default, which every sender must provide."""
+    return [
+        field.name for field in fields(cls) if field.default is MISSING and field.default_factory is MISSING
+    ]
 
 
-def sample_of(hint: object) -> object:
-    """A value of a type, as JSON has it; of a dataclass with nothing but the fields that must be there."""
+def build_sample(hint: object) -> object:
+    """Build a JSON value of a type. For a dataclass, include only the required fields."""
     origin, arguments = get_origin(hint), get_args(hint)
     if isinstance(hint, type) and is_dataclass(hint):
         hints = get_type_hints(hint)
-        return {name: sample_of(hints[name]) for name in required_of(hint)}
+        return {name: build_sample(hints[name]) for name in required_fields(hint)}
     if origin in (Union, UnionType):
-        return None if NoneType in arguments else sample_of(arguments[0])
+        return None if NoneType in arguments else build_sample(arguments[0])
     if origin in (list, tuple, set, frozenset) or (origin is not None and "Sequence" in str(origin)):
-        return [sample_of(arguments[0])] if arguments else []
+        return [build_sample(arguments[0])] if arguments else []
     if origin is not None or hint is object:
         return {}
     if isinstance(hint, type) and issubclass(hint, Enum):
@@ -91,5 +102,5 @@ def _collect(hint: object, found: dict[str, type]) -> None:
 
 
 if __name__ == "__main__":
-    promised = {name: required_of(cls) for name, cls in travelling().items()}
-    PROMISED.write_text(json.dumps(promised, indent=1) + "\n")
+    baseline = {name: required_fields(cls) for name, cls in find_payload_types().items()}
+    BASELINE.write_text(json.dumps(baseline, indent=1) + "\n")

@@ -1,8 +1,7 @@
-"""Records the history of every shape of a run that has none: `python -m tests.replay.record`.
+"""The recorder for scenarios that have no stored history: `python -m tests.replay.record`.
 
-Only histories that are not there yet are written: a stored history is never replaced, because workflows of
-that age may still run somewhere. A shape that has changed gets another name in `shapes.py`; its earlier
-history stays.
+A stored history is never replaced, because workflows of that version may still be running. When a scenario
+changes, give it a new name in `scenarios.py` and keep the earlier history.
 """
 
 import asyncio
@@ -23,23 +22,23 @@ from runlane.db.migrate import seed_tools, upgrade
 from runlane.embedded.supervisor import Stack
 from runlane.settings import Settings
 from runlane.storage import Storage, StorageConfig
-from tests.replay.scenarios import SHAPES, Execution, Shape
+from tests.replay.scenarios import SCENARIOS, Execution, Scenario
 from tests.support.factories import insert_workspace
 from tests.support.registry.run_harness import RunHarness
 from workflows.registration import WORKFLOWS
 
 FOLDER: Final = Path(__file__).parent / "histories"
 MANIFEST: Final = FOLDER / "MANIFEST"
-"""Digest and name of each stored history. Lines are added; one that is there is never changed."""
+"""An append-only list of the digest and name of each stored history."""
 IDENTITY: Final = "recorder"
-"""Who started, polled and completed: neither the process nor the machine."""
+"""A fixed Temporal identity, so that histories contain no host name or process id."""
 
 log = structlog.get_logger(__name__)
 
 
 @dataclass(frozen=True, slots=True)
 class Recorder:
-    """Servers that shapes are played on."""
+    """The servers and workflows that scenarios run against."""
 
     pool: Pool
     owner_url: str
@@ -48,29 +47,25 @@ class Recorder:
 
     workflows: Sequence[type] = tuple(WORKFLOWS)
 
-    async def record(self, shape: Shape) -> None:
-        """Plays one shape and writes its histories."""
-        for name, text in (await self.play(shape)).items():
+    async def record(self, scenario: Scenario) -> None:
+        """Run a scenario and store its histories."""
+        for name, text in (await self.play(scenario)).items():
             (FOLDER / f"{name}.json").write_text(text)
             with MANIFEST.open("a") as manifest:
-                manifest.write(f"{digest_of(text)}  {name}.json\n")
+                manifest.write(f"{compute_digest(text)}  {name}.json\n")
             log.info("history_recorded", name=name, bytes=len(text))
 
-    async def play(self, shape: Shape) -> dict[str, str]:
-        """Plays one shape; answers its histories by their names.
+    async def play(self, scenario: Scenario) -> dict[str, str]:
+        """Run a scenario and return its histories by name. Raises `RuntimeError` on an unexpected status."""
+        result = await scenario.play(await self._create_harness(scenario.histories[0]))
+        if result.status != scenario.status:
+            raise RuntimeError(f"{scenario.histories[0]} closed as {result.status}, not as {scenario.status}")
+        return {name: await self._history(execution) for name, execution in result.executions.items()}
 
-        Raises:
-            RuntimeError: it did not end as the shape says.
-        """
-        played = await shape.play(await self._world(shape.histories[0]))
-        if played.status != shape.status:
-            raise RuntimeError(f"{shape.histories[0]} closed as {played.status}, not as {shape.status}")
-        return {name: await self._history(execution) for name, execution in played.executions.items()}
-
-    async def _world(self, name: str) -> RunHarness:
+    async def _create_harness(self, name: str) -> RunHarness:
         workspace_id = await insert_workspace(self.pool, name, ["127.0.0.0/8"])
-        world = RunHarness(self.pool, self.owner_url, self.temporal, self.storage, workspace_id)
-        return replace(world, workflows=self.workflows)
+        harness = RunHarness(self.pool, self.owner_url, self.temporal, self.storage, workspace_id)
+        return replace(harness, workflows=self.workflows)
 
     async def _history(self, execution: Execution) -> str:
         handle = self.temporal.get_workflow_handle(execution.workflow_id, run_id=execution.run_id)
@@ -80,13 +75,12 @@ class Recorder:
         return f'{{"events":[\n{lines}\n]}}\n'
 
 
-def digest_of(text: str) -> str:
-    """What the manifest has of a history."""
+def compute_digest(text: str) -> str:
     return hashlib.sha256(text.encode()).hexdigest()
 
 
 def _without_traces(value: object) -> object:
-    """The same without stack traces: they name files of this machine, and no replay reads them."""
+    """Remove stack traces, which contain local paths and are not needed for replay."""
     if isinstance(value, dict):
         return {key: _without_traces(inner) for key, inner in value.items() if key != "stackTrace"}
     if isinstance(value, list):
@@ -94,14 +88,13 @@ def _without_traces(value: object) -> object:
     return value
 
 
-def shapes_to_record() -> list[Shape]:
-    """Shapes that lack a stored history."""
-    return [s for s in SHAPES if not all((FOLDER / f"{name}.json").exists() for name in s.histories)]
+def unrecorded_scenarios() -> list[Scenario]:
+    return [s for s in SCENARIOS if not all((FOLDER / f"{name}.json").exists() for name in s.histories)]
 
 
-async def record(shapes: list[Shape]) -> None:
-    """Starts a stack of its own and records the histories of these shapes."""
-    # a developer's own servers are none to play on
+async def record(scenarios: list[Scenario]) -> None:
+    """Record scenarios on a temporary stack."""
+    # Never use the developer's configured servers.
     environment = {name: value for name, value in os.environ.items() if not name.startswith("RUNLANE_")}
     with tempfile.TemporaryDirectory() as folder:
         async with Stack.open(Path(folder), environment, guarded=True) as stack:
@@ -113,13 +106,13 @@ async def record(shapes: list[Shape]) -> None:
             client = await Client.connect(stack.urls.temporal_address, identity=IDENTITY)
             storage = Storage(StorageConfig(**settings.bucket))
             recorder = Recorder(pool, stack.urls.database_owner, client, storage)
-            for shape in shapes:
-                await recorder.record(shape)
+            for scenario in scenarios:
+                await recorder.record(scenario)
             await pool.close()
 
 
 if __name__ == "__main__":
-    if found := shapes_to_record():
+    if found := unrecorded_scenarios():
         asyncio.run(record(found))
     else:
         log.info("nothing_to_record", folder=FOLDER.name)

@@ -1,4 +1,4 @@
-"""Prints, as JSON, which modules the sandbox loads or wraps for each workflow, not passing them through."""
+"""A script that prints, as JSON, the modules that the production sandbox reloads or wraps per workflow."""
 
 import asyncio
 import json
@@ -10,25 +10,25 @@ from temporalio import workflow
 from temporalio.worker import WorkflowInstance, WorkflowInstanceDetails
 from temporalio.worker.workflow_sandbox import SandboxedWorkflowRunner
 
+from runlane.worker import RUNNER
 from workflows.registration import WORKFLOWS
 
 
 @dataclass(frozen=True)
-class _Recording(SandboxedWorkflowRunner):
-    """A sandbox that remembers which modules the workflow sees."""
+class _RecordingRunner(SandboxedWorkflowRunner):
+    """A sandbox runner that records the modules visible to a workflow."""
 
     seen: dict[str, ModuleType] = field(default_factory=dict)
 
     def create_instance(self, det: WorkflowInstanceDetails) -> WorkflowInstance:
         instance = super().create_instance(det)
-        # the sandbox names no public way to its modules
+        # The SDK has no public accessor for these.
         self.seen.update(instance.importer.new_modules)  # type: ignore[attr-defined]
         return instance
 
 
-def loaded_anew(cls: type) -> list[str]:
-    """Names of these modules for one workflow."""
-    runner = _Recording()
+def sandboxed_modules(cls: type) -> list[str]:
+    runner = _RecordingRunner(restrictions=RUNNER.restrictions)
     runner.prepare_workflow(workflow._Definition.must_from_class(cls))
     return sorted(
         name
@@ -38,8 +38,8 @@ def loaded_anew(cls: type) -> list[str]:
 
 
 async def main() -> None:
-    """A workflow is made in a running loop."""
-    sys.stdout.write(json.dumps({cls.__name__: loaded_anew(cls) for cls in WORKFLOWS}))
+    """Print the modules. This is async because preparing a workflow needs a running event loop."""
+    sys.stdout.write(json.dumps({cls.__name__: sandboxed_modules(cls) for cls in WORKFLOWS}))
 
 
 if __name__ == "__main__":

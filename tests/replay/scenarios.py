@@ -1,4 +1,6 @@
-"""Shapes of runs: what can happen to a run, each played on real servers with as few jobs as show it."""
+"""Replay scenarios, each of which exercises one workflow path on real servers with as few jobs as
+possible.
+"""
 
 import asyncio
 from collections.abc import Awaitable, Callable, Mapping
@@ -39,25 +41,25 @@ from workflows.work_lane import WorkLane, WorkLaneInput
 
 @dataclass(frozen=True, slots=True)
 class Execution:
-    """One workflow execution. `run_id` None: the newest of its id."""
+    """A workflow execution; the latest one if `run_id` is None."""
 
     workflow_id: str
     run_id: str | None = None
 
 
 @dataclass(frozen=True, slots=True)
-class Played:
-    """How a run closed, and the executions to keep, by the names of their histories."""
+class ScenarioResult:
+    """A scenario's final status, and the executions to store by history name."""
 
     status: object
     executions: Mapping[str, Execution]
 
 
 @dataclass(frozen=True, slots=True)
-class Shape:
-    """One shape. `play` brings its own workers."""
+class Scenario:
+    """A function that runs a scenario with its own workers, its history names and its expected status."""
 
-    play: Callable[[RunHarness], Awaitable[Played]]
+    play: Callable[[RunHarness], Awaitable[ScenarioResult]]
     histories: tuple[str, ...]
     status: str
 
@@ -66,154 +68,154 @@ def _completed(step_id: str, job: ClaimedJob) -> FakeResult:
     return FakeResult()
 
 
-async def _all_done(world: RunHarness) -> Played:
-    async with world.workers(), world.host(_completed):
-        run_id = await world.start(
+async def _run_completed(harness: RunHarness) -> ScenarioResult:
+    async with harness.workers(), harness.host(_completed):
+        run_id = await harness.start(
             graph(a=[], b=["a"], c=["a"]),
         )
-        status = await world.wait_for_result(run_id)
-    return _played(run_id, status, "run_all_done")
+        status = await harness.wait_for_result(run_id)
+    return _run_result(run_id, status, "run_completed")
 
 
-async def _admitted_aside(world: RunHarness) -> Played:
-    """The request admits one chunk, the workflow another, an activity of its own the rest."""
+async def _background_admission(harness: RunHarness) -> ScenarioResult:
+    """The request admits one chunk, the workflow a second, and a background activity the rest."""
     with pytest.MonkeyPatch.context() as patch:
         patch.setattr(admission, "CHUNK_SIZE", 2)
-        async with world.workers(), world.host(_completed):
-            run_id = await world.start(graph(a=[]), count=7)
-            status = await world.wait_for_result(run_id)
-    return _played(run_id, status, "run_admitted_aside")
+        async with harness.workers(), harness.host(_completed):
+            run_id = await harness.start(graph(a=[]), count=7)
+            status = await harness.wait_for_result(run_id)
+    return _run_result(run_id, status, "run_background_admission")
 
 
-async def _step_failed(world: RunHarness) -> Played:
+async def _step_failed(harness: RunHarness) -> ScenarioResult:
     def tool(step_id: str, job: ClaimedJob) -> FakeResult:
         return FakeResult(Outcome.FATAL, error="no such thing") if step_id == "a" else FakeResult()
 
-    async with world.workers(), world.host(tool):
-        run_id = await world.start(graph(a=[], b=["a"], side=[]))
-        status = await world.wait_for_result(run_id)
-    return _played(run_id, status, "run_step_failed_dependents_skipped")
+    async with harness.workers(), harness.host(tool):
+        run_id = await harness.start(graph(a=[], b=["a"], side=[]))
+        status = await harness.wait_for_result(run_id)
+    return _run_result(run_id, status, "run_step_failed_dependents_skipped")
 
 
-async def _worker_lost(world: RunHarness) -> Played:
-    """Silent until its heartbeat is missed, then lost once more: the second time there is a back-off."""
+async def _worker_lost(harness: RunHarness) -> ScenarioResult:
+    """The first attempt times out and the second is also lost, which causes a back-off."""
 
     async def tool(step_id: str, job: ClaimedJob) -> FakeResult:
         if job.attempt == 1:
             await asyncio.Event().wait()
         return FakeResult(None) if job.attempt == 2 else FakeResult()
 
-    async with world.workers(heartbeat_s=1), world.host(tool):
-        run_id = await world.start(graph(a=[]))
-        status = await world.wait_for_result(run_id)
-    return _played(run_id, status, "run_worker_lost")
+    async with harness.workers(heartbeat_s=1), harness.host(tool):
+        run_id = await harness.start(graph(a=[]))
+        status = await harness.wait_for_result(run_id)
+    return _run_result(run_id, status, "run_worker_lost")
 
 
-async def _worker_disconnected(world: RunHarness) -> Played:
+async def _worker_disconnected(harness: RunHarness) -> ScenarioResult:
     gate = Gate()
-    async with world.workers(), world.host(gate.tool, slots=1) as host:
-        run_id = await world.start(graph(a=[]))
+    async with harness.workers(), harness.host(gate.tool, slots=1) as host:
+        run_id = await harness.start(graph(a=[]))
         await gate.entered()
-        await world.lose(host)
-        async with world.host(gate.tool):
-            status = await world.wait_for_result(run_id)
+        await harness.lose(host)
+        async with harness.host(gate.tool):
+            status = await harness.wait_for_result(run_id)
         gate.open()
-    return _played(run_id, status, "run_worker_disconnected")
+    return _run_result(run_id, status, "run_worker_disconnected")
 
 
-async def _tool_failed(world: RunHarness) -> Played:
+async def _tool_failed(harness: RunHarness) -> ScenarioResult:
     def tool(step_id: str, job: ClaimedJob) -> FakeResult:
         return FakeResult(Outcome.TOOL_FAILED, error="exit status 1") if job.attempt == 1 else FakeResult()
 
-    async with world.workers(), world.host(tool):
-        run_id = await world.start(graph(a=[]))
-        await world.until_timer(run_id)
-        await world.end_back_off(run_id)
-        status = await world.wait_for_result(run_id)
-    return _played(run_id, status, "run_tool_failed_then_retried")
+    async with harness.workers(), harness.host(tool):
+        run_id = await harness.start(graph(a=[]))
+        await harness.until_timer(run_id)
+        await harness.end_back_off(run_id)
+        status = await harness.wait_for_result(run_id)
+    return _run_result(run_id, status, "run_tool_failed_then_retried")
 
 
-async def _cancelled(world: RunHarness) -> Played:
+async def _cancelled(harness: RunHarness) -> ScenarioResult:
     gate = Gate()
-    async with world.workers(), world.host(gate.tool):
-        run_id = await world.start(graph(a=[], b=["a"]))
+    async with harness.workers(), harness.host(gate.tool):
+        run_id = await harness.start(graph(a=[], b=["a"]))
         await gate.entered()
-        await world.cancel(run_id)
+        await harness.cancel(run_id)
         gate.open()
-        status = await world.wait_for_result(run_id)
-    return _played(run_id, status, "run_cancelled_in_the_middle")
+        status = await harness.wait_for_result(run_id)
+    return _run_result(run_id, status, "run_cancelled_while_running")
 
 
-async def _cancelled_in_temporal(world: RunHarness) -> Played:
+async def _cancelled_in_temporal(harness: RunHarness) -> ScenarioResult:
     gate = Gate()
-    async with world.workers(), world.host(gate.tool):
-        run_id = await world.start(graph(a=[], b=["a"]))
+    async with harness.workers(), harness.host(gate.tool):
+        run_id = await harness.start(graph(a=[], b=["a"]))
         await gate.entered()
-        await world.handle(run_id).cancel()
-        await world.until("SELECT closed_at IS NOT NULL FROM job_histories WHERE id = $1", run_id)
+        await harness.handle(run_id).cancel()
+        await harness.until("SELECT closed_at IS NOT NULL FROM job_histories WHERE id = $1", run_id)
         gate.open()
         with suppress(WorkflowFailureError):
-            await world.wait_for_result(run_id)
-        status = await world.value("SELECT status FROM job_histories WHERE id = $1", run_id)
-    return _played(run_id, status, "run_cancelled_in_temporal")
+            await harness.wait_for_result(run_id)
+        status = await harness.value("SELECT status FROM job_histories WHERE id = $1", run_id)
+    return _run_result(run_id, status, "run_cancelled_in_temporal")
 
 
-async def _sharded(world: RunHarness) -> Played:
-    small = replace(world, limits=DispatchLimits(window=1, budget=2, open_shards=1))
-    async with world.workers(), world.host(_completed):
+async def _sharded(harness: RunHarness) -> ScenarioResult:
+    small = replace(harness, limits=DispatchLimits(window=1, budget=2, open_shards=1))
+    async with harness.workers(), harness.host(_completed):
         run_id = await small.start(graph(a=[]), count=5)
-        status = await world.wait_for_result(run_id)
-    played = _played(run_id, status, "run_sharded_step")
+        status = await harness.wait_for_result(run_id)
+    result = _run_result(run_id, status, "run_sharded_step")
     shard = Execution(names.shard_workflow_id(run_id, "a", 0))
-    return replace(played, executions={**played.executions, "shard_of_step": shard})
+    return replace(result, executions={**result.executions, "step_shard": shard})
 
 
-async def _resumed(world: RunHarness) -> Played:
-    """Terminated while a batch is in progress: the next workflow takes it over from the rows."""
+async def _resumed(harness: RunHarness) -> ScenarioResult:
+    """The workflow is terminated during a batch, and a new one adopts the run."""
     gate = Gate()
-    async with world.workers(), world.host(gate.tool):
-        run_id = await world.start(graph(a=[], b=["a"]))
+    async with harness.workers(), harness.host(gate.tool):
+        run_id = await harness.start(graph(a=[], b=["a"]))
         await gate.entered()
-        await world.handle(run_id).terminate("test")
-        await world.start_again(run_id)
-        await world.until("SELECT attempt = 2 FROM jobs WHERE run_id = $1 AND step_id = 'a'", run_id)
+        await harness.handle(run_id).terminate("test")
+        await harness.start_again(run_id)
+        await harness.until("SELECT attempt = 2 FROM jobs WHERE run_id = $1 AND step_id = 'a'", run_id)
         gate.open()
-        status = await world.wait_for_result(run_id)
-    return _played(run_id, status, "run_resumed_after_termination")
+        status = await harness.wait_for_result(run_id)
+    return _run_result(run_id, status, "run_resumed_after_termination")
 
 
-async def _reset(world: RunHarness) -> Played:
-    """Reset to its first task while a batch is in progress: it adopts its own run once more."""
+async def _reset(harness: RunHarness) -> ScenarioResult:
+    """The workflow is reset to its first task during a batch, and adopts the run again."""
     gate = Gate()
-    async with world.workers(), world.host(gate.tool):
-        run_id = await world.start(graph(a=[], b=["a"]))
+    async with harness.workers(), harness.host(gate.tool):
+        run_id = await harness.start(graph(a=[], b=["a"]))
         await gate.entered()
-        await world.reset(run_id)
-        await world.until("SELECT attempt = 2 FROM jobs WHERE run_id = $1 AND step_id = 'a'", run_id)
+        await harness.reset(run_id)
+        await harness.until("SELECT attempt = 2 FROM jobs WHERE run_id = $1 AND step_id = 'a'", run_id)
         gate.open()
-        status = await world.wait_for_result(run_id)
-    return _played(run_id, status, "run_reset_to_its_first_task")
+        status = await harness.wait_for_result(run_id)
+    return _run_result(run_id, status, "run_reset")
 
 
-async def _merge_failed(world: RunHarness) -> Played:
+async def _merge_failed(harness: RunHarness) -> ScenarioResult:
     def tool(step_id: str, job: ClaimedJob) -> FakeResult:
         return FakeResult(records=[{"name": f"bad.{job.spec['host']}"}])
 
-    async with world.workers(), world.host(tool):
-        async with world.broken_merge():
-            run_id = await world.start(graph("dnsprobe", a=[]))
-            await world.until_timer(run_id)
-        status = await world.wait_for_result(run_id)
-    return _played(run_id, status, "run_merge_failed_then_retried")
+    async with harness.workers(), harness.host(tool):
+        async with harness.broken_merge():
+            run_id = await harness.start(graph("dnsprobe", a=[]))
+            await harness.until_timer(run_id)
+        status = await harness.wait_for_result(run_id)
+    return _run_result(run_id, status, "run_merge_failed_then_retried")
 
 
-async def _swept(world: RunHarness) -> Played:
-    """Two parts, the second in several turns."""
-    buckets = SweepBuckets(world.storage, world.storage)
-    activities = SweepActivities(world.pool, world.temporal, buckets, SweepConfig())
-    parts = Worker(world.temporal, task_queue=names.SWEEP_QUEUE, activities=[activities.sweep])
-    async with world.workers(), parts:
-        handle = await world.temporal.start_workflow(
+async def _sweep(harness: RunHarness) -> ScenarioResult:
+    """A sweep has two parts, and the second takes several iterations."""
+    buckets = SweepBuckets(harness.storage, harness.storage)
+    activities = SweepActivities(harness.pool, harness.temporal, buckets, SweepConfig())
+    parts = Worker(harness.temporal, task_queue=names.SWEEP_QUEUE, activities=[activities.sweep])
+    async with harness.workers(), parts:
+        handle = await harness.temporal.start_workflow(
             SweepWorkflow.run,
             SweepInput("recorded", [SweepPart.LATE_NUDGES, SweepPart.OLD_ROWS]),
             id=names.sweep_schedule_id("recorded"),
@@ -221,92 +223,94 @@ async def _swept(world: RunHarness) -> Played:
         )
         result = await asyncio.wait_for(handle.result(), WAIT_S)
     status = "completed" if result.parts.keys() == {SweepPart.LATE_NUDGES, SweepPart.OLD_ROWS} else "failed"
-    return Played(status, {"sweep_of_two_parts": Execution(handle.id)})
+    return ScenarioResult(status, {"sweep_two_parts": Execution(handle.id)})
 
 
-async def _fired(world: RunHarness) -> Played:
-    """A fire that waits until the run before it has ended."""
+async def _buffered_firing(harness: RunHarness) -> ScenarioResult:
+    """A firing is buffered until the previous run ends."""
     spec = {"cron": "0 0 1 1 *", "time_zone": "UTC", "jitter_s": 0, "overlap": "buffer_one",
             "catch_up_s": 60, "ends_at": None}  # fmt: skip
     definition = graph(a=[]).as_json()
-    target_id = await world.value(
+    target_id = await harness.value(
         "INSERT INTO targets (workspace_id, kind, value) VALUES ($1, 'domain', 'lab.test') RETURNING id",
-        world.workspace_id,
+        harness.workspace_id,
     )
     run = {"definition": definition, "targets": [str(target_id)], "config": {}, "priority": "normal"}
     run |= {"groups": [], "tags": []}
-    schedule_id = await world.value(
+    schedule_id = await harness.value(
         "INSERT INTO schedules (workspace_id, name, run, spec) VALUES ($1, 'recorded', $2, $3) RETURNING id",
-        world.workspace_id, run, spec,
+        harness.workspace_id, run, spec,
     )  # fmt: skip
     first_at, second_at = (datetime(2026, month, 1, tzinfo=UTC) for month in (1, 2))
     worker = Worker(
-        world.temporal,
+        harness.temporal,
         task_queue=names.CORE_QUEUE,
         workflows=[ScheduleFiringWorkflow],
-        activities=[ScheduleActivities(world.pool).decide_firing],
+        activities=[ScheduleActivities(harness.pool).decide_firing],
     )
     async with worker:
         start = partial(
-            world.temporal.start_workflow, ScheduleFiringWorkflow.run, task_queue=names.CORE_QUEUE
+            harness.temporal.start_workflow, ScheduleFiringWorkflow.run, task_queue=names.CORE_QUEUE
         )
         first = await start(FiringInput(str(schedule_id), first_at), id=f"schedule/{schedule_id}/fire-1")
         ran = await asyncio.wait_for(first.result(), WAIT_S)
         second = await start(FiringInput(str(schedule_id), second_at), id=f"schedule/{schedule_id}/fire-2")
-        await world.until("SELECT EXISTS (SELECT FROM schedule_firings WHERE outcome = 'buffered')")
-        await world.cancel(UUID(ran.run_id))
-        answer = await asyncio.wait_for(second.result(), WAIT_S)
-    return Played(answer.outcome, {"fire_that_waited": Execution(second.id)})
+        await harness.until("SELECT EXISTS (SELECT FROM schedule_firings WHERE outcome = 'buffered')")
+        await harness.cancel(UUID(ran.run_id))
+        firing = await asyncio.wait_for(second.result(), WAIT_S)
+    return ScenarioResult(firing.outcome, {"firing_buffered": Execution(second.id)})
 
 
-async def _delivered(world: RunHarness) -> Played:
-    """A turn of deliveries to an endpoint that is not there any more."""
+async def _delivered(harness: RunHarness) -> ScenarioResult:
+    """The delivery workflow runs once for an integration that no longer exists."""
     async with sender() as (client, _):
         outbound = SenderResources(client, build_transports(LOOPBACK), Keyring())
-        turns = Worker(
-            world.temporal,
+        worker = Worker(
+            harness.temporal,
             task_queue=names.DELIVERY_QUEUE,
-            activities=[DeliveryActivities(world.pool, outbound).deliver],
+            activities=[DeliveryActivities(harness.pool, outbound).deliver],
         )
         workflow_id = f"{names.DELIVER_PREFIX}{uuid4()}"
-        async with world.workers(), turns:
-            await start_deliveries(world.temporal, workflow_id, str(world.workspace_id))
-            handle = world.temporal.get_workflow_handle(workflow_id)
+        async with harness.workers(), worker:
+            await start_deliveries(harness.temporal, workflow_id, str(harness.workspace_id))
+            handle = harness.temporal.get_workflow_handle(workflow_id)
             attempts = await asyncio.wait_for(handle.result(), WAIT_S)
-    return Played("completed" if attempts == 0 else "failed", {"deliver_once": Execution(workflow_id)})
+    return ScenarioResult(
+        "completed" if attempts == 0 else "failed", {"deliver_once": Execution(workflow_id)}
+    )
 
 
-async def _pumped(world: RunHarness) -> Played:
-    """A lane that a worker asks for a pump, which finds nothing; and one whose worker is gone."""
-    host = WorkExecutor(world.pool, ExecutorConfig("recorder", KindRegistry(), WorkerSlots(1, 0), {}))
+async def _lane_polled(harness: RunHarness) -> ScenarioResult:
+    """One poll finds no items, and a second times out because its worker is gone."""
+    host = WorkExecutor(harness.pool, ExecutorConfig("recorder", KindRegistry(), WorkerSlots(1, 0), {}))
     queue = names.work_queue(uuid4().hex)
-    pumps = Worker(world.temporal, task_queue=queue, activities=[WorkActivities(host, idle_s=0).poll])
+    worker = Worker(harness.temporal, task_queue=queue, activities=[WorkActivities(host, idle_s=0).poll])
     lane = f"recorded-{uuid4().hex}"
-    handle = world.temporal.get_workflow_handle(names.work_lane_workflow_id(lane))
-    async with world.workers():
-        async with pumps:
-            await request_poll(world.temporal, lane, queue)
+    handle = harness.temporal.get_workflow_handle(names.work_lane_workflow_id(lane))
+    async with harness.workers():
+        async with worker:
+            await request_poll(harness.temporal, lane, queue)
             assert await asyncio.wait_for(handle.result(), WAIT_S) == 1
         first = (await handle.describe()).run_id
-        await request_poll(world.temporal, lane, queue)
+        await request_poll(harness.temporal, lane, queue)
         await asyncio.wait_for(handle.result(), WAIT_S)
     executions = {
-        "lane_pumped_once": Execution(handle.id, first),
-        "lane_whose_worker_is_gone": Execution(handle.id),
+        "lane_polled_once": Execution(handle.id, first),
+        "lane_worker_gone": Execution(handle.id),
     }
-    return Played("completed", executions)
+    return ScenarioResult("completed", executions)
 
 
-async def _handed_over(world: RunHarness) -> Played:
-    """A lane whose execution may begin no more pumps when another worker asks, while one is in flight."""
-    host = WorkExecutor(world.pool, ExecutorConfig("recorder", KindRegistry(), WorkerSlots(1, 0), {}))
+async def _lane_continued(harness: RunHarness) -> ScenarioResult:
+    """A lane at its poll limit continues as new while a poll is still running."""
+    host = WorkExecutor(harness.pool, ExecutorConfig("recorder", KindRegistry(), WorkerSlots(1, 0), {}))
     busy, other = (names.work_queue(uuid4().hex) for _ in range(2))
     lane = f"recorded-{uuid4().hex}"
 
     long, short = (WorkActivities(host, idle_s=idle_s) for idle_s in (WAIT_S, 0))
 
-    async def ask(queue: str) -> WorkflowHandle[WorkLane, int]:
-        return await world.temporal.start_workflow(
+    async def signal_lane(queue: str) -> WorkflowHandle[WorkLane, int]:
+        return await harness.temporal.start_workflow(
             WorkLane.run,
             WorkLaneInput(lane, max_polls=1),
             id=names.work_lane_workflow_id(lane),
@@ -316,43 +320,42 @@ async def _handed_over(world: RunHarness) -> Played:
         )
 
     async with (
-        world.workers(),
-        Worker(world.temporal, task_queue=other, activities=[short.poll]),
-        Worker(world.temporal, task_queue=busy, activities=[long.poll]),
+        harness.workers(),
+        Worker(harness.temporal, task_queue=other, activities=[short.poll]),
+        Worker(harness.temporal, task_queue=busy, activities=[long.poll]),
     ):
-        first = (await (await ask(busy)).describe()).run_id
+        first = (await (await signal_lane(busy)).describe()).run_id
         await until(lambda: long.is_polling(lane))
-        handle = await ask(other)
+        handle = await signal_lane(other)
 
-        async def is_handed_over() -> bool:
+        async def has_continued() -> bool:
             return (await handle.describe()).run_id != first
 
-        await until(is_handed_over)
+        await until(has_continued)
         await handle.terminate("recorded")
-    return Played("completed", {"lane_handed_over": Execution(handle.id, first)})
+    return ScenarioResult("completed", {"lane_continued_as_new": Execution(handle.id, first)})
 
 
-def _played(run_id: UUID, status: object, name: str) -> Played:
-    return Played(status, {name: Execution(names.run_workflow_id(run_id))})
+def _run_result(run_id: UUID, status: object, name: str) -> ScenarioResult:
+    return ScenarioResult(status, {name: Execution(names.run_workflow_id(run_id))})
 
 
-SHAPES: Final = (
-    Shape(_all_done, ("run_all_done",), "completed"),
-    Shape(_admitted_aside, ("run_admitted_aside",), "completed"),
-    Shape(_step_failed, ("run_step_failed_dependents_skipped",), "failed"),
-    Shape(_worker_lost, ("run_worker_lost",), "completed"),
-    Shape(_worker_disconnected, ("run_worker_disconnected",), "completed"),
-    Shape(_tool_failed, ("run_tool_failed_then_retried",), "completed"),
-    Shape(_cancelled, ("run_cancelled_in_the_middle",), "cancelled"),
-    Shape(_cancelled_in_temporal, ("run_cancelled_in_temporal",), "cancelled"),
-    Shape(_sharded, ("run_sharded_step", "shard_of_step"), "completed"),
-    Shape(_resumed, ("run_resumed_after_termination",), "completed"),
-    Shape(_reset, ("run_reset_to_its_first_task",), "completed"),
-    Shape(_merge_failed, ("run_merge_failed_then_retried",), "completed"),
-    Shape(_swept, ("sweep_of_two_parts",), "completed"),
-    Shape(_fired, ("fire_that_waited",), "ran"),
-    Shape(_delivered, ("deliver_once",), "completed"),
-    Shape(_pumped, ("lane_pumped_once", "lane_whose_worker_is_gone"), "completed"),
-    Shape(_handed_over, ("lane_handed_over",), "completed"),
+SCENARIOS: Final = (
+    Scenario(_run_completed, ("run_completed",), "completed"),
+    Scenario(_background_admission, ("run_background_admission",), "completed"),
+    Scenario(_step_failed, ("run_step_failed_dependents_skipped",), "failed"),
+    Scenario(_worker_lost, ("run_worker_lost",), "completed"),
+    Scenario(_worker_disconnected, ("run_worker_disconnected",), "completed"),
+    Scenario(_tool_failed, ("run_tool_failed_then_retried",), "completed"),
+    Scenario(_cancelled, ("run_cancelled_while_running",), "cancelled"),
+    Scenario(_cancelled_in_temporal, ("run_cancelled_in_temporal",), "cancelled"),
+    Scenario(_sharded, ("run_sharded_step", "step_shard"), "completed"),
+    Scenario(_resumed, ("run_resumed_after_termination",), "completed"),
+    Scenario(_reset, ("run_reset",), "completed"),
+    Scenario(_merge_failed, ("run_merge_failed_then_retried",), "completed"),
+    Scenario(_sweep, ("sweep_two_parts",), "completed"),
+    Scenario(_buffered_firing, ("firing_buffered",), "ran"),
+    Scenario(_delivered, ("deliver_once",), "completed"),
+    Scenario(_lane_polled, ("lane_polled_once", "lane_worker_gone"), "completed"),
+    Scenario(_lane_continued, ("lane_continued_as_new",), "completed"),
 )
-"""Every shape that has a stored history, and the status that its run closes with."""

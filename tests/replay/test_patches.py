@@ -1,8 +1,11 @@
-"""Patches of workflows are known, used, and replayed on both sides."""
+"""Every workflow patch is registered and has a stored history of both of its code paths."""
 
 import ast
+from collections.abc import Collection
 from pathlib import Path
 from typing import Final
+
+import pytest
 
 from tests.replay.description import describe
 from tests.support.histories import STORED, history_of
@@ -12,39 +15,55 @@ from workflows.patches import PATCHES
 CALLS: Final = {"patched", "deprecate_patch"}
 
 
-def calls_in(source: str) -> list[tuple[str, object]]:
-    """Calls of the patch functions in a workflow file: which, and the id if it is a literal."""
-    found: list[tuple[str, object]] = []
+def find_patch_calls(source: str) -> set[tuple[str, object]]:
+    """Return (function, patch id) pairs. The id is None if it is not a literal."""
+    calls: set[tuple[str, object]] = set()
     for node in ast.walk(ast.parse(source)):
         if isinstance(node, ast.Call):
             name = node.func.attr if isinstance(node.func, ast.Attribute) else getattr(node.func, "id", "")
             if name in CALLS:
                 (argument,) = node.args
-                found.append((name, argument.value if isinstance(argument, ast.Constant) else None))
-    return found
+                calls.add((name, argument.value if isinstance(argument, ast.Constant) else None))
+    return calls
 
 
-def calls() -> list[tuple[str, object]]:
-    folder = Path(str(patches.__file__)).parent
-    return [call for path in sorted(folder.glob("*.py")) for call in calls_in(path.read_text())]
+def check_patches(source: str, registered: Collection[object], histories: list[tuple[str, ...]]) -> set[str]:
+    """Return the inconsistencies between workflow code, the registry and described histories."""
+    calls = find_patch_calls(source)
+    used = {patch for _, patch in calls}
+    problems = {f"{patch} is not registered" for patch in used if patch not in registered}
+    problems |= {f"{patch} is unused" for patch in registered if patch not in used}
+    for function, patch in calls:
+        if function == "patched" and {f"patch {patch}" in history for history in histories} != {True, False}:
+            problems.add(f"{patch} lacks a history")
+    return problems
 
 
-def sides(patch: str) -> set[bool]:
-    """Whether stored histories have the patch: True for one with it, False for one without."""
-    return {f"patch {patch}" in describe(history_of(text)) for text in STORED.values()}
+def test_workflow_patches_are_registered_and_covered_by_histories() -> None:
+    source = "\n".join(path.read_text() for path in Path(patches.__file__).parent.glob("*.py"))
+    histories = [describe(history_of(text)) for text in STORED.values()]
+
+    assert check_patches(source, PATCHES, histories) == set()
 
 
-def test_every_patch_in_a_workflow_is_listed_and_none_is_listed_in_vain() -> None:
-    assert {patch for _, patch in calls()} == set(PATCHES)
+@pytest.mark.parametrize(
+    ("source", "registered", "histories", "problems"),
+    [
+        ('patched("a")', ["a"], [(), ("patch a",)], set()),
+        ('patched("a")', [], [(), ("patch a",)], {"a is not registered"}),
+        ('patched("a")', ["a"], [()], {"a lacks a history"}),
+        ('patched("a")', ["a"], [("patch a",)], {"a lacks a history"}),
+        ('deprecate_patch("a")', ["a"], [("patch a",)], set()),
+        ("", ["a"], [], {"a is unused"}),
+    ],
+)
+def test_inconsistent_patches_are_detected(
+    source: str, registered: list[str], histories: list[tuple[str, ...]], problems: set[str]
+) -> None:
+    assert check_patches(source, registered, histories) == problems
 
 
-def test_every_patch_with_two_paths_has_a_stored_history_of_each() -> None:
-    both = {patch for name, patch in calls() if name == "patched"}
-
-    assert {patch: sides(str(patch)) for patch in both} == {patch: {True, False} for patch in both}
-
-
-def test_calls_are_found_however_they_are_written() -> None:
+def test_qualified_and_bare_patch_calls_are_found() -> None:
     source = 'if workflow.patched("a") or not patched("b"):\n    workflow.deprecate_patch(NAME)\n'
 
-    assert set(calls_in(source)) == {("patched", "a"), ("patched", "b"), ("deprecate_patch", None)}
+    assert find_patch_calls(source) == {("patched", "a"), ("patched", "b"), ("deprecate_patch", None)}

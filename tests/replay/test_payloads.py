@@ -1,4 +1,4 @@
-"""Old and new programs read each other's inputs and results: fields are only added, and with a default."""
+"""Compatibility of Temporal payloads across versions: fields may only be added, and need a default."""
 
 import json
 
@@ -6,39 +6,39 @@ import pytest
 from temporalio.api.common.v1 import Payload
 
 from activities.failures import DATA_CONVERTER
-from tests.replay.payload_types import PROMISED, required_of, sample_of, travelling
+from tests.replay.payload_types import BASELINE, build_sample, find_payload_types, required_fields
 
-TRAVELLING = travelling()
+PAYLOAD_TYPES = find_payload_types()
 
 
 def load(value: object, hint: type) -> object:
-    """What a program of ours makes of a payload."""
+    """Decode a JSON value with the production data converter."""
     payload = Payload(metadata={"encoding": b"json/plain"}, data=json.dumps(value).encode())
     return DATA_CONVERTER.payload_converter.from_payload(payload, hint)
 
 
-@pytest.mark.parametrize("name", TRAVELLING)
-def test_payload_of_an_older_sender_loads_without_later_fields(name: str) -> None:
-    loaded = load(sample_of(TRAVELLING[name]), TRAVELLING[name])
+@pytest.mark.parametrize("name", PAYLOAD_TYPES)
+def test_payload_loads_without_optional_fields(name: str) -> None:
+    loaded = load(build_sample(PAYLOAD_TYPES[name]), PAYLOAD_TYPES[name])
 
-    assert isinstance(loaded, TRAVELLING[name])
+    assert isinstance(loaded, PAYLOAD_TYPES[name])
 
 
-@pytest.mark.parametrize("name", TRAVELLING)
-def test_payload_of_a_newer_sender_loads_with_a_field_that_is_unknown(name: str) -> None:
-    sample = sample_of(TRAVELLING[name])
+@pytest.mark.parametrize("name", PAYLOAD_TYPES)
+def test_unknown_payload_field_is_ignored(name: str) -> None:
+    sample = build_sample(PAYLOAD_TYPES[name])
     assert isinstance(sample, dict)
 
-    loaded = load({**sample, "of_a_later_version": {"deep": [1]}}, TRAVELLING[name])
+    loaded = load({**sample, "of_a_later_version": {"deep": [1]}}, PAYLOAD_TYPES[name])
 
-    assert isinstance(loaded, TRAVELLING[name])
+    assert isinstance(loaded, PAYLOAD_TYPES[name])
     assert not hasattr(loaded, "of_a_later_version")
 
 
-def test_no_field_is_required_that_an_older_sender_does_not_know() -> None:
-    promised: dict[str, list[str]] = json.loads(PROMISED.read_text())
-    required = {name: set(required_of(cls)) for name, cls in TRAVELLING.items() if name in promised}
+def test_no_required_field_was_added_since_the_baseline() -> None:
+    baseline: dict[str, list[str]] = json.loads(BASELINE.read_text())
+    required = {name: set(required_fields(cls)) for name, cls in PAYLOAD_TYPES.items() if name in baseline}
 
-    assert {name: fields - set(promised[name]) for name, fields in required.items()} == {
+    assert {name: fields - set(baseline[name]) for name, fields in required.items()} == {
         name: set() for name in required
-    }, "a field that comes later has a default"
+    }, "New payload fields must have a default."

@@ -56,7 +56,6 @@ class OperationRow:
 
     id: UUID
     workspace_id: UUID
-
     action: AuditAction
     filter: dict[str, str]
     reason: str | None

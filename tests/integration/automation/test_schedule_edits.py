@@ -1,4 +1,4 @@
-"""Schedules as people use them: edited, fired by hand, about groups, tags and saved definitions."""
+"""Schedule updates, manual firings, and resolution of targets and definitions at firing time."""
 
 import asyncio
 from datetime import timedelta
@@ -19,7 +19,7 @@ from tests.support.waiting import until
 pytestmark = pytest.mark.integration
 
 
-async def test_edit_needs_the_version_that_was_read_and_temporal_follows(
+async def test_update_requires_the_current_etag_and_reaches_temporal(
     schedule_harness: ScheduleHarness,
 ) -> None:
     schedule = await schedule_harness.create(overlap="buffer_one")
@@ -31,21 +31,21 @@ async def test_edit_needs_the_version_that_was_read_and_temporal_follows(
         headers = {} if tag is None else {"If-Match": tag}
         return await schedule_harness.caller.http.patch(path, json=body, headers=headers)
 
-    blind = await edit(None, cron="@daily")
+    unconditional = await edit(None, cron="@daily")
     edited = await edit(read.headers["etag"], every_s=7200, name="often", priority="high")
     stale = await edit(read.headers["etag"], cron="@daily")
-    faulty = await edit(edited.headers["etag"], cron="61 * * * *", groups=["unknown"])
+    invalid = await edit(edited.headers["etag"], cron="61 * * * *", groups=["unknown"])
     taken = await edit(edited.headers["etag"], name="other")
     await schedule_harness.relay()
 
-    for answer, status, code in (
-        (blind, 428, "etag.required"),
+    for response, status, code in (
+        (unconditional, 428, "etag.required"),
         (stale, 412, "etag.stale"),
-        (faulty, 422, "schedule.invalid"),
+        (invalid, 422, "schedule.invalid"),
         (taken, 409, "schedule.duplicate"),
     ):
-        assert_problem(answer, status, code)
-    assert faulty.json()["fields"].keys() == {"cron", "groups"}
+        assert_problem(response, status, code)
+    assert invalid.json()["fields"].keys() == {"cron", "groups"}
     shown = edited.json()
     assert (shown["name"], shown["spec"]["cron"], shown["spec"]["every_s"]) == ("often", None, 7200)
     assert (shown["run"]["targets"], shown["run"]["priority"]) == ([schedule_harness.target], "high")
@@ -57,7 +57,7 @@ async def test_edit_needs_the_version_that_was_read_and_temporal_follows(
     assert expected_at.isoformat().replace("+00:00", "Z") == shown["next_firings"][0]
 
 
-async def test_fire_now_is_in_the_ledger_with_who_wanted_it_also_while_paused(
+async def test_manual_firing_of_a_paused_schedule_records_its_requester(
     schedule_harness: ScheduleHarness,
 ) -> None:
     schedule = await schedule_harness.create(overlap="skip")
@@ -68,15 +68,15 @@ async def test_fire_now_is_in_the_ledger_with_who_wanted_it_also_while_paused(
     fired = (await schedule_harness.caller.http.post(path, json={"reason": "audit"}, headers=once)).json()
     again = (await schedule_harness.caller.http.post(path, json={"reason": "audit"}, headers=once)).json()
     open_one = (await schedule_harness.caller.http.post(path)).json()
-    async with schedule_harness.api.caller("theirs") as theirs:
-        foreign = await theirs.http.post(path)
+    async with schedule_harness.api.caller("theirs") as other:
+        cross_tenant = await other.http.post(path)
 
     assert fired == again
     assert (fired["outcome"], fired["requested_by"]) == ("ran", "test")
     assert (open_one["outcome"], open_one["run_id"]) == ("skipped", None)
-    assert_problem(foreign, 404, "schedule.not_found")
-    ledger = await schedule_harness.list_firings(schedule)
-    assert [(entry["outcome"], entry["run_id"]) for entry in ledger] == [
+    assert_problem(cross_tenant, 404, "schedule.not_found")
+    history = await schedule_harness.list_firings(schedule)
+    assert [(entry["outcome"], entry["run_id"]) for entry in history] == [
         ("ran", fired["run_id"]),
         ("skipped", None),
     ]
@@ -85,7 +85,7 @@ async def test_fire_now_is_in_the_ledger_with_who_wanted_it_also_while_paused(
     assert await schedule_harness.events("operator.acted") == ["operator.acted"] * 2
 
 
-async def test_fire_now_that_has_to_wait_runs_when_the_run_before_it_has_ended(
+async def test_buffered_manual_firing_runs_after_the_previous_run_ends(
     schedule_harness: ScheduleHarness,
 ) -> None:
     schedule = await schedule_harness.create(overlap="buffer_one")
@@ -109,7 +109,7 @@ async def test_fire_now_that_has_to_wait_runs_when_the_run_before_it_has_ended(
     ]
 
 
-async def test_cancel_of_a_run_and_the_next_fire_do_not_deadlock(
+async def test_firing_does_not_deadlock_with_run_cancellation(
     schedule_harness: ScheduleHarness, pool: Pool
 ) -> None:
     schedule, workspace_id = (
@@ -129,7 +129,7 @@ async def test_cancel_of_a_run_and_the_next_fire_do_not_deadlock(
     assert fired.outcome is FiringOutcome.RAN
 
 
-async def test_schedule_on_a_group_and_a_tag_runs_on_what_is_in_them_when_it_fires(
+async def test_groups_and_tags_are_resolved_at_firing_time(
     schedule_harness: ScheduleHarness,
 ) -> None:
     http = schedule_harness.caller.http
@@ -167,8 +167,8 @@ async def test_schedule_of_a_saved_definition_runs_its_newest_version(
 
     versions = [
         await schedule_harness.api.pool.fetchval(
-            "SELECT definition_version FROM job_histories WHERE id = $1", each.run_id
+            "SELECT definition_version FROM job_histories WHERE id = $1", item.run_id
         )
-        for each in (first, second)
+        for item in (first, second)
     ]
     assert versions == [1, 2]

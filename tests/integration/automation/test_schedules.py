@@ -1,4 +1,4 @@
-"""Schedules on real servers: rows told to Temporal, and what becomes of each fire."""
+"""Synchronization of schedules to Temporal, and processing of their firings."""
 
 import asyncio
 from dataclasses import replace
@@ -22,12 +22,12 @@ from workflows.schedules import build_spec
 pytestmark = pytest.mark.integration
 
 
-async def test_schedule_is_told_to_temporal_and_follows_its_row(schedule_harness: ScheduleHarness) -> None:
+async def test_schedule_changes_are_synchronized_to_temporal(schedule_harness: ScheduleHarness) -> None:
     schedule = await schedule_harness.create(
         cron="30 2 * * mon-fri", time_zone="Europe/Berlin", catch_up_s=7200
     )
     await schedule_harness.relay()
-    made = await schedule_harness.describe(schedule)
+    created = await schedule_harness.describe(schedule)
     await schedule_harness.apply_action(schedule, "pause")
     await schedule_harness.relay()
     paused = await schedule_harness.describe(schedule)
@@ -38,8 +38,8 @@ async def test_schedule_is_told_to_temporal_and_follows_its_row(schedule_harness
     await schedule_harness.apply_action(schedule, "delete")
     await schedule_harness.relay()
 
-    assert made.policy.catchup_window == timedelta(hours=2)
-    assert (made.state.paused, paused.state.paused, resumed.state.paused) == (False, True, False)
+    assert created.policy.catchup_window == timedelta(hours=2)
+    assert (created.state.paused, paused.state.paused, resumed.state.paused) == (False, True, False)
     assert (shown["next_firings"], shown["paused_at"] is not None) == ([], True)
     with pytest.raises(RPCError):
         await schedule_harness.describe(schedule)
@@ -50,7 +50,7 @@ async def test_schedule_is_told_to_temporal_and_follows_its_row(schedule_harness
     assert_problem(gone, 404, "schedule.not_found")
 
 
-async def test_pause_that_an_operator_set_in_temporal_stays_when_the_schedule_is_told_again(
+async def test_pause_set_in_temporal_survives_synchronization(
     schedule_harness: ScheduleHarness,
 ) -> None:
     schedule = await schedule_harness.create()
@@ -67,7 +67,7 @@ async def test_pause_that_an_operator_set_in_temporal_stays_when_the_schedule_is
     assert (state.paused, state.note) == (True, "maintenance")
 
 
-async def test_coming_fires_are_those_that_temporal_means_when_clocks_change_too(
+async def test_firing_times_match_temporal_across_daylight_saving_changes(
     schedule_harness: ScheduleHarness,
 ) -> None:
     cases: list[tuple[dict[str, object], datetime]] = [
@@ -81,18 +81,20 @@ async def test_coming_fires_are_those_that_temporal_means_when_clocks_change_too
         schedule = await schedule_harness.create(f"fires {uuid4()}")
         await schedule_harness.relay()
         timing = parse_timing(plain | spec, UUID(schedule))
-        wanted = replace(
+        request = replace(
             await schedule_harness.describe(schedule), spec=replace(build_spec(timing), start_at=start_at)
         )
         handle = schedule_harness.client.get_schedule_handle(f"test/{schedule}")
-        await schedule_harness.client.create_schedule(handle.id, wanted)
-        meant = (await handle.describe()).info.next_action_times
+        await schedule_harness.client.create_schedule(handle.id, request)
+        temporal_times = (await handle.describe()).info.next_action_times
         await handle.delete()
 
-        assert timing.next_firings(start_at - timedelta(seconds=1), len(meant)) == list(meant)
+        assert timing.next_firings(start_at - timedelta(seconds=1), len(temporal_times)) == list(
+            temporal_times
+        )
 
 
-async def test_fires_of_temporal_come_into_the_ledger_by_their_nominal_time_and_run_once(
+async def test_firings_are_recorded_once_under_their_scheduled_time(
     schedule_harness: ScheduleHarness,
 ) -> None:
     schedule = await schedule_harness.create(cron="0 * * * *", overlap="buffer_one", jitter_s=600)
@@ -115,16 +117,16 @@ async def test_fires_of_temporal_come_into_the_ledger_by_their_nominal_time_and_
         await until(lambda: has_items(outcomes, ["ran", "ran", "skipped"]))
         again = await schedule_harness.fire(schedule, 4)
 
-    ledger = await schedule_harness.list_firings(schedule)
-    assert [entry["due_at"] for entry in ledger] == [f"2026-01-01T0{hour}:00:00Z" for hour in (4, 5, 6)]
+    history = await schedule_harness.list_firings(schedule)
+    assert [entry["due_at"] for entry in history] == [f"2026-01-01T0{hour}:00:00Z" for hour in (4, 5, 6)]
     runs = (await schedule_harness.caller.http.get("/v1/runs")).json()["items"]
-    assert {run["id"] for run in runs} == {entry["run_id"] for entry in ledger} - {None}
+    assert {run["id"] for run in runs} == {entry["run_id"] for entry in history} - {None}
     assert {(run["trigger"], run["name"]) for run in runs} == {("schedule", "nightly")}
     assert again.outcome in {FiringOutcome.RAN, FiringOutcome.SKIPPED}
     assert len(runs) == 2
 
 
-async def test_two_tellings_of_one_fire_start_one_run(schedule_harness: ScheduleHarness) -> None:
+async def test_duplicate_firing_starts_one_run(schedule_harness: ScheduleHarness) -> None:
     schedule = await schedule_harness.create()
 
     first, second = await asyncio.gather(schedule_harness.fire(schedule), schedule_harness.fire(schedule))
@@ -134,7 +136,7 @@ async def test_two_tellings_of_one_fire_start_one_run(schedule_harness: Schedule
     assert await schedule_harness.api.pool.fetchval("SELECT count(*) FROM job_histories") == 1
 
 
-async def test_cancel_other_ends_the_run_before_and_allow_lets_both_be(
+async def test_previous_run_is_cancelled_by_cancel_other_but_not_by_allow(
     schedule_harness: ScheduleHarness,
 ) -> None:
     replacing = await schedule_harness.create("replacing", overlap="cancel_other")
@@ -146,10 +148,10 @@ async def test_cancel_other_ends_the_run_before_and_allow_lets_both_be(
         row["id"]: row["status"]
         for row in await schedule_harness.api.pool.fetch("SELECT id, status FROM job_histories")
     }
-    assert [status[each.run_id] for each in fired] == ["cancelled", "accepted", "accepted", "accepted"]
+    assert [status[item.run_id] for item in fired] == ["cancelled", "accepted", "accepted", "accepted"]
 
 
-async def test_start_that_is_refused_is_skipped_with_the_reason_and_cancels_nothing(
+async def test_rejected_start_is_skipped_without_cancelling_the_previous_run(
     schedule_harness: ScheduleHarness,
 ) -> None:
     schedule = await schedule_harness.create(overlap="cancel_other")
@@ -167,7 +169,7 @@ async def test_start_that_is_refused_is_skipped_with_the_reason_and_cancels_noth
     assert status == "accepted"
 
 
-async def test_fire_of_a_deleted_schedule_starts_nothing(schedule_harness: ScheduleHarness) -> None:
+async def test_firing_of_a_deleted_schedule_starts_nothing(schedule_harness: ScheduleHarness) -> None:
     schedule = await schedule_harness.create()
     await schedule_harness.apply_action(schedule, "delete")
 
@@ -177,7 +179,7 @@ async def test_fire_of_a_deleted_schedule_starts_nothing(schedule_harness: Sched
     assert await schedule_harness.api.pool.fetchval("SELECT count(*) FROM job_histories") == 0
 
 
-async def test_fires_that_nobody_heard_of_are_missed_with_a_reason_and_the_schedule_is_told_again(
+async def test_sweep_records_missed_firings_and_recreates_the_schedule(
     schedule_harness: ScheduleHarness, settings: Settings
 ) -> None:
     schedule = await schedule_harness.create(cron="0 * * * *", catch_up_s=60)
@@ -192,16 +194,16 @@ async def test_fires_that_nobody_heard_of_are_missed_with_a_reason_and_the_sched
         again = await sweeps.sweep(SweepPart.MISSED_FIRINGS)
     await schedule_harness.relay()
 
-    ledger = await schedule_harness.list_firings(schedule)
+    history = await schedule_harness.list_firings(schedule)
     assert (report.changed, again.changed) == (1, 0)
-    assert {entry["outcome"] for entry in ledger} == {"missed"}
-    assert len(ledger) in {5, 6}
-    assert all("catch-up" in str(entry["reason"]) for entry in ledger)
+    assert {entry["outcome"] for entry in history} == {"missed"}
+    assert len(history) in {5, 6}
+    assert all("catch-up" in str(entry["reason"]) for entry in history)
     assert not (await schedule_harness.describe(schedule)).state.paused
     assert await schedule_harness.events("scan.schedule.missed") == ["scan.schedule.missed"]
 
 
-async def test_fire_that_was_missed_before_one_that_ran_is_found_and_the_other_stays(
+async def test_sweep_finds_missed_firings_around_one_that_ran(
     schedule_harness: ScheduleHarness, settings: Settings
 ) -> None:
     schedule = await schedule_harness.create(cron="0 * * * *", catch_up_s=60, ends_at="2099-01-01T00:00:00Z")
@@ -223,19 +225,19 @@ async def test_fire_that_was_missed_before_one_that_ran_is_found_and_the_other_s
     assert await schedule_harness.api.pool.fetchval("SELECT expected_at FROM schedules") is None
 
 
-async def test_bad_schedule_is_refused_with_all_its_faults_at_once(schedule_harness: ScheduleHarness) -> None:
+async def test_all_validation_errors_are_reported_at_once(schedule_harness: ScheduleHarness) -> None:
     body = {
         "name": "x", "cron": "61 * * * *", "time_zone": "Mars/Olympus", "targets": [str(uuid4())],
         "definition": {"name": "x", "jobs": {"a": {"run": "nothing"}}},
     }  # fmt: skip
 
-    answer = await schedule_harness.caller.http.post("/v1/schedules", json=body)
+    response = await schedule_harness.caller.http.post("/v1/schedules", json=body)
 
-    problem = assert_problem(answer, 422, "schedule.invalid")
+    problem = assert_problem(response, 422, "schedule.invalid")
     assert problem["fields"].keys() == {"cron", "time_zone", "targets", "jobs.a.run"}  # type: ignore[attr-defined]
 
 
-async def test_name_is_taken_once_and_another_workspace_sees_nothing(
+async def test_schedules_are_unique_by_name_and_private_to_their_workspace(
     schedule_harness: ScheduleHarness,
 ) -> None:
     schedule = await schedule_harness.create()
@@ -245,16 +247,16 @@ async def test_name_is_taken_once_and_another_workspace_sees_nothing(
         "targets": [schedule_harness.target],
     } | YEARLY
 
-    twin = await schedule_harness.caller.http.post("/v1/schedules", json=body)
-    async with schedule_harness.api.caller("theirs") as theirs:
-        listed = (await theirs.http.get("/v1/schedules")).json()["items"]
-        shown = await theirs.http.get(f"/v1/schedules/{schedule}")
-        ledger = await theirs.http.get(f"/v1/schedules/{schedule}/firings")
-        paused = await theirs.http.post(f"/v1/schedules/{schedule}/pause")
-        foreign = await theirs.http.post("/v1/schedules", json=body)
+    duplicate = await schedule_harness.caller.http.post("/v1/schedules", json=body)
+    async with schedule_harness.api.caller("theirs") as other:
+        listed = (await other.http.get("/v1/schedules")).json()["items"]
+        shown = await other.http.get(f"/v1/schedules/{schedule}")
+        history = await other.http.get(f"/v1/schedules/{schedule}/firings")
+        paused = await other.http.post(f"/v1/schedules/{schedule}/pause")
+        cross_tenant = await other.http.post("/v1/schedules", json=body)
 
-    assert_problem(twin, 409, "schedule.duplicate")
+    assert_problem(duplicate, 409, "schedule.duplicate")
     assert listed == []
-    for answer in (shown, ledger, paused):
-        assert_problem(answer, 404, "schedule.not_found")
-    assert_problem(foreign, 422, "schedule.invalid")
+    for response in (shown, history, paused):
+        assert_problem(response, 404, "schedule.not_found")
+    assert_problem(cross_tenant, 422, "schedule.invalid")

@@ -1,4 +1,4 @@
-"""Runs that events start: gathered, capped, filtered, and only by definitions that say so."""
+"""Event-triggered runs: debouncing, filters and the hop limit."""
 
 from collections.abc import AsyncIterator
 from uuid import UUID, uuid4
@@ -31,11 +31,11 @@ pytestmark = pytest.mark.integration
 
 @pytest_asyncio.fixture
 async def caller(api: ApiWorld) -> AsyncIterator[Caller]:
-    async with api.caller("ours") as ours:
-        yield ours
+    async with api.caller("ours") as own:
+        yield own
 
 
-async def test_new_targets_start_one_run_of_each_matching_definition_that_says_its_cause(
+async def test_new_targets_start_one_run_per_matching_definition(
     api: ApiWorld, caller: Caller, settings: Settings
 ) -> None:
     first, second = (
@@ -44,8 +44,8 @@ async def test_new_targets_start_one_run_of_each_matching_definition_that_says_i
     )
     await save(caller, "other")
     gone = await save(caller, "gone", on="target.created")
-    async with api.caller("theirs") as theirs:
-        await save(theirs, "foreign", on="target.created")
+    async with api.caller("theirs") as other:
+        await save(other, "foreign", on="target.created")
     targets = {await api.add_target(caller, f"t{number}.lab.test") for number in range(3)}
     await caller.http.delete(f"/v1/definitions/{gone}")
 
@@ -62,7 +62,7 @@ async def test_new_targets_start_one_run_of_each_matching_definition_that_says_i
         assert set(shown["targets"]) == targets
 
 
-async def test_import_of_many_targets_is_one_run_of_those_that_are_new(
+async def test_import_starts_one_run_on_the_new_targets(
     api: ApiWorld, caller: Caller, settings: Settings
 ) -> None:
     await api.add_target(caller, "known.lab.test")
@@ -77,9 +77,7 @@ async def test_import_of_many_targets_is_one_run_of_those_that_are_new(
     assert await api.pool.fetchval("SELECT count(*) FROM run_targets") == 50
 
 
-async def test_targets_after_a_triggered_run_are_gathered_anew(
-    api: ApiWorld, caller: Caller, settings: Settings
-) -> None:
+async def test_later_event_starts_another_run(api: ApiWorld, caller: Caller, settings: Settings) -> None:
     await save(caller, "scan", on="target.created")
     await api.add_target(caller, "a.lab.test")
     await relay(api, settings)
@@ -90,7 +88,7 @@ async def test_targets_after_a_triggered_run_are_gathered_anew(
     assert await api.pool.fetchval("SELECT count(*) FROM job_histories") == 2
 
 
-async def test_what_was_gathered_for_a_definition_that_no_event_starts_any_more_starts_nothing_later(
+async def test_removing_triggers_discards_queued_events(
     api: ApiWorld, caller: Caller, settings: Settings
 ) -> None:
     await save(caller, "watch", on=["target.created"])
@@ -106,7 +104,7 @@ async def test_what_was_gathered_for_a_definition_that_no_event_starts_any_more_
     assert [row["value"] for row in rows] == ["after.test"]
 
 
-async def test_triggered_run_without_room_waits_until_there_is_some(
+async def test_triggered_run_waits_at_the_open_run_limit(
     api: ApiWorld, caller: Caller, settings: Settings
 ) -> None:
     await save(caller, "scan", on="target.created")
@@ -124,7 +122,7 @@ async def test_triggered_run_without_room_waits_until_there_is_some(
     assert await api.pool.fetchval("SELECT count(*) FROM job_histories WHERE trigger = 'event'") == 1
 
 
-async def test_event_of_a_run_too_many_hops_from_a_person_starts_nothing_and_says_so(
+async def test_event_beyond_the_hop_limit_emits_trigger_stopped(
     api: ApiWorld, caller: Caller, settings: Settings
 ) -> None:
     await save(caller, "scan", on="target.created")
@@ -145,7 +143,7 @@ async def test_event_of_a_run_too_many_hops_from_a_person_starts_nothing_and_say
     assert await api.pool.fetchval("SELECT count(*) FROM pending_triggers") == 0
 
 
-async def test_definition_that_starts_itself_stops_at_the_hop_limit_and_says_so(
+async def test_self_triggering_definition_stops_at_the_hop_limit(
     api: ApiWorld, caller: Caller, settings: Settings
 ) -> None:
     await save(caller, "again", on=[{"event": "workflow.run.completed", "definitions": "again"}])
@@ -163,11 +161,11 @@ async def test_definition_that_starts_itself_stops_at_the_hop_limit_and_says_so(
     )  # fmt: skip
 
 
-async def test_finding_starts_the_definitions_whose_filters_it_fits(
+async def test_finding_triggers_only_definitions_with_matching_filters(
     api: ApiWorld, caller: Caller, settings: Settings
 ) -> None:
     event = "vulnerability.detected"
-    fitting = {
+    matching = {
         "plain": event,
         "grave": {"event": event, "severity": ["high", "critical"]},
         "tool": {"event": event, "tools": ["webcheck", "nuclei"]},
@@ -181,7 +179,7 @@ async def test_finding_starts_the_definitions_whose_filters_it_fits(
         "elsewhere": {"event": event, "groups": ["labs"]},
         "asset": "asset.discovered",
     }
-    for name, on in (fitting | others).items():
+    for name, on in (matching | others).items():
         await save(caller, name, on=[on])
     await caller.http.post("/v1/target-groups", json={"name": "shops", "tags": ["shop"]})
     await caller.http.post("/v1/target-groups", json={"name": "labs", "tags": ["lab"]})
@@ -191,19 +189,19 @@ async def test_finding_starts_the_definitions_whose_filters_it_fits(
     asset_id = await api.pool.fetchval("SELECT id FROM assets")
     await api.pool.execute("DELETE FROM pending_triggers")
 
-    finder = DiscoverySource(caller.workspace_id, run_id, "webcheck")
+    source = DiscoverySource(caller.workspace_id, run_id, "webcheck")
     async with api.pool.acquire() as conn, conn.transaction():
-        await trigger_queue.queue_discovery_triggers(conn, finder, [_finding(caller, asset_id)])
+        await trigger_queue.queue_discovery_triggers(conn, source, [_finding(caller, asset_id)])
     await relay(api, settings)
 
     rows = await api.pool.fetch("SELECT name, hops FROM job_histories WHERE trigger = 'event'")
-    assert {row["name"] for row in rows} == fitting.keys()
+    assert {row["name"] for row in rows} == matching.keys()
     assert {row["hops"] for row in rows} == {1}
     causes = await api.pool.fetch("SELECT DISTINCT created_by FROM job_histories WHERE trigger = 'event'")
     assert [row["created_by"] for row in causes] == [f"event {event}"]
 
 
-async def test_merge_notes_what_it_found_with_the_run_and_tool_that_found_it(
+async def test_merge_queues_triggers_with_its_run_and_tool(
     pool: Pool, workspace_id: UUID, settings: Settings
 ) -> None:
     run = await dispatched_run(pool, workspace_id, RunShape("dnsprobe"))
@@ -229,7 +227,7 @@ async def test_merge_notes_what_it_found_with_the_run_and_tool_that_found_it(
     assert [tuple(row) for row in rows] == [("ours", "asset.discovered", 1, run.run_id, "a.test")]
 
 
-async def test_trigger_that_is_refused_for_good_says_so_and_lets_go(
+async def test_permanently_rejected_trigger_is_reported_and_discarded(
     api: ApiWorld, caller: Caller, settings: Settings
 ) -> None:
     await save(caller, "scan", on="target.created")
@@ -243,7 +241,7 @@ async def test_trigger_that_is_refused_for_good_says_so_and_lets_go(
     assert await api.pool.fetchval("SELECT count(*) FROM pending_triggers") == 0
 
 
-async def test_trigger_that_fails_in_a_way_nobody_foresaw_is_put_aside_and_holds_up_no_other(
+async def test_crashing_trigger_is_parked_without_blocking_others(
     api: ApiWorld, caller: Caller, settings: Settings
 ) -> None:
     poisonous = await save(caller, "poisonous", on="target.created")
@@ -261,9 +259,9 @@ async def test_trigger_that_fails_in_a_way_nobody_foresaw_is_put_aside_and_holds
 
     assert await api.pool.fetchval("SELECT array_agg(name) FROM job_histories") == ["good"]
     assert [line["kind"] for line in lines if line["event"] == "command_parked"] == ["trigger"] * 3
-    (aside,) = await api.pool.fetch("SELECT attempts, error FROM commands WHERE parked_at IS NOT NULL")
-    assert aside["attempts"] == 3
-    assert aside["error"].startswith("ValueError")
+    (parked,) = await api.pool.fetch("SELECT attempts, error FROM commands WHERE parked_at IS NOT NULL")
+    assert parked["attempts"] == 3
+    assert parked["error"].startswith("ValueError")
     async with api.pool.acquire() as conn:
         assert (await get_bus_status(conn)).commands_parked == 1
 
@@ -280,19 +278,19 @@ def _finding(caller: Caller, asset_id: UUID) -> Envelope:
     )
 
 
-async def test_definitions_of_another_workspace_are_not_there(api: ApiWorld, caller: Caller) -> None:
+async def test_definitions_are_private_to_their_workspace(api: ApiWorld, caller: Caller) -> None:
     definition = await save(caller, "scan")
 
-    async with api.caller("theirs") as theirs:
-        listed = (await theirs.http.get("/v1/definitions")).json()["items"]
-        deleted = await theirs.http.delete(f"/v1/definitions/{definition}")
+    async with api.caller("theirs") as other:
+        listed = (await other.http.get("/v1/definitions")).json()["items"]
+        deleted = await other.http.delete(f"/v1/definitions/{definition}")
 
     assert listed == []
     assert_problem(deleted, 404, "definition.not_found")
     assert len((await caller.http.get("/v1/definitions")).json()["items"]) == 1
 
 
-async def test_definition_saved_again_is_a_new_version_and_faults_are_said_at_once(
+async def test_saving_adds_a_version_only_if_the_definition_is_valid(
     caller: Caller,
 ) -> None:
     await save(caller, "scan")
@@ -300,9 +298,9 @@ async def test_definition_saved_again_is_a_new_version_and_faults_are_said_at_on
 
     (listed,) = (await caller.http.get("/v1/definitions")).json()["items"]
     bad = {"definition": {"name": "bad", "on": "target.abolished", "jobs": {"a": {"run": "nothing"}}}}
-    refused = assert_problem(await caller.http.put("/v1/definitions", json=bad), 422, "definition.invalid")
+    rejected = assert_problem(await caller.http.put("/v1/definitions", json=bad), 422, "definition.invalid")
     builtin = {"definition": {"name": "domain_discovery", "jobs": STEP}}
 
     assert (listed["version"], listed["body"]["on"]) == (2, ["target.created"])
-    assert refused["fields"].keys() == {"on.0.event", "jobs.a.run"}  # type: ignore[attr-defined]
+    assert rejected["fields"].keys() == {"on.0.event", "jobs.a.run"}  # type: ignore[attr-defined]
     assert_problem(await caller.http.put("/v1/definitions", json=builtin), 409, "definition.builtin")

@@ -1,4 +1,4 @@
-"""Profiles of options: checked when saved, laid under a step's own, frozen into the run that begins."""
+"""Validation of config profiles and their use in runs."""
 
 from pathlib import Path
 
@@ -19,7 +19,7 @@ def run_with(profile: str, target: str, **config: object) -> dict[str, object]:
     return {"definition": {"name": "test", "jobs": {"only": step}}, "targets": [target]}
 
 
-async def test_step_has_the_options_of_its_profile_under_its_own_and_keeps_them(
+async def test_run_stores_profile_options_merged_with_step_options(
     api: ApiWorld, caller: Caller, pool: Pool
 ) -> None:
     target = await api.add_target(caller)
@@ -41,7 +41,7 @@ async def test_step_has_the_options_of_its_profile_under_its_own_and_keeps_them(
     assert row["definition"]["jobs"]["only"]["config"] == row["config"]
 
 
-async def test_unknown_profile_is_refused_when_it_is_saved_and_when_it_is_started(
+async def test_definition_with_an_unknown_profile_cannot_be_saved_or_started(
     api: ApiWorld, caller: Caller
 ) -> None:
     target = await api.add_target(caller)
@@ -49,26 +49,26 @@ async def test_unknown_profile_is_refused_when_it_is_saved_and_when_it_is_starte
     body = run_with("gentle", target)
     other_tool = {"name": "test", "jobs": {"only": {"run": "httpx", "config_profile": "gentle"}}}
 
-    fits = await caller.http.put("/v1/definitions", json={"definition": body["definition"]})
-    unfit = await caller.http.put("/v1/definitions", json={"definition": other_tool})
-    async with api.caller("theirs") as theirs:
-        listed = (await theirs.http.get(PATH)).json()["items"]
-        foreign = await theirs.http.delete(f"{PATH}/{saved['id']}")
+    valid = await caller.http.put("/v1/definitions", json={"definition": body["definition"]})
+    invalid = await caller.http.put("/v1/definitions", json={"definition": other_tool})
+    async with api.caller("theirs") as other:
+        listed = (await other.http.get(PATH)).json()["items"]
+        cross_tenant = await other.http.delete(f"{PATH}/{saved['id']}")
     gone = await caller.http.delete(f"{PATH}/{saved['id']}")
-    refused = await caller.http.post("/v1/runs", json=body)
+    rejected = await caller.http.post("/v1/runs", json=body)
 
-    assert fits.status_code == gone.status_code == 200
-    assert_problem(unfit, 422, "config_profile.unknown")
-    problem = assert_problem(refused, 422, "config_profile.unknown")
+    assert valid.status_code == gone.status_code == 200
+    assert_problem(invalid, 422, "config_profile.unknown")
+    problem = assert_problem(rejected, 422, "config_profile.unknown")
     assert list(problem["fields"]) == ["jobs.only.config_profile"]  # type: ignore[call-overload]  # a mapping
     assert listed == []
-    assert_problem(foreign, 404, "config_profile.not_found")
+    assert_problem(cross_tenant, 404, "config_profile.not_found")
 
 
-async def test_profile_is_checked_as_the_options_of_a_step_are(caller: Caller, pool: Pool) -> None:
-    fine = await caller.http.put(PATH, json=PROFILE)
+async def test_profile_options_are_validated_like_step_options(caller: Caller, pool: Pool) -> None:
+    valid = await caller.http.put(PATH, json=PROFILE)
     again = await caller.http.put(PATH, json=PROFILE)
-    unfit = await caller.http.put(PATH, json=PROFILE | {"options": {"rate": "fast", "colour": 1}})
+    invalid = await caller.http.put(PATH, json=PROFILE | {"options": {"rate": "fast", "colour": 1}})
     secret = await caller.http.put(
         PATH, json=PROFILE | {"options": {"headers": {"Cookie": "a=b"}}} | {"tool": "webprobe"}
     )
@@ -77,17 +77,17 @@ async def test_profile_is_checked_as_the_options_of_a_step_are(caller: Caller, p
     )
     unknown = await caller.http.put(PATH, json=PROFILE | {"tool": "nothing"})
 
-    assert fine.json() == again.json()
-    problem = assert_problem(unfit, 422, "config_profile.invalid")
+    assert valid.json() == again.json()
+    problem = assert_problem(invalid, 422, "config_profile.invalid")
     assert set(problem["fields"]) == {"options.rate", "options.colour"}  # type: ignore[call-overload]  # a mapping
     assert_problem(secret, 422, "definition.inline_secret")
     assert_problem(large, 422, "config_profile.too_large")
     assert_problem(unknown, 422, "tool.unknown")
-    acts = await pool.fetch("SELECT data ->> 'action' AS action FROM outbox WHERE data ? 'action'")
-    assert [row["action"] for row in acts] == ["config_profile.save"]
+    actions = await pool.fetch("SELECT data ->> 'action' AS action FROM outbox WHERE data ? 'action'")
+    assert [row["action"] for row in actions] == ["config_profile.save"]
 
 
-async def test_profile_on_the_command_line(api: ApiWorld, caller: Caller, tmp_path: Path) -> None:
+async def test_cli_manages_profiles(api: ApiWorld, caller: Caller, tmp_path: Path) -> None:
     async with served(api.app) as url:
         terminal = Terminal(url, caller.key, tmp_path, api.settings)
         saved = await terminal.run("config-profile", "save", "nuclei", "gentle", "--set", "rate=5", "--json")

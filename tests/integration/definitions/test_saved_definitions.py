@@ -1,4 +1,4 @@
-"""Runs that are started by the name of a saved definition, and the versions of one."""
+"""Versions of saved definitions, and starting runs by definition name."""
 
 import json
 from pathlib import Path
@@ -14,16 +14,14 @@ pytestmark = pytest.mark.integration
 
 
 async def save(caller: Caller, name: str = "look", tool: str = "dnsprobe") -> str:
-    """Saves a definition of one step; returns its id."""
+    """Save a one-step definition and return its id."""
     body = {"definition": {"name": name, "jobs": {"look": {"run": tool}}}}
-    answer = await caller.http.put("/v1/definitions", json=body)
-    assert answer.status_code == 200, answer.text
-    return str(answer.json()["id"])
+    response = await caller.http.put("/v1/definitions", json=body)
+    assert response.status_code == 200, response.text
+    return str(response.json()["id"])
 
 
-async def test_run_by_name_keeps_the_version_that_it_began_with(
-    api: ApiWorld, caller: Caller, pool: Pool
-) -> None:
+async def test_run_keeps_the_version_that_it_started_with(api: ApiWorld, caller: Caller, pool: Pool) -> None:
     definition = await save(caller)
     target = await api.add_target(caller)
     body = {"definition": "look", "targets": [target]}
@@ -44,7 +42,7 @@ async def test_run_by_name_keeps_the_version_that_it_began_with(
     assert frozen["jobs"]["look"]["run"] == "dnsprobe"
 
 
-async def test_versions_are_listed_and_name_who_saved_them(caller: Caller) -> None:
+async def test_versions_are_listed_with_their_author(caller: Caller) -> None:
     definition = await save(caller)
     await save(caller, tool="portprobe")
 
@@ -53,35 +51,31 @@ async def test_versions_are_listed_and_name_who_saved_them(caller: Caller) -> No
     versions = (await caller.http.get(f"{path}/versions")).json()["items"]
 
     assert (shown["version"], shown["body"]["jobs"]["look"]["run"]) == (2, "portprobe")
-    assert [(each["version"], each["body"]["jobs"]["look"]["run"]) for each in versions] == [
+    assert [(item["version"], item["body"]["jobs"]["look"]["run"]) for item in versions] == [
         (2, "portprobe"),
         (1, "dnsprobe"),
     ]
-    assert {each["saved_by"] for each in versions} == {"test"}
+    assert {item["saved_by"] for item in versions} == {"test"}
 
 
-async def test_name_of_another_workspace_or_of_a_deleted_definition_is_unknown(
-    api: ApiWorld, caller: Caller
-) -> None:
+async def test_deleted_or_cross_workspace_definition_is_unknown(api: ApiWorld, caller: Caller) -> None:
     definition = await save(caller)
-    async with api.caller("theirs") as theirs:
-        body = {"definition": "look", "targets": [await api.add_target(theirs)]}
-        foreign = await theirs.http.post("/v1/runs", json=body)
-        hidden = [await theirs.http.get(f"/v1/definitions/{definition}{end}") for end in ("", "/versions")]
+    async with api.caller("theirs") as other:
+        body = {"definition": "look", "targets": [await api.add_target(other)]}
+        cross_tenant = await other.http.post("/v1/runs", json=body)
+        hidden = [await other.http.get(f"/v1/definitions/{definition}{end}") for end in ("", "/versions")]
     await caller.http.delete(f"/v1/definitions/{definition}")
     deleted = await caller.http.post(
         "/v1/runs", json={"definition": "look", "targets": [await api.add_target(caller)]}
     )
 
-    for answer in hidden:
-        assert_problem(answer, 404, "definition.not_found")
-    for answer in (foreign, deleted):
-        assert_problem(answer, 422, "definition.unknown")
+    for response in hidden:
+        assert_problem(response, 404, "definition.not_found")
+    for response in (cross_tenant, deleted):
+        assert_problem(response, 422, "definition.unknown")
 
 
-async def test_run_and_versions_by_name_from_the_command_line(
-    api: ApiWorld, caller: Caller, tmp_path: Path
-) -> None:
+async def test_cli_accepts_definition_names(api: ApiWorld, caller: Caller, tmp_path: Path) -> None:
     await save(caller, "deep look")
     await api.add_target(caller)
 
@@ -92,5 +86,5 @@ async def test_run_and_versions_by_name_from_the_command_line(
         shown = await terminal.run("definition", "show", "deep look", "--json")
 
     assert started.code == 0, started.err
-    assert [each["version"] for each in json.loads(versions.out)["items"]] == [1]
+    assert [item["version"] for item in json.loads(versions.out)["items"]] == [1]
     assert json.loads(shown.out)["body"]["name"] == "deep look"

@@ -236,5 +236,5 @@ async def test_exclusions_are_bounded(pool: Pool, workspace_id: UUID) -> None:
         MAX_EXCLUSIONS,
     )
 
-    with pytest.raises(Conflict, match="500 exclusions already"):
+    with pytest.raises(Conflict, match="exclusion quota of 500"):
         await exclude(pool, NewExclusion(workspace_id, ExclusionKind.PORT, "65000"))

@@ -1,4 +1,4 @@
-"""What people do to runs and jobs over HTTP: written at once, once and audited, or refused by a code."""
+"""Cancelling, reprioritizing, rerunning and pausing through the API."""
 
 from dataclasses import dataclass
 from uuid import UUID, uuid4
@@ -23,24 +23,23 @@ GRAPH = {
 
 
 @dataclass(frozen=True, slots=True)
-class Started:
-    """A run that nothing drives, and a job of its step `a`."""
+class IdleRun:
+    """A run without a workflow, and a job of its step `a`."""
 
     run: str
     job: str
 
 
-async def start(api: ApiWorld, caller: Caller) -> Started:
-    """Starts a run over one target."""
+async def start(api: ApiWorld, caller: Caller) -> IdleRun:
     target = await api.add_target(caller)
-    answer = await caller.http.post("/v1/runs", json={"definition": GRAPH, "targets": [target]})
-    run = str(answer.json()["run_id"])
+    response = await caller.http.post("/v1/runs", json={"definition": GRAPH, "targets": [target]})
+    run = str(response.json()["run_id"])
     jobs = (await caller.http.get("/v1/jobs", params={"run": run, "step": "a"})).json()["items"]
-    return Started(run, jobs[0]["id"])
+    return IdleRun(run, jobs[0]["id"])
 
 
-async def acts(pool: Pool) -> list[str]:
-    """What was audited of people, in order; each with its actor."""
+async def audited_actions(pool: Pool) -> list[str]:
+    """Return the audited actions in order, checking that each has an actor."""
     rows = await pool.fetch(
         """SELECT data ->> 'action' AS action, attributes ->> 'actortype' AS by FROM outbox
            WHERE data ? 'action' ORDER BY id"""
@@ -50,7 +49,7 @@ async def acts(pool: Pool) -> list[str]:
 
 
 async def end_jobs(pool: Pool, run: str, step: str) -> None:
-    """Fails the jobs of a step, as a settle does; only the rows count here."""
+    """Mark a step's jobs as failed without emitting events."""
     await pool.execute(
         """UPDATE jobs SET status = 'failed', completed_at = clock_timestamp(), reason = 'fatal'
            WHERE run_id = $1 AND step_id = $2 AND completed_at IS NULL""",
@@ -59,42 +58,38 @@ async def end_jobs(pool: Pool, run: str, step: str) -> None:
     )
 
 
-async def test_every_action_on_a_thing_of_another_workspace_is_404(
-    api: ApiWorld, caller: Caller, pool: Pool
-) -> None:
-    async with api.caller("theirs") as stranger:
-        theirs = await start(api, stranger)
-        paused = await stranger.http.post(f"/v1/runs/{theirs.run}/pause")
-        begun = await stranger.http.post("/v1/jobs/cancel", json={"tool": "webprobe"})
-    step = f"/v1/runs/{theirs.run}/steps/a"
-    before = await acts(pool)
+async def test_actions_on_another_workspace_return_404(api: ApiWorld, caller: Caller, pool: Pool) -> None:
+    async with api.caller("theirs") as other_tenant:
+        other = await start(api, other_tenant)
+        paused = await other_tenant.http.post(f"/v1/runs/{other.run}/pause")
+        operation = await other_tenant.http.post("/v1/jobs/cancel", json={"tool": "webprobe"})
+    step = f"/v1/runs/{other.run}/steps/a"
+    before = await audited_actions(pool)
 
     for path, body, code in [
-        (f"/v1/jobs/{theirs.job}/cancel", {}, "job.not_found"),
-        (f"/v1/jobs/{theirs.job}/priority", {"priority": "high"}, "job.not_found"),
-        (f"/v1/jobs/{theirs.job}/rerun", {}, "job.not_found"),
-        ("/v1/jobs/cancel", {"run": theirs.run}, "run.not_found"),
+        (f"/v1/jobs/{other.job}/cancel", {}, "job.not_found"),
+        (f"/v1/jobs/{other.job}/priority", {"priority": "high"}, "job.not_found"),
+        (f"/v1/jobs/{other.job}/rerun", {}, "job.not_found"),
+        ("/v1/jobs/cancel", {"run": other.run}, "run.not_found"),
         ("/v1/jobs/cancel", {"target": str(uuid4())}, "target.not_found"),
         (f"{step}/cancel", {}, "run.not_found"),
         (f"{step}/priority", {"priority": "high"}, "run.not_found"),
-        (f"/v1/runs/{theirs.run}/priority", {"priority": "high"}, "run.not_found"),
-        (f"/v1/runs/{theirs.run}/rerun", {}, "run.not_found"),
-        (f"/v1/runs/{theirs.run}/pause", {}, "run.not_found"),
-        (f"/v1/runs/{theirs.run}/resume", {}, "run.not_found"),
-        (f"/v1/operations/{begun.json()['id']}/abort", {}, "operation.not_found"),
+        (f"/v1/runs/{other.run}/priority", {"priority": "high"}, "run.not_found"),
+        (f"/v1/runs/{other.run}/rerun", {}, "run.not_found"),
+        (f"/v1/runs/{other.run}/pause", {}, "run.not_found"),
+        (f"/v1/runs/{other.run}/resume", {}, "run.not_found"),
+        (f"/v1/operations/{operation.json()['id']}/abort", {}, "operation.not_found"),
     ]:
         assert_problem(await caller.http.post(path, json=body), 404, code)
     assert_problem(await caller.http.delete(f"/v1/pauses/{paused.json()['id']}"), 404, "pause.not_found")
-    answer = await caller.http.get(f"/v1/operations/{begun.json()['id']}")
-    assert_problem(answer, 404, "operation.not_found")
+    response = await caller.http.get(f"/v1/operations/{operation.json()['id']}")
+    assert_problem(response, 404, "operation.not_found")
     assert (await caller.http.get("/v1/pauses")).json() == {"items": []}
     assert (await caller.http.get("/v1/operations")).json()["items"] == []
-    assert await acts(pool) == before
+    assert await audited_actions(pool) == before
 
 
-async def test_job_is_cancelled_once_and_only_while_it_has_not_ended(
-    api: ApiWorld, caller: Caller, pool: Pool
-) -> None:
+async def test_job_cancellation_is_idempotent_and_final(api: ApiWorld, caller: Caller, pool: Pool) -> None:
     started = await start(api, caller)
     path = f"/v1/jobs/{started.job}/cancel"
 
@@ -104,7 +99,7 @@ async def test_job_is_cancelled_once_and_only_while_it_has_not_ended(
     assert (first.json()["changed"], again.json()["changed"]) == (True, False)
     job = (await caller.http.get(f"/v1/jobs/{started.job}")).json()
     assert (job["status"], job["reason"]) == ("cancelled", "wrong scope")
-    assert await acts(pool) == ["job.cancel"]
+    assert await audited_actions(pool) == ["job.cancel"]
     assert await pool.fetchval("SELECT nudged_at IS NOT NULL FROM job_histories")
     assert_problem(
         await caller.http.post(f"/v1/jobs/{started.job}/priority", json={"priority": "high"}),
@@ -114,28 +109,28 @@ async def test_job_is_cancelled_once_and_only_while_it_has_not_ended(
 
 
 @pytest.mark.breaks_invariants  # jobs end without their events
-async def test_ended_things_are_refused_with_a_stable_code(api: ApiWorld, caller: Caller, pool: Pool) -> None:
+async def test_invalid_actions_return_stable_error_codes(api: ApiWorld, caller: Caller, pool: Pool) -> None:
     started = await start(api, caller)
     step = f"/v1/runs/{started.run}/steps"
     assert_problem(await caller.http.post(f"/v1/jobs/{started.job}/rerun"), 409, "job.not_final")
     assert_problem(await caller.http.post(f"/v1/runs/{started.run}/rerun"), 409, "run.open")
-    answer = await caller.http.post(f"/v1/runs/{started.run}/rerun", json={"from_step": "a"})
-    assert_problem(answer, 409, "step.open")
-    answer = await caller.http.post(f"/v1/runs/{started.run}/rerun", json={"from_step": "nothing"})
-    assert_problem(answer, 404, "step.not_found")
+    response = await caller.http.post(f"/v1/runs/{started.run}/rerun", json={"from_step": "a"})
+    assert_problem(response, 409, "step.open")
+    response = await caller.http.post(f"/v1/runs/{started.run}/rerun", json={"from_step": "nothing"})
+    assert_problem(response, 404, "step.not_found")
     assert_problem(await caller.http.post(f"{step}/nothing/cancel"), 404, "step.not_found")
     assert_problem(await caller.http.post("/v1/jobs/cancel", json={}), 422, "filter.empty")
-    answer = await caller.http.post("/v1/jobs/cancel", json={"status": "completed"})
-    assert_problem(answer, 422, "request.invalid")
-    answer = await caller.http.post("/v1/pauses", json={"toolset": "nothing"})
-    assert_problem(answer, 422, "toolset.unknown")
+    response = await caller.http.post("/v1/jobs/cancel", json={"status": "completed"})
+    assert_problem(response, 422, "request.invalid")
+    response = await caller.http.post("/v1/pauses", json={"toolset": "nothing"})
+    assert_problem(response, 422, "toolset.unknown")
 
     await end_jobs(pool, started.run, "a")
     await pool.execute("UPDATE run_steps SET status = 'failed', closed_at = now() WHERE step_id = 'a'")
     assert_problem(await caller.http.post(f"/v1/jobs/{started.job}/cancel"), 409, "job.final")
     assert_problem(await caller.http.post(f"{step}/a/cancel"), 409, "step.closed")
-    answer = await caller.http.post(f"{step}/a/priority", json={"priority": "low"})
-    assert_problem(answer, 409, "step.closed")
+    response = await caller.http.post(f"{step}/a/priority", json={"priority": "low"})
+    assert_problem(response, 409, "step.closed")
 
     await caller.http.post(f"/v1/runs/{started.run}/cancel")
     for path, body in [
@@ -148,9 +143,7 @@ async def test_ended_things_are_refused_with_a_stable_code(api: ApiWorld, caller
         assert_problem(await caller.http.post(path, json=body), 409, "run.closed")
 
 
-async def test_priority_goes_to_rows_that_wait_and_to_those_that_are_to_come(
-    api: ApiWorld, caller: Caller, pool: Pool
-) -> None:
+async def test_priority_change_requeues_pending_jobs(api: ApiWorld, caller: Caller, pool: Pool) -> None:
     started = await start(api, caller)
     dispatched = "UPDATE jobs SET dispatch_id = gen_random_uuid() WHERE completed_at IS NULL"
     await pool.execute(dispatched)
@@ -165,12 +158,12 @@ async def test_priority_goes_to_rows_that_wait_and_to_those_that_are_to_come(
     assert [(a.json()["jobs"], a.json()["moved"]) for a in (job, again, step, run)] == [
         (1, 1), (0, 0), (0, 0), (2, 2),
     ]  # fmt: skip
-    assert await acts(pool) == ["job.priority", "step.priority", "run.priority"]
+    assert await audited_actions(pool) == ["job.priority", "step.priority", "run.priority"]
     assert await pool.fetchval("SELECT bool_and(priority IS NULL) FROM run_steps")
     assert await pool.fetchval("SELECT priority FROM job_histories") == 1
 
 
-async def test_cancelled_step_ends_its_jobs_and_no_other(api: ApiWorld, caller: Caller, pool: Pool) -> None:
+async def test_cancelling_a_step_affects_only_its_jobs(api: ApiWorld, caller: Caller, pool: Pool) -> None:
     started = await start(api, caller)
     path = f"/v1/runs/{started.run}/steps/a/cancel"
 
@@ -183,11 +176,11 @@ async def test_cancelled_step_ends_its_jobs_and_no_other(api: ApiWorld, caller: 
         "a": "cancelled", "b": "waiting", "c": "waiting", "side": "running",
     }  # fmt: skip
     assert run["jobs"] == {"cancelled": 1, "pending": 1}
-    assert await acts(pool) == ["step.cancel"]
+    assert await audited_actions(pool) == ["step.cancel"]
     assert await pool.fetchval("SELECT count(*) FROM outbox WHERE type = 'workflow.step.cancelled'") == 1
 
 
-async def test_cancel_by_filter_is_done_once_for_a_key(api: ApiWorld, caller: Caller, pool: Pool) -> None:
+async def test_bulk_cancel_honors_the_idempotency_key(api: ApiWorld, caller: Caller, pool: Pool) -> None:
     await start(api, caller)
     headers = {"Idempotency-Key": "k1"}
 
@@ -205,7 +198,7 @@ async def test_cancel_by_filter_is_done_once_for_a_key(api: ApiWorld, caller: Ca
 
 
 @pytest.mark.breaks_invariants  # jobs end without their events
-async def test_rerun_of_a_job_is_a_new_row_in_its_open_step_else_a_new_run(
+async def test_job_rerun_needs_a_new_run_only_if_its_step_ended(
     api: ApiWorld, caller: Caller, pool: Pool
 ) -> None:
     started = await start(api, caller)
@@ -229,17 +222,17 @@ async def test_rerun_of_a_job_is_a_new_row_in_its_open_step_else_a_new_run(
     await pool.execute("UPDATE run_steps SET status = 'failed', closed_at = now() WHERE step_id = 'a'")
     headers = {"Idempotency-Key": "k1"}
     body = {"follow": True}
-    apart = await caller.http.post(path, json=body, headers=headers)
+    separate = await caller.http.post(path, json=body, headers=headers)
     repeated = await caller.http.post(path, json=body, headers=headers)
 
-    assert apart.json() == repeated.json()
-    run = (await caller.http.get(f"/v1/runs/{apart.json()['run_id']}")).json()
+    assert separate.json() == repeated.json()
+    run = (await caller.http.get(f"/v1/runs/{separate.json()['run_id']}")).json()
     assert (run["rerun_of"], run["trigger"], run["jobs"]) == (started.run, "rerun", {"pending": 1})
     assert [(s["step_id"], s["status"], s["needs"]) for s in run["steps"]] == [
         ("a", "running", []), ("b", "waiting", ["a"]), ("c", "waiting", ["b"]),
     ]  # fmt: skip
     assert await pool.fetchval("SELECT count(*) FROM commands WHERE kind = 'start_run'") == 2
-    assert await acts(pool) == ["job.rerun", "job.rerun"]
+    assert await audited_actions(pool) == ["job.rerun", "job.rerun"]
 
 
 async def test_rerun_from_a_step_keeps_its_scope(api: ApiWorld, caller: Caller, pool: Pool) -> None:
@@ -255,23 +248,23 @@ async def test_rerun_from_a_step_keeps_its_scope(api: ApiWorld, caller: Caller, 
         UUID(part["run_id"]),
     )
     assert [(row["step_id"], row["status"]) for row in steps] == [("b", "running"), ("c", "waiting")]
-    assert steps[0]["scope_as_of"] > scope  # it had never been open
+    assert steps[0]["scope_as_of"] > scope  # The original step never opened.
     of_whole = "SELECT scope_as_of FROM run_steps WHERE run_id = $1 AND step_id = 'a'"
     assert await pool.fetchval(of_whole, UUID(whole["run_id"])) == scope
     assert (await caller.http.get(f"/v1/runs/{whole['run_id']}")).json()["jobs"] == {"pending": 2}
-    assert await acts(pool) == ["run.cancel", "run.rerun", "run.rerun"]
+    assert await audited_actions(pool) == ["run.cancel", "run.rerun", "run.rerun"]
 
 
-async def test_pauses_are_listed_with_who_and_why_until_they_are_lifted(
+async def test_active_pauses_are_listed_with_author_and_reason(
     api: ApiWorld, caller: Caller, pool: Pool
 ) -> None:
     started = await start(api, caller)
     pepper = api.settings.key_pepper.get_secret_value().encode()
     async with pool.acquire() as conn:
         key = await create_key(conn, NewKey("platform", None, [Scope.PLATFORM_ADMIN]), pepper)
-    why = {"reason": "the customer called"}
+    body = {"reason": "the customer called"}
 
-    run = (await caller.http.post(f"/v1/runs/{started.run}/pause", json=why)).json()
+    run = (await caller.http.post(f"/v1/runs/{started.run}/pause", json=body)).json()
     again = (await caller.http.post(f"/v1/runs/{started.run}/pause", json={"reason": "other"})).json()
     tools = (await caller.http.post("/v1/pauses", json={"toolset": "probe"})).json()
     whole = (await caller.http.post("/v1/pauses")).json()
@@ -294,4 +287,7 @@ async def test_pauses_are_listed_with_who_and_why_until_they_are_lifted(
     assert lifted["resumed_by"] == "platform"
     assert resumed.status_code == 202
     assert (await caller.http.get("/v1/pauses")).json() == {"items": []}
-    assert await acts(pool) == ["pause.set"] * 4 + ["pause.lift"] * 2 + ["run.resume"] + ["pause.lift"] * 2
+    assert (
+        await audited_actions(pool)
+        == ["pause.set"] * 4 + ["pause.lift"] * 2 + ["run.resume"] + ["pause.lift"] * 2
+    )

@@ -1,4 +1,4 @@
-"""Attempts, errors and kept results of a job, as an operator reads them."""
+"""The API for a job's attempts, errors and stored results."""
 
 from uuid import UUID
 
@@ -18,37 +18,37 @@ pytestmark = [pytest.mark.integration, pytest.mark.breaks_invariants]  # rows ar
 
 
 async def _staged(host: FakeScanWorker, pool: Pool) -> list[UUID]:
-    """Two jobs of one batch, claimed and staged in one delivery; their ids."""
+    """Claim two jobs, stage their results in one upload and return their ids."""
     run = await dispatched_run(pool, host.workspace_id, RunShape(batches=1, jobs_each=2))
-    answer = await host.claim(run.dispatches[0], "key", 10)
-    said = [(job, FakeResult(records=[{"of": str(job.job_id)}])) for job in answer.jobs]
-    await host.stage(await host.delivery(run.dispatches[0], said))
-    return [job.job_id for job in answer.jobs]
+    response = await host.claim(run.dispatches[0], "key", 10)
+    results = [(job, FakeResult(records=[{"of": str(job.job_id)}])) for job in response.jobs]
+    await host.stage(await host.delivery(run.dispatches[0], results))
+    return [job.job_id for job in response.jobs]
 
 
 @pytest.mark.parametrize("in_bucket", [False, True])
-async def test_result_of_a_batch_is_given_member_by_member(
+async def test_download_contains_only_the_requested_job(
     api: ApiWorld, caller: Caller, pool: Pool, settings: Settings, in_bucket: bool
 ) -> None:
     storage = Storage(StorageConfig(**settings.bucket))
     await storage.ensure_bucket()
     host = await enroll(pool, caller.workspace_id, storage=storage if in_bucket else None)
     for job_id in await _staged(host, pool):
-        answer = await caller.http.get(f"/v1/jobs/{job_id}/result")
+        response = await caller.http.get(f"/v1/jobs/{job_id}/result")
 
-        assert answer.status_code == 200, answer.text
-        assert [orjson.loads(line) for line in answer.content.splitlines()] == [
+        assert response.status_code == 200, response.text
+        assert [orjson.loads(line) for line in response.content.splitlines()] == [
             {"job": str(job_id), "attempt": 1, "records": [{"of": str(job_id)}]}
         ]
         name = f"job-{job_id}-attempt-1.ndjson"
-        assert answer.headers["content-disposition"] == f'attachment; filename="{name}"'
-        assert answer.headers["x-content-type-options"] == "nosniff"
+        assert response.headers["content-disposition"] == f'attachment; filename="{name}"'
+        assert response.headers["x-content-type-options"] == "nosniff"
         assert_problem(
             await caller.http.get(f"/v1/jobs/{job_id}/result", params={"attempt": 2}), 404, "result.gone"
         )
 
 
-async def test_object_that_is_not_the_announced_one_is_not_given(
+async def test_result_with_a_wrong_checksum_is_not_served(
     api: ApiWorld, caller: Caller, pool: Pool, settings: Settings
 ) -> None:
     storage = Storage(StorageConfig(**settings.bucket))
@@ -60,13 +60,11 @@ async def test_object_that_is_not_the_announced_one_is_not_given(
     assert_problem(await caller.http.get(f"/v1/jobs/{job_id}/result"), 409, "result.unreadable")
 
 
-async def test_attempt_says_who_ran_what_without_credentials(
-    api: ApiWorld, caller: Caller, pool: Pool
-) -> None:
+async def test_attempt_shows_worker_and_redacted_arguments(api: ApiWorld, caller: Caller, pool: Pool) -> None:
     host = await enroll(pool, caller.workspace_id)
     run = await dispatched_run(pool, caller.workspace_id)
-    answer = await host.claim(run.dispatches[0], "key", 10)
-    job = answer.jobs[0]
+    response = await host.claim(run.dispatches[0], "key", 10)
+    job = response.jobs[0]
     member = JobOutcome(
         job.job_id,
         job.attempt,
@@ -91,27 +89,25 @@ async def test_attempt_says_who_ran_what_without_credentials(
     assert (attempt["outcome"], attempt["charged"], attempt["result_bytes"]) == (None, False, None)
 
 
-async def test_argument_lists_of_several_members_do_not_fall_into_one_another(
-    caller: Caller, pool: Pool
-) -> None:
+async def test_each_job_of_a_batch_keeps_its_own_arguments(caller: Caller, pool: Pool) -> None:
     host = await enroll(pool, caller.workspace_id)
     run = await dispatched_run(pool, caller.workspace_id, RunShape(batches=1, jobs_each=3))
-    answer = await host.claim(run.dispatches[0], "key", 10)
+    response = await host.claim(run.dispatches[0], "key", 10)
     lists = (["a", "b"], ["c", "d"], None)
     members = [
         JobOutcome(job.job_id, 1, Outcome.FATAL, "x", complete=False, reachable=False, coverage={}, argv=argv)
-        for job, argv in zip(answer.jobs, lists, strict=True)
+        for job, argv in zip(response.jobs, lists, strict=True)
     ]
 
     await host.stage(ResultSubmission(host.worker_id, host.incarnation, run.dispatches[0], members))
 
     rows = await pool.fetch("SELECT job_id, argv FROM job_attempts")
     assert {row["job_id"]: row["argv"] for row in rows} == {
-        job.job_id: argv for job, argv in zip(answer.jobs, lists, strict=True)
+        job.job_id: argv for job, argv in zip(response.jobs, lists, strict=True)
     }
 
 
-async def test_errors_come_with_what_was_found_until_then(api: ApiWorld, caller: Caller, pool: Pool) -> None:
+async def test_errors_include_partial_output(api: ApiWorld, caller: Caller, pool: Pool) -> None:
     await dispatched_run(pool, caller.workspace_id)
     job_id = await pool.fetchval("SELECT id FROM jobs")
     await pool.executemany(
@@ -125,13 +121,13 @@ async def test_errors_come_with_what_was_found_until_then(api: ApiWorld, caller:
 
     items = (await caller.http.get(f"/v1/jobs/{job_id}/errors")).json()["items"]
 
-    assert [(each["attempt"], each["message"], each["partial"]) for each in items] == [
+    assert [(item["attempt"], item["message"], item["partial"]) for item in items] == [
         (2, "cut off", '[{"port":80}]'),
         (1, "no answer", None),
     ]
 
 
-async def test_evidence_of_another_workspace_is_404(api: ApiWorld, caller: Caller, pool: Pool) -> None:
+async def test_job_of_another_workspace_returns_404(api: ApiWorld, caller: Caller, pool: Pool) -> None:
     job_id = (await _staged(await enroll(pool, caller.workspace_id), pool))[0]
 
     async with api.caller("theirs") as other:

@@ -1,4 +1,4 @@
-"""Why a job is pending: the answer follows the rows from one reason to the next."""
+"""The API for pending reasons and the backlog."""
 
 from uuid import UUID, uuid4
 
@@ -22,42 +22,42 @@ ON CONFLICT DO NOTHING
 """
 
 
-async def _why(caller: Caller, job_id: object) -> tuple[str | None, str]:
-    answer = await caller.http.get(f"/v1/jobs/{job_id}/pending-reasons")
-    assert answer.status_code == 200, answer.text
-    found = answer.json()
+async def _explain(caller: Caller, job_id: object) -> tuple[str | None, str]:
+    response = await caller.http.get(f"/v1/jobs/{job_id}/pending-reasons")
+    assert response.status_code == 200, response.text
+    found = response.json()
     explanation = found["explanation"]
     return (explanation["reason"] if explanation else None), found["text"]
 
 
-async def test_reason_of_a_pending_job_follows_its_rows(api: ApiWorld, caller: Caller, pool: Pool) -> None:
+async def test_pending_reason_tracks_state_changes(api: ApiWorld, caller: Caller, pool: Pool) -> None:
     workspace_id = caller.workspace_id
     run = await dispatched_run(pool, workspace_id, RunShape(batches=1, jobs_each=2))
     job_id = await pool.fetchval("SELECT id FROM jobs ORDER BY created_at, id LIMIT 1")
     last_id = await pool.fetchval("SELECT id FROM jobs ORDER BY created_at DESC, id DESC LIMIT 1")
     queue = names.scan_queue(workspace_id, "probe")
 
-    reason, text = await _why(caller, job_id)
+    reason, text = await _explain(caller, job_id)
     assert (reason, text) == ("no_worker", "no live worker for the toolset probe")
 
     await pool.execute(WORKER, workspace_id, b"d" * 32, "draining")
-    assert (await _why(caller, job_id))[1] == "no live worker for the toolset probe (1 draining)"
+    assert (await _explain(caller, job_id))[1] == "no live worker for the toolset probe (1 draining)"
 
     await pool.execute("UPDATE workers SET status = 'online'")
-    reason, text = await _why(caller, job_id)
+    reason, text = await _explain(caller, job_id)
     assert reason == "queued"
     assert text.startswith(f"dispatched; waiting on {queue} since ")
 
     await pool.execute("UPDATE jobs SET dispatch_id = NULL")
-    assert await _why(caller, last_id) == ("in_line", "in line; jobs ahead in its step: 1")
+    assert await _explain(caller, last_id) == ("in_line", "in line; jobs ahead in its step: 1")
 
     await pool.execute("UPDATE jobs SET due_at = clock_timestamp() + interval '1 hour', failures = 2")
-    reason, text = await _why(caller, job_id)
+    reason, text = await _explain(caller, job_id)
     assert reason == "back_off"
     assert text.endswith("after failure 2 of 4")
 
     await pool.execute("UPDATE jobs SET target_id = NULL")
-    assert (await _why(caller, job_id))[0] == "target_deleted"
+    assert (await _explain(caller, job_id))[0] == "target_deleted"
 
     for scope, of_workspace, of_run, expected in (
         ("run", workspace_id, run.run_id, "run_paused"),
@@ -71,13 +71,13 @@ async def test_reason_of_a_pending_job_follows_its_rows(api: ApiWorld, caller: C
             of_workspace,
             of_run,
         )
-        reason, text = await _why(caller, job_id)
+        reason, text = await _explain(caller, job_id)
         assert reason == expected
         assert "by ana" in text
         assert text.endswith(": upgrade")
 
 
-async def test_limit_that_is_used_up_is_the_reason(caller: Caller, pool: Pool) -> None:
+async def test_reached_concurrency_limit_is_reported(caller: Caller, pool: Pool) -> None:
     workspace_id = caller.workspace_id
     run = await dispatched_run(pool, workspace_id, RunShape(batches=2, jobs_each=1))
     host = await enroll(pool, workspace_id)
@@ -87,17 +87,15 @@ async def test_limit_that_is_used_up_is_the_reason(caller: Caller, pool: Pool) -
     (claimed,) = (await host.claim(run.dispatches[0], "key", 1)).jobs
     job_id = await pool.fetchval("SELECT id FROM jobs WHERE status = 'pending'")
 
-    reached = await _why(caller, job_id)
+    reached = await _explain(caller, job_id)
     await pool.execute("UPDATE limits SET max_in_progress = 2 WHERE id = $1", limit_id)
 
     assert claimed.job_id != job_id
     assert reached == ("concurrency_limit", "1 of 1 in progress for the workspace")
-    assert (await _why(caller, job_id))[0] == "queued"
+    assert (await _explain(caller, job_id))[0] == "queued"
 
 
-async def test_job_that_does_not_wait_says_what_became_of_it(
-    api: ApiWorld, caller: Caller, pool: Pool
-) -> None:
+async def test_job_that_is_not_pending_reports_its_status(api: ApiWorld, caller: Caller, pool: Pool) -> None:
     await dispatched_run(pool, caller.workspace_id)
     await pool.execute(WORKER, caller.workspace_id, b"d" * 32, "online")
     job_id = await pool.fetchval(
@@ -105,17 +103,17 @@ async def test_job_that_does_not_wait_says_what_became_of_it(
                            worker_id = (SELECT id FROM workers) RETURNING id"""
     )
 
-    reason, text = await _why(caller, job_id)
+    reason, text = await _explain(caller, job_id)
     assert reason is None
     assert text.startswith("in progress on edge since ")
 
     await pool.execute(
         "UPDATE jobs SET status = 'failed', completed_at = clock_timestamp(), reason = 'budget'"
     )
-    assert (await _why(caller, job_id))[1].endswith("UTC: budget")
+    assert (await _explain(caller, job_id))[1].endswith("UTC: budget")
 
 
-async def test_run_groups_its_jobs_by_what_they_wait_for(api: ApiWorld, caller: Caller, pool: Pool) -> None:
+async def test_run_groups_its_jobs_by_pending_reason(api: ApiWorld, caller: Caller, pool: Pool) -> None:
     target = await api.add_target(caller)
     run_id = await api.start_run(caller, target)
     accepted = (await caller.http.get(f"/v1/runs/{run_id}/pending-reasons")).json()
@@ -125,18 +123,18 @@ async def test_run_groups_its_jobs_by_what_they_wait_for(api: ApiWorld, caller: 
     one = (await caller.http.get(f"/v1/runs/{run_id}/pending-reasons", params={"step": "ports"})).json()
 
     assert accepted["steps"][0]["groups"][0]["explanation"]["reason"] == "run_not_started"
-    told = {
+    groups = {
         step["step_id"]: [(group["jobs"], group["explanation"]["reason"]) for group in step["groups"]]
         for step in found["steps"]
     }
-    assert told == {
+    assert groups == {
         "subdomains": [(1, "no_worker")],
         **{step: [(0, "upstream")] for step in ("ports", "http", "urls", "findings")},
     }
     assert [step["groups"][0]["explanation"]["text"] for step in one["steps"]] == ["waiting for subdomains"]
 
 
-async def test_job_and_run_of_others_are_404(api: ApiWorld, caller: Caller) -> None:
+async def test_job_or_run_of_another_workspace_returns_404(api: ApiWorld, caller: Caller) -> None:
     run_id = await api.start_run(caller, await api.add_target(caller))
     job_id = (await caller.http.get("/v1/jobs")).json()["items"][0]["id"]
 
@@ -150,9 +148,7 @@ async def test_job_and_run_of_others_are_404(api: ApiWorld, caller: Caller) -> N
     assert UUID(run_id)
 
 
-async def test_why_reads_a_job_by_its_id_and_those_of_a_run_by_live_rows(
-    caller: Caller, pool: Pool, settings: Settings
-) -> None:
+async def test_diagnosis_queries_use_indexes(caller: Caller, pool: Pool, settings: Settings) -> None:
     run = await dispatched_run(pool, caller.workspace_id, RunShape(batches=1, jobs_each=2))
     job_id = await pool.fetchval("SELECT id FROM jobs LIMIT 1")
     await pool.execute(
@@ -177,14 +173,12 @@ async def test_why_reads_a_job_by_its_id_and_those_of_a_run_by_live_rows(
         await plan(explain._BATCHES_AHEAD, job_id),
     ]
 
-    assert all("Seq Scan on jobs" not in each for each in plans), plans
+    assert all("Seq Scan on jobs" not in item for item in plans), plans
     assert "jobs_pkey" in plans[0]
     assert "jobs_dispatchable" in plans[2]
 
 
-async def test_what_urgent_jobs_hold_back_is_seen_with_the_time_that_it_has_waited(
-    api: ApiWorld, caller: Caller, pool: Pool
-) -> None:
+async def test_backlog_shows_the_oldest_job_per_priority(api: ApiWorld, caller: Caller, pool: Pool) -> None:
     run = await dispatched_run(pool, caller.workspace_id, RunShape(batches=1, jobs_each=4))
     ids = [
         row["id"] for row in await pool.fetch("SELECT id FROM jobs WHERE run_id = $1 ORDER BY id", run.run_id)
@@ -204,9 +198,9 @@ async def test_what_urgent_jobs_hold_back_is_seen_with_the_time_that_it_has_wait
     async with api.caller("other") as other:
         assert (await other.http.get("/v1/backlog")).json() == {"items": []}
 
-    assert [(each["toolset"], each["priority"], UUID(each["job_id"])) for each in found] == [
+    assert [(item["toolset"], item["priority"], UUID(item["job_id"])) for item in found] == [
         ("probe", "critical", ids[0]),  # dispatched
-        ("probe", "low", ids[3]),  # not yet
+        ("probe", "low", ids[3]),  # not dispatched
         ("probe", "background", ids[1]),
     ]
-    assert [int(each["waited_s"] // 3600) for each in found] == [1, 5, 9]
+    assert [int(item["waited_s"] // 3600) for item in found] == [1, 5, 9]

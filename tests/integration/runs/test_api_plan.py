@@ -1,4 +1,4 @@
-"""A plan of a run: what it says, and that nothing of it stays."""
+"""Dry runs through the API."""
 
 from uuid import uuid4
 
@@ -22,7 +22,7 @@ async def _rows(pool: Pool) -> dict[str, int]:
     return {table: await pool.fetchval(f"SELECT count(*) FROM {table}") for table in tables}  # noqa: S608
 
 
-async def test_plan_says_jobs_queues_slots_and_what_is_missing_and_writes_nothing(
+async def test_plan_reports_jobs_and_workers_without_writing(
     api: ApiWorld, caller: Caller, pool: Pool
 ) -> None:
     targets = [await api.add_target(caller, f"h{number}.lab.test") for number in range(3)]
@@ -48,11 +48,11 @@ async def test_plan_says_jobs_queues_slots_and_what_is_missing_and_writes_nothin
             "slots": 7,
         }
     ]
-    # the names of the targets are assets already; what the first step finds comes on top
+    # The targets are already assets, and the first step may discover more.
     assert (second["step_id"], second["jobs"], second["is_exact"]) == ("ports", 3, False)
 
 
-async def test_plan_is_refused_for_the_reasons_of_a_start(api: ApiWorld, caller: Caller) -> None:
+async def test_plan_is_validated_like_a_start(api: ApiWorld, caller: Caller) -> None:
     target = await api.add_target(caller)
     for body, query, status, code in (
         ({"definition": "domain_discovery", "targets": [str(uuid4())]}, "plan=true", 404, "target.not_found"),

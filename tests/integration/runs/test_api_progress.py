@@ -1,4 +1,4 @@
-"""How far a run is, and the list of runs: filters, orders, and what their statements read."""
+"""Run progress, and filtering and sorting of the run list."""
 
 from datetime import UTC, datetime, timedelta
 from uuid import UUID
@@ -34,7 +34,7 @@ async def _add_jobs(pool: Pool, run_id: str, count: int, ended_s_ago: float) -> 
     )
 
 
-async def test_progress_counts_estimates_and_is_honest(api: ApiWorld, caller: Caller, pool: Pool) -> None:
+async def test_progress_reports_counts_and_estimates(api: ApiWorld, caller: Caller, pool: Pool) -> None:
     run_id = await api.start_run(caller, await api.add_target(caller))
     await pool.execute("UPDATE run_steps SET opened_at = opened_at - interval '10 min' WHERE position = 0")
 
@@ -55,24 +55,22 @@ async def test_progress_counts_estimates_and_is_honest(api: ApiWorld, caller: Ca
         assert_problem(await other.http.get(f"/v1/runs/{run_id}/progress"), 404, "run.not_found")
 
 
-async def test_remembered_tally_equals_a_fresh_one_and_reads_no_old_rows(
-    api: ApiWorld, caller: Caller, pool: Pool
-) -> None:
+async def test_cached_counts_avoid_reading_old_jobs(api: ApiWorld, caller: Caller, pool: Pool) -> None:
     run_id = await api.start_run(caller, await api.add_target(caller))
-    ours = (caller.workspace_id, UUID(run_id))
-    remembered = JobCountCache()
+    run = (caller.workspace_id, UUID(run_id))
+    cache = JobCountCache()
     await _add_jobs(pool, run_id, 20_000, 3_600.0)
     async with pool.acquire() as conn:
-        await remembered.count_jobs(conn, *ours)
-        await _add_jobs(pool, run_id, 30, 61.0)  # older than what is counted anew
+        await cache.count_jobs(conn, *run)
+        await _add_jobs(pool, run_id, 30, 61.0)  # Older than the window that is recounted.
         await _add_jobs(pool, run_id, 40, 5.0)
-        # those that ended unseen before the moment that is remembered are found by the next full count only
-        known = await remembered.count_jobs(conn, *ours)
-        fresh = await JobCountCache().count_jobs(conn, *ours)
+        # Jobs backdated into the cached period are found only by the next full count.
+        cached = await cache.count_jobs(conn, *run)
+        fresh = await JobCountCache().count_jobs(conn, *run)
         await conn.execute("VACUUM ANALYZE jobs")
         rows = await conn.fetch(
             f"EXPLAIN (ANALYZE, COSTS OFF, TIMING OFF) {progress._COUNT_JOBS}",
-            *ours,
+            *run,
             datetime.now(UTC) - timedelta(seconds=60),
             60.0,
         )
@@ -80,15 +78,13 @@ async def test_remembered_tally_equals_a_fresh_one_and_reads_no_old_rows(
 
     key = ("subdomains", JobStatus.COMPLETED)
     assert fresh.jobs[key] == 20_070
-    assert known.jobs[key] in (20_040, 20_070)
-    assert known.recent == fresh.recent == {"subdomains": 40}
+    assert cached.jobs[key] in (20_040, 20_070)
+    assert cached.recent == fresh.recent == {"subdomains": 40}
     assert "jobs_ended" in plan
     assert "Seq Scan" not in plan
 
 
-async def test_runs_are_filtered_and_sorted_as_a_console_needs(
-    api: ApiWorld, caller: Caller, pool: Pool
-) -> None:
+async def test_runs_can_be_filtered_and_sorted(api: ApiWorld, caller: Caller, pool: Pool) -> None:
     target = await api.add_target(caller)
     ids = [await api.start_run(caller, target) for _ in range(3)]
     for run_id, name, kind, by, days in (
@@ -107,25 +103,25 @@ async def test_runs_are_filtered_and_sorted_as_a_console_needs(
             days,
         )
 
-    async def found(query: str) -> list[int]:
-        answer = await caller.http.get(f"/v1/runs{query}")
-        assert answer.status_code == 200, answer.text
-        return [ids.index(row["id"]) for row in answer.json()["items"]]
+    async def list_runs(query: str) -> list[int]:
+        response = await caller.http.get(f"/v1/runs{query}")
+        assert response.status_code == 200, response.text
+        return [ids.index(row["id"]) for row in response.json()["items"]]
 
-    assert await found("") == [0, 1, 2]  # the newest first
-    assert await found("?sort=created_at") == [2, 1, 0]
-    assert await found("?sort=name") in ([1, 0, 2], [1, 2, 0])  # as the database's collation has it
-    assert await found("?sort=-started_by") == [1, 0, 2]
-    assert await found("?name=WEEKLY") == [0, 2]
-    assert await found("?name=100%25") == [1]
-    assert await found("?kind=workflow&started_by=ana&until=2026-01-03T00:00:00Z") == [2]
-    assert await found("?since=2026-01-03T00:00:00%2B00:00") == [0, 1]
-    assert await found("?limit=2&sort=status") == [2, 1]
+    assert await list_runs("") == [0, 1, 2]  # the newest first
+    assert await list_runs("?sort=created_at") == [2, 1, 0]
+    assert await list_runs("?sort=name") in ([1, 0, 2], [1, 2, 0])  # depends on the collation
+    assert await list_runs("?sort=-started_by") == [1, 0, 2]
+    assert await list_runs("?name=WEEKLY") == [0, 2]
+    assert await list_runs("?name=100%25") == [1]
+    assert await list_runs("?kind=workflow&started_by=ana&until=2026-01-03T00:00:00Z") == [2]
+    assert await list_runs("?since=2026-01-03T00:00:00%2B00:00") == [0, 1]
+    assert await list_runs("?limit=2&sort=status") == [2, 1]
     for query in ("?since=2026-01-03T00:00:00", "?since=0001-01-01T00:00:00%2B14:00", "?name=a%00", "?by=x"):
         assert_problem(await caller.http.get(f"/v1/runs{query}"), 422, "request.invalid")
 
 
-async def test_list_of_runs_reads_them_in_the_order_of_its_index(
+async def test_run_list_uses_its_index_without_sorting(
     caller: Caller, pool: Pool, settings: Settings
 ) -> None:
     await pool.execute(
@@ -138,11 +134,13 @@ async def test_list_of_runs_reads_them_in_the_order_of_its_index(
     owner = await asyncpg.connect(settings.database_url)
     await owner.execute("ANALYZE job_histories")
     await owner.close()
-    wanted = RunFilter(
+    combined = RunFilter(
         [RunStatus.ACCEPTED], "workflow", "n", since=LONG_AGO, until=LONG_AGO + timedelta(days=2)
     )
-    for each in (RunFilter(), wanted):
-        statement = select_runs(caller.workspace_id, each).order_by(desc("created_at"), desc("id")).limit(51)
+    for filters in (RunFilter(), combined):
+        statement = (
+            select_runs(caller.workspace_id, filters).order_by(desc("created_at"), desc("id")).limit(51)
+        )
         async with pool.acquire() as conn:
             plan = await explain(conn, statement)
 

@@ -1,4 +1,4 @@
-"""Runs: what is written when one is accepted, once per Idempotency-Key, and what is refused."""
+"""Starting, listing and cancelling runs through the API."""
 
 import asyncio
 from uuid import UUID, uuid4
@@ -35,17 +35,15 @@ def _discovery(target: str, **more: object) -> dict[str, object]:
     return {"definition": "domain_discovery", "targets": [target], **more}
 
 
-async def test_accepted_run_is_rows_at_once_with_temporal_away(
-    api: ApiWorld, caller: Caller, pool: Pool
-) -> None:
+async def test_run_is_stored_while_temporal_is_unavailable(api: ApiWorld, caller: Caller, pool: Pool) -> None:
     target = await api.add_target(caller)
 
-    answer = await caller.http.post("/v1/runs", json=_discovery(target, name="weekly", priority="high"))
+    response = await caller.http.post("/v1/runs", json=_discovery(target, name="weekly", priority="high"))
 
-    assert answer.status_code == 202
-    assert answer.json()["status"] == "accepted"
-    run_id = answer.json()["run_id"]
-    assert answer.headers["location"] == f"/v1/runs/{run_id}"
+    assert response.status_code == 202
+    assert response.json()["status"] == "accepted"
+    run_id = response.json()["run_id"]
+    assert response.headers["location"] == f"/v1/runs/{run_id}"
     command = await pool.fetchrow("SELECT * FROM commands WHERE kind = 'start_run' AND done_at IS NULL")
     assert command is not None
     assert command["workflow_id"] == f"run/{run_id}"
@@ -60,21 +58,19 @@ async def test_accepted_run_is_rows_at_once_with_temporal_away(
     assert run["steps"][1]["needs"] == ["subdomains"]
 
 
-async def test_options_are_frozen_with_the_step(api: ApiWorld, caller: Caller, pool: Pool) -> None:
+async def test_merged_options_are_stored_with_each_step(api: ApiWorld, caller: Caller, pool: Pool) -> None:
     target = await api.add_target(caller)
     config = {"*": {"resolver": "127.7.0.1:5300"}, "subdomains": {"wordlist": ["a"]}}
 
-    answer = await caller.http.post("/v1/runs", json=_discovery(target, config=config))
+    response = await caller.http.post("/v1/runs", json=_discovery(target, config=config))
 
-    assert answer.status_code == 202
+    assert response.status_code == 202
     rows = await pool.fetch("SELECT step_id, config FROM run_steps ORDER BY position")
     assert rows[0]["config"] == {"resolver": "127.7.0.1:5300", "wordlist": ["a"]}
     assert all(row["config"] == {"resolver": "127.7.0.1:5300"} for row in rows[1:])
 
 
-async def test_bad_run_is_refused_with_its_reason_and_leaves_nothing(
-    api: ApiWorld, caller: Caller, pool: Pool
-) -> None:
+async def test_invalid_run_is_rejected_without_writing(api: ApiWorld, caller: Caller, pool: Pool) -> None:
     target = await api.add_target(caller)
     unknown_tool = {"name": "x", "jobs": {"a": {"run": "nmap5000"}}}
     before = await _rows(pool)
@@ -102,7 +98,7 @@ async def test_bad_run_is_refused_with_its_reason_and_leaves_nothing(
     assert await _rows(pool) == before
 
 
-async def test_all_faults_of_a_definition_are_told_at_once(api: ApiWorld, caller: Caller) -> None:
+async def test_all_definition_errors_are_reported_at_once(api: ApiWorld, caller: Caller) -> None:
     target = await api.add_target(caller)
     definition = {
         "name": "",
@@ -110,23 +106,25 @@ async def test_all_faults_of_a_definition_are_told_at_once(api: ApiWorld, caller
         "x": 1,
     }
 
-    answer = await caller.http.post("/v1/runs", json=_discovery(target) | {"definition": definition})
+    response = await caller.http.post("/v1/runs", json=_discovery(target) | {"definition": definition})
 
-    fields = assert_problem(answer, 422, "definition.invalid")["fields"]
+    fields = assert_problem(response, 422, "definition.invalid")["fields"]
     assert isinstance(fields, dict)
     assert {"name", "x", "jobs.a.run", "jobs.a.tolerance", "jobs.b.run", "jobs.b.needs"} <= fields.keys()
 
 
-async def test_unknown_target_is_404_and_leaves_nothing(caller: Caller, pool: Pool) -> None:
+async def test_unknown_target_returns_404_without_writing(caller: Caller, pool: Pool) -> None:
     before = await _rows(pool)
 
-    answer = await caller.http.post("/v1/runs", json=_discovery(str(uuid4())))
+    response = await caller.http.post("/v1/runs", json=_discovery(str(uuid4())))
 
-    assert_problem(answer, 404, "target.not_found")
+    assert_problem(response, 404, "target.not_found")
     assert await _rows(pool) == before
 
 
-async def test_same_idempotency_key_and_body_is_one_run(api: ApiWorld, caller: Caller, pool: Pool) -> None:
+async def test_repeated_request_with_idempotency_key_creates_one_run(
+    api: ApiWorld, caller: Caller, pool: Pool
+) -> None:
     target = await api.add_target(caller)
     headers = {"Idempotency-Key": "monday"}
     reordered = dict(reversed(_discovery(target, config={}).items()))
@@ -145,21 +143,21 @@ async def test_same_idempotency_key_with_another_body_is_422(api: ApiWorld, call
     headers = {"Idempotency-Key": "monday"}
     await caller.http.post("/v1/runs", json=_discovery(target), headers=headers)
 
-    answer = await caller.http.post("/v1/runs", json=_discovery(target, name="other"), headers=headers)
+    response = await caller.http.post("/v1/runs", json=_discovery(target, name="other"), headers=headers)
 
-    assert_problem(answer, 422, "idempotency.body_mismatch")
+    assert_problem(response, 422, "idempotency.body_mismatch")
 
 
 async def test_refused_request_does_not_use_up_its_idempotency_key(api: ApiWorld, caller: Caller) -> None:
     target = await api.add_target(caller)
     headers = {"Idempotency-Key": "monday"}
-    refused = await caller.http.post("/v1/runs", json=_discovery(str(uuid4())), headers=headers)
-    assert refused.status_code == 404
+    rejected = await caller.http.post("/v1/runs", json=_discovery(str(uuid4())), headers=headers)
+    assert rejected.status_code == 404
 
     assert (await caller.http.post("/v1/runs", json=_discovery(target), headers=headers)).status_code == 202
 
 
-async def test_idempotency_key_is_good_for_a_day_and_for_one_workspace(
+async def test_idempotency_key_is_scoped_to_one_day_and_workspace(
     api: ApiWorld, caller: Caller, pool: Pool
 ) -> None:
     target = await api.add_target(caller)
@@ -168,15 +166,15 @@ async def test_idempotency_key_is_good_for_a_day_and_for_one_workspace(
 
     async with api.caller("theirs") as other:
         their_target = await api.add_target(other)
-        theirs = await other.http.post("/v1/runs", json=_discovery(their_target), headers=headers)
+        other_tenant = await other.http.post("/v1/runs", json=_discovery(their_target), headers=headers)
     await pool.execute("UPDATE idempotency_keys SET created_at = created_at - interval '25 hours'")
     later = await caller.http.post("/v1/runs", json=_discovery(target, name="other"), headers=headers)
 
-    assert theirs.status_code == later.status_code == 202
-    assert len({answer.json()["run_id"] for answer in (first, theirs, later)}) == 3
+    assert other_tenant.status_code == later.status_code == 202
+    assert len({response.json()["run_id"] for response in (first, other_tenant, later)}) == 3
 
 
-async def test_request_in_flight_answers_409_with_retry_after(
+async def test_request_in_flight_returns_409_with_retry_after(
     api: ApiWorld, caller: Caller, pool: Pool
 ) -> None:
     target = await api.add_target(caller)
@@ -185,19 +183,21 @@ async def test_request_in_flight_answers_409_with_retry_after(
     async with pool.acquire() as conn, conn.transaction():
         await idempotency.begin(conn, request)
         headers = {"Idempotency-Key": "monday"}
-        answer = await caller.http.post("/v1/runs", json=_discovery(target), headers=headers)
+        response = await caller.http.post("/v1/runs", json=_discovery(target), headers=headers)
 
-    assert_problem(answer, 409, "idempotency.in_flight")
-    assert answer.headers["retry-after"] == "1"
+    assert_problem(response, 409, "idempotency.in_flight")
+    assert response.headers["retry-after"] == "1"
 
 
-async def test_twenty_same_requests_at_once_are_one_run(api: ApiWorld, caller: Caller, pool: Pool) -> None:
+async def test_concurrent_identical_requests_create_one_run(
+    api: ApiWorld, caller: Caller, pool: Pool
+) -> None:
     target = await api.add_target(caller)
     headers = {"Idempotency-Key": "monday"}
 
     async def send() -> int:
-        answer = await caller.http.post("/v1/runs", json=_discovery(target), headers=headers)
-        return answer.status_code
+        response = await caller.http.post("/v1/runs", json=_discovery(target), headers=headers)
+        return response.status_code
 
     statuses = await asyncio.gather(*(send() for _ in range(20)))
 
@@ -207,15 +207,17 @@ async def test_twenty_same_requests_at_once_are_one_run(api: ApiWorld, caller: C
 
 
 @pytest.mark.parametrize("key", ["", " ", "x" * 201, "a b", "ä"])
-async def test_strange_idempotency_key_is_refused(caller: Caller, key: str) -> None:
+async def test_malformed_idempotency_key_is_rejected(caller: Caller, key: str) -> None:
     headers = [(b"Idempotency-Key", key.encode())]
 
-    answer = await caller.http.post("/v1/runs", json=_discovery(str(uuid4())), headers=headers)
+    response = await caller.http.post("/v1/runs", json=_discovery(str(uuid4())), headers=headers)
 
-    assert_problem(answer, 422, "request.invalid")
+    assert_problem(response, 422, "request.invalid")
 
 
-async def test_cancel_is_final_at_once_and_may_be_repeated(api: ApiWorld, caller: Caller, pool: Pool) -> None:
+async def test_run_cancellation_is_immediate_and_idempotent(
+    api: ApiWorld, caller: Caller, pool: Pool
+) -> None:
     run_id = await api.start_run(caller, await api.add_target(caller))
 
     first = await caller.http.post(f"/v1/runs/{run_id}/cancel", json={"reason": "wrong target"})
@@ -228,18 +230,18 @@ async def test_cancel_is_final_at_once_and_may_be_repeated(api: ApiWorld, caller
     assert await pool.fetchval("SELECT count(*) FROM outbox WHERE type = 'workflow.run.cancelled'") == 1
 
 
-async def test_resume_writes_a_start_and_a_closed_run_refuses_it(
+async def test_resume_queues_a_workflow_start_only_for_an_open_run(
     api: ApiWorld, caller: Caller, pool: Pool
 ) -> None:
     run_id = await api.start_run(caller, await api.add_target(caller))
 
-    answer = await caller.http.post(f"/v1/runs/{run_id}/resume")
+    response = await caller.http.post(f"/v1/runs/{run_id}/resume")
     await caller.http.post(f"/v1/runs/{run_id}/cancel")
-    refused = await caller.http.post(f"/v1/runs/{run_id}/resume")
+    rejected = await caller.http.post(f"/v1/runs/{run_id}/resume")
 
-    assert (answer.status_code, answer.json()["run_id"]) == (202, run_id)
+    assert (response.status_code, response.json()["run_id"]) == (202, run_id)
     assert await pool.fetchval("SELECT count(*) FROM commands WHERE kind = 'start_run'") == 2
-    assert_problem(refused, 409, "run.closed")
+    assert_problem(rejected, 409, "run.closed")
 
 
 async def test_lists_filter_by_status_run_step_and_tool(api: ApiWorld, caller: Caller) -> None:

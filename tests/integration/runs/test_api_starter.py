@@ -1,4 +1,4 @@
-"""The immediate start of a run's workflow: with Temporal there, it waits for no relay."""
+"""The API starts a run's workflow without waiting for the command relay."""
 
 import pytest
 from temporalio.client import Client
@@ -12,21 +12,21 @@ from tests.support.waiting import until
 pytestmark = [pytest.mark.integration, pytest.mark.api_with_temporal]
 
 
-async def _started(pool: Pool) -> None:
-    """Waits until no command to start a run is open."""
+async def _wait_until_started(pool: Pool) -> None:
+    """Wait until all start commands are done."""
 
-    async def is_told() -> bool:
+    async def is_done() -> bool:
         return not await pool.fetchval("SELECT count(*) FROM commands WHERE done_at IS NULL")
 
-    await until(is_told)
+    await until(is_done)
 
 
-async def test_accepted_run_has_its_workflow_and_a_done_command(
+async def test_api_starts_the_workflow_and_completes_the_command(
     api: ApiWorld, caller: Caller, pool: Pool, settings: Settings
 ) -> None:
     run_id = await api.start_run(caller, await api.add_target(caller))
 
-    await _started(pool)
+    await _wait_until_started(pool)
     client = await Client.connect(settings.temporal_address)
     handle = client.get_workflow_handle(f"run/{run_id}")
     try:
@@ -36,21 +36,21 @@ async def test_accepted_run_has_its_workflow_and_a_done_command(
         assert attributes[names.SA_RUN_STATUS] == ["accepted"]
         assert description.task_queue == names.CORE_QUEUE
     finally:
-        await handle.terminate("end of the test: no worker of another test shall find it")
+        await handle.terminate("Hide the workflow from the workers of other tests.")
 
 
-async def test_repeated_request_starts_nothing_anew(
+async def test_repeated_request_does_not_start_the_workflow_again(
     api: ApiWorld, caller: Caller, pool: Pool, settings: Settings
 ) -> None:
     target = await api.add_target(caller)
     body = {"definition": "domain_discovery", "targets": [target]}
     headers = {"Idempotency-Key": "once"}
 
-    answers = [await caller.http.post("/v1/runs", json=body, headers=headers) for _ in range(2)]
+    responses = [await caller.http.post("/v1/runs", json=body, headers=headers) for _ in range(2)]
 
-    assert answers[0].json() == answers[1].json()
-    await _started(pool)
+    assert responses[0].json() == responses[1].json()
+    await _wait_until_started(pool)
     client = await Client.connect(settings.temporal_address)
-    handle = client.get_workflow_handle(f"run/{answers[0].json()['run_id']}")
+    handle = client.get_workflow_handle(f"run/{responses[0].json()['run_id']}")
     await handle.terminate("end of the test")
     assert await pool.fetchval("SELECT count(*) FROM commands") == 1

@@ -1,4 +1,4 @@
-"""Cancel of many jobs by a filter: in portions, each row once, one event each, whoever dies in the middle."""
+"""Bulk cancellation by filter, which updates each job and emits its event exactly once."""
 
 import asyncio
 import re
@@ -31,7 +31,7 @@ from tests.support.waiting import until
 
 pytestmark = pytest.mark.integration
 
-MANY = 100_000
+JOB_COUNT = 100_000
 
 _COUNT_TOUCHES = """
 CREATE TABLE touches (id uuid);
@@ -42,94 +42,93 @@ CREATE TRIGGER count_touch AFTER UPDATE ON jobs FOR EACH ROW EXECUTE FUNCTION co
 """
 
 
-_LISTENS = """
+_IS_LISTENING = """
 SELECT EXISTS (SELECT FROM pg_stat_activity
                WHERE datname = current_database() AND query LIKE 'LISTEN%operations%')
 """
-_WAITS = """
+_IS_BLOCKED = """
 SELECT EXISTS (SELECT FROM pg_stat_activity
                WHERE datname = current_database() AND wait_event_type = 'Lock')
 """
 
 
-async def attempts_read(pool: Pool, dispatch_ids: list[UUID]) -> list[finalization.OpenAttempt]:
-    """Attempts as a settle reads them."""
+async def list_open_attempts(pool: Pool, dispatch_ids: list[UUID]) -> list[finalization.OpenAttempt]:
     async with pool.acquire() as conn:
         return await finalization.list_open_attempts(conn, dispatch_ids)
 
 
 async def as_owner(database: Database, sql: str) -> None:
-    """Runs statements that only the owner of the schema may run."""
+    """Run SQL as the schema owner."""
     conn = await asyncpg.connect(database.owner)
     await conn.execute(sql)
     await conn.close()
 
 
-async def begin(pool: Pool, workspace_id: UUID, which: CancelFilter) -> cancel.OperationRow:
-    """Begins a cancel, as a request does."""
+async def begin(pool: Pool, workspace_id: UUID, filters: CancelFilter) -> cancel.OperationRow:
+    """Begin a bulk cancellation in its own transaction."""
     audit = AuditContext(Actor("key", "api_key"), "ops", "wrong scope")
     async with pool.acquire() as conn, conn.transaction():
-        return await begin_cancel(conn, workspace_id, which, audit)
+        return await begin_cancel(conn, workspace_id, filters, audit)
 
 
 @pytest.mark.slow
-async def test_cancel_of_100000_jobs_by_filter_writes_one_event_each_and_touches_each_row_once(
+async def test_100000_jobs_are_each_cancelled_exactly_once(
     pool: Pool, workspace_id: UUID, database: Database
 ) -> None:
-    run_id = await run_of(pool, workspace_id, MANY)
+    run_id = await run_of(pool, workspace_id, JOB_COUNT)
     await pool.execute("ANALYZE jobs")
     await as_owner(database, _COUNT_TOUCHES)
 
-    begun = await begin(pool, workspace_id, CancelFilter(run_id=run_id))
-    assert (begun.changed, begun.finished_at) == (cancel.CHUNK_SIZE, None)
+    operation = await begin(pool, workspace_id, CancelFilter(run_id=run_id))
+    assert (operation.changed, operation.finished_at) == (cancel.CHUNK_SIZE, None)
     await add_jobs(pool, workspace_id, run_id, 3)
 
-    async with pool.acquire() as conn:  # whoever carries it on dies before the commit
-        dying = conn.transaction()
-        await dying.start()
+    async with pool.acquire() as conn:  # Simulate a crash before the commit.
+        transaction = conn.transaction()
+        await transaction.start()
         await advance(conn)
-        await dying.rollback()
+        await transaction.rollback()
     chunks = await asyncio.gather(*(advance_operations(pool, asyncio.Event()) for _ in range(2)))
 
     row = await pool.fetchrow("SELECT matched, changed, finished_at FROM operations")
     assert row is not None
-    assert (row["matched"], row["changed"]) == (MANY, MANY)
+    assert (row["matched"], row["changed"]) == (JOB_COUNT, JOB_COUNT)
     assert row["finished_at"] is not None
-    assert sum(chunks) == MANY // cancel.CHUNK_SIZE
+    assert sum(chunks) == JOB_COUNT // cancel.CHUNK_SIZE
     statuses = await pool.fetch("SELECT status, count(*) FROM jobs GROUP BY status")
-    assert dict(map(tuple, statuses)) == {"cancelled": MANY, "pending": 3}
-    assert await pool.fetchval("SELECT count(*) FROM touches") == MANY
+    assert dict(map(tuple, statuses)) == {"cancelled": JOB_COUNT, "pending": 3}
+    assert await pool.fetchval("SELECT count(*) FROM touches") == JOB_COUNT
     events = """SELECT count(*), count(DISTINCT subject), bool_and(attributes ->> 'cause' = 'operation'),
                        bool_and(attributes ->> 'actorid' = 'key') FROM outbox WHERE type = 'job.cancelled'"""
-    assert tuple(await pool.fetchrow(events) or ()) == (MANY, MANY, True, True)
+    assert tuple(await pool.fetchrow(events) or ()) == (JOB_COUNT, JOB_COUNT, True, True)
     assert await pool.fetchval("SELECT count(*) FROM commands WHERE kind = 'nudge'") == 1
 
 
-async def test_operation_goes_on_in_the_lanes_as_soon_as_it_is_written(
+async def test_background_task_picks_up_a_new_operation(
     pool: Pool, workspace_id: UUID, settings: Settings, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     monkeypatch.setattr(cancel, "CHUNK_SIZE", 2)
     stop = asyncio.Event()
     lane = asyncio.create_task(run_operations(pool, stop))
-    await until(lambda: pool.fetchval(_LISTENS))
+    await until(lambda: pool.fetchval(_IS_LISTENING))
     run_id = await run_of(pool, workspace_id, 7)
 
-    begun = await begin(pool, workspace_id, CancelFilter(run_id=run_id))
+    operation = await begin(pool, workspace_id, CancelFilter(run_id=run_id))
 
-    assert begun.finished_at is None
+    assert operation.finished_at is None
     await until(lambda: pool.fetchval("SELECT finished_at IS NOT NULL FROM operations"))
     assert await pool.fetchval("SELECT changed FROM operations") == 7
     stop.set()
     await lane
 
 
-async def test_cancel_that_meets_a_verdict_waits_for_it_and_is_refused(
+async def test_cancel_is_rejected_after_waiting_for_a_concurrent_finalization(
     pool: Pool, workspace_id: UUID
 ) -> None:
     run = await dispatched_run(pool, workspace_id)
     host = await enroll(pool, workspace_id)
     (job,) = (await host.claim(run.dispatches[0], "key", 1)).jobs
-    (attempt,) = await attempts_read(pool, run.dispatches)
+    (attempt,) = await list_open_attempts(pool, run.dispatches)
 
     async def cancel_it() -> bool:
         async with pool.acquire() as conn, conn.transaction():
@@ -138,7 +137,7 @@ async def test_cancel_that_meets_a_verdict_waits_for_it_and_is_refused(
     async with pool.acquire() as conn, conn.transaction():
         await finalization.lock_attempts(conn, [attempt])
         cancelling = asyncio.create_task(cancel_it())
-        await until(lambda: pool.fetchval(_WAITS))
+        await until(lambda: pool.fetchval(_IS_BLOCKED))
         decision = finalization.decide(attempt, Outcome.FATAL, "no")
         await finalization.write_decisions(conn, [decision])
         await outbox.insert(conn, build_job_events([decision], datetime.now(UTC)))
@@ -149,9 +148,7 @@ async def test_cancel_that_meets_a_verdict_waits_for_it_and_is_refused(
     assert await pool.fetchval("SELECT status FROM jobs") == "failed"
 
 
-async def test_filter_is_frozen_names_only_what_fits_and_ends_at_once_when_little_does(
-    pool: Pool, workspace_id: UUID
-) -> None:
+async def test_small_operation_cancels_matching_jobs_immediately(pool: Pool, workspace_id: UUID) -> None:
     mine, other = [await run_of(pool, workspace_id, 5) for _ in range(2)]
 
     done = await begin(pool, workspace_id, CancelFilter(run_id=mine, tool_id="noop", status="pending"))
@@ -165,34 +162,34 @@ async def test_filter_is_frozen_names_only_what_fits_and_ends_at_once_when_littl
     )
 
 
-async def test_empty_filter_and_foreign_things_are_refused(pool: Pool, workspace_id: UUID) -> None:
-    stranger = await insert_workspace(pool, "other")
+async def test_empty_or_cross_workspace_filter_is_rejected(pool: Pool, workspace_id: UUID) -> None:
+    other_tenant = await insert_workspace(pool, "other")
     run_id = await run_of(pool, workspace_id, 1)
 
     with pytest.raises(Invalid) as empty:
         await begin(pool, workspace_id, CancelFilter())
-    with pytest.raises(NotFound) as foreign:
-        await begin(pool, stranger, CancelFilter(run_id=run_id))
+    with pytest.raises(NotFound) as cross_tenant:
+        await begin(pool, other_tenant, CancelFilter(run_id=run_id))
 
-    assert (empty.value.code, foreign.value.code) == ("filter.empty", "run.not_found")
+    assert (empty.value.code, cross_tenant.value.code) == ("filter.empty", "run.not_found")
     assert await pool.fetchval("SELECT count(*) FROM jobs WHERE status = 'pending'") == 1
 
 
-async def test_aborted_operation_leaves_the_rest(
+async def test_aborted_operation_leaves_remaining_jobs_pending(
     pool: Pool, workspace_id: UUID, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     monkeypatch.setattr(cancel, "CHUNK_SIZE", 2)
     run_id = await run_of(pool, workspace_id, 5)
-    begun = await begin(pool, workspace_id, CancelFilter(run_id=run_id))
-    operation_id = begun.id
+    operation = await begin(pool, workspace_id, CancelFilter(run_id=run_id))
+    operation_id = operation.id
 
     async with pool.acquire() as conn, conn.transaction():
         first = await abort(conn, workspace_id, operation_id, AuditContext())
         again = await abort(conn, workspace_id, operation_id, AuditContext())
 
     assert first == again
-    told = "SELECT count(*) FROM outbox WHERE data ->> 'action' = 'jobs.cancel.abort'"
-    assert await pool.fetchval(told) == 1
+    abort_events = "SELECT count(*) FROM outbox WHERE data ->> 'action' = 'jobs.cancel.abort'"
+    assert await pool.fetchval(abort_events) == 1
     assert await advance_operations(pool, asyncio.Event()) == 0
     assert await pool.fetchval("SELECT count(*) FROM jobs WHERE status = 'pending'") == 3
     done = await begin(pool, workspace_id, CancelFilter(step_id="a"))
@@ -204,7 +201,7 @@ async def test_aborted_operation_leaves_the_rest(
 
 
 @pytest.mark.breaks_invariants  # rows are written without their events
-async def test_acts_do_not_read_finished_jobs(pool: Pool, workspace_id: UUID) -> None:
+async def test_cancel_and_priority_queries_do_not_read_finished_jobs(pool: Pool, workspace_id: UUID) -> None:
     run_id = await run_of(pool, workspace_id, 100)
     await pool.execute(
         """INSERT INTO jobs (workspace_id, run_id, step_id, tool_id, toolset, category, subject_id, spec,

@@ -1,4 +1,4 @@
-"""A cancel of many jobs of a run or step: final at once, the jobs follow in portions, each with one event."""
+"""Cancellation of runs and steps that have more jobs than fit in one chunk."""
 
 import asyncio
 from datetime import UTC, datetime
@@ -32,39 +32,38 @@ from tests.support.scanner.scan_host import enroll
 pytestmark = pytest.mark.integration
 
 CHUNK: Final = 2
-ACT: Final = AuditContext(Actor("key", "api_key"), "ops", "wrong scope")
-TOLD: Final = """
+AUDIT: Final = AuditContext(Actor("key", "api_key"), "ops", "wrong scope")
+CANCEL_EVENTS: Final = """
 SELECT count(*), count(DISTINCT subject), bool_and(attributes ->> 'cause' = $1),
        bool_and(attributes ->> 'actorid' = 'key'), bool_and(data ->> 'reason' = 'wrong scope')
 FROM outbox WHERE type = 'job.cancelled'
 """
 STATES: Final = "SELECT status, count(*) FROM jobs GROUP BY status"
-PENDING_IN: Final = "SELECT dispatch_id FROM jobs WHERE status = 'pending' LIMIT 1"
+PENDING_DISPATCH: Final = "SELECT dispatch_id FROM jobs WHERE status = 'pending' LIMIT 1"
 
 
 @pytest.fixture(autouse=True)
-def small_portions(monkeypatch: pytest.MonkeyPatch) -> None:
+def small_chunks(monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setattr(run_cancel, "CHUNK_SIZE", CHUNK)
 
 
 async def cancel(pool: Pool, workspace_id: UUID, run_id: UUID) -> CancelResult:
-    """Cancels a run, as a request does."""
     async with pool.acquire() as conn, conn.transaction():
-        return await cancel_run(conn, workspace_id, run_id, ACT)
+        return await cancel_run(conn, workspace_id, run_id, AUDIT)
 
 
 async def states(pool: Pool) -> dict[str, int]:
-    """Jobs by status."""
+    """Count jobs by status."""
     return {row[0]: row[1] for row in await pool.fetch(STATES)}
 
 
-async def carry_on_to_the_end(pool: Pool) -> int:
-    """Does what the lanes do; answers how many portions that took."""
+async def finish_operations(pool: Pool) -> int:
+    """Process all bulk operations and return the number of chunks."""
     return await advance_operations(pool, asyncio.Event())
 
 
 async def dispatch(pool: Pool, workspace_id: UUID, run_id: UUID) -> DispatchResult:
-    """Asks for batches, as a workflow does that has not heard of the cancel."""
+    """Request batches like a workflow that has not yet seen the cancellation."""
     workflow_id = names.run_workflow_id(run_id)
     owner = OWNER.workflow_run_id
     call = DispatchRequest(run_id, workspace_id, workflow_id, owner, owner, 1_000_000, {"only": 4})
@@ -72,7 +71,7 @@ async def dispatch(pool: Pool, workspace_id: UUID, run_id: UUID) -> DispatchResu
         return await next_batches(conn, call)
 
 
-async def test_large_run_is_cancelled_at_once_and_each_job_gets_one_event_whoever_dies(
+async def test_large_cancellation_emits_one_event_per_job_despite_a_crash(
     pool: Pool, workspace_id: UUID
 ) -> None:
     run_id = await run_of(pool, workspace_id, 7)
@@ -83,14 +82,14 @@ async def test_large_run_is_cancelled_at_once_and_each_job_gets_one_event_whoeve
     assert (first.jobs, again.jobs) == (7, 0)
     assert await pool.fetchval("SELECT status FROM job_histories") == "cancelled"
     assert await states(pool) == {"cancelled": CHUNK, "pending": 7 - CHUNK}
-    async with pool.acquire() as conn:  # whoever carries it on dies before the commit
-        dying = conn.transaction()
-        await dying.start()
+    async with pool.acquire() as conn:  # Simulate a crash before the commit.
+        transaction = conn.transaction()
+        await transaction.start()
         await advance(conn)
-        await dying.rollback()
-    await asyncio.gather(*(carry_on_to_the_end(pool) for _ in range(2)))
+        await transaction.rollback()
+    await asyncio.gather(*(finish_operations(pool) for _ in range(2)))
     assert await states(pool) == {"cancelled": 7}
-    assert tuple(await pool.fetchrow(TOLD, "run") or ()) == (7, 7, True, True, True)
+    assert tuple(await pool.fetchrow(CANCEL_EVENTS, "run") or ()) == (7, 7, True, True, True)
     assert await pool.fetchval("SELECT data -> 'jobs' FROM outbox WHERE type = 'operator.acted'") == 7
     row = await pool.fetchrow(
         "SELECT count(*), min(action), bool_and(finished_at IS NOT NULL) FROM operations"
@@ -107,7 +106,7 @@ async def test_run_of_few_jobs_is_cancelled_in_one_transaction(pool: Pool, works
     assert await pool.fetchval("SELECT count(*) FROM operations") == 0
 
 
-async def test_job_that_waits_for_its_portion_is_claimed_by_nobody_and_what_runs_is_ended_first(
+async def test_running_jobs_are_cancelled_first_and_the_rest_cannot_be_claimed(
     pool: Pool, workspace_id: UUID
 ) -> None:
     run = await dispatched_run(pool, workspace_id, RunShape(batches=3, jobs_each=2))
@@ -118,15 +117,15 @@ async def test_job_that_waits_for_its_portion_is_claimed_by_nobody_and_what_runs
     await cancel(pool, workspace_id, run.run_id)
 
     assert await pool.fetchval("SELECT status FROM jobs WHERE dispatch_id = $1", last) == "cancelled"
-    answers = [await host.claim(each, f"late/{each}", 1) for each in run.dispatches]
-    assert not any(answer.jobs for answer in answers)
+    responses = [await host.claim(item, f"late/{item}", 1) for item in run.dispatches]
+    assert not any(response.jobs for response in responses)
     assert (await dispatch(pool, workspace_id, run.run_id)).is_closed
     waiting = await pool.fetchval("SELECT id FROM jobs WHERE status = 'pending' LIMIT 1")
     async with pool.acquire() as conn:
-        why = (await explain_job(conn, workspace_id, waiting)).explanation
-    assert why is not None
-    assert why.reason is PendingReason.CANCELLED
-    await carry_on_to_the_end(pool)
+        explanation = (await explain_job(conn, workspace_id, waiting)).explanation
+    assert explanation is not None
+    assert explanation.reason is PendingReason.CANCELLED
+    await finish_operations(pool)
     assert await states(pool) == {"cancelled": 6}
 
 
@@ -138,49 +137,45 @@ async def test_step_that_is_being_cancelled_is_neither_dispatched_nor_claimed(
     await pool.execute("UPDATE jobs SET dispatch_id = NULL WHERE dispatch_id = $1", run.dispatches[0])
 
     async with pool.acquire() as conn, conn.transaction():
-        done = await cancel_step(conn, StepRef(workspace_id, run.run_id, "only"), ACT)
+        done = await cancel_step(conn, StepRef(workspace_id, run.run_id, "only"), AUDIT)
 
     batches = await dispatch(pool, workspace_id, run.run_id)
-    answers = [await host.claim(each, f"late/{each}", 1) for each in run.dispatches]
+    responses = [await host.claim(item, f"late/{item}", 1) for item in run.dispatches]
     assert done.jobs == 6
     assert (batches.is_closed, batches.dispatches, [step.is_live for step in batches.steps]) == (
         False,
         [],
         [False],
     )
-    assert not any(answer.jobs for answer in answers)
-    await carry_on_to_the_end(pool)
+    assert not any(response.jobs for response in responses)
+    await finish_operations(pool)
     assert await states(pool) == {"cancelled": 6}
-    assert tuple(await pool.fetchrow(TOLD, "step") or ()) == (6, 6, True, True, True)
+    assert tuple(await pool.fetchrow(CANCEL_EVENTS, "step") or ()) == (6, 6, True, True, True)
 
 
-async def test_job_that_was_claimed_between_two_portions_is_cancelled_by_a_later_one(
+async def test_job_claimed_between_chunks_is_cancelled_by_a_later_chunk(
     pool: Pool, workspace_id: UUID
 ) -> None:
     run = await dispatched_run(pool, workspace_id, RunShape(batches=4))
     host = await enroll(pool, workspace_id)
 
     async with pool.acquire() as conn, conn.transaction(isolation="repeatable_read"):
-        await conn.execute(
-            "SELECT FROM jobs"
-        )  # a claim that has read, before the cancel, that the run is open
+        await conn.execute("SELECT FROM jobs")  # The claim's snapshot still shows the run as open.
         await cancel(pool, workspace_id, run.run_id)
-        dispatch_id = await pool.fetchval(PENDING_IN)
+        dispatch_id = await pool.fetchval(PENDING_DISPATCH)
         request = ClaimRequest(dispatch_id, "key", host.worker_id, host.incarnation, 1)
         (job,) = (await claim_jobs(conn, request)).jobs
     assert await states(pool) == {"cancelled": CHUNK, "in_progress": 1, "pending": 1}
 
-    await carry_on_to_the_end(pool)
+    await finish_operations(pool)
 
     assert await states(pool) == {"cancelled": 4}
     attempts = await pool.fetch("SELECT job_id, outcome FROM job_attempts")
     assert [tuple(row) for row in attempts] == [(job.job_id, "cancelled")]
-    assert tuple(await pool.fetchrow(TOLD, "run") or ()) == (4, 4, True, True, True)
+    assert tuple(await pool.fetchrow(CANCEL_EVENTS, "run") or ()) == (4, 4, True, True, True)
 
 
-async def test_cancel_of_many_waits_for_no_merge_and_the_outcome_that_it_brings_stays(
-    pool: Pool, workspace_id: UUID
-) -> None:
+async def test_large_cancellation_skips_jobs_that_a_merge_has_locked(pool: Pool, workspace_id: UUID) -> None:
     run = await dispatched_run(pool, workspace_id, RunShape(jobs_each=4))
     host = await enroll(pool, workspace_id)
     await host.claim(run.dispatches[0], "key", 4)
@@ -193,10 +188,10 @@ async def test_cancel_of_many_waits_for_no_merge_and_the_outcome_that_it_brings_
         decisions = [finalization.decide(attempt, Outcome.FATAL, "no") for attempt in attempts]
         await finalization.write_decisions(conn, decisions)
         await outbox.insert(conn, build_job_events(decisions, datetime.now(UTC)))
-    await carry_on_to_the_end(pool)
+    await finish_operations(pool)
 
     assert await states(pool) == {"cancelled": 4 - CHUNK, "failed": CHUNK}
-    assert tuple(await pool.fetchrow(TOLD, "run") or ()) == (4 - CHUNK, 4 - CHUNK, True, True, True)
+    assert tuple(await pool.fetchrow(CANCEL_EVENTS, "run") or ()) == (4 - CHUNK, 4 - CHUNK, True, True, True)
 
 
 async def test_cancel_of_a_run_cannot_be_aborted(pool: Pool, workspace_id: UUID) -> None:
@@ -204,27 +199,27 @@ async def test_cancel_of_a_run_cannot_be_aborted(pool: Pool, workspace_id: UUID)
     await cancel(pool, workspace_id, run_id)
     operation_id = await pool.fetchval("SELECT id FROM operations")
 
-    with pytest.raises(Conflict) as refusal:
+    with pytest.raises(Conflict) as rejected:
         async with pool.acquire() as conn, conn.transaction():
             await abort(conn, workspace_id, operation_id, AuditContext())
 
-    assert refusal.value.code == "operation.final"
-    await carry_on_to_the_end(pool)
+    assert rejected.value.code == "operation.final"
+    await finish_operations(pool)
     assert await states(pool) == {"cancelled": 5}
 
 
-async def test_run_closes_after_the_last_portion_of_its_cancelled_step(run_harness: RunHarness) -> None:
+async def test_run_closes_after_the_last_chunk_of_its_cancelled_step(run_harness: RunHarness) -> None:
     run_id = await run_harness.start(graph(a=[], b=["a"]), count=7)
-    await run_harness.until("SELECT blocked_reason IS NOT NULL FROM job_histories")  # nobody serves it
+    await run_harness.until("SELECT blocked_reason IS NOT NULL FROM job_histories")  # no worker
     async with run_harness.pool.acquire() as conn, conn.transaction():
-        done = await cancel_step(conn, StepRef(run_harness.workspace_id, run_id, "a"), ACT)
+        done = await cancel_step(conn, StepRef(run_harness.workspace_id, run_id, "a"), AUDIT)
     await run_harness.relay()
     await run_harness.until("SELECT status = 'skipped' FROM run_steps WHERE step_id = 'b'")
     is_open = await run_harness.value("SELECT closed_at IS NULL FROM job_histories")
 
-    portions = await carry_on_to_the_end(run_harness.pool)
+    chunks = await finish_operations(run_harness.pool)
     await run_harness.relay()
 
-    assert (done.jobs, is_open, portions) == (7, True, 3)
+    assert (done.jobs, is_open, chunks) == (7, True, 3)
     assert await run_harness.wait_for_result(run_id) == "failed"
     assert await run_harness.count_jobs(run_id) == {"cancelled": 7}

@@ -1,4 +1,4 @@
-"""How the steps of one run share what its workflow may still dispatch."""
+"""Sharing of a workflow's batch budget among its steps."""
 
 import asyncio
 from dataclasses import replace
@@ -37,7 +37,7 @@ def run_harness(run_harness: RunHarness) -> RunHarness:
 
 
 async def start(run_harness: RunHarness, assets: int) -> UUID:
-    """Starts a run of one job in the step `long` and one for each asset in the step `many`."""
+    """Start a run with one job in the step `long` and one job per asset in the step `many`."""
     async with run_harness.pool.acquire() as conn, conn.transaction():
         target_id = await conn.fetchval(ASSETS, run_harness.workspace_id, assets)
         started = await start_run(conn, StartRun(run_harness.workspace_id, DEFINITION, [target_id], "test"))
@@ -46,21 +46,19 @@ async def start(run_harness: RunHarness, assets: int) -> UUID:
     return started.run_id
 
 
-async def test_step_with_one_long_job_keeps_no_room_from_a_step_that_has_more(
-    run_harness: RunHarness,
-) -> None:
-    over = asyncio.Event()
+async def test_slow_step_does_not_reserve_budget_that_another_step_needs(run_harness: RunHarness) -> None:
+    release = asyncio.Event()
 
     async def tool(step_id: str, job: ClaimedJob) -> FakeResult:
         if step_id == "long":
-            await over.wait()
+            await release.wait()
         return FakeResult()
 
     async with run_harness.host(tool):
         run_id = await start(run_harness, assets=20)
         await run_harness.until(MANY_DONE)
         long_job = await run_harness.row("SELECT status, attempt FROM jobs WHERE step_id = 'long'")
-        over.set()
+        release.set()
         status = await run_harness.wait_for_result(run_id)
 
     assert long_job == ("in_progress", 1)

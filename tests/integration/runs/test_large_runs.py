@@ -1,6 +1,6 @@
-"""A large run in proportion: with a tenth of their budget of batches, workflows keep a tenth of their bounds.
+"""Large runs at one-tenth scale: a tenth of the batch budget must give a tenth of the history size.
 
-The bench runs 100,000 jobs on the whole platform (`make bench ARGS=--large`); counts are the same everywhere.
+`make bench ARGS=--large` runs the full 100,000 jobs.
 """
 
 import asyncio
@@ -27,10 +27,10 @@ from workflows.dispatcher import DispatchLimits
 
 pytestmark = [pytest.mark.integration, pytest.mark.slow]
 
-SHARE: Final = 10
+SCALE: Final = 10
 BATCH: Final = 5
 LIMITS: Final = DispatchLimits(
-    window=4, budget=DispatchLimits().budget // SHARE, open_shards=2, min_batch_size=BATCH
+    window=4, budget=DispatchLimits().budget // SCALE, open_shards=2, min_batch_size=BATCH
 )
 JOBS: Final = 5 * LIMITS.budget * BATCH
 TARGETS: Final = """
@@ -40,8 +40,8 @@ SELECT $1, 'domain', 'h' || n || '.lab.test' FROM generate_series(1, $2) n RETUR
 OTHERS_DONE: Final = """
 SELECT count(*) = $2 FROM jobs
 WHERE completed_at IS NOT NULL OR dispatch_id = (SELECT dispatch_id FROM jobs WHERE spec ->> 'host' = $1)
-"""  # its batch: the host of this test stages a batch as a whole
-LASTING: Final = f"h{JOBS // 2}.lab.test"
+"""  # Counts the slow job's whole batch, which the fake worker stages at once.
+SLOW_HOST: Final = f"h{JOBS // 2}.lab.test"
 
 
 @pytest_asyncio.fixture
@@ -50,32 +50,32 @@ async def run_harness(idle_harness: RunHarness) -> AsyncIterator[RunHarness]:
         yield replace(idle_harness, limits=LIMITS)
 
 
-async def test_histories_of_a_large_run_stay_short_and_one_lasting_job_stops_no_other(
+async def test_large_run_keeps_short_histories_while_one_job_is_slow(
     run_harness: RunHarness,
 ) -> None:
     ended = asyncio.Event()
 
     async def tool(step_id: str, job: ClaimedJob) -> FakeResult:
-        if job.spec["host"] == LASTING:
+        if job.spec["host"] == SLOW_HOST:
             await ended.wait()
         return FakeResult()
 
     async with run_harness.host(tool):
         run_id = await run_harness.start(graph(a=[]), count=JOBS)
-        await run_harness.until(OTHERS_DONE, LASTING, JOBS)
-        lasting = await run_harness.value("SELECT status FROM jobs WHERE spec ->> 'host' = $1", LASTING)
+        await run_harness.until(OTHERS_DONE, SLOW_HOST, JOBS)
+        slow_status = await run_harness.value("SELECT status FROM jobs WHERE spec ->> 'host' = $1", SLOW_HOST)
         ended.set()
         status = await run_harness.wait_for_result(run_id)
 
     histories = await histories_of(run_harness.temporal, run_harness.pool, run_id)
-    assert (lasting, status) == ("in_progress", "completed")
+    assert (slow_status, status) == ("in_progress", "completed")
     assert await run_harness.row("SELECT count(*), max(attempt) FROM jobs") == (JOBS, 1)
     assert len(histories) >= 5
-    assert histories[0].events <= MOST_PARENT_EVENTS / SHARE, histories
-    assert max(each.events for each in histories) <= MOST_EVENTS / SHARE, histories
+    assert histories[0].events <= MOST_PARENT_EVENTS / SCALE, histories
+    assert max(item.events for item in histories) <= MOST_EVENTS / SCALE, histories
 
 
-async def test_cancel_of_a_large_run_in_the_middle_leaves_everything_at_rest(run_harness: RunHarness) -> None:
+async def test_cancelling_a_large_run_closes_all_dispatches_and_shards(run_harness: RunHarness) -> None:
     async def tool(step_id: str, job: ClaimedJob) -> FakeResult:
         return FakeResult()
 
@@ -93,10 +93,10 @@ async def test_cancel_of_a_large_run_in_the_middle_leaves_everything_at_rest(run
     )
     assert await run_harness.row("SELECT count(*) FROM dispatches WHERE closed_at IS NULL") == (0,)
     assert await run_harness.row("SELECT count(*) FROM run_shards WHERE closed_at IS NULL") == (0,)
-    assert max(each.events for each in histories) <= MOST_EVENTS / SHARE, histories
+    assert max(item.events for item in histories) <= MOST_EVENTS / SCALE, histories
 
 
-async def test_batches_are_full_while_more_jobs_are_due_than_are_counted(
+async def test_batches_are_full_while_due_jobs_exceed_the_counting_limit(
     pool: Pool, workspace_id: UUID, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     monkeypatch.setattr(dispatch, "MAX_DUE_COUNT", 20)

@@ -1,4 +1,4 @@
-"""A nudge that meets the workflow's own look at its rows, on two connections."""
+"""Races between nudging a workflow and the workflow reloading its run."""
 
 import asyncio
 from collections.abc import Coroutine
@@ -22,13 +22,13 @@ from tests.support.waiting import until
 
 pytestmark = pytest.mark.integration
 
-GONE = "UPDATE workers SET status = 'offline' WHERE id = $1"
-WAITS = (
+MARK_OFFLINE = "UPDATE workers SET status = 'offline' WHERE id = $1"
+IS_BLOCKED = (
     "SELECT 1 FROM pg_stat_activity"
     " WHERE datname = current_database() AND pid <> pg_backend_pid() AND wait_event_type = 'Lock'"
 )
 OPEN_NUDGES = "SELECT count(*) FROM commands WHERE kind = 'nudge' AND done_at IS NULL"
-TOLD = "UPDATE commands SET done_at = clock_timestamp() WHERE kind = 'nudge'"
+MARK_DELIVERED = "UPDATE commands SET done_at = clock_timestamp() WHERE kind = 'nudge'"
 SHARD = """
 INSERT INTO run_shards (workspace_id, run_id, step_id, number, workflow_id)
 SELECT workspace_id, id, 'only', 0, $2 FROM job_histories WHERE id = $1
@@ -36,8 +36,8 @@ SELECT workspace_id, id, 'only', 0, $2 FROM job_histories WHERE id = $1
 
 
 @dataclass(frozen=True, slots=True)
-class Scene:
-    """A run that was nudged and told, with one job in progress."""
+class NudgeHarness:
+    """A run with one job in progress and a nudge that was delivered but not yet handled."""
 
     pool: Pool
     run_id: UUID
@@ -45,29 +45,29 @@ class Scene:
     dispatch_id: UUID
     host: FakeScanWorker
 
-    async def look(self) -> RunState:
-        """What the run's workflow reads after a nudge."""
+    async def resync(self) -> RunState:
+        """Reload the run as its workflow does after a nudge."""
         async with self.pool.acquire() as conn, conn.transaction():
             return await resync_run(conn, self.run_id, self.workflow_id)
 
     async def lose_host(self, conn: Connection) -> int:
-        """Takes the host off line and says so."""
-        await conn.execute(GONE, self.host.worker_id)
+        """Take the worker offline and return the number of new nudges."""
+        await conn.execute(MARK_OFFLINE, self.host.worker_id)
         return await recover_jobs(conn, [self.host.worker_id])
 
     async def begin(self, work: Coroutine[object, object, RunState | int]) -> "asyncio.Task[RunState | int]":
-        """Begins work that ends at once, or waits for a lock."""
+        """Start a task and wait until it finishes or blocks on a lock."""
         task = asyncio.create_task(work)
 
-        async def has_met() -> bool:
-            return task.done() or await self.pool.fetchval(WAITS) is not None
+        async def is_done_or_blocked() -> bool:
+            return task.done() or await self.pool.fetchval(IS_BLOCKED) is not None
 
-        await until(has_met)
+        await until(is_done_or_blocked)
         return task
 
 
 @pytest_asyncio.fixture(params=["run", "shard"])
-async def scene(request: pytest.FixtureRequest, pool: Pool, workspace_id: UUID) -> Scene:
+async def harness(request: pytest.FixtureRequest, pool: Pool, workspace_id: UUID) -> NudgeHarness:
     host = await enroll(pool, workspace_id)
     run = await dispatched_run(pool, workspace_id)
     (dispatch_id,) = run.dispatches
@@ -80,51 +80,49 @@ async def scene(request: pytest.FixtureRequest, pool: Pool, workspace_id: UUID) 
     async with pool.acquire() as conn, conn.transaction():
         assert await nudge(conn, [workflow_id]) == 1
         assert await nudge(conn, [workflow_id]) == 0
-    await pool.execute(TOLD)
-    return Scene(pool, run.run_id, workflow_id, dispatch_id, host)
+    await pool.execute(MARK_DELIVERED)
+    return NudgeHarness(pool, run.run_id, workflow_id, dispatch_id, host)
 
 
-async def test_nudge_of_a_flag_that_is_being_cleared_is_not_lost(scene: Scene) -> None:
-    async with scene.pool.acquire() as conn, conn.transaction():
-        assert await scene.lose_host(conn) == 0
-        looking = await scene.begin(scene.look())
-    read = await looking
+async def test_resync_waits_for_a_change_whose_nudge_was_coalesced(harness: NudgeHarness) -> None:
+    async with harness.pool.acquire() as conn, conn.transaction():
+        assert await harness.lose_host(conn) == 0
+        resyncing = await harness.begin(harness.resync())
+    read = await resyncing
 
     assert isinstance(read, RunState)
-    assert read.orphans == [scene.dispatch_id]
-    assert await scene.pool.fetchval(OPEN_NUDGES) == 0
+    assert read.orphans == [harness.dispatch_id]
+    assert await harness.pool.fetchval(OPEN_NUDGES) == 0
 
 
-async def test_nudge_that_waits_for_the_look_is_told_anew(scene: Scene) -> None:
+async def test_change_during_a_resync_sends_a_new_nudge(harness: NudgeHarness) -> None:
     async def lose() -> int:
-        async with scene.pool.acquire() as conn, conn.transaction():
-            return await scene.lose_host(conn)
+        async with harness.pool.acquire() as conn, conn.transaction():
+            return await harness.lose_host(conn)
 
-    async with scene.pool.acquire() as conn, conn.transaction():
-        before = await resync_run(conn, scene.run_id, scene.workflow_id)
-        losing = await scene.begin(lose())
+    async with harness.pool.acquire() as conn, conn.transaction():
+        before = await resync_run(conn, harness.run_id, harness.workflow_id)
+        losing = await harness.begin(lose())
 
     assert await losing == 1
     assert before.orphans == []
-    assert (await scene.look()).orphans == [scene.dispatch_id]
-    assert await scene.pool.fetchval(OPEN_NUDGES) == 1
+    assert (await harness.resync()).orphans == [harness.dispatch_id]
+    assert await harness.pool.fetchval(OPEN_NUDGES) == 1
 
 
-async def test_call_that_must_not_wait_for_a_held_row_is_told_all_the_same(scene: Scene) -> None:
-    async with scene.pool.acquire() as holder, holder.transaction():
+async def test_nonblocking_nudge_is_sent_while_the_row_is_locked(harness: NudgeHarness) -> None:
+    async with harness.pool.acquire() as holder, holder.transaction():
         await holder.execute("SELECT FROM job_histories FOR SHARE")
         await holder.execute("SELECT FROM run_shards FOR SHARE")
-        async with scene.pool.acquire() as conn, conn.transaction():
-            assert await nudge_unheld(conn, [scene.workflow_id]) == 1
+        async with harness.pool.acquire() as conn, conn.transaction():
+            assert await nudge_unheld(conn, [harness.workflow_id]) == 1
 
-    assert await scene.pool.fetchval(OPEN_NUDGES) == 1
-    async with scene.pool.acquire() as conn, conn.transaction():
-        assert await nudge_unheld(conn, [scene.workflow_id]) == 0  # its flag is on, and nobody holds it
+    assert await harness.pool.fetchval(OPEN_NUDGES) == 1
+    async with harness.pool.acquire() as conn, conn.transaction():
+        assert await nudge_unheld(conn, [harness.workflow_id]) == 0  # Coalesced, since the row is unlocked.
 
 
-async def test_nudges_of_the_same_workflows_in_any_order_do_not_lock_each_other_out(
-    pool: Pool, workspace_id: UUID
-) -> None:
+async def test_concurrent_nudges_in_different_orders_do_not_deadlock(pool: Pool, workspace_id: UUID) -> None:
     await enroll(pool, workspace_id)
     ids = []
     for name in ("one", "two"):
@@ -136,24 +134,24 @@ async def test_nudges_of_the_same_workflows_in_any_order_do_not_lock_each_other_
         )
         ids.append(names.run_workflow_id(run_id))
 
-    async def ask(workflow_ids: list[str]) -> int:
+    async def send_nudge(workflow_ids: list[str]) -> int:
         async with pool.acquire() as conn, conn.transaction():
             return await nudge(conn, workflow_ids)
 
-    asked = await asyncio.gather(*(ask(ids if n % 2 else ids[::-1]) for n in range(40)))
+    counts = await asyncio.gather(*(send_nudge(ids if n % 2 else ids[::-1]) for n in range(40)))
 
-    assert set(asked) == {0}
+    assert set(counts) == {0}
 
 
 @pytest.mark.parametrize("ends", ["revoked", "disconnected"])
-async def test_end_of_a_worker_locks_runs_in_one_order_whether_they_wait_for_it_or_are_in_its_hands(
+async def test_losing_a_worker_locks_all_affected_runs_in_id_order(
     pool: Pool, workspace_id: UUID, ends: str
 ) -> None:
-    """It asked in two calls: another transaction that held the second run and wanted the first was stuck."""
+    """Locking runs with claimed jobs and runs with pending jobs in separate statements could deadlock."""
     host = await enroll(pool, workspace_id)
     waiting = await dispatched_run(pool, workspace_id)
     async with pool.acquire() as conn:
-        await conn.execute("UPDATE targets SET value = 'x.test'")  # the next run has targets of its own
+        await conn.execute("UPDATE targets SET value = 'x.test'")  # Free the name for the next run.
     held = await dispatched_run(pool, workspace_id)
     assert waiting.run_id < held.run_id
     await host.claim(held.dispatches[0], "key", 1)
@@ -169,10 +167,10 @@ async def test_end_of_a_worker_locks_runs_in_one_order_whether_they_wait_for_it_
         await conn.execute("SELECT FROM job_histories WHERE id = $1 FOR UPDATE", waiting.run_id)
         ending = asyncio.create_task(end())
 
-        async def has_met() -> bool:
-            return ending.done() or await pool.fetchval(WAITS) is not None
+        async def is_done_or_blocked() -> bool:
+            return ending.done() or await pool.fetchval(IS_BLOCKED) is not None
 
-        await until(has_met)
+        await until(is_done_or_blocked)
         await conn.execute("SELECT FROM job_histories WHERE id = $1 FOR UPDATE NOWAIT", held.run_id)
 
     assert await ending

@@ -1,4 +1,4 @@
-"""Acts of a person on runs that are under way: real Temporal, PostgreSQL, core and result workers."""
+"""Operator actions on runs whose workflows are running."""
 
 import asyncio
 from dataclasses import replace
@@ -23,7 +23,7 @@ from workflows.dispatcher import DispatchLimits
 
 pytestmark = pytest.mark.integration
 
-ACT = AuditContext(name="ops", reason="because")
+AUDIT = AuditContext(name="ops", reason="because")
 DISPATCHED = "SELECT count(*) = $2 FROM jobs WHERE run_id = $1 AND dispatch_id IS NOT NULL"
 
 
@@ -31,18 +31,18 @@ def completed(step_id: str, job: ClaimedJob) -> FakeResult:
     return FakeResult()
 
 
-async def test_last_waiting_job_of_a_run_is_cancelled_and_the_run_closes_without_a_worker(
+async def test_run_closes_without_a_worker_when_its_last_job_is_cancelled(
     run_harness: RunHarness,
 ) -> None:
-    """What was withdrawn leaves nothing to go on from: the steps behind it do not begin."""
+    """A step whose jobs were all cancelled counts as cancelled, so its dependents are skipped."""
     run_id = await run_harness.start(graph(a=[], b=["a"], side=[]))
     await run_harness.until(DISPATCHED, run_id, 2)
 
     async with run_harness.pool.acquire() as conn, conn.transaction():
-        which = CancelFilter(run_id=run_id, step_id="a")
-        assert (await begin_cancel(conn, run_harness.workspace_id, which, ACT)).changed == 1
+        filters = CancelFilter(run_id=run_id, step_id="a")
+        assert (await begin_cancel(conn, run_harness.workspace_id, filters, AUDIT)).changed == 1
         job_id = await conn.fetchval("SELECT id FROM jobs WHERE step_id = 'side'")
-        assert await cancel_job(conn, run_harness.workspace_id, job_id, ACT)
+        assert await cancel_job(conn, run_harness.workspace_id, job_id, AUDIT)
     await run_harness.relay()
 
     assert await run_harness.wait_for_result(run_id) == "failed"
@@ -53,7 +53,7 @@ async def test_last_waiting_job_of_a_run_is_cancelled_and_the_run_closes_without
     assert await run_harness.value("SELECT count(*) FROM dispatches WHERE closed_at IS NULL") == 0
 
 
-async def test_dependents_of_a_cancelled_step_are_skipped_and_other_branches_go_on(
+async def test_cancelling_a_step_skips_only_its_dependents(
     run_harness: RunHarness,
 ) -> None:
     gate = Gate()
@@ -61,7 +61,7 @@ async def test_dependents_of_a_cancelled_step_are_skipped_and_other_branches_go_
         run_id = await run_harness.start(graph(a=[], b=["a"], side=[]), count=2)
         await gate.entered()
         async with run_harness.pool.acquire() as conn, conn.transaction():
-            done = await cancel_step(conn, StepRef(run_harness.workspace_id, run_id, "a"), ACT)
+            done = await cancel_step(conn, StepRef(run_harness.workspace_id, run_id, "a"), AUDIT)
         await run_harness.relay()
         await run_harness.until("SELECT status = 'skipped' FROM run_steps WHERE step_id = 'b'")
         gate.open()
@@ -71,19 +71,17 @@ async def test_dependents_of_a_cancelled_step_are_skipped_and_other_branches_go_
     assert await run_harness.count_jobs(run_id) == {"cancelled": 2, "completed": 2}
 
 
-async def test_change_of_priority_dispatches_anew_what_waits_in_a_full_window(
-    run_harness: RunHarness,
-) -> None:
+async def test_priority_change_redispatches_jobs_despite_a_full_window(run_harness: RunHarness) -> None:
     full = replace(run_harness, limits=DispatchLimits(window=1))
-    enrolled = await enroll(
-        run_harness.pool, run_harness.workspace_id, slots=1
-    )  # nothing serves its queue yet
+    enrolled = await enroll(run_harness.pool, run_harness.workspace_id, slots=1)  # never polls
     run_id = await full.start(graph(a=[]), count=3)
     await run_harness.until(DISPATCHED, run_id, 1)
     before = await run_harness.value("SELECT id FROM dispatches")
 
     async with run_harness.pool.acquire() as conn, conn.transaction():
-        done = await priority.set_run_priority(conn, run_harness.workspace_id, run_id, Priority.CRITICAL, ACT)
+        done = await priority.set_run_priority(
+            conn, run_harness.workspace_id, run_id, Priority.CRITICAL, AUDIT
+        )
     await run_harness.relay()
 
     assert (done.jobs, done.moved) == (3, 3)
@@ -95,7 +93,7 @@ async def test_change_of_priority_dispatches_anew_what_waits_in_a_full_window(
     assert await run_harness.value("SELECT bool_and(attempt = 1) FROM jobs")
 
 
-async def test_job_that_was_run_again_in_its_open_step_does_not_fail_it(run_harness: RunHarness) -> None:
+async def test_successful_rerun_prevents_the_step_from_failing(run_harness: RunHarness) -> None:
     gate = Gate()
 
     async def tool(step_id: str, job: ClaimedJob) -> FakeResult:
@@ -110,7 +108,7 @@ async def test_job_that_was_run_again_in_its_open_step_does_not_fail_it(run_harn
         await run_harness.until("SELECT EXISTS (SELECT FROM jobs WHERE status = 'failed')")
         failed = await run_harness.pool.fetchval("SELECT id FROM jobs WHERE status = 'failed'")
         async with run_harness.pool.acquire() as conn, conn.transaction():
-            again = await rerun_job(conn, run_harness.workspace_id, failed, ACT)
+            again = await rerun_job(conn, run_harness.workspace_id, failed, AUDIT)
         await run_harness.relay()
         await run_harness.until("SELECT status = 'completed' FROM jobs WHERE id = $1", again.job_id)
         gate.open()
@@ -121,14 +119,14 @@ async def test_job_that_was_run_again_in_its_open_step_does_not_fail_it(run_harn
     assert row == (2, 0)
 
 
-async def test_rerun_from_a_step_is_a_run_of_its_own_over_the_same_targets(run_harness: RunHarness) -> None:
+async def test_rerun_from_a_step_creates_a_run_on_the_same_targets(run_harness: RunHarness) -> None:
     async with run_harness.host(completed):
         run_id = await run_harness.start(graph(a=[], b=["a"], c=["b"]), count=2)
         assert await run_harness.wait_for_result(run_id) == "completed"
         late = "INSERT INTO targets (workspace_id, kind, value) VALUES ($1, 'domain', 'late.test')"
         await run_harness.pool.execute(late, run_harness.workspace_id)
         async with run_harness.pool.acquire() as conn, conn.transaction():
-            again = await rerun_run(conn, run_harness.workspace_id, run_id, ACT, from_step="b")
+            again = await rerun_run(conn, run_harness.workspace_id, run_id, AUDIT, from_step="b")
             await conn.execute("UPDATE commands SET due_at = clock_timestamp()")
         await run_harness.relay()
 
@@ -137,14 +135,14 @@ async def test_rerun_from_a_step_is_a_run_of_its_own_over_the_same_targets(run_h
     assert await run_harness.value("SELECT rerun_of FROM job_histories WHERE id = $1", again.run_id) == run_id
 
 
-async def test_paused_run_gives_up_what_was_dispatched_uncharged_and_sleeps_until_it_is_resumed(
+async def test_paused_run_releases_jobs_uncharged_and_sleeps_until_resumed(
     run_harness: RunHarness,
 ) -> None:
-    """Look-ins once a minute would fill the history of a run that is paused for weeks."""
+    """Polling every minute would fill the history of a run that is paused for weeks."""
     run_id = await run_harness.start(graph(a=[]), count=2)
     await run_harness.until(DISPATCHED, run_id, 2)
     async with run_harness.pool.acquire() as conn, conn.transaction():
-        paused = await pauses.create_pause(conn, NewPause(run_harness.workspace_id, run_id), ACT)
+        paused = await pauses.create_pause(conn, NewPause(run_harness.workspace_id, run_id), AUDIT)
     await run_harness.relay()
 
     async with run_harness.host(completed):
@@ -152,7 +150,7 @@ async def test_paused_run_gives_up_what_was_dispatched_uncharged_and_sleeps_unti
         await run_harness.until("SELECT bool_and(closed_at IS NOT NULL) FROM dispatches")
         await run_harness.until_timer(run_id)
         async with run_harness.pool.acquire() as conn, conn.transaction():
-            await pauses.end_pause(conn, run_harness.workspace_id, paused.row.id, ACT)
+            await pauses.end_pause(conn, run_harness.workspace_id, paused.row.id, AUDIT)
         await run_harness.relay()
         status = await run_harness.wait_for_result(run_id)
 
@@ -168,24 +166,24 @@ async def test_paused_run_gives_up_what_was_dispatched_uncharged_and_sleeps_unti
     assert PAUSED_RECHECK_S >= 3600
 
 
-@pytest.mark.parametrize("what", ["toolset", "workspace", "platform"])
-async def test_claim_takes_nothing_that_any_pause_covers(run_harness: RunHarness, what: str) -> None:
+@pytest.mark.parametrize("scope", ["toolset", "workspace", "platform"])
+async def test_paused_jobs_cannot_be_claimed(run_harness: RunHarness, scope: str) -> None:
     run_id = await run_harness.start(graph(a=[]))
     await run_harness.until(DISPATCHED, run_id, 1)
     host = await enroll(run_harness.pool, run_harness.workspace_id)
-    workspace_id = None if what == "platform" else run_harness.workspace_id
-    wanted = NewPause(workspace_id, toolset="probe" if what == "toolset" else None)
+    workspace_id = None if scope == "platform" else run_harness.workspace_id
+    request = NewPause(workspace_id, toolset="probe" if scope == "toolset" else None)
     dispatch_id = UUID(str(await run_harness.value("SELECT dispatch_id FROM jobs")))
     async with run_harness.pool.acquire() as conn, conn.transaction():
-        paused = await pauses.create_pause(conn, wanted, ACT)
+        paused = await pauses.create_pause(conn, request, AUDIT)
 
-    answer = await host.claim(dispatch_id, "key", 1)
+    response = await host.claim(dispatch_id, "key", 1)
 
-    assert answer.jobs == ()
+    assert response.jobs == ()
     assert await run_harness.value("SELECT dispatch_id IS NULL AND attempt = 0 FROM jobs")
     async with run_harness.pool.acquire() as conn, conn.transaction():
-        await pauses.end_pause(conn, workspace_id, paused.row.id, ACT)
-    concerned = "SELECT count(*) FROM commands WHERE kind = 'nudge' AND workflow_id = 'run/' || $1::uuid"
-    assert await run_harness.value(concerned, run_id) == 1
+        await pauses.end_pause(conn, workspace_id, paused.row.id, AUDIT)
+    nudges = "SELECT count(*) FROM commands WHERE kind = 'nudge' AND workflow_id = 'run/' || $1::uuid"
+    assert await run_harness.value(nudges, run_id) == 1
     await run_harness.cancel(run_id)
     assert await asyncio.wait_for(run_harness.wait_for_result(run_id), 60) == "cancelled"

@@ -1,7 +1,6 @@
-"""Every shape of a run with no workflow kept in memory: each task replays its history.
+"""Every replay scenario with the workflow cache disabled, so that each workflow task replays its history.
 
-A task of a shard may wait for its time limit (10 s) here: the SDK has one place for workflows that it does
-not keep, and the parent was there first.
+A shard's task may wait for its 10 s timeout, because its parent can hold the SDK's only uncached slot.
 """
 
 from uuid import UUID
@@ -13,21 +12,21 @@ from runlane.db.connection import Pool
 from runlane.embedded.supervisor import Stack
 from runlane.settings import Settings
 from runlane.storage import Storage, StorageConfig
-from tests.replay.scenarios import SHAPES, Shape
+from tests.replay.scenarios import SCENARIOS, Scenario
 from tests.support.databases import Database
 from tests.support.registry.run_harness import RunHarness
 
 pytestmark = [pytest.mark.integration, pytest.mark.slow]
 
 
-@pytest.mark.parametrize("shape", SHAPES, ids=lambda shape: shape.histories[0])
+@pytest.mark.parametrize("scenario", SCENARIOS, ids=lambda scenario: scenario.histories[0])
 async def test_run_ends_the_same_when_every_task_replays(
-    shape: Shape, stack: Stack, database: Database, settings: Settings, pool: Pool, workspace_id: UUID
+    scenario: Scenario, stack: Stack, database: Database, settings: Settings, pool: Pool, workspace_id: UUID
 ) -> None:
     client = await Client.connect(stack.urls.temporal_address)
     storage = Storage(StorageConfig(**settings.bucket))
-    world = RunHarness(pool, database.owner, client, storage, workspace_id, cached_workflows=0)
+    harness = RunHarness(pool, database.owner, client, storage, workspace_id, cached_workflows=0)
 
-    played = await shape.play(world)
+    result = await scenario.play(harness)
 
-    assert played.status == shape.status
+    assert result.status == scenario.status

@@ -1,4 +1,4 @@
-"""Fences of a run's rows: what a superseded workflow, a repeated call or a stale worker may not do."""
+"""Fencing of superseded workflows, repeated dispatch calls and stale workers."""
 
 import asyncio
 from dataclasses import replace
@@ -32,21 +32,21 @@ SECOND = RunOwner("second", NOW + timedelta(seconds=1))
 
 
 async def adopt(idle_harness: RunHarness, run_id: UUID, owner: RunOwner) -> list[UUID]:
-    """Begins to drive a run; answers the batches that are to be settled first."""
+    """Adopt a run and return its orphaned dispatches."""
     async with idle_harness.pool.acquire() as conn, conn.transaction():
         return (await adopt_run(conn, run_id, owner)).orphans
 
 
-def call_of(
+def make_request(
     idle_harness: RunHarness,
     run_id: UUID,
     owner: RunOwner,
     number: int = 1,
     *,
-    room: int = 10,
-    least: int = 1,
+    capacity: int = 10,
+    min_size: int = 1,
 ) -> DispatchRequest:
-    """A call for batches of the step `a`."""
+    """Build a dispatch request for step `a`."""
     return DispatchRequest(
         run_id=run_id,
         workspace_id=idle_harness.workspace_id,
@@ -54,30 +54,30 @@ def call_of(
         workflow_run_id=owner.workflow_run_id,
         owner=owner.workflow_run_id,
         call_number=number,
-        max_batches={"a": room},
-        min_batch_size=least,
+        max_batches={"a": capacity},
+        min_batch_size=min_size,
     )
 
 
-async def ask(idle_harness: RunHarness, call: DispatchRequest) -> DispatchResult:
-    """Makes one call in a transaction of its own."""
+async def run_dispatch(idle_harness: RunHarness, call: DispatchRequest) -> DispatchResult:
     async with idle_harness.pool.acquire() as conn, conn.transaction():
         return await next_batches(conn, call)
 
 
 async def claimed_pair(idle_harness: RunHarness) -> tuple[FakeScanWorker, UUID]:
-    """A host with one batch of two jobs in progress, and the batch's dispatch."""
+    """Claim a batch of two jobs, and return the worker and the dispatch id."""
     run_id = await idle_harness.begin(graph("dnsprobe", a=[]), count=2)
     host = await enroll(idle_harness.pool, idle_harness.workspace_id)
     await adopt(idle_harness, run_id, FIRST)
-    (dispatch,) = (await ask(idle_harness, call_of(idle_harness, run_id, FIRST, least=2))).dispatches
-    answer = await host.claim(dispatch.dispatch_id, "first", slots=2)
-    host.jobs.extend(answer.jobs)
+    (dispatch,) = (
+        await run_dispatch(idle_harness, make_request(idle_harness, run_id, FIRST, min_size=2))
+    ).dispatches
+    response = await host.claim(dispatch.dispatch_id, "first", slots=2)
+    host.jobs.extend(response.jobs)
     return host, dispatch.dispatch_id
 
 
 async def is_waiting_for_a_lock(idle_harness: RunHarness) -> bool:
-    """Whether a connection to this database waits for another one."""
     waiting: bool = await idle_harness.pool.fetchval(
         "SELECT EXISTS (SELECT FROM pg_stat_activity WHERE datname = current_database()"
         " AND wait_event_type = 'Lock')"
@@ -85,72 +85,72 @@ async def is_waiting_for_a_lock(idle_harness: RunHarness) -> bool:
     return waiting
 
 
-async def test_late_call_of_a_superseded_workflow_takes_no_rows(idle_harness: RunHarness) -> None:
+async def test_superseded_workflow_cannot_dispatch(idle_harness: RunHarness) -> None:
     run_id = await idle_harness.begin(graph(a=[]), count=2)
     await adopt(idle_harness, run_id, FIRST)
     await adopt(idle_harness, run_id, SECOND)
 
-    late = await ask(idle_harness, call_of(idle_harness, run_id, FIRST))
+    late = await run_dispatch(idle_harness, make_request(idle_harness, run_id, FIRST))
 
     assert late == DispatchResult(is_closed=False, is_superseded=True)
     assert await idle_harness.value("SELECT count(*) FROM dispatches") == 0
     assert await idle_harness.value("SELECT bool_and(dispatch_id IS NULL) FROM jobs")
-    assert len((await ask(idle_harness, call_of(idle_harness, run_id, SECOND))).dispatches) == 2
+    assert len((await run_dispatch(idle_harness, make_request(idle_harness, run_id, SECOND))).dispatches) == 2
 
 
 @pytest.mark.parametrize("losses", [0, 2], ids=["any", "suspect"])
-async def test_job_that_rests_is_not_dispatched_before_it_is_due(
-    idle_harness: RunHarness, losses: int
-) -> None:
+async def test_job_in_backoff_is_not_dispatched_early(idle_harness: RunHarness, losses: int) -> None:
     run_id = await idle_harness.begin(graph(a=[]))
     await idle_harness.pool.execute(
         "UPDATE jobs SET losses = $1, due_at = clock_timestamp() + interval '1 hour'", losses
     )
     await adopt(idle_harness, run_id, FIRST)
 
-    early = await ask(idle_harness, call_of(idle_harness, run_id, FIRST))
+    early = await run_dispatch(idle_harness, make_request(idle_harness, run_id, FIRST))
     await idle_harness.pool.execute("UPDATE jobs SET due_at = clock_timestamp()")
-    due = await ask(idle_harness, call_of(idle_harness, run_id, FIRST, number=2))
+    due = await run_dispatch(idle_harness, make_request(idle_harness, run_id, FIRST, number=2))
 
     assert (early.dispatches, len(due.dispatches)) == ([], 1)
     assert early.steps[0].next_due_s is not None
 
 
-async def test_dispatch_does_not_wait_for_an_act_that_may_wait_for_its_jobs(idle_harness: RunHarness) -> None:
-    """A cancel holds the run and wants its jobs; dispatch holds jobs and wants to say why the run waits."""
+async def test_dispatch_does_not_wait_for_the_run_lock(idle_harness: RunHarness) -> None:
+    """A cancel locks the run and then its jobs. Dispatch locks jobs and then updates `blocked_reason`."""
     run_id = await idle_harness.begin(graph(a=[]), count=2)
     await adopt(idle_harness, run_id, FIRST)
     reason = "SELECT blocked_reason FROM job_histories"
 
     async with idle_harness.pool.acquire() as conn, conn.transaction():
         await conn.execute("SELECT FROM job_histories WHERE id = $1 FOR NO KEY UPDATE", run_id)
-        meanwhile = await asyncio.wait_for(ask(idle_harness, call_of(idle_harness, run_id, FIRST)), 60)
+        meanwhile = await asyncio.wait_for(
+            run_dispatch(idle_harness, make_request(idle_harness, run_id, FIRST)), 60
+        )
     assert len(meanwhile.dispatches) == 2
     assert await idle_harness.value(reason) is None
 
-    await ask(idle_harness, call_of(idle_harness, run_id, FIRST, 2))
+    await run_dispatch(idle_harness, make_request(idle_harness, run_id, FIRST, 2))
     assert await idle_harness.value(reason) is not None
 
 
-async def test_workflow_that_began_earlier_cannot_adopt_the_run_back(idle_harness: RunHarness) -> None:
+async def test_earlier_workflow_cannot_readopt_the_run(idle_harness: RunHarness) -> None:
     run_id = await idle_harness.begin(graph(a=[]))
     await adopt(idle_harness, run_id, SECOND)
 
-    with pytest.raises(Conflict) as refused:
+    with pytest.raises(Conflict) as rejected:
         await adopt(idle_harness, run_id, FIRST)
 
-    assert refused.value.code == "run.superseded"
+    assert rejected.value.code == "run.superseded"
     assert await idle_harness.value("SELECT owner FROM job_histories") == "second"
 
 
-async def test_adoption_waits_for_a_call_of_the_earlier_workflow_and_frees_what_it_took(
+async def test_adoption_waits_for_a_running_dispatch_and_frees_its_jobs(
     idle_harness: RunHarness,
 ) -> None:
     run_id = await idle_harness.begin(graph(a=[]), count=2)
     await adopt(idle_harness, run_id, FIRST)
 
     async with idle_harness.pool.acquire() as conn, conn.transaction():
-        taken = await next_batches(conn, call_of(idle_harness, run_id, FIRST))
+        taken = await next_batches(conn, make_request(idle_harness, run_id, FIRST))
         adopting = asyncio.create_task(adopt(idle_harness, run_id, SECOND))
         await until(lambda: is_waiting_for_a_lock(idle_harness))
         is_adopted_early = adopting.done()
@@ -162,31 +162,31 @@ async def test_adoption_waits_for_a_call_of_the_earlier_workflow_and_frees_what_
     assert await idle_harness.value("SELECT bool_and(dispatch_id IS NULL) FROM jobs")
 
 
-async def test_acts_on_a_run_do_not_wait_for_a_merge_that_writes_about_it(idle_harness: RunHarness) -> None:
+async def test_run_updates_do_not_wait_for_foreign_key_locks(idle_harness: RunHarness) -> None:
     run_id = await idle_harness.begin(graph(a=[], b=["a"]), count=2)
     async with idle_harness.pool.acquire() as merging, merging.transaction():
-        for table in ("job_histories", "run_steps"):  # held by rows that refer to them
+        for table in ("job_histories", "run_steps"):  # A merge takes these locks through foreign keys.
             await merging.execute(f"SELECT FROM {table} FOR KEY SHARE")
         async with idle_harness.pool.acquire() as conn, conn.transaction():
             await conn.execute("SET LOCAL lock_timeout = '5s'")
             await adopt_run(conn, run_id, FIRST)
             await admit_chunk(conn, run_id, "a")
-            prioritised = await set_step_priority(
+            reprioritized = await set_step_priority(
                 conn, StepRef(idle_harness.workspace_id, run_id, "a"), Priority.HIGH, AuditContext()
             )
             cancelled = await cancel_step(conn, StepRef(idle_harness.workspace_id, run_id, "a"))
 
-    assert (prioritised.jobs, cancelled.jobs) == (2, 2)
+    assert (reprioritized.jobs, cancelled.jobs) == (2, 2)
 
 
-async def test_call_that_is_repeated_with_its_number_is_answered_the_same(idle_harness: RunHarness) -> None:
+async def test_repeated_call_number_returns_the_same_batches(idle_harness: RunHarness) -> None:
     run_id = await idle_harness.begin(graph(a=[]), count=5)
     await enroll(idle_harness.pool, idle_harness.workspace_id)
     await adopt(idle_harness, run_id, FIRST)
 
-    first = await ask(idle_harness, call_of(idle_harness, run_id, FIRST, 1, room=2))
-    again = await ask(idle_harness, call_of(idle_harness, run_id, FIRST, 1, room=2))
-    following = await ask(idle_harness, call_of(idle_harness, run_id, FIRST, 2, room=2))
+    first = await run_dispatch(idle_harness, make_request(idle_harness, run_id, FIRST, 1, capacity=2))
+    again = await run_dispatch(idle_harness, make_request(idle_harness, run_id, FIRST, 1, capacity=2))
+    following = await run_dispatch(idle_harness, make_request(idle_harness, run_id, FIRST, 2, capacity=2))
 
     assert again.dispatches == first.dispatches
     assert len(first.dispatches) == len(following.dispatches) == 2
@@ -194,15 +194,15 @@ async def test_call_that_is_repeated_with_its_number_is_answered_the_same(idle_h
     assert await idle_harness.value("SELECT count(*) FROM jobs WHERE dispatch_id IS NULL") == 1
 
 
-async def test_calls_at_the_same_time_never_share_a_row(idle_harness: RunHarness) -> None:
+async def test_concurrent_dispatches_never_share_a_job(idle_harness: RunHarness) -> None:
     run_id = await idle_harness.begin(graph(a=[]), count=40)
     await enroll(idle_harness.pool, idle_harness.workspace_id)
     await adopt(idle_harness, run_id, FIRST)
 
-    calls = [call_of(idle_harness, run_id, FIRST, number) for number in range(1, 7)]
-    answers = await asyncio.gather(*(ask(idle_harness, call) for call in calls))
+    calls = [make_request(idle_harness, run_id, FIRST, number) for number in range(1, 7)]
+    responses = await asyncio.gather(*(run_dispatch(idle_harness, call) for call in calls))
 
-    sizes = [dispatch.size for answer in answers for dispatch in answer.dispatches]
+    sizes = [dispatch.size for response in responses for dispatch in response.dispatches]
     taken = await idle_harness.value("SELECT count(*) FROM jobs WHERE dispatch_id IS NOT NULL")
     assert sum(sizes) == taken
     assert await idle_harness.value(
@@ -211,18 +211,18 @@ async def test_calls_at_the_same_time_never_share_a_row(idle_harness: RunHarness
     )
 
 
-async def test_result_of_another_life_of_the_worker_is_refused(idle_harness: RunHarness) -> None:
+async def test_result_from_another_worker_incarnation_is_rejected(idle_harness: RunHarness) -> None:
     host, dispatch_id = await claimed_pair(idle_harness)
-    reborn = replace(host, incarnation=uuid4())
-    said = [(job, FakeResult(records=[{"name": "ghost.h1.lab.test"}])) for job in host.jobs]
+    restarted = replace(host, incarnation=uuid4())
+    results = [(job, FakeResult(records=[{"name": "ghost.h1.lab.test"}])) for job in host.jobs]
 
-    staged = await reborn.stage(await reborn.delivery(dispatch_id, said))
+    staged = await restarted.stage(await restarted.delivery(dispatch_id, results))
 
     assert staged == StagingResult([], [job.job_id for job in host.jobs])
     assert await idle_harness.value("SELECT count(*) FROM job_results") == 0
 
 
-async def test_delivery_that_is_repeated_is_answered_like_the_first(idle_harness: RunHarness) -> None:
+async def test_staging_is_idempotent(idle_harness: RunHarness) -> None:
     host, dispatch_id = await claimed_pair(idle_harness)
     delivery = await host.delivery(dispatch_id, [(job, FakeResult(records=[{}])) for job in host.jobs])
 
@@ -233,7 +233,7 @@ async def test_delivery_that_is_repeated_is_answered_like_the_first(idle_harness
     assert await idle_harness.value("SELECT count(*) FROM job_results") == 1
 
 
-async def test_member_staged_while_its_batch_is_settled_as_lost_is_settled_again(
+async def test_result_staged_during_finalization_of_a_lost_batch_is_merged(
     idle_harness: RunHarness,
 ) -> None:
     host, dispatch_id = await claimed_pair(idle_harness)
@@ -246,9 +246,9 @@ async def test_member_staged_while_its_batch_is_settled_as_lost_is_settled_again
 
     async with idle_harness.pool.acquire() as conn, conn.transaction():
         await stage_results(conn, delivery)
-        settling = asyncio.create_task(results.finalize_batches(FinalizeInput([batch])))
+        finalizing = asyncio.create_task(results.finalize_batches(FinalizeInput([batch])))
         await until(lambda: is_waiting_for_a_lock(idle_harness))
-    first = await settling
+    first = await finalizing
     second = await results.finalize_batches(FinalizeInput(first.retry))
 
     assert (first.retry, second.retry) == ([batch], [])
@@ -260,7 +260,7 @@ async def test_member_staged_while_its_batch_is_settled_as_lost_is_settled_again
     assert f"app.{staged.spec['host']}" in await idle_harness.assets()
 
 
-async def test_run_cancelled_in_temporal_before_its_first_read_is_cancelled(
+async def test_cancelling_the_workflow_before_it_starts_cancels_the_run(
     idle_harness: RunHarness,
 ) -> None:
     run_id = await idle_harness.start(graph(a=[]), count=2)

@@ -1,4 +1,4 @@
-"""Runs that are large, started and cancelled by requests that are small: others must not notice."""
+"""Bounds on the work that one request performs for a large run."""
 
 from collections.abc import Sequence
 from uuid import UUID
@@ -22,7 +22,7 @@ CANCELLED = "SELECT count(*) FROM outbox WHERE type = 'job.cancelled'"
 
 
 async def begin(pool: Pool, workspace_id: UUID, steps: int, targets: int) -> StartedRun:
-    """Writes a run of so many root steps over so many targets."""
+    """Start a run with the given numbers of root steps and targets."""
     definition = parse_definition(
         {"name": "test", "jobs": {f"s{number}": {"run": "noop"} for number in range(steps)}}
     )
@@ -49,15 +49,15 @@ async def test_request_admits_few_jobs_and_leaves_the_rest_to_the_workflow(
     assert await pool.fetchval("SELECT count(*) FROM run_steps WHERE admitted_at IS NULL") == 3
 
 
-async def test_cancel_of_many_jobs_makes_their_events_in_portions(
+async def test_cancellation_builds_job_events_in_chunks(
     pool: Pool, workspace_id: UUID, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     started = await begin(pool, workspace_id, steps=1, targets=120)
-    portions: list[int] = []
+    chunks: list[int] = []
     insert = outbox.insert
 
     async def counting(conn: Connection, envelopes: Sequence[Envelope]) -> None:
-        portions.append(len(envelopes))
+        chunks.append(len(envelopes))
         await insert(conn, envelopes)
 
     monkeypatch.setattr(outbox, "INSERT_CHUNK", 50)
@@ -66,10 +66,10 @@ async def test_cancel_of_many_jobs_makes_their_events_in_portions(
         result = await cancel_run(conn, workspace_id, started.run_id)
 
     assert result.jobs == await pool.fetchval(CANCELLED) == 120
-    assert portions == [50, 50, 20, 2]
+    assert chunks == [50, 50, 20, 2]
 
 
-async def test_reason_of_a_cancel_is_masked_in_every_event(pool: Pool, workspace_id: UUID) -> None:
+async def test_cancellation_reason_is_redacted_in_every_event(pool: Pool, workspace_id: UUID) -> None:
     started = await begin(pool, workspace_id, steps=1, targets=1)
 
     async with pool.acquire() as conn, conn.transaction():
@@ -81,9 +81,7 @@ async def test_reason_of_a_cancel_is_masked_in_every_event(pool: Pool, workspace
     assert [row[0] for row in reasons] == ["leaked: ***", "leaked: ***"]
 
 
-async def test_networks_of_more_addresses_than_one_request_can_write_are_refused(
-    pool: Pool, workspace_id: UUID
-) -> None:
+async def test_run_with_too_many_addresses_is_rejected(pool: Pool, workspace_id: UUID) -> None:
     definition = parse_definition({"name": "test", "jobs": {"only": {"run": "noop"}}})
     rows = await pool.fetch(
         """INSERT INTO targets (workspace_id, kind, value)
@@ -94,9 +92,9 @@ async def test_networks_of_more_addresses_than_one_request_can_write_are_refused
 
     async with pool.acquire() as conn, conn.transaction():
         await start_run(conn, StartRun(workspace_id, definition, targets[:16], "test"))
-    with pytest.raises(Invalid) as refusal:
+    with pytest.raises(Invalid) as rejected:
         async with pool.acquire() as conn, conn.transaction():
             await start_run(conn, StartRun(workspace_id, definition, targets, "test"))
 
-    assert refusal.value.code == "run.too_large"
+    assert rejected.value.code == "run.too_large"
     assert await pool.fetchval("SELECT count(*) FROM assets") == start.MAX_ADDRESSES

@@ -1,4 +1,4 @@
-"""Runs from rows to their end: real Temporal, PostgreSQL, core and result workers."""
+"""The run workflow from start to finish, with fake scan workers."""
 
 from dataclasses import replace
 from uuid import UUID
@@ -17,7 +17,7 @@ from workflows.dispatcher import DispatchLimits
 
 pytestmark = pytest.mark.integration
 
-BOTH_FORMS = pytest.mark.parametrize("in_bucket", [False, True], ids=["inline", "object"])
+BOTH_STORAGES = pytest.mark.parametrize("in_bucket", [False, True], ids=["inline", "object"])
 
 
 APP = FakeResult(records=[{"name": "app.h1.lab.test"}])
@@ -40,7 +40,7 @@ async def test_run_completes_when_every_job_does(deployed_harness: RunHarness) -
     assert await deployed_harness.count_jobs(run_id) == {"completed": 9}
 
 
-async def test_dependents_of_a_failed_step_are_skipped_and_other_branches_finish(
+async def test_failed_step_skips_only_its_dependents(
     deployed_harness: RunHarness,
 ) -> None:
     def tool(step_id: str, job: ClaimedJob) -> FakeResult:
@@ -58,7 +58,7 @@ async def test_dependents_of_a_failed_step_are_skipped_and_other_branches_finish
     assert await deployed_harness.value("SELECT count(*) FROM job_error_logs") == 3
 
 
-async def test_lost_job_is_released_and_done_again_uncharged(deployed_harness: RunHarness) -> None:
+async def test_lost_job_is_retried_without_charge(deployed_harness: RunHarness) -> None:
     def tool(step_id: str, job: ClaimedJob) -> FakeResult:
         return FakeResult(None) if job.attempt == 1 else FakeResult()
 
@@ -74,7 +74,7 @@ async def test_lost_job_is_released_and_done_again_uncharged(deployed_harness: R
     assert await deployed_harness.value("SELECT bool_and(isolated) FROM jobs")
 
 
-async def test_run_cancelled_while_its_jobs_wait_for_a_worker(deployed_harness: RunHarness) -> None:
+async def test_run_can_be_cancelled_without_a_worker(deployed_harness: RunHarness) -> None:
     run_id = await deployed_harness.start(graph(a=[], b=["a"]), count=3)
 
     cancelled = await deployed_harness.cancel(run_id)
@@ -85,7 +85,7 @@ async def test_run_cancelled_while_its_jobs_wait_for_a_worker(deployed_harness: 
     assert await deployed_harness.count_jobs(run_id) == {"cancelled": 3}
 
 
-async def test_step_beyond_the_budget_goes_on_in_shards(deployed_harness: RunHarness) -> None:
+async def test_step_beyond_the_budget_continues_in_shards(deployed_harness: RunHarness) -> None:
     small = replace(deployed_harness, limits=DispatchLimits(budget=4, window=2, open_shards=2))
 
     async with deployed_harness.host(always_completed):
@@ -99,7 +99,7 @@ async def test_step_beyond_the_budget_goes_on_in_shards(deployed_harness: RunHar
     assert shards >= 6
 
 
-async def test_terminated_workflow_is_resumed_from_rows(deployed_harness: RunHarness) -> None:
+async def test_terminated_workflow_resumes_from_the_database(deployed_harness: RunHarness) -> None:
     run_id = await deployed_harness.start(graph(a=[], b=["a"]), count=3)
     await deployed_harness.handle(run_id).terminate("test")
     await deployed_harness.start_again(run_id)
@@ -111,7 +111,7 @@ async def test_terminated_workflow_is_resumed_from_rows(deployed_harness: RunHar
     assert await deployed_harness.count_jobs(run_id) == {"completed": 6}
 
 
-async def test_workflow_reset_in_temporal_drives_the_run_again_from_its_rows(
+async def test_reset_workflow_readopts_and_completes_the_run(
     deployed_harness: RunHarness,
 ) -> None:
     gate = Gate()
@@ -153,7 +153,7 @@ async def test_failing_tool_is_retried_until_its_budget_is_spent(deployed_harnes
     assert error == ("exit status 1", 4, 4, '[{"seen":4}]')
 
 
-@BOTH_FORMS
+@BOTH_STORAGES
 async def test_staged_result_is_merged_and_discarded(deployed_harness: RunHarness, in_bucket: bool) -> None:
     async with deployed_harness.host(app_found, in_bucket=in_bucket):
         run_id = await deployed_harness.start(graph("dnsprobe", a=[]))
@@ -164,8 +164,8 @@ async def test_staged_result_is_merged_and_discarded(deployed_harness: RunHarnes
     assert await deployed_harness.staged() == (0, 0)
 
 
-@BOTH_FORMS
-async def test_result_that_cannot_be_merged_hurts_only_its_own_job(
+@BOTH_STORAGES
+async def test_unmergeable_result_fails_only_its_own_job(
     deployed_harness: RunHarness, in_bucket: bool
 ) -> None:
     together = replace(deployed_harness, limits=DispatchLimits(min_batch_size=3))
@@ -196,7 +196,7 @@ async def test_result_that_cannot_be_merged_hurts_only_its_own_job(
     assert await deployed_harness.value("SELECT partial LIKE '%bad.h2.lab.test%' FROM job_error_logs")
 
 
-@BOTH_FORMS
+@BOTH_STORAGES
 async def test_late_result_after_cancel_is_discarded(deployed_harness: RunHarness, in_bucket: bool) -> None:
     gate = Gate()
     async with deployed_harness.host(gate.tool, in_bucket=in_bucket) as host:
@@ -214,7 +214,7 @@ async def test_late_result_after_cancel_is_discarded(deployed_harness: RunHarnes
     assert await deployed_harness.value("SELECT count(*) FROM job_results") == 0
 
 
-@BOTH_FORMS
+@BOTH_STORAGES
 async def test_result_staged_just_before_cancel_is_discarded(
     deployed_harness: RunHarness, in_bucket: bool
 ) -> None:
@@ -231,7 +231,7 @@ async def test_result_staged_just_before_cancel_is_discarded(
     assert await deployed_harness.staged() == (0, 0)
 
 
-@BOTH_FORMS
+@BOTH_STORAGES
 async def test_shard_of_a_cancelled_run_stops_its_batches_before_the_run_ends(
     deployed_harness: RunHarness, in_bucket: bool
 ) -> None:
@@ -259,8 +259,8 @@ async def test_shard_of_a_cancelled_run_stops_its_batches_before_the_run_ends(
     assert await deployed_harness.staged() == (0, 0)
 
 
-@pytest.mark.parametrize("change", [DISCONNECTED, RESTARTED], ids=["disconnected", "begun_anew"])
-async def test_job_of_a_lost_worker_is_done_elsewhere_before_its_activity_ends(
+@pytest.mark.parametrize("change", [DISCONNECTED, RESTARTED], ids=["disconnected", "restarted"])
+async def test_job_of_a_lost_worker_is_reassigned_before_its_activity_ends(
     deployed_harness: RunHarness, change: str
 ) -> None:
     gate = Gate()

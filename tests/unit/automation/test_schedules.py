@@ -1,4 +1,4 @@
-"""When schedules fire, and what becomes of a fire: pure rules."""
+"""Cron parsing, firing times and overlap policies."""
 
 from collections.abc import Mapping
 from datetime import UTC, datetime
@@ -27,10 +27,10 @@ def spec(**changes: object) -> Mapping[str, object]:
     return plain | changes
 
 
-NOBODY = UUID(int=0)
+NIL_ID = UUID(int=0)
 
 
-def timing(schedule_id: UUID = NOBODY, **changes: object) -> ScheduleTiming:
+def timing(schedule_id: UUID = NIL_ID, **changes: object) -> ScheduleTiming:
     return parse_timing(spec(**changes), schedule_id)
 
 
@@ -49,11 +49,11 @@ def local(text: str) -> datetime:
         ("@monthly", "2026-12-01T00:00Z", "2027-01-01T00:00Z"),
     ],
 )
-def test_cron_expression_fires_when_all_its_fields_fit(cron: str, first: str, second: str) -> None:
+def test_cron_expression_fires_when_all_fields_match(cron: str, first: str, second: str) -> None:
     assert timing(cron=cron).next_firings(NOW, 2) == [local(first), local(second)]
 
 
-def test_time_that_the_clocks_jump_over_is_passed_over() -> None:
+def test_nonexistent_local_time_is_skipped() -> None:
     berlin = timing(cron="30 2 * * *", time_zone="Europe/Berlin")
 
     found = berlin.next_firings(local("2027-03-27T00:00Z"), 2)
@@ -61,23 +61,23 @@ def test_time_that_the_clocks_jump_over_is_passed_over() -> None:
     assert found == [local("2027-03-27T01:30Z"), local("2027-03-29T00:30Z")]
 
 
-def test_time_that_occurs_twice_is_listed_twice_and_known_as_such() -> None:
+def test_ambiguous_local_time_is_listed_twice() -> None:
     berlin = timing(cron="30 2 * * *", time_zone="Europe/Berlin")
 
     found = berlin.next_firings(local("2027-10-30T22:00Z"), 2)
 
     assert found == [local("2027-10-31T00:30Z"), local("2027-10-31T01:30Z")]
-    assert all(berlin.is_ambiguous(each) for each in found)
+    assert all(berlin.is_ambiguous(item) for item in found)
     assert not berlin.is_ambiguous(local("2027-10-30T00:30Z"))
 
 
-def test_intervals_of_many_schedules_do_not_begin_at_one_moment() -> None:
+def test_equal_intervals_are_staggered_by_schedule_id() -> None:
     first = {timing(uuid4(), every_s=86_400).next_firing(NOW) for _ in range(20)}
 
     assert len(first) > 10
 
 
-def test_interval_goes_on_in_even_steps_until_its_end() -> None:
+def test_interval_repeats_until_the_end_time() -> None:
     hourly = timing(every_s=3600, ends_at="2026-11-30T14:30:00Z")
 
     assert hourly.next_firings(NOW, 5) == [local("2026-11-30T13:00Z"), local("2026-11-30T14:00Z")]
@@ -88,13 +88,13 @@ def test_interval_goes_on_in_even_steps_until_its_end() -> None:
     ["", "* * * *", "60 * * * *", "* 24 * * *", "* * 0 * *", "* * * 13 *", "* * * * 8", "5-1 * * * *",
      "*/0 * * * *", "0 0 1 * 1", "x * * * *", "* * * * * *", "0 0 30 2 *x"],
 )  # fmt: skip
-def test_cron_expression_that_cannot_be_is_refused(cron: str) -> None:
+def test_invalid_cron_expression_is_rejected(cron: str) -> None:
     with pytest.raises(ValueError, match=r"."):
         parse_cron(cron)
 
 
 @pytest.mark.parametrize(
-    ("changes", "faults"),
+    ("changes", "errors"),
     [
         ({}, {"cron"}),
         ({"cron": "@daily", "every_s": 60}, {"cron"}),
@@ -106,10 +106,8 @@ def test_cron_expression_that_cannot_be_is_refused(cron: str) -> None:
         ({"every_s": 60}, set()),
     ],
 )
-def test_everything_wrong_with_a_schedule_is_said_at_once(
-    changes: Mapping[str, object], faults: set[str]
-) -> None:
-    assert validate_spec(spec(**changes), NOW).keys() == faults
+def test_validation_reports_every_invalid_field(changes: Mapping[str, object], errors: set[str]) -> None:
+    assert validate_spec(spec(**changes), NOW).keys() == errors
 
 
 @pytest.mark.parametrize(
@@ -122,12 +120,12 @@ def test_everything_wrong_with_a_schedule_is_said_at_once(
         (Overlap.ALLOW, 0, FiringOutcome.RAN),
     ],
 )
-def test_fire_during_a_run_is_decided_by_the_policy_and_says_why(
+def test_overlap_policy_decides_the_outcome_while_a_run_is_open(
     overlap: Overlap, waiting: int, outcome: FiringOutcome
 ) -> None:
-    verdict = decide_firing(overlap, is_paused=False, open_runs=1, waiting=waiting)
+    decision = decide_firing(overlap, is_paused=False, open_runs=1, waiting=waiting)
 
-    assert verdict.outcome is outcome
-    assert (verdict.reason is None) is (outcome is FiringOutcome.RAN)
+    assert decision.outcome is outcome
+    assert (decision.reason is None) is (outcome is FiringOutcome.RAN)
     assert decide_firing(overlap, is_paused=False, open_runs=0, waiting=0).outcome is FiringOutcome.RAN
     assert decide_firing(overlap, is_paused=True, open_runs=0, waiting=0).outcome is FiringOutcome.SKIPPED

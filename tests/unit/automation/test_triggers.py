@@ -1,4 +1,4 @@
-"""What may start runs of a definition, as it is written."""
+"""Parsing of the `on` section of a definition."""
 
 import pytest
 
@@ -13,13 +13,13 @@ def on(entry: object) -> object:
     return parse_definition({"name": "x", "on": entry, "jobs": JOBS}).as_json().get("on")
 
 
-def test_events_that_may_start_runs_are_those_of_the_catalog_and_about_targets() -> None:
+def test_trigger_events_are_catalog_events_about_targets() -> None:
     assert EVENTS.keys() <= LEAVES.keys()
     assert all(not name.startswith(("job.", "worker.", "operator.")) for name in EVENTS)
 
 
 @pytest.mark.parametrize(
-    ("said", "kept"),
+    ("entry", "normalized"),
     [
         ("target.created", ["target.created"]),
         (["request", "target.created", "target.created"], ["target.created"]),
@@ -30,13 +30,13 @@ def test_events_that_may_start_runs_are_those_of_the_catalog_and_about_targets()
          [{"event": "workflow.run.completed", "definitions": ["a", "b"], "tags": ["shop"]}]),
     ],
 )  # fmt: skip
-def test_entry_is_kept_in_one_form_and_reads_as_itself(said: object, kept: object) -> None:
-    assert on(said) == kept
-    assert on(kept or []) == kept
+def test_trigger_is_normalized_to_a_stable_form(entry: object, normalized: object) -> None:
+    assert on(entry) == normalized
+    assert on(normalized or []) == normalized
 
 
 @pytest.mark.parametrize(
-    ("said", "fields"),
+    ("entry", "fields"),
     [
         ("job.completed", {"on.0.event"}),
         (["target.created", {"event": "nothing"}], {"on.1.event"}),
@@ -51,9 +51,9 @@ def test_entry_is_kept_in_one_form_and_reads_as_itself(said: object, kept: objec
         (["target.created"] * 21, {"on"}),
     ],
 )
-def test_everything_that_is_wrong_with_an_entry_is_said_at_once(said: object, fields: set[str]) -> None:
-    with pytest.raises(Invalid) as refused:
-        on(said)
+def test_validation_reports_every_invalid_trigger_field(entry: object, fields: set[str]) -> None:
+    with pytest.raises(Invalid) as rejected:
+        on(entry)
 
-    assert refused.value.code == "definition.invalid"
-    assert refused.value.fields.keys() == fields
+    assert rejected.value.code == "definition.invalid"
+    assert rejected.value.fields.keys() == fields

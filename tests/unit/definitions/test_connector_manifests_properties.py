@@ -1,4 +1,4 @@
-"""Manifests under arbitrary changes: either every fault is named, or what is read can be read again alike."""
+"""Properties of connector manifests under arbitrary modifications."""
 
 import orjson
 from hypothesis import given
@@ -15,7 +15,7 @@ JSON = st.recursive(
     lambda inner: st.lists(inner, max_size=4) | st.dictionaries(st.text(max_size=12), inner, max_size=4),
     max_leaves=8,
 )
-PLACES = st.sampled_from(
+PATHS = st.sampled_from(
     [
         *((key,) for key in MANIFEST),
         *(("options", name) for name in ("ports", "timing", "banners", "order", "new")),
@@ -26,13 +26,13 @@ PLACES = st.sampled_from(
 )
 
 
-def changed(place: tuple[str, ...], value: object) -> dict[str, object]:
-    """The manifest with another value at a place."""
+def changed(path: tuple[str, ...], value: object) -> dict[str, object]:
+    """Return a copy of the manifest with the value at `path` replaced."""
     document: dict[str, object] = orjson.loads(orjson.dumps(MANIFEST))
     part = document
-    for key in place[:-1]:
-        part = part[key]  # type: ignore[assignment]  # an object, by the list of places
-    part[place[-1]] = value
+    for key in path[:-1]:
+        part = part[key]  # type: ignore[assignment]  # every path leads through objects
+    part[path[-1]] = value
     return document
 
 
@@ -43,11 +43,9 @@ def read(document: object) -> Manifest | Invalid:
         return error
 
 
-@given(PLACES, JSON)
-def test_manifest_is_read_or_refused_and_never_an_error_of_ours(
-    place: tuple[str, ...], value: object
-) -> None:
-    found = read(changed(place, value))
+@given(PATHS, JSON)
+def test_modified_manifest_round_trips_or_is_rejected(path: tuple[str, ...], value: object) -> None:
+    found = read(changed(path, value))
 
     if isinstance(found, Manifest):
         assert read_manifest(orjson.loads(orjson.dumps(found.as_json()))) == found
@@ -57,14 +55,14 @@ def test_manifest_is_read_or_refused_and_never_an_error_of_ours(
 
 
 @given(JSON)
-def test_no_document_is_an_error_of_ours(value: object) -> None:
+def test_arbitrary_json_is_rejected_without_crashing(value: object) -> None:
     assert isinstance(read(value), Invalid)
 
 
-def argv_of(manifest: Manifest, job: ToolJob) -> tuple[str, ...]:
-    way = manifest.adapter().execution
-    assert isinstance(way, PerJob)
-    command, _ = way.stages[0](job, read_options(manifest.option_schema(), {}), ToolContext("/nowhere"))
+def build_argv(manifest: Manifest, job: ToolJob) -> tuple[str, ...]:
+    execution = manifest.adapter().execution
+    assert isinstance(execution, PerJob)
+    command, _ = execution.stages[0](job, read_options(manifest.option_schema(), {}), ToolContext("/nowhere"))
     return command.argv
 
 
@@ -76,17 +74,17 @@ def argv_of(manifest: Manifest, job: ToolJob) -> tuple[str, ...]:
     ),
     st.text(max_size=30),
 )
-def test_no_value_of_a_job_becomes_an_option(host: str, address: str, argv: list[str], url: str) -> None:
+def test_job_values_cannot_inject_options(host: str, address: str, argv: list[str], url: str) -> None:
     manifest = read_manifest(
         {**MANIFEST, "category": "http_probe", "fans_out": "web_services", "output": "records", "argv": argv}
     )
 
     try:
-        found = argv_of(manifest, ToolJob("a", host, address, 80, url))
+        found = build_argv(manifest, ToolJob("a", host, address, 80, url))
     except BadTarget:
         assert host.startswith("-") or url.startswith("-")
         return
 
     assert len(found) == 1 + len(argv)
-    for argument, place in zip(found[1:], argv, strict=True):
-        assert argument.startswith("-") is place.startswith("-")
+    for argument, template in zip(found[1:], argv, strict=True):
+        assert argument.startswith("-") is template.startswith("-")

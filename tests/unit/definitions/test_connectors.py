@@ -1,4 +1,4 @@
-"""Manifests of connectors: what one may say, what it makes, and everything that is refused."""
+"""Connector manifests: validation, command lines and the records protocol."""
 
 import re
 from pathlib import Path
@@ -39,20 +39,20 @@ ECHO: dict[str, object] = {
 }
 
 
-def faults_of(**changes: object) -> dict[str, str]:
-    with pytest.raises(Invalid) as refused:
+def manifest_errors(**changes: object) -> dict[str, str]:
+    with pytest.raises(Invalid) as rejected:
         read_manifest({**MANIFEST, **changes})
-    assert refused.value.code == "connector.invalid"
-    return refused.value.fields
+    assert rejected.value.code == "connector.invalid"
+    return rejected.value.fields
 
 
 def start(manifest: Manifest, job: ToolJob, **config: object) -> tuple[Command, OutputReader]:
-    way = manifest.adapter().execution
-    assert isinstance(way, PerJob)
-    return way.stages[0](job, read_options(manifest.option_schema(), config), ToolContext("/nowhere"))
+    execution = manifest.adapter().execution
+    assert isinstance(execution, PerJob)
+    return execution.stages[0](job, read_options(manifest.option_schema(), config), ToolContext("/nowhere"))
 
 
-def test_manifest_makes_a_tool_and_reads_the_same_again() -> None:
+def test_manifest_defines_a_tool_and_round_trips() -> None:
     manifest = read_manifest(MANIFEST)
 
     tool = manifest.tool()
@@ -67,7 +67,7 @@ def test_manifest_makes_a_tool_and_reads_the_same_again() -> None:
     assert read_manifest(orjson.loads(orjson.dumps(manifest.as_json()))) == manifest
 
 
-def test_values_of_a_job_stand_in_their_places() -> None:
+def test_placeholders_are_replaced_with_job_values() -> None:
     job = ToolJob("a", "host.test", "192.0.2.7")
 
     command, _ = start(read_manifest(MANIFEST), job, ports="80,443", banners=False)
@@ -75,7 +75,7 @@ def test_values_of_a_job_stand_in_their_places() -> None:
     assert command.argv == ("/usr/bin/nmap", "-n", "-T4", "-p", "80,443", "--", "192.0.2.7")
 
 
-def test_ipv6_and_flags_bring_their_own_arguments() -> None:
+def test_ipv6_and_flags_add_arguments() -> None:
     job = ToolJob("a", "host.test", "2001:db8::7")
 
     command, _ = start(read_manifest(MANIFEST), job, ports=[22], timing=2)
@@ -83,7 +83,7 @@ def test_ipv6_and_flags_bring_their_own_arguments() -> None:
     assert command.argv[1:] == ("-n", "-6", "--script", "banner", "-T2", "-p", "22", "--", "2001:db8::7")
 
 
-def test_excluded_ports_are_left_out_and_none_left_is_no_scan() -> None:
+def test_excluded_ports_are_never_scanned() -> None:
     manifest = read_manifest(MANIFEST)
     job = ToolJob("a", "192.0.2.7", "192.0.2.7")
 
@@ -101,7 +101,7 @@ def test_value_that_looks_like_an_option_is_never_an_argument() -> None:
         start(manifest, ToolJob("a", "-oN/etc/cron.d/x", "192.0.2.7"))
 
 
-def test_options_of_a_step_are_checked_by_the_manifest() -> None:
+def test_step_options_are_validated_against_the_manifest() -> None:
     schema = read_manifest(MANIFEST).option_schema()
 
     found = schema_errors(
@@ -124,12 +124,12 @@ def test_options_of_a_step_are_checked_by_the_manifest() -> None:
         ("unheard-of", 1),
     ],
 )
-def test_container_cannot_ask_for_more_than_a_manifest_knows(key: str, value: object) -> None:
-    assert set(faults_of(**{key: value})) == {key}
+def test_unknown_keys_such_as_privileges_are_rejected(key: str, value: object) -> None:
+    assert set(manifest_errors(**{key: value})) == {key}
 
 
-def test_host_networking_is_refused_with_its_own_reason() -> None:
-    assert "host networking is refused" in faults_of(network="host")["network"]
+def test_host_networking_is_rejected_with_an_explanation() -> None:
+    assert "host networking is refused" in manifest_errors(network="host")["network"]
 
 
 @pytest.mark.parametrize(
@@ -157,12 +157,14 @@ def test_host_networking_is_refused_with_its_own_reason() -> None:
         ("swap_mb", 1),
     ],
 )
-def test_malformed_limit_is_refused_not_left_out(limit: str, value: object) -> None:
-    assert f"limits.{limit}" in faults_of(limits={limit: value})
+def test_malformed_limit_is_rejected(limit: str, value: object) -> None:
+    assert f"limits.{limit}" in manifest_errors(limits={limit: value})
 
 
 def test_batch_that_could_take_days_is_refused() -> None:
-    assert "limits.max_batch" in faults_of(limits={"timeout_s": 14_400, "parallelism": 1, "max_batch": 7})
+    assert "limits.max_batch" in manifest_errors(
+        limits={"timeout_s": 14_400, "parallelism": 1, "max_batch": 7}
+    )
 
 
 @pytest.mark.parametrize(
@@ -206,37 +208,37 @@ def test_batch_that_could_take_days_is_refused() -> None:
         ({"name": "a\x1b[2J"}, "name"),
     ],
 )
-def test_malformed_manifest_names_the_place(change: dict[str, object], path: str) -> None:
-    assert path in faults_of(**change)
+def test_error_gives_the_path_of_the_invalid_field(change: dict[str, object], path: str) -> None:
+    assert path in manifest_errors(**change)
 
 
-def test_all_faults_are_answered_at_once() -> None:
-    found = faults_of(slug="?", digest="?", network="host", limits={"pids": -1}, mounts=[])
+def test_all_errors_are_reported_at_once() -> None:
+    found = manifest_errors(slug="?", digest="?", network="host", limits={"pids": -1}, mounts=[])
 
     assert {"slug", "digest", "network", "limits.pids", "mounts"} <= set(found)
 
 
 @pytest.mark.parametrize("raw", [None, [], "text", 1, {1: 2}])
-def test_no_object_is_no_manifest(raw: object) -> None:
-    with pytest.raises(Invalid) as refused:
+def test_manifest_must_be_an_object(raw: object) -> None:
+    with pytest.raises(Invalid) as rejected:
         read_manifest(raw)
 
-    assert refused.value.code == "connector.invalid"
+    assert rejected.value.code == "connector.invalid"
 
 
 @pytest.mark.parametrize("source", ["a: &x 1\nb: *x", "{", "\x00", "a: " + "[" * 60_000, "x" * 70_000])
-def test_file_that_cannot_be_read_is_refused(source: str) -> None:
+def test_unparsable_file_is_rejected(source: str) -> None:
     with pytest.raises(Invalid):
         read_manifest(load_manifest(source))
 
 
-def test_records_protocol_ends_with_the_last_word() -> None:
+def test_records_protocol_ends_with_a_done_message() -> None:
     command, reader = start(read_manifest(ECHO), ToolJob("a", "lab.test"), times=3, deny=["x.test"])
 
-    told = orjson.loads(command.stdin)
-    assert told["job"] == "a"
-    assert told["target"]["host"] == "lab.test"
-    assert told["options"] == {"times": 3, "allow": [], "bound": False, "deny": ["x.test"]}
+    request = orjson.loads(command.stdin)
+    assert request["job"] == "a"
+    assert request["target"]["host"] == "lab.test"
+    assert request["options"] == {"times": 3, "allow": [], "bound": False, "deny": ["x.test"]}
     assert reader.feed(b'{"record": {"name": "www.lab.test"}}') == ({"name": "www.lab.test"},)
     assert reader.feed(b'{"tick": 1}') == ()
     assert (
@@ -248,14 +250,14 @@ def test_records_protocol_ends_with_the_last_word() -> None:
 
 
 @pytest.mark.parametrize("line", [b"no json", b"[]", b'{"job": "b", "record": {}}', b'{"record": 1}', b"{}"])
-def test_line_that_says_nothing_costs_itself(line: bytes) -> None:
+def test_unrecognized_line_is_a_malformed_record(line: bytes) -> None:
     _, reader = start(read_manifest(ECHO), ToolJob("a", "lab.test"))
 
     with pytest.raises(MalformedRecord):
         reader.feed(line)
 
 
-def test_what_a_container_nests_deep_is_cut_where_it_is_read() -> None:
+def test_deeply_nested_output_is_truncated() -> None:
     _, reader = start(read_manifest(ECHO), ToolJob("a", "lab.test"))
     deep = b'{"a":' * 900 + b"{}" + b"}" * 900
     last = b'{"done":{"outcome":"completed","complete":true,"coverage":%b,"error":%b}}' % (deep, deep)
@@ -268,7 +270,7 @@ def test_what_a_container_nests_deep_is_cut_where_it_is_read() -> None:
     assert (conclusion.complete, conclusion.note) == (True, None)
 
 
-def test_container_without_a_last_word_has_no_result() -> None:
+def test_container_fails_without_a_done_message() -> None:
     _, reader = start(read_manifest(ECHO), ToolJob("a", "lab.test"))
 
     assert (
@@ -276,7 +278,7 @@ def test_container_without_a_last_word_has_no_result() -> None:
     )
 
 
-def test_fatal_of_a_connector_is_not_tried_again() -> None:
+def test_fatal_outcome_is_not_retried() -> None:
     _, reader = start(read_manifest(ECHO), ToolJob("a", "lab.test"))
     reader.feed(b'{"done": {"outcome": "fatal", "error": "no such thing"}}')
 
@@ -306,7 +308,7 @@ def limit_bounds() -> dict[str, tuple[float, float]]:
 
 
 def test_errors_quote_the_offending_value() -> None:
-    errors = faults_of(limits={"pids": -5, "memory_mb": "512Mi"})
+    errors = manifest_errors(limits={"pids": -5, "memory_mb": "512Mi"})
 
     assert errors["limits.pids"].endswith("(got -5)")
     assert errors["limits.memory_mb"].endswith("(got '512Mi')")
@@ -322,17 +324,17 @@ def test_errors_quote_the_offending_value() -> None:
     ],
 )
 def test_errors_do_not_quote_possible_secrets(change: dict[str, object]) -> None:
-    assert "hunter2" not in str(faults_of(**change))
+    assert "hunter2" not in str(manifest_errors(**change))
 
 
 def test_error_list_is_capped_and_reports_the_total() -> None:
-    with pytest.raises(Invalid, match="first 50 of 500 errors") as refused:
+    with pytest.raises(Invalid, match="first 50 of 500 errors") as rejected:
         read_manifest(MANIFEST | {f"key{number}": 1 for number in range(500)})
 
-    assert len(refused.value.fields) == 50
+    assert len(rejected.value.fields) == 50
 
 
-def test_every_limit_has_bounds_and_its_default_is_inside() -> None:
+def test_default_limits_are_within_their_bounds() -> None:
     bounds = limit_bounds()
 
     assert set(bounds) == set(Limits().model_dump())
@@ -341,27 +343,27 @@ def test_every_limit_has_bounds_and_its_default_is_inside() -> None:
         assert low <= float(str(value)) <= high
 
 
-def test_schema_for_editors_has_the_keys_that_are_read() -> None:
+def test_json_schema_matches_the_parser() -> None:
     schema = orjson.loads(manifest_schema())
-    told = read_manifest(MANIFEST).as_json()
+    document = read_manifest(MANIFEST).as_json()
 
-    assert set(schema["properties"]) == set(told)
+    assert set(schema["properties"]) == set(document)
     assert set(schema["$defs"]["Limits"]["properties"]) == set(Limits().model_dump())
     (option,) = schema["properties"]["options"]["patternProperties"].values()
     kinds = set(option["discriminator"]["mapping"])
     assert kinds == {"whole", "flag", "choice", "ports"}
-    with pytest.raises(Invalid) as refused:
+    with pytest.raises(Invalid) as rejected:
         read_manifest({})
-    assert set(refused.value.fields) == set(schema["required"])
+    assert set(rejected.value.fields) == set(schema["required"])
 
 
-def test_page_about_connectors_tells_every_key_and_every_limit_as_it_is() -> None:
+def test_reference_page_documents_every_key_and_limit() -> None:
     page = (ROOT / "docs/reference/connector-manifest.md").read_text()
     rows = [
         [cell.strip() for cell in line.strip("|").split("|")] for line in page.splitlines() if line[:1] == "|"
     ]
-    told = {name: row for row in rows for name in re.findall(r"`([a-z0-9_-]+)`", row[0])}
+    documented = {name: row for row in rows for name in re.findall(r"`([a-z0-9_-]+)`", row[0])}
 
-    assert set(read_manifest(MANIFEST).as_json()) <= set(told)
+    assert set(read_manifest(MANIFEST).as_json()) <= set(documented)
     for name, (low, high) in limit_bounds().items():
-        assert [float(cell) for cell in told[name][1:]] == [Limits().model_dump()[name], low, high]
+        assert [float(cell) for cell in documented[name][1:]] == [Limits().model_dump()[name], low, high]

@@ -1,4 +1,4 @@
-"""Workflow definitions: what is accepted, and that every fault is named."""
+"""Parsing and validation of workflow definitions."""
 
 import pytest
 
@@ -12,7 +12,7 @@ from runlane.registry.definitions.model import (
 )
 
 
-def faults(source: bytes | str | dict[str, object]) -> dict[str, str]:
+def definition_errors(source: bytes | str | dict[str, object]) -> dict[str, str]:
     with pytest.raises(Invalid) as caught:
         parse_definition(source)
     assert caught.value.code == "definition.invalid"
@@ -27,14 +27,14 @@ def test_yaml_and_json_give_the_same_definition() -> None:
     assert parse_definition(text) == parse_definition(json)
 
 
-def test_a_frozen_definition_reads_back_as_itself() -> None:
+def test_definition_round_trips_through_json() -> None:
     definition = BUILTIN["domain_discovery"]
 
     assert parse_definition(definition.as_json()) == definition
 
 
-def test_all_faults_are_reported_at_once() -> None:
-    found = faults(
+def test_all_errors_are_reported_at_once() -> None:
+    found = definition_errors(
         {
             "name": "",
             "extra": 1,
@@ -45,8 +45,8 @@ def test_all_faults_are_reported_at_once() -> None:
     assert {"name", "extra", "jobs.a.run", "jobs.a.tolerance", "jobs.B!", "jobs.c"} <= found.keys()
 
 
-def test_a_circle_of_needs_is_refused_at_each_step_in_it() -> None:
-    found = faults(
+def test_dependency_cycle_is_reported_for_each_step_in_it() -> None:
+    found = definition_errors(
         {
             "name": "n",
             "jobs": {
@@ -74,30 +74,30 @@ def test_a_circle_of_needs_is_refused_at_each_step_in_it() -> None:
     ids=["alias", "twice", "list", "torn", "not-utf8", "too-long", "python-tag"],
 )
 def test_hostile_sources_are_refused(source: bytes | str) -> None:
-    faults(source)
+    definition_errors(source)
 
 
-def test_part_of_a_graph_waits_only_for_what_is_in_it() -> None:
+def test_subgraph_keeps_only_its_internal_dependencies() -> None:
     definition = BUILTIN["domain_discovery"]
 
-    behind = definition.dependents("ports")
-    part = definition.with_steps({"ports", *behind})
+    dependents = definition.dependents("ports")
+    part = definition.with_steps({"ports", *dependents})
 
-    assert behind == {"http", "urls", "findings"}
+    assert dependents == {"http", "urls", "findings"}
     assert [(step.step_id, step.needs) for step in part.steps] == [
         ("ports", ()), ("http", ("ports",)), ("urls", ("http",)), ("findings", ("http",)),
     ]  # fmt: skip
     assert parse_definition(part.as_json()) == part
 
 
-def test_config_is_laid_over_all_steps_and_then_over_one() -> None:
+def test_step_override_takes_precedence_over_wildcard() -> None:
     definition = parse_definition(
         {"name": "n", "jobs": {"a": {"run": "noop", "config": {"x": 1, "y": 1}}, "b": {"run": "noop"}}}
     )
 
-    laid = definition.with_config({"*": {"x": 2}, "b": {"x": 3}})
+    merged = definition.with_config({"*": {"x": 2}, "b": {"x": 3}})
 
-    assert [dict(step.config) for step in laid.steps] == [{"x": 2, "y": 1}, {"x": 3}]
+    assert [dict(step.config) for step in merged.steps] == [{"x": 2, "y": 1}, {"x": 3}]
 
 
 def test_config_for_a_step_that_does_not_exist_is_refused() -> None:
@@ -105,15 +105,15 @@ def test_config_for_a_step_that_does_not_exist_is_refused() -> None:
         BUILTIN["domain_discovery"].with_config({"nope": {}})
 
 
-def test_options_that_would_be_frozen_on_every_step_are_bounded_together() -> None:
+def test_total_options_size_is_limited_after_wildcard_expansion() -> None:
     steps = {f"s{number}": {"run": "noop"} for number in range(100)}
     definition = parse_definition({"name": "n", "jobs": steps})
 
     definition.with_config({"*": {"text": "x" * (MAX_OPTIONS_BYTES // 101)}})
-    with pytest.raises(Invalid) as refusal:
+    with pytest.raises(Invalid) as rejected:
         definition.with_config({"*": {"text": "x" * (MAX_OPTIONS_BYTES // 100)}})
 
-    assert refusal.value.code == "definition.too_large"
+    assert rejected.value.code == "definition.too_large"
 
 
 SECRETS: dict[str, dict[str, object]] = {
@@ -130,7 +130,7 @@ SECRETS: dict[str, dict[str, object]] = {
 
 
 @pytest.mark.parametrize("config", SECRETS.values(), ids=SECRETS)
-def test_credential_in_options_is_refused_and_not_repeated(config: dict[str, object]) -> None:
+def test_inline_credential_is_rejected_without_being_echoed(config: dict[str, object]) -> None:
     step: dict[str, object] = {"run": "noop"}
     definition = parse_definition({"name": "n", "jobs": {"a": step}})
 
@@ -139,11 +139,11 @@ def test_credential_in_options_is_refused_and_not_repeated(config: dict[str, obj
     with pytest.raises(Invalid) as in_run:
         definition.with_config({"*": config})
 
-    for refused, start in ((in_definition.value, "jobs.a.config."), (in_run.value, "config.*.")):
-        assert refused.code == "definition.inline_secret"
-        assert len(refused.fields) == 1
-        assert all(path.startswith(start) for path in refused.fields)
-        assert not any(secret in str((refused.detail, refused.fields)) for secret in ("hunter2", "Bearer"))
+    for rejected, start in ((in_definition.value, "jobs.a.config."), (in_run.value, "config.*.")):
+        assert rejected.code == "definition.inline_secret"
+        assert len(rejected.fields) == 1
+        assert all(path.startswith(start) for path in rejected.fields)
+        assert not any(secret in str((rejected.detail, rejected.fields)) for secret in ("hunter2", "Bearer"))
 
 
 @pytest.mark.parametrize(
@@ -158,50 +158,50 @@ def test_credential_in_options_is_refused_and_not_repeated(config: dict[str, obj
         },
     ],
 )
-def test_references_and_words_are_no_credentials(config: dict[str, object]) -> None:
+def test_secret_references_and_ordinary_words_are_accepted(config: dict[str, object]) -> None:
     definition = parse_definition({"name": "n", "jobs": {"a": {"run": "noop", "config": config}}})
 
     assert definition.with_config({"a": config}).steps[0].config == config
 
 
-def test_credential_is_named_among_other_faults() -> None:
-    found = faults({"name": "n", "jobs": {"a": {"run": "no-such", "config": {"token": "x"}}}})
+def test_inline_credential_is_reported_alongside_other_errors() -> None:
+    found = definition_errors({"name": "n", "jobs": {"a": {"run": "no-such", "config": {"token": "x"}}}})
 
     assert found.keys() == {"jobs.a.run", "jobs.a.config.token"}
 
 
-def test_options_of_any_depth_are_looked_through() -> None:
+def test_credentials_are_detected_at_any_depth() -> None:
     config: dict[str, object] = {"token": "x"}
     for _ in range(5_000):
         config = {"a": config}
 
-    with pytest.raises(Invalid) as refused:
+    with pytest.raises(Invalid) as rejected:
         parse_definition({"name": "n", "jobs": {"a": {"run": "noop", "config": config}}})
 
-    assert refused.value.code == "definition.inline_secret"
+    assert rejected.value.code == "definition.inline_secret"
 
 
-def test_options_that_are_nested_too_deep_are_a_fault() -> None:
+def test_excessively_nested_options_are_rejected() -> None:
     definition = parse_definition({"name": "n", "jobs": {"a": {"run": "noop"}}})
     config: dict[str, object] = {}
     for _ in range(400):
         config = {"a": config}
 
-    with pytest.raises(Invalid) as refused:
+    with pytest.raises(Invalid) as rejected:
         definition.with_config({"a": config})
 
-    assert refused.value.fields.keys() == {"config.a"}
+    assert rejected.value.fields.keys() == {"config.a"}
 
 
 @pytest.mark.parametrize(
     "text",
     ["? [a]\n: b\n", "? {a: b}\n: c\n", "name: &x a\njobs: *x\n", "a: !!set {b}\n", "a: !!binary aGk=\n"],
 )
-def test_yaml_that_is_no_plain_object_is_refused_not_an_error_of_ours(text: str) -> None:
-    assert faults(text)
+def test_yaml_features_beyond_json_are_rejected(text: str) -> None:
+    assert definition_errors(text)
 
 
-def test_dates_in_yaml_are_texts_and_keys_are_too() -> None:
+def test_yaml_dates_and_keys_are_read_as_strings() -> None:
     definition = parse_definition("name: 2026-12-01\njobs:\n  1: {run: noop}\n")
 
     assert (definition.name, definition.steps[0].step_id) == ("2026-12-01", "1")
@@ -212,7 +212,7 @@ def test_dates_in_yaml_are_texts_and_keys_are_too() -> None:
 def test_step_field_of_the_wrong_type_is_reported_at_its_path(key: str, value: object) -> None:
     document: dict[str, object] = {"name": "n", "jobs": {"a": {"run": "noop", key: value}}}
 
-    (path,) = faults(document)
+    (path,) = definition_errors(document)
 
     assert path.startswith(f"jobs.a.{key}")
     assert not connector_slugs(document)

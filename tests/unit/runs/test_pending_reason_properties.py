@@ -1,4 +1,4 @@
-"""Whatever holds a pending job back, exactly one reason is named, and it is the first that holds."""
+"""Properties of the rules that explain why a job is pending."""
 
 from dataclasses import replace
 from datetime import UTC, datetime, timedelta
@@ -28,7 +28,7 @@ uses = st.lists(
     st.builds(LimitUsage, st.just("the workspace"), st.integers(0, 9), st.integers(1, 9)), max_size=3
 )
 fleets = st.builds(WorkerAvailability, st.just("probe"), texts, counts, counts, counts, counts, counts)
-waits = st.builds(
+states = st.builds(
     PendingState,
     as_of=st.just(NOW),
     fleet=fleets,
@@ -50,86 +50,84 @@ waits = st.builds(
     ahead=st.integers(0, 20_000),
 )
 
-FREE = PendingState(NOW, WorkerAvailability("probe", slots=4), NOW)
-"""Held back by nothing."""
+UNBLOCKED = PendingState(NOW, WorkerAvailability("probe", slots=4), NOW)
 
 
-@given(waits)
-def test_exactly_one_reason_is_given_for_every_pending_job(waiting: PendingState) -> None:
-    explanation = explain(waiting)
+@given(states)
+def test_exactly_one_reason_is_given_for_every_pending_job(state: PendingState) -> None:
+    explanation = explain(state)
 
     assert [check.reason for check in explanation.checks] == list(PendingReason)
-    holding = [check for check in explanation.checks if check.is_blocking]
-    assert (holding[0].reason, holding[0].text) == (explanation.reason, explanation.text)
+    blocking = [check for check in explanation.checks if check.is_blocking]
+    assert (blocking[0].reason, blocking[0].text) == (explanation.reason, explanation.text)
     assert all(check.text for check in explanation.checks)
     last_two = [check.is_blocking for check in explanation.checks[-2:]]
     assert sorted(last_two) == [False, True]  # dispatched or in line, never both and never neither
 
 
-@given(waits)
-def test_reason_goes_when_what_it_names_goes(waiting: PendingState) -> None:
-    """So a person who follows the answers one by one gets to the end of them."""
+@given(states)
+def test_removing_each_reported_cause_eventually_unblocks_the_job(state: PendingState) -> None:
     seen: list[PendingReason] = []
-    while (reason := explain(waiting).reason) not in (PendingReason.QUEUED, PendingReason.IN_LINE):
+    while (reason := explain(state).reason) not in (PendingReason.QUEUED, PendingReason.IN_LINE):
         assert reason not in seen
         seen.append(reason)
-        waiting = _without(waiting, reason)
+        state = _without(state, reason)
 
 
-def _without(waiting: PendingState, reason: PendingReason) -> PendingState:
+def _without(state: PendingState, reason: PendingReason) -> PendingState:
     match reason:
         case PendingReason.MAINTENANCE:
-            return _lifted(waiting, PauseScope.PLATFORM)
+            return _lifted(state, PauseScope.PLATFORM)
         case PendingReason.WORKSPACE_PAUSED:
-            return _lifted(waiting, PauseScope.WORKSPACE)
+            return _lifted(state, PauseScope.WORKSPACE)
         case PendingReason.RUN_PAUSED:
-            return _lifted(waiting, PauseScope.RUN)
+            return _lifted(state, PauseScope.RUN)
         case PendingReason.TOOLSET_PAUSED:
-            return _lifted(waiting, PauseScope.TOOLSET)
+            return _lifted(state, PauseScope.TOOLSET)
         case PendingReason.RUN_NOT_STARTED:
-            return replace(waiting, is_run_started=True)
+            return replace(state, is_run_started=True)
         case PendingReason.UPSTREAM | PendingReason.CANCELLED:
-            return replace(waiting, step_status=StepStatus.RUNNING)
+            return replace(state, step_status=StepStatus.RUNNING)
         case PendingReason.TARGET_DELETED:
-            return replace(waiting, has_target=True)
+            return replace(state, has_target=True)
         case PendingReason.TOOL_DISABLED:
-            return replace(waiting, is_tool_enabled=True)
+            return replace(state, is_tool_enabled=True)
         case PendingReason.BLACKOUT:
-            return replace(waiting, blackout=None)
+            return replace(state, blackout=None)
         case PendingReason.BACK_OFF:
-            return replace(waiting, due_at=NOW)
+            return replace(state, due_at=NOW)
         case PendingReason.MINUTE_LIMIT:
-            return replace(waiting, minute_limits=())
+            return replace(state, minute_limits=())
         case PendingReason.CONCURRENCY_LIMIT:
-            return replace(waiting, concurrency_limits=())
+            return replace(state, concurrency_limits=())
         case PendingReason.RATE:
-            return replace(waiting, rates=())
+            return replace(state, rates=())
         case PendingReason.NO_WORKER:
-            return replace(waiting, fleet=replace(waiting.fleet, slots=1))
+            return replace(state, fleet=replace(state.fleet, slots=1))
         case PendingReason.FAIR_SHARE:
-            return replace(waiting, shared=None)
+            return replace(state, shared=None)
         case PendingReason.SUSPECT:
-            return replace(waiting, is_suspect=False)
+            return replace(state, is_suspect=False)
         case _:
             raise AssertionError(reason)
 
 
-def _lifted(waiting: PendingState, scope: PauseScope) -> PendingState:
-    return replace(waiting, pauses=[pause for pause in waiting.pauses if pause.scope is not scope])
+def _lifted(state: PendingState, scope: PauseScope) -> PendingState:
+    return replace(state, pauses=[pause for pause in state.pauses if pause.scope is not scope])
 
 
-def test_pause_says_who_when_and_why() -> None:
+def test_pause_text_has_author_time_and_reason() -> None:
     pause = ActivePause(PauseScope.RUN, NOW, "ana", "customer asked")
 
-    explanation = explain(replace(FREE, pauses=[pause]))
+    explanation = explain(replace(UNBLOCKED, pauses=[pause]))
 
     assert explanation.text == "the run was paused by ana at 2026-12-01 10:00:00 UTC: customer asked"
 
 
-def test_missing_worker_is_told_with_those_that_nearly_fit() -> None:
+def test_no_worker_text_counts_ineligible_workers() -> None:
     fleet = WorkerAvailability("browser", "office", draining=1, other_network=2, forbidden_shared=3)
 
-    text = explain(replace(FREE, fleet=fleet)).text
+    text = explain(replace(UNBLOCKED, fleet=fleet)).text
 
     assert text.startswith(describe_no_worker("browser", "office"))
     assert text.endswith("(1 draining, 2 not in its network, 3 shared, which the workspace does not allow)")

@@ -1,4 +1,4 @@
-"""Estimates: how long a step and a run take yet."""
+"""Estimates of the remaining time of steps and runs."""
 
 from datetime import UTC, datetime, timedelta
 
@@ -11,7 +11,7 @@ NOW = datetime(2026, 12, 1, 10, 0, tzinfo=UTC)
 PENDING, COMPLETED = JobStatus.PENDING, JobStatus.COMPLETED
 
 
-def facts(
+def snapshot(
     left: int, ended: int, recent: int = 0, *, open_s: int = 600, status: StepStatus = StepStatus.RUNNING
 ) -> StepSnapshot:
     jobs = {PENDING: left, COMPLETED: ended}
@@ -22,39 +22,37 @@ def facts(
 @pytest.mark.parametrize(
     ("step", "estimate"),
     [
-        (facts(120, 600, 60), TimeEstimate(left_s=120.0, per_minute=60.0)),
+        (snapshot(120, 600, 60), TimeEstimate(left_s=120.0, per_minute=60.0)),
         (
-            facts(120, 60, 60, open_s=30),
+            snapshot(120, 60, 60, open_s=30),
             TimeEstimate(left_s=60.0, per_minute=120.0),
         ),  # open for half a minute
-        (facts(120, 60), TimeEstimate(left_s=1200.0, per_minute=6.0)),  # slow: from all its time
-        (facts(0, 60), TimeEstimate(left_s=0.0)),
-        (facts(3, 4), TimeEstimate(unknown="too few jobs have finished")),
-        (facts(0, 0, status=StepStatus.WAITING), TimeEstimate(unknown="the step has not started")),
-        (facts(0, 0, status=StepStatus.FAILED), TimeEstimate(left_s=0.0)),
+        (snapshot(120, 60), TimeEstimate(left_s=1200.0, per_minute=6.0)),  # uses the average rate
+        (snapshot(0, 60), TimeEstimate(left_s=0.0)),
+        (snapshot(3, 4), TimeEstimate(unknown="too few jobs have finished")),
+        (snapshot(0, 0, status=StepStatus.WAITING), TimeEstimate(unknown="the step has not started")),
+        (snapshot(0, 0, status=StepStatus.FAILED), TimeEstimate(left_s=0.0)),
     ],
 )
-def test_step_is_estimated_from_what_ended_lately_or_unknown(
-    step: StepSnapshot, estimate: TimeEstimate
-) -> None:
+def test_step_estimate_follows_the_completion_rate(step: StepSnapshot, estimate: TimeEstimate) -> None:
     assert estimate_step(step, NOW) == estimate
 
 
-def test_step_that_waits_for_somebody_is_not_estimated_from_better_times() -> None:
+def test_blocked_step_is_not_estimated_from_its_earlier_rate() -> None:
     blocked = "no live worker for the toolset probe"
 
-    assert estimate_step(facts(120, 600), NOW, blocked) == TimeEstimate(unknown=blocked)
-    assert estimate_step(facts(120, 600, 60), NOW, blocked).left_s == 120.0
+    assert estimate_step(snapshot(120, 600), NOW, blocked) == TimeEstimate(unknown=blocked)
+    assert estimate_step(snapshot(120, 600, 60), NOW, blocked).left_s == 120.0
 
 
-def test_run_is_known_only_when_all_of_it_is() -> None:
-    known, slow, begun = facts(120, 600, 60), facts(120, 60), facts(3, 4)
-    waiting = facts(0, 0, status=StepStatus.WAITING)
+def test_run_estimate_requires_an_estimate_for_every_step() -> None:
+    known, slow, operation = snapshot(120, 600, 60), snapshot(120, 60), snapshot(3, 4)
+    waiting = snapshot(0, 0, status=StepStatus.WAITING)
 
-    def of(*steps: StepSnapshot) -> TimeEstimate:
+    def estimate(*steps: StepSnapshot) -> TimeEstimate:
         return estimate_run([(step, estimate_step(step, NOW)) for step in steps])
 
-    assert of(known, slow) == TimeEstimate(left_s=1200.0)
-    assert of(known, begun) == TimeEstimate(unknown="a: too few jobs have finished")
-    assert of(known, waiting) == TimeEstimate(unknown="steps not yet started: 1")
-    assert of() == TimeEstimate(left_s=0.0)
+    assert estimate(known, slow) == TimeEstimate(left_s=1200.0)
+    assert estimate(known, operation) == TimeEstimate(unknown="a: too few jobs have finished")
+    assert estimate(known, waiting) == TimeEstimate(unknown="steps not yet started: 1")
+    assert estimate() == TimeEstimate(left_s=0.0)

@@ -1,4 +1,4 @@
-"""The rules of a run."""
+"""Step readiness, step and run outcomes, and batch sizes."""
 
 from datetime import timedelta
 
@@ -28,7 +28,7 @@ W, R, C, F, S = (
 
 
 def chain(*statuses: StepStatus) -> list[Step]:
-    """Steps a, b, c … where each needs the one before it."""
+    """Build steps a, b, c and so on, each depending on the previous one."""
     ids = "abcdefgh"
     return [
         Step(ids[i], "noop", status, (ids[i - 1],) if i else (), is_admitted=True)
@@ -36,13 +36,13 @@ def chain(*statuses: StepStatus) -> list[Step]:
     ]
 
 
-def test_a_step_is_ready_when_all_its_needs_completed() -> None:
+def test_step_is_ready_when_all_dependencies_completed() -> None:
     steps = [*chain(C, W, W), Step("x", "noop", W, ("a", "b"))]
 
     assert [step.step_id for step in ready_steps(steps)] == ["b"]
 
 
-def test_a_failed_step_dooms_everything_behind_it_and_nothing_beside_it() -> None:
+def test_failed_step_makes_only_its_dependents_unreachable() -> None:
     steps = [*chain(F, W, W), Step("beside", "noop", W)]
 
     assert [step.step_id for step in unreachable_steps(steps)] == ["b", "c"]
@@ -61,13 +61,13 @@ def test_a_failed_step_dooms_everything_behind_it_and_nothing_beside_it() -> Non
         ("2.5%", 100, 2),
     ],
 )
-def test_tolerance_is_a_count_or_a_share_rounded_down(
+def test_tolerance_is_a_count_or_a_percentage_rounded_down(
     tolerance: str | None, total: int, tolerated: int
 ) -> None:
     assert tolerated_failures(tolerance, total) == tolerated
 
 
-def test_a_step_is_open_while_a_job_lives_or_admission_goes_on() -> None:
+def test_step_stays_open_while_jobs_are_live_or_being_admitted() -> None:
     step = Step("a", "noop", R, is_admitted=True)
 
     assert decide_step_end(step, StepCounts(total=2, live=1)) is None
@@ -85,7 +85,7 @@ def test_failures_inside_the_tolerance_complete_the_step() -> None:
     assert decide_step_end(step, StepCounts(total=4, failed=3)) is StepVerb.FAIL
 
 
-def test_step_is_cancelled_with_the_last_of_its_jobs_only() -> None:
+def test_step_is_cancelled_only_if_all_its_jobs_are() -> None:
     step = Step("a", "noop", R, is_admitted=True)
 
     assert decide_step_end(step, StepCounts(total=2, cancelled=1)) is StepVerb.COMPLETE
@@ -104,11 +104,11 @@ def test_a_run_ends_when_all_its_steps_have() -> None:
     ("due", "slots", "size"),
     [(1, 50, 1), (200, 50, 1), (2_000, 50, 10), (5_000, 50, 25), (100_000, 50, 25), (10, 0, 3), (0, 1, 1)],
 )
-def test_batches_grow_with_what_is_due_up_to_the_limit_of_the_tool(due: int, slots: int, size: int) -> None:
+def test_batch_size_grows_with_due_jobs_up_to_the_maximum(due: int, slots: int, size: int) -> None:
     assert batch_size(due, slots, max_size=25) == size
 
 
-def test_least_batch_is_kept_below_the_limit_of_the_tool() -> None:
+def test_batch_size_is_at_least_the_minimum() -> None:
     assert batch_size(10, 50, max_size=25, min_size=20) == 20
 
 
@@ -118,5 +118,5 @@ def test_only_a_step_of_more_than_five_thousand_jobs_uses_large_batches() -> Non
     assert (limits.max_size(5_000), limits.max_size(5_001)) == (25, 100)
 
 
-def test_a_batch_may_live_as_long_as_its_rounds_and_a_margin() -> None:
+def test_batch_timeout_covers_all_rounds_plus_a_margin() -> None:
     assert start_to_close(25, timeout_s=60, parallelism=10) == timedelta(minutes=3 + 10)

@@ -9,7 +9,7 @@ from runlane.registry.lifecycle.step_graph import Step, decide_run_end, ready_st
 
 @st.composite
 def graphs(draw: st.DrawFn) -> list[Step]:
-    """An acyclic graph of waiting steps, each needing some of those before it."""
+    """Generate an acyclic graph of waiting steps, in random order."""
     size = draw(st.integers(1, 8))
     steps: list[Step] = []
     for n in range(size):
@@ -28,8 +28,8 @@ def _with(steps: list[Step], changes: dict[str, StepStatus]) -> list[Step]:
 def test_any_order_of_outcomes_closes_the_run(steps: list[Step], data: st.DataObject) -> None:
     outcomes: list[StepStatus] = []
     for _ in range(4 * len(steps)):
-        doomed = unreachable_steps(steps)
-        steps = _with(steps, {s.step_id: STEPS.advance(s.status, StepVerb.SKIP) for s in doomed})
+        unreachable = unreachable_steps(steps)
+        steps = _with(steps, {s.step_id: STEPS.advance(s.status, StepVerb.SKIP) for s in unreachable})
         ready = ready_steps(steps)
         steps = _with(steps, {s.step_id: STEPS.advance(s.status, StepVerb.OPEN) for s in ready})
         running = [s for s in steps if s.status is StepStatus.RUNNING]
@@ -45,12 +45,12 @@ def test_any_order_of_outcomes_closes_the_run(steps: list[Step], data: st.DataOb
 
 
 @given(graphs(), st.data())
-def test_no_step_is_both_ready_and_doomed(steps: list[Step], data: st.DataObject) -> None:
+def test_no_step_is_both_ready_and_unreachable(steps: list[Step], data: st.DataObject) -> None:
     changes = {s.step_id: data.draw(st.sampled_from(StepStatus)) for s in steps}
     steps = _with(steps, changes)
 
     ready = {s.step_id for s in ready_steps(steps)}
-    doomed = {s.step_id for s in unreachable_steps(steps)}
+    unreachable = {s.step_id for s in unreachable_steps(steps)}
 
-    assert not ready & doomed
+    assert not ready & unreachable
     assert all(changes[need] is StepStatus.COMPLETED for s in steps if s.step_id in ready for need in s.needs)
