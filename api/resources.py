@@ -52,7 +52,7 @@ class Resources:
     control: ControlHub
     pepper: bytes
     keyring: Keyring
-    tallies: JobCountCache
+    job_counts: JobCountCache
     tails: TailHub
     events: FeedHub
     notifications: FeedHub

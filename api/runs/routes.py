@@ -101,7 +101,7 @@ async def start_run(
 @router.get("/runs/{run_id}", responses=problems(NotFound))
 async def get_run(access: ReadRuns, resources: AppResources, run_id: RunId) -> RunDetail:
     """Get a run with its steps and job counts."""
-    found = await run_queries.get_run(access.conn, access.workspace_id, run_id, resources.tallies)
+    found = await run_queries.get_run(access.conn, access.workspace_id, run_id, resources.job_counts)
     return RunDetail.model_validate(found)
 
 
@@ -191,7 +191,7 @@ async def set_step_priority(
 @router.get("/runs/{run_id}/progress", responses=problems(NotFound))
 async def get_run_progress(access: ReadRuns, resources: AppResources, run_id: RunId) -> RunProgress:
     """Get a run's job counts by step and status, with estimates of the remaining time."""
-    found = await get_progress(access.conn, access.workspace_id, run_id, resources.tallies)
+    found = await get_progress(access.conn, access.workspace_id, run_id, resources.job_counts)
     return RunProgress.model_validate(found)
 
 

@@ -6,6 +6,7 @@ from typing import Final
 from temporalio.client import WorkflowHistory
 from temporalio.worker import Replayer
 
+from runlane.worker import RUNNER
 from tests.replay.record import FOLDER
 from workflows.registration import WORKFLOWS
 
@@ -26,9 +27,10 @@ def type_of(text: str) -> str:
 
 
 async def replay(text: str, workflows: Sequence[type] = WORKFLOWS) -> None:
-    """Replays in the sandbox that the SDK sets up by itself.
+    """Replay a history in the core worker's sandbox.
 
     In debug mode nothing looks at the clock: the SDK takes a workflow task of 2 s for a deadlock, and on a
     busy machine the replay of a whole history may last as long.
     """
-    await Replayer(workflows=workflows, debug_mode=True).replay_workflow(history_of(text))
+    replayer = Replayer(workflows=workflows, workflow_runner=RUNNER, debug_mode=True)
+    await replayer.replay_workflow(history_of(text))

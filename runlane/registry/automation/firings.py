@@ -23,8 +23,7 @@ from runlane.db.commands import CommandKind, write_fire
 from runlane.db.connection import Connection
 from runlane.db.pagination import Orders, Page, PageRequest, fetch_page
 from runlane.db.tables import job_histories, schedule_firings, schedules
-from runlane.events import EVENT_CATALOG, Envelope, envelope
-from runlane.events.catalog import Leaf
+from runlane.events import EVENT_CATALOG, Envelope, Leaf, envelope
 from runlane.registry.automation.schedule_spec import MISSED_GRACE_S, FiringOutcome, Overlap, decide_firing
 from runlane.registry.automation.schedules import (
     LIVE_SCHEDULES,

@@ -24,8 +24,7 @@ from runlane.db.connection import Connection
 from runlane.db.crud import Quota, check_version, require_found
 from runlane.db.pagination import Orders, Page, PageRequest, fetch_page
 from runlane.db.tables import schedules, workspaces
-from runlane.events import EVENT_CATALOG, envelope
-from runlane.events.catalog import Leaf
+from runlane.events import EVENT_CATALOG, Leaf, envelope
 from runlane.registry.automation.schedule_spec import ScheduleTiming, parse_timing, validate_spec
 from runlane.registry.definitions.service import find_definition
 from runlane.registry.lifecycle import wakeups

@@ -16,8 +16,7 @@ from runlane.db.connection import Connection
 from runlane.db.crud import require_found
 from runlane.db.status_guards import status_in
 from runlane.db.tables import dispatches, job_histories, jobs, run_steps
-from runlane.events import EVENT_CATALOG, Envelope, envelope
-from runlane.events.catalog import Leaf
+from runlane.events import EVENT_CATALOG, Envelope, Leaf, envelope
 from runlane.events.payloads.automation import RunPayload, StepPayload
 from runlane.registry.definitions import trigger_queue
 from runlane.registry.jobs.finalization import list_slow_batches

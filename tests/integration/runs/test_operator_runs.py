@@ -9,7 +9,7 @@ from temporalio.api.enums.v1 import EventType
 
 from runlane.bus.audit import AuditContext, StepRef
 from runlane.registry.jobs.claims import ClaimedJob
-from runlane.registry.jobs.dispatch import PAUSED, PAUSED_RECHECK_S
+from runlane.registry.jobs.dispatch import PAUSED_RECHECK_S
 from runlane.registry.lifecycle.states import Outcome, Priority
 from runlane.registry.policies import pauses
 from runlane.registry.policies.pauses import NewPause
@@ -146,7 +146,7 @@ async def test_paused_run_releases_jobs_uncharged_and_sleeps_until_resumed(
     await run_harness.relay()
 
     async with run_harness.host(completed):
-        await run_harness.until("SELECT blocked_reason = $2 FROM job_histories WHERE id = $1", run_id, PAUSED)
+        await run_harness.until("SELECT blocked_reason = 'paused' FROM job_histories WHERE id = $1", run_id)
         await run_harness.until("SELECT bool_and(closed_at IS NOT NULL) FROM dispatches")
         await run_harness.until_timer(run_id)
         async with run_harness.pool.acquire() as conn, conn.transaction():
