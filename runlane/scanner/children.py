@@ -154,6 +154,7 @@ def call_periodically(
     that seems silent may have output waiting to be read.
     """
     loop = asyncio.get_running_loop()
+    timer: asyncio.TimerHandle
 
     def tick(due: float) -> None:
         nonlocal timer

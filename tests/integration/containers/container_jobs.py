@@ -4,7 +4,7 @@ import asyncio
 from collections.abc import Mapping
 from dataclasses import dataclass, field
 from pathlib import Path
-from typing import Final
+from typing import Any, Final
 from uuid import uuid4
 
 import docker
@@ -90,7 +90,7 @@ class ContainerHarness:
 
 
 def make_host(
-    engine: ContainerEngine, client: docker.APIClient, *images: str, max_concurrent: int = 8, **more: object
+    engine: ContainerEngine, client: docker.APIClient, *images: str, max_concurrent: int = 8, **more: Any
 ) -> ContainerHarness:
     """Create a host that allows the given images."""
     home = str(uuid4())
