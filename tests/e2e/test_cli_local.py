@@ -128,7 +128,7 @@ async def test_demo_finds_the_truth_and_leaves_nothing_running(tmp_path: Path) -
     assert _processes_of(tmp_path) == []
 
 
-@pytest.mark.parametrize("moment", ["starting the lab", "subdomains"])
+@pytest.mark.parametrize("moment", ["Starting the lab", "subdomains"])
 async def test_interrupted_demo_stops_what_it_started(tmp_path: Path, moment: str) -> None:
     async with _command(tmp_path, "demo", "--base", BASE) as process:
         await _wait_for(process, moment)
@@ -147,3 +147,18 @@ async def test_demo_refuses_to_empty_a_folder_of_something_else(tmp_path: Path) 
 
     assert done.code == ExitCode.USAGE
     assert (tmp_path / "thesis.tex").read_text() == "years of work"
+
+
+async def test_demo_skips_screenshots_if_browser_cannot_start(
+    tmp_path: Path, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    for name in ("chromium", "chromium-headless-shell", "chromium-browser", "google-chrome"):
+        (tmp_path / name).write_text('#!/bin/sh\n[ "$1" = --version ] && echo Chromium 1.0\n')
+        (tmp_path / name).chmod(0o755)
+    monkeypatch.setenv("PATH", str(tmp_path), prepend=os.pathsep)
+
+    done = await _run(tmp_path, "demo", "--json", "--base", BASE)
+
+    assert done.code == 0, done.err
+    assert json.loads(done.out)["screenshots"] == 0
+    assert "No usable browser" in done.err

@@ -95,7 +95,7 @@ def make_host(
     """Create a host that allows the given images."""
     home = str(uuid4())
     labels = {names.CONTAINER_HOME: home, names.CONTAINER_INCARNATION: "incarnation-1"}
-    settings = ContainerSettings(frozenset(images), max_concurrent, **more)  # The type depends on the field.
+    settings = ContainerSettings(frozenset(images), max_concurrent, **more)
     return ContainerHarness(
         ContainerHost(engine, settings, ContainerSlots(max_concurrent), labels), client, home
     )
