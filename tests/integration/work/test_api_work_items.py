@@ -121,7 +121,7 @@ async def test_invalid_batch_reports_the_errors_of_all_items(caller: Caller, poo
 
 
 @pytest.mark.parametrize(
-    ("request", "code"),
+    ("items", "code"),
     [
         ([{"kind": "paint_fence"}], "kind.unknown"),
         ([{"kind": "render_doc"}], "kind.no_handler"),
@@ -137,9 +137,9 @@ async def test_invalid_batch_reports_the_errors_of_all_items(caller: Caller, poo
     ],
 )
 async def test_invalid_enqueue_request_returns_its_error_code(
-    caller: Caller, pool: Pool, request: list[dict[str, object]], code: str
+    caller: Caller, pool: Pool, items: list[dict[str, object]], code: str
 ) -> None:
-    assert_problem(await caller.http.post(PATH, json={"items": request}), 422, code)
+    assert_problem(await caller.http.post(PATH, json={"items": items}), 422, code)
     assert await pool.fetchval("SELECT count(*) FROM work_items") == 0
 
 
