@@ -1,15 +1,15 @@
-"""Sends what is due at one endpoint outside of the platform, and writes down how it went.
+"""The activity that sends an integration's due deliveries and records their outcomes.
 
-The network is used between two short transactions, never inside of one. What is sent comes from rows, so a
-worker that dies leaves nothing but attempts without an answer, which are made again a minute later.
+Network calls happen between two short transactions, never inside one. If a worker dies, its claimed
+deliveries are sent again when their lease expires.
 """
 
 import asyncio
 import random
 from collections.abc import Callable, Mapping
-from dataclasses import dataclass, replace
+from dataclasses import dataclass
 from traceback import extract_tb
-from typing import Final
+from typing import Any, Final
 from uuid import UUID
 
 import structlog
@@ -33,8 +33,8 @@ from runlane.integrations.sender import (
     finalize_attempts,
 )
 from runlane.integrations.transports.formatting import sanitize_text
+from runlane.integrations.transports.http_requests import attempt_timeout
 from runlane.integrations.transports.transport import (
-    ATTEMPT_TIMEOUT_S,
     MAX_EXCERPT,
     DeliveryRejected,
     Endpoint,
@@ -46,36 +46,29 @@ from runlane.integrations.transports.transport import (
 log = structlog.get_logger(__name__)
 
 TIME_BUDGET_S: Final = 20.0
-"""Nothing more is taken in a turn that has lasted this long."""
+"""The activity claims no more deliveries after running for this long."""
 
 MAX_CONCURRENT_INTEGRATIONS: Final = 100
-"""Endpoints that one process delivers to at once; nearly all of that time is waiting."""
+"""The limit per process. It can be high because senders mostly wait for the network."""
 
-MAX_ERROR: Final = 500
-
-MAX_TICKET: Final = 500
-"""Characters of what a ticket is called that are kept."""
-
-MAX_FRAMES: Final = 5
+MAX_ERROR_LENGTH: Final = 500
+MAX_TICKET_LENGTH: Final = 500
+MAX_LOGGED_FRAMES: Final = 5
 
 
 @dataclass
 class SendRequest:
-    """To which endpoint."""
-
     integration_id: str
 
 
 @dataclass
 class SendSummary:
-    """How many attempts were made."""
-
     attempts: int = 0
 
 
 @dataclass(frozen=True, slots=True)
 class SenderResources:
-    """What sending needs, shared by all endpoints of a process."""
+    """Resources shared by all senders in a process."""
 
     client: AsyncClient
     transports: Mapping[IntegrationKind, Transport]
@@ -84,7 +77,7 @@ class SenderResources:
 
 
 class DeliveryActivities:
-    """Activities of endpoints; they have a queue of their own."""
+    """Delivery activities, which run on their own task queue."""
 
     def __init__(
         self, pool: Pool, resources: SenderResources, concurrency: int = MAX_CONCURRENT_INTEGRATIONS
@@ -95,10 +88,9 @@ class DeliveryActivities:
 
     @activity.defn
     async def deliver(self, request: SendRequest) -> SendSummary:
-        """Delivers what is due until nothing is, or the turn has lasted long, and calls for the rest.
+        """Send due deliveries until none remain or time runs out, then schedule the next wake-up.
 
-        Idempotent as far as a network allows: a second run takes what the first one has not. What the first
-        one has taken and not settled is sent again under the same id.
+        Delivery is at least once: after a crash, unfinalized attempts are repeated with the same event id.
         """
         integration_id, result = UUID(request.integration_id), SendSummary()
         clock = asyncio.get_running_loop().time
@@ -122,71 +114,63 @@ class DeliveryActivities:
             await finalize_attempts(conn, batch.ref, attempts)
 
     async def _attempt(self, batch: DeliveryBatch, delivery: ClaimedDelivery) -> DeliveryAttempt:
-        """One attempt; whatever goes wrong is its outcome, and it is made again when that may help."""
+        """Make one timed attempt. Every failure becomes its outcome instead of an exception."""
         clock = asyncio.get_running_loop().time
         started = clock()
 
-        def done(answer: DeliveryOutcome, error: str | None = None) -> DeliveryAttempt:
+        def finish(outcome: DeliveryOutcome, error: str | None, **details: Any) -> DeliveryAttempt:
             duration_ms = round((clock() - started) * 1_000)
-            said = _sanitize(error, MAX_ERROR) if error else None
-            return DeliveryAttempt(delivery, answer, duration_ms, error=said, jitter=self._resources.jitter())
+            error, jitter = _sanitize(error, MAX_ERROR_LENGTH), self._resources.jitter()
+            return DeliveryAttempt(delivery, outcome, duration_ms, error=error, jitter=jitter, **details)
 
-        endpoint = Endpoint(
-            batch.kind, batch.config, batch.credentials.secrets, batch.credentials.signing_keys
-        )
+        if batch.secrets_error is not None:
+            # Only an operator can fix this, so pause the integration in the meantime.
+            pause_s = MAX_BREAKER_DELAY.total_seconds()
+            return finish(DeliveryOutcome.TROUBLED, batch.secrets_error, retry_after_s=pause_s)
+        if delivery.is_lost:
+            return finish(DeliveryOutcome.LOST, f"The sender stopped during {delivery.losses} attempts.")
+        credentials = batch.credentials
+        endpoint = Endpoint(batch.kind, batch.config, credentials.secrets, credentials.signing_keys)
         message = OutboundMessage(
             delivery.event_id, delivery.type, delivery.body, delivery.sequence, delivery.events
         )
-        if batch.secrets_error is not None:
-            # only an operator can mend that: the endpoint is left alone meanwhile
-            return replace(
-                done(DeliveryOutcome.TROUBLED, batch.secrets_error),
-                retry_after_s=MAX_BREAKER_DELAY.total_seconds(),
-            )
-        if delivery.is_lost:
-            return done(
-                DeliveryOutcome.LOST, f"of {delivery.losses} attempts nothing is known: their senders ended"
-            )
         try:
             transport = self._resources.transports[batch.kind]
-            async with asyncio.timeout(ATTEMPT_TIMEOUT_S):
+            async with attempt_timeout():
                 result = await transport.send(self._resources.client, endpoint, message, batch.at)
-        except TimeoutError:
-            return done(DeliveryOutcome.TROUBLED, f"no answer within {ATTEMPT_TIMEOUT_S:g} s")
         except EndpointGone as error:
-            return replace(done(DeliveryOutcome.GONE, error.detail), excerpt=error.excerpt or None)
+            return finish(DeliveryOutcome.GONE, error.detail, excerpt=error.excerpt or None)
         except DeliveryRejected as error:
-            return done(DeliveryOutcome.REFUSED, error.detail)
+            return finish(DeliveryOutcome.REFUSED, error.detail)
         except RunlaneError as error:
-            return done(DeliveryOutcome.TROUBLED, error.detail)
-        except Exception as error:  # noqa: BLE001
-            # the outermost frame of an attempt: a bug of a transport must not keep an endpoint from the rest
-            _log_bug(error, batch.kind, delivery)
-            return done(DeliveryOutcome.TROUBLED, type(error).__name__)
-        answer = classify_status(result.status)
-        made = done(answer, None if answer is DeliveryOutcome.ACCEPTED else f"HTTP {result.status}")
-        return replace(
-            made,
+            return finish(DeliveryOutcome.TROUBLED, error.detail)
+        except Exception as error:  # noqa: BLE001  # a transport bug must not block the other deliveries
+            _log_crash(error, batch.kind, delivery)
+            return finish(DeliveryOutcome.TROUBLED, type(error).__name__)
+        outcome = classify_status(result.status)
+        return finish(
+            outcome,
+            None if outcome is DeliveryOutcome.ACCEPTED else f"HTTP {result.status}",
             status=result.status,
             excerpt=scrub_text(result.excerpt)[:MAX_EXCERPT] or None,
-            ticket=_sanitize(result.ticket_ref, MAX_TICKET) if result.ticket_ref else None,
+            ticket=_sanitize(result.ticket_ref, MAX_TICKET_LENGTH),
             is_new_ticket=result.is_new_ticket,
             retry_after_s=result.retry_after_s,
         )
 
 
-def _sanitize(text: str, limit: int) -> str:
-    """What an endpoint had a part in, as a text that every row takes: it may hold what none does."""
-    return sanitize_text(scrub_text(text), limit)
+def _sanitize(text: str | None, limit: int) -> str | None:
+    """Make text from an endpoint safe to store. It may contain credentials or NUL characters."""
+    return sanitize_text(scrub_text(text), limit) if text else None
 
 
-def _log_bug(error: Exception, kind: IntegrationKind, delivery: ClaimedDelivery) -> None:
-    """Says where a transport broke; the error's text may hold an address, and that a credential."""
+def _log_crash(error: Exception, kind: IntegrationKind, delivery: ClaimedDelivery) -> None:
+    """Log where a transport crashed, but not the message, which may contain a URL with a credential."""
     frames = [f"{frame.filename}:{frame.lineno}" for frame in extract_tb(error.__traceback__)]
     log.error(
-        "delivery_broke",
+        "transport_crashed",
         delivery=str(delivery.delivery_id),
         kind=kind,
         error=type(error).__name__,
-        at=frames[-MAX_FRAMES:],
+        at=frames[-MAX_LOGGED_FRAMES:],
     )

@@ -4,9 +4,9 @@ Source: RFC 9110 (If-Match), RFC 6585 (428).
 """
 
 import re
-from typing import Annotated, Final
+from typing import Annotated, Final, Protocol, TypeVar
 
-from fastapi import Header
+from fastapi import Header, Response
 
 from runlane.core.errors import PreconditionRequired, Stale
 
@@ -36,3 +36,17 @@ def version_in(if_match: str | None) -> int:
     if tag is None:
         raise Stale("If-Match is no ETag of this thing")
     return int(tag[1])
+
+
+class _Versioned(Protocol):
+    @property
+    def version(self) -> int: ...
+
+
+_VersionedT = TypeVar("_VersionedT", bound=_Versioned)
+
+
+def with_etag(response: Response, resource: _VersionedT) -> _VersionedT:
+    """Set the response's `ETag` from a resource's version, and return the resource."""
+    response.headers["ETag"] = etag(resource.version)
+    return resource

@@ -111,7 +111,7 @@ async def _round(platform: Platform, pool: Pool, receivers: _Receivers, *, has_d
         )  # fmt: skip
         async with pool.acquire() as conn, conn.transaction():
             row = await integration_service.create_integration(conn, wanted, keyring, AuditContext())
-        places.append(IntegrationRef(workspace_id, UUID(str(row["id"]))))
+        places.append(IntegrationRef(workspace_id, row.id))
     sent: dict[UUID, float] = {}
     for _ in range(EVENTS):
         await asyncio.sleep(SPACING_S)

@@ -1,6 +1,7 @@
 """Routes for integrations and their deliveries."""
 
 from collections.abc import Mapping
+from dataclasses import asdict, replace
 from typing import Annotated
 from uuid import UUID
 
@@ -8,7 +9,7 @@ from fastapi import APIRouter, Path, Response
 from pydantic import SecretStr
 
 from api.dependencies import Access, AppResources, Paging, ReadIntegrations, WriteIntegrations
-from api.etags import IfMatch, etag, version_in
+from api.etags import IfMatch, version_in, with_etag
 from api.integrations.schemas import (
     BackfillRequest,
     Delivery,
@@ -23,10 +24,8 @@ from api.integrations.schemas import (
 from api.problems import problems
 from api.schemas import PageOf, ReasonQuery, ReasonRequest, reason_of
 from runlane.core.errors import Conflict, NotFound, PreconditionRequired, Stale
-from runlane.integrations import replay
-from runlane.integrations import service as integration_service
+from runlane.integrations import replay, service
 from runlane.integrations.model import IntegrationKind
-from runlane.integrations.replay import BackfillFilter
 from runlane.integrations.secrets import IntegrationRef
 from runlane.integrations.transports.masking import mask_config
 from runlane.integrations.transports.webhook_signing import generate_signing_key
@@ -34,230 +33,180 @@ from runlane.workspaces.api_keys import Scope
 
 router = APIRouter(tags=["integrations"])
 
-IntegrationId = Annotated[UUID, Path(description="id of an integration")]
+IntegrationId = Annotated[UUID, Path(description="The integration's ID.")]
+DeliveryId = Annotated[UUID, Path(description="The delivery's ID.")]
 
 
 @router.get("/integrations")
 async def list_integrations(access: ReadIntegrations, query: Paging) -> PageOf[Integration]:
-    """Lists integrations; sorts by `created_at` or `name`."""
-    page = await integration_service.list_integrations(access.conn, access.workspace_id, query.page)
-    found = PageOf[Integration].model_validate(page, from_attributes=True)
-    return found.model_copy(update={"items": [_seen_by(access, each) for each in found.items]})
+    """List integrations, sorted by `created_at` or `name`."""
+    page = await service.list_integrations(access.conn, access.workspace_id, query.page)
+    return PageOf[Integration](items=[_mask_for_readers(access, row) for row in page.items], next=page.next)
 
 
 @router.post("/integrations", status_code=201, responses=problems(Conflict))
 async def create_integration(
-    access: WriteIntegrations, opened: AppResources, body: NewIntegration, response: Response
+    access: WriteIntegrations, resources: AppResources, body: NewIntegration, response: Response
 ) -> IntegrationWithKey:
-    """Connects an endpoint. The key that its deliveries are signed with is shown here and never again."""
-    secrets = _plain(body.secrets)
-    opened.transports[body.kind].validate(body.config, secrets)
-    wanted = integration_service.NewIntegration(
+    """Create an integration. A webhook's signing key is returned only in this response."""
+    secrets = _unwrap(body.secrets)
+    resources.transports[body.kind].validate(body.config, secrets)
+    key = generate_signing_key() if body.kind is IntegrationKind.WEBHOOK else None
+    request = service.NewIntegration(
         access.workspace_id,
-        body.kind,
-        body.name,
-        body.config,
-        secrets,
-        body.events,
-        body.min_severity,
-        body.is_ordered,
-        generate_signing_key() if body.kind is IntegrationKind.WEBHOOK else None,
+        secrets=secrets,
+        signing_key=key,
+        **body.model_dump(exclude={"secrets", "reason"}),
     )
-    audit = access.act(body.reason)
-    made = await integration_service.create_integration(access.conn, wanted, opened.keyring, audit)
-    return _shown(made, wanted.signing_key, response)
+    row = await service.create_integration(access.conn, request, resources.keyring, access.act(body.reason))
+    return _with_signing_key(response, row, key)
 
 
 @router.get("/integrations/{integration_id}", responses=problems(NotFound))
 async def get_integration(
     access: ReadIntegrations, integration_id: IntegrationId, response: Response
 ) -> Integration:
-    """Shows one integration; to keys that may not change it, of addresses the host and a hint."""
-    found = await integration_service.get_integration(access.conn, _place(access, integration_id))
-    return _seen_by(access, _tagged(found, response))
+    """Get an integration. URL paths are masked unless the key has `integrations:write`."""
+    row = await service.get_integration(access.conn, _ref(access, integration_id))
+    return with_etag(response, _mask_for_readers(access, row))
 
 
 @router.patch(
-    "/integrations/{integration_id}",
-    responses=problems(NotFound, Conflict, Stale, PreconditionRequired),
+    "/integrations/{integration_id}", responses=problems(NotFound, Conflict, Stale, PreconditionRequired)
 )
 async def update_integration(
     access: WriteIntegrations,
-    opened: AppResources,
+    resources: AppResources,
     integration_id: IntegrationId,
     body: IntegrationPatch,
     response: Response,
     if_match: IfMatch = None,
 ) -> Integration:
-    """Changes an integration, for what is delivered from then on. `If-Match` is its `ETag`."""
-    place, secrets = _place(access, integration_id), None if body.secrets is None else _plain(body.secrets)
-    found = await integration_service.get_integration(access.conn, place)
-    config = body.config if body.config is not None else found["config"]
-    opened.transports[IntegrationKind(str(found["kind"]))].validate(_mapping(config), secrets)
-    wanted = integration_service.Edit(
-        version_in(if_match),
-        body.name,
-        body.config,
-        secrets,
-        body.events,
-        body.min_severity,
-        body.is_ordered,
+    """Update an integration for future deliveries. Send its `ETag` in `If-Match`."""
+    ref = _ref(access, integration_id)
+    secrets = None if body.secrets is None else _unwrap(body.secrets)
+    row = await service.get_integration(access.conn, ref)
+    resources.transports[row.kind].validate(row.config if body.config is None else body.config, secrets)
+    changes = service.IntegrationUpdate(
+        version_in(if_match), secrets=secrets, **body.model_dump(exclude={"secrets"})
     )
-    audit = access.act(None)
-    return _tagged(
-        await integration_service.edit(access.conn, place, wanted, opened.keyring, audit), response
-    )
+    row = await service.update_integration(access.conn, ref, changes, resources.keyring, access.act(None))
+    return with_etag(response, Integration.model_validate(row))
 
 
 @router.delete("/integrations/{integration_id}", responses=problems(NotFound))
 async def delete_integration(
     access: WriteIntegrations, integration_id: IntegrationId, reason: ReasonQuery = None
 ) -> Integration:
-    """Disconnects an integration: its secrets are removed, what was still to be delivered is skipped."""
-    audit = access.act(reason)
-    done = await integration_service.delete_integration(access.conn, _place(access, integration_id), audit)
-    return Integration.model_validate(done)
+    """Delete an integration and its secrets. Pending deliveries are skipped."""
+    row = await service.delete_integration(access.conn, _ref(access, integration_id), access.act(reason))
+    return Integration.model_validate(row)
 
 
 @router.post("/integrations/{integration_id}/disable", responses=problems(NotFound))
 async def disable_integration(
     access: WriteIntegrations, integration_id: IntegrationId, body: ReasonRequest | None = None
 ) -> Integration:
-    """Switches an integration off: what it would get is noted as skipped. Repeatable."""
-    audit = access.act(reason_of(body))
-    done = await integration_service.disable_integration(access.conn, _place(access, integration_id), audit)
-    return Integration.model_validate(done)
+    """Disable an integration. Its deliveries are logged as skipped until it is enabled. Idempotent."""
+    ref, audit = _ref(access, integration_id), access.act(reason_of(body))
+    return Integration.model_validate(await service.disable_integration(access.conn, ref, audit))
 
 
 @router.post("/integrations/{integration_id}/enable", responses=problems(NotFound))
 async def enable_integration(
     access: WriteIntegrations, integration_id: IntegrationId, body: ReasonRequest | None = None
 ) -> Integration:
-    """Switches an integration on: it gets one delivery at a time until it accepts one. Repeatable."""
-    audit = access.act(reason_of(body))
-    done = await integration_service.enable_integration(access.conn, _place(access, integration_id), audit)
-    return Integration.model_validate(done)
+    """Enable an integration. It receives one delivery at a time until one succeeds. Idempotent."""
+    ref, audit = _ref(access, integration_id), access.act(reason_of(body))
+    return Integration.model_validate(await service.enable_integration(access.conn, ref, audit))
 
 
 @router.post("/integrations/{integration_id}/rotate", responses=problems(NotFound, Conflict))
 async def rotate_signing_key(
-    access: WriteIntegrations, opened: AppResources, integration_id: IntegrationId, response: Response
+    access: WriteIntegrations, resources: AppResources, integration_id: IntegrationId, response: Response
 ) -> IntegrationWithKey:
-    """Gives a webhook another key to sign with; the one before signs along for 24 hours."""
-    place, key, audit = _place(access, integration_id), generate_signing_key(), access.act(None)
-    done = await integration_service.rotate_signing(access.conn, place, key, opened.keyring, audit)
-    return _shown(done, key, response)
+    """Rotate a webhook's signing key. Deliveries are also signed with the previous key for 24 hours."""
+    ref, key = _ref(access, integration_id), generate_signing_key()
+    row = await service.rotate_signing_key(access.conn, ref, key, resources.keyring, access.act(None))
+    return _with_signing_key(response, row, key)
 
 
-@router.post(
-    "/integrations/{integration_id}/test",
-    status_code=202,
-    responses=problems(NotFound, Conflict),
-)
+@router.post("/integrations/{integration_id}/test", status_code=202, responses=problems(NotFound, Conflict))
 async def send_test_delivery(access: WriteIntegrations, integration_id: IntegrationId) -> Delivery:
-    """Sends a test, which is no event; what became of it is shown by its delivery. One attempt."""
-    sent = await replay.send_test(access.conn, _place(access, integration_id))
-    return Delivery.model_validate(sent)
+    """Send a test message, without retries. Poll the returned delivery for the outcome."""
+    row = await replay.enqueue_test_delivery(access.conn, _ref(access, integration_id))
+    return Delivery.model_validate(row)
 
 
-@router.post(
-    "/integrations/{integration_id}/replay",
-    status_code=202,
-    responses=problems(NotFound, Conflict),
-)
+@router.post("/integrations/{integration_id}/replay", status_code=202, responses=problems(NotFound, Conflict))
 async def replay_deliveries(
     access: WriteIntegrations, integration_id: IntegrationId, body: ReplayRequest
 ) -> ReplayedDeliveries:
-    """Has what was made since a time delivered once more, oldest first, under the same ids."""
-    chosen = replay.ReplayFilter(body.since, body.state)
-    place, audit = _place(access, integration_id), access.act(body.reason)
-    done = await replay.replay_since(access.conn, place, chosen, audit)
-    return ReplayedDeliveries(deliveries=done.deliveries, has_more=done.has_more)
+    """Resend the deliveries created since a given time, oldest first and with the same event IDs."""
+    ref, audit = _ref(access, integration_id), access.act(body.reason)
+    result = await replay.replay_deliveries(access.conn, ref, body.since, body.state, audit)
+    return ReplayedDeliveries.model_validate(result)
 
 
 @router.post(
-    "/integrations/{integration_id}/backfill",
-    status_code=202,
-    responses=problems(NotFound, Conflict),
+    "/integrations/{integration_id}/backfill", status_code=202, responses=problems(NotFound, Conflict)
 )
 async def backfill_integration(
     access: WriteIntegrations, integration_id: IntegrationId, body: BackfillRequest
 ) -> ReplayedDeliveries:
-    """Has events from before it was connected delivered to it, oldest first, as far as they are kept.
+    """Deliver retained events from before the integration was created, oldest first.
 
-    An event that it has a delivery of is passed over, so a second call goes on behind the first.
+    Events that already have a delivery are skipped, so a second call continues after the first.
     """
-    past = BackfillFilter(body.since, body.until, body.events)
-    place, audit = _place(access, integration_id), access.act(body.reason)
-    done = await replay.backfill(access.conn, place, past, audit)
-    return ReplayedDeliveries(deliveries=done.deliveries, has_more=done.has_more)
+    filters = replay.BackfillFilter(body.since, body.until, body.events)
+    ref, audit = _ref(access, integration_id), access.act(body.reason)
+    return ReplayedDeliveries.model_validate(await replay.backfill(access.conn, ref, filters, audit))
 
 
 @router.get("/integrations/{integration_id}/deliveries", responses=problems(NotFound))
 async def list_deliveries(
     access: ReadIntegrations, integration_id: IntegrationId, query: Paging
 ) -> PageOf[Delivery]:
-    """Lists what was delivered to an integration, or is to be; sorts by `created_at`."""
-    place = _place(access, integration_id)
-    page = await replay.list_deliveries(access.conn, place, query.page)
-    return PageOf[Delivery].model_validate(page, from_attributes=True)
-
-
-def _place(access: Access, integration_id: UUID) -> IntegrationRef:
-    return IntegrationRef(access.workspace_id, integration_id)
-
-
-def _plain(secrets: Mapping[str, SecretStr]) -> dict[str, str]:
-    return {name: value.get_secret_value() for name, value in secrets.items()}
-
-
-def _mapping(value: object) -> Mapping[str, object]:
-    return value if isinstance(value, Mapping) else {}
-
-
-def _seen_by(access: Access, shown: Integration) -> Integration:
-    """What of it this key may see: an address may hold a credential."""
-    if access.principal.has(Scope.INTEGRATIONS_WRITE):
-        return shown
-    return shown.model_copy(update={"config": mask_config(shown.config)})
-
-
-def _tagged(row: Mapping[str, object], response: Response) -> Integration:
-    shown = Integration.model_validate(row)
-    response.headers["ETag"] = etag(shown.version)
-    return shown
-
-
-def _shown(row: Mapping[str, object], key: str | None, response: Response) -> IntegrationWithKey:
-    shown = IntegrationWithKey.model_validate({**row, "signing_key": key})
-    response.headers["ETag"] = etag(shown.version)
-    response.headers["Cache-Control"] = "no-store"
-    return shown
-
-
-DeliveryId = Annotated[UUID, Path(description="id of a delivery")]
+    """List an integration's past and pending deliveries, sorted by `created_at`."""
+    page = await replay.list_deliveries(access.conn, _ref(access, integration_id), query.page)
+    return PageOf[Delivery].model_validate(page)
 
 
 @router.get("/deliveries/{delivery_id}", responses=problems(NotFound))
 async def get_delivery(access: ReadIntegrations, delivery_id: DeliveryId) -> DeliveryDetail:
-    """Shows one delivery. What the endpoint answered is for keys that may change integrations."""
-    found = await replay.get_delivery(access.conn, access.workspace_id, delivery_id)
-    shown = DeliveryDetail.model_validate(found)
-    if access.principal.has(Scope.INTEGRATIONS_WRITE):
-        return shown
-    hidden = [each.model_copy(update={"excerpt": None}) for each in shown.tries]
-    return shown.model_copy(update={"tries": hidden})
+    """Get a delivery and its attempts. Response excerpts require `integrations:write`."""
+    delivery = await replay.get_delivery(access.conn, access.workspace_id, delivery_id)
+    attempts = await replay.list_attempts(access.conn, access.workspace_id, delivery_id)
+    if not access.principal.has(Scope.INTEGRATIONS_WRITE):
+        attempts = [replace(attempt, excerpt=None) for attempt in attempts]
+    return DeliveryDetail.model_validate({**asdict(delivery), "attempt_history": attempts})
 
 
-@router.post(
-    "/deliveries/{delivery_id}/replay",
-    status_code=202,
-    responses=problems(NotFound, Conflict),
-)
+@router.post("/deliveries/{delivery_id}/replay", status_code=202, responses=problems(NotFound, Conflict))
 async def replay_delivery(
     access: WriteIntegrations, delivery_id: DeliveryId, body: ReasonRequest | None = None
 ) -> Delivery:
-    """Has an event delivered once more, under the same id. Repeatable while it is still to be delivered."""
+    """Resend a delivery with the same event ID. Idempotent while the new delivery is pending."""
     audit = access.act(reason_of(body))
-    again = await replay.replay_delivery(access.conn, access.workspace_id, delivery_id, audit)
-    return Delivery.model_validate(again)
+    row = await replay.replay_delivery(access.conn, access.workspace_id, delivery_id, audit)
+    return Delivery.model_validate(row)
+
+
+def _ref(access: Access, integration_id: UUID) -> IntegrationRef:
+    return IntegrationRef(access.workspace_id, integration_id)
+
+
+def _unwrap(secrets: Mapping[str, SecretStr]) -> dict[str, str]:
+    return {name: value.get_secret_value() for name, value in secrets.items()}
+
+
+def _mask_for_readers(access: Access, row: service.IntegrationRow) -> Integration:
+    """Mask URLs for read-only keys, because a path or query may contain a credential."""
+    if not access.principal.has(Scope.INTEGRATIONS_WRITE):
+        row = replace(row, config=mask_config(row.config))
+    return Integration.model_validate(row)
+
+
+def _with_signing_key(response: Response, row: service.IntegrationRow, key: str | None) -> IntegrationWithKey:
+    response.headers["Cache-Control"] = "no-store"
+    return with_etag(response, IntegrationWithKey(**asdict(row), signing_key=key))

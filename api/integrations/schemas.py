@@ -8,8 +8,7 @@ from pydantic import AfterValidator, Field, SecretStr, StringConstraints
 
 from api.schemas import Answer, JsonObject, Moment, Printable, ReasonRequest, Request
 from runlane.events import Severity
-from runlane.integrations.model import DeliveryOutcome as Said
-from runlane.integrations.model import DeliveryState, IntegrationKind
+from runlane.integrations.model import DeliveryOutcome, DeliveryState, IntegrationKind
 
 MAX_ENTRIES = 100
 MAX_SECRETS = 50
@@ -18,13 +17,13 @@ MAX_SECRET = 8_192
 
 def _reject_nul(secrets: dict[str, SecretStr]) -> dict[str, SecretStr]:
     if any("\0" in name + value.get_secret_value() for name, value in secrets.items()):
-        raise ValueError("texts without NUL are required")
+        raise ValueError("Secrets must not contain NUL characters.")
     return secrets
 
 
 def _reject_none(severity: Severity) -> Severity:
     if severity is Severity.NONE:
-        raise ValueError("what has no severity is never delivered")
+        raise ValueError("Events of severity 'none' are never delivered. Use 'info' or higher.")
     return severity
 
 
@@ -34,13 +33,13 @@ Secrets = Annotated[
         Annotated[str, StringConstraints(max_length=100)], Annotated[SecretStr, Field(max_length=MAX_SECRET)]
     ],
     AfterValidator(_reject_nul),
-    Field(max_length=MAX_SECRETS, description="what the kind asks for, by name; never shown"),
+    Field(max_length=MAX_SECRETS, description="Credentials by name, depending on the kind. Never returned."),
 ]
 Events = Annotated[
     list[Annotated[Printable, StringConstraints(min_length=1, max_length=80)]],
     Field(
         max_length=MAX_ENTRIES,
-        description="types, or domains as `asset.*`; none: all that is delivered at all",
+        description="Event types or patterns such as `asset.*`. Empty selects all deliverable events.",
         examples=[["vulnerability.*", "workflow.run.failed"]],
     ),
 ]
@@ -48,24 +47,24 @@ MinSeverity = Annotated[Severity, AfterValidator(_reject_none)]
 
 
 class NewIntegration(ReasonRequest):
-    """An endpoint to connect."""
+    """An integration to create."""
 
     kind: IntegrationKind
     name: IntegrationName
     config: JsonObject = Field(
-        description="as the kind asks for", examples=[{"url": "https://hooks.test/in"}]
+        description="Settings, depending on the kind.", examples=[{"url": "https://hooks.test/in"}]
     )
     secrets: Secrets = Field(default_factory=dict)
     events: Events = Field(default_factory=list)
     min_severity: MinSeverity = Severity.INFO
     is_ordered: bool = Field(
         default=False,
-        description="one at a time, in the order of the bus: a failure holds up what comes after",
+        description="Deliver one event at a time in bus order. A failing delivery blocks later ones.",
     )
 
 
 class IntegrationPatch(Request):
-    """What is to be changed; what is left out stays. Secrets are replaced as a whole."""
+    """Changes to an integration. Omitted fields are kept; `secrets` replaces all secrets."""
 
     name: IntegrationName | None = None
     config: JsonObject | None = None
@@ -76,7 +75,7 @@ class IntegrationPatch(Request):
 
 
 class Integration(Answer):
-    """An endpoint, and how it is."""
+    """An integration and its delivery health."""
 
     id: UUID
     kind: IntegrationKind
@@ -85,64 +84,64 @@ class Integration(Answer):
     events: list[str]
     min_severity: Severity
     is_ordered: bool
-    status: str = Field(description="active or disabled")
-    disabled_reason: str | None = Field(description="person, gone or failing")
-    version: int = Field(description="counts its changes; as `ETag` it is what `If-Match` says")
+    status: str = Field(description="Either `active` or `disabled`.")
+    disabled_reason: str | None = Field(description="One of `person` (by a user), `gone` or `failing`.")
+    version: int = Field(description="Increases with every change. Also returned as the `ETag`.")
     created_by: str | None
     created_at: datetime
-    failures: int = Field(description="attempts in a row that were not accepted")
+    failures: int = Field(description="The number of consecutive failed attempts.")
     failing_since: datetime | None
-    delivered_at: datetime | None = Field(description="when it last accepted something")
-    is_probing: bool = Field(description="was enabled again, and has accepted nothing since")
-    paused_until: datetime | None = Field(description="left alone until then, after failures in a row")
-    held_until: datetime | None = Field(description="left alone until then, as it asked or for its secrets")
+    delivered_at: datetime | None = Field(description="The time of the last successful delivery.")
+    is_probing: bool = Field(description="True after re-enabling, until a delivery succeeds.")
+    paused_until: datetime | None = Field(description="The end of the pause after repeated failures.")
+    held_until: datetime | None = Field(description="The end of a pause for `Retry-After` or bad secrets.")
 
 
 class IntegrationWithKey(Integration):
-    """An endpoint with the key that its deliveries are signed with."""
+    """An integration with its new signing key."""
 
-    signing_key: str | None = Field(description="shown here and never again; null: nothing is signed")
+    signing_key: str | None = Field(description="Returned only once. Null unless the kind is `webhook`.")
 
 
 class ReplayRequest(ReasonRequest):
-    """Which deliveries are made once more."""
+    """A selection of deliveries to resend."""
 
-    since: Moment = Field(description="deliveries that were made since then, at most a thousand")
-    state: DeliveryState | None = Field(default=None, description="only those of this state")
+    since: Moment = Field(description="Replay up to 1,000 deliveries created since this time.")
+    state: DeliveryState | None = Field(default=None, description="Replay only deliveries in this state.")
 
 
 class BackfillRequest(ReasonRequest):
-    """Which events from before an integration was connected are delivered to it."""
+    """A selection of events from before the integration was created."""
 
-    since: Moment = Field(description="events that happened since then, at most a thousand")
-    until: Moment | None = Field(default=None, description="and before; null: until it was connected")
+    since: Moment = Field(description="Deliver up to 1,000 events that occurred since this time.")
+    until: Moment | None = Field(default=None, description="Defaults to the integration's creation time.")
     events: Events = Field(default_factory=list)
 
 
 class ReplayedDeliveries(Answer):
-    """What a replay has begun."""
+    """The number of deliveries that a replay or backfill enqueued."""
 
     deliveries: int
-    has_more: bool = Field(description="call again once these are delivered")
+    has_more: bool = Field(description="True if more deliveries matched than one call can enqueue.")
 
 
 class Delivery(Answer):
-    """A delivery."""
+    """The delivery of one event or digest to one integration."""
 
     id: UUID
     integration_id: UUID
     event_id: UUID
-    replay: int = Field(description="how often it was wanted once more")
+    replay: int = Field(description="The replay number, or 0 for the original delivery.")
     type: str
     severity: Severity
     subject: str
     sequence: int
-    events: int = Field(description="how many events it tells of")
+    events: int = Field(description="The number of events covered. A digest can cover many.")
     state: DeliveryState
     attempts: int
-    losses: int = Field(description="attempts of which nothing is known: whoever sent them ended")
-    due_at: datetime = Field(description="while it is pending: when it is attempted, or no longer under way")
-    status: int | None = Field(description="of HTTP, of the last attempt")
+    losses: int = Field(description="Attempts whose sender stopped before recording an outcome.")
+    due_at: datetime = Field(description="While pending, the time of the next attempt or of lease expiry.")
+    status: int | None = Field(description="The HTTP status of the last attempt.")
     error: str | None
     ticket: str | None
     duration_ms: int | None
@@ -151,21 +150,19 @@ class Delivery(Answer):
 
 
 class DeliveryAttemptLog(Answer):
-    """One attempt."""
+    """One attempt to send a delivery."""
 
     attempt: int
-    outcome: Said
+    outcome: DeliveryOutcome
     status: int | None
-    excerpt: str | None = Field(
-        description="start of what was answered; for keys that may change integrations"
-    )
+    excerpt: str | None = Field(description="The start of the response. Requires `integrations:write`.")
     error: str | None
     duration_ms: int
     ended_at: datetime
 
 
 class DeliveryDetail(Delivery):
-    """A delivery, what was sent, and how each attempt went."""
+    """A delivery with its body and all of its attempts."""
 
     body: JsonObject
-    tries: list[DeliveryAttemptLog]
+    attempt_history: list[DeliveryAttemptLog]

@@ -12,19 +12,19 @@ from runlane.tools.targets import MAX_CIDRS
 NetworkName = Annotated[Printable, StringConstraints(min_length=1, max_length=100, strip_whitespace=True)]
 Cidrs = Annotated[
     list[Annotated[Printable, StringConstraints(max_length=50)]],
-    Field(min_length=1, max_length=MAX_CIDRS, description="all addresses that workers of it may contact"),
+    Field(min_length=1, max_length=MAX_CIDRS, description="The address ranges that its workers may scan."),
 ]
 
 
 class NewNetwork(Request):
-    """A network to be made."""
+    """An internal network to create."""
 
     name: NetworkName
     cidrs: Cidrs = Field(examples=[["10.1.0.0/16"]])
 
 
 class NetworkPatch(Request):
-    """What is to be changed; what is left out stays."""
+    """Changes to a network. Omitted fields are kept."""
 
     name: NetworkName | None = None
     cidrs: Cidrs | None = None
@@ -36,6 +36,6 @@ class Network(Answer):
     id: UUID
     name: str
     cidrs: list[str]
-    version: int = Field(description="counts its changes; as `ETag` it is what `If-Match` says")
+    version: int = Field(description="Increases with every change. Also returned as the `ETag`.")
     created_by: str | None
     created_at: datetime

@@ -12,95 +12,93 @@ from runlane.events import Severity
 
 RuleName = Annotated[Printable, StringConstraints(min_length=1, max_length=100, strip_whitespace=True)]
 EventType = Annotated[str, StringConstraints(pattern=r"^[a-z_]+(\.[a-z_]+){0,2}$", max_length=100)]
-MinSeverity = Annotated[
-    Severity, Field(description="info, low, medium, high or critical; events less severe are not told")
-]
+MinSeverity = Annotated[Severity, Field(description="The lowest severity to notify about, from `info`.")]
 
 
 class Notification(Answer):
-    """One event that the caller is told, or a digest of many that are alike."""
+    """A notification of one event, or a digest of similar events."""
 
     id: UUID
     type: str
     severity: Severity
-    text: str = Field(description="for people")
-    subject: str = Field(description="of the first event")
+    text: str = Field(description="A one-line summary.")
+    subject: str = Field(description="The subject of the first event.")
     run_id: UUID | None
     target_id: UUID | None
-    data: dict[str, object] = Field(description="of the first event")
+    data: dict[str, object] = Field(description="The payload of the first event.")
     is_digest: bool
-    events: int = Field(description="how many events it stands for")
-    event_ids: list[UUID] = Field(description="the first of them")
-    occurred_at: datetime = Field(description="of the newest event")
+    events: int = Field(description="The number of events covered.")
+    event_ids: list[UUID] = Field(description="The IDs of the first events, at most 10.")
+    occurred_at: datetime = Field(description="The time of the latest event.")
     created_at: datetime
     updated_at: datetime
     read_at: datetime | None
 
 
 class InboxQuery(PageQuery):
-    """Which notifications are listed."""
+    """Filters for listing notifications."""
 
-    unread: bool = Field(default=False, description="only those that are not read")
+    unread: bool = Field(default=False, description="List only unread notifications.")
 
 
 class UnreadCount(Answer):
-    """How many are unread."""
+    """The number of unread notifications."""
 
-    unread: int = Field(description="10000: so many, or more")
+    unread: int = Field(description="Counting stops at 10,000.")
 
 
 class MarkRequest(Request):
-    """Which notifications are marked: these, or all."""
+    """The notifications to mark: either `ids` or `all`."""
 
     ids: list[UUID] | None = Field(default=None, max_length=1_000)
     all: bool = False
-    up_to: UUID | None = Field(default=None, description="with `all`: none newer than this one")
+    up_to: UUID | None = Field(default=None, description="With `all`, skip notifications after this ID.")
 
     @model_validator(mode="after")
     def _check_selection(self) -> Self:
         if self.all == (self.ids is not None):
-            raise ValueError("give either ids, or all")
+            raise ValueError("Set exactly one of `ids` and `all`.")
         if self.up_to is not None and not self.all:
-            raise ValueError("up_to goes with all")
+            raise ValueError("`up_to` can only be used with `all`.")
         return self
 
 
 class MarkResult(Answer):
-    """How many notifications changed."""
+    """The number of notifications that changed."""
 
     changed: int
 
 
 class NewNotificationRule(ReasonRequest):
-    """Who is told what. A rule of the same name is replaced."""
+    """A notification rule to create or replace."""
 
-    name: RuleName = Field(description="`default`: in place of the rule that every workspace begins with")
+    name: RuleName = Field(description="The name `default` replaces the built-in rule.")
     types: list[EventType] = Field(
-        default_factory=list, max_length=50, description="types of events, or beginnings of types; none: all"
+        default_factory=list, max_length=50, description="Event types or dotted prefixes. Empty selects all."
     )
     severity: MinSeverity = Severity.MEDIUM
-    target_id: UUID | None = Field(default=None, description="only about this target")
-    group: GroupRef | None = Field(default=None, description="only about targets of this group: name or id")
+    target_id: UUID | None = Field(default=None, description="Match only events about this target.")
+    group: GroupRef | None = Field(default=None, description="Match only targets in this group (name or ID).")
     recipients: list[RuleName] = Field(
         default_factory=list,
         max_length=100,
-        description="names of API keys; none: all that may read notifications",
+        description="API key names. Empty selects all keys that may read notifications.",
     )
     enabled: bool = True
 
     @model_validator(mode="after")
     def _check_severity(self) -> Self:
         if self.severity is Severity.NONE:
-            raise ValueError("events of severity none are never told")
+            raise ValueError("Events of severity 'none' never notify. Use 'info' or higher.")
         return self
 
 
 class NotificationRule(Answer):
-    """A rule."""
+    """A rule that routes events to recipients."""
 
-    id: UUID | None = Field(description="null: the rule that every workspace begins with")
+    id: UUID | None = Field(description="Null for the built-in default rule.")
     name: str
-    types: list[str] = Field(validation_alias="event_types")
+    types: list[str]
     severity: Severity = Field(validation_alias="min_severity")
     target_id: UUID | None
     group_id: UUID | None
@@ -111,41 +109,29 @@ class NotificationRule(Answer):
     updated_at: datetime | None
 
 
-class NotificationRuleList(Answer):
-    """Rules of the workspace."""
-
-    items: list[NotificationRule]
-
-
 class NewMute(ReasonRequest):
-    """What is not told for a while: exactly one of a rule, a type and a target."""
+    """A mute to create, for exactly one rule, event type or target."""
 
-    rule: RuleName | None = Field(default=None, description="name of a rule")
-    type: EventType | None = Field(default=None, description="type of events, or the beginning of one")
+    rule: RuleName | None = Field(default=None, description="The name of a notification rule.")
+    type: EventType | None = Field(default=None, description="An event type or dotted prefix.")
     target_id: UUID | None = None
-    for_s: int = Field(ge=60, le=2_592_000, description="how long (seconds)")
+    for_s: int = Field(ge=60, le=2_592_000, description="The duration in seconds.")
 
     @model_validator(mode="after")
     def _check_scope(self) -> Self:
         if sum(value is not None for value in (self.rule, self.type, self.target_id)) != 1:
-            raise ValueError("give one of rule, type and target_id")
+            raise ValueError("Set exactly one of `rule`, `type` and `target_id`.")
         return self
 
 
 class Mute(Answer):
-    """A mute."""
+    """A temporary suppression of notifications."""
 
     id: UUID
     rule: str | None
-    type: str | None = Field(validation_alias="event_type")
+    type: str | None
     target_id: UUID | None
     until: datetime
     reason: str | None
     created_by: str | None
     created_at: datetime
-
-
-class MuteList(Answer):
-    """What is muted now."""
-
-    items: list[Mute]

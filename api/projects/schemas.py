@@ -13,7 +13,7 @@ ProjectName = Annotated[Printable, StringConstraints(min_length=1, max_length=10
 
 
 class ProjectRule(Request):
-    """A rule: an asset that it fits is in the project."""
+    """A rule that adds matching assets to the project."""
 
     kind: RuleKind
     value: Annotated[Printable, StringConstraints(min_length=1, max_length=253)]
@@ -23,45 +23,45 @@ Rules = Annotated[list[ProjectRule], Field(max_length=MAX_RULES)]
 
 
 class NewProject(Request):
-    """A project to be made."""
+    """A project to create."""
 
     name: ProjectName
     rules: Rules
 
 
 class ProjectPatch(Request):
-    """What is to be changed; what is left out stays."""
+    """Changes to a project. Omitted fields are kept."""
 
     name: ProjectName | None = None
     rules: Rules | None = None
 
 
 class NormalizedProjectRule(Answer):
-    """A rule in its one spelling; of a group or a target: its id."""
+    """A rule in canonical form. Groups and targets are given by ID."""
 
     kind: RuleKind
     value: str
 
 
 class Project(Answer):
-    """A project in a list."""
+    """A named, rule-based set of assets."""
 
     id: UUID
     name: str
-    version: int = Field(description="counts its changes; as `ETag` it is what `If-Match` says")
+    version: int = Field(description="Increases with every change. Also returned as the `ETag`.")
     created_by: str | None
     created_at: datetime
 
 
 class ProjectDetail(Project):
-    """A project with its rules and its size."""
+    """A project with its rules and asset count."""
 
     rules: list[NormalizedProjectRule]
-    assets: int = Field(description="that are in it now; after a change of rules it takes a moment")
+    assets: int = Field(description="The current number of assets. It lags briefly after a rule change.")
 
 
 class ProjectAsset(Answer):
-    """An asset that is in a project."""
+    """An asset in a project, and the time it was added."""
 
     id: UUID
     target_id: UUID

@@ -9,14 +9,14 @@ from pydantic import AfterValidator, Field, SecretStr
 from api.schemas import Answer, ReasonRequest
 
 MIN_VALUE_LENGTH = 8
-"""Shorter values cannot be told from ordinary words when what a tool says is cleaned of them."""
+"""Shorter values could not be distinguished from ordinary words when redacting tool output."""
 
 MAX_VALUE_LENGTH = 8_192
 
 
 def _reject_nul(value: SecretStr) -> SecretStr:
     if "\0" in value.get_secret_value():
-        raise ValueError("a text without NUL is required")
+        raise ValueError("The value must not contain NUL characters.")
     return value
 
 
@@ -26,7 +26,7 @@ class SecretValue(ReasonRequest):
     value: Annotated[SecretStr, AfterValidator(_reject_nul)] = Field(
         min_length=MIN_VALUE_LENGTH,
         max_length=MAX_VALUE_LENGTH,
-        description="what tools are given; it is never shown",
+        description="Passed to tools; never returned.",
     )
 
 
@@ -35,19 +35,13 @@ class Secret(Answer):
 
     id: UUID
     name: str
-    key_id: str = Field(description="which key it is encrypted with")
+    key_id: str = Field(description="The ID of the encryption key.")
     created_at: datetime
-    rotated_at: datetime | None = Field(description="when its value was replaced")
-
-
-class SecretList(Answer):
-    """Secrets of a workspace."""
-
-    items: list[Secret]
+    rotated_at: datetime | None = Field(description="The time the value was last replaced.")
 
 
 class SecretsRotated(Answer):
-    """What a rotation of the keys of secrets did."""
+    """The newest encryption key, and the number of secrets re-encrypted with it."""
 
     key_id: str
     rotated: int

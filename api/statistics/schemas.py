@@ -11,35 +11,27 @@ from runlane.statistics.model import MAX_DAYS, Granularity, StatisticKind
 
 
 class StatisticQuery(BaseModel):
-    """Which statistics."""
+    """The metrics and period to return."""
 
     model_config = ConfigDict(extra="forbid", frozen=True)
 
     metric: list[Printable] = Field(
         default_factory=list,
         max_length=50,
-        description="a metric, or the beginning of some (findings); may be repeated; none: all",
+        description="A metric name or a prefix such as `findings`. Repeatable; defaults to all metrics.",
     )
-    days: int = Field(30, ge=1, le=MAX_DAYS, description="how many days")
-    until: date | None = Field(None, description="the last of them, in UTC; by default today")
-    by: Granularity = Field(Granularity.DAY, description="day, week (from Monday) or month")
+    days: int = Field(30, ge=1, le=MAX_DAYS, description="The number of days to cover.")
+    until: date | None = Field(None, description="The last day to include, in UTC. Defaults to today.")
+    by: Granularity = Field(Granularity.DAY, description="The period of each point. Weeks start on Monday.")
 
 
 class StatisticPoint(Answer):
-    """What a metric was in one period; a period in which nothing was counted has no point."""
+    """A metric's value in one period. Periods without data have no point."""
 
     metric: str
-    kind: StatisticKind = Field(
-        description="counter: added up over the period; gauge: the last snapshot of it"
-    )
-    since: date = Field(description="the first day of the period, in UTC")
+    kind: StatisticKind = Field(description="A counter is summed; a gauge is the period's last snapshot.")
+    since: date = Field(description="The first day of the period, in UTC.")
     value: int
-
-
-class Statistics(Answer):
-    """Points in the order of metric and time."""
-
-    items: list[StatisticPoint]
 
 
 class OpenFindings(Answer):
@@ -53,42 +45,42 @@ class OpenFindings(Answer):
 
 
 class _Summary(Answer):
-    assets: int = Field(description="those that are not gone")
-    ports: int = Field(description="open ones of such assets, at each of their addresses")
-    services: int = Field(description="those of such assets that are not closed")
+    assets: int = Field(description="The number of live assets.")
+    ports: int = Field(description="Open ports of live assets, counted once per address.")
+    services: int = Field(description="Open services of live assets.")
     findings: OpenFindings
-    scanned_at: datetime | None = Field(description="when a run was completed last")
-    stale_since: datetime | None = Field(description="since when something is not counted yet")
+    scanned_at: datetime | None = Field(description="The time the last successful run finished.")
+    stale_since: datetime | None = Field(description="The time of the oldest change not yet counted.")
 
 
 class LastRun(Answer):
     """The newest run on a target."""
 
     run_id: UUID
-    name: str
-    status: RunStatus
-    created_at: datetime
-    closed_at: datetime | None
+    name: str = Field(validation_alias="run_name")
+    status: RunStatus = Field(validation_alias="run_status")
+    created_at: datetime = Field(validation_alias="run_created_at")
+    closed_at: datetime | None = Field(validation_alias="run_closed_at")
 
 
 class TargetSummary(_Summary):
-    """What is known of a target."""
+    """A target's inventory counts and latest run."""
 
     target_id: UUID
     value: str
     last_run: LastRun | None
-    refreshed_at: datetime | None = Field(description="when it was counted last")
+    refreshed_at: datetime | None = Field(description="The time of the last recount.")
 
 
 class WorkspaceSummary(_Summary):
-    """What is known of a workspace."""
+    """A workspace's inventory counts and current activity."""
 
     targets: int
-    runs_open: int = Field(description="runs that are not closed")
-    today: dict[str, int] = Field(description="what became of jobs since midnight in UTC, by metric")
+    runs_open: int = Field(description="The number of unfinished runs.")
+    today: dict[str, int] = Field(description="Job counters since midnight UTC, by metric name.")
 
 
 class RebuildResult(Answer):
-    """What is made anew."""
+    """The result of requesting a summary rebuild."""
 
-    marked: int = Field(description="summaries that are counted anew soon")
+    marked: int = Field(description="The number of summaries scheduled for a recount.")

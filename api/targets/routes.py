@@ -6,13 +6,10 @@ from uuid import UUID
 from fastapi import APIRouter, Path, Query, Response
 
 from api.dependencies import Paging, ReadTargets, WriteTargets
-from api.etags import IfMatch, etag, version_in
+from api.etags import IfMatch, version_in, with_etag
 from api.problems import problems
 from api.request_events import emits, has_changed, response_fields
-from api.schemas import (
-    PageOf,
-    ReasonQuery,
-)
+from api.schemas import PageOf, ReasonQuery
 from api.targets.schemas import (
     Group,
     GroupChanged,
@@ -32,112 +29,108 @@ from api.targets.schemas import (
 from runlane.core import names
 from runlane.core.errors import Conflict, NotFound, PreconditionRequired, Stale
 from runlane.events import EVENT_CATALOG
-from runlane.registry.targets import groups
-from runlane.registry.targets import service as target_service
-from runlane.registry.targets.service import ImportRequest, TagUpdate, TargetFilter, add_target
+from runlane.registry.targets import groups, service
+from runlane.registry.targets.service import ImportRequest, TagUpdate, TargetFilter
 
 router = APIRouter(tags=["targets"])
 
-TargetId = Annotated[UUID, Path(description="id of a target")]
+TargetId = Annotated[UUID, Path(description="The target's ID.")]
 
 
 @router.get("/targets", responses=problems(NotFound))
 async def list_targets(access: ReadTargets, query: Annotated[TargetQuery, Query()]) -> PageOf[Target]:
-    """Lists targets; sorts by `created_at` or `value`."""
-    wanted = TargetFilter(query.value, query.tag, query.network)
-    page = await target_service.list_targets(access.conn, access.workspace_id, wanted, query.page)
-    return PageOf[Target].model_validate(page, from_attributes=True)
+    """List targets, sorted by `created_at` or `value`."""
+    filters = TargetFilter(query.value, query.tag, query.network)
+    page = await service.list_targets(access.conn, access.workspace_id, filters, query.page)
+    return PageOf[Target].model_validate(page)
 
 
 @router.post("/targets", status_code=201, responses=problems(NotFound, Conflict))
 async def create_target(access: WriteTargets, body: NewTarget) -> Target:
-    """Adds a target. Addresses that are not public must be in a network that the workspace allows.
+    """Create a target. A non-public address must be in a range that the workspace allows.
 
-    In an internal network (`network`) it may be a name, or an address of that network and no other.
+    In an internal network, the target must be a host name or an address inside that network.
     """
-    new = target_service.NewTarget(body.value, body.network)
-    row = await add_target(access.conn, access.workspace_id, new, access.actor)
+    row = await service.create_target(
+        access.conn, access.workspace_id, body.value, body.network, access.actor
+    )
     return Target.model_validate(row)
 
 
 @router.post("/targets/import", responses=problems(NotFound))
 async def import_targets(access: WriteTargets, body: TargetImport) -> TargetsImported:
-    """Adds the targets of a file of up to 10,000 lines: all of them or, if a line is wrong, none.
+    """Import a file of up to 10,000 targets. Idempotent.
 
-    `faults` has every line that is wrong. Repeated, it changes nothing.
+    If any line is invalid, nothing is imported and `errors` lists every invalid line.
     """
-    conn = access.conn
-    given = ImportRequest(body.text, body.format, body.network)
-    done = await target_service.import_targets(conn, access.workspace_id, given, access.actor)
-    return TargetsImported.model_validate(done, from_attributes=True)
+    request = ImportRequest(body.text, body.format, body.network)
+    result = await service.import_targets(access.conn, access.workspace_id, request, access.actor)
+    return TargetsImported.model_validate(result)
 
 
 @router.post("/targets/tags", responses=problems(NotFound))
 async def update_target_tags(access: WriteTargets, body: UpdateTagsRequest) -> UpdateTagsResult:
-    """Adds tags to targets and removes others: of all that `targets`, `groups` or `tags` name. Repeatable."""
-    wanted = TagUpdate(body.targets, body.groups, body.tags, body.add, body.remove)
-    changed = await target_service.update_tags(
-        access.conn, access.workspace_id, wanted, access.act(body.reason)
-    )
+    """Add and remove tags on the targets selected by `targets`, `groups` or `tags`. Idempotent."""
+    request = TagUpdate(body.targets, body.groups, body.tags, body.add, body.remove)
+    changed = await service.update_tags(access.conn, access.workspace_id, request, access.act(body.reason))
     return UpdateTagsResult(changed=changed)
 
 
 @router.get("/targets/{target_id}", responses=problems(NotFound))
 async def get_target(access: ReadTargets, target_id: TargetId) -> Target:
-    """Shows one target."""
-    return Target.model_validate(await target_service.get_target(access.conn, access.workspace_id, target_id))
+    """Get a target."""
+    return Target.model_validate(await service.get_target(access.conn, access.workspace_id, target_id))
 
 
 @router.post("/targets/{target_id}/network", responses=problems(NotFound, Conflict))
 async def move_target(access: WriteTargets, target_id: TargetId, body: MoveTargetRequest) -> Target:
-    """Moves a target into an internal network, or out of any; jobs of it that wait go with it. Repeatable."""
+    """Move a target and its pending jobs into an internal network, or out of one. Idempotent."""
     conn, audit = access.conn, access.act(body.reason)
     return Target.model_validate(
-        await target_service.move_target(conn, access.workspace_id, target_id, body.network, audit)
+        await service.move_target(conn, access.workspace_id, target_id, body.network, audit)
     )
 
 
 GROUP_METADATA: Final = response_fields("name", "members", "targets", "changed")
-"""What an event says of a group, beside what was asked for."""
+"""The response fields that group events carry as metadata."""
 
-GroupId = Annotated[UUID, Path(description="id of a group")]
+GroupId = Annotated[UUID, Path(description="The target group's ID.")]
 
 
 @router.get("/target-groups")
 async def list_target_groups(access: ReadTargets, query: Paging) -> PageOf[Group]:
-    """Lists groups; sorts by `created_at` or `name`."""
+    """List target groups, sorted by `created_at` or `name`."""
     page = await groups.list_groups(access.conn, access.workspace_id, query.page)
-    return PageOf[Group].model_validate(page, from_attributes=True)
+    return PageOf[Group].model_validate(page)
 
 
 @router.post("/target-groups", status_code=201, responses=problems(Conflict))
 @emits(EVENT_CATALOG.asset_group.created, names.group_subject, metadata=GROUP_METADATA)
 async def create_target_group(access: WriteTargets, body: NewGroup, response: Response) -> GroupDetail:
-    """Makes a group. Its members are added then; what has all of its `tags` is in it by itself."""
+    """Create a target group. Targets that have all of its `tags` belong to it automatically."""
     conn, creator = access.conn, access.principal.name
-    made = await groups.create_group(conn, access.workspace_id, body.name, body.tags, creator)
-    return _tagged(GroupDetail.model_validate(made), response)
+    group = await groups.create_group(conn, access.workspace_id, body.name, body.tags, creator)
+    return with_etag(response, GroupDetail.model_validate(group))
 
 
 @router.get("/target-groups/{group_id}", responses=problems(NotFound))
 async def get_target_group(access: ReadTargets, group_id: GroupId, response: Response) -> GroupDetail:
-    """Shows one group and how many targets are in it."""
-    found = await groups.get_group(access.conn, access.workspace_id, group_id)
-    return _tagged(GroupDetail.model_validate(found), response)
+    """Get a target group with its member counts."""
+    group = await groups.get_group(access.conn, access.workspace_id, group_id)
+    return with_etag(response, GroupDetail.model_validate(group))
 
 
 @router.patch(
-    "/target-groups/{group_id}",
-    responses=problems(NotFound, Conflict, Stale, PreconditionRequired),
+    "/target-groups/{group_id}", responses=problems(NotFound, Conflict, Stale, PreconditionRequired)
 )
 @emits(EVENT_CATALOG.asset_group.updated, names.group_subject, metadata=GROUP_METADATA)
 async def update_target_group(
     access: WriteTargets, group_id: GroupId, body: GroupPatch, response: Response, if_match: IfMatch = None
 ) -> GroupDetail:
-    """Renames a group, or gives it another rule. `If-Match` is its `ETag`."""
-    wanted = groups.GroupUpdate(version_in(if_match), body.name, body.tags)
-    done = await groups.update_group(access.conn, access.workspace_id, group_id, wanted)
-    return _tagged(GroupDetail.model_validate(done), response)
+    """Rename a target group or replace its tags. Send its `ETag` in `If-Match`."""
+    changes = groups.GroupUpdate(version_in(if_match), body.name, body.tags)
+    group = await groups.update_group(access.conn, access.workspace_id, group_id, changes)
+    return with_etag(response, GroupDetail.model_validate(group))
 
 
 @router.delete("/target-groups/{group_id}", responses=problems(NotFound, Conflict))
@@ -145,17 +138,17 @@ async def update_target_group(
 async def delete_target_group(
     access: WriteTargets, group_id: GroupId, reason: ReasonQuery = None
 ) -> GroupDetail:
-    """Deletes a group that no schedule and no blackout window is about; its targets stay."""
-    done = await groups.delete_group(access.conn, access.workspace_id, group_id)
-    return GroupDetail.model_validate(done)
+    """Delete a group that no schedule, blackout, notification rule or project uses. Its targets are kept."""
+    group = await groups.delete_group(access.conn, access.workspace_id, group_id)
+    return GroupDetail.model_validate(group)
 
 
 @router.get("/target-groups/{group_id}/targets", responses=problems(NotFound))
 async def list_target_group_targets(access: ReadTargets, group_id: GroupId, query: Paging) -> PageOf[Target]:
-    """Lists the targets that are in a group now; sorts by `value` or `created_at`."""
+    """List a group's current targets, sorted by `value` or `created_at`."""
     await groups.get_group(access.conn, access.workspace_id, group_id)
     page = await groups.list_group_targets(access.conn, access.workspace_id, group_id, query.page)
-    return PageOf[Target].model_validate(page, from_attributes=True)
+    return PageOf[Target].model_validate(page)
 
 
 @router.post("/target-groups/{group_id}/members", responses=problems(NotFound))
@@ -163,10 +156,10 @@ async def list_target_group_targets(access: ReadTargets, group_id: GroupId, quer
 async def add_target_group_members(
     access: WriteTargets, group_id: GroupId, body: GroupMembers
 ) -> GroupChanged:
-    """Takes targets into a group: all that are named or, if one is not there, none. Repeatable."""
+    """Add members to a group. If any target does not exist, none is added. Idempotent."""
     members = groups.MemberSelection(body.targets, body.values, body.tags)
-    done = await groups.add_members(access.conn, access.workspace_id, group_id, members)
-    return GroupChanged.model_validate(done)
+    group = await groups.add_members(access.conn, access.workspace_id, group_id, members)
+    return GroupChanged.model_validate(group)
 
 
 # A POST, because up to 10,000 members need a request body, which DELETE does not define.
@@ -175,12 +168,7 @@ async def add_target_group_members(
 async def remove_target_group_members(
     access: WriteTargets, group_id: GroupId, body: GroupMembers
 ) -> GroupChanged:
-    """Takes members out of a group; what is not in it is passed over."""
+    """Remove members from a group. Targets that are not members are ignored."""
     members = groups.MemberSelection(body.targets, body.values, body.tags)
-    done = await groups.remove_members(access.conn, access.workspace_id, group_id, members)
-    return GroupChanged.model_validate(done)
-
-
-def _tagged(group: GroupDetail, response: Response) -> GroupDetail:
-    response.headers["ETag"] = etag(group.version)
-    return group
+    group = await groups.remove_members(access.conn, access.workspace_id, group_id, members)
+    return GroupChanged.model_validate(group)

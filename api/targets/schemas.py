@@ -22,11 +22,9 @@ from runlane.tools.targets import FileFormat
 
 
 class NewTarget(Request):
-    """What to scan from now on."""
+    """A target to create."""
 
-    value: str = Field(
-        max_length=1000, description="a domain, an address or a network", examples=["example.com"]
-    )
+    value: str = Field(max_length=1000, description="A domain, IP address or CIDR.", examples=["example.com"])
     network: NetworkRef = None
 
 
@@ -36,24 +34,24 @@ class TargetImport(Request):
     format: FileFormat = FileFormat.NDJSON
     network: NetworkRef = None
     text: str = Field(
-        description="the file: CSV lines of a target and its tags, or NDJSON of `value` and `tags`",
+        description="CSV rows of a target and its tags, or NDJSON with `value` and `tags`.",
         examples=['{"value": "example.com", "tags": ["shop"]}'],
     )
 
 
 class Target(Answer):
-    """A target."""
+    """A domain, IP address or CIDR to scan."""
 
     id: UUID
     kind: str
     value: str
-    network_id: UUID | None = Field(description="internal network that it is in")
+    network_id: UUID | None = Field(description="The internal network that the target is in, if any.")
     tags: list[str]
     created_at: datetime
 
 
 class ImportLineError(Answer):
-    """What is wrong with a line of a file; the first line is 1."""
+    """An error in one line of an import. Line numbers start at 1."""
 
     line: int
     code: str
@@ -61,30 +59,30 @@ class ImportLineError(Answer):
 
 
 class TargetsImported(Answer):
-    """What an import did: nothing, if it has faults."""
+    """The result of an import. If there are errors, nothing was imported."""
 
     added: int
-    known: int = Field(description="were targets already")
-    tagged: int = Field(description="known targets that got more tags")
-    faults: list[ImportLineError]
+    known: int = Field(description="The number of targets that already existed.")
+    tagged: int = Field(description="The number of existing targets that gained tags.")
+    errors: list[ImportLineError]
 
 
 class TargetQuery(PageQuery):
-    """Which targets."""
+    """Filters for listing targets."""
 
-    value: Printable | None = Field(None, max_length=253, description="the target of exactly this spelling")
-    tag: list[TagName] = Field(default=[], max_length=20, description="repeatable: with all of these tags")
-    network: Printable | None = Field(None, max_length=100, description="in this network, by name or id")
+    value: Printable | None = Field(None, max_length=253, description="Match this exact normalized value.")
+    tag: list[TagName] = Field(default=[], max_length=20, description="Require this tag. Repeatable.")
+    network: Printable | None = Field(None, max_length=100, description="An internal network's name or ID.")
 
 
 class MoveTargetRequest(ReasonRequest):
-    """Where a target is from now on."""
+    """The destination network of a target."""
 
     network: NetworkRef
 
 
 class UpdateTagsRequest(ReasonRequest):
-    """Which targets get and lose which tags."""
+    """A selection of targets, and the tags to add to and remove from them."""
 
     targets: TargetIds = Field(default_factory=list)
     groups: GroupNames = Field(default_factory=list)
@@ -94,60 +92,60 @@ class UpdateTagsRequest(ReasonRequest):
 
 
 class UpdateTagsResult(Answer):
-    """What was changed."""
+    """The result of a tag update."""
 
-    changed: int = Field(description="targets whose tags are others now")
+    changed: int = Field(description="The number of targets whose tags changed.")
 
 
 GroupName = Annotated[Printable, StringConstraints(min_length=1, max_length=100, strip_whitespace=True)]
 GroupTags = Annotated[
-    list[TagName], Field(max_length=20, description="targets with all of these tags are in the group")
+    list[TagName], Field(max_length=20, description="Targets with all of these tags belong to the group.")
 ]
 
 
 class NewGroup(Request):
-    """A group to be made."""
+    """A target group to create."""
 
     name: GroupName
     tags: GroupTags = Field(default_factory=list)
 
 
 class GroupPatch(Request):
-    """What is to be changed; what is left out stays."""
+    """Changes to a target group. Omitted fields are kept."""
 
     name: GroupName | None = None
     tags: GroupTags | None = None
 
 
 class GroupMembers(ReasonRequest):
-    """Targets that come in or leave: any of these, at least one."""
+    """The targets to add or remove. Set at least one of `targets`, `values` and `tags`."""
 
-    targets: list[UUID] = Field(default_factory=list, max_length=10_000, description="ids of targets")
+    targets: list[UUID] = Field(default_factory=list, max_length=10_000, description="Target IDs.")
     values: list[Annotated[Printable, StringConstraints(max_length=253)]] = Field(
-        default_factory=list, max_length=10_000, description="targets by their spelling"
+        default_factory=list, max_length=10_000, description="Target values, such as domain names."
     )
     tags: TagNames = Field(default_factory=list)
 
 
 class Group(Answer):
-    """A group in a list."""
+    """A named set of targets."""
 
     id: UUID
     name: str
     tags: list[str]
-    version: int = Field(description="counts its changes; as `ETag` it is what `If-Match` says")
+    version: int = Field(description="Increases with every change. Also returned as the `ETag`.")
     created_by: str | None
     created_at: datetime
 
 
 class GroupDetail(Group):
-    """A group with its size."""
+    """A target group with its member counts."""
 
-    members: int = Field(description="targets that were taken in one by one")
-    targets: int = Field(description="all that are in it now, with those that its tags take in")
+    members: int = Field(description="The number of explicitly added targets.")
+    targets: int = Field(description="The total number of targets, including those matched by tags.")
 
 
 class GroupChanged(GroupDetail):
     """A group after its members were changed."""
 
-    changed: int = Field(description="members that came in or left")
+    changed: int = Field(description="The number of members added or removed.")

@@ -6,10 +6,11 @@ from uuid import UUID
 from lanes.consumer.sink import Sink
 from runlane.db.connection import Connection
 from runlane.events import BusEvent, Lane
+from runlane.events.digests import get_severity
 from runlane.events.outbound import outbound_body
 from runlane.integrations import deliveries
 from runlane.integrations.deliveries import OutboundEvent
-from runlane.integrations.model import is_deliverable, severity_of
+from runlane.integrations.model import is_deliverable
 
 
 class IntegrationsSink(Sink):
@@ -30,7 +31,7 @@ def _to_outbound_event(event: BusEvent) -> OutboundEvent:
         type=envelope.type,
         subject=envelope.subject,
         sequence=event.sequence,
-        severity=severity_of(envelope.type, envelope.data),
+        severity=get_severity(envelope.type, envelope.data),
         run_id=_parse_run_id(envelope.data),
         is_bulk="cause" in envelope.attributes,
         body=outbound_body(event),

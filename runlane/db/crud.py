@@ -68,6 +68,20 @@ class Quota:
                 code=f"{self.resource}.too_many",
             )
 
+    async def reserve_name(
+        self, conn: Connection, workspace_id: UUID, name: str, *conditions: Condition
+    ) -> None:
+        """Take the lock and check that no row that meets `conditions` has this name.
+
+        Raises:
+            Conflict: `<resource>.duplicate`.
+        """
+        await self.lock(conn, workspace_id)
+        same_name = (self.table.c.workspace_id == workspace_id, self.table.c.name == name)
+        if await query.exists(conn, self.table, *same_name, *conditions):
+            detail = f"{_label(self.resource).capitalize()} '{name}' already exists. Choose another name."
+            raise Conflict(detail, code=f"{self.resource}.duplicate", fields={"name": detail})
+
 
 def _label(resource: str) -> str:
     return resource.replace("_", " ")

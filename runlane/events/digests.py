@@ -1,3 +1,9 @@
+"""Digest windowing and event severity, shared by notifications and integration deliveries.
+
+Within a window, the first events of one type and run are sent individually. The rest become one digest, which
+takes the highest severity among them. Source: event bridge specification.
+"""
+
 from collections.abc import Mapping
 from datetime import timedelta
 from typing import Final, get_args
@@ -5,28 +11,32 @@ from typing import Final, get_args
 from runlane.events import EVENT_POLICY, Severity
 from runlane.events.payloads.base import FindingSeverity
 
-SEVERITY_ORDER: Final = tuple(Severity)
-"""Severities, the least first."""
-
 DIGEST_THRESHOLD: Final = 20
-"""A minute, of one recipient, type and run, that come one by one. Source: design, Event bridge."""
-
 DIGEST_WINDOW: Final = timedelta(minutes=1)
 
-_FINDINGS: Final = "vulnerability."
+SEVERITY_ORDER: Final = tuple(Severity)
+"""All severities, lowest first."""
+
+
+def count_individual(events: int, recent: int, *, is_bulk: bool, is_digest_open: bool = False) -> int:
+    """Return how many of `events` similar events to send individually, after `recent` in the same window.
+
+    Events from a bulk action, such as cancelling a run, always go into a digest.
+    """
+    if is_digest_open or is_bulk:
+        return 0
+    return min(events, max(0, DIGEST_THRESHOLD - recent))
 
 
 def get_severity(event_type: str, data: Mapping[str, object]) -> Severity:
-    """How loud an event is: by its policy; a finding by its own severity."""
-    own = data.get("severity")
-    if event_type.startswith(_FINDINGS) and own in get_args(FindingSeverity):
-        return Severity(str(own))
+    """Return the finding's severity for a vulnerability event, and otherwise that of the event's policy."""
+    severity = data.get("severity")
+    if event_type.startswith("vulnerability.") and severity in get_args(FindingSeverity):
+        return Severity(str(severity))
     policy = EVENT_POLICY.get(event_type)
     return policy.severity if policy else Severity.NONE
 
 
-def count_individual(events: int, recent: int, *, is_digest_open: bool, is_bulk: bool) -> int:
-    """How many of these events come one by one, of which `recent` like them did in the last minute."""
-    if is_digest_open or is_bulk:
-        return 0
-    return min(events, max(0, DIGEST_THRESHOLD - recent))
+def severities_from(minimum: Severity) -> tuple[Severity, ...]:
+    """Return `minimum` and all higher severities."""
+    return SEVERITY_ORDER[SEVERITY_ORDER.index(minimum) :]

@@ -1,32 +1,31 @@
-"""How what is due is taken by whoever sends it, and what is written about it afterwards.
+"""Claiming of due deliveries and recording of their outcomes.
 
-An attempt has its number when it is taken, and the row is due again a minute later: if the sender dies, the
-next one sends it once more, and notes that nothing is known of the attempt before, which costs the delivery
-none of those that it has. Both writes hold the endpoint's row, so that its health and its deliveries are of
-one mind.
+A claim numbers the attempt and leases the delivery. If the sender dies, the next one resends it and counts a
+loss, which does not use up a retry. Claiming and finalizing both lock the integration's row, which keeps its
+health consistent with its deliveries.
 """
 
 from collections.abc import Mapping, Sequence
 from dataclasses import dataclass
 from datetime import datetime, timedelta
-from typing import Final, TypedDict
+from functools import partial
+from typing import Final
 from uuid import UUID
 
+from sqlalchemy import update
+
 from runlane.bus import outbox
-from runlane.core import names
 from runlane.core.crypto import Keyring
 from runlane.core.errors import Defect, Unavailable
-from runlane.db.connection import Connection, Record
-from runlane.events import EVENT_CATALOG, Envelope, envelope
-from runlane.events.payloads.delivery import (
-    IntegrationDeliveryFailed,
-    IntegrationFailed,
-    IntegrationPayload,
-    IntegrationTicket,
-)
+from runlane.db import query
+from runlane.db.connection import Connection
+from runlane.db.tables import integrations
+from runlane.events import EVENT_CATALOG, Envelope
 from runlane.integrations import secrets
+from runlane.integrations.deliveries import skip_pending_deliveries
 from runlane.integrations.model import (
     BREAKER_THRESHOLD,
+    DISABLE_AFTER,
     MAX_LOSSES,
     TEST_EVENT,
     DeliveryOutcome,
@@ -39,19 +38,17 @@ from runlane.integrations.model import (
     should_disable,
 )
 from runlane.integrations.secrets import IntegrationRef, IntegrationSecrets
-from runlane.integrations.service import SKIP
+from runlane.integrations.service import IntegrationIdentity, build_event
 
 LEASE: Final = timedelta(seconds=60)
-"""Longer than an attempt can last: see `runlane.integrations.transports`."""
+"""Must exceed the transports' `ATTEMPT_TIMEOUT_S`."""
 
 MAX_CONCURRENT_DELIVERIES: Final = 8
-"""Deliveries to one endpoint that does not ask for their order."""
+"""The limit per unordered integration."""
 
 
 @dataclass(frozen=True, slots=True)
 class ClaimedDelivery:
-    """A delivery to be sent now."""
-
     delivery_id: UUID
     event_id: UUID
     type: str
@@ -66,15 +63,15 @@ class ClaimedDelivery:
 
     @property
     def is_lost(self) -> bool:
-        """Whether so many senders have ended over it that it is not sent again."""
+        """Whether so many senders stopped while handling it that it must not be sent again."""
         return self.losses >= MAX_LOSSES
 
 
 @dataclass(frozen=True, slots=True)
 class DeliveryBatch:
-    """What is sent to one endpoint at once. `at`: the time of the attempts, by the database's clock.
+    """Deliveries to send to one integration concurrently, claimed at database time `at`.
 
-    `secrets_error`: why its secrets cannot be read, and nothing can be sent.
+    If `secrets_error` is set, the secrets could not be decrypted and nothing can be sent.
     """
 
     ref: IntegrationRef
@@ -88,7 +85,7 @@ class DeliveryBatch:
 
 @dataclass(frozen=True, slots=True)
 class DeliveryAttempt:
-    """How an attempt went. `jitter`: from 0 to 1, for the jitter of the next one."""
+    """The result of one attempt. `jitter`, from 0 to 1, randomizes the retry delay."""
 
     delivery: ClaimedDelivery
     outcome: DeliveryOutcome
@@ -103,12 +100,12 @@ class DeliveryAttempt:
 
     @property
     def refusals(self) -> int:
-        """Attempts at this delivery that were refused, with this one."""
+        """The number of refused attempts, including this one."""
         return self.delivery.refusals + (self.outcome is DeliveryOutcome.REFUSED)
 
     @property
     def retry_delay(self) -> timedelta | None:
-        """How long until the next attempt; None: there is none."""
+        """The delay before the next attempt, or None if this was the last."""
         is_test = self.delivery.type == TEST_EVENT
         known = self.delivery.attempt - self.delivery.losses
         state = RetryState(self.outcome, known, self.refusals, self.retry_after_s, is_test)
@@ -116,10 +113,17 @@ class DeliveryAttempt:
 
     @property
     def state(self) -> DeliveryState:
-        """What becomes of the delivery."""
         if self.outcome is DeliveryOutcome.ACCEPTED:
             return DeliveryState.DELIVERED
         return DeliveryState.FAILED if self.retry_delay is None else DeliveryState.PENDING
+
+
+@dataclass(frozen=True, slots=True)
+class _IntegrationHealth(IntegrationIdentity):
+    failures: int
+    failing_since: datetime | None
+    is_probing: bool
+    now: datetime
 
 
 _BEGIN: Final = """
@@ -154,7 +158,7 @@ _CLAIM_ORDERED: Final = _CLAIM.format(
   WHERE first.due_at <= clock_timestamp()"""
 )
 
-# Tests alone have no place on the bus. Index: `deliveries_ordered`.
+# Only test deliveries have sequence 0. Index: `deliveries_ordered`.
 _CLAIM_TESTS: Final = _CLAIM.format(
     chosen="""
   SELECT id FROM deliveries
@@ -206,19 +210,12 @@ SET failures = failures + $2, failing_since = coalesce(failing_since, clock_time
 WHERE id = $1
 """
 
-_DISABLE: Final = """
-UPDATE integrations SET status = 'disabled', disabled_reason = $2, version = version + 1
-WHERE id = $1 AND status = 'active'
-RETURNING version
-"""
-
 
 async def claim_deliveries(conn: Connection, integration_id: UUID, keyring: Keyring) -> DeliveryBatch | None:
-    """Takes what is due at an endpoint, in a transaction of its own; None: nothing is to be sent now.
+    """Claim an integration's due deliveries, or return None. Commit before sending them.
 
-    One at a time where order counts, and where the endpoint has not been well; nothing but tests of people
-    while it is to be left alone. Secrets that cannot be read are an outcome of attempts like any other, or
-    nothing would ever say why nothing is delivered.
+    Ordered and recovering integrations get one delivery at a time. During a `Retry-After` period, only tests
+    are claimed. Undecryptable secrets fail the attempts instead of raising, so the reason appears in the log.
     """
     endpoint = await conn.fetchrow(_BEGIN, integration_id, BREAKER_THRESHOLD)
     if endpoint is None or not endpoint["is_open"]:
@@ -234,7 +231,7 @@ async def claim_deliveries(conn: Connection, integration_id: UUID, keyring: Keyr
     try:
         credentials = await secrets.decrypt_secrets(conn, ref, keyring)
     except (Unavailable, Defect) as error:
-        secrets_error = f"its secrets cannot be read: {error.detail}"
+        secrets_error = f"The integration's secrets cannot be read: {error.detail}"
     claimed = tuple(ClaimedDelivery(*row.values()) for row in rows)
     return DeliveryBatch(
         ref,
@@ -250,102 +247,74 @@ async def claim_deliveries(conn: Connection, integration_id: UUID, keyring: Keyr
 async def finalize_attempts(
     conn: Connection, ref: IntegrationRef, attempts: Sequence[DeliveryAttempt]
 ) -> None:
-    """Writes how attempts at one endpoint went, in a transaction of its own.
+    """Record the outcomes of attempts and update the integration's health. Idempotent.
 
-    A delivery that was skipped meanwhile stays so, and its attempt is noted all the same. A second call
-    changes nothing of what is written.
+    A delivery that was skipped in the meantime stays skipped, but its attempt is still logged.
     """
-    endpoint = await conn.fetchrow(_LOCK_INTEGRATION, ref.integration_id)
-    if endpoint is None:
+    health = await query.fetch_optional(conn, _LOCK_INTEGRATION, _IntegrationHealth, ref.integration_id)
+    if health is None or not attempts:
         return
-    ids, numbers = [a.delivery.delivery_id for a in attempts], [a.delivery.attempt for a in attempts]
-    statuses, errors = [a.status for a in attempts], [a.error for a in attempts]
-    durations = [a.duration_ms for a in attempts]
-    rows = await conn.fetch(
-        _FINALIZE, ids, numbers, [a.state for a in attempts], [a.refusals for a in attempts], statuses, errors,
-        durations, [a.ticket for a in attempts], [a.retry_delay for a in attempts],
-    )  # fmt: skip
-    outcomes, excerpts = [a.outcome for a in attempts], [a.excerpt for a in attempts]
-    await conn.execute(_INSERT_ATTEMPTS, ids, numbers, outcomes, statuses, excerpts, errors, durations)
-    settled = {row["id"] for row in rows}
-    known = [each for each in attempts if each.delivery.delivery_id in settled]
-    told = [event for each in known for event in _events(endpoint, each)]
-    if heard := [each for each in known if each.outcome is not DeliveryOutcome.LOST]:
-        told += await _look_after(conn, endpoint, heard)
-    await outbox.insert(conn, told)
+    updates, log_rows = [], []
+    for attempt in attempts:
+        key = (attempt.delivery.delivery_id, attempt.delivery.attempt)
+        result = (attempt.status, attempt.error, attempt.duration_ms)
+        updates.append((*key, attempt.state, attempt.refusals, *result, attempt.ticket, attempt.retry_delay))
+        log_rows.append(
+            (*key, attempt.outcome, attempt.status, attempt.excerpt, attempt.error, attempt.duration_ms)
+        )
+    updated_ids = await query.fetch_values(conn, _FINALIZE, *zip(*updates, strict=True))
+    await conn.execute(_INSERT_ATTEMPTS, *zip(*log_rows, strict=True))
+    finalized = [attempt for attempt in attempts if attempt.delivery.delivery_id in updated_ids]
+    events = [event for attempt in finalized if (event := _build_attempt_event(health, attempt))]
+    if sent := [attempt for attempt in finalized if attempt.outcome is not DeliveryOutcome.LOST]:
+        events += await _update_health(conn, health, sent)
+    await outbox.insert(conn, events)
 
 
-async def _look_after(
-    conn: Connection, endpoint: Record, attempts: Sequence[DeliveryAttempt]
+async def _update_health(
+    conn: Connection, health: _IntegrationHealth, attempts: Sequence[DeliveryAttempt]
 ) -> list[Envelope]:
-    """Notes how the endpoint is, and switches off what is gone or has failed for days."""
-    if any(each.outcome is DeliveryOutcome.GONE for each in attempts):
-        return await _disable(conn, endpoint, "gone", "it says that it is not there any more")
-    asked = max(clamp_retry_after(each.retry_after_s) for each in attempts)
-    if any(each.outcome is DeliveryOutcome.ACCEPTED for each in attempts):
-        # one that was accepted does not take back what another was told
-        await conn.execute(_RECORD_SUCCESS, endpoint["id"], asked)
-        return [_recovered(endpoint)] if endpoint["is_probing"] else []
-    is_troubled = any(each.outcome is DeliveryOutcome.TROUBLED for each in attempts)
-    pause = breaker_delay(endpoint["failures"] + len(attempts)) if is_troubled else timedelta(0)
-    await conn.execute(_RECORD_FAILURES, endpoint["id"], len(attempts), pause, asked)
-    if should_disable(endpoint["failing_since"] or endpoint["now"], endpoint["now"]):
-        return await _disable(conn, endpoint, "failing", "it has only failed for days")
+    """Update the circuit breaker, and disable an integration that is gone or has failed for days."""
+    outcomes = {attempt.outcome for attempt in attempts}
+    if DeliveryOutcome.GONE in outcomes:
+        return await _disable(conn, health, "gone", "The endpoint reported that it no longer exists.")
+    retry_after = max(clamp_retry_after(attempt.retry_after_s) for attempt in attempts)
+    if DeliveryOutcome.ACCEPTED in outcomes:
+        # A success does not cancel the `Retry-After` of another attempt.
+        await conn.execute(_RECORD_SUCCESS, health.id, retry_after)
+        recovered = EVENT_CATALOG.integration.endpoint.recovered
+        return [build_event(recovered, health, health.now.isoformat())] if health.is_probing else []
+    is_transient = DeliveryOutcome.TROUBLED in outcomes
+    pause = breaker_delay(health.failures + len(attempts)) if is_transient else timedelta(0)
+    await conn.execute(_RECORD_FAILURES, health.id, len(attempts), pause, retry_after)
+    if should_disable(health.failing_since or health.now, health.now):
+        return await _disable(conn, health, "failing", f"All attempts failed for {DISABLE_AFTER.days} days.")
     return []
 
 
-async def _disable(conn: Connection, endpoint: Record, reason: str, error: str) -> list[Envelope]:
-    version = await conn.fetchval(_DISABLE, endpoint["id"], reason)
+async def _disable(conn: Connection, health: _IntegrationHealth, reason: str, error: str) -> list[Envelope]:
+    statement = (
+        update(integrations)
+        .filter_by(id=health.id, status="active")
+        .values(status="disabled", disabled_reason=reason, version=integrations.c.version + 1)
+    )
+    version = await query.fetch_value(conn, statement.returning(integrations.c.version))
     if version is None:
         return []
-    await conn.execute(SKIP, endpoint["id"], "the integration was disabled")
-    payload = IntegrationFailed(**_said(endpoint), error=error)
-    leaf = EVENT_CATALOG.integration.endpoint.disabled
-    return [envelope(leaf, payload, ordinal=version, **_about(endpoint))]
+    await skip_pending_deliveries(conn, health.id)
+    return [build_event(EVENT_CATALOG.integration.endpoint.disabled, health, version, error=error)]
 
 
-def _recovered(endpoint: Record) -> Envelope:
-    leaf = EVENT_CATALOG.integration.endpoint.recovered
-    ordinal = endpoint["now"].isoformat()
-    return envelope(leaf, IntegrationPayload(**_said(endpoint)), ordinal=ordinal, **_about(endpoint))
-
-
-def _events(endpoint: Record, attempted: DeliveryAttempt) -> list[Envelope]:
-    taken = attempted.delivery
-    if attempted.state is DeliveryState.FAILED and taken.type != TEST_EVENT:
-        failed = IntegrationDeliveryFailed(
-            **_said(endpoint), error=attempted.error, delivery_id=taken.delivery_id, cause=taken.type
+def _build_attempt_event(integration: IntegrationIdentity, attempt: DeliveryAttempt) -> Envelope | None:
+    """Build the event for a permanent failure or a new ticket. Other attempts have none."""
+    delivery, leaves = attempt.delivery, EVENT_CATALOG.integration
+    build = partial(build_event, row=integration, ordinal=str(delivery.delivery_id))
+    if attempt.state is DeliveryState.FAILED and delivery.type != TEST_EVENT:
+        return build(
+            leaves.delivery.failed, error=attempt.error, delivery_id=delivery.delivery_id, cause=delivery.type
         )
-        leaf = EVENT_CATALOG.integration.delivery.failed
-        return [envelope(leaf, failed, ordinal=str(taken.delivery_id), **_about(endpoint))]
-    if attempted.ticket is not None and attempted.is_new_ticket and not taken.has_ticket:
-        kind, _, subject_id = taken.subject.partition("/")
-        finding = UUID(subject_id) if kind == "vulnerability" else None
-        ticket = IntegrationTicket(
-            **_said(endpoint), reference=attempted.ticket[:200], vulnerability_id=finding
-        )
-        created = EVENT_CATALOG.integration.ticket.created
-        return [envelope(created, ticket, ordinal=str(taken.delivery_id), **_about(endpoint))]
-    return []
-
-
-class _Said(TypedDict):
-    integration_id: UUID
-    kind: str
-    name: str
-
-
-class _About(TypedDict):
-    workspace_id: UUID
-    subject: str
-
-
-def _said(endpoint: Record) -> _Said:
-    return {"integration_id": endpoint["id"], "kind": endpoint["kind"], "name": endpoint["name"]}
-
-
-def _about(endpoint: Record) -> _About:
-    return {
-        "workspace_id": endpoint["workspace_id"],
-        "subject": names.integration_subject(endpoint["id"]),
-    }
+    if attempt.ticket is not None and attempt.is_new_ticket and not delivery.has_ticket:
+        kind, _, subject_id = delivery.subject.partition("/")
+        finding_id = UUID(subject_id) if kind == "vulnerability" else None
+        return build(leaves.ticket.created, reference=attempt.ticket[:200], vulnerability_id=finding_id)
+    return None

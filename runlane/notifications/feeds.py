@@ -1,7 +1,7 @@
-"""Feeds: events of the bus and notifications, as rows in the order of a number, for whoever follows them.
+"""Ordered feeds of bus events and notifications, for streaming to subscribers.
 
-A number that is visible stands for all below it: those of the bus are given by one leading relay, those of
-notifications by one lane, each under a lock that it holds until its commit.
+If a position is visible, so are all lower ones. Each feed has a single writer (the leading relay or the
+notifications lane), which holds a lock until it commits.
 """
 
 from collections.abc import Sequence
@@ -13,13 +13,13 @@ import orjson
 
 from runlane.db.connection import Connection, Record
 from runlane.events import Severity
-from runlane.events.digests import SEVERITY_ORDER, get_severity
+from runlane.events.digests import get_severity, severities_from
 from runlane.notifications.model import format_text, matches_pattern
 
 
 @dataclass(frozen=True, slots=True)
 class FeedItem:
-    """One row of a feed. `recipient`: whom it is for, None: for all of the workspace."""
+    """One feed entry with a JSON `body`. Without a `recipient`, it is visible to the whole workspace."""
 
     position: int
     workspace_id: UUID
@@ -27,15 +27,14 @@ class FeedItem:
     type: str
     severity: Severity
     body: bytes
-    """JSON."""
 
 
 @dataclass(frozen=True, slots=True)
 class FeedRange:
-    """What a feed has: numbers from `first` on, up to `last`. What lies before may be gone.
+    """The positions `first` to `last` that a feed retains. Earlier entries may have been pruned.
 
-    `newest`: the highest number that was ever given. It is behind `last` when what had it is gone, and before
-    a number that somebody has seen only when the database is an older one.
+    `newest` is the highest position ever assigned, so it exceeds `last` if that entry was pruned. A
+    subscriber can be ahead of `newest` only after the database was restored from a backup.
     """
 
     first: int
@@ -45,7 +44,7 @@ class FeedRange:
 
 @dataclass(frozen=True, slots=True)
 class FeedFilter:
-    """What one reader follows."""
+    """The entries that one subscriber receives."""
 
     workspace_id: UUID
     recipient: str | None = None
@@ -53,29 +52,28 @@ class FeedFilter:
     min_severity: Severity = Severity.NONE
 
     def matches(self, item: FeedItem) -> bool:
-        """Whether an item is for this reader."""
         return (
             item.workspace_id == self.workspace_id
             and item.recipient == self.recipient
             and (not self.types or any(matches_pattern(item.type, pattern) for pattern in self.types))
-            and SEVERITY_ORDER.index(item.severity) >= SEVERITY_ORDER.index(self.min_severity)
+            and item.severity in severities_from(self.min_severity)
         )
 
 
 class Feed(Protocol):
-    """A feed, read by numbers."""
+    """A sequence of entries that can be read by position."""
 
     @property
     def name(self) -> str:
-        """What its items are called in a stream."""
+        """The SSE event name of its entries."""
 
     async def get_range(self, conn: Connection) -> FeedRange:
-        """What it has now, of all workspaces: the connection must see them."""
+        """Return the retained range. The connection must be able to see all workspaces."""
 
     async def read(
         self, conn: Connection, first: int, last: int, subscriber: FeedFilter | None = None
     ) -> Sequence[FeedItem]:
-        """All items from `first` to `last` in order; with `subscriber`, of its workspace and recipient only."""
+        """Read positions `first` to `last` in order, optionally for one workspace and recipient."""
 
 
 _BUS_RANGE: Final = "SELECT pruned_seq + 1, last_seq, last_seq FROM bus_state"
@@ -87,7 +85,7 @@ WHERE bus_seq BETWEEN $1 AND $2 AND ($3::uuid IS NULL OR workspace_id = $3)
 ORDER BY bus_seq
 """
 
-# The oldest row says nothing of what is gone: a digest that grows takes another number along.
+# The oldest row does not show how far pruning went, because a digest gets a new position when it grows.
 _NOTIFICATIONS_RANGE: Final = """
 SELECT pruned_seq + 1, coalesce((SELECT seq FROM notifications ORDER BY seq DESC LIMIT 1), 0),
        coalesce(pg_sequence_last_value('notifications_seq'), 0)
@@ -104,43 +102,36 @@ ORDER BY seq
 
 
 class BusFeed:
-    """Events of the bus, by their places on it. Index: outbox_bus_seq."""
+    """Bus events by sequence number. Index: `outbox_bus_seq`."""
 
     name = "event"
 
     async def get_range(self, conn: Connection) -> FeedRange:
-        """From the oldest that the outbox has to the newest with a place."""
-        return await _span(conn, _BUS_RANGE)
+        return await _fetch_range(conn, _BUS_RANGE)
 
     async def read(
         self, conn: Connection, first: int, last: int, subscriber: FeedFilter | None = None
     ) -> Sequence[FeedItem]:
-        """Events with these places, those of one workspace if asked."""
         workspace_id = subscriber.workspace_id if subscriber else None
         return [_event_item(row) for row in await conn.fetch(_BUS_EVENTS, first, last, workspace_id)]
 
 
 class NotificationFeed:
-    """Notifications, by the numbers of their changes: a digest that grew comes again.
-
-    Index: notifications_changes.
-    """
+    """Notifications in order of change, so a digest reappears as it grows. Index: `notifications_changes`."""
 
     name = "notification"
 
     async def get_range(self, conn: Connection) -> FeedRange:
-        """From what was pruned last to the newest that is kept."""
-        return await _span(conn, _NOTIFICATIONS_RANGE)
+        return await _fetch_range(conn, _NOTIFICATIONS_RANGE)
 
     async def read(
         self, conn: Connection, first: int, last: int, subscriber: FeedFilter | None = None
     ) -> Sequence[FeedItem]:
-        """Notifications with these numbers, those of one recipient if asked."""
-        of = (subscriber.workspace_id, subscriber.recipient) if subscriber else (None, None)
-        return [_notification_item(row) for row in await conn.fetch(_NOTIFICATIONS, first, last, *of)]
+        inbox = (subscriber.workspace_id, subscriber.recipient) if subscriber else (None, None)
+        return [_notification_item(row) for row in await conn.fetch(_NOTIFICATIONS, first, last, *inbox)]
 
 
-async def _span(conn: Connection, query: str) -> FeedRange:
+async def _fetch_range(conn: Connection, query: str) -> FeedRange:
     (row,) = await conn.fetch(query)
     return FeedRange(*row.values())
 
@@ -167,6 +158,6 @@ def _notification_item(row: Record) -> FeedItem:
     fields = {name: value for name, value in row.items() if name not in hidden}
     fields["text"] = format_text(row["type"], row["events"], row["data"])
     severity = Severity(row["severity"])
-    # asyncpg's UUID is a subclass that orjson does not know
+    # `default` handles asyncpg's UUID subclass, which orjson does not recognize.
     body = orjson.dumps(fields, default=str)
     return FeedItem(row["position"], row["workspace_id"], row["recipient"], row["type"], severity, body)

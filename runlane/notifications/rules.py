@@ -1,19 +1,24 @@
 # ruff: noqa: S608  # SQL interpolates only constants; values are bound parameters.
-"""The rows of rules and mutes of notifications: who is told what, and what is not told for a while."""
+"""Storage of notification rules and mutes."""
 
 from collections import defaultdict
-from collections.abc import Mapping, Sequence
+from collections.abc import Sequence
 from dataclasses import dataclass
-from datetime import timedelta
+from datetime import datetime, timedelta
 from typing import Final
 from uuid import UUID
 
+from sqlalchemy import any_, bindparam, delete, select
+from sqlalchemy.dialects.postgresql import ARRAY, insert
+
 from runlane.bus.audit import AuditAction, AuditContext, AuditEntry, record_audit
 from runlane.core import names
-from runlane.core.errors import Conflict, Invalid, NotFound
+from runlane.core.errors import Invalid
 from runlane.core.names import validate_resource_name
-from runlane.db import locks
-from runlane.db.connection import Connection, Record
+from runlane.db import query
+from runlane.db.connection import Connection
+from runlane.db.crud import Quota, not_found, require_found
+from runlane.db.tables import notification_mutes, notification_rules
 from runlane.events import Severity
 from runlane.notifications.model import (
     DEFAULT_RULE,
@@ -24,18 +29,16 @@ from runlane.notifications.model import (
     with_default_rule,
 )
 from runlane.registry.targets.selection import pin_groups
+from runlane.registry.targets.service import get_target
 from runlane.workspaces.api_keys import RECIPIENT_SCOPES
 
-MAX_RULES: Final = 50
-"""Of a workspace."""
-
-MAX_MUTES: Final = 100
-"""Of a workspace, those that are over not counted."""
+RULE_QUOTA: Final = Quota("notification_rule", notification_rules, 50)
+MUTE_QUOTA: Final = Quota("notification_mute", notification_mutes, 100)
 
 
 @dataclass(frozen=True, slots=True)
 class NewRule:
-    """A rule as a person writes it; one of the same name takes its place."""
+    """A rule to create or replace. `group` is a name or an id."""
 
     workspace_id: UUID
     name: str
@@ -43,36 +46,53 @@ class NewRule:
     min_severity: Severity
     target_id: UUID | None = None
     group: str | None = None
-    """Name or id."""
     recipients: Sequence[str] = ()
     enabled: bool = True
 
 
 @dataclass(frozen=True, slots=True)
 class NewMute:
-    """What is not told for so long: of a rule, of a type, or about a target."""
-
     workspace_id: UUID
     scope: MuteScope
     duration: timedelta
 
 
-_RULE_COLUMNS: Final = """id, name, event_types, min_severity, target_id, group_id, recipients, enabled,
-  created_by, created_at, updated_at"""
+@dataclass(frozen=True, slots=True)
+class RuleRow(RoutingRule):
+    """A rule with its storage metadata, which is None for the built-in default rule."""
 
-_MUTE_COLUMNS: Final = "id, rule, event_type, target_id, until, reason, created_by, created_at"
+    id: UUID | None = None
+    created_by: str | None = None
+    created_at: datetime | None = None
+    updated_at: datetime | None = None
 
-_RULES: Final = f"""
-SELECT workspace_id, {_RULE_COLUMNS} FROM notification_rules
-WHERE workspace_id = ANY($1::uuid[]) ORDER BY workspace_id, name
-"""
 
-_MUTES: Final = f"""
-SELECT workspace_id, {_MUTE_COLUMNS} FROM notification_mutes
-WHERE workspace_id = ANY($1::uuid[]) AND until > clock_timestamp() ORDER BY workspace_id, id
-"""
+@dataclass(frozen=True, slots=True, kw_only=True)
+class MuteRow(MuteScope):
+    id: UUID
+    until: datetime
+    reason: str | None
+    created_by: str | None
+    created_at: datetime
 
-_EVERYBODY: Final = """
+
+_RULE_COLUMNS: Final = query.columns(notification_rules, RuleRow, types=notification_rules.c.event_types)
+_MUTE_COLUMNS: Final = query.columns(notification_mutes, MuteRow, type=notification_mutes.c.event_type)
+_IS_ACTIVE_MUTE: Final = notification_mutes.c.until > query.clock_timestamp()
+_ANY_WORKSPACE: Final = any_(bindparam("workspace_ids", type_=ARRAY(notification_rules.c.workspace_id.type)))
+
+_RULES: Final = (
+    select(notification_rules.c.workspace_id, *_RULE_COLUMNS)
+    .where(notification_rules.c.workspace_id == _ANY_WORKSPACE)
+    .order_by("workspace_id", "name")
+)
+_ACTIVE_MUTES: Final = (
+    select(notification_mutes.c.workspace_id, *_MUTE_COLUMNS)
+    .where(notification_mutes.c.workspace_id == _ANY_WORKSPACE, _IS_ACTIVE_MUTE)
+    .order_by("workspace_id", "id")
+)
+
+_RECIPIENTS: Final = """
 SELECT w.id AS workspace_id, k.name
 FROM unnest($1::uuid[]) u (id)
 JOIN workspaces w ON w.id = u.id AND w.deleted_at IS NULL
@@ -83,204 +103,145 @@ CROSS JOIN LATERAL (
 ) k
 """
 
-_SIZES: Final = f"""
-SELECT workspace_id, count(*)::int AS size FROM ({_EVERYBODY}) everybody GROUP BY workspace_id
-"""
-
-_SAVE: Final = f"""
-INSERT INTO notification_rules (workspace_id, name, event_types, min_severity, target_id, group_id,
-                                recipients, enabled, created_by)
-VALUES ($1, $2, $3, $4, $5, $6, $7, $8, $9)
-ON CONFLICT (workspace_id, name) DO UPDATE SET
-  event_types = excluded.event_types, min_severity = excluded.min_severity,
-  target_id = excluded.target_id, group_id = excluded.group_id, recipients = excluded.recipients,
-  enabled = excluded.enabled, updated_at = clock_timestamp()
-RETURNING {_RULE_COLUMNS}
-"""
-
-_REMOVE: Final = f"""
-DELETE FROM notification_rules WHERE workspace_id = $1 AND id = $2 RETURNING {_RULE_COLUMNS}
-"""
-
-_FORGET: Final = "DELETE FROM notification_mutes WHERE workspace_id = $1 AND rule = $2"
-
-_MUTE: Final = f"""
-INSERT INTO notification_mutes (workspace_id, rule, event_type, target_id, until, reason, created_by)
-VALUES ($1, $2, $3, $4, clock_timestamp() + $5::interval, $6, $7)
-RETURNING {_MUTE_COLUMNS}
-"""
-
-_UNMUTE: Final = f"""
-DELETE FROM notification_mutes WHERE workspace_id = $1 AND id = $2 RETURNING {_MUTE_COLUMNS}
-"""
-
-_IS_TARGET: Final = """
-SELECT EXISTS (SELECT FROM targets WHERE workspace_id = $1 AND id = $2 AND deleted_at IS NULL)
+_COUNT_RECIPIENTS: Final = f"""
+SELECT workspace_id, count(*)::int AS size FROM ({_RECIPIENTS}) recipients GROUP BY workspace_id
 """
 
 
 async def load_audiences(conn: Connection, workspace_ids: Sequence[UUID]) -> dict[UUID, Audience]:
-    """Rules, mutes in force and possible recipients of these workspaces; one that is gone has nobody."""
+    """Load each workspace's rules, active mutes and recipients. A deleted workspace has no recipients."""
     rules: dict[UUID, list[RoutingRule]] = defaultdict(list)
     mutes: dict[UUID, list[MuteScope]] = defaultdict(list)
-    names_of: dict[UUID, set[str]] = defaultdict(set)
-    for row in await conn.fetch(_RULES, workspace_ids):
-        rules[row["workspace_id"]].append(_rule(row))
-    for row in await conn.fetch(_MUTES, workspace_ids):
-        mutes[row["workspace_id"]].append(MuteScope(row["rule"], row["event_type"], row["target_id"]))
-    for row in await conn.fetch(_EVERYBODY, workspace_ids, RECIPIENT_SCOPES):
-        names_of[row["workspace_id"]].add(row["name"])
+    eligible: dict[UUID, set[str]] = defaultdict(set)
+    for row in await query.fetch_records(conn, _RULES, workspace_ids=workspace_ids):
+        rules[row["workspace_id"]].append(query.to_row(row, RoutingRule))
+    for row in await query.fetch_records(conn, _ACTIVE_MUTES, workspace_ids=workspace_ids):
+        mutes[row["workspace_id"]].append(query.to_row(row, MuteScope))
+    for row in await conn.fetch(_RECIPIENTS, workspace_ids, RECIPIENT_SCOPES):
+        eligible[row["workspace_id"]].add(row["name"])
     return {
-        each: Audience(with_default_rule(rules[each]), tuple(mutes[each]), frozenset(names_of[each]))
-        for each in workspace_ids
+        key: Audience(with_default_rule(rules[key]), tuple(mutes[key]), frozenset(eligible[key]))
+        for key in workspace_ids
     }
 
 
 async def count_recipients(conn: Connection, workspace_ids: Sequence[UUID]) -> dict[UUID, int]:
-    """How many may be told of something in each of these workspaces, if any."""
-    rows = await conn.fetch(_SIZES, workspace_ids, RECIPIENT_SCOPES)
+    """Count the eligible recipients per workspace, omitting workspaces that have none."""
+    rows = await conn.fetch(_COUNT_RECIPIENTS, workspace_ids, RECIPIENT_SCOPES)
     return {row["workspace_id"]: row["size"] for row in rows}
 
 
-async def list_rules(conn: Connection, workspace_id: UUID) -> Sequence[Mapping[str, object]]:
-    """Rules of a workspace by name; without one of that name, the default rule comes first, without an id."""
-    rows = [_shown(row) for row in await conn.fetch(_RULES, [workspace_id])]
-    if any(row["name"] == DEFAULT_RULE for row in rows):
-        return rows
-    built_in = RoutingRule(DEFAULT_RULE)
-    shown: dict[str, object] = {
-        "id": None, "name": DEFAULT_RULE, "event_types": [], "min_severity": built_in.min_severity, "target_id": None,
-        "group_id": None, "recipients": [], "enabled": True, "created_by": None, "created_at": None,
-        "updated_at": None,
-    }  # fmt: skip
-    return [shown, *rows]
+async def list_rules(conn: Connection, workspace_id: UUID) -> list[RuleRow]:
+    """List rules by name, preceded by the built-in default rule unless the workspace has replaced it."""
+    rules = await query.fetch_all(conn, _RULES, RuleRow, workspace_ids=[workspace_id])
+    return rules if any(rule.name == DEFAULT_RULE for rule in rules) else [RuleRow(DEFAULT_RULE), *rules]
 
 
-async def save_rule(conn: Connection, wanted: NewRule, audit: AuditContext) -> Mapping[str, object]:
-    """Makes a rule, or changes the one of that name. Repeated, it changes nothing.
+async def save_rule(conn: Connection, rule: NewRule, audit: AuditContext) -> RuleRow:
+    """Create a rule, or replace the rule with the same name.
 
     Raises:
-        Invalid: `name.ambiguous`, `notification.type`, `notification.recipient`, `notification.about`.
+        Invalid: `name.ambiguous`, `notification.type`, `notification.recipient`, `notification.scope`.
         NotFound: `target.not_found`, `group.not_found`.
-        Conflict: `notification.too_many_rules`.
+        Conflict: `notification_rule.too_many`.
     """
-    workspace_id = wanted.workspace_id
-    validate_resource_name(wanted.name)
-    _check_types(wanted.types)
-    if wanted.target_id and wanted.group is not None:
-        detail = "a rule is about one target, one group, or all of the workspace"
-        raise Invalid(detail, code="notification.about", fields={"target_id": detail})
-    await _require_target(conn, workspace_id, wanted.target_id)
-    groups = await pin_groups(conn, workspace_id, [wanted.group] if wanted.group is not None else [])
-    everybody = (await load_audiences(conn, [workspace_id]))[workspace_id].eligible
-    if strangers := sorted(set(wanted.recipients) - everybody):
-        detail = f"no valid key of this name reads notifications: {strangers[0]!r}"
+    workspace_id = rule.workspace_id
+    validate_resource_name(rule.name)
+    for pattern in rule.types:
+        _check_pattern(pattern)
+    if rule.target_id is not None:
+        if rule.group is not None:
+            detail = "Set either `target_id` or `group`, not both."
+            raise Invalid(detail, code="notification.scope", fields={"target_id": detail})
+        await get_target(conn, workspace_id, rule.target_id)
+    groups = await pin_groups(conn, workspace_id, [rule.group] if rule.group is not None else [])
+    eligible = {row["name"] for row in await conn.fetch(_RECIPIENTS, [workspace_id], RECIPIENT_SCOPES)}
+    if unknown := sorted(set(rule.recipients) - eligible):
+        detail = f"Unknown recipient {unknown[0]!r}. Use the name of an active key with `notifications:read`."
         raise Invalid(detail, code="notification.recipient", fields={"recipients": detail})
-    await locks.lock(conn, f"notifications/{workspace_id}")
-    others = [row for row in await conn.fetch(_RULES, [workspace_id]) if row["name"] != wanted.name]
-    if len(others) >= MAX_RULES:
-        raise Conflict(f"there are {MAX_RULES} rules already", code="notification.too_many_rules")
-    (row,) = await conn.fetch(
-        _SAVE, workspace_id, wanted.name, sorted(set(wanted.types)), wanted.min_severity, wanted.target_id,
-        groups[0] if groups else None, sorted(set(wanted.recipients)), wanted.enabled, audit.name,
-    )  # fmt: skip
-    await _say(conn, workspace_id, row, audit, AuditAction.NOTIFICATION_RULE)
-    return dict(row)
+    await RULE_QUOTA.reserve(conn, workspace_id, notification_rules.c.name != rule.name)
+    values = {
+        "event_types": sorted(set(rule.types)),
+        "min_severity": rule.min_severity,
+        "target_id": rule.target_id,
+        "group_id": groups[0] if groups else None,
+        "recipients": sorted(set(rule.recipients)),
+        "enabled": rule.enabled,
+    }
+    statement = (
+        insert(notification_rules)
+        .values(workspace_id=workspace_id, name=rule.name, created_by=audit.name, **values)
+        .on_conflict_do_update(
+            index_elements=["workspace_id", "name"], set_={**values, "updated_at": query.clock_timestamp()}
+        )
+    )
+    (row,) = await query.fetch_records(conn, statement.returning(*_RULE_COLUMNS))
+    await _record(conn, audit, AuditAction.NOTIFICATION_RULE, workspace_id, row["id"], rule.name)
+    return query.to_row(row, RuleRow)
 
 
-async def delete_rule(
-    conn: Connection, workspace_id: UUID, rule_id: UUID, audit: AuditContext
-) -> Mapping[str, object]:
-    """Removes a rule and its mutes; without one of its own, the workspace has the default rule again.
-
-    Raises:
-        NotFound: `notification.rule_not_found`.
-    """
-    row = await conn.fetchrow(_REMOVE, workspace_id, rule_id)
-    if row is None:
-        raise NotFound("no such rule", code="notification.rule_not_found")
-    await conn.execute(_FORGET, workspace_id, row["name"])
-    await _say(conn, workspace_id, row, audit, AuditAction.NOTIFICATION_RULE_REMOVE)
-    return dict(row)
+async def delete_rule(conn: Connection, workspace_id: UUID, rule_id: UUID, audit: AuditContext) -> RuleRow:
+    """Delete a rule and its mutes, or raise `notification_rule.not_found`."""
+    statement = delete(notification_rules).filter_by(workspace_id=workspace_id, id=rule_id)
+    deleted = await query.fetch_optional(conn, statement.returning(*_RULE_COLUMNS), RuleRow)
+    rule = require_found(deleted, "notification_rule", rule_id)
+    await query.execute(conn, delete(notification_mutes).filter_by(workspace_id=workspace_id, rule=rule.name))
+    await _record(conn, audit, AuditAction.NOTIFICATION_RULE_REMOVE, workspace_id, rule_id, rule.name)
+    return rule
 
 
-async def list_mutes(conn: Connection, workspace_id: UUID) -> Sequence[Mapping[str, object]]:
-    """What is muted now."""
-    return [_shown(row) for row in await conn.fetch(_MUTES, [workspace_id])]
+async def list_mutes(conn: Connection, workspace_id: UUID) -> list[MuteRow]:
+    """List the mutes that have not expired."""
+    return await query.fetch_all(conn, _ACTIVE_MUTES, MuteRow, workspace_ids=[workspace_id])
 
 
-async def create_mute(conn: Connection, wanted: NewMute, audit: AuditContext) -> Mapping[str, object]:
-    """Mutes a rule, a type or a target for a while, by the database's clock.
+async def create_mute(conn: Connection, request: NewMute, audit: AuditContext) -> MuteRow:
+    """Mute a rule, an event type or a target. The duration is measured on the database's clock.
 
     Raises:
         Invalid: `notification.type`.
-        NotFound: `target.not_found`, `notification.rule_not_found`.
-        Conflict: `notification.too_many_mutes`.
+        NotFound: `target.not_found`, `notification_rule.not_found`.
+        Conflict: `notification_mute.too_many`.
     """
-    workspace_id, about = wanted.workspace_id, wanted.scope
-    _check_types([about.type] if about.type is not None else [])
-    await _require_target(conn, workspace_id, about.target_id)
-    rules = {str(row["name"]) for row in await list_rules(conn, workspace_id)}
-    if about.rule is not None and about.rule not in rules:
-        raise NotFound("no such rule", code="notification.rule_not_found")
-    await locks.lock(conn, f"notifications/{workspace_id}")
-    if len(await conn.fetch(_MUTES, [workspace_id])) >= MAX_MUTES:
-        raise Conflict(f"there are {MAX_MUTES} mutes already", code="notification.too_many_mutes")
-    which = (about.rule, about.type, about.target_id)
-    (row,) = await conn.fetch(_MUTE, workspace_id, *which, wanted.duration, audit.clean_reason, audit.name)
-    await _say(conn, workspace_id, row, audit, AuditAction.NOTIFICATION_MUTE)
-    return dict(row)
-
-
-async def delete_mute(
-    conn: Connection, workspace_id: UUID, mute_id: UUID, audit: AuditContext
-) -> Mapping[str, object]:
-    """Ends a mute before its time.
-
-    Raises:
-        NotFound: `notification.mute_not_found`.
-    """
-    row = await conn.fetchrow(_UNMUTE, workspace_id, mute_id)
-    if row is None:
-        raise NotFound("no such mute", code="notification.mute_not_found")
-    await _say(conn, workspace_id, row, audit, AuditAction.NOTIFICATION_UNMUTE)
-    return dict(row)
-
-
-def _rule(row: Record) -> RoutingRule:
-    return RoutingRule(
-        row["name"],
-        tuple(row["event_types"]),
-        Severity(row["min_severity"]),
-        row["target_id"],
-        row["group_id"],
-        tuple(row["recipients"]),
-        row["enabled"],
+    workspace_id, scope = request.workspace_id, request.scope
+    if scope.type is not None:
+        _check_pattern(scope.type)
+    if scope.target_id is not None:
+        await get_target(conn, workspace_id, scope.target_id)
+    if scope.rule and all(rule.name != scope.rule for rule in await list_rules(conn, workspace_id)):
+        raise not_found("notification_rule", scope.rule)
+    await MUTE_QUOTA.reserve(conn, workspace_id, _IS_ACTIVE_MUTE)
+    statement = insert(notification_mutes).values(
+        workspace_id=workspace_id,
+        rule=scope.rule,
+        event_type=scope.type,
+        target_id=scope.target_id,
+        until=query.clock_timestamp() + request.duration,
+        reason=audit.clean_reason,
+        created_by=audit.name,
     )
+    mute = await query.fetch_one(conn, statement.returning(*_MUTE_COLUMNS), MuteRow)
+    await _record(conn, audit, AuditAction.NOTIFICATION_MUTE, workspace_id, mute.id, mute.label)
+    return mute
 
 
-def _shown(row: Record) -> dict[str, object]:
-    return {name: value for name, value in row.items() if name != "workspace_id"}
+async def delete_mute(conn: Connection, workspace_id: UUID, mute_id: UUID, audit: AuditContext) -> MuteRow:
+    """End a mute early, or raise `notification_mute.not_found`."""
+    statement = delete(notification_mutes).filter_by(workspace_id=workspace_id, id=mute_id)
+    deleted = await query.fetch_optional(conn, statement.returning(*_MUTE_COLUMNS), MuteRow)
+    mute = require_found(deleted, "notification_mute", mute_id)
+    await _record(conn, audit, AuditAction.NOTIFICATION_UNMUTE, workspace_id, mute_id, mute.label)
+    return mute
 
 
-def _check_types(types: Sequence[str]) -> None:
-    unknown = [each for each in types if not is_known_pattern(each)]
-    if unknown:
-        detail = f"no event that may notify is called {unknown[0]!r}, or begins so"
+def _check_pattern(pattern: str) -> None:
+    if not is_known_pattern(pattern):
+        detail = f"{pattern!r} matches no event that notifies. Use a type or prefix such as 'job.failed'."
         raise Invalid(detail, code="notification.type", fields={"types": detail})
 
 
-async def _require_target(conn: Connection, workspace_id: UUID, target_id: UUID | None) -> None:
-    if target_id is not None and not await conn.fetchval(_IS_TARGET, workspace_id, target_id):
-        raise NotFound("no such target", code="target.not_found")
-
-
-async def _say(
-    conn: Connection, workspace_id: UUID, row: Record, audit: AuditContext, action: AuditAction
+async def _record(
+    conn: Connection, audit: AuditContext, action: AuditAction, workspace_id: UUID, row_id: UUID, label: str
 ) -> None:
-    """Says who did it. Each time is an act of its own."""
-    at = row.get("updated_at") or row["created_at"]
-    value = row.get("name") or row.get("rule") or row.get("event_type") or str(row["target_id"])
-    subject = names.notification_rule_subject(row["id"])
-    deed = AuditEntry(action, workspace_id, subject, ordinal=at.isoformat(), value=value)
-    await record_audit(conn, audit, deed)
+    subject = names.notification_rule_subject(row_id)
+    await record_audit(conn, audit, AuditEntry(action, workspace_id, subject, ordinal=None, value=label))

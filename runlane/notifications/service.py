@@ -1,23 +1,24 @@
 # ruff: noqa: S608  # SQL interpolates only constants; values are bound parameters.
-"""What a recipient reads of notifications, and marks as read. Each sees those of its own name only.
+"""Notification inboxes: one row per recipient and event, or per recipient and digest.
 
-Notifications as rows: one for each recipient and event, or for each recipient and digest.
-
-The lane alone writes them, under the lock of its turn. Readers see those of their own name.
+A recipient is an API key name and sees only its own rows. Only the notifications lane creates rows.
 """
 
 from collections import defaultdict
 from collections.abc import Iterator, Sequence
-from dataclasses import dataclass, field, replace
+from dataclasses import dataclass, replace
+from datetime import datetime
 from typing import Final
 from uuid import UUID
 
-from sqlalchemy import select
+from sqlalchemy import and_, select, update
 
 from runlane.bus import outbox
 from runlane.core import names
-from runlane.db.connection import Connection, Record, encode_json
+from runlane.db import query
+from runlane.db.connection import Connection, encode_json
 from runlane.db.pagination import Orders, Page, PageRequest, fetch_page
+from runlane.db.query import Condition
 from runlane.db.tables import notifications
 from runlane.events import EVENT_CATALOG, BusEvent, Envelope, Severity, envelope
 from runlane.events.digests import (
@@ -37,6 +38,7 @@ from runlane.notifications.model import (
     EventFacts,
     count_within_row_limit,
     digest_key,
+    format_text,
     get_cause,
     is_own_dead_letter,
     select_recipients,
@@ -45,83 +47,87 @@ from runlane.notifications.rules import count_recipients, load_audiences
 from runlane.registry.targets.selection import in_group_sql
 from runlane.workspaces.api_keys import MAX_RECIPIENTS
 
-MOST_COUNTED: Final = 10_000
-"""Unread ones that are counted; there may be more."""
+MAX_UNREAD_COUNT: Final = 10_000
+MAX_ROWS_PER_BATCH: Final = MAX_RECIPIENTS
 
 ORDERS: Final[Orders] = {
     "created_at": (notifications.c.id,),
     "updated_at": (notifications.c.updated_at, notifications.c.id),
 }
 
-_COUNT: Final = """
-SELECT count(*)::int FROM (
-  SELECT FROM notifications WHERE workspace_id = $1 AND recipient = $2 AND read_at IS NULL LIMIT $3
-) unread
-"""
 
-_READ: Final = """
-UPDATE notifications SET read_at = clock_timestamp()
-WHERE workspace_id = $1 AND recipient = $2 AND read_at IS NULL
-  AND ($3::uuid[] IS NULL OR id = ANY($3)) AND ($4::uuid IS NULL OR id <= $4)
-"""
+@dataclass(frozen=True, slots=True)
+class NotificationRow:
+    id: UUID
+    type: str
+    severity: Severity
+    subject: str
+    run_id: UUID | None
+    target_id: UUID | None
+    data: dict[str, object]
+    is_digest: bool
+    events: int
+    event_ids: list[UUID]
+    occurred_at: datetime
+    created_at: datetime
+    updated_at: datetime
+    read_at: datetime | None
 
-_UNREAD: Final = """
-UPDATE notifications SET read_at = NULL
-WHERE workspace_id = $1 AND recipient = $2 AND read_at IS NOT NULL
-  AND ($3::uuid[] IS NULL OR id = ANY($3)) AND ($4::uuid IS NULL OR id <= $4)
-"""
-
-
-async def list_inbox(
-    conn: Connection, workspace_id: UUID, recipient: str, page: PageRequest, *, only_unread: bool
-) -> Page[dict[str, object]]:
-    """One page of a recipient's notifications. Indexes: notifications_list, notifications_unread."""
-    statement = select(notifications).where(
-        notifications.c.workspace_id == workspace_id, notifications.c.recipient == recipient
-    )
-    if only_unread:
-        statement = statement.where(notifications.c.read_at.is_(None))
-    return await fetch_page(conn, statement, ORDERS, page)
+    @property
+    def text(self) -> str:
+        return format_text(self.type, self.events, self.data)
 
 
-async def count_unread(conn: Connection, workspace_id: UUID, recipient: str) -> int:
-    """How many are unread, `MOST_COUNTED` at most. Index: notifications_unread."""
-    return int(await conn.fetchval(_COUNT, workspace_id, recipient, MOST_COUNTED))
+@dataclass(frozen=True, slots=True)
+class _RoutedEvent:
+    event: BusEvent
+    facts: EventFacts
 
 
-async def mark(
-    conn: Connection,
-    whose: tuple[UUID, str],
-    ids: Sequence[UUID] | None,
-    up_to: UUID | None,
-    *,
-    is_read: bool,
-) -> int:
-    """Marks these, or all, as read or unread; returns how many that changed. Repeated, it changes nothing.
+@dataclass(frozen=True, slots=True)
+class _DigestGroup:
+    """The key of one recipient's notifications that can be combined into a digest."""
 
-    `whose`: workspace and recipient. `up_to`: none that is newer, so that nothing unseen is marked as read.
-    """
-    status = await conn.execute(_READ if is_read else _UNREAD, *whose, ids, up_to)
-    return int(status.rpartition(" ")[2])
+    workspace_id: UUID
+    recipient: str
+    digest_key: str
 
 
-MAX_ROWS_PER_BATCH: Final = MAX_RECIPIENTS
-"""Rows of one portion, and of one turn of the lane."""
+@dataclass(frozen=True, slots=True)
+class _Draft:
+    """The events of a new notification, or those to add to an open digest."""
 
-_TARGETS: Final = """
+    group: _DigestGroup
+    items: Sequence[_RoutedEvent]
+    is_digest: bool = True
+
+    @property
+    def event_ids(self) -> str:
+        """The first ids as an array literal, because `unnest` would flatten a nested array."""
+        return "{" + ",".join(str(item.event.envelope.id) for item in self.items[:MAX_DIGEST_IDS]) + "}"
+
+    @property
+    def severity(self) -> Severity:
+        return max((item.facts.severity for item in self.items), key=SEVERITY_ORDER.index)
+
+
+_IS_UNREAD: Final = notifications.c.read_at.is_(None)
+
+_EVENT_TARGETS: Final = """
 SELECT u.ordinal, coalesce(a.target_id, j.target_id) AS target_id
 FROM unnest($1::uuid[], $2::uuid[], $3::uuid[]) WITH ORDINALITY AS u (workspace_id, asset_id, job_id, ordinal)
 LEFT JOIN assets a ON a.id = u.asset_id AND a.workspace_id = u.workspace_id
 LEFT JOIN jobs j ON j.id = u.job_id AND j.workspace_id = u.workspace_id
 """
 
-_GROUPS: Final = f"""
+_TARGET_GROUPS: Final = f"""
 SELECT t.id AS target_id, w.id AS group_id
 FROM targets t
 JOIN target_groups w ON w.workspace_id = t.workspace_id AND w.id = ANY($2::uuid[])
 WHERE t.id = ANY($1::uuid[]) AND {in_group_sql("t", "w.id")}
 """
 
+# Per group, the number of recent notifications and the open digest. Index: `notifications_by_digest_key`.
 _DIGEST_STATE: Final = """
 SELECT r.recent::int, d.id AS digest_id
 FROM unnest($1::uuid[], $2::text[], $3::text[], $4::interval[])
@@ -170,215 +176,178 @@ WHERE n.id = u.id
 """
 
 
-@dataclass(frozen=True, slots=True)
-class _Told:
-    """An event that somebody is told."""
-
-    event: BusEvent
-    about: EventFacts
-
-
-@dataclass(frozen=True, slots=True)
-class _Inbox:
-    """Notifications of one recipient that are alike."""
-
-    workspace_id: UUID
-    recipient: str
-    digest_key: str
+async def list_inbox(
+    conn: Connection, workspace_id: UUID, recipient: str, page: PageRequest, *, only_unread: bool
+) -> Page[NotificationRow]:
+    """List a recipient's notifications. Indexes: `notifications_list`, `notifications_unread`."""
+    statement = select(notifications).where(_in_inbox(workspace_id, recipient))
+    if only_unread:
+        statement = statement.where(_IS_UNREAD)
+    return await fetch_page(conn, statement, ORDERS, page, NotificationRow)
 
 
-@dataclass(slots=True)
-class _Row:
-    """A notification to write, or what a digest takes in."""
-
-    inbox: _Inbox
-    told: Sequence[_Told]
-    is_digest: bool = True
-
-    @property
-    def first(self) -> _Told:
-        return self.told[0]
-
-    @property
-    def event_ids(self) -> str:
-        return "{" + ",".join(str(each.event.envelope.id) for each in self.told[:MAX_DIGEST_IDS]) + "}"
-
-    @property
-    def severity(self) -> Severity:
-        return max((each.about.severity for each in self.told), key=SEVERITY_ORDER.index)
+async def count_unread(conn: Connection, workspace_id: UUID, recipient: str) -> int:
+    """Count unread notifications, stopping at `MAX_UNREAD_COUNT`. Index: `notifications_unread`."""
+    unread = select(1).where(_in_inbox(workspace_id, recipient), _IS_UNREAD).limit(MAX_UNREAD_COUNT)
+    return await query.count(conn, unread.subquery())
 
 
-@dataclass(slots=True)
-class _Plan:
-    """Rows to write, and what open digests take in."""
+async def mark_notifications(
+    conn: Connection,
+    workspace_id: UUID,
+    recipient: str,
+    ids: Sequence[UUID] | None,
+    up_to: UUID | None,
+    *,
+    is_read: bool,
+) -> int:
+    """Mark notifications (all if `ids` is None) as read or unread, and return how many changed.
 
-    rows: list[_Row] = field(default_factory=list)
-    growing: list[tuple[UUID, _Row]] = field(default_factory=list)
+    `up_to` excludes newer notifications, which the recipient has not seen yet.
+    """
+    statement = (
+        update(notifications)
+        .where(_in_inbox(workspace_id, recipient), _IS_UNREAD if is_read else ~_IS_UNREAD)
+        .values(read_at=query.clock_timestamp() if is_read else None)
+    )
+    if ids is not None:
+        statement = statement.where(query.any_of(notifications.c.id, ids))
+    if up_to is not None:
+        statement = statement.where(notifications.c.id <= up_to)
+    return await query.execute(conn, statement)
 
 
 async def choose_batch_size(conn: Connection, events: Sequence[BusEvent]) -> int:
-    """How many of the first of these events a turn of the lane takes, so that its transaction is bounded."""
+    """Return how many leading events the lane can handle within `MAX_ROWS_PER_BATCH` rows."""
     sizes = await count_recipients(conn, sorted({event.envelope.workspace_id for event in events}))
     return count_within_row_limit(events, sizes, MAX_ROWS_PER_BATCH)
 
 
 async def create_notifications(conn: Connection, events: Sequence[BusEvent]) -> None:
-    """Writes whom these events are told to: recipients in portions, however many there are, each in a few
-    statements.
-
-    The caller has the lock of the lane's turn: nobody else writes notifications meanwhile.
-    """
-    heard = [event for event in events if not is_own_dead_letter(event)]
-    found = await load_audiences(conn, sorted({event.envelope.workspace_id for event in heard}))
-    judged = await _judge(conn, [each for each in heard if _has_hearers(each, found)], found)
-    for portion in _portions(found, max(1, MAX_ROWS_PER_BATCH // max(1, len(judged)))):
-        if inboxes := _inboxes(judged, portion):
-            plan = await _arrange(conn, inboxes)
-            await _grow(conn, plan.growing)
-            await outbox.insert(conn, [_created(row) for row in await _write(conn, plan.rows)])
-
-
-def _portions(found: dict[UUID, Audience], size: int) -> Iterator[dict[UUID, Audience]]:
-    """The same audiences, with so many of all their recipients at a time."""
-    everybody = [(each, name) for each, audience in found.items() for name in sorted(audience.eligible)]
-    for start in range(0, len(everybody), size):
-        names_of: dict[UUID, set[str]] = defaultdict(set)
-        for workspace_id, name in everybody[start : start + size]:
-            names_of[workspace_id].add(name)
-        yield {each: replace(found[each], eligible=frozenset(some)) for each, some in names_of.items()}
+    """Write the notifications for events, in chunks of recipients. The caller must hold the lane's lock."""
+    events = [event for event in events if not is_own_dead_letter(event)]
+    audiences = await load_audiences(conn, sorted({event.envelope.workspace_id for event in events}))
+    events = [event for event in events if audiences[event.envelope.workspace_id].eligible]
+    items = await _load_facts(conn, events, audiences)
+    for chunk in _split_audiences(audiences, max(1, MAX_ROWS_PER_BATCH // max(1, len(items)))):
+        groups: dict[_DigestGroup, list[_RoutedEvent]] = defaultdict(list)
+        for item in items:
+            workspace_id = item.event.envelope.workspace_id
+            if workspace_id in chunk:
+                for recipient in sorted(select_recipients(item.facts, chunk[workspace_id])):
+                    groups[_DigestGroup(workspace_id, recipient, digest_key(item.event))].append(item)
+        if groups:
+            await _write_groups(conn, groups)
 
 
-def _inboxes(judged: Sequence[_Told], found: dict[UUID, Audience]) -> dict[_Inbox, list[_Told]]:
-    inboxes: dict[_Inbox, list[_Told]] = defaultdict(list)
-    for told in judged:
-        workspace_id = told.event.envelope.workspace_id
-        if workspace_id in found:
-            for recipient in sorted(select_recipients(told.about, found[workspace_id])):
-                inboxes[_Inbox(workspace_id, recipient, digest_key(told.event))].append(told)
-    return inboxes
+def _in_inbox(workspace_id: UUID, recipient: str) -> Condition:
+    return and_(notifications.c.workspace_id == workspace_id, notifications.c.recipient == recipient)
 
 
-def _has_hearers(event: BusEvent, found: dict[UUID, Audience]) -> bool:
-    return bool(found[event.envelope.workspace_id].eligible)
+def _split_audiences(audiences: dict[UUID, Audience], size: int) -> Iterator[dict[UUID, Audience]]:
+    """Yield copies of the audiences with at most `size` recipients in total."""
+    recipients = [(key, name) for key, audience in audiences.items() for name in sorted(audience.eligible)]
+    for start in range(0, len(recipients), size):
+        chunk: dict[UUID, set[str]] = defaultdict(set)
+        for workspace_id, name in recipients[start : start + size]:
+            chunk[workspace_id].add(name)
+        yield {key: replace(audiences[key], eligible=frozenset(subset)) for key, subset in chunk.items()}
 
 
-async def _judge(conn: Connection, events: Sequence[BusEvent], found: dict[UUID, Audience]) -> list[_Told]:
-    """What each event is about. Its target is looked up only where a rule or a mute asks for it."""
-    targets = {
-        event.envelope.id: target
-        for event in events
-        if (target := _uuid(event.envelope.data.get("target_id"))) is not None
-    }
-    asked = [
+async def _load_facts(
+    conn: Connection, events: Sequence[BusEvent], audiences: dict[UUID, Audience]
+) -> list[_RoutedEvent]:
+    """Attach the facts that rules match on. Targets and groups are queried only when needed."""
+    envelopes = [event.envelope for event in events]
+    targets = {event.id: target for event in envelopes if (target := _read_id(event, "target_id"))}
+    unresolved = [
         event
-        for event in events
-        if found[event.envelope.workspace_id].needs_targets and event.envelope.id not in targets
+        for event in envelopes
+        if event.id not in targets and audiences[event.workspace_id].needs_targets
     ]
-    if asked:
+    if unresolved:
         rows = await conn.fetch(
-            _TARGETS,
-            [event.envelope.workspace_id for event in asked],
-            [_uuid(event.envelope.data.get("asset_id")) for event in asked],
-            [_uuid(event.envelope.data.get("job_id")) for event in asked],
+            _EVENT_TARGETS,
+            [event.workspace_id for event in unresolved],
+            [_read_id(event, "asset_id") for event in unresolved],
+            [_read_id(event, "job_id") for event in unresolved],
         )
-        known = {asked[row["ordinal"] - 1].envelope.id: row["target_id"] for row in rows}
-        targets |= {event_id: target for event_id, target in known.items() if target is not None}
-    groups = await _groups(conn, set(targets.values()), found)
-    judged = []
+        targets |= {unresolved[ordinal - 1].id: target_id for ordinal, target_id in rows if target_id}
+    group_ids = {rule.group_id for audience in audiences.values() for rule in audience.rules if rule.group_id}
+    groups: dict[UUID | None, set[UUID]] = defaultdict(set)
+    if group_ids and targets:
+        for row in await conn.fetch(_TARGET_GROUPS, sorted(set(targets.values())), sorted(group_ids)):
+            groups[row["target_id"]].add(row["group_id"])
+    items = []
     for event in events:
         target = targets.get(event.envelope.id)
-        inside = groups[target] if target is not None else frozenset()
-        about = EventFacts(
-            event.envelope.type,
-            get_severity(event.envelope.type, event.envelope.data),
-            target,
-            frozenset(inside),
-        )
-        judged.append(_Told(event, about))
-    return judged
+        severity = get_severity(event.envelope.type, event.envelope.data)
+        facts = EventFacts(event.envelope.type, severity, target, frozenset(groups[target]))
+        items.append(_RoutedEvent(event, facts))
+    return items
 
 
-async def _groups(conn: Connection, targets: set[UUID], found: dict[UUID, Audience]) -> dict[UUID, set[UUID]]:
-    wanted = {rule.group_id for each in found.values() for rule in each.rules if rule.group_id}
-    groups: dict[UUID, set[UUID]] = defaultdict(set)
-    if wanted and targets:
-        for row in await conn.fetch(_GROUPS, sorted(targets), sorted(wanted)):
-            groups[row["target_id"]].add(row["group_id"])
-    return groups
-
-
-async def _arrange(conn: Connection, inboxes: dict[_Inbox, list[_Told]]) -> _Plan:
-    """Decides what comes one by one and what goes into a digest. Index: notifications_by_digest_key."""
-    rows = await conn.fetch(
+async def _write_groups(conn: Connection, groups: dict[_DigestGroup, list[_RoutedEvent]]) -> None:
+    """Write each group's first events individually, and the rest into its open digest or a new one."""
+    states = await conn.fetch(
         _DIGEST_STATE,
-        [inbox.workspace_id for inbox in inboxes],
-        [inbox.recipient for inbox in inboxes],
-        [inbox.digest_key for inbox in inboxes],
-        [BULK_DIGEST_IDLE if get_cause(told[0].event) else DIGEST_IDLE for told in inboxes.values()],
+        [group.workspace_id for group in groups],
+        [group.recipient for group in groups],
+        [group.digest_key for group in groups],
+        [BULK_DIGEST_IDLE if get_cause(items[0].event) else DIGEST_IDLE for items in groups.values()],
         DIGEST_WINDOW,
         DIGEST_THRESHOLD,
         MAX_DIGEST_AGE,
     )
-    plan = _Plan()
-    for (inbox, told), row in zip(inboxes.items(), rows, strict=True):
-        digest_id = row["digest_id"]
-        is_caused = get_cause(told[0].event) is not None
-        alone = count_individual(
-            len(told), row["recent"], is_digest_open=digest_id is not None, is_bulk=is_caused
-        )
-        plan.rows += [_Row(inbox, [each], is_digest=False) for each in told[:alone]]
-        rest = told[alone:]
-        if rest and digest_id is not None:
-            plan.growing.append((digest_id, _Row(inbox, rest)))
-        elif rest:
-            plan.rows.append(_Row(inbox, rest))
-    return plan
+    drafts, additions = [], []
+    for (group, items), (recent, digest_id) in zip(groups.items(), states, strict=True):
+        is_bulk = get_cause(items[0].event) is not None
+        split = count_individual(len(items), recent, is_digest_open=digest_id is not None, is_bulk=is_bulk)
+        drafts += [_Draft(group, [item], is_digest=False) for item in items[:split]]
+        rest = _Draft(group, items[split:])
+        if digest_id is not None:
+            additions.append(
+                (digest_id, len(rest.items), rest.event_ids, rest.severity, items[-1].event.time)
+            )
+        elif rest.items:
+            drafts.append(rest)
+    if additions:
+        await conn.execute(_EXTEND_DIGESTS, *zip(*additions, strict=True), MAX_DIGEST_IDS, SEVERITY_ORDER)
+    await _insert_drafts(conn, drafts)
 
 
-async def _write(conn: Connection, rows: Sequence[_Row]) -> list[Record]:
-    sent = [row.first.event.envelope for row in rows]
-    return await conn.fetch(
+async def _insert_drafts(conn: Connection, drafts: Sequence[_Draft]) -> None:
+    first_events = [draft.items[0].event.envelope for draft in drafts]
+    rows = await conn.fetch(
         _INSERT,
-        [row.inbox.workspace_id for row in rows],
-        [row.inbox.recipient for row in rows],
-        [each.type for each in sent],
-        [row.severity for row in rows],
-        [each.subject for each in sent],
-        [_uuid(each.data.get("run_id")) for each in sent],
-        [row.first.about.target_id for row in rows],
-        [encode_json(each.data) for each in sent],
-        [row.inbox.digest_key for row in rows],
-        [row.is_digest for row in rows],
-        [len(row.told) for row in rows],
-        [row.event_ids for row in rows],
-        [row.told[-1].event.time for row in rows],
+        [draft.group.workspace_id for draft in drafts],
+        [draft.group.recipient for draft in drafts],
+        [event.type for event in first_events],
+        [draft.severity for draft in drafts],
+        [event.subject for event in first_events],
+        [_read_id(event, "run_id") for event in first_events],
+        [draft.items[0].facts.target_id for draft in drafts],
+        [encode_json(event.data) for event in first_events],
+        [draft.group.digest_key for draft in drafts],
+        [draft.is_digest for draft in drafts],
+        [len(draft.items) for draft in drafts],
+        [draft.event_ids for draft in drafts],
+        [draft.items[-1].event.time for draft in drafts],
     )
+    created = [
+        envelope(
+            EVENT_CATALOG.notification.created,
+            NotificationPayload(notification_id=row["id"], cause=row["type"]),
+            workspace_id=row["workspace_id"],
+            subject=names.notification_subject(row["id"]),
+        )
+        for row in rows
+    ]
+    await outbox.insert(conn, created)
 
 
-async def _grow(conn: Connection, growing: Sequence[tuple[UUID, _Row]]) -> None:
-    await conn.execute(
-        _EXTEND_DIGESTS,
-        [digest_id for digest_id, _ in growing],
-        [len(row.told) for _, row in growing],
-        [row.event_ids for _, row in growing],
-        [row.severity for _, row in growing],
-        [row.told[-1].event.time for _, row in growing],
-        MAX_DIGEST_IDS,
-        SEVERITY_ORDER,
-    )
-
-
-def _created(row: Record) -> Envelope:
-    payload = NotificationPayload(notification_id=row["id"], cause=row["type"])
-    return envelope(
-        EVENT_CATALOG.notification.created,
-        payload,
-        workspace_id=row["workspace_id"],
-        subject=names.notification_subject(row["id"]),
-    )
-
-
-def _uuid(value: object) -> UUID | None:
+def _read_id(event: Envelope, field: str) -> UUID | None:
+    value = event.data.get(field)
     try:
         return UUID(str(value)) if value else None
     except ValueError:

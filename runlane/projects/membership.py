@@ -1,23 +1,25 @@
 # ruff: noqa: S608  # SQL interpolates only constants; values are bound parameters.
-"""Memberships: which assets are in which project, decided by statements over a portion of assets at a time.
+"""Evaluation of which assets belong to which projects, and the triggers that follow from it.
 
-Whoever decides holds the rows of the projects, so that rules do not change meanwhile and nobody else decides:
-the lane, of assets that an event is about, and the evaluation, of all assets portion by portion. Both write
-what the rules and the inventory say by then, whatever was there: a repeated call changes nothing.
-
-Runs that what happens in a project starts: gathered by the lane, started as all others (`triggers`).
+The projects lane evaluates the assets that events mention; a background task evaluates all assets in chunks.
+Both lock the project rows, which excludes rule changes and each other. Both derive membership from the
+current rules and inventory, so they are idempotent.
 """
 
 from collections import defaultdict
 from collections.abc import Mapping, Sequence
 from dataclasses import dataclass
 from typing import Final
-from uuid import UUID
+from uuid import UUID, uuid4
+
+from sqlalchemy import select
 
 from runlane.bus import outbox
 from runlane.core import names
+from runlane.db import query
 from runlane.db.connection import Connection, Record
-from runlane.events import EVENT_CATALOG, Envelope, envelope
+from runlane.db.tables import projects
+from runlane.events import EVENT_CATALOG, envelope
 from runlane.events.payloads.automation import ProjectAssets, ProjectTriggerMatched
 from runlane.registry.definitions.trigger_queue import (
     HOPS_EXCEEDED,
@@ -28,114 +30,35 @@ from runlane.registry.definitions.trigger_queue import (
 )
 from runlane.registry.inventory.triage import IS_OPEN
 
+CHUNK_SIZE: Final = 1_000
+"""Assets evaluated per transaction."""
+
+EVENT_SAMPLE_SIZE: Final = 100
+"""The maximum number of asset ids in a membership event."""
+
+REEVALUATION_INTERVAL_H: Final = 1
+"""Hours between full evaluations, which pick up changes that have no event."""
+
 
 @dataclass(frozen=True, slots=True)
-class Cause:
-    """The run that brought something about, and how far it is from a person; a person did: none, and 0."""
+class AssetChange:
+    """The asset or service that an event concerns, with its finding and run if it has them."""
 
+    asset_id: UUID | None = None
+    service_id: UUID | None = None
+    finding_id: UUID | None = None
+    run_id: UUID | None = None
+    is_new_finding: bool = False
+
+
+@dataclass(frozen=True, slots=True)
+class _AssetOrigin:
+    """The run that changed an asset, and the number of triggers between that run and a user's action."""
+
+    asset_id: UUID
     run_id: UUID | None
     hops: int
 
-
-def _queue_triggers_sql(members: str, condition: str = "") -> str:
-    return f"""
-INSERT INTO pending_triggers (workspace_id, definition_id, hops, event, rule, run_id, target_id, project_id)
-SELECT DISTINCT $1::uuid, d.id, least(m.hops + 1, {HOPS_EXCEEDED}), $2::text, o.rule, m.run_id, t.id, p.id
-FROM {members}
-JOIN projects p ON p.id = m.project_id
-JOIN assets a ON a.workspace_id = $1 AND a.id = m.asset_id
-JOIN targets t ON t.id = a.target_id AND t.deleted_at IS NULL
-JOIN workflow_definitions d ON d.workspace_id = $1 AND d.deleted_at IS NULL AND d.body ? 'on'
-CROSS JOIN LATERAL {TRIGGER_ENTRIES_SQL}
-WHERE {TRIGGER_EVENT_SQL} = $2 AND {filter_matches_sql("projects", "p.name")} {condition}
-RETURNING definition_id, project_id, hops
-"""
-
-
-_QUEUE_ASSET_TRIGGERS: Final = _queue_triggers_sql(
-    "unnest($3::uuid[], $4::uuid[], $5::uuid[], $6::int[]) AS m (project_id, asset_id, run_id, hops)"
-)
-
-# Entries without the filter are noted where the finding is merged.
-_QUEUE_FINDING_TRIGGERS: Final = _queue_triggers_sql(
-    """(
-  SELECT m.project_id, v.asset_id, h.id AS run_id, coalesce(h.hops, 0) AS hops, v.tool_id, v.severity
-  FROM vulnerabilities v
-  JOIN project_assets m ON m.workspace_id = $1 AND m.asset_id = v.asset_id
-  LEFT JOIN job_histories h ON h.workspace_id = $1 AND h.id = v.run_id
-  WHERE v.workspace_id = $1 AND v.id = ANY($3::uuid[])) m""",
-    f"""AND o.entry ? 'projects'
-  AND {filter_matches_sql("severity", "m.severity")} AND {filter_matches_sql("tools", "m.tool_id")}""",
-)
-
-_NAMES: Final = "SELECT id, name FROM projects WHERE id = ANY($1::uuid[])"
-
-
-async def gather_added(
-    conn: Connection,
-    workspace_id: UUID,
-    added: Sequence[tuple[UUID, UUID]],
-    causes: Mapping[UUID, Cause],
-) -> None:
-    """Notes that assets came into projects (pairs of ids), and tells what that starts."""
-    if not added:
-        return
-    event = EVENT_CATALOG.project.assets.added.name
-    which = ([project for project, _ in added], [asset for _, asset in added])
-    of = [causes[asset] for _, asset in added]
-    rows = await conn.fetch(
-        _QUEUE_ASSET_TRIGGERS,
-        workspace_id,
-        event,
-        *which,
-        [each.run_id for each in of],
-        [each.hops for each in of],
-    )
-    await _tell(conn, workspace_id, event, rows)
-
-
-async def gather_findings(conn: Connection, workspace_id: UUID, finding_ids: Sequence[UUID]) -> None:
-    """Notes new findings on assets that are in projects, and tells what they start."""
-    if finding_ids:
-        event = EVENT_CATALOG.vulnerability.detected.name
-        await _tell(
-            conn,
-            workspace_id,
-            event,
-            await conn.fetch(_QUEUE_FINDING_TRIGGERS, workspace_id, event, list(finding_ids)),
-        )
-
-
-async def _tell(conn: Connection, workspace_id: UUID, cause: str, rows: Sequence[Record]) -> None:
-    pairs = sorted({(row["project_id"], row["definition_id"]) for row in rows if row["hops"] <= MAX_HOPS})
-    if not pairs:
-        return
-    found = await conn.fetch(_NAMES, [project_id for project_id, _ in pairs])
-    name_of = {row["id"]: row["name"] for row in found}
-    moment = (await conn.fetchval("SELECT clock_timestamp()")).isoformat()
-    told = [
-        envelope(
-            EVENT_CATALOG.project.trigger.matched,
-            ProjectTriggerMatched(
-                project_id=project_id, name=name_of[project_id], cause=cause, definition_id=definition_id
-            ),
-            workspace_id=workspace_id,
-            subject=names.project_subject(project_id),
-            ordinal=f"{definition_id}/{cause}/{moment}",
-        )
-        for project_id, definition_id in pairs
-    ]
-    await outbox.insert(conn, told)
-
-
-CHUNK_SIZE: Final = 1_000
-"""Assets that are compared at once."""
-
-EVENT_SAMPLE_SIZE: Final = 100
-"""Assets that an event names."""
-
-REEVALUATION_INTERVAL_H: Final = 1
-"""All assets are compared again so often: what changes without an event of its own is seen then."""
 
 _LOCK_PROJECTS: Final = """
 SELECT id, name FROM projects WHERE workspace_id = $1 AND deleted_at IS NULL ORDER BY id FOR NO KEY UPDATE
@@ -201,7 +124,7 @@ UNION ALL
 SELECT project_id, asset_id, false FROM removed
 """
 
-_CAUSES: Final = """
+_ASSET_ORIGINS: Final = """
 SELECT a.id AS asset_id, (array_agg(h.id ORDER BY h.hops DESC))[1] AS run_id,
        coalesce(max(h.hops), 0)::int AS hops
 FROM unnest($2::uuid[], $3::uuid[], $4::uuid[], $5::uuid[]) AS e (asset_id, service_id, finding_id, run_id)
@@ -220,7 +143,7 @@ LIMIT 1
 FOR NO KEY UPDATE SKIP LOCKED
 """
 
-# What a person's change takes in is not what a run brought about, unless it was found since.
+# Assets older than the last rule change ($3) join because of a user's action, so their hop count is 0.
 NEXT_ASSETS: Final = """
 SELECT a.id AS asset_id, h.id AS run_id,
        CASE WHEN a.created_at < $3 THEN 0 ELSE coalesce(h.hops, 0)::int END AS hops
@@ -240,8 +163,7 @@ SET evaluation_cursor = $2,
 WHERE id = $1
 """
 
-# What is under way goes on to its end first: begun anew each time, it would not come to the last assets while
-# something changes again and again.
+# A pass in progress finishes first. If every change restarted it, it might never reach the last assets.
 _REQUEST_REEVALUATION: Final = """
 UPDATE projects p SET due_at = least(due_at, clock_timestamp()),
   needs_reevaluation = evaluation_cursor IS NOT NULL
@@ -251,94 +173,136 @@ WHERE p.workspace_id = $1 AND p.deleted_at IS NULL
 """
 
 
-@dataclass(frozen=True, slots=True)
-class AssetChange:
-    """What an event is about: an asset, or a service of one, perhaps a finding; and the run that found it."""
+def _queue_triggers_sql(members: str, condition: str = "") -> str:
+    return f"""
+INSERT INTO pending_triggers (workspace_id, definition_id, hops, event, rule, run_id, target_id, project_id)
+SELECT DISTINCT $1::uuid, d.id, least(m.hops + 1, {HOPS_EXCEEDED}), $2::text, o.rule, m.run_id, t.id, p.id
+FROM {members}
+JOIN projects p ON p.id = m.project_id
+JOIN assets a ON a.workspace_id = $1 AND a.id = m.asset_id
+JOIN targets t ON t.id = a.target_id AND t.deleted_at IS NULL
+JOIN workflow_definitions d ON d.workspace_id = $1 AND d.deleted_at IS NULL AND d.body ? 'on'
+CROSS JOIN LATERAL {TRIGGER_ENTRIES_SQL}
+WHERE {TRIGGER_EVENT_SQL} = $2 AND {filter_matches_sql("projects", "p.name")} {condition}
+RETURNING definition_id, project_id, hops
+"""
 
-    asset_id: UUID | None = None
-    service_id: UUID | None = None
-    finding_id: UUID | None = None
-    run_id: UUID | None = None
-    is_new_finding: bool = False
-    """The finding is new."""
+
+_QUEUE_ASSET_TRIGGERS: Final = _queue_triggers_sql(
+    "unnest($3::uuid[], $4::uuid[], $5::uuid[], $6::int[]) AS m (project_id, asset_id, run_id, hops)"
+)
+
+# Triggers without a `projects` filter are queued when the finding is merged.
+_QUEUE_FINDING_TRIGGERS: Final = _queue_triggers_sql(
+    """(
+  SELECT m.project_id, v.asset_id, h.id AS run_id, coalesce(h.hops, 0) AS hops, v.tool_id, v.severity
+  FROM vulnerabilities v
+  JOIN project_assets m ON m.workspace_id = $1 AND m.asset_id = v.asset_id
+  LEFT JOIN job_histories h ON h.workspace_id = $1 AND h.id = v.run_id
+  WHERE v.workspace_id = $1 AND v.id = ANY($3::uuid[])) m""",
+    f"""AND o.entry ? 'projects'
+  AND {filter_matches_sql("severity", "m.severity")} AND {filter_matches_sql("tools", "m.tool_id")}""",
+)
 
 
-async def apply_asset_changes(conn: Connection, workspace_id: UUID, about: Sequence[AssetChange]) -> None:
-    """Decides about the assets that events are about, in the transaction of the lane's turn."""
-    projects = {row["id"]: row["name"] for row in await conn.fetch(_LOCK_PROJECTS, workspace_id)}
-    if not projects:
+async def apply_asset_changes(conn: Connection, workspace_id: UUID, changes: Sequence[AssetChange]) -> None:
+    """Evaluate the changed assets against all projects of a workspace, in the lane's transaction."""
+    project_names = {row["id"]: row["name"] for row in await conn.fetch(_LOCK_PROJECTS, workspace_id)}
+    if not project_names:
         return
-    columns = zip(*((a.asset_id, a.service_id, a.finding_id, a.run_id) for a in about), strict=True)
-    rows = await conn.fetch(_CAUSES, workspace_id, *map(list, columns))
-    await _settle(conn, workspace_id, projects, rows)
-    findings = [each.finding_id for each in about if each.is_new_finding and each.finding_id is not None]
-    await gather_findings(conn, workspace_id, findings)
+    ids = [(change.asset_id, change.service_id, change.finding_id, change.run_id) for change in changes]
+    assets = await query.fetch_all(conn, _ASSET_ORIGINS, _AssetOrigin, workspace_id, *zip(*ids, strict=True))
+    await _sync_membership(conn, workspace_id, project_names, assets)
+    if findings := [change.finding_id for change in changes if change.is_new_finding and change.finding_id]:
+        cause = EVENT_CATALOG.vulnerability.detected.name
+        triggers = await conn.fetch(_QUEUE_FINDING_TRIGGERS, workspace_id, cause, findings)
+        await _emit_trigger_matches(conn, workspace_id, cause, triggers)
 
 
 async def request_reevaluation(
     conn: Connection, workspace_id: UUID, project_ids: Sequence[UUID], kinds: Sequence[str]
 ) -> None:
-    """Has all assets compared with these projects, and with those that have rules of these kinds."""
+    """Schedule a full evaluation of these projects, and of those with rules of these kinds."""
     await conn.execute(_REQUEST_REEVALUATION, workspace_id, list(project_ids), list(kinds))
 
 
 async def evaluate_next_chunk(conn: Connection) -> bool:
-    """Compares the next portion of assets with the project that is due first; False when none is.
+    """Evaluate one chunk of assets for the project that is due first. Return False if none is due.
 
-    One transaction of the caller. Several may do so: each has a project of its own. Indexes: `projects_due`,
-    the key of assets by workspace.
+    Concurrent callers get different projects. Indexes: `projects_due`, and `assets` by workspace and id.
     """
     project = await conn.fetchrow(NEXT_DUE)
     if project is None:
         return False
-    workspace_id, after = project["workspace_id"], project["evaluation_cursor"]
-    rows = await conn.fetch(NEXT_ASSETS, workspace_id, after, project["updated_at"], CHUNK_SIZE)
-    await _settle(conn, workspace_id, {project["id"]: project["name"]}, rows)
-    reached = rows[-1]["asset_id"] if len(rows) == CHUNK_SIZE else None
-    await conn.execute(_ADVANCE_CURSOR, project["id"], reached)
+    project_id, workspace_id, name, updated_at, cursor = project
+    assets = await query.fetch_all(
+        conn, NEXT_ASSETS, _AssetOrigin, workspace_id, cursor, updated_at, CHUNK_SIZE
+    )
+    await _sync_membership(conn, workspace_id, {project_id: name}, assets)
+    cursor = assets[-1].asset_id if len(assets) == CHUNK_SIZE else None
+    await conn.execute(_ADVANCE_CURSOR, project_id, cursor)
     return True
 
 
-async def _settle(
-    conn: Connection, workspace_id: UUID, projects: Mapping[UUID, str], assets: Sequence[Record]
+async def _sync_membership(
+    conn: Connection, workspace_id: UUID, project_names: Mapping[UUID, str], assets: Sequence[_AssetOrigin]
 ) -> None:
-    """Writes who is in and who is not, and tells of what changed; `assets` with run and hops of each."""
-    causes = {row["asset_id"]: Cause(row["run_id"], row["hops"]) for row in assets}
-    changes = await conn.fetch(SYNC_MEMBERSHIP, workspace_id, list(causes), list(projects))
+    """Add and remove project members, emit the changes, and queue triggers for the added assets."""
+    origins = {asset.asset_id: asset for asset in assets}
+    changes = await conn.fetch(SYNC_MEMBERSHIP, workspace_id, list(origins), list(project_names))
     if not changes:
         return
-    moment = (await conn.fetchval("SELECT clock_timestamp()")).isoformat()
     grouped: dict[tuple[UUID, bool], list[UUID]] = defaultdict(list)
-    for row in changes:
-        grouped[row["project_id"], row["is_added"]].append(row["asset_id"])
-    told = [
-        _changed(workspace_id, (which, projects[which], is_added), sorted(ids), (moment, causes))
-        for (which, is_added), ids in sorted(grouped.items())
-    ]
-    await outbox.insert(conn, told)
-    added = [(row["project_id"], row["asset_id"]) for row in changes if row["is_added"]]
-    await gather_added(conn, workspace_id, added, causes)
-
-
-def _changed(
-    workspace_id: UUID,
-    of: tuple[UUID, str, bool],
-    asset_ids: Sequence[UUID],
-    when: tuple[str, Mapping[UUID, Cause]],
-) -> Envelope:
-    project_id, name, is_added = of
-    moment, causes = when
+    added = []
+    for project_id, asset_id, is_added in changes:
+        grouped[project_id, is_added].append(asset_id)
+        if is_added:
+            added.append((project_id, asset_id, origins[asset_id].run_id, origins[asset_id].hops))
     leaves = EVENT_CATALOG.project.assets
-    return envelope(
-        leaves.added if is_added else leaves.removed,
-        ProjectAssets(
-            project_id=project_id,
-            name=name,
-            assets=len(asset_ids),
-            sample=tuple(asset_ids[:EVENT_SAMPLE_SIZE]),
-        ),
-        workspace_id=workspace_id,
-        subject=names.project_subject(project_id),
-        ordinal=moment,
-        hops=max(causes[each].hops for each in asset_ids),
-    )
+    events = [
+        envelope(
+            leaves.added if is_added else leaves.removed,
+            ProjectAssets(
+                project_id=project_id,
+                name=project_names[project_id],
+                assets=len(asset_ids),
+                sample=tuple(sorted(asset_ids)[:EVENT_SAMPLE_SIZE]),
+            ),
+            workspace_id=workspace_id,
+            subject=names.project_subject(project_id),
+            ordinal=str(uuid4()),
+            hops=max(origins[asset_id].hops for asset_id in asset_ids),
+        )
+        for (project_id, is_added), asset_ids in sorted(grouped.items())
+    ]
+    await outbox.insert(conn, events)
+    if added:
+        cause = leaves.added.name
+        triggers = await conn.fetch(_QUEUE_ASSET_TRIGGERS, workspace_id, cause, *zip(*added, strict=True))
+        await _emit_trigger_matches(conn, workspace_id, cause, triggers)
+
+
+async def _emit_trigger_matches(
+    conn: Connection, workspace_id: UUID, cause: str, triggers: Sequence[Record]
+) -> None:
+    pairs = sorted({(row["project_id"], row["definition_id"]) for row in triggers if row["hops"] <= MAX_HOPS})
+    if not pairs:
+        return
+    statement = select(projects).where(query.any_of(projects.c.id, (project_id for project_id, _ in pairs)))
+    project_names = {row["id"]: row["name"] for row in await query.fetch_records(conn, statement)}
+    events = [
+        envelope(
+            EVENT_CATALOG.project.trigger.matched,
+            ProjectTriggerMatched(
+                project_id=project_id,
+                name=project_names[project_id],
+                cause=cause,
+                definition_id=definition_id,
+            ),
+            workspace_id=workspace_id,
+            subject=names.project_subject(project_id),
+            ordinal=str(uuid4()),
+        )
+        for project_id, definition_id in pairs
+    ]
+    await outbox.insert(conn, events)

@@ -1,10 +1,11 @@
-"""Projects: named sets of rules over assets. Pure.
+"""Project membership rules and their normalization. This module does no I/O.
 
-An asset that any rule fits is in the project. Rules are written by people and compared by statements
-(`runlane.projects.membership`), so each has one spelling: two that mean the same are one.
+An asset belongs to a project if it matches any rule. SQL compares rule values as text, so equivalent values
+must have one canonical form.
 """
 
-from collections.abc import Callable, Mapping, Sequence
+import re
+from collections.abc import Sequence
 from dataclasses import dataclass
 from enum import StrEnum
 from ipaddress import ip_network
@@ -17,120 +18,85 @@ from runlane.tools.records import Severity
 from runlane.tools.targets import check_tags
 
 MAX_RULES: Final = 100
-"""Of one project."""
 
 _MAX_PORT: Final = 65_535
-_MAX_DIGITS: Final = 5
 _MAX_TECHNOLOGY: Final = 200
 
 
 class RuleKind(StrEnum):
-    """What a rule looks at."""
+    """The property of an asset that a rule matches on."""
 
     DOMAIN = "domain"
-    """The asset's name: this one, and every one below it."""
+    """The asset's name is this domain or one of its subdomains."""
     CIDR = "cidr"
-    """The asset's addresses."""
+    """One of the asset's addresses is in this network."""
     TARGET = "target"
-    """The target that it belongs to."""
+    """The asset belongs to this target."""
     GROUP = "group"
-    """A group that its target is in."""
+    """The asset's target is in this group."""
     TAG = "tag"
-    """A tag of its target."""
+    """The asset's target has this tag."""
     PORT = "port"
-    """A port on which something answers."""
+    """The asset has a service on this port."""
     TECHNOLOGY = "technology"
-    """What one of its services runs, by name."""
+    """One of the asset's services uses this technology."""
     SEVERITY = "severity"
-    """The severity that an open finding has at least."""
+    """The asset has an open finding of at least this severity."""
 
 
 @dataclass(frozen=True, slots=True, order=True)
 class MembershipRule:
-    """One rule in its one spelling. Of a group: its name or its id."""
+    """A project rule. For a group rule, `value` is the group's name or id."""
 
     kind: RuleKind
     value: str
 
 
+_HINTS: Final = {
+    RuleKind.CIDR: "Use a CIDR without host bits, such as 192.0.2.0/24.",
+    RuleKind.TARGET: "Use the target's id.",
+    RuleKind.GROUP: "Use the group's name or id.",
+    RuleKind.PORT: f"Use a number from 1 to {_MAX_PORT}.",
+    RuleKind.TECHNOLOGY: f"Use 1 to {_MAX_TECHNOLOGY} characters.",
+    RuleKind.SEVERITY: f"Use one of: {', '.join(Severity)}.",
+}
+
+
 def parse_rules(rules: Sequence[MembershipRule]) -> tuple[dict[str, MembershipRule], dict[str, str]]:
-    """Rules in their one spelling, and what is wrong with those that mean nothing: both by path."""
+    """Normalize rules. Return the valid rules and the error messages, both keyed by field path."""
     errors: dict[str, str] = {}
     if not rules:
-        errors["rules"] = "a project without a rule has no asset"
+        errors["rules"] = "A project needs at least one rule."
     if len(rules) > MAX_RULES:
-        return {}, {"rules": f"at most {MAX_RULES} rules are possible"}
+        return {}, {"rules": f"A project can have at most {MAX_RULES} rules, not {len(rules)}."}
     parsed: dict[str, MembershipRule] = {}
     for number, rule in enumerate(rules):
         path = f"rules.{number}.value"
         try:
-            parsed[path] = MembershipRule(rule.kind, _READERS[rule.kind](rule.value))
-        except ValueError as error:
-            errors[path] = str(error)
+            parsed[path] = MembershipRule(rule.kind, _normalize(rule.kind, rule.value))
+        except Invalid as error:
+            errors[path] = error.detail
+        except (ValueError, MalformedHost) as error:
+            errors[path] = f"Invalid {rule.kind} {rule.value[:64]!r}. {_HINTS.get(rule.kind, error)}"
     return parsed, errors
 
 
-def _domain(text: str) -> str:
-    try:
-        return normalize_name(text.removeprefix("*."))
-    except MalformedHost as error:
-        raise ValueError(str(error)) from error
-
-
-def _cidr(text: str) -> str:
-    try:
-        return str(ip_network(text))
-    except ValueError as error:
-        raise ValueError("a network is written such as 192.0.2.0/24, without host bits") from error
-
-
-def _target(text: str) -> str:
-    try:
-        return str(UUID(text))
-    except ValueError as error:
-        raise ValueError("the id of a target is required") from error
-
-
-def _group(text: str) -> str:
-    if not text:
-        raise ValueError("the name or the id of a group is required")
-    return text
-
-
-def _tag(text: str) -> str:
-    try:
-        return next(check_tags([text]))
-    except Invalid as error:
-        raise ValueError(error.detail) from error
-
-
-def _port(text: str) -> str:
-    is_number = text.isascii() and text.isdigit() and len(text) <= _MAX_DIGITS
-    if not is_number or not 1 <= int(text) <= _MAX_PORT:
-        raise ValueError(f"a port is a number from 1 to {_MAX_PORT}")
-    return str(int(text))
-
-
-def _technology(text: str) -> str:
-    name = text.strip().lower()
-    if not 1 <= len(name) <= _MAX_TECHNOLOGY:
-        raise ValueError(f"a technology has 1 to {_MAX_TECHNOLOGY} characters")
-    return name
-
-
-def _severity(text: str) -> str:
-    if text not in set(Severity):
-        raise ValueError(f"one of {', '.join(Severity)} is possible")
-    return text
-
-
-_READERS: Final[Mapping[RuleKind, Callable[[str], str]]] = {
-    RuleKind.DOMAIN: _domain,
-    RuleKind.CIDR: _cidr,
-    RuleKind.TARGET: _target,
-    RuleKind.GROUP: _group,
-    RuleKind.TAG: _tag,
-    RuleKind.PORT: _port,
-    RuleKind.TECHNOLOGY: _technology,
-    RuleKind.SEVERITY: _severity,
-}
+def _normalize(kind: RuleKind, text: str) -> str:
+    match kind:
+        case RuleKind.DOMAIN:
+            return normalize_name(text.removeprefix("*."))
+        case RuleKind.CIDR:
+            return str(ip_network(text))
+        case RuleKind.TARGET:
+            return str(UUID(text))
+        case RuleKind.TAG:
+            return next(check_tags([text]))
+        case RuleKind.SEVERITY:
+            return Severity(text).value
+        case RuleKind.GROUP if text:
+            return text
+        case RuleKind.PORT if re.fullmatch(r"[0-9]{1,5}", text) and 1 <= int(text) <= _MAX_PORT:
+            return str(int(text))
+        case RuleKind.TECHNOLOGY if 1 <= len(name := text.strip().lower()) <= _MAX_TECHNOLOGY:
+            return name
+    raise ValueError(text)

@@ -1,21 +1,46 @@
-"""Statistics by day: counters that the projection lane adds to, and the gauges of a daily snapshot."""
+"""Daily statistics: counters that the projection lane increments, and gauges from a daily snapshot."""
 
 from collections import Counter
 from collections.abc import Sequence
 from dataclasses import dataclass
-from datetime import date, datetime
+from datetime import date
 from typing import Final
 from uuid import UUID
 
+from sqlalchemy import Date, cast, func, select
+
 from runlane.bus import outbox
 from runlane.core import names
-from runlane.db.connection import Connection, Record
-from runlane.events import EVENT_CATALOG, Envelope, envelope
+from runlane.db import query
+from runlane.db.connection import Connection
+from runlane.db.tables import daily_statistics
+from runlane.events import EVENT_CATALOG, envelope
 from runlane.events.payloads.automation import StatisticSnapshotCreated
 from runlane.events.wire import format_time
 from runlane.statistics.model import METRICS, CounterKey, Granularity, StatisticKind
 
-# A workspace that is gone meanwhile has no statistics.
+
+@dataclass(frozen=True, slots=True)
+class SeriesQuery:
+    """A request for `days` days of metrics, up to and including `until` (None: today in UTC)."""
+
+    metrics: Sequence[str]
+    days: int
+    until: date | None
+    by: Granularity
+
+
+@dataclass(frozen=True, slots=True)
+class SeriesPoint:
+    """A metric's value for the period that starts on `since`."""
+
+    metric: str
+    kind: StatisticKind
+    since: date
+    value: int
+
+
+# The join drops the counts of workspaces that no longer exist.
 _INCREMENT: Final = """
 INSERT INTO daily_statistics AS s (workspace_id, metric, day, value)
 SELECT e.workspace_id, e.metric, e.day, e.value
@@ -34,11 +59,6 @@ JOIN daily_statistics s ON s.day BETWEEN asked.until - $4::int + 1 AND asked.unt
 WHERE s.workspace_id = $1 AND s.metric = ANY ($2::text[])
 GROUP BY s.metric, since
 ORDER BY s.metric, since
-"""
-
-_TODAY: Final = """
-SELECT metric, value FROM daily_statistics
-WHERE workspace_id = $1 AND metric = ANY ($2::text[]) AND day = (clock_timestamp() AT TIME ZONE 'UTC')::date
 """
 
 _SNAPSHOT: Final = """
@@ -73,79 +93,49 @@ SELECT workspace_id, day, clock_timestamp() AS taken_at FROM kept WHERE metric =
 """
 
 
-@dataclass(frozen=True, slots=True)
-class SeriesQuery:
-    """Which statistics: those of so many days up to one, which is included; None: up to today in UTC."""
-
-    metrics: Sequence[str]
-    days: int
-    until: date | None
-    by: Granularity
+async def increment_counters(conn: Connection, counts: Counter[CounterKey]) -> None:
+    """Add to the counters. Not idempotent: the lane's inbox deduplicates events in the same transaction."""
+    if rows := [(key.workspace_id, key.metric, key.day, value) for key, value in counts.items()]:
+        await conn.execute(_INCREMENT, *zip(*rows, strict=True))
 
 
-@dataclass(frozen=True, slots=True)
-class SeriesPoint:
-    """What a metric was in the period that begins on a day."""
-
-    metric: str
-    kind: StatisticKind
-    since: date
-    value: int
-
-
-async def increment_counters(conn: Connection, counted: Counter[CounterKey]) -> None:
-    """Adds to counters. Not to be repeated: the lane's inbox, in the same transaction, says what is new."""
-    cells = list(counted.items())
-    if cells:
-        await conn.execute(
-            _INCREMENT,
-            [cell.workspace_id for cell, _ in cells],
-            [cell.metric for cell, _ in cells],
-            [cell.day for cell, _ in cells],
-            [value for _, value in cells],
-        )
-
-
-async def read_series(conn: Connection, workspace_id: UUID, asked: SeriesQuery) -> list[SeriesPoint]:
-    """Points in the order of metric and time; a period in which nothing was counted has none.
-
-    Index: the primary key.
-    """
+async def read_series(conn: Connection, workspace_id: UUID, request: SeriesQuery) -> list[SeriesPoint]:
+    """Return points by metric and then time, omitting periods without data. Index: the primary key."""
     rows = await conn.fetch(
-        _READ_SERIES, workspace_id, asked.metrics, asked.until, asked.days, asked.by.value
+        _READ_SERIES, workspace_id, request.metrics, request.until, request.days, request.by.value
     )
-    return [_point(row) for row in rows]
+    points = []
+    for metric, since, total, newest in rows:
+        kind = METRICS[metric]
+        points.append(SeriesPoint(metric, kind, since, total if kind is StatisticKind.COUNTER else newest))
+    return points
 
 
 async def read_today(conn: Connection, workspace_id: UUID, metrics: Sequence[str]) -> dict[str, int]:
-    """Counters of the day that it is now in UTC, 0 where nothing was counted. Index: the primary key."""
-    rows = await conn.fetch(_TODAY, workspace_id, metrics)
+    """Return today's (UTC) value of each counter, or 0 if it has none. Index: the primary key."""
+    statement = select(daily_statistics.c.metric, daily_statistics.c.value).where(
+        daily_statistics.c.workspace_id == workspace_id,
+        query.any_of(daily_statistics.c.metric, metrics),
+        daily_statistics.c.day == cast(func.timezone("UTC", query.clock_timestamp()), Date),
+    )
+    rows = await query.fetch_records(conn, statement)
     return dict.fromkeys(metrics, 0) | {row["metric"]: row["value"] for row in rows}
 
 
 async def take_snapshots(conn: Connection, limit: int) -> int:
-    """Keeps today's gauges of up to `limit` workspaces that have none yet, and says so on the bus.
+    """Store today's gauges for up to `limit` workspaces that lack them, and return how many were stored.
 
-    A workspace that was made today had nothing when the day began. Returns how many; repeated, it does the
-    others. Index: the primary key.
+    Workspaces created today are skipped, because they had no inventory when the day began.
     """
-    rows = await conn.fetch(_SNAPSHOT, limit)
-    await outbox.insert(conn, [_created(row["workspace_id"], row["day"], row["taken_at"]) for row in rows])
-    return len(rows)
-
-
-def _point(row: Record) -> SeriesPoint:
-    kind = METRICS[row["metric"]]
-    return SeriesPoint(
-        row["metric"], kind, row["since"], row["total"] if kind is StatisticKind.COUNTER else row["newest"]
-    )
-
-
-def _created(workspace_id: UUID, day: date, taken_at: datetime) -> Envelope:
-    return envelope(
-        EVENT_CATALOG.statistic.snapshot.created,
-        StatisticSnapshotCreated(day=day.isoformat(), taken_at=format_time(taken_at)),
-        workspace_id=workspace_id,
-        subject=names.workspace_subject(workspace_id),
-        ordinal=day.isoformat(),
-    )
+    events = [
+        envelope(
+            EVENT_CATALOG.statistic.snapshot.created,
+            StatisticSnapshotCreated(day=day.isoformat(), taken_at=format_time(taken_at)),
+            workspace_id=workspace_id,
+            subject=names.workspace_subject(workspace_id),
+            ordinal=day.isoformat(),
+        )
+        for workspace_id, day, taken_at in await conn.fetch(_SNAPSHOT, limit)
+    ]
+    await outbox.insert(conn, events)
+    return len(events)

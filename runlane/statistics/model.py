@@ -1,8 +1,9 @@
-"""Statistics by day: which metrics there are, and what each event adds to them. Pure.
+"""The catalog of daily metrics and the events that affect them. This module does no I/O.
 
-A counter is a sum over events, so neither their order nor their portions change it. A gauge is what was there
-when the snapshot of a day was taken. Days are those of UTC, and of the event, not of its arrival.
-Source: Event bridge, Lanes; Job registry, the events of a run.
+A counter is a sum over events, so their order and batching do not matter. A gauge is a daily snapshot. An
+event counts on the UTC day when it occurred, not when it arrived.
+
+Source: event bridge specification, "Lanes"; job registry specification, run events.
 """
 
 from collections import Counter
@@ -18,7 +19,7 @@ from runlane.events import BusEvent, Envelope
 from runlane.tools.records import Severity
 
 MAX_DAYS: Final = 400
-"""Days of one answer."""
+"""The longest period that one query may cover."""
 
 EVENT_COUNTERS: Final[Mapping[str, str]] = MappingProxyType(
     {
@@ -49,10 +50,7 @@ EVENT_COUNTERS: Final[Mapping[str, str]] = MappingProxyType(
         "vulnerability.resolved": "findings.resolved",
     }
 )
-"""The counter that each event adds one to; that of a finding has its severity behind it."""
-
-SUMMED: Final = ("assets", "ports", "services")
-"""What a summary counts, but for open findings by severity."""
+"""The counter that each event type increments. Finding counters get the severity as a suffix."""
 
 _TARGET_EVENTS: Final = frozenset(
     {"target.created", "asset.discovered", "asset.updated", "asset.disappeared", "asset.deleted"}
@@ -63,71 +61,61 @@ _ASSET_EVENTS: Final = frozenset(
     | {"vulnerability.status.updated"}
 )
 _RUN_EVENTS: Final = frozenset(
-    f"workflow.run.{what}" for what in ("started", "completed", "failed", "cancelled")
+    f"workflow.run.{state}" for state in ("started", "completed", "failed", "cancelled")
 )
 
 PROJECTED_EVENTS: Final = frozenset(EVENT_COUNTERS) | _TARGET_EVENTS | _ASSET_EVENTS | _RUN_EVENTS
-"""Types of events that change a statistic or a summary."""
+"""The event types that change a statistic or a summary."""
 
 
 class StatisticKind(StrEnum):
-    """How the days of a metric make a week or a month: counts are added, of gauges the last one stays."""
+    """The aggregation over a week or month: counters are summed, and gauges use the latest value."""
 
     COUNTER = "counter"
     GAUGE = "gauge"
 
 
 class Granularity(StrEnum):
-    """How much time a point of a statistic stands for."""
+    """The length of the period that one data point covers."""
 
     DAY = "day"
     WEEK = "week"
     MONTH = "month"
 
 
-def _metrics() -> dict[str, StatisticKind]:
-    counters = [each for each in EVENT_COUNTERS.values() if not each.startswith("findings.")]
-    counters += [
-        f"{each}.{severity}"
-        for each in EVENT_COUNTERS.values()
-        if each.startswith("findings.")
-        for severity in Severity
-    ]
-    gauges = [f"live.{each}" for each in SUMMED] + [f"live.findings.{severity}" for severity in Severity]
-    return dict.fromkeys(counters, StatisticKind.COUNTER) | dict.fromkeys(
-        ["live.targets", *gauges], StatisticKind.GAUGE
-    )
+def _expand_severities(metrics: Iterable[str]) -> Iterable[str]:
+    for metric in metrics:
+        yield from [f"{metric}.{severity}" for severity in Severity] if "findings" in metric else [metric]
 
 
-METRICS: Final[Mapping[str, StatisticKind]] = MappingProxyType(_metrics())
-"""Every metric there is."""
+_GAUGES: Final = ("live.targets", "live.assets", "live.ports", "live.services", "live.findings")
+
+METRICS: Final[Mapping[str, StatisticKind]] = MappingProxyType(
+    dict.fromkeys(_expand_severities(EVENT_COUNTERS.values()), StatisticKind.COUNTER)
+    | dict.fromkeys(_expand_severities(_GAUGES), StatisticKind.GAUGE)
+)
 
 
 def select_metrics(patterns: Iterable[str]) -> list[str]:
-    """Metrics that are called so, or begin with a word and a dot (`findings`); all of them for no words.
-
-    Raises:
-        Invalid: `statistic.unknown`.
-    """
+    """Expand metric names and dotted prefixes (all metrics if empty), or raise `statistic.unknown`."""
     chosen: set[str] = set()
     for pattern in patterns:
         found = {metric for metric in METRICS if metric == pattern or metric.startswith(f"{pattern}.")}
         if not found:
-            raise Invalid(f"no metric is called {pattern[:64]}, or begins so", code="statistic.unknown")
+            detail = f"Unknown metric {pattern[:64]!r}. Use a name or prefix such as 'jobs.failed' or 'jobs'."
+            raise Invalid(detail, code="statistic.unknown")
         chosen |= found
     return sorted(chosen or METRICS)
 
 
 class CounterKey(NamedTuple):
-    """A counter of a workspace on a day."""
-
     workspace_id: UUID
     day: date
     metric: str
 
 
 class AffectedResources(NamedTuple):
-    """Whose summaries may have changed: pairs of a workspace and a target, an asset, a run."""
+    """The resources whose summaries may have changed, as (workspace id, resource id) pairs."""
 
     targets: set[tuple[UUID, UUID]]
     assets: set[tuple[UUID, UUID]]
@@ -135,11 +123,7 @@ class AffectedResources(NamedTuple):
 
 
 def count_events(events: Iterable[BusEvent]) -> Counter[CounterKey]:
-    """What events add to the counters.
-
-    Raises:
-        Invalid: the severity of a finding is none.
-    """
+    """Return the counter increments. Raises `event.malformed` for a finding without a valid severity."""
     counts: Counter[CounterKey] = Counter()
     for event in events:
         envelope = event.envelope
@@ -151,11 +135,7 @@ def count_events(events: Iterable[BusEvent]) -> Counter[CounterKey]:
 
 
 def find_affected(events: Iterable[BusEvent]) -> AffectedResources:
-    """Whose summaries events may have changed.
-
-    Raises:
-        Invalid: an event lacks the id of what it is about.
-    """
+    """Collect the resources that events affect. Raises `event.malformed` if an event lacks the id."""
     affected = AffectedResources(set(), set(), set())
     for envelope in (event.envelope for event in events):
         if envelope.type in _TARGET_EVENTS:
@@ -174,11 +154,11 @@ def _counter_name(envelope: Envelope) -> str:
     try:
         return f"{metric}.{Severity(str(envelope.data.get('severity')))}"
     except ValueError as error:
-        raise Invalid("a finding without a severity", code="event.malformed") from error
+        raise Invalid(f"Event '{envelope.type}' has no valid severity.", code="event.malformed") from error
 
 
 def _read_id(envelope: Envelope, name: str) -> UUID:
     try:
         return UUID(str(envelope.data.get(name)))
     except ValueError as error:
-        raise Invalid(f"{envelope.type} without {name}", code="event.malformed") from error
+        raise Invalid(f"Event '{envelope.type}' has no valid {name}.", code="event.malformed") from error

@@ -1,31 +1,81 @@
 # ruff: noqa: S608  # SQL interpolates only constants; values are bound parameters.
-"""Summaries: what is known of each target and of a workspace, counted ahead so that nobody counts to read.
+"""Precomputed inventory counts per target, and their totals per workspace.
 
-Events mark summaries as stale; they are counted from the inventory soon after, each once however many events
-there were. So a summary is right whatever the order of events, and however often they come.
-
-Runs that the summaries of their targets are still to be told of, a portion of targets at a time.
-
-A run may have 100,000 targets. The projection lane only asks; who keeps the summaries tells them, so that the
-lane's turn is as short for a large run as for a small one.
+Events only mark a summary as stale; a background task recounts it from the inventory. The result therefore
+does not depend on the order or repetition of events. A run can have 100,000 targets, so the lane only queues
+the run, and the task applies it to the summaries in chunks.
 """
 
 from collections.abc import Collection
+from dataclasses import dataclass
+from datetime import datetime
 from typing import Final
 from uuid import UUID
 
-from runlane.core.errors import NotFound
-from runlane.db.connection import Connection, Record
+from runlane.db import query
+from runlane.db.connection import Connection
+from runlane.db.crud import require_found
 from runlane.registry.inventory.triage import IS_OPEN
 from runlane.statistics.model import AffectedResources
 
 RUNS_PER_CHUNK: Final = 50
-"""Runs of one portion."""
-
 TARGETS_PER_RUN: Final = 200
-"""Targets of each of them: a large run comes again, behind those that wait."""
+"""Targets of one run per chunk. A larger run then moves to the end of the queue."""
 
-# A run that changed meanwhile is told of from its beginning.
+
+@dataclass(frozen=True, slots=True)
+class SummaryRow:
+    """Counts of live inventory, and of open findings by severity."""
+
+    assets: int
+    ports: int
+    services: int
+    info: int
+    low: int
+    medium: int
+    high: int
+    critical: int
+    scanned_at: datetime | None
+    stale_since: datetime | None
+
+
+@dataclass(frozen=True, slots=True)
+class TargetSummaryRow(SummaryRow):
+    """A target's summary. The `run_` fields describe its latest run, if any."""
+
+    target_id: UUID
+    value: str
+    refreshed_at: datetime | None
+    run_id: UUID | None
+    run_name: str | None
+    run_status: str | None
+    run_created_at: datetime | None
+    run_closed_at: datetime | None
+
+
+@dataclass(frozen=True, slots=True)
+class WorkspaceSummaryRow(SummaryRow):
+    targets: int
+    runs_open: int
+
+
+_MARK_STALE: Final = """
+INSERT INTO target_summaries AS s (workspace_id, target_id)
+SELECT workspace_id, target_id FROM (
+  SELECT t.workspace_id, t.id AS target_id
+  FROM unnest($1::uuid[], $2::uuid[]) AS e (workspace_id, id)
+  JOIN targets t ON t.workspace_id = e.workspace_id AND t.id = e.id
+  UNION
+  SELECT a.workspace_id, a.target_id
+  FROM unnest($3::uuid[], $4::uuid[]) AS e (workspace_id, id)
+  JOIN assets a ON a.workspace_id = e.workspace_id AND a.id = e.id
+) AS touched
+ORDER BY workspace_id, target_id
+ON CONFLICT (workspace_id, target_id) DO UPDATE SET
+  stale_since = coalesce(s.stale_since, excluded.stale_since), invalidations = s.invalidations + 1
+"""
+
+# A run that is already queued restarts from its first target.
 _QUEUE_RUNS: Final = """
 INSERT INTO pending_summary_runs AS s (workspace_id, run_id)
 SELECT h.workspace_id, h.id FROM unnest($1::uuid[], $2::uuid[]) AS e (workspace_id, id)
@@ -34,7 +84,21 @@ ORDER BY h.workspace_id, h.id
 ON CONFLICT (workspace_id, run_id) DO UPDATE SET after_id = excluded.after_id
 """
 
-# What the lane is asking for just now is passed over: neither waits for the other.
+
+async def mark_stale(conn: Connection, affected: AffectedResources) -> None:
+    """Mark the summaries of the affected targets and assets as stale, and queue the runs. Idempotent."""
+    if affected.targets or affected.assets:
+        await conn.execute(_MARK_STALE, *_unzip(affected.targets), *_unzip(affected.assets))
+    if affected.runs:
+        await queue_runs(conn, affected.runs)
+
+
+async def queue_runs(conn: Connection, runs: Collection[tuple[UUID, UUID]]) -> None:
+    """Queue (workspace id, run id) pairs for `apply_queued_runs`. Idempotent."""
+    await conn.execute(_QUEUE_RUNS, *_unzip(runs))
+
+
+# Skips the runs that the lane is queueing right now instead of waiting for it.
 _CLAIM_RUNS: Final = """
 WITH taken AS MATERIALIZED (
   SELECT workspace_id, run_id, after_id FROM pending_summary_runs
@@ -50,8 +114,8 @@ FROM taken q CROSS JOIN LATERAL (
 ) AS r
 """
 
-# What is greatest stays, so the order in which runs come does not matter. The end of a run marks its targets:
-# some of what it changed, the severity of a finding for instance, has no event of its own.
+# The latest values win, so run order does not matter. A closed run marks its targets as stale, because
+# some of its changes, such as a finding's new severity, have no event.
 _RECORD_RUNS: Final = """
 INSERT INTO target_summaries AS s (workspace_id, target_id, last_run_id, last_run_at, scanned_at,
   invalidations)
@@ -83,77 +147,34 @@ WHERE s.workspace_id = e.workspace_id AND s.run_id = e.run_id
 """
 
 
-async def queue_runs(conn: Connection, runs: Collection[tuple[UUID, UUID]]) -> None:
-    """Has the summaries of the targets of runs told, each pair a workspace and a run. Harmless to repeat."""
-    await conn.execute(_QUEUE_RUNS, *_columns(runs))
-
-
 async def apply_queued_runs(conn: Connection) -> int:
-    """Tells summaries of the newest run and the last scan of their targets; returns how many, 0 at the end.
+    """Record the latest run and scan time for one chunk of targets, and return the chunk's size.
 
-    A portion of at most `RUNS_PER_CHUNK` times `TARGETS_PER_RUN`, those first that wait for longest. Repeated after a rollback
-    it does the same. Indexes: pending_summary_runs_due and primary keys.
+    The longest-waiting runs go first. Safe to retry after a rollback. Index: `pending_summary_runs_due`.
     """
-    taken = await conn.fetch(_CLAIM_RUNS, RUNS_PER_CHUNK, TARGETS_PER_RUN)
-    pairs = [
-        (row["workspace_id"], row["run_id"], target_id) for row in taken for target_id in row["target_ids"]
-    ]
-    if pairs:
-        await conn.execute(_RECORD_RUNS, *zip(*pairs, strict=True))
-    ended = [row for row in taken if len(row["target_ids"]) < TARGETS_PER_RUN]
-    if ended:
-        await conn.execute(_DEQUEUE_RUNS, *_columns([(row["workspace_id"], row["run_id"]) for row in ended]))
-    going_on = [
-        (row["workspace_id"], row["run_id"], row["target_ids"][-1])
-        for row in taken
-        if len(row["target_ids"]) == TARGETS_PER_RUN
-    ]
-    if going_on:
-        await conn.execute(_ADVANCE_RUNS, *zip(*going_on, strict=True))
-    return len(pairs)
+    targets, finished, unfinished = [], [], []
+    for workspace_id, run_id, target_ids in await conn.fetch(_CLAIM_RUNS, RUNS_PER_CHUNK, TARGETS_PER_RUN):
+        targets += [(workspace_id, run_id, target_id) for target_id in target_ids]
+        if len(target_ids) < TARGETS_PER_RUN:
+            finished.append((workspace_id, run_id))
+        else:
+            unfinished.append((workspace_id, run_id, target_ids[-1]))
+    if targets:
+        await conn.execute(_RECORD_RUNS, *zip(*targets, strict=True))
+    if finished:
+        await conn.execute(_DEQUEUE_RUNS, *_unzip(finished))
+    if unfinished:
+        await conn.execute(_ADVANCE_RUNS, *zip(*unfinished, strict=True))
+    return len(targets)
 
-
-def _columns(pairs: Collection[tuple[UUID, UUID]]) -> tuple[list[UUID], list[UUID]]:
-    return [workspace_id for workspace_id, _ in pairs], [each for _, each in pairs]
-
-
-_MARK_STALE: Final = """
-INSERT INTO target_summaries AS s (workspace_id, target_id)
-SELECT workspace_id, target_id FROM (
-  SELECT t.workspace_id, t.id AS target_id
-  FROM unnest($1::uuid[], $2::uuid[]) AS e (workspace_id, id)
-  JOIN targets t ON t.workspace_id = e.workspace_id AND t.id = e.id
-  UNION
-  SELECT a.workspace_id, a.target_id
-  FROM unnest($3::uuid[], $4::uuid[]) AS e (workspace_id, id)
-  JOIN assets a ON a.workspace_id = e.workspace_id AND a.id = e.id
-) AS touched
-ORDER BY workspace_id, target_id
-ON CONFLICT (workspace_id, target_id) DO UPDATE SET
-  stale_since = coalesce(s.stale_since, excluded.stale_since), invalidations = s.invalidations + 1
-"""
-
-_REBUILD: Final = """
-INSERT INTO target_summaries AS s (workspace_id, target_id, last_run_id, last_run_at, scanned_at)
-SELECT DISTINCT ON (t.workspace_id, t.id) t.workspace_id, t.id, h.id, h.created_at,
-       max(h.closed_at) FILTER (WHERE h.status = 'completed') OVER (PARTITION BY t.workspace_id, t.id)
-FROM targets t
-LEFT JOIN run_targets r ON r.workspace_id = t.workspace_id AND r.target_id = t.id
-LEFT JOIN job_histories h ON h.workspace_id = r.workspace_id AND h.id = r.run_id
-WHERE t.deleted_at IS NULL
-ORDER BY t.workspace_id, t.id, h.created_at DESC NULLS LAST, h.id DESC
-ON CONFLICT (workspace_id, target_id) DO UPDATE SET
-  last_run_id = excluded.last_run_id, last_run_at = excluded.last_run_at, scanned_at = excluded.scanned_at,
-  stale_since = coalesce(s.stale_since, excluded.stale_since), invalidations = s.invalidations + 1
-"""
 
 _STALE: Final = """
 SELECT workspace_id, target_id, invalidations FROM target_summaries
 WHERE stale_since IS NOT NULL ORDER BY stale_since LIMIT $1
 """
 
-# First all is counted, then the rows are locked: the lane never waits for a count. Rows that it holds are
-# passed over; they stay stale. What was marked meanwhile goes to the end of the queue.
+# Rows are locked only after counting, so the lane never waits for a count. Rows that the lane holds are
+# skipped and stay stale. A row invalidated during the count moves to the end of the queue.
 _RECOUNT: Final = f"""
 WITH counted AS MATERIALIZED (
   SELECT g.workspace_id, g.target_id, g.invalidations, live.*, open.*
@@ -193,6 +214,36 @@ JOIN held ON held.workspace_id = c.workspace_id AND held.target_id = c.target_id
 WHERE s.workspace_id = c.workspace_id AND s.target_id = c.target_id
 """
 
+
+async def refresh_stale(conn: Connection, limit: int) -> int:
+    """Recount up to `limit` stale summaries, oldest first, and return how many were updated.
+
+    Callers must be serialized, or an old count could overwrite a newer one. Index: `target_summaries_stale`.
+    """
+    stale = await conn.fetch(_STALE, limit)
+    return await query.execute(conn, _RECOUNT, *zip(*stale, strict=True)) if stale else 0
+
+
+_REBUILD: Final = """
+INSERT INTO target_summaries AS s (workspace_id, target_id, last_run_id, last_run_at, scanned_at)
+SELECT DISTINCT ON (t.workspace_id, t.id) t.workspace_id, t.id, h.id, h.created_at,
+       max(h.closed_at) FILTER (WHERE h.status = 'completed') OVER (PARTITION BY t.workspace_id, t.id)
+FROM targets t
+LEFT JOIN run_targets r ON r.workspace_id = t.workspace_id AND r.target_id = t.id
+LEFT JOIN job_histories h ON h.workspace_id = r.workspace_id AND h.id = r.run_id
+WHERE t.deleted_at IS NULL
+ORDER BY t.workspace_id, t.id, h.created_at DESC NULLS LAST, h.id DESC
+ON CONFLICT (workspace_id, target_id) DO UPDATE SET
+  last_run_id = excluded.last_run_id, last_run_at = excluded.last_run_at, scanned_at = excluded.scanned_at,
+  stale_since = coalesce(s.stale_since, excluded.stale_since), invalidations = s.invalidations + 1
+"""
+
+
+async def rebuild_all(conn: Connection) -> int:
+    """Schedule every summary for a recount and return their number. This reads all targets and runs."""
+    return await query.execute(conn, _REBUILD)
+
+
 _COLUMNS: Final = """
   coalesce(s.assets, 0) AS assets, coalesce(s.ports, 0) AS ports, coalesce(s.services, 0) AS services,
   coalesce(s.findings_info, 0) AS info, coalesce(s.findings_low, 0) AS low,
@@ -227,57 +278,16 @@ WHERE t.workspace_id = $1 AND t.deleted_at IS NULL
 """
 
 
-async def mark_stale(conn: Connection, affected: AffectedResources) -> None:
-    """Marks the summaries of targets as stale, and has those of the targets of runs told. Repeatable.
-
-    A run may have any number of targets; what it has is not looked at here.
-    """
-    if affected.targets or affected.assets:
-        await conn.execute(_MARK_STALE, *_columns(affected.targets), *_columns(affected.assets))
-    if affected.runs:
-        await queue_runs(conn, affected.runs)
+async def get_target_summary(conn: Connection, workspace_id: UUID, target_id: UUID) -> TargetSummaryRow:
+    """Return a target's summary, or raise `target.not_found`."""
+    summary = await query.fetch_optional(conn, _TARGET_SUMMARY, TargetSummaryRow, workspace_id, target_id)
+    return require_found(summary, "target", target_id, "List targets with `runlane target list`.")
 
 
-async def rebuild_all(conn: Connection) -> int:
-    """Has the summary of every target made anew from the truth; returns of how many. Harmless to repeat.
-
-    It reads all targets and runs: for a person who has a reason to doubt them.
-    """
-    status = await conn.execute(_REBUILD)
-    return int(status.rpartition(" ")[2])
+async def get_workspace_summary(conn: Connection, workspace_id: UUID) -> WorkspaceSummaryRow:
+    """Add up the summaries of a workspace's targets. Index: `job_histories_open_by_workspace`."""
+    return await query.fetch_one(conn, _WORKSPACE_SUMMARY, WorkspaceSummaryRow, workspace_id)
 
 
-async def refresh_stale(conn: Connection, limit: int) -> int:
-    """Counts up to `limit` stale summaries anew, those first that are stale for longest; returns how many.
-
-    One at a time may do it: an older count must not come after a newer one. What became stale again
-    meanwhile stays so. Index: target_summaries_stale.
-    """
-    stale = await conn.fetch(_STALE, limit)
-    if not stale:
-        return 0
-    status = await conn.execute(
-        _RECOUNT,
-        [row["workspace_id"] for row in stale],
-        [row["target_id"] for row in stale],
-        [row["invalidations"] for row in stale],
-    )
-    return int(status.rpartition(" ")[2])
-
-
-async def get_target_summary(conn: Connection, workspace_id: UUID, target_id: UUID) -> Record:
-    """The summary of one target. Index: the primary keys.
-
-    Raises:
-        NotFound: `target.not_found`.
-    """
-    row = await conn.fetchrow(_TARGET_SUMMARY, workspace_id, target_id)
-    if row is None:
-        raise NotFound("no such target", code="target.not_found")
-    return row
-
-
-async def get_workspace_summary(conn: Connection, workspace_id: UUID) -> Record:
-    """The sum of the summaries of a workspace. Indexes: the primary keys, job_histories_open_by_workspace."""
-    (row,) = await conn.fetch(_WORKSPACE_SUMMARY, workspace_id)
-    return row
+def _unzip(pairs: Collection[tuple[UUID, UUID]]) -> tuple[list[UUID], list[UUID]]:
+    return [first for first, _ in pairs], [second for _, second in pairs]

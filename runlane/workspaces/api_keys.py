@@ -1,7 +1,7 @@
-"""API keys: `rl_<prefix>_<secret>`, found by prefix, checked by HMAC, never stored.
+"""API keys of the form `rl_<prefix>_<secret>`. Only the prefix and an HMAC of the key are stored.
 
-A key is 256 bits of randomness, so a fast keyed hash is enough: there is nothing to guess. The pepper lives
-outside the database, so that a stolen dump cannot be used to make keys.
+A key has 256 random bits, so a fast keyed hash is enough. The pepper is kept outside the database, so a
+stolen dump cannot be used to forge keys.
 """
 
 import hashlib
@@ -9,22 +9,24 @@ import hmac
 import re
 import secrets
 from collections.abc import Collection
-from dataclasses import dataclass
-from datetime import datetime
+from dataclasses import asdict, dataclass, replace
+from datetime import datetime, timedelta
 from enum import StrEnum
 from typing import Final
-from uuid import UUID
+from uuid import UUID, uuid4
 
-from sqlalchemy import select
+from sqlalchemy import and_, bindparam, func, or_, select, update
+from sqlalchemy.dialects.postgresql import insert
 
 from runlane.bus import outbox
 from runlane.core import names
-from runlane.core.errors import Conflict, Forbidden, Invalid, NotFound, Unauthenticated
+from runlane.core.errors import Conflict, Forbidden, Invalid, Unauthenticated
 from runlane.db import query
 from runlane.db.connection import Connection
 from runlane.db.crud import require_found
-from runlane.db.tables import internal_networks
-from runlane.events import EVENT_CATALOG, envelope
+from runlane.db.tables import api_keys, internal_networks, workspaces
+from runlane.events import EVENT_CATALOG, Leaf, envelope
+from runlane.events.leaf import PayloadT
 from runlane.events.payloads.administration import ApiKeyCreated, ApiKeyRevoked, ApiKeyRotated
 
 _PREFIX_LENGTH: Final = 12
@@ -34,7 +36,7 @@ MIN_PEPPER_LENGTH: Final = 32
 
 
 class Scope(StrEnum):
-    """What a key may do in its workspace; PLATFORM_ADMIN is for the whole installation."""
+    """A permission within a workspace. `PLATFORM_ADMIN` applies to the whole installation."""
 
     TARGETS_READ = "targets:read"
     TARGETS_WRITE = "targets:write"
@@ -60,57 +62,35 @@ class Scope(StrEnum):
 
 
 ALL_SCOPES: Final = "*"
-"""Stands for every scope of a workspace. It carries neither `worker:join` nor `platform:admin`."""
+"""A wildcard for every scope except `worker:join` and `platform:admin`."""
 
 RECIPIENT_SCOPES: Final = (ALL_SCOPES, Scope.NOTIFICATIONS_READ)
-"""Whoever has one of these scopes is told of events."""
+"""Keys with any of these scopes receive notifications."""
 
 MAX_RECIPIENTS: Final = 5_000
-"""Names of valid keys of a workspace that are told of events: each of them has a row of each event."""
+"""The limit on distinct key names that receive a workspace's notifications. Each gets a row per event."""
 
 _EXPLICIT_SCOPES: Final = frozenset({Scope.WORKER_JOIN, Scope.PLATFORM_ADMIN})
 
 
-_EXPIRE = """
-UPDATE api_keys
-SET expires_at = least(expires_at, clock_timestamp() + make_interval(secs => $2))
-WHERE id = $1 AND revoked_at IS NULL AND (expires_at IS NULL OR expires_at > clock_timestamp())
-RETURNING workspace_id, network_id, name, scopes, expires_at, old.expires_at - created_at AS life,
-  clock_timestamp() AS now
-"""
+IS_ACTIVE_KEY: Final = and_(
+    api_keys.c.revoked_at.is_(None),
+    or_(api_keys.c.expires_at.is_(None), api_keys.c.expires_at > query.clock_timestamp()),
+)
 
-_COUNT_READERS = """
-SELECT count(*) FROM (
-  SELECT DISTINCT name FROM api_keys
-  WHERE workspace_id = $1 AND scopes && $2::text[] AND revoked_at IS NULL
-    AND (expires_at IS NULL OR expires_at > clock_timestamp())
-  LIMIT $3) readers
-"""
-
-_IS_VALID = """
-SELECT EXISTS (
-  SELECT FROM api_keys k LEFT JOIN workspaces w ON w.id = k.workspace_id
-  WHERE k.id = $1 AND k.revoked_at IS NULL AND w.deleted_at IS NULL
-    AND (k.expires_at IS NULL OR k.expires_at > clock_timestamp()))
-"""
-
-_LIST = """
-SELECT k.id, coalesce(w.name, '(platform)') AS workspace, k.name, k.scopes, k.created_at, k.expires_at,
-  k.last_used_at, n.name AS network
-FROM api_keys k
-LEFT JOIN workspaces w ON w.id = k.workspace_id
-LEFT JOIN internal_networks n ON n.id = k.network_id
-WHERE k.revoked_at IS NULL AND w.deleted_at IS NULL
-  AND (k.expires_at IS NULL OR k.expires_at > clock_timestamp())
-ORDER BY k.created_at, k.id
-"""
+_ACTIVE_KEYS: Final = (
+    select(api_keys.c.id)
+    .outerjoin(workspaces, workspaces.c.id == api_keys.c.workspace_id)
+    .where(IS_ACTIVE_KEY, workspaces.c.deleted_at.is_(None))
+)
+_ACTIVE_KEY_BY_ID: Final = _ACTIVE_KEYS.where(api_keys.c.id == bindparam("key_id"))
 
 
 @dataclass(frozen=True, slots=True)
 class NewKey:
-    """A key to make. `workspace_id` None makes a platform key.
+    """A key to create. A platform key has no `workspace_id`.
 
-    `network_id`: workers that are enrolled with it are bound to this network; it is good for nothing else.
+    A key with a `network_id` can only enroll workers, which are then bound to that network.
     """
 
     name: str
@@ -122,130 +102,95 @@ class NewKey:
 
 @dataclass(frozen=True, slots=True)
 class CreatedKey:
-    """A key that was made; `plaintext` exists here and nowhere else."""
+    """A new key. Its `plaintext` is never stored and cannot be retrieved later."""
 
     key_id: UUID
     plaintext: str
 
 
 @dataclass(frozen=True, slots=True)
+class ApiKeyRow:
+    """A key's metadata, with the names of its workspace and network."""
+
+    id: UUID
+    workspace: str
+    name: str
+    scopes: list[str]
+    created_at: datetime
+    expires_at: datetime | None
+    last_used_at: datetime | None
+    network: str | None
+
+
+@dataclass(frozen=True, slots=True)
 class Principal:
-    """Who sends a request: the owner of a valid key."""
+    """The authenticated key behind a request."""
 
     key_id: UUID
     workspace_id: UUID | None
     name: str
     scopes: frozenset[str]
     network_id: UUID | None = None
-    """Workers that it enrols are bound to this network."""
+    """The network that workers enrolled with this key are bound to."""
 
     def has(self, scope: Scope) -> bool:
-        """Whether the key carries the scope."""
         return scope in self.scopes or (ALL_SCOPES in self.scopes and scope not in _EXPLICIT_SCOPES)
 
     def require(self, scope: Scope) -> None:
-        """Passes if the key carries the scope.
-
-        Raises:
-            Forbidden: `key.scope`.
-        """
+        """Raise `key.scope` unless the key has the scope."""
         if not self.has(scope):
-            raise Forbidden(f"the key does not carry the scope {scope}", code="key.scope")
+            raise Forbidden(f"This request needs an API key with the scope '{scope}'.", code="key.scope")
 
 
 def hash_secret(secret: str, pepper: bytes) -> bytes:
-    """HMAC-SHA256 of a key or token with the installation's pepper: what is stored of it (32 bytes)."""
+    """Return the 32-byte HMAC-SHA256 that is stored in place of a key or token."""
     return hmac.digest(pepper, secret.encode(errors="replace"), hashlib.sha256)
 
 
 def check_pepper(pepper: str) -> bytes:
-    """Returns the pepper as bytes.
-
-    Raises:
-        Invalid: it is shorter than 32 characters; every key of the installation would be weaker for it.
-    """
+    """Return the pepper as bytes, or raise `settings.key_pepper` if it is too short to be safe."""
     if len(pepper) < MIN_PEPPER_LENGTH:
-        raise Invalid(
-            f"RUNLANE_KEY_PEPPER needs at least {MIN_PEPPER_LENGTH} characters", code="settings.key_pepper"
-        )
+        detail = f"RUNLANE_KEY_PEPPER must have at least {MIN_PEPPER_LENGTH} characters."
+        raise Invalid(detail, code="settings.key_pepper")
     return pepper.encode()
 
 
 async def create_key(conn: Connection, key: NewKey, pepper: bytes) -> CreatedKey:
-    """Makes a key, stores its digest and says so on the bus; call it inside a transaction.
-
-    A repeated call makes another key. A platform key is not on the bus: events belong to a workspace.
+    """Create a key in the caller's transaction. Not idempotent.
 
     Raises:
-        Invalid: an unknown scope (`key.unknown_scope`); one for a network that does more than enrol workers
-            of a workspace (`key.network`).
+        Invalid: `key.unknown_scope`; `key.network` if a network key could do more than enroll workers.
         NotFound: `network.not_found`.
-        Conflict: more names than may be told of events (`key.too_many_readers`).
+        Conflict: `key.too_many_recipients`.
     """
-    unknown = sorted(set(key.scopes) - set(Scope) - {ALL_SCOPES})
-    if unknown:
-        raise Invalid(
-            f"unknown scope {unknown[0]!r}", code="key.unknown_scope", fields={"scopes": unknown[0]}
-        )
-    if key.network_id is not None and (key.workspace_id is None or set(key.scopes) != {Scope.WORKER_JOIN}):
-        detail = f"a key for a network belongs to its workspace and carries {Scope.WORKER_JOIN} alone"
-        raise Invalid(detail, code="key.network", fields={"network": detail})
+    scopes = sorted(set(key.scopes))
+    if unknown := [scope for scope in scopes if scope not in {*Scope, ALL_SCOPES}]:
+        detail = f"Unknown scope {unknown[0]!r}. Use '*' or any of: {', '.join(Scope)}."
+        raise Invalid(detail, code="key.unknown_scope", fields={"scopes": unknown[0]})
     if key.network_id is not None:
-        await _lock_network(conn, key.workspace_id, key.network_id)
+        if key.workspace_id is None or scopes != [Scope.WORKER_JOIN]:
+            detail = f"A network key must belong to a workspace and have only the scope {Scope.WORKER_JOIN}."
+            raise Invalid(detail, code="key.network", fields={"network": detail})
+        # The lock keeps the network from being deleted before the key is committed.
+        network = select(internal_networks.c.id).filter_by(workspace_id=key.workspace_id, id=key.network_id)
+        found = await query.fetch_value(conn, network.with_for_update(read=True, key_share=True))
+        require_found(found, "network", key.network_id)
     prefix = "".join(secrets.choice(_ALPHABET) for _ in range(_PREFIX_LENGTH))
     plaintext = f"rl_{prefix}_{secrets.token_urlsafe(32)}"
-    key_id: UUID = await conn.fetchval(
-        """
-        INSERT INTO api_keys (workspace_id, name, prefix, digest, scopes, expires_at, network_id)
-        VALUES ($1, $2, $3, $4, $5, $6, $7) RETURNING id
-        """,
-        key.workspace_id,
-        key.name,
-        prefix,
-        hash_secret(plaintext, pepper),
-        sorted(set(key.scopes)),
-        key.expires_at,
-        key.network_id,
-    )
-    if key.workspace_id is not None:
-        await _check_readers(conn, key.workspace_id, key.scopes)
-        payload = ApiKeyCreated(key_id=key_id, name=key.name, scopes=tuple(sorted(set(key.scopes))))
-        created = envelope(
-            EVENT_CATALOG.api_key.created,
-            payload,
-            workspace_id=key.workspace_id,
-            subject=names.api_key_subject(key_id),
-        )
-        await outbox.insert(conn, [created])
+    values = asdict(key) | {"scopes": scopes, "prefix": prefix, "digest": hash_secret(plaintext, pepper)}
+    key_id = await query.fetch_value(conn, insert(api_keys).values(values).returning(api_keys.c.id))
+    if key.workspace_id is not None and not set(scopes).isdisjoint(RECIPIENT_SCOPES):
+        await _check_recipient_limit(conn, key.workspace_id)
+    payload = ApiKeyCreated(key_id=key_id, name=key.name, scopes=tuple(scopes))
+    await _emit(conn, EVENT_CATALOG.api_key.created, payload, key.workspace_id, key_id)
     return CreatedKey(key_id, plaintext)
 
 
-async def _lock_network(conn: Connection, workspace_id: UUID | None, network_id: UUID) -> None:
-    """Keep the network from being deleted before the new key is committed."""
-    statement = (
-        select(internal_networks.c.id)
-        .where(internal_networks.c.workspace_id == workspace_id, internal_networks.c.id == network_id)
-        .with_for_update(read=True, key_share=True)
-    )
-    require_found(await query.fetch_value(conn, statement), "network", network_id)
-
-
-async def _check_readers(conn: Connection, workspace_id: UUID, scopes: Collection[str]) -> None:
-    if set(scopes).isdisjoint(RECIPIENT_SCOPES):
-        return
-    if (
-        await conn.fetchval(_COUNT_READERS, workspace_id, RECIPIENT_SCOPES, MAX_RECIPIENTS + 1)
-        > MAX_RECIPIENTS
-    ):
-        detail = f"{MAX_RECIPIENTS} names of valid keys read notifications already"
-        raise Conflict(detail, code="key.too_many_readers")
-
-
 async def authenticate(conn: Connection, presented: str, pepper: bytes) -> Principal:
-    """Finds the owner of a key. Notes its use, at most once a minute.
+    """Authenticate a key, and update its `last_used_at` at most once a minute.
 
     Raises:
-        Unauthenticated: `key.invalid`, whatever the reason: unknown, wrong, expired, revoked, workspace gone.
+        Unauthenticated: `key.invalid`, without revealing the reason.
     """
     match = _KEY_FORMAT.match(presented)
     row = match and await conn.fetchrow(
@@ -258,71 +203,84 @@ async def authenticate(conn: Connection, presented: str, pepper: bytes) -> Princ
         """,
         match[1],
     )
-    # Compared even when nothing was found: the time of the answer must not tell which prefixes exist.
+    # Compare even if no row was found, so that timing does not reveal which prefixes exist.
     stored: bytes = row["digest"] if row else bytes(32)
     if not hmac.compare_digest(hash_secret(presented, pepper), stored) or not row:
-        raise Unauthenticated("the key is not valid", code="key.invalid")
+        raise Unauthenticated("The API key is invalid, expired or revoked.", code="key.invalid")
     if row["is_stale"]:
-        await conn.execute("UPDATE api_keys SET last_used_at = clock_timestamp() WHERE id = $1", row["id"])
+        record_use = update(api_keys).filter_by(id=row["id"]).values(last_used_at=query.clock_timestamp())
+        await query.execute(conn, record_use)
     return Principal(row["id"], row["workspace_id"], row["name"], frozenset(row["scopes"]), row["network_id"])
 
 
 async def is_key_active(conn: Connection, key_id: UUID) -> bool:
-    """Whether a key that was presented once is still good: not revoked, not expired, its workspace there."""
-    found: bool = await conn.fetchval(_IS_VALID, key_id)
-    return found
+    """Return whether a key is unrevoked and unexpired, and its workspace still exists."""
+    return await query.fetch_value(conn, _ACTIVE_KEY_BY_ID, key_id=key_id) is not None
 
 
 async def rotate_key(conn: Connection, key_id: UUID, overlap_s: float, pepper: bytes) -> CreatedKey:
-    """Makes a key that may do the same for as long, and lets the old one expire after `overlap_s`.
+    """Create a successor with the same scopes and lifetime, and expire the old key after `overlap_s` seconds.
 
-    A repeated call makes another key. Call it inside a transaction.
-
-    Raises:
-        NotFound: `key.not_found`, there is no such valid key.
+    Not idempotent. Runs in the caller's transaction and raises `key.not_found` unless the key is active.
     """
-    row = await conn.fetchrow(_EXPIRE, key_id, overlap_s)
-    if row is None:
-        raise NotFound("no such key that is valid", code="key.not_found")
-    expires_at = row["now"] + row["life"] if row["life"] is not None else None
-    new = NewKey(row["name"], row["workspace_id"], row["scopes"], expires_at, row["network_id"])
-    made = await create_key(conn, new, pepper)
-    if row["workspace_id"] is not None:
-        payload = ApiKeyRotated(
-            key_id=key_id, name=row["name"], replaced_by=made.key_id, expires_at=row["expires_at"].isoformat()
-        )
-        rotated = envelope(
-            EVENT_CATALOG.workspace.api_key.rotated,
-            payload,
-            workspace_id=row["workspace_id"],
-            subject=names.api_key_subject(key_id),
-            ordinal=str(made.key_id),
-        )
-        await outbox.insert(conn, [rotated])
-    return made
+    now = query.clock_timestamp()
+    lifetime = query.old(api_keys.c.expires_at) - api_keys.c.created_at
+    statement = (
+        update(api_keys)
+        .where(api_keys.c.id == key_id, IS_ACTIVE_KEY)
+        .values(expires_at=func.least(api_keys.c.expires_at, now + timedelta(seconds=overlap_s)))
+        .returning(*query.columns(api_keys, NewKey), lifetime.label("lifetime"), now.label("now"))
+    )
+    row = await conn.fetchrow(*query.to_sql(statement))
+    row = require_found(row, "key", key_id, "List active keys with `runlane key list`.")
+    expires_at = None if row["lifetime"] is None else row["now"] + row["lifetime"]
+    successor = await create_key(conn, replace(query.to_row(row, NewKey), expires_at=expires_at), pepper)
+    payload = ApiKeyRotated(
+        key_id=key_id,
+        name=row["name"],
+        replaced_by=successor.key_id,
+        expires_at=row["expires_at"].isoformat(),
+    )
+    await _emit(conn, EVENT_CATALOG.workspace.api_key.rotated, payload, row["workspace_id"], key_id)
+    return successor
 
 
-async def list_keys(conn: Connection) -> list[dict[str, object]]:
-    """The keys that are valid now, in the order in which they were made."""
-    rows = await conn.fetch(_LIST)
-    return [dict(row) for row in rows]
+async def list_keys(conn: Connection) -> list[ApiKeyRow]:
+    """List the active keys of all workspaces and the platform, oldest first."""
+    workspace = func.coalesce(workspaces.c.name, "(platform)")
+    columns = query.columns(api_keys, ApiKeyRow, workspace=workspace, network=internal_networks.c.name)
+    statement = (
+        _ACTIVE_KEYS.outerjoin(internal_networks, internal_networks.c.id == api_keys.c.network_id)
+        .with_only_columns(*columns)
+        .order_by(api_keys.c.created_at, api_keys.c.id)
+    )
+    return await query.fetch_all(conn, statement, ApiKeyRow)
 
 
 async def revoke_key(conn: Connection, key_id: UUID) -> bool:
-    """Makes a key invalid from now on; False if it was not valid before. Call it inside a transaction."""
-    row = await conn.fetchrow(
-        """
-        UPDATE api_keys SET revoked_at = clock_timestamp()
-        WHERE id = $1 AND revoked_at IS NULL RETURNING workspace_id, name
-        """,
-        key_id,
+    """Revoke a key in the caller's transaction. Return False if it is unknown or already revoked."""
+    revoke = update(api_keys).filter_by(id=key_id, revoked_at=None).values(revoked_at=query.clock_timestamp())
+    rows = await query.fetch_records(conn, revoke.returning(api_keys.c.workspace_id, api_keys.c.name))
+    for workspace_id, name in rows:
+        payload = ApiKeyRevoked(key_id=key_id, name=name)
+        await _emit(conn, EVENT_CATALOG.api_key.revoked, payload, workspace_id, key_id)
+    return bool(rows)
+
+
+async def _check_recipient_limit(conn: Connection, workspace_id: UUID) -> None:
+    recipients = select(api_keys.c.name).where(
+        api_keys.c.workspace_id == workspace_id, api_keys.c.scopes.overlap(RECIPIENT_SCOPES), IS_ACTIVE_KEY
     )
-    if row is not None and row["workspace_id"] is not None:
-        revoked = envelope(
-            EVENT_CATALOG.api_key.revoked,
-            ApiKeyRevoked(key_id=key_id, name=row["name"]),
-            workspace_id=row["workspace_id"],
-            subject=names.api_key_subject(key_id),
-        )
-        await outbox.insert(conn, [revoked])
-    return row is not None
+    if await query.count(conn, recipients.distinct().limit(MAX_RECIPIENTS + 1).subquery()) > MAX_RECIPIENTS:
+        detail = f"{MAX_RECIPIENTS} key names already receive notifications. Reuse a name or revoke a key."
+        raise Conflict(detail, code="key.too_many_recipients")
+
+
+async def _emit(
+    conn: Connection, leaf: Leaf[PayloadT], payload: PayloadT, workspace_id: UUID | None, key_id: UUID
+) -> None:
+    """Emit an event about a key. Platform keys have no events, because every event needs a workspace."""
+    if workspace_id is not None:
+        subject = names.api_key_subject(key_id)
+        event = envelope(leaf, payload, workspace_id=workspace_id, subject=subject, ordinal=str(uuid4()))
+        await outbox.insert(conn, [event])

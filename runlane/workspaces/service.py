@@ -1,161 +1,131 @@
-"""Workspaces: the tenants."""
+"""Workspace (tenant) creation, lookup and policy."""
 
 from collections.abc import Sequence
-from dataclasses import dataclass
+from dataclasses import asdict, dataclass
 from ipaddress import ip_network
-from uuid import UUID
+from typing import Final
+from uuid import UUID, uuid4
+
+from sqlalchemy import select, update
+from sqlalchemy.dialects.postgresql import insert
 
 from runlane.bus import outbox
 from runlane.core import names
-from runlane.core.errors import Conflict, Invalid, NotFound
+from runlane.core.errors import Conflict, Invalid
 from runlane.core.names import validate_resource_name
-from runlane.db import commands, locks
+from runlane.db import commands, locks, query
 from runlane.db.connection import Connection
+from runlane.db.crud import require_found
+from runlane.db.tables import job_histories, workspaces
 from runlane.events import EVENT_CATALOG, envelope
 from runlane.events.payloads.administration import WorkspaceCreated, WorkspaceUpdated
 
 
-async def create_workspace(conn: Connection, name: str, networks: Sequence[str] = ()) -> UUID:
-    """Makes a workspace whose targets may lie in these networks besides global addresses.
+@dataclass(frozen=True, slots=True)
+class WorkspacePolicy:
+    """A workspace's capacity settings. In an update, None keeps the current value."""
 
-    Names are labels for people, but two alike help nobody.
+    allow_shared: bool | None = None
+    """Whether shared scan workers may claim its jobs."""
+    shared_slot_share: float | None = None
+    """The fraction of shared worker slots that it may hold while other workspaces wait."""
+    max_open_runs: int | None = None
+
+
+_ALLOW_NETWORKS: Final = """
+UPDATE workspaces
+SET allowed_networks = (SELECT array_agg(DISTINCT n) FROM unnest(allowed_networks || $2::text[]::cidr[]) n)
+WHERE id = $1 AND NOT allowed_networks @> $2::text[]::cidr[]
+RETURNING name
+"""
+
+
+async def create_workspace(conn: Connection, name: str, networks: Sequence[str] = ()) -> UUID:
+    """Create a workspace that may scan public addresses and the CIDRs in `networks`.
 
     Raises:
         Invalid: `workspace.name`, `name.ambiguous`, `workspace.network`.
         Conflict: `workspace.duplicate`.
     """
     if not 1 <= len(name) <= 200 or not name.isprintable():
-        detail = "a name has 1 to 200 printable characters"
+        detail = f"Invalid workspace name {name[:64]!r}. Use 1 to 200 printable characters."
         raise Invalid(detail, code="workspace.name", fields={"name": detail})
     validate_resource_name(name)
-    cidrs = _parse(networks)
-    # One maker of a name at a time: there is no unique index that would say no to the second.
+    cidrs = [_parse_cidr(network) for network in networks]
+    # Names have no unique index, so the lock is what prevents duplicates.
     await locks.lock(conn, f"workspace/{name}")
-    if await _find(conn, name) is not None:
-        raise Conflict(f"there is a workspace {name} already", code="workspace.duplicate")
-    workspace_id: UUID = await conn.fetchval(
-        "INSERT INTO workspaces (name, allowed_networks) VALUES ($1, $2::text[]::cidr[]) RETURNING id",
-        name,
-        cidrs,
-    )
-    created = envelope(
-        EVENT_CATALOG.workspace.created,
-        WorkspaceCreated(workspace_id=workspace_id, name=name),
-        workspace_id=workspace_id,
-        subject=names.workspace_subject(workspace_id),
-    )
-    await outbox.insert(conn, [created])
+    if await query.exists(conn, workspaces, workspaces.c.name == name, workspaces.c.deleted_at.is_(None)):
+        raise Conflict(f"Workspace '{name}' already exists. Choose another name.", code="workspace.duplicate")
+    statement = insert(workspaces).values(name=name, allowed_networks=cidrs).returning(workspaces.c.id)
+    workspace_id: UUID = await query.fetch_value(conn, statement)
+    payload = WorkspaceCreated(workspace_id=workspace_id, name=name)
+    subject = names.workspace_subject(workspace_id)
+    event = envelope(EVENT_CATALOG.workspace.created, payload, workspace_id=workspace_id, subject=subject)
+    await outbox.insert(conn, [event])
     return workspace_id
 
 
 async def find_workspace(conn: Connection, name_or_id: str) -> UUID:
-    """Finds a workspace by its id or name.
-
-    Raises:
-        NotFound: `workspace.not_found`.
-    """
+    """Return a workspace's id, or raise `workspace.not_found`."""
     try:
-        wanted = UUID(name_or_id)
+        matches = workspaces.c.id == UUID(name_or_id)
     except ValueError:
-        found = await _find(conn, name_or_id)
-    else:
-        found = await conn.fetchval("SELECT id FROM workspaces WHERE id = $1 AND deleted_at IS NULL", wanted)
-    if found is None:
-        raise NotFound(f"no workspace {name_or_id}", code="workspace.not_found")
-    return found
+        matches = workspaces.c.name == name_or_id
+    statement = select(workspaces.c.id).where(matches, workspaces.c.deleted_at.is_(None))
+    found: UUID | None = await query.fetch_value(conn, statement.order_by(workspaces.c.id).limit(1))
+    return require_found(found, "workspace", name_or_id, "Create it with `runlane workspace create`.")
 
 
 async def allow_networks(conn: Connection, workspace_id: UUID, networks: Sequence[str]) -> None:
-    """Adds networks to those that a workspace may scan; safe to repeat.
-
-    Raises:
-        Invalid: `workspace.network`.
-    """
-    name = await conn.fetchval(
-        """
-        UPDATE workspaces
-        SET allowed_networks =
-          (SELECT array_agg(DISTINCT n) FROM unnest(allowed_networks || $2::text[]::cidr[]) n)
-        WHERE id = $1 AND NOT allowed_networks @> $2::text[]::cidr[]
-        RETURNING name
-        """,
-        workspace_id,
-        _parse(networks),
-    )
+    """Add CIDRs to those that a workspace may scan. Idempotent; raises `workspace.network` for a bad CIDR."""
+    name = await conn.fetchval(_ALLOW_NETWORKS, workspace_id, [_parse_cidr(network) for network in networks])
     if name is not None:
-        await _tell_updated(conn, workspace_id, name, ["allowed_networks"])
+        await _emit_updated(conn, workspace_id, name, ["allowed_networks"])
 
 
-@dataclass(frozen=True, slots=True)
-class WorkspacePolicy:
-    """What a workspace may do; None leaves as it is."""
-
-    allow_shared: bool | None = None
-    """Whether shared scan workers may take its jobs."""
-    shared_slot_share: float | None = None
-    """Share of the slots of shared workers that it may hold while others wait."""
-    max_open_runs: int | None = None
-
-
-async def update_policy(conn: Connection, workspace_id: UUID, rules: WorkspacePolicy) -> WorkspacePolicy:
-    """Changes what a workspace may do, from the next dispatch, claim and start on; answers what holds now.
+async def update_policy(conn: Connection, workspace_id: UUID, policy: WorkspacePolicy) -> WorkspacePolicy:
+    """Update a workspace's policy and return it in full. It applies from the next dispatch, claim or start.
 
     Raises:
         Invalid: `workspace.share`, `workspace.open_runs`.
     """
-    share, most = rules.shared_slot_share, rules.max_open_runs
+    share, max_runs = policy.shared_slot_share, policy.max_open_runs
     if share is not None and not 0 < share <= 1:
-        raise Invalid("a share is above 0 and at most 1", code="workspace.share")
-    if most is not None and most < 1:
-        raise Invalid("one run at least must be possible", code="workspace.open_runs")
-    (row,) = await conn.fetch(
-        """
-        UPDATE workspaces SET allow_shared = coalesce($2, allow_shared),
-          shared_slot_share = coalesce($3, shared_slot_share), max_open_runs = coalesce($4, max_open_runs)
-        WHERE id = $1
-        RETURNING name, allow_shared, shared_slot_share, max_open_runs, old.allow_shared AS was_allow_shared,
-          old.shared_slot_share AS was_shared_slot_share, old.max_open_runs AS was_max_open_runs
-        """,
-        workspace_id,
-        rules.allow_shared,
-        share,
-        most,
+        raise Invalid(f"The slot share must be above 0 and at most 1, not {share}.", code="workspace.share")
+    if max_runs is not None and max_runs < 1:
+        raise Invalid(f"The open run limit must be at least 1, not {max_runs}.", code="workspace.open_runs")
+    fields = asdict(policy)
+    statement = (
+        update(workspaces)
+        .where(workspaces.c.id == workspace_id)
+        .values({name: workspaces.c[name] if value is None else value for name, value in fields.items()})
+        .returning(workspaces, *(query.old(workspaces.c[name]).label(f"old_{name}") for name in fields))
     )
-    if rules.allow_shared is not None:
-        blocked = await conn.fetch(
-            "SELECT id FROM job_histories WHERE workspace_id = $1 AND closed_at IS NULL", workspace_id
+    (row,) = await query.fetch_records(conn, statement)
+    if policy.allow_shared is not None:
+        open_runs = select(job_histories.c.id).where(
+            job_histories.c.workspace_id == workspace_id, job_histories.c.closed_at.is_(None)
         )
-        await commands.nudge_runs(conn, [run["id"] for run in blocked])
-    holding = {rule: row[rule] for rule in ("allow_shared", "shared_slot_share", "max_open_runs")}
-    changes = [rule for rule, value in holding.items() if value != row[f"was_{rule}"]]
-    if changes:
-        await _tell_updated(conn, workspace_id, row["name"], changes)
-    return WorkspacePolicy(**holding)
+        await commands.nudge_runs(conn, await query.fetch_values(conn, open_runs))
+    if changes := [name for name in fields if row[name] != row[f"old_{name}"]]:
+        await _emit_updated(conn, workspace_id, row["name"], changes)
+    return query.to_row(row, WorkspacePolicy)
 
 
-async def _tell_updated(conn: Connection, workspace_id: UUID, name: str, changes: Sequence[str]) -> None:
+async def _emit_updated(conn: Connection, workspace_id: UUID, name: str, changes: Sequence[str]) -> None:
     updated = envelope(
         EVENT_CATALOG.workspace.updated,
         WorkspaceUpdated(workspace_id=workspace_id, name=name, changes=tuple(changes)),
         workspace_id=workspace_id,
         subject=names.workspace_subject(workspace_id),
-        ordinal=str(await conn.fetchval("SELECT uuidv7()")),
+        ordinal=str(uuid4()),
     )
     await outbox.insert(conn, [updated])
 
 
-async def _find(conn: Connection, name: str) -> UUID | None:
-    found: UUID | None = await conn.fetchval(
-        "SELECT id FROM workspaces WHERE name = $1 AND deleted_at IS NULL ORDER BY id LIMIT 1", name
-    )
-    return found
-
-
-def _parse(networks: Sequence[str]) -> list[str]:
-    parsed: list[str] = []
-    for text in networks:
-        try:
-            parsed.append(str(ip_network(text)))
-        except ValueError as error:
-            raise Invalid(f"{text!r} is not a network: {error}", code="workspace.network") from error
-    return parsed
+def _parse_cidr(text: str) -> str:
+    try:
+        return str(ip_network(text))
+    except ValueError as error:
+        detail = f"{text[:64]!r} is not a network. Use a CIDR without host bits, such as 10.0.0.0/8."
+        raise Invalid(detail, code="workspace.network") from error

@@ -118,4 +118,4 @@ async def _furnish(
     await project_service.create_project(
         conn, workspace_id, PROJECT, [MembershipRule(RuleKind.DOMAIN, domain)], AuditContext()
     )
-    return Tenant(workspace_id, UUID(str(connected["id"])), domain, listens_to)
+    return Tenant(workspace_id, connected.id, domain, listens_to)

@@ -191,7 +191,7 @@ def delivery(delivery: Delivery, as_json: JsonFlag = False) -> None:
         return
     shown = ("id", "type", "subject", "state", "events", "error", "ticket", "due_at", "body")
     print_fields([(key.upper(), found[key]) for key in shown])
-    print_rows(get_field(found, "tries", list[Json]), ATTEMPT_COLUMNS)
+    print_rows(get_field(found, "attempt_history", list[Json]), ATTEMPT_COLUMNS)
 
 
 @app.command("replay")

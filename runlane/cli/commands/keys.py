@@ -2,6 +2,7 @@
 
 import asyncio
 from collections.abc import Awaitable, Callable
+from dataclasses import asdict
 from datetime import UTC, datetime, timedelta
 from typing import TYPE_CHECKING, Annotated, Final, TypeVar
 from uuid import UUID
@@ -11,14 +12,7 @@ import typer
 from runlane.cli.client import state_dir
 from runlane.cli.errors import CommandError, ExitCode
 from runlane.cli.options import Allow, JsonFlag
-from runlane.cli.output import (
-    Column,
-    print_created,
-    print_json,
-    print_resource,
-    print_result,
-    print_rows,
-)
+from runlane.cli.output import Column, print_created, print_json, print_resource, print_result, print_rows
 
 if TYPE_CHECKING:
     from runlane.db.connection import Connection
@@ -180,7 +174,7 @@ def list_keys(as_json: JsonFlag = False) -> None:
     """List active API keys without their secret values."""
     from runlane.workspaces import api_keys
 
-    found = asyncio.run(in_transaction(_load_settings(), api_keys.list_keys))
+    found = [asdict(key) for key in asyncio.run(in_transaction(_load_settings(), api_keys.list_keys))]
     if as_json:
         print_json({"items": found})
     else:

@@ -63,7 +63,7 @@ def import_file(
         result = client.post("/v1/targets/import", body)
     if as_json:
         print_json(result)
-    problems = get_field(result, "faults", list[Json])
+    problems = get_field(result, "errors", list[Json])
     for problem in () if as_json else problems:
         note(f"{path}:{problem['line']}: {problem['detail']} ({problem['code']})")
     if problems:

@@ -1,1 +1,1 @@
-"""Ways out of the platform: one transport for each kind of endpoint, behind one guard."""
+"""One transport per integration kind, and the SSRF-guarded HTTP client that they share."""

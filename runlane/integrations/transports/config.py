@@ -1,87 +1,78 @@
-"""Configurations of endpoints, read into models: every fault is told at once, none shows what was given."""
+"""Validation of transport configurations and secrets. Errors never include the submitted values."""
 
 from collections.abc import Mapping
-from typing import Annotated, Final, TypeVar
+from typing import Annotated, Generic, TypeVar
 
 from pydantic import AfterValidator, BaseModel, ConfigDict, StringConstraints, ValidationError, ValidationInfo
 
 from runlane.core.errors import Invalid
 from runlane.core.validation import field_errors
 from runlane.integrations.transports.egress_policy import EgressPolicy
-from runlane.integrations.transports.transport import DeliveryRejected
-
-CONFIG_FAULT: Final = "integration.config"
+from runlane.integrations.transports.transport import DeliveryRejected, Endpoint
 
 
 class TransportConfig(BaseModel):
-    """Base of configurations and secrets: frozen, unknown names refused, values never shown."""
+    """The base class of configuration and secret models."""
 
     model_config = ConfigDict(frozen=True, extra="forbid", hide_input_in_errors=True)
 
 
 ConfigT = TypeVar("ConfigT", bound=BaseModel)
+SecretsT = TypeVar("SecretsT", bound=BaseModel)
 
 
-def _judged(url: str, info: ValidationInfo) -> str:
+def _check_egress(url: str, info: ValidationInfo) -> str:
     if isinstance(info.context, EgressPolicy):
         info.context.validate_url(url)
     return url
 
 
-EndpointUrl = Annotated[str, AfterValidator(_judged)]
-"""An address that may be sent to, as far as it says itself."""
-
-
-def _base(url: str) -> str:
+def _normalize_base_url(url: str) -> str:
     if "?" in url:
-        raise ValueError("paths are put behind it, so it has no query")
+        raise ValueError("A base URL must not have a query string.")
     return url.rstrip("/")
 
 
-BaseUrl = Annotated[EndpointUrl, AfterValidator(_base)]
-"""As `EndpointUrl`, what paths are put behind."""
+EndpointUrl = Annotated[str, AfterValidator(_check_egress)]
+BaseUrl = Annotated[EndpointUrl, AfterValidator(_normalize_base_url)]
 
 Credential = Annotated[str, StringConstraints(pattern=r"^[!-~]+$", max_length=1_024)]
-"""A token as it stands in a header: printable ASCII without blanks."""
+"""A token that is safe in an HTTP header: printable ASCII without spaces."""
 
 
-def check(
-    reach: EgressPolicy,
-    config: tuple[type[BaseModel], Mapping[str, object]],
-    secrets: tuple[type[BaseModel], Mapping[str, str] | None],
-) -> None:
-    """Passes if both can be read by their models; secrets that are None are not looked at.
+class BaseTransport(Generic[ConfigT, SecretsT]):
+    """The validation half of a `Transport`. Subclasses name their two models and implement `send`."""
 
-    Raises:
-        Invalid: `integration.config`, with every fault by its path.
-    """
-    faults: dict[str, str] = {}
-    for place, model, values in (("config", *config), ("secrets", *secrets)):
-        if values is not None:
-            faults |= _faults(place, model, values, reach)
-    if faults:
-        detail = f"the integration cannot be made so: {', '.join(sorted(faults))}"
-        raise Invalid(detail, code=CONFIG_FAULT, fields=faults)
+    config_model: type[ConfigT]
+    secrets_model: type[SecretsT]
 
+    def __init__(self, policy: EgressPolicy) -> None:
+        self._policy = policy
 
-def parse_stored(model: type[ConfigT], values: Mapping[str, object], reach: EgressPolicy) -> ConfigT:
-    """What was checked when it was saved; the rules of today apply.
+    def validate(self, config: Mapping[str, object], secrets: Mapping[str, str] | None) -> None:
+        errors: dict[str, str] = {}
+        for path, model, values in (
+            ("config", self.config_model, config),
+            ("secrets", self.secrets_model, secrets),
+        ):
+            try:
+                if values is not None:
+                    model.model_validate(dict(values), context=self._policy)
+            except ValidationError as error:
+                errors |= field_errors(error, path, show_values=False)
+        if errors:
+            detail = f"The integration has invalid settings: {', '.join(sorted(errors))}."
+            raise Invalid(detail, code="integration.config", fields=errors)
 
-    Raises:
-        Rejected: it would not be saved today.
-    """
-    faults = _faults("", model, values, reach)
-    if faults:
-        told = "; ".join(f"{path}: {fault}" for path, fault in faults.items())
-        raise DeliveryRejected(f"the integration cannot be used as it is: {told}")
-    return model.model_validate(dict(values), context=reach)
-
-
-def _faults(
-    place: str, model: type[BaseModel], values: Mapping[str, object], reach: EgressPolicy
-) -> dict[str, str]:
-    try:
-        model.model_validate(dict(values), context=reach)
-    except ValidationError as error:
-        return field_errors(error, place, show_values=False)
-    return {}
+    def parse_settings(self, endpoint: Endpoint) -> tuple[ConfigT, SecretsT]:
+        """Parse stored settings. Raises `DeliveryRejected` if the current rules no longer allow them."""
+        try:
+            return (
+                self.config_model.model_validate(dict(endpoint.config), context=self._policy),
+                self.secrets_model.model_validate(dict(endpoint.secrets), context=self._policy),
+            )
+        except ValidationError as error:
+            errors = field_errors(error, "", show_values=False)
+        # Raised outside the handler, because the validation error holds the secret values.
+        details = "; ".join(f"{path}: {message}" for path, message in errors.items())
+        raise DeliveryRejected(f"The integration's settings are no longer valid. Update {details}")

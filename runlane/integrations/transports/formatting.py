@@ -1,4 +1,4 @@
-"""An event in the words of a message to people. The words that come from outside are plain text in it."""
+"""Formatting of events as plain text for chat messages and tickets."""
 
 import re
 from collections.abc import Iterable, Iterator, Mapping
@@ -10,22 +10,19 @@ from runlane.integrations.transports.transport import OutboundMessage
 MAX_TITLE: Final = 150
 MAX_NAME: Final = 60
 MAX_VALUE: Final = 300
-"""Characters of one value."""
-
 MAX_FACTS: Final = 10
-"""Facts of one message; what else there is, the API tells."""
 
 _MAX_LISTED: Final = 5
 _WORD_BOUNDARY: Final = re.compile(r"(?<=[a-z0-9])(?=[A-Z])|[._-]+")
 _INVISIBLE: Final = re.compile(
     "[\x00-\x1f\x7f-\x9f\u200b-\u200f\u2028-\u202e\u2060-\u2069\ufeff\ud800-\udfff]+"
 )
-"""Controls, and what turns or hides text: a value must not look like another one."""
+"""Control, bidirectional and zero-width characters, which could disguise a value."""
 
 
 @dataclass(frozen=True, slots=True)
 class MessageText:
-    """What people are told. All of it is plain text of one line, within the limits of this module."""
+    """The parts of a message. Each string is one line of plain text within this module's length limits."""
 
     title: str
     facts: tuple[tuple[str, str], ...]
@@ -33,7 +30,6 @@ class MessageText:
 
 
 def format_message(message: OutboundMessage) -> MessageText:
-    """The notice of an event, or of a digest of several."""
     body = message.body
     count = "" if message.digest_count == 1 else f"{message.digest_count} × "
     failed = " (failure)" if body.get("outcome") == "failure" else ""
@@ -45,8 +41,8 @@ def format_message(message: OutboundMessage) -> MessageText:
 
 
 def sanitize_text(value: object, limit: int) -> str:
-    """A value as text of one line without invisible characters, cut to `limit`."""
-    # what is far beyond the limit need not be looked through
+    """Convert a value to one line of at most `limit` characters, without invisible characters."""
+    # Slice first, so that a huge value is not scanned in full.
     text = " ".join(_INVISIBLE.sub(" ", str(value)[: 4 * limit]).split())
     return text if len(text) <= limit else text[: limit - 1] + "…"
 
@@ -63,7 +59,7 @@ def _facts(body: Mapping[str, object]) -> Iterable[tuple[str, str]]:
 
 
 def _flatten(fields: Mapping[str, object]) -> Iterator[tuple[str, object]]:
-    """Fields that say something, with those of objects in them."""
+    """Yield the non-empty fields, flattening one level of nesting."""
     for name, value in fields.items():
         if isinstance(value, Mapping):
             yield from ((f"{name} {inner}", item) for inner, item in value.items() if item not in (None, ""))

@@ -1,6 +1,6 @@
-"""Issues on GitHub. Source: GitHub, REST API, Issues (version 2022-11-28).
+"""The GitHub Issues tracker. Source: GitHub REST API, "Issues", version 2022-11-28.
 
-A label holds the finding's mark: lists by label are complete at once, the search is not.
+The finding's marker is a label, because listing by label is immediately consistent and search is not.
 """
 
 from datetime import datetime
@@ -11,15 +11,8 @@ from httpx2 import AsyncClient
 from pydantic import BaseModel, Field, RootModel, StringConstraints
 
 from runlane.integrations.transports.config import BaseUrl, Credential, TransportConfig
-from runlane.integrations.transports.egress_policy import EgressPolicy
 from runlane.integrations.transports.http_requests import MAX_RETRY_AFTER_S, OutboundResponse
-from runlane.integrations.transports.tickets import (
-    Ticket,
-    TicketContent,
-    TicketTransport,
-    TrackerClient,
-    format_code_block,
-)
+from runlane.integrations.transports.tickets import Ticket, TicketContent, TrackerClient, format_code_block
 from runlane.integrations.transports.transport import DeliveryRejected, SendResult
 
 API_URL: Final = "https://api.github.com"
@@ -30,7 +23,7 @@ _TOO_MANY: Final = 429
 
 
 class GithubConfig(TransportConfig):
-    """The repository as `owner/name`, and labels that each issue gets."""
+    """The repository, as `owner/name`, and extra labels for every issue."""
 
     repository: Annotated[
         str, StringConstraints(pattern=r"^[A-Za-z0-9-]{1,39}/[A-Za-z0-9._-]*[A-Za-z0-9_-][A-Za-z0-9._-]*$")
@@ -40,7 +33,7 @@ class GithubConfig(TransportConfig):
 
 
 class GithubSecrets(TransportConfig):
-    """A token that may write issues of the repository."""
+    """A token with write access to the repository's issues."""
 
     token: Credential
 
@@ -57,25 +50,12 @@ class _Issue(BaseModel):
     body: str | None = None
 
 
-class _Issues(RootModel[list[_Issue]]):
-    pass
-
-
 class _Comment(BaseModel):
     body: str | None = None
 
 
-class _Comments(RootModel[list[_Comment]]):
-    pass
-
-
-def github_transport(reach: EgressPolicy) -> TicketTransport[GithubConfig, GithubSecrets]:
-    """Transport of kind `github`."""
-    return TicketTransport(reach, GithubConfig, GithubSecrets, GithubTracker)
-
-
 class GithubTracker:
-    """`Tracker` of GitHub."""
+    """The `Tracker` for GitHub."""
 
     def __init__(
         self, client: AsyncClient, at: datetime, config: GithubConfig, secrets: GithubSecrets
@@ -90,54 +70,36 @@ class GithubTracker:
         self._issues = f"{config.api_url}/repos/{config.repository}/issues"
 
     async def find(self, finding: TicketContent) -> Ticket | None:
-        """As `Tracker.find`."""
         url = f"{self._issues}?labels={finding.marker}&state=all&per_page=1&sort=created&direction=asc"
-        found = await self._client.fetch("GET", url, None, _Issues)
+        found = await self._client.fetch("GET", url, None, RootModel[list[_Issue]])
         if not found.root:
             return None
         return _ticket(found.root[0], is_new=finding.event_marker in (found.root[0].body or ""))
 
     async def open(self, finding: TicketContent) -> Ticket:
-        """As `Tracker.open`.
-
-        Raises:
-            Rejected: the issue was made without its label, as happens to a token that may set none; the next
-                event would not find it.
-        """
-        issue = await self._client.fetch(
-            "POST",
-            self._issues,
-            {
-                "title": finding.title,
-                "body": format_code_block(finding.lines()),
-                "labels": [finding.marker, *self._labels],
-            },
-            _Issue,
-        )
+        labels = [finding.marker, *self._labels]
+        body = {"title": finding.title, "body": format_code_block(finding.lines()), "labels": labels}
+        issue = await self._client.fetch("POST", self._issues, body, _Issue)
+        # GitHub drops labels that the token may not set, and later events would not find the issue.
         if finding.marker not in {label.name for label in issue.labels}:
-            raise DeliveryRejected(
-                "the issue was made, but its token may set no labels, by which it is found again"
-            )
+            raise DeliveryRejected("The issue was created without labels. Use a token that can set labels.")
         return _ticket(issue, is_new=True)
 
     async def has_comment(self, ticket: Ticket, finding: TicketContent) -> bool:
-        """As `Tracker.has_comment`; the first hundred since the event are looked through."""
+        """Search the first 100 comments since the event."""
         since = quote(finding.since, safe="")
         url = f"{self._issues}/{ticket.key}/comments?since={since}&per_page=100"
-        comments = await self._client.fetch("GET", url, None, _Comments)
+        comments = await self._client.fetch("GET", url, None, RootModel[list[_Comment]])
         return any(finding.event_marker in (comment.body or "") for comment in comments.root)
 
     async def comment(self, ticket: Ticket, finding: TicketContent) -> None:
-        """As `Tracker.comment`."""
         body = f"{finding.text.title}\n\n{format_code_block(finding.lines())}"
         await self._client.request("POST", f"{self._issues}/{ticket.key}/comments", {"body": body})
 
     async def reopen(self, ticket: Ticket) -> None:
-        """As `Tracker.reopen`."""
         await self._client.request("PATCH", f"{self._issues}/{ticket.key}", {"state": "open"})
 
     async def close(self, ticket: Ticket) -> None:
-        """As `Tracker.close`."""
         state = {"state": "closed", "state_reason": "completed"}
         await self._client.request("PATCH", f"{self._issues}/{ticket.key}", state)
 
@@ -147,7 +109,7 @@ def _ticket(issue: _Issue, *, is_new: bool) -> Ticket:
 
 
 def _to_result(response: OutboundResponse, at: datetime) -> SendResult:
-    """A limit of GitHub's is told as 403; when it ends stands in a header of its own."""
+    """Translate GitHub's rate-limit response, a 403 with its own reset header, to a 429."""
     is_exhausted = response.headers.get("x-ratelimit-remaining") == "0"
     if response.status != _FORBIDDEN or not (is_exhausted or "retry-after" in response.headers):
         return response.to_result(at)

@@ -1,4 +1,4 @@
-"""One request and its answer, within bounds; nothing of it that is kept holds what the request hides."""
+"""Outbound HTTP requests with size and time limits. Errors and excerpts never contain request secrets."""
 
 import asyncio
 import re
@@ -26,13 +26,12 @@ from runlane.integrations.transports.transport import (
 )
 
 MAX_RETRY_AFTER_S: Final = 86_400.0
-"""Longest wait that an endpoint may ask for."""
 
 _MIN_SECRET_LENGTH: Final = 4
-"""Characters from which a text is masked: shorter ones are everywhere."""
+"""Shorter values are not masked, because they would match ordinary text."""
 
 _MAX_CHUNKS: Final = 4_096
-"""Parts that an answer is read in: each costs the process more than the bytes of a small one."""
+"""The limit on body chunks. Many tiny chunks cost far more CPU than their size suggests."""
 
 _MAX_SCRUBBED: Final = 8 * MAX_EXCERPT
 _CONTROL: Final = re.compile(r"[\x00-\x08\x0b-\x1f\x7f-\x9f]")
@@ -50,7 +49,7 @@ _NETWORK_ERRORS: Final = (
 
 @dataclass(frozen=True, slots=True)
 class OutboundRequest:
-    """What is sent. `sensitive`: texts of it that stand in no error, log line or excerpt."""
+    """An HTTP request. The `sensitive` strings are masked in errors, logs and excerpts."""
 
     method: str
     url: str = field(repr=False)
@@ -62,60 +61,48 @@ class OutboundRequest:
 
 @dataclass(frozen=True, slots=True)
 class OutboundResponse:
-    """What came back, of whatever status. `headers`: names in lower case."""
+    """An HTTP response of any status, with lowercase header names."""
 
     status: int
     headers: Mapping[str, str]
     body: bytes
     sensitive: tuple[str, ...] = field(default=(), repr=False)
     is_truncated: bool = False
-    """Whether there was more of the body than was read."""
 
     @property
     def is_success(self) -> bool:
-        """Whether it was taken: a redirect is not followed and is a failure."""
         return 200 <= self.status < 300
 
     @property
     def excerpt(self) -> str:
-        """The start of the body as text that may be kept."""
-        # where the body is cut, half of something hidden may stand, which would not be known for it
+        """The redacted start of the body, safe to store."""
+        # A truncated body may end with part of a secret, which masking would not recognize.
         margin = max(map(len, self.sensitive), default=0) if self.is_truncated else 0
         shown = self.body[: len(self.body) - 3 * margin]
         return redact_excerpt(shown.decode("utf-8", errors="replace"), self.sensitive)
 
-    def to_result(
-        self, at: datetime, *, status: int | None = None, ticket_ref: str | None = None
-    ) -> SendResult:
-        """What is told of it; `status` where the answer means another one than it says."""
-        return SendResult(
-            status or self.status,
-            parse_retry_after(self.headers.get("retry-after", ""), at),
-            self.excerpt,
-            ticket_ref,
-        )
+    def to_result(self, at: datetime, *, status: int | None = None) -> SendResult:
+        """Summarize the response. `status` overrides a misleading HTTP status."""
+        retry_after_s = parse_retry_after(self.headers.get("retry-after", ""), at)
+        return SendResult(status or self.status, retry_after_s, self.excerpt)
 
 
 @asynccontextmanager
 async def attempt_timeout() -> AsyncIterator[None]:
-    """Bounds all that one attempt does.
-
-    Raises:
-        Unreachable: it took longer.
-    """
+    """Limit the total time of one attempt, raising `EndpointUnreachable` when it runs out."""
     try:
         async with asyncio.timeout(ATTEMPT_TIMEOUT_S):
             yield
     except TimeoutError as error:
-        raise EndpointUnreachable(f"no answer within {ATTEMPT_TIMEOUT_S:g} s") from error
+        raise EndpointUnreachable(f"No response within {ATTEMPT_TIMEOUT_S:g} s.") from error
 
 
 async def send_request(client: httpx2.AsyncClient, request: OutboundRequest) -> OutboundResponse:
-    """Sends one request and reads its answer up to the bound. Follows nothing, tries nothing again.
+    """Send one request, without redirects or retries, and read the response up to its size limit.
 
     Raises:
-        Unreachable: no answer; the text tells neither path nor headers.
-        Rejected: the guard does not let it out.
+        EndpointUnreachable: There was no response. The message includes neither path nor headers.
+        DeliveryRejected: The SSRF guard blocked the request.
     """
     try:
         response = await client.send(_build_request(client, request), stream=True)
@@ -124,18 +111,24 @@ async def send_request(client: httpx2.AsyncClient, request: OutboundRequest) -> 
         finally:
             await response.aclose()
     except httpx2.InvalidURL as error:
-        raise DeliveryRejected("not an address that can be sent to") from error
+        raise DeliveryRejected("The endpoint's URL is invalid.") from error
     except _NETWORK_ERRORS as error:
         raise EndpointUnreachable(redact_excerpt(_describe_error(error), request.sensitive)) from error
     headers = {name.lower(): value for name, value in response.headers.items()}
     return OutboundResponse(response.status_code, headers, body, request.sensitive, is_truncated)
 
 
-def parse_retry_after(text: str, now: datetime) -> float | None:
-    """Seconds that a `Retry-After` asks for, never negative, bounded; None if it says nothing readable.
+async def post_json(
+    client: httpx2.AsyncClient, url: str, body: bytes, sensitive: tuple[str, ...], /, **headers: str
+) -> OutboundResponse:
+    """Make an attempt that consists of a single POST request. Raises as `send_request` does."""
+    request = OutboundRequest("POST", url, {"Content-Type": "application/json", **headers}, body, sensitive)
+    async with attempt_timeout():
+        return await send_request(client, request)
 
-    Source: RFC 9110 §10.2.3, both forms.
-    """
+
+def parse_retry_after(text: str, now: datetime) -> float | None:
+    """Parse `Retry-After` (RFC 9110 §10.2.3) into a bounded number of seconds, or None if it is invalid."""
     text = text.strip()
     if _SECONDS.fullmatch(text):
         return min(float(text), MAX_RETRY_AFTER_S)
@@ -148,7 +141,7 @@ def parse_retry_after(text: str, now: datetime) -> float | None:
 
 
 def redact_excerpt(text: str, sensitive: tuple[str, ...]) -> str:
-    """The start of a text without what is hidden, credentials and control characters. Idempotent."""
+    """Truncate text and remove sensitive strings, credentials and control characters. Idempotent."""
     for secret in sorted(sensitive, key=len, reverse=True):
         for form in {secret, quote(secret, safe=""), secret.replace("/", "\\/")}:
             if len(form) >= _MIN_SECRET_LENGTH:
@@ -161,7 +154,7 @@ def _build_request(client: httpx2.AsyncClient, request: OutboundRequest) -> http
     target = (parts.path or "/") + (f"?{parts.query}" if parts.query else "")
     return client.build_request(
         request.method,
-        # the library logs the URL of a request, and a path may be a credential: it goes beside it
+        # The library logs the URL and the path may be a credential, so the path goes in an extension.
         f"{parts.scheme}://{parts.netloc}/",
         headers=request.headers,
         content=request.body or None,
@@ -170,7 +163,7 @@ def _build_request(client: httpx2.AsyncClient, request: OutboundRequest) -> http
 
 
 async def _read_body(response: httpx2.Response, limit: int) -> tuple[bytes, bool]:
-    """The body up to a bound, and whether there was more."""
+    """Return at most `limit` bytes of the body, and whether it was truncated."""
     body, chunks = bytearray(), 0
     async for chunk in response.aiter_raw():
         body += chunk
@@ -184,6 +177,6 @@ def _describe_error(error: Exception) -> str:
     cause: BaseException | None = error
     while cause is not None:
         if isinstance(cause, SSLCertVerificationError):
-            return f"its certificate is not trusted: {cause.verify_message}"
+            return f"The endpoint's certificate is not trusted: {cause.verify_message}"
         cause = cause.__cause__ or cause.__context__
     return f"{type(error).__name__}: {error}" if str(error) else type(error).__name__

@@ -1,7 +1,6 @@
-"""Issues in Jira. Source: Atlassian, Jira Cloud platform REST API v3; Atlassian Document Format.
+"""The Jira tracker. Source: Jira Cloud platform REST API v3; Atlassian Document Format.
 
-A label holds the finding's mark. Jira's search lags behind by seconds; the next attempt is five seconds later
-at the earliest.
+The finding's marker is a label. Jira's search lags by seconds; the first retry comes after about five.
 """
 
 import base64
@@ -12,18 +11,17 @@ from httpx2 import AsyncClient
 from pydantic import BaseModel, Field, JsonValue, StringConstraints
 
 from runlane.integrations.transports.config import BaseUrl, Credential, TransportConfig
-from runlane.integrations.transports.egress_policy import EgressPolicy
-from runlane.integrations.transports.tickets import Ticket, TicketContent, TicketTransport, TrackerClient
+from runlane.integrations.transports.tickets import Ticket, TicketContent, TrackerClient
 from runlane.integrations.transports.transport import DeliveryRejected
 
 DONE_CATEGORY: Final = "done"
-"""Category of the states in which an issue is closed; each state of a project is in one."""
+"""The status category of closed issues. Every Jira status belongs to one category."""
 
 _Label = Annotated[str, StringConstraints(pattern=r"^[!-~]{1,255}$")]
 
 
 class JiraConfig(TransportConfig):
-    """The site, who the token belongs to, and what issues are made as."""
+    """The Jira site, the token owner's email address, and the settings for new issues."""
 
     url: BaseUrl
     email: Annotated[str, StringConstraints(pattern=r"^[!-9;-~]+@[!-9;-~]+$", max_length=254)]
@@ -33,8 +31,6 @@ class JiraConfig(TransportConfig):
 
 
 class JiraSecrets(TransportConfig):
-    """An API token."""
-
     token: Credential
 
 
@@ -73,13 +69,8 @@ class _Transitions(BaseModel):
     transitions: list[_Transition]
 
 
-def jira_transport(reach: EgressPolicy) -> TicketTransport[JiraConfig, JiraSecrets]:
-    """Transport of kind `jira`."""
-    return TicketTransport(reach, JiraConfig, JiraSecrets, JiraTracker)
-
-
 class JiraTracker:
-    """`Tracker` of Jira."""
+    """The `Tracker` for Jira."""
 
     def __init__(self, client: AsyncClient, at: datetime, config: JiraConfig, secrets: JiraSecrets) -> None:
         basic = base64.b64encode(f"{config.email}:{secrets.token}".encode()).decode()
@@ -89,7 +80,6 @@ class JiraTracker:
         self._api = f"{config.url}/rest/api/3"
 
     async def find(self, finding: TicketContent) -> Ticket | None:
-        """As `Tracker.find`."""
         query = f'project = "{self._config.project}" AND labels = "{finding.marker}" ORDER BY created ASC'
         search = {"jql": query, "maxResults": 1, "fields": ["status", "description"]}
         found = await self._client.fetch("POST", f"{self._api}/search/jql", search, _SearchResult)
@@ -100,7 +90,6 @@ class JiraTracker:
         return self._ticket(issue.key, is_open=not _is_done(issue.fields.status), is_new=is_new)
 
     async def open(self, finding: TicketContent) -> Ticket:
-        """As `Tracker.open`."""
         fields = {
             "project": {"key": self._config.project},
             "issuetype": {"name": self._config.issue_type},
@@ -112,22 +101,19 @@ class JiraTracker:
         return self._ticket(issue.key, is_open=True, is_new=True)
 
     async def has_comment(self, ticket: Ticket, finding: TicketContent) -> bool:
-        """As `Tracker.has_comment`; the last hundred are looked through."""
+        """Search the latest 100 comments."""
         url = f"{self._api}/issue/{ticket.key}/comment?orderBy=-created&maxResults=100"
         response = await self._client.request("GET", url)
         return finding.event_marker.encode() in response.body
 
     async def comment(self, ticket: Ticket, finding: TicketContent) -> None:
-        """As `Tracker.comment`."""
         body = {"body": _build_document(finding.lines(), finding.text.title)}
         await self._client.request("POST", f"{self._api}/issue/{ticket.key}/comment", body)
 
     async def reopen(self, ticket: Ticket) -> None:
-        """As `Tracker.reopen`."""
         await self._move(ticket, is_done=False)
 
     async def close(self, ticket: Ticket) -> None:
-        """As `Tracker.close`."""
         await self._move(ticket, is_done=True)
 
     async def _move(self, ticket: Ticket, *, is_done: bool) -> None:
@@ -138,14 +124,14 @@ class JiraTracker:
                 await self._client.request("POST", url, {"transition": {"id": transition.id}})
                 return
         state = "closed" if is_done else "open"
-        raise DeliveryRejected(f"the workflow of {ticket.key} has no way to a state that is {state}")
+        raise DeliveryRejected(f"The Jira workflow of {ticket.key} has no transition to any {state} status.")
 
     def _ticket(self, key: str, *, is_open: bool, is_new: bool) -> Ticket:
         return Ticket(key, f"{self._config.url}/browse/{key}", is_open, is_new)
 
 
 def _build_document(lines: list[str], heading: str = "") -> dict[str, object]:
-    """Lines as a block of code in Atlassian's format: texts are nodes, so nothing in them is markup."""
+    """Build an Atlassian document with a code block. Text nodes are never interpreted as markup."""
     code = {"type": "codeBlock", "content": [{"type": "text", "text": "\n".join(lines)}]}
     intro = [{"type": "paragraph", "content": [{"type": "text", "text": heading}]}] if heading else []
     return {"type": "doc", "version": 1, "content": [*intro, code]}

@@ -1,7 +1,7 @@
-"""Issues in Linear. Source: Linear, GraphQL API.
+"""The Linear tracker. Source: Linear GraphQL API.
 
-Linear takes ids from its callers, so a ticket's id is made of the finding, and a comment's of the event:
-neither can be there twice.
+Linear accepts client-chosen ids. Deriving them from the finding and the event prevents duplicate issues and
+comments.
 """
 
 from collections.abc import Mapping
@@ -14,13 +14,11 @@ from httpx2 import AsyncClient
 from pydantic import BaseModel, Field, JsonValue, ValidationError
 
 from runlane.integrations.transports.config import BaseUrl, Credential, TransportConfig
-from runlane.integrations.transports.egress_policy import EgressPolicy
 from runlane.integrations.transports.http_requests import OutboundResponse
 from runlane.integrations.transports.tickets import (
     ModelT,
     Ticket,
     TicketContent,
-    TicketTransport,
     TrackerClient,
     TrackerError,
     format_code_block,
@@ -30,7 +28,6 @@ from runlane.integrations.transports.transport import DeliveryRejected, SendResu
 
 API_URL: Final = "https://api.linear.app/graphql"
 CLOSED_STATES: Final = ("completed", "canceled")
-"""Types of the states in which an issue is closed."""
 
 _STATUS: Final = {
     "RATELIMITED": 429,
@@ -38,7 +35,7 @@ _STATUS: Final = {
     "FORBIDDEN": 403,
     "INTERNAL_SERVER_ERROR": 500,
 }
-"""What HTTP would have said: Linear tells most errors in an answer of 200 or 400."""
+"""The HTTP equivalents of Linear's error codes, most of which arrive with status 200 or 400."""
 
 _OTHER_ERROR: Final = 400
 
@@ -63,15 +60,11 @@ mutation($id: String!, $state: String!) { issueUpdate(id: $id, input: {stateId: 
 
 
 class LinearConfig(TransportConfig):
-    """The team that issues are made for."""
-
     team_id: UUID
     api_url: BaseUrl = API_URL
 
 
 class LinearSecrets(TransportConfig):
-    """An API key."""
-
     token: Credential
 
 
@@ -137,13 +130,8 @@ class _Errors(BaseModel):
     errors: list[_Error] = []
 
 
-def linear_transport(reach: EgressPolicy) -> TicketTransport[LinearConfig, LinearSecrets]:
-    """Transport of kind `linear`."""
-    return TicketTransport(reach, LinearConfig, LinearSecrets, LinearTracker)
-
-
 class LinearTracker:
-    """`Tracker` of Linear."""
+    """The `Tracker` for Linear."""
 
     def __init__(
         self, client: AsyncClient, at: datetime, config: LinearConfig, secrets: LinearSecrets
@@ -155,7 +143,6 @@ class LinearTracker:
         self._config = config
 
     async def find(self, finding: TicketContent) -> Ticket | None:
-        """As `Tracker.find`."""
         found = await self._execute(_FIND, {"id": self._id(finding.marker)}, _SearchResult)
         if not found.issues.nodes:
             return None
@@ -163,7 +150,6 @@ class LinearTracker:
         return _ticket(issue, is_new=finding.event_marker in (issue.description or ""))
 
     async def open(self, finding: TicketContent) -> Ticket:
-        """As `Tracker.open`."""
         issue = {
             "id": self._id(finding.marker),
             "teamId": str(self._config.team_id),
@@ -175,29 +161,25 @@ class LinearTracker:
         )
 
     async def has_comment(self, ticket: Ticket, finding: TicketContent) -> bool:
-        """As `Tracker.has_comment`."""
         variables = {"id": self._id(finding.event_marker)}
         return bool((await self._execute(_COMMENTS, variables, _Comments)).comments.nodes)
 
     async def comment(self, ticket: Ticket, finding: TicketContent) -> None:
-        """As `Tracker.comment`."""
         body = f"{finding.text.title}\n\n{format_code_block(finding.lines())}"
         comment = {"id": self._id(finding.event_marker), "issueId": ticket.key, "body": body}
         await self._execute(_COMMENT, {"input": comment}, _Ignored)
 
     async def reopen(self, ticket: Ticket) -> None:
-        """As `Tracker.reopen`."""
         await self._move(ticket, "unstarted")
 
     async def close(self, ticket: Ticket) -> None:
-        """As `Tracker.close`."""
         await self._move(ticket, "completed")
 
     async def _move(self, ticket: Ticket, state_type: str) -> None:
         variables = {"team": str(self._config.team_id), "type": state_type}
         states = (await self._execute(_STATES, variables, _States)).states.nodes
         if not states:
-            raise DeliveryRejected(f"the team has no state of type {state_type}")
+            raise DeliveryRejected(f"The Linear team has no workflow state of type '{state_type}'. Add one.")
         await self._execute(_MOVE, {"id": ticket.key, "state": states[0].id}, _Ignored)
 
     async def _execute(self, query: str, variables: Mapping[str, object], model: type[ModelT]) -> ModelT:
@@ -209,7 +191,7 @@ class LinearTracker:
         return parse_response(model, parse_response(_Reply, response.body).data)
 
     def _id(self, marker: str) -> str:
-        """An id in the one form that Linear takes; teams are apart, since ids are Linear's as a whole."""
+        """Derive the UUIDv4 that Linear requires. It includes the team, because Linear's ids are global."""
         digest = sha256(f"{self._config.team_id}/{marker}".encode()).digest()
         return str(UUID(bytes=digest[:16], version=4))
 

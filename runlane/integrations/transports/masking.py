@@ -1,4 +1,4 @@
-"""What of an endpoint's address is shown to whom may not change it: a path or a query may be a credential."""
+"""Masking of endpoint URLs, whose path or query may be a credential."""
 
 from collections.abc import Mapping
 from typing import Final
@@ -8,14 +8,14 @@ MASK: Final = "***"
 
 _HINT: Final = 4
 _MIN_HINTED: Final = 20
-"""Characters behind the host from which their end is shown, so that people know which address it is."""
+"""A path and query of at least this length keep their last characters, so that users can recognize them."""
 
 _MIN_SECRET_LENGTH: Final = 8
-"""Characters from which a part of a path or query may be a credential; shorter ones are words of answers."""
+"""Shorter URL segments are not treated as credentials, because they would match ordinary words."""
 
 
 def mask_url(url: str) -> str:
-    """The address with its host and port, and a hint of the rest."""
+    """Mask everything after the host and port, except for the end of a long URL."""
     try:
         parts = urlsplit(url)
     except ValueError:
@@ -29,7 +29,7 @@ def mask_url(url: str) -> str:
 
 
 def mask_config(config: Mapping[str, object]) -> dict[str, object]:
-    """A configuration whose addresses are masked."""
+    """Mask every URL in a configuration."""
     return {
         name: mask_url(value) if isinstance(value, str) and "://" in value else value
         for name, value in config.items()
@@ -37,7 +37,7 @@ def mask_config(config: Mapping[str, object]) -> dict[str, object]:
 
 
 def find_sensitive_parts(url: str) -> tuple[str, ...]:
-    """What of an address may be a credential: its path and its query, and long parts of them alone."""
+    """Return the parts of a URL that may be credentials: the path, the query and their long segments."""
     parts = urlsplit(url)
     pieces = [*parts.path.split("/"), *(value for _, value in parse_qsl(parts.query))]
     long = {form for piece in pieces for form in (piece, unquote(piece)) if len(form) >= _MIN_SECRET_LENGTH}

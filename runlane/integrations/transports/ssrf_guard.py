@@ -1,8 +1,9 @@
-"""The guard: resolves, judges every answer, and connects to the address that was judged.
+"""An HTTP client that prevents server-side request forgery (SSRF).
 
-A name that leads to one address that may not be contacted is refused as a whole, and is never resolved again
-between judging and connecting. Host and SNI keep the name. No redirect, no proxy, no cookie.
-Source: OWASP, Server-Side Request Forgery Prevention.
+It resolves a name once, rejects it if any address is forbidden, and connects to a checked address, which
+defeats DNS rebinding. The Host header and SNI keep the name. Redirects, proxies and cookies are disabled.
+
+Source: OWASP, "Server-Side Request Forgery Prevention".
 """
 
 import asyncio
@@ -24,16 +25,15 @@ from runlane.integrations.transports.transport import ATTEMPT_TIMEOUT_S, CONNECT
 from runlane.tools.addresses import parse_address
 
 Resolve: TypeAlias = Callable[[str, int], Awaitable[Sequence[str]]]
-"""Addresses of a name, in the order in which they are tried."""
+"""A resolver that returns a host's addresses in the order to try them."""
 
 MAX_ADDRESSES: Final = 3
-"""Addresses of one name that are tried."""
+"""The number of addresses tried per host."""
 
 RESOLVER_THREADS: Final = 64
-"""Names that are resolved at once."""
 
 MAX_HEADER_BYTES: Final = 64 * 1024
-"""Bytes that come before the body of an answer, with all answers that only announce it (1xx)."""
+"""The limit on bytes before the response body, including all informational (1xx) responses."""
 
 _HEADER_READ_BYTES: Final = 8 * 1024
 
@@ -43,19 +43,17 @@ _HEADERS: Final = {"User-Agent": "Runlane", "Accept": "*/*", "Accept-Encoding": 
 def open_client(
     policy: EgressPolicy, ca_file: str = "", resolve: Resolve | None = None
 ) -> httpx2.AsyncClient:
-    """A client whose every connection passes the guard. Close it when the process ends.
-
-    `ca_file`: certificates of authorities that are trusted besides those of the system.
+    """Create a guarded client, which the caller must close. `ca_file` adds trusted CA certificates.
 
     Raises:
-        OSError: the file cannot be read, or holds no certificate (`ssl.SSLError` is one).
+        OSError: `ca_file` is unreadable or contains no certificate.
     """
     context = httpx2.create_ssl_context(trust_env=False)
     if ca_file:
         context.load_verify_locations(ca_file)
     return httpx2.AsyncClient(
         transport=GuardedTransport(policy, context, resolve or SystemResolver()),
-        # one jar would carry what one workspace's endpoint sets to that of another on the same host
+        # A shared jar would leak cookies between workspaces whose endpoints are on the same host.
         cookies=CookieJar(DefaultCookiePolicy(allowed_domains=[])),
         headers=_HEADERS,
         follow_redirects=False,
@@ -65,11 +63,10 @@ def open_client(
 
 
 class SystemResolver:
-    """Addresses as this host's resolver gives them, each once.
+    """The system's DNS resolver, run in a dedicated thread pool.
 
-    It has threads of its own: a call of the system cannot be stopped, and names whose servers do not answer
-    would hold up everything else that is done in threads. Each name is asked for once at a time, so that such
-    a name takes one thread, however often it is tried.
+    `getaddrinfo` cannot be cancelled, so unresponsive name servers could exhaust the default pool. Concurrent
+    lookups of one name share a single thread.
     """
 
     def __init__(self) -> None:
@@ -77,17 +74,13 @@ class SystemResolver:
         self._lookups: dict[str, asyncio.Future[Sequence[str]]] = {}
 
     async def __call__(self, host: str, port: int) -> Sequence[str]:
-        """Resolves one name.
-
-        Raises:
-            OSError: it leads nowhere, or nobody says.
-        """
+        """Return a host's distinct addresses, or raise `OSError`."""
         lookup = self._lookups.get(host)
         if lookup is None:
             lookup = asyncio.get_running_loop().run_in_executor(self._threads, _resolve_blocking, host, port)
             self._lookups[host] = lookup
             lookup.add_done_callback(lambda _: self._lookups.pop(host, None))
-        return await asyncio.shield(lookup)  # who has waited long enough leaves it to the others
+        return await asyncio.shield(lookup)  # one caller's timeout must not cancel the shared lookup
 
 
 def _resolve_blocking(host: str, port: int) -> Sequence[str]:
@@ -96,7 +89,7 @@ def _resolve_blocking(host: str, port: int) -> Sequence[str]:
 
 
 class GuardedTransport(httpx2.AsyncBaseTransport):
-    """HTTP over connections that the guard makes; plain `http` to the allowed networks only."""
+    """An HTTP transport over guarded connections. Plain `http` is limited to the allowed networks."""
 
     def __init__(self, policy: EgressPolicy, context: ssl.SSLContext, resolve: Resolve) -> None:
         self._pools = {
@@ -105,15 +98,11 @@ class GuardedTransport(httpx2.AsyncBaseTransport):
         }
 
     async def handle_async_request(self, request: httpx2.Request) -> httpx2.Response:
-        """One request.
-
-        Raises:
-            Rejected: the guard does not let it out.
-        """
+        """Send a request, or raise `DeliveryRejected` if the policy forbids it."""
         url = request.url
         pool = self._pools.get(url.scheme)
         if pool is None or url.userinfo:
-            raise DeliveryRejected("neither https nor http, or with a user in the address")
+            raise DeliveryRejected("The URL must use http or https and must not contain a user name.")
         token = _header_budget.set(_HeaderBudget())
         try:
             response = await pool.handle_async_request(
@@ -137,13 +126,12 @@ class GuardedTransport(httpx2.AsyncBaseTransport):
         )
 
     async def aclose(self) -> None:
-        """Closes all connections."""
         for pool in self._pools.values():
             await pool.aclose()
 
 
 class GuardedBackend(httpcore2.AsyncNetworkBackend):
-    """Connections to judged addresses. `is_inside`: only to those of the allowed networks."""
+    """A network backend that enforces the egress policy. `internal_only` also forbids public addresses."""
 
     def __init__(self, policy: EgressPolicy, resolve: Resolve, *, internal_only: bool) -> None:
         self._policy = policy
@@ -159,11 +147,11 @@ class GuardedBackend(httpcore2.AsyncNetworkBackend):
         local_address: str | None = None,
         socket_options: Iterable[httpcore2.SOCKET_OPTION] | None = None,
     ) -> httpcore2.AsyncNetworkStream:
-        """A connection to the first judged address that takes one.
+        """Connect to the first allowed address that accepts the connection.
 
         Raises:
-            Rejected: one of the addresses, or the port, may not be contacted.
-            httpcore2.ConnectError, httpcore2.ConnectTimeout: no connection.
+            DeliveryRejected: The port or any of the host's addresses is forbidden.
+            httpcore2.ConnectError, httpcore2.ConnectTimeout: No connection could be made.
         """
         timeout_s = CONNECT_TIMEOUT_S if timeout is None else timeout
         try:
@@ -171,7 +159,7 @@ class GuardedBackend(httpcore2.AsyncNetworkBackend):
                 addresses = await self._resolve_allowed(host, port)
                 return await self._connect_first(addresses, port, timeout_s, socket_options)
         except TimeoutError as error:
-            raise httpcore2.ConnectTimeout("no connection in time") from error
+            raise httpcore2.ConnectTimeout(f"No connection within {timeout_s:g} s.") from error
 
     async def _resolve_allowed(self, host: str, port: int) -> Sequence[str]:
         try:
@@ -180,29 +168,26 @@ class GuardedBackend(httpcore2.AsyncNetworkBackend):
             raise DeliveryRejected(str(error)) from error
         addresses = await self._addresses(host, port)
         if not all(self._policy.allows(address, internal_only=self._internal_only) for address in addresses):
-            # which address it is tells what our resolver knows of the inside
-            raise DeliveryRejected(f"{host} leads to an address that may not be contacted")
+            # Naming the address would leak internal DNS data.
+            raise DeliveryRejected(f"{host} resolves to an address that is not allowed.")
         await self._reject_platform_servers(host, port, addresses)
         return addresses[:MAX_ADDRESSES]
 
     async def _addresses(self, host: str, port: int) -> Sequence[str]:
         if parse_address(host) is not None:
             return [host]
-        try:
-            addresses = await self._resolve(host, port)
-        except (OSError, UnicodeError) as error:
-            raise httpcore2.ConnectError("its name leads to no address") from error
-        if not addresses:
-            raise httpcore2.ConnectError("its name leads to no address")
-        return addresses
+        with suppress(OSError, UnicodeError):
+            if addresses := await self._resolve(host, port):
+                return addresses
+        raise httpcore2.ConnectError("The endpoint's host name could not be resolved.")
 
     async def _reject_platform_servers(self, host: str, port: int, addresses: Sequence[str]) -> None:
-        """Our own servers often stand in networks that are allowed; they are known by address and port."""
+        """Reject the platform's own servers by address and port. They are often in an allowed network."""
         for own_host in (known for known, known_port in self._policy.platform_servers if known_port == port):
-            with suppress(OSError, UnicodeError):  # what has no address now cannot be what was resolved
+            with suppress(OSError, UnicodeError):  # a server that does not resolve cannot match
                 own = [own_host] if parse_address(own_host) else await self._resolve(own_host, port)
                 if own_host == host or set(own) & set(addresses):
-                    raise DeliveryRejected(f"{host}:{port} is a server of the platform")
+                    raise DeliveryRejected(f"{host}:{port} is a server of the platform.")
 
     async def _connect_first(
         self,
@@ -211,7 +196,7 @@ class GuardedBackend(httpcore2.AsyncNetworkBackend):
         timeout_s: float,
         socket_options: Iterable[httpcore2.SOCKET_OPTION] | None,
     ) -> httpcore2.AsyncNetworkStream:
-        last_error: Exception = httpcore2.ConnectError("no connection")
+        last_error: Exception = httpcore2.ConnectError("The host has no address to connect to.")
         for address in addresses:
             try:
                 return _HeaderLimitedStream(
@@ -226,40 +211,37 @@ class GuardedBackend(httpcore2.AsyncNetworkBackend):
 
 @dataclass(slots=True)
 class _HeaderBudget:
-    """What is left of the bytes that may come before the body of the answer that is waited for."""
+    """The number of bytes that may still arrive before the current response's body."""
 
     remaining: int = MAX_HEADER_BYTES
 
 
-_header_budget: ContextVar[_HeaderBudget | None] = ContextVar("awaited", default=None)
+_header_budget: ContextVar[_HeaderBudget | None] = ContextVar("header_budget", default=None)
 
 
 class _HeaderLimitedStream(httpcore2.AsyncNetworkStream):
-    """A connection that ends when too much comes before a body.
+    """A connection that fails when a response exceeds `MAX_HEADER_BYTES` before its body.
 
-    The library reads answers that only announce another one without end, and each costs more than its bytes.
+    The library would otherwise spend CPU on an endless series of 1xx responses.
     """
 
     def __init__(self, inner: httpcore2.AsyncNetworkStream) -> None:
         self._inner = inner
 
     async def read(self, max_bytes: int, timeout: float | None = None) -> bytes:  # noqa: ASYNC109
-        """As the library's; raises `httpcore2.ReadError` when the room is used up."""
         budget = _header_budget.get()
         if budget is None:
             return await self._inner.read(max_bytes, timeout)
         data = await self._inner.read(min(max_bytes, _HEADER_READ_BYTES), timeout)
         budget.remaining -= len(data)
         if budget.remaining < 0:
-            raise httpcore2.ReadError("too much before the body of its answer")
+            raise httpcore2.ReadError(f"The response headers exceed {MAX_HEADER_BYTES} bytes.")
         return data
 
     async def write(self, buffer: bytes, timeout: float | None = None) -> None:  # noqa: ASYNC109
-        """As the library's."""
         await self._inner.write(buffer, timeout)
 
     async def aclose(self) -> None:
-        """As the library's."""
         await self._inner.aclose()
 
     async def start_tls(
@@ -268,11 +250,9 @@ class _HeaderLimitedStream(httpcore2.AsyncNetworkStream):
         server_hostname: str | None = None,
         timeout: float | None = None,  # noqa: ASYNC109
     ) -> httpcore2.AsyncNetworkStream:
-        """As the library's; what is read by TLS is bound likewise."""
         return _HeaderLimitedStream(await self._inner.start_tls(ssl_context, server_hostname, timeout))
 
     def get_extra_info(self, info: str) -> object:
-        """As the library's."""
         return self._inner.get_extra_info(info)
 
 
@@ -291,7 +271,7 @@ class _ResponseStream(httpx2.AsyncByteStream):
 def _pool(context: ssl.SSLContext, backend: httpcore2.AsyncNetworkBackend) -> httpcore2.AsyncConnectionPool:
     return httpcore2.AsyncConnectionPool(
         ssl_context=context,
-        # whoever sends bounds how much at once; a bound here would have endpoints wait for slower ones
+        # The senders limit concurrency. A limit here would make fast endpoints wait for slow ones.
         max_connections=None,
         max_keepalive_connections=20,
         keepalive_expiry=5.0,

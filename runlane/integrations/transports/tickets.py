@@ -1,21 +1,21 @@
-"""Tickets: one for each finding, made once, reopened with a comment, closed when the finding is gone.
+"""The transport for issue trackers: one ticket per finding, closed and reopened along with it.
 
-What a tracker is asked first is whether it has the ticket: it carries a mark made of the finding's id, so an
-attempt whose answer was lost makes no second one. One flow for all trackers; an adapter each says how.
+Each ticket carries a marker derived from the finding's id. Every attempt first searches for that marker, so a
+retry after a lost response does not create a duplicate.
 """
 
 import re
 from collections.abc import Callable, Mapping
 from dataclasses import dataclass, field
 from datetime import datetime
-from typing import Final, Generic, Protocol, TypeVar
+from typing import Final, Protocol, TypeVar
 
 import orjson
 from httpx2 import AsyncClient
 from pydantic import BaseModel, ValidationError
 
 from runlane.integrations.model import TEST_EVENT
-from runlane.integrations.transports.config import ConfigT, TransportConfig, check, parse_stored
+from runlane.integrations.transports.config import BaseTransport, ConfigT, SecretsT
 from runlane.integrations.transports.egress_policy import EgressPolicy
 from runlane.integrations.transports.formatting import MessageText, format_message, sanitize_text
 from runlane.integrations.transports.http_requests import (
@@ -35,49 +35,45 @@ from runlane.integrations.transports.transport import (
 DETECTED: Final = "vulnerability.detected"
 REOPENED: Final = "vulnerability.reopened"
 RESOLVED: Final = "vulnerability.resolved"
-"""What moves a ticket. Of other events of a finding a tracker is told nothing."""
 
 MAX_SUMMARY: Final = 200
-"""Characters of a ticket's title."""
+"""The maximum length of a ticket's title."""
 
 MAX_TRACKER_RESPONSE_BYTES: Final = 1024 * 1024
-"""Bytes that are read of a tracker's answer: a list of comments is longer than what others say."""
+"""Higher than the default limit, because comment lists can be long."""
 
 MAX_MARKER_ID: Final = 36
-"""Characters of an id in a mark: labels of GitHub have 50."""
+"""The maximum length of the id in a marker. GitHub labels are limited to 50 characters."""
 
 _OK: Final = 200
 _WHOLE_SECONDS: Final = len("2026-12-01T08:30:00")
 _NON_MARKER_CHARACTER: Final = re.compile(r"[^A-Za-z0-9-]")
 _BACKTICKS: Final = re.compile(r"`+")
-
-SecretsT = TypeVar("SecretsT", bound=TransportConfig)
 ModelT = TypeVar("ModelT", bound=BaseModel)
 
 
 @dataclass(frozen=True, slots=True)
 class TicketContent:
-    """What a ticket is about. All texts are plain and of one line."""
+    """A finding event prepared for a ticket. All strings are single lines of plain text."""
 
     marker: str
-    """Same for each event of the finding, unlike that of any other; letters, digits and hyphens."""
+    """Identifies the finding across events. It contains only letters, digits and hyphens."""
     event_marker: str
-    """Same at each attempt of one event."""
+    """Identifies the event across attempts."""
     since: str
-    """When it happened, in whole seconds: before anything that was said about it."""
+    """The event's time, rounded down to seconds so that it precedes any comment about it."""
     title: str
     text: MessageText
 
     def lines(self) -> list[str]:
-        """The facts, and the mark of the event."""
         return [*(f"{name}: {value}" for name, value in self.text.facts), self.event_marker]
 
 
 @dataclass(frozen=True, slots=True)
 class Ticket:
-    """A ticket that there is. `key`: what the tracker's calls take; `ref`: what people find it by.
+    """An existing ticket. `key` identifies it in the tracker's API, and `ref` is its link for users.
 
-    `is_new`: it was made for the event that is told of now, whose mark is in it.
+    `is_new` means that it contains the current event's marker, so it was created for that event.
     """
 
     key: str
@@ -87,125 +83,96 @@ class Ticket:
 
 
 class Tracker(Protocol):
-    """How one tracker does it. Each raises `TrackerError` for an answer that ends the attempt."""
+    """An issue tracker's operations. Each raises `TrackerError` on an error response."""
 
     async def find(self, finding: TicketContent) -> Ticket | None:
-        """The ticket of the finding, open or closed."""
+        """Return the finding's ticket, whether open or closed."""
 
     async def open(self, finding: TicketContent) -> Ticket:
-        """Makes the ticket."""
+        """Create the finding's ticket."""
 
     async def has_comment(self, ticket: Ticket, finding: TicketContent) -> bool:
-        """Whether this event was commented on already."""
+        """Return whether the ticket already has a comment for this event."""
 
     async def comment(self, ticket: Ticket, finding: TicketContent) -> None:
-        """Says that the finding is there again."""
+        """Add a comment that the finding has reappeared."""
 
     async def reopen(self, ticket: Ticket) -> None:
-        """Opens a closed ticket."""
+        """Reopen a closed ticket."""
 
     async def close(self, ticket: Ticket) -> None:
-        """Closes an open ticket."""
+        """Close an open ticket."""
 
 
 class TrackerError(Exception):
-    """The tracker gave an answer that ends the attempt; it is no fault of ours and judged like any other."""
+    """An error response from a tracker, which ends the attempt and becomes its result."""
 
     def __init__(self, result: SendResult) -> None:
-        super().__init__(f"answered {result.status}")
+        super().__init__(f"The tracker responded with {result.status}.")
         self.result = result
 
 
 @dataclass(frozen=True, slots=True)
 class TrackerClient:
-    """Calls of one attempt. `to_result` says what an answer means that is no success."""
+    """A JSON client for one attempt. `to_result` interprets the tracker's error responses."""
 
     client: AsyncClient
     at: datetime
     headers: Mapping[str, str] = field(repr=False)
     sensitive: tuple[str, ...] = field(repr=False)
-    to_result: Callable[[OutboundResponse, datetime], SendResult] = lambda response, at: response.to_result(
-        at
-    )
+    to_result: Callable[[OutboundResponse, datetime], SendResult] = OutboundResponse.to_result
 
     async def fetch(self, method: str, url: str, body: object, model: type[ModelT]) -> ModelT:
-        """One call whose answer is read by a model.
-
-        Raises:
-            Answered: it was not taken.
-            Unreachable: no answer, or none of this tracker's.
-        """
+        """Like `request`, but parse the response into a model."""
         response = await self.request(method, url, body)
         return parse_response(model, response.body)
 
     async def request(self, method: str, url: str, body: object = None) -> OutboundResponse:
-        """One call.
-
-        Raises:
-            Answered: it was not taken.
-            Unreachable: no answer.
-        """
-        response = await send_request(
-            self.client,
-            OutboundRequest(
-                method=method,
-                url=url,
-                headers={"Content-Type": "application/json", **self.headers},
-                body=b"" if body is None else orjson.dumps(body),
-                sensitive=self.sensitive,
-                max_response_bytes=MAX_TRACKER_RESPONSE_BYTES,
-            ),
-        )
+        """Send a request. Raises `TrackerError` on an error response, `EndpointUnreachable` on none."""
+        headers = {"Content-Type": "application/json", **self.headers}
+        content = b"" if body is None else orjson.dumps(body)
+        request = OutboundRequest(method, url, headers, content, self.sensitive, MAX_TRACKER_RESPONSE_BYTES)
+        response = await send_request(self.client, request)
         if not response.is_success:
             raise TrackerError(self.to_result(response, self.at))
         return response
 
 
 def parse_response(model: type[ModelT], response: bytes | Mapping[str, object]) -> ModelT:
-    """An answer, or a part of one, as a model.
-
-    Raises:
-        Unreachable: it is not what this tracker answers.
-    """
+    """Parse a response or a part of one. Raises `EndpointUnreachable` if it has another shape."""
     try:
         if isinstance(response, bytes):
             return model.model_validate_json(response)
         return model.model_validate(response)
     except ValidationError:
-        raise EndpointUnreachable("the answer is not the one of this tracker") from None  # the cause shows it
+        # The cause is dropped because it would include the response body.
+        raise EndpointUnreachable("The response does not match the tracker's API. Check the URL.") from None
 
 
-class TicketTransport(Generic[ConfigT, SecretsT]):
-    """Transport of the kinds that make tickets."""
-
+class TicketTransport(BaseTransport[ConfigT, SecretsT]):
     def __init__(
         self,
-        reach: EgressPolicy,
+        policy: EgressPolicy,
         config: type[ConfigT],
         secrets: type[SecretsT],
         tracker: Callable[[AsyncClient, datetime, ConfigT, SecretsT], Tracker],
     ) -> None:
-        self._reach = reach
-        self._config = config
-        self._secrets = secrets
+        super().__init__(policy)
+        self.config_model = config
+        self.secrets_model = secrets
         self._tracker = tracker
-
-    def validate(self, config: Mapping[str, object], secrets: Mapping[str, str] | None) -> None:
-        """As `Transport.validate`."""
-        check(self._reach, (self._config, config), (self._secrets, secrets))
 
     async def send(
         self, client: AsyncClient, endpoint: Endpoint, message: OutboundMessage, at: datetime
     ) -> SendResult:
-        """As `Transport.send`; a repetition finds what the first attempt did, and does the rest.
+        """Update the finding's ticket. A retry completes the steps that an earlier attempt left undone.
 
-        A test looks for a ticket that is not there: it proves address, credential and project.
+        A test delivery only searches, which verifies the URL, credentials and project.
         """
         if message.type not in {DETECTED, REOPENED, RESOLVED, TEST_EVENT}:
-            return SendResult(_OK, excerpt="nothing about a ticket")
+            return SendResult(_OK, excerpt="This event type does not affect tickets.")
         finding = _build_content(message)
-        config = parse_stored(self._config, endpoint.config, self._reach)
-        secrets = parse_stored(self._secrets, endpoint.secrets, self._reach)
+        config, secrets = self.parse_settings(endpoint)
         async with attempt_timeout():
             try:
                 ticket = await _sync_ticket(self._tracker(client, at, config, secrets), message.type, finding)
@@ -217,13 +184,8 @@ class TicketTransport(Generic[ConfigT, SecretsT]):
 
 
 def _build_content(message: OutboundMessage) -> TicketContent:
-    """The finding of an event.
-
-    Raises:
-        Rejected: the event is about several.
-    """
     if message.digest_count != 1:
-        raise DeliveryRejected("a digest has no ticket: it is about several findings")
+        raise DeliveryRejected("A digest covers several findings and cannot become a ticket.")
     body, payload = message.body, message.body.get("payload")
     fields = payload if isinstance(payload, Mapping) else {}
     severity, check_id = fields.get("severity", "unknown"), fields.get("check_id", "finding")
@@ -238,27 +200,23 @@ def _build_content(message: OutboundMessage) -> TicketContent:
 
 
 async def _sync_ticket(tracker: Tracker, event_type: str, finding: TicketContent) -> Ticket | None:
-    """Brings the finding's ticket to where the event leads; None if there is none."""
+    """Create, close or reopen the finding's ticket, and return it if there is one."""
     ticket = await tracker.find(finding)
     if event_type == RESOLVED and ticket is not None and ticket.is_open:
         await tracker.close(ticket)
     if event_type in {DETECTED, REOPENED} and ticket is None:
         return await tracker.open(finding)
     if event_type == REOPENED and ticket is not None:
-        await _say_it_is_back(tracker, ticket, finding)
+        # Comment first: an attempt that stops between the two steps is then retried as a whole.
+        if not await tracker.has_comment(ticket, finding):
+            await tracker.comment(ticket, finding)
+        if not ticket.is_open:
+            await tracker.reopen(ticket)
     return ticket
 
 
-async def _say_it_is_back(tracker: Tracker, ticket: Ticket, finding: TicketContent) -> None:
-    # first the comment: an attempt that ends between the two is then repeated as a whole
-    if not await tracker.has_comment(ticket, finding):
-        await tracker.comment(ticket, finding)
-    if not ticket.is_open:
-        await tracker.reopen(ticket)
-
-
 def format_code_block(lines: list[str]) -> str:
-    """Lines as a block of code in Markdown: nothing in them is a mention, a link or the end of the block."""
+    """Wrap lines in a Markdown code block that they cannot close, which disables mentions and links."""
     longest = max((len(run) for line in lines for run in _BACKTICKS.findall(line)), default=0)
     fence = "`" * max(3, longest + 1)
     return "\n".join((f"{fence}text", *lines, fence))

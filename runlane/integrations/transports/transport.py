@@ -1,6 +1,6 @@
-"""What a transport is: it says one thing to one endpoint, once, and tells what came back.
+"""The transport interface: send one message to one endpoint, once, and report the response.
 
-Whether an answer is a success, and when to try again, is judged elsewhere (`runlane/integrations/model.py`).
+`runlane.integrations.model` classifies the response and decides when to retry.
 """
 
 from collections.abc import Mapping
@@ -15,34 +15,28 @@ from runlane.core.errors import Refused, Unavailable
 from runlane.integrations.model import IntegrationKind
 
 CONNECT_TIMEOUT_S: Final = 5.0
-"""Seconds for a connection."""
-
 ATTEMPT_TIMEOUT_S: Final = 15.0
-"""Seconds for one attempt, everything included."""
-
 MAX_RESPONSE_BYTES: Final = 64 * 1024
-"""Bytes of an answer that are read."""
-
 MAX_EXCERPT: Final = 2_048
-"""Characters of an answer that are kept, without credentials."""
+"""The number of characters of a response that are stored, after redaction."""
 
 
 class EndpointUnreachable(Unavailable):
-    """The endpoint gave no answer; a later attempt may get one."""
+    """The endpoint did not respond. A retry may succeed."""
 
     default_code = "integration.unreachable"
 
 
 class DeliveryRejected(Refused):
-    """The endpoint, or the guard, will not take this however often it is sent."""
+    """The endpoint or the SSRF guard rejected the message. A retry will not help."""
 
     default_code = "integration.rejected"
 
 
 class EndpointGone(Refused):
-    """The endpoint says that it is not there any more: nothing is to be sent to it again.
+    """The endpoint reported that it no longer exists, so the integration must be disabled.
 
-    `excerpt`: as in `SendResult`. It is shown to fewer people than an error is.
+    The response `excerpt` is kept out of the message, because fewer users may see it.
     """
 
     default_code = "integration.gone"
@@ -54,7 +48,7 @@ class EndpointGone(Refused):
 
 @dataclass(frozen=True, slots=True)
 class Endpoint:
-    """Where to send. `signing_keys`: keys to sign with, the newest first; several while one replaces another."""
+    """A delivery destination. `signing_keys` are ordered newest first; there are several during rotation."""
 
     kind: IntegrationKind
     config: Mapping[str, object]
@@ -64,9 +58,9 @@ class Endpoint:
 
 @dataclass(frozen=True, slots=True)
 class OutboundMessage:
-    """What to send. `body` has the ten outbound fields and is the same at each attempt, as is `event_id`.
+    """A message to send. `event_id` and `body` are the same on every attempt.
 
-    `sequence`: place on the bus. `digest_count`: how many events of its type it stands for, with itself.
+    `sequence` is the event's bus position, and `digest_count` is the number of events that it represents.
     """
 
     event_id: UUID
@@ -78,10 +72,9 @@ class OutboundMessage:
 
 @dataclass(frozen=True, slots=True)
 class SendResult:
-    """What came back. `status`: of HTTP, or the one that says the same where an answer is 200 with an error.
+    """An endpoint's response. If a service reports an error in the body, `status` is its HTTP equivalent.
 
-    `retry_after_s`: how long the endpoint wants to be left alone. `excerpt`: the start of its answer, without
-    credentials. `ticket_ref`: address or key of the ticket that now stands for it.
+    `excerpt` is the redacted start of the body, and `ticket_ref` is the URL or key of the finding's ticket.
     """
 
     status: int
@@ -89,26 +82,24 @@ class SendResult:
     excerpt: str = ""
     ticket_ref: str | None = None
     is_new_ticket: bool = False
-    """Whether the ticket was made for this very event, by this attempt or one before."""
+    """Whether this attempt or an earlier one created the ticket for this event."""
 
 
 class Transport(Protocol):
-    """Says one thing to one kind of endpoint."""
+    """A sender for one kind of integration."""
 
     def validate(self, config: Mapping[str, object], secrets: Mapping[str, str] | None) -> None:
-        """Passes if an endpoint can be made of these. `secrets` None: those that are stored stay.
+        """Validate an integration's settings. If `secrets` is None, the stored secrets are not checked.
 
         Raises:
-            Invalid: `integration.config`, with every fault by its path.
+            Invalid: `integration.config`, with all errors keyed by field path.
         """
 
     async def send(
         self, client: AsyncClient, endpoint: Endpoint, message: OutboundMessage, at: datetime
     ) -> SendResult:
-        """Makes one attempt, `at` being its time. A repetition is known by `message.event_id`.
+        """Make one attempt, timestamped `at`. Retries have the same `message.event_id`.
 
         Raises:
-            Unreachable: there was no answer.
-            Rejected: it cannot be sent, or is answered so; trying again does not help.
-            Gone: the endpoint is not there any more.
+            EndpointUnreachable, DeliveryRejected, EndpointGone: See those classes.
         """

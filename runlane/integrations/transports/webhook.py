@@ -1,7 +1,6 @@
-"""Webhooks: the outbound body as JSON, signed. Source: Standard Webhooks."""
+"""The webhook transport, which posts signed JSON. Source: Standard Webhooks."""
 
 import re
-from collections.abc import Mapping
 from datetime import datetime
 from typing import Annotated, Final
 
@@ -9,9 +8,8 @@ import orjson
 from httpx2 import AsyncClient
 from pydantic import AfterValidator, ConfigDict, Field, RootModel, StringConstraints, model_validator
 
-from runlane.integrations.transports.config import EndpointUrl, TransportConfig, check, parse_stored
-from runlane.integrations.transports.egress_policy import EgressPolicy
-from runlane.integrations.transports.http_requests import OutboundRequest, attempt_timeout, send_request
+from runlane.integrations.transports.config import BaseTransport, EndpointUrl, TransportConfig
+from runlane.integrations.transports.http_requests import post_json
 from runlane.integrations.transports.masking import find_sensitive_parts
 from runlane.integrations.transports.transport import DeliveryRejected, Endpoint, OutboundMessage, SendResult
 from runlane.integrations.transports.webhook_signing import MalformedKey, sign_webhook
@@ -30,17 +28,15 @@ _DENIED_PREFIXES: Final = ("webhook-", "runlane-", "proxy-")
 
 
 class WebhookConfig(TransportConfig):
-    """Where to send."""
-
     url: EndpointUrl
 
 
 def _header_name(secret: str) -> str:
     if not _HEADER.fullmatch(secret):
-        raise ValueError("the secrets of a webhook are named header.<name of the header>")
+        raise ValueError("Name webhook secrets 'header.<name>', such as 'header.X-Api-Key'.")
     name = secret.removeprefix(HEADER_PREFIX).lower()
     if name in _DENIED or name.startswith(_DENIED_PREFIXES):
-        raise ValueError("this header is not yours to set")
+        raise ValueError(f"The header '{name}' is reserved and cannot be set.")
     return secret
 
 
@@ -49,65 +45,36 @@ HeaderValue = Annotated[str, StringConstraints(pattern=r"^[!-~]([ -~]*[!-~])?$",
 
 
 class WebhookSecrets(RootModel[Annotated[dict[HeaderName, HeaderValue], Field(max_length=MAX_HEADERS)]]):
-    """Headers that are sent besides ours."""
+    """Custom request headers."""
 
     model_config = ConfigDict(frozen=True, hide_input_in_errors=True)
 
     @model_validator(mode="after")
-    def _has_each_once(self) -> "WebhookSecrets":
+    def _reject_duplicates(self) -> "WebhookSecrets":
         if len({name.lower() for name in self.root}) < len(self.root):
-            raise ValueError("a header is named twice")
+            raise ValueError("Header names must be unique, ignoring case.")
         return self
 
 
-class WebhookTransport:
-    """Transport of kind `webhook`."""
-
-    def __init__(self, reach: EgressPolicy) -> None:
-        self._reach = reach
-
-    def validate(self, config: Mapping[str, object], secrets: Mapping[str, str] | None) -> None:
-        """As `Transport.validate`."""
-        check(self._reach, (WebhookConfig, config), (WebhookSecrets, secrets))
+class WebhookTransport(BaseTransport[WebhookConfig, WebhookSecrets]):
+    config_model = WebhookConfig
+    secrets_model = WebhookSecrets
 
     async def send(
         self, client: AsyncClient, endpoint: Endpoint, message: OutboundMessage, at: datetime
     ) -> SendResult:
-        """As `Transport.send`. What is signed is what is sent, byte by byte."""
-        config = parse_stored(WebhookConfig, endpoint.config, self._reach)
-        secrets = parse_stored(WebhookSecrets, endpoint.secrets, self._reach).root
+        """Post the message, signing exactly the bytes that are sent."""
+        config, secrets = self.parse_settings(endpoint)
+        if not endpoint.signing_keys:
+            raise DeliveryRejected("The webhook has no signing key. Rotate its key to create one.")
         body = orjson.dumps(message.body)
-        async with attempt_timeout():
-            answer = await send_request(
-                client,
-                OutboundRequest(
-                    method="POST",
-                    url=config.url,
-                    headers={
-                        "Content-Type": "application/json",
-                        **{name.removeprefix(HEADER_PREFIX): value for name, value in secrets.items()},
-                        **_place(message),
-                        **_signed(endpoint, message, at, body),
-                    },
-                    body=body,
-                    sensitive=(*secrets.values(), *endpoint.signing_keys, *find_sensitive_parts(config.url)),
-                ),
-            )
-        return answer.to_result(at)
-
-
-def _place(message: OutboundMessage) -> dict[str, str]:
-    """What a receiver needs to put events into order, and to know a digest; it is no part of the body."""
-    return {
-        "runlane-sequence": str(message.sequence),
-        "runlane-events": str(message.digest_count),
-    }
-
-
-def _signed(endpoint: Endpoint, message: OutboundMessage, at: datetime, body: bytes) -> dict[str, str]:
-    if not endpoint.signing_keys:
-        raise DeliveryRejected("the webhook has no signing key")
-    try:
-        return sign_webhook(endpoint.signing_keys, str(message.event_id), at, body)
-    except MalformedKey as error:
-        raise DeliveryRejected(str(error)) from error
+        headers = {name.removeprefix(HEADER_PREFIX): value for name, value in secrets.root.items()}
+        # These let a receiver order events and recognize digests.
+        headers |= {"runlane-sequence": str(message.sequence), "runlane-events": str(message.digest_count)}
+        try:
+            headers |= sign_webhook(endpoint.signing_keys, str(message.event_id), at, body)
+        except MalformedKey as error:
+            raise DeliveryRejected(str(error)) from error
+        sensitive = (*secrets.root.values(), *endpoint.signing_keys, *find_sensitive_parts(config.url))
+        response = await post_json(client, config.url, body, sensitive, **headers)
+        return response.to_result(at)

@@ -1,4 +1,4 @@
-"""Signatures of webhooks. Source: Standard Webhooks, Signature scheme (symmetric, `v1`)."""
+"""Webhook signing. Source: Standard Webhooks, "Signature scheme" (symmetric, `v1`)."""
 
 import base64
 import binascii
@@ -12,42 +12,31 @@ from typing import Final
 KEY_PREFIX: Final = "whsec_"
 MIN_KEY_BYTES: Final = 24
 MAX_KEY_BYTES: Final = 64
-"""Bytes of a key, decoded."""
-
 _NEW_KEY_BYTES: Final = 32
 
 
 class MalformedKey(ValueError):
-    """The text is no signing key. Its own text does not show it."""
+    """An invalid signing key. The message never includes the key."""
 
 
 def generate_signing_key() -> str:
-    """A random signing key."""
     return KEY_PREFIX + base64.b64encode(os.urandom(_NEW_KEY_BYTES)).decode()
 
 
 def decode_signing_key(key: str) -> bytes:
-    """The bytes of a signing key.
-
-    Raises:
-        MalformedKey: it is none.
-    """
+    """Decode a signing key, or raise `MalformedKey`."""
     encoded = key.removeprefix(KEY_PREFIX)
     try:
         decoded = base64.b64decode(encoded + "=" * (-len(encoded) % 4), validate=True)
     except (binascii.Error, ValueError):
-        raise MalformedKey("a signing key is whsec_ and base64") from None  # the cause may show it
+        decoded = b""  # rejected below, because this exception might include the key
     if encoded == key or not MIN_KEY_BYTES <= len(decoded) <= MAX_KEY_BYTES:
-        raise MalformedKey(f"a signing key is whsec_ and {MIN_KEY_BYTES} to {MAX_KEY_BYTES} bytes in base64")
+        raise MalformedKey(f"A signing key is 'whsec_' plus {MIN_KEY_BYTES} to {MAX_KEY_BYTES} base64 bytes.")
     return decoded
 
 
 def sign_webhook(keys: Sequence[str], event_id: str, at: datetime, body: bytes) -> dict[str, str]:
-    """The three headers that tell a receiver who sent exactly this body, one signature for each key.
-
-    Raises:
-        MalformedKey: one is none.
-    """
+    """Return the three Standard Webhooks headers, with one signature per key. Raises `MalformedKey`."""
     timestamp = str(int(at.timestamp()))
     content = b".".join((event_id.encode(), timestamp.encode(), body))
     signatures = (

@@ -1,30 +1,34 @@
 # ruff: noqa: S608  # SQL interpolates only constants; values are bound parameters.
-"""Groups of targets: a name, members, and perhaps a rule by tags. What a run, schedule or window is about.
+"""Target groups: named sets of targets for runs, schedules and blackout windows.
 
-A group is of targets and not of assets: a run is about targets, and its assets are found by it. Members are
-rows; a rule takes in whatever has all of its tags by the time somebody asks. Both count.
+A group contains its explicit members and, if it has tags, every target that currently has all of those tags.
+Functions that take a group id raise `group.not_found` unless they return a page.
 """
 
 from asyncio import to_thread
-from collections.abc import Mapping, Sequence
-from dataclasses import dataclass
+from collections.abc import Sequence
+from dataclasses import asdict, dataclass, replace
+from datetime import datetime
 from typing import Final
 from uuid import UUID
 
-from sqlalchemy import func, or_, select
+from sqlalchemy import and_, delete, func, or_, select, update
+from sqlalchemy.dialects.postgresql import insert
 
 from runlane.core.errors import Conflict, Invalid, NotFound
 from runlane.core.names import validate_resource_name
-from runlane.db import locks
-from runlane.db.connection import Connection, Record
-from runlane.db.crud import check_version
+from runlane.db import query
+from runlane.db.connection import Connection
+from runlane.db.crud import Quota, check_version, require_found
 from runlane.db.pagination import Orders, Page, PageRequest, fetch_page
+from runlane.db.query import Condition
 from runlane.db.tables import target_group_members, target_groups, targets
+from runlane.registry.targets.networks import get_address_space
 from runlane.registry.targets.selection import GROUP_TARGETS, find_missing_targets
+from runlane.registry.targets.service import TargetRow, select_targets
 from runlane.tools.targets import check_tags, parse_target
 
-MAX_GROUPS: Final = 200
-"""Of a workspace."""
+QUOTA: Final = Quota("group", target_groups, 200)
 
 ORDERS: Final[Orders] = {
     "created_at": (target_groups.c.id,),
@@ -35,7 +39,7 @@ MEMBER_ORDERS: Final[Orders] = {"value": (targets.c.value, targets.c.id), "creat
 
 @dataclass(frozen=True, slots=True)
 class MemberSelection:
-    """Targets that come into a group or leave it: by id, by spelling, and all that have any of these tags."""
+    """Targets to add or remove: by id, by value, or by having any of the tags."""
 
     targets: Sequence[UUID] = ()
     values: Sequence[str] = ()
@@ -44,39 +48,34 @@ class MemberSelection:
 
 @dataclass(frozen=True, slots=True)
 class GroupUpdate:
-    """What a caller wants changed, and the version that this was made from. None: it stays."""
+    """Changes to a group, based on `version`. None keeps the current value."""
 
     version: int
     name: str | None = None
     tags: Sequence[str] | None = None
 
 
-_COUNT: Final = "SELECT count(*)::int FROM target_groups WHERE workspace_id = $1"
+@dataclass(frozen=True, slots=True)
+class GroupRow:
+    id: UUID
+    workspace_id: UUID
+    name: str
+    tags: list[str]
+    version: int
+    created_by: str | None
+    created_at: datetime
 
-_INSERT: Final = """
-INSERT INTO target_groups (workspace_id, name, tags, created_by) VALUES ($1, $2, $3, $4)
-ON CONFLICT (workspace_id, name) DO NOTHING
-RETURNING *
-"""
 
-_FIND: Final = "SELECT * FROM target_groups WHERE workspace_id = $1 AND id = $2"
+@dataclass(frozen=True, slots=True)
+class GroupWithCounts(GroupRow):
+    """A group with its number of explicit members, of all its targets, and of members just changed."""
 
-_HOLD: Final = f"{_FIND} FOR UPDATE"
+    members: int
+    targets: int
+    changed: int
 
-_IS_TAKEN: Final = """
-SELECT EXISTS (SELECT FROM target_groups WHERE workspace_id = $1 AND name = $2 AND id <> $3)
-"""
 
-_EDIT: Final = """
-UPDATE target_groups SET name = $3, tags = $4, version = version + 1 WHERE workspace_id = $1 AND id = $2
-RETURNING *
-"""
-
-_TOUCH: Final = """
-UPDATE target_groups SET version = version + 1 WHERE workspace_id = $1 AND id = $2 RETURNING *
-"""
-
-_USERS: Final = """
+_REFERENCES: Final = """
 SELECT 'schedule ' || name AS name FROM schedules
 WHERE workspace_id = $1 AND deleted_at IS NULL AND run -> 'groups' ? $2::uuid::text
 UNION ALL
@@ -89,30 +88,27 @@ WHERE p.workspace_id = $1 AND p.deleted_at IS NULL AND s.kind = 'group' AND s.va
 LIMIT 5
 """
 
-_DELETE: Final = "DELETE FROM target_groups WHERE workspace_id = $1 AND id = $2"
-
-_NETWORKS: Final = "SELECT allowed_networks::text[] FROM workspaces WHERE id = $1"
-
-_NAMED: Final = """
+_SELECTED_TARGETS: Final = """
 SELECT t.id FROM targets t
 WHERE t.workspace_id = $1 AND t.deleted_at IS NULL
   AND (t.id = ANY($3::uuid[]) OR t.value = ANY($4::text[]) OR t.tags && $5::text[])
 """
 
-_UNKNOWN: Final = """
+_UNKNOWN_VALUES: Final = """
 SELECT u.value FROM unnest($2::text[]) u (value)
 WHERE NOT EXISTS (SELECT FROM targets t
                   WHERE t.workspace_id = $1 AND t.value = u.value AND t.deleted_at IS NULL)
 """
 
-_ADD: Final = f"""
+_ADD_MEMBERS: Final = f"""
 INSERT INTO target_group_members (workspace_id, group_id, target_id)
-SELECT $1, $2, id FROM ({_NAMED}) named
+SELECT $1, $2, id FROM ({_SELECTED_TARGETS}) named
 ON CONFLICT DO NOTHING
 """
 
-_REMOVE: Final = f"""
-DELETE FROM target_group_members WHERE workspace_id = $1 AND group_id = $2 AND target_id IN ({_NAMED})
+_REMOVE_MEMBERS: Final = f"""
+DELETE FROM target_group_members
+WHERE workspace_id = $1 AND group_id = $2 AND target_id IN ({_SELECTED_TARGETS})
 """
 
 _COUNTS: Final = f"""
@@ -123,179 +119,159 @@ SELECT (SELECT count(*)::int FROM target_group_members WHERE workspace_id = $1 A
 
 async def create_group(
     conn: Connection, workspace_id: UUID, name: str, tags: Sequence[str], created_by: str | None = None
-) -> dict[str, object]:
-    """Makes a group without members; with tags, whatever has all of them is in it.
+) -> GroupWithCounts:
+    """Create a group without explicit members.
 
     Raises:
         Invalid: `name.ambiguous`, `targets.tags`.
-        Conflict: `group.duplicate`, the name is taken; `group.too_many`.
+        Conflict: `group.duplicate`, `group.too_many`.
     """
     validate_resource_name(name)
-    rule = _rule(tags)
-    await locks.lock(conn, f"groups/{workspace_id}")
-    if await conn.fetchval(_COUNT, workspace_id) >= MAX_GROUPS:
-        raise Conflict(f"a workspace has at most {MAX_GROUPS} groups", code="group.too_many")
-    row = await conn.fetchrow(_INSERT, workspace_id, name, rule, created_by)
-    if row is None:
-        raise _duplicate()
-    return await _counted(conn, row)
+    tags = sorted(set(check_tags(tags)))
+    await QUOTA.reserve(conn, workspace_id)
+    await QUOTA.reserve_name(conn, workspace_id, name)
+    statement = insert(target_groups).values(
+        workspace_id=workspace_id, name=name, tags=tags, created_by=created_by
+    )
+    return await _add_counts(conn, await query.fetch_one(conn, statement.returning(target_groups), GroupRow))
 
 
 async def update_group(
-    conn: Connection, workspace_id: UUID, group_id: UUID, edit: GroupUpdate
-) -> dict[str, object]:
-    """Renames a group or gives it another rule; what refers to it goes on to.
+    conn: Connection, workspace_id: UUID, group_id: UUID, changes: GroupUpdate
+) -> GroupWithCounts:
+    """Rename a group or replace its tags. References to it stay valid.
 
     Raises:
-        NotFound: `group.not_found`.
-        Stale: `etag.stale`, it was changed since that version.
+        Stale: The group has changed since `changes.version`.
         Invalid: `name.ambiguous`, `targets.tags`.
         Conflict: `group.duplicate`.
     """
-    row = await _hold(conn, workspace_id, group_id)
-    check_version("group", current=row["version"], expected=edit.version)
-    name = edit.name or row["name"]
+    group = await _fetch_group(conn, workspace_id, group_id, lock=True)
+    check_version("group", current=group.version, expected=changes.version)
+    name = changes.name or group.name
     validate_resource_name(name)
-    rule = row["tags"] if edit.tags is None else _rule(edit.tags)
-    await locks.lock(conn, f"groups/{workspace_id}")
-    if await conn.fetchval(_IS_TAKEN, workspace_id, name, group_id):
-        raise _duplicate()
-    (edited,) = await conn.fetch(_EDIT, workspace_id, group_id, name, rule)
-    return await _counted(conn, edited)
+    tags = group.tags if changes.tags is None else sorted(set(check_tags(changes.tags)))
+    await QUOTA.reserve_name(conn, workspace_id, name, target_groups.c.id != group_id)
+    return await _add_counts(conn, await _save_next_version(conn, group, name=name, tags=tags))
 
 
-async def delete_group(conn: Connection, workspace_id: UUID, group_id: UUID) -> dict[str, object]:
-    """Deletes a group that nothing refers to; its targets and runs stay.
+async def delete_group(conn: Connection, workspace_id: UUID, group_id: UUID) -> GroupWithCounts:
+    """Delete a group. Its targets and runs are kept.
 
     Raises:
-        NotFound: `group.not_found`.
-        Conflict: `group.in_use`, a schedule, a blackout window, a rule of notifications or a project is about
-            it: without it, more would be scanned or told than was meant, or less.
+        Conflict: `group.in_use`. Deleting it would silently change the scope of a schedule, blackout window,
+            notification rule or project.
     """
-    row = await _hold(conn, workspace_id, group_id)
-    if users := [user["name"] for user in await conn.fetch(_USERS, workspace_id, group_id)]:
-        raise Conflict(f"it is used by: {', '.join(users)}", code="group.in_use")
-    answer = await _counted(conn, row)
-    await conn.execute(_DELETE, workspace_id, group_id)
-    return answer
+    group = await _fetch_group(conn, workspace_id, group_id, lock=True)
+    if references := await query.fetch_values(conn, _REFERENCES, workspace_id, group_id):
+        detail = f"Group '{group.name}' is used by {', '.join(references)}. Remove these references first."
+        raise Conflict(detail, code="group.in_use")
+    deleted = await _add_counts(conn, group)
+    await query.execute(conn, delete(target_groups).where(_is_group(workspace_id, group_id)))
+    return deleted
 
 
 async def add_members(
     conn: Connection, workspace_id: UUID, group_id: UUID, members: MemberSelection
-) -> dict[str, object]:
-    """Takes targets into a group in one statement, however many; those in it already stay.
+) -> GroupWithCounts:
+    """Add any number of explicit members in one statement. Idempotent.
 
     Raises:
-        NotFound: `group.not_found`; `target.not_found`, with those that are not there: then none is taken in.
-        Invalid: `group.no_member`, nothing was said.
+        NotFound: `target.not_found`; no member is added.
+        Invalid: `group.no_member`, the selection is empty.
     """
-    row = await _hold(conn, workspace_id, group_id)
-    values = await _spellings(conn, workspace_id, members)
-    missing = [str(each) for each in await find_missing_targets(conn, workspace_id, members.targets)]
-    missing += [each["value"] for each in await conn.fetch(_UNKNOWN, workspace_id, values)]
+    group = await _fetch_group(conn, workspace_id, group_id, lock=True)
+    members = await _normalize_members(conn, workspace_id, members)
+    missing = [str(target) for target in await find_missing_targets(conn, workspace_id, members.targets)]
+    missing += await query.fetch_values(conn, _UNKNOWN_VALUES, workspace_id, members.values)
     if missing:
-        detail = f"{len(missing)} are no targets of this workspace: {', '.join(sorted(missing)[:5])}"
+        detail = f"Targets not found ({len(missing)}): {', '.join(sorted(missing)[:5])}. Create them first."
         raise NotFound(detail, code="target.not_found", fields={"targets": detail})
-    return await _change_members(conn, row, _ADD, (members, values))
+    return await _change_members(conn, group, _ADD_MEMBERS, members)
 
 
 async def remove_members(
     conn: Connection, workspace_id: UUID, group_id: UUID, members: MemberSelection
-) -> dict[str, object]:
-    """Takes members out of a group; what is not in it is passed over. What its rule takes in stays in.
+) -> GroupWithCounts:
+    """Remove explicit members, ignoring non-members. Targets that match the group's tags stay in it.
 
     Raises:
-        NotFound: `group.not_found`.
-        Invalid: `group.no_member`.
+        Invalid: `group.no_member`, the selection is empty.
     """
-    row = await _hold(conn, workspace_id, group_id)
-    values = await _spellings(conn, workspace_id, members)
-    return await _change_members(conn, row, _REMOVE, (members, values))
+    group = await _fetch_group(conn, workspace_id, group_id, lock=True)
+    members = await _normalize_members(conn, workspace_id, members)
+    return await _change_members(conn, group, _REMOVE_MEMBERS, members)
 
 
-async def get_group(conn: Connection, workspace_id: UUID, group_id: UUID) -> dict[str, object]:
-    """A group with how many members it has, and how many targets are in it with those of its rule.
-
-    Raises:
-        NotFound: `group.not_found`.
-    """
-    row = await conn.fetchrow(_FIND, workspace_id, group_id)
-    if row is None:
-        raise NotFound("no such group", code="group.not_found")
-    return await _counted(conn, row)
+async def get_group(conn: Connection, workspace_id: UUID, group_id: UUID) -> GroupWithCounts:
+    return await _add_counts(conn, await _fetch_group(conn, workspace_id, group_id))
 
 
-async def list_groups(conn: Connection, workspace_id: UUID, page: PageRequest) -> Page[dict[str, object]]:
-    """Groups of a workspace."""
+async def list_groups(conn: Connection, workspace_id: UUID, page: PageRequest) -> Page[GroupRow]:
     statement = select(target_groups).where(target_groups.c.workspace_id == workspace_id)
-    return await fetch_page(conn, statement, ORDERS, page)
+    return await fetch_page(conn, statement, ORDERS, page, GroupRow)
 
 
 async def list_group_targets(
     conn: Connection, workspace_id: UUID, group_id: UUID, page: PageRequest
-) -> Page[dict[str, object]]:
-    """Targets that are in a group now."""
-    of_group = (target_groups.c.workspace_id == workspace_id, target_groups.c.id == group_id)
-    rule = select(target_groups.c.tags).where(*of_group).scalar_subquery()
+) -> Page[TargetRow]:
+    """List a group's explicit members together with the targets that match its tags."""
+    tags = select(target_groups.c.tags).where(_is_group(workspace_id, group_id)).scalar_subquery()
     members = select(target_group_members.c.target_id).where(
         target_group_members.c.workspace_id == workspace_id, target_group_members.c.group_id == group_id
     )
-    fits = (func.cardinality(rule) > 0) & targets.c.tags.contains(rule)
-    statement = select(targets).where(
-        targets.c.workspace_id == workspace_id,
-        targets.c.deleted_at.is_(None),
-        or_(targets.c.id.in_(members), fits),
-    )
-    return await fetch_page(conn, statement, MEMBER_ORDERS, page)
+    has_tags = (func.cardinality(tags) > 0) & targets.c.tags.contains(tags)
+    statement = select_targets(workspace_id).where(or_(targets.c.id.in_(members), has_tags))
+    return await fetch_page(conn, statement, MEMBER_ORDERS, page, TargetRow)
 
 
-async def _hold(conn: Connection, workspace_id: UUID, group_id: UUID) -> Record:
-    row = await conn.fetchrow(_HOLD, workspace_id, group_id)
-    if row is None:
-        raise NotFound("no such group", code="group.not_found")
-    return row
+def _is_group(workspace_id: UUID, group_id: UUID) -> Condition:
+    return and_(target_groups.c.workspace_id == workspace_id, target_groups.c.id == group_id)
 
 
-async def _spellings(conn: Connection, workspace_id: UUID, members: MemberSelection) -> list[str]:
-    """What is said by spelling, in the one spelling of a target; what can be none is kept, and not found."""
+async def _fetch_group(
+    conn: Connection, workspace_id: UUID, group_id: UUID, *, lock: bool = False
+) -> GroupRow:
+    statement = select(target_groups).where(_is_group(workspace_id, group_id))
+    group = await query.fetch_optional(conn, statement.with_for_update() if lock else statement, GroupRow)
+    return require_found(group, "group", group_id, "List groups with `runlane group list`.")
+
+
+async def _save_next_version(conn: Connection, group: GroupRow, **values: object) -> GroupRow:
+    statement = update(target_groups).where(_is_group(group.workspace_id, group.id)).returning(target_groups)
+    return await query.fetch_one(conn, statement.values(version=group.version + 1, **values), GroupRow)
+
+
+async def _normalize_members(
+    conn: Connection, workspace_id: UUID, members: MemberSelection
+) -> MemberSelection:
+    """Normalize the target values, leaving those that cannot be parsed unchanged."""
     if not (members.targets or members.values or members.tags):
-        raise Invalid("say targets, values or tags", code="group.no_member", fields={"targets": "empty"})
-    networks = await conn.fetchval(_NETWORKS, workspace_id) or ()
-    return await to_thread(_spelt, members.values, networks)  # others have their turn meanwhile
+        detail = "No members were selected. Set `targets`, `values` or `tags`."
+        raise Invalid(detail, code="group.no_member", fields={"targets": detail})
+    space = await get_address_space(conn, workspace_id, None)
 
-
-def _spelt(values: Sequence[str], networks: Sequence[str]) -> list[str]:
-    found = []
-    for value in values:
+    def normalize(value: str) -> str:
         try:
-            found.append(parse_target(value, networks).value)
+            return parse_target(value, space.cidrs).value
         except Invalid:
-            found.append(value)
-    return found
+            return value
+
+    # Parsing thousands of values would block the event loop.
+    return replace(members, values=await to_thread(lambda: [normalize(value) for value in members.values]))
 
 
 async def _change_members(
-    conn: Connection, row: Record, statement: str, said: tuple[MemberSelection, Sequence[str]]
-) -> dict[str, object]:
-    members, values = said
-    workspace_id, group_id = row["workspace_id"], row["id"]
-    which = (list(members.targets), list(values), list(members.tags))
-    changed = int((await conn.execute(statement, workspace_id, group_id, *which)).rpartition(" ")[2])
-    if not changed:
-        return await _counted(conn, row) | {"changed": 0}
-    (touched,) = await conn.fetch(_TOUCH, workspace_id, group_id)
-    return await _counted(conn, touched) | {"changed": changed}
+    conn: Connection, group: GroupRow, statement: str, members: MemberSelection
+) -> GroupWithCounts:
+    changed = await query.execute(
+        conn, statement, group.workspace_id, group.id, members.targets, members.values, members.tags
+    )
+    if changed:
+        group = await _save_next_version(conn, group)
+    return await _add_counts(conn, group, changed)
 
 
-async def _counted(conn: Connection, row: Record | Mapping[str, object]) -> dict[str, object]:
-    counts = await conn.fetchrow(_COUNTS, row["workspace_id"], row["id"])
-    return {**row, **(counts or {})}
-
-
-def _rule(tags: Sequence[str]) -> list[str]:
-    return sorted(set(check_tags(tags)))
-
-
-def _duplicate() -> Conflict:
-    detail = "there is a group of that name"
-    return Conflict(detail, code="group.duplicate", fields={"name": detail})
+async def _add_counts(conn: Connection, group: GroupRow, changed: int = 0) -> GroupWithCounts:
+    (counts,) = await conn.fetch(_COUNTS, group.workspace_id, group.id)
+    return GroupWithCounts(**asdict(group), **counts, changed=changed)

@@ -1,39 +1,41 @@
-# ruff: noqa: S608  # SQL interpolates only constants; values are bound parameters.
-"""Internal networks: places behind workers of their own, with the addresses that those may contact.
+"""Internal networks: address ranges that only workers bound to the network can scan.
 
-Two networks of a workspace may have the same addresses: the private range of one site is not that of another.
-What refers to a network (targets, workers, keys, rules) keeps it; whoever is to refer to it holds its row
-meanwhile, so none is deleted under a target.
+Two networks may have the same CIDRs, because different sites reuse private ranges. Code that adds a reference
+to a network first pins it (FOR KEY SHARE), so it cannot be deleted until that transaction ends. Functions
+that take a network's id or name raise `network.not_found`.
 """
 
 from collections.abc import Sequence
 from dataclasses import dataclass
+from datetime import datetime
 from typing import Final
 from uuid import UUID
 
-from sqlalchemy import Text, cast, select
-from sqlalchemy.dialects.postgresql import ARRAY
+from sqlalchemy import Text, and_, cast, delete, or_, select, update
+from sqlalchemy.dialects.postgresql import ARRAY, insert
 
 from runlane.bus.audit import AuditAction, AuditContext, AuditEntry, record_audit
 from runlane.core import names
-from runlane.core.errors import Conflict, NotFound
+from runlane.core.errors import Conflict
 from runlane.core.names import validate_resource_name
-from runlane.db import locks
-from runlane.db.connection import Connection, Record
-from runlane.db.crud import check_version
+from runlane.db import query
+from runlane.db.connection import Connection
+from runlane.db.crud import Quota, check_version, require_found
 from runlane.db.pagination import Orders, Page, PageRequest, fetch_page
+from runlane.db.query import Condition
+from runlane.db.tables import api_keys, targets, workers, workspaces
 from runlane.db.tables import internal_networks as networks
 from runlane.tools.targets import parse_cidrs
+from runlane.workspaces.api_keys import IS_ACTIVE_KEY
 
-MAX_NETWORKS: Final = 200
-"""Of a workspace."""
+QUOTA: Final = Quota("network", networks, 200)
 
 ORDERS: Final[Orders] = {"created_at": (networks.c.id,), "name": (networks.c.name, networks.c.id)}
 
 
 @dataclass(frozen=True, slots=True)
 class NetworkUpdate:
-    """What a caller wants changed, and the version that this was made from. None: it stays."""
+    """Changes to a network, based on `version`. None keeps the current value."""
 
     version: int
     name: str | None = None
@@ -41,52 +43,41 @@ class NetworkUpdate:
 
 
 @dataclass(frozen=True, slots=True)
+class NetworkRow:
+    id: UUID
+    workspace_id: UUID
+    name: str
+    cidrs: list[str]
+    version: int
+    created_by: str | None
+    created_at: datetime
+
+
+@dataclass(frozen=True, slots=True)
 class AddressSpace:
-    """Where a target is to be, and which addresses may be targets there."""
+    """The CIDRs allowed for targets in an internal network, or outside any if `network_id` is None."""
 
     network_id: UUID | None
-    """None: it is in no internal network."""
     cidrs: Sequence[str]
 
     @property
     def is_bound(self) -> bool:
-        """Whether nothing outside of `cidrs` may be a target there."""
+        """Whether only `cidrs` are allowed, rather than public addresses as well."""
         return self.network_id is not None
 
 
-_COLUMNS: Final = "id, workspace_id, name, cidrs::text[] AS cidrs, version, created_by, created_at"
+_COLUMNS: Final = query.columns(networks, NetworkRow, cidrs=cast(networks.c.cidrs, ARRAY(Text)))
+_NOT_FOUND_HINT: Final = "List networks with `runlane network list`."
 
-_COUNT: Final = "SELECT count(*)::int FROM internal_networks WHERE workspace_id = $1"
-
-_INSERT: Final = f"""
-INSERT INTO internal_networks (workspace_id, name, cidrs, created_by) VALUES ($1, $2, $3::text[]::cidr[], $4)
-ON CONFLICT (workspace_id, name) DO NOTHING
-RETURNING {_COLUMNS}
-"""
-
-_FIND: Final = f"SELECT {_COLUMNS} FROM internal_networks WHERE workspace_id = $1 AND id = $2"
-
-_HOLD: Final = f"{_FIND} FOR UPDATE"
-
-_IS_TAKEN: Final = """
-SELECT EXISTS (SELECT FROM internal_networks WHERE workspace_id = $1 AND name = $2 AND id <> $3)
-"""
-
-_OUTSIDE: Final = """
+_TARGETS_OUTSIDE: Final = """
 SELECT value FROM targets
 WHERE network_id = $2 AND workspace_id = $1 AND deleted_at IS NULL AND kind IN ('ip', 'cidr')
   AND NOT EXISTS (SELECT FROM unnest($3::text[]) c (cidr) WHERE value::inet <<= c.cidr::inet)
 LIMIT 5
 """
 
-_EDIT: Final = f"""
-UPDATE internal_networks SET name = $3, cidrs = $4::text[]::cidr[], version = version + 1
-WHERE workspace_id = $1 AND id = $2
-RETURNING {_COLUMNS}
-"""
-
-# In parentheses, so that each kind shows itself in the answer.
-_USERS: Final = """
+# Each branch has its own limit, so that one kind of reference does not hide the others.
+_REFERENCES: Final = """
 (SELECT 'target ' || value AS name FROM targets
  WHERE network_id = $2 AND workspace_id = $1 AND deleted_at IS NULL LIMIT 2)
 UNION ALL
@@ -104,177 +95,126 @@ UNION ALL
 (SELECT 'blackout window ' || id FROM blackout_windows WHERE network_id = $2 AND workspace_id = $1 LIMIT 2)
 """
 
-# What is deleted or worth nothing any more lets go of it; anything else the foreign keys refuse.
-_LET_GO: Final = (
-    """UPDATE targets SET network_id = NULL
-       WHERE network_id = $2 AND workspace_id = $1 AND deleted_at IS NOT NULL""",
-    """UPDATE workers SET network_id = NULL
-       WHERE network_id = $2 AND workspace_id = $1 AND deleted_at IS NOT NULL""",
-    """UPDATE api_keys SET network_id = NULL
-       WHERE network_id = $2 AND workspace_id = $1
-         AND (revoked_at IS NOT NULL OR expires_at <= clock_timestamp())""",
-)
-
-_DELETE: Final = "DELETE FROM internal_networks WHERE workspace_id = $1 AND id = $2"
-
-_NAMED: Final = f"""
-SELECT {_COLUMNS} FROM internal_networks
-WHERE workspace_id = $1 AND (name = $2 OR id::text = lower($2))
-FOR KEY SHARE
-"""
-
-_KEEP: Final = """
-SELECT name FROM internal_networks WHERE workspace_id = $1 AND id = $2 FOR KEY SHARE
-"""
-
-_NOWHERE: Final = "SELECT allowed_networks::text[] FROM workspaces WHERE id = $1"
-
 
 async def create_network(
     conn: Connection, workspace_id: UUID, name: str, cidrs: Sequence[str], audit: AuditContext
-) -> dict[str, object]:
-    """Makes a network.
+) -> NetworkRow:
+    """Create a network.
 
     Raises:
         Invalid: `name.ambiguous`, `network.cidr`, `network.cidrs`, `network.overlap`.
-        Conflict: `network.duplicate`, the name is taken; `network.too_many`.
+        Conflict: `network.duplicate`, `network.too_many`.
     """
     validate_resource_name(name)
-    parsed = parse_cidrs(cidrs)
-    await locks.lock(conn, f"networks/{workspace_id}")
-    if await conn.fetchval(_COUNT, workspace_id) >= MAX_NETWORKS:
-        raise Conflict(f"a workspace has at most {MAX_NETWORKS} networks", code="network.too_many")
-    row = await conn.fetchrow(_INSERT, workspace_id, name, parsed, audit.name)
-    if row is None:
-        raise _duplicate()
-    return await _done(conn, row, audit, AuditAction.NETWORK_CREATE)
+    cidrs = parse_cidrs(cidrs)
+    await QUOTA.reserve(conn, workspace_id)
+    await QUOTA.reserve_name(conn, workspace_id, name)
+    statement = insert(networks).values(
+        workspace_id=workspace_id, name=name, cidrs=cidrs, created_by=audit.name
+    )
+    network = await query.fetch_one(conn, statement.returning(*_COLUMNS), NetworkRow)
+    await record_audit(conn, audit, _audit_entry(AuditAction.NETWORK_CREATE, network))
+    return network
 
 
 async def update_network(
-    conn: Connection, workspace_id: UUID, network_id: UUID, edit: NetworkUpdate, audit: AuditContext
-) -> dict[str, object]:
-    """Renames a network or gives it other CIDRs, which count for what is claimed from then on.
+    conn: Connection, workspace_id: UUID, network_id: UUID, changes: NetworkUpdate, audit: AuditContext
+) -> NetworkRow:
+    """Rename a network or replace its CIDRs. New CIDRs apply to jobs claimed from now on.
 
     Raises:
-        NotFound: `network.not_found`.
-        Stale: `etag.stale`, it was changed since that version.
-        Invalid: as `create_network`.
-        Conflict: `network.duplicate`; `network.in_use`, targets would be outside of it.
+        Stale: The network has changed since `changes.version`.
+        Invalid: As for `create_network`.
+        Conflict: `network.duplicate`; `network.in_use` if the CIDRs would exclude existing targets.
     """
-    row = await _hold(conn, workspace_id, network_id)
-    check_version("network", current=row["version"], expected=edit.version)
-    name = edit.name or row["name"]
+    network = await get_network(conn, workspace_id, network_id, lock=True)
+    check_version("network", current=network.version, expected=changes.version)
+    name = changes.name or network.name
     validate_resource_name(name)
-    cidrs = row["cidrs"] if edit.cidrs is None else parse_cidrs(edit.cidrs)
-    if outside := [each["value"] for each in await conn.fetch(_OUTSIDE, workspace_id, network_id, cidrs)]:
-        raise Conflict(f"targets would be outside of it: {', '.join(outside)}", code="network.in_use")
-    await locks.lock(conn, f"networks/{workspace_id}")
-    if await conn.fetchval(_IS_TAKEN, workspace_id, name, network_id):
-        raise _duplicate()
-    (edited,) = await conn.fetch(_EDIT, workspace_id, network_id, name, cidrs)
-    return await _done(conn, edited, audit, AuditAction.NETWORK)
+    cidrs = network.cidrs if changes.cidrs is None else parse_cidrs(changes.cidrs)
+    if outside := await query.fetch_values(conn, _TARGETS_OUTSIDE, workspace_id, network_id, cidrs):
+        detail = f"The new CIDRs exclude the targets {', '.join(outside)}. Move them or widen the CIDRs."
+        raise Conflict(detail, code="network.in_use")
+    await QUOTA.reserve_name(conn, workspace_id, name, networks.c.id != network_id)
+    statement = (
+        update(networks)
+        .where(_is_network(workspace_id, network_id))
+        .values(name=name, cidrs=cidrs, version=networks.c.version + 1)
+    )
+    network = await query.fetch_one(conn, statement.returning(*_COLUMNS), NetworkRow)
+    await record_audit(conn, audit, _audit_entry(AuditAction.NETWORK, network))
+    return network
 
 
 async def delete_network(
     conn: Connection, workspace_id: UUID, network_id: UUID, audit: AuditContext
-) -> dict[str, object]:
-    """Deletes a network that nothing refers to. What was found in it stays.
+) -> NetworkRow:
+    """Delete a network. The inventory found in it is kept.
 
     Raises:
-        NotFound: `network.not_found`.
-        Conflict: `network.in_use`, targets, workers, valid keys or rules refer to it: without it they would
-            be in the open, or count for more than was meant.
+        Conflict: `network.in_use`. Deleting it would widen the scope of a target, worker, active key or rule.
     """
-    row = await _hold(conn, workspace_id, network_id)
-    if users := [user["name"] for user in await conn.fetch(_USERS, workspace_id, network_id)]:
-        raise Conflict(f"it is used by: {', '.join(users[:5])}", code="network.in_use")
-    for statement in _LET_GO:
-        await conn.execute(statement, workspace_id, network_id)
-    answer = await _done(conn, row, audit, AuditAction.NETWORK_DELETE)
-    await conn.execute(_DELETE, workspace_id, network_id)
-    return answer
+    network = await get_network(conn, workspace_id, network_id, lock=True)
+    if references := await query.fetch_values(conn, _REFERENCES, workspace_id, network_id):
+        detail = f"Network '{network.name}' is used by {', '.join(references[:5])}. Remove these first."
+        raise Conflict(detail, code="network.in_use")
+    # Detach only obsolete rows. The foreign keys reject the deletion if any other reference remains.
+    for table, is_obsolete in (
+        (targets, targets.c.deleted_at.is_not(None)),
+        (workers, workers.c.deleted_at.is_not(None)),
+        (api_keys, ~IS_ACTIVE_KEY),
+    ):
+        in_network = and_(table.c.workspace_id == workspace_id, table.c.network_id == network_id)
+        await query.execute(conn, update(table).where(in_network, is_obsolete).values(network_id=None))
+    await record_audit(conn, audit, _audit_entry(AuditAction.NETWORK_DELETE, network))
+    await query.execute(conn, delete(networks).where(_is_network(workspace_id, network_id)))
+    return network
 
 
-async def get_network(conn: Connection, workspace_id: UUID, network_id: UUID) -> dict[str, object]:
-    """One network.
-
-    Raises:
-        NotFound: `network.not_found`.
-    """
-    row = await conn.fetchrow(_FIND, workspace_id, network_id)
-    if row is None:
-        raise _not_found()
-    return dict(row)
+async def get_network(
+    conn: Connection, workspace_id: UUID, network_id: UUID, *, lock: bool = False
+) -> NetworkRow:
+    statement = select(*_COLUMNS).where(_is_network(workspace_id, network_id))
+    network = await query.fetch_optional(conn, statement.with_for_update() if lock else statement, NetworkRow)
+    return require_found(network, "network", network_id, _NOT_FOUND_HINT)
 
 
-async def list_networks(conn: Connection, workspace_id: UUID, page: PageRequest) -> Page[dict[str, object]]:
-    """Networks of a workspace."""
-    shown = [each for each in networks.c if each.name != "cidrs"]
-    statement = select(*shown, cast(networks.c.cidrs, ARRAY(Text)).label("cidrs")).where(
-        networks.c.workspace_id == workspace_id
-    )
-    return await fetch_page(conn, statement, ORDERS, page)
+async def list_networks(conn: Connection, workspace_id: UUID, page: PageRequest) -> Page[NetworkRow]:
+    statement = select(*_COLUMNS).where(networks.c.workspace_id == workspace_id)
+    return await fetch_page(conn, statement, ORDERS, page, NetworkRow)
 
 
 async def pin_network(conn: Connection, workspace_id: UUID, network: str) -> UUID:
-    """The network of this name or id, which is not deleted before the transaction of the caller ends.
-
-    Raises:
-        NotFound: `network.not_found`.
-    """
-    return _id(await _named(conn, workspace_id, network))
+    """Pin the network with this name or id, and return its id."""
+    return (await _fetch_pinned(conn, workspace_id, network)).id
 
 
 async def pin_network_by_id(conn: Connection, workspace_id: UUID | None, network_id: UUID) -> str:
-    """The name of this network, which is not deleted before the transaction of the caller ends.
-
-    Raises:
-        NotFound: `network.not_found`.
-    """
-    name: str | None = await conn.fetchval(_KEEP, workspace_id, network_id)
-    if name is None:
-        raise _not_found()
-    return name
+    """Pin a network and return its name."""
+    return (await _fetch_pinned(conn, workspace_id, str(network_id))).name
 
 
 async def get_address_space(conn: Connection, workspace_id: UUID, network: str | None) -> AddressSpace:
-    """What may be a target in the network of this name or id, or outside of any (None). As `pin_network`."""
+    """Pin the network with this name or id and return its address space, or the workspace's for None."""
     if network is None:
-        return AddressSpace(None, await conn.fetchval(_NOWHERE, workspace_id) or ())
-    row = await _named(conn, workspace_id, network)
-    return AddressSpace(_id(row), row["cidrs"])
+        allowed = select(cast(workspaces.c.allowed_networks, ARRAY(Text)))
+        cidrs = await query.fetch_value(conn, allowed.where(workspaces.c.id == workspace_id))
+        return AddressSpace(None, cidrs or ())
+    row = await _fetch_pinned(conn, workspace_id, network)
+    return AddressSpace(row.id, row.cidrs)
 
 
-async def _named(conn: Connection, workspace_id: UUID, network: str) -> Record:
-    row = await conn.fetchrow(_NAMED, workspace_id, network)
-    if row is None:
-        raise _not_found()
-    return row
+def _is_network(workspace_id: UUID, network_id: UUID) -> Condition:
+    return and_(networks.c.workspace_id == workspace_id, networks.c.id == network_id)
 
 
-def _id(row: Record) -> UUID:
-    network_id: UUID = row["id"]
-    return network_id
+async def _fetch_pinned(conn: Connection, workspace_id: UUID | None, name_or_id: str) -> NetworkRow:
+    matches = or_(networks.c.name == name_or_id, cast(networks.c.id, Text) == name_or_id.lower())
+    statement = select(*_COLUMNS).where(networks.c.workspace_id == workspace_id, matches)
+    row = await query.fetch_optional(conn, statement.with_for_update(read=True, key_share=True), NetworkRow)
+    return require_found(row, "network", name_or_id, _NOT_FOUND_HINT)
 
 
-async def _hold(conn: Connection, workspace_id: UUID, network_id: UUID) -> Record:
-    row = await conn.fetchrow(_HOLD, workspace_id, network_id)
-    if row is None:
-        raise _not_found()
-    return row
-
-
-async def _done(conn: Connection, row: Record, audit: AuditContext, action: AuditAction) -> dict[str, object]:
-    subject = names.network_subject(row["id"])
-    deed = AuditEntry(action, row["workspace_id"], subject, ordinal=str(row["version"]), value=row["name"])
-    await record_audit(conn, audit, deed)
-    return dict(row)
-
-
-def _not_found() -> NotFound:
-    return NotFound("no such network", code="network.not_found")
-
-
-def _duplicate() -> Conflict:
-    detail = "there is a network of that name"
-    return Conflict(detail, code="network.duplicate", fields={"name": detail})
+def _audit_entry(action: AuditAction, network: NetworkRow) -> AuditEntry:
+    subject = names.network_subject(network.id)
+    return AuditEntry(action, network.workspace_id, subject, ordinal=str(network.version), value=network.name)

@@ -1,8 +1,7 @@
 # ruff: noqa: S608  # SQL interpolates only constants; values are bound parameters.
-"""Selections: the targets that a run or a schedule is about: single ones, groups and tags, in any mix.
+"""Target selections for runs and schedules: the union of targets, groups and tags.
 
-What is selected is what any of them names. It is decided by statements when a run starts, and written as the
-run's own targets: a selection of 100,000 is rows, and no process holds it.
+A selection is resolved in SQL when a run starts, so even 100,000 targets are never loaded into a process.
 """
 
 from collections.abc import Sequence
@@ -10,13 +9,17 @@ from dataclasses import dataclass
 from typing import Final
 from uuid import UUID
 
+from sqlalchemy import select
+
 from runlane.core.errors import NotFound
+from runlane.db import query
 from runlane.db.connection import Connection
+from runlane.db.tables import target_groups
 
 
 @dataclass(frozen=True, slots=True)
 class TargetSelection:
-    """Targets by id, groups by id, and tags; what is deleted by then is left out."""
+    """Target ids, group ids and tags. Deleted targets are left out when it is resolved."""
 
     targets: Sequence[UUID] = ()
     groups: Sequence[UUID] = ()
@@ -25,9 +28,9 @@ class TargetSelection:
 
 @dataclass(frozen=True, slots=True)
 class TargetSource:
-    """Where the targets of a run come from: a query of `target_id`.
+    """A SQL query that yields the `target_id`s of a run.
 
-    `$1` is the workspace, `$3` the first value. `cte` is a statement that the query reads from.
+    `$1` is the workspace id and `values` start at `$3`. `cte` is an optional statement that the query reads.
     """
 
     query: str
@@ -36,7 +39,7 @@ class TargetSource:
 
 
 def in_group_sql(target: str, group: str) -> str:
-    """SQL: whether a target (the alias of its row) is in the group of this id (an expression)."""
+    """Return a SQL condition for group membership. `target` is a table alias; `group` is an id expression."""
     return f"""EXISTS (
   SELECT FROM target_groups g
   WHERE g.workspace_id = {target}.workspace_id AND g.id = {group}
@@ -72,7 +75,7 @@ WHERE r.workspace_id = $1 AND r.run_id = $3
 """
 
 GROUP_TARGETS: Final = _BY_GROUP.format(value="ARRAY[$2::uuid]")
-"""Targets of one group: `$1` the workspace, `$2` the group."""
+"""A query for the targets of group `$2` in workspace `$1`."""
 
 _MISSING: Final = """
 SELECT id FROM unnest($2::uuid[]) u (id)
@@ -84,58 +87,52 @@ SELECT u.name, g.id FROM unnest($2::text[]) u (name)
 LEFT JOIN target_groups g ON g.workspace_id = $1 AND (g.name = u.name OR g.id::text = lower(u.name))
 """
 
-_KEEP: Final = """
-SELECT id FROM target_groups WHERE workspace_id = $1 AND id = ANY($2::uuid[]) ORDER BY id FOR KEY SHARE
-"""
-
 
 def source_from_selection(selection: TargetSelection) -> TargetSource:
-    """The targets of a selection; what it does not say costs nothing."""
+    """Build the query for a selection, leaving out the branches that it does not use."""
     parts: list[tuple[str, list[UUID] | list[str]]] = [(_BY_ID, list(selection.targets))]
     if selection.tags:
         parts.append((_BY_TAG, list(selection.tags)))
     if selection.groups:
         parts.append((_BY_GROUP, list(selection.groups)))
-    query = "UNION".join(part.format(value=f"${number}") for number, (part, _) in enumerate(parts, 3))
-    return TargetSource(query, tuple(values for _, values in parts))
+    sql = "UNION".join(part.format(value=f"${number}") for number, (part, _) in enumerate(parts, 3))
+    return TargetSource(sql, tuple(values for _, values in parts))
 
 
 def source_from_run(run_id: UUID) -> TargetSource:
-    """The targets of another run that are still there."""
+    """Build the query for the undeleted targets of an existing run."""
     return TargetSource(_BY_RUN, (run_id,))
 
 
 async def find_missing_targets(
     conn: Connection, workspace_id: UUID, target_ids: Sequence[UUID]
 ) -> list[UUID]:
-    """Those of these targets that are not in the workspace."""
+    """Return the ids that are not live targets of the workspace."""
     if not target_ids:
         return []
     return [row["id"] for row in await conn.fetch(_MISSING, workspace_id, list(target_ids))]
 
 
 async def find_groups(conn: Connection, workspace_id: UUID, groups: Sequence[str]) -> list[UUID]:
-    """Ids of groups that are named, or said by id.
-
-    Raises:
-        NotFound: `group.not_found`, with those that are not there.
-    """
+    """Resolve group names or ids to sorted ids, or raise `group.not_found` with the missing ones."""
     if not groups:
         return []
     rows = await conn.fetch(_RESOLVE_GROUPS, workspace_id, list(groups))
     if missing := sorted({row["name"] for row in rows if row["id"] is None}):
-        detail = f"no such group: {', '.join(missing[:5])}"
+        detail = f"Groups not found: {', '.join(missing[:5])}. List groups with `runlane group list`."
         raise NotFound(detail, code="group.not_found", fields={"groups": detail})
     return sorted({row["id"] for row in rows})
 
 
 async def pin_groups(conn: Connection, workspace_id: UUID, groups: Sequence[str]) -> list[UUID]:
-    """The same for what goes on to be about them: none is deleted until the caller's transaction has ended.
-
-    Raises:
-        NotFound: `group.not_found`.
-    """
-    found = await find_groups(conn, workspace_id, groups)
-    if found and len(await conn.fetch(_KEEP, workspace_id, found)) < len(found):
-        return await find_groups(conn, workspace_id, groups)  # says which was deleted meanwhile
-    return found
+    """Like `find_groups`, but also keep the groups from being deleted until the transaction ends."""
+    ids = await find_groups(conn, workspace_id, groups)
+    pin = (
+        select(target_groups.c.id)
+        .where(target_groups.c.workspace_id == workspace_id, query.any_of(target_groups.c.id, ids))
+        .order_by(target_groups.c.id)
+        .with_for_update(read=True, key_share=True)
+    )
+    if ids and await query.execute(conn, pin) < len(ids):
+        return await find_groups(conn, workspace_id, groups)  # raises for the group that was just deleted
+    return ids

@@ -141,7 +141,7 @@ async def test_whatever_is_made_about_a_group_while_it_is_deleted_is_refused_wit
 
     problem = answer.json()
     assert answer.status_code in {404, 422}, answer.text
-    assert "no such group" in str(problem)
+    assert "Groups not found" in str(problem)
     assert await counts(pool) == before
 
 

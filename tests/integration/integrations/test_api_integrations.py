@@ -209,9 +209,9 @@ async def test_deliveries_are_shown_and_made_once_more_by_hand(api: ApiWorld, ca
     assert bulk == [{"deliveries": 2, "has_more": False}, {"deliveries": 0, "has_more": False}]
     sent = [request.headers["webhook-id"] for request in target.received]
     assert sorted(sent[:3]) == sorted(sent[3:])
-    assert shown["tries"][0]["excerpt"] == "thanks"
+    assert shown["attempt_history"][0]["excerpt"] == "thanks"
     assert shown["body"]["type"] == "job.cancelled"
-    assert seen["tries"][0]["excerpt"] is None
+    assert seen["attempt_history"][0]["excerpt"] is None
     assert_problem(refused, 403, "key.scope")
     acts = await ways.told("operator.")
     assert len(acts) == 2

@@ -264,7 +264,7 @@ async def test_a_transport_that_breaks_costs_its_delivery_an_attempt_and_no_more
     assert (
         await pool.fetchval("SELECT outcome || ' ' || error FROM delivery_attempts") == "troubled ValueError"
     )
-    assert [line["event"] for line in lines] == ["delivery_broke"]
+    assert [line["event"] for line in lines] == ["transport_crashed"]
 
 
 async def test_an_endpoint_is_called_once_for_what_is_due_and_earlier_for_what_is_due_earlier(

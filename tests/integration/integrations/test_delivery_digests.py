@@ -6,10 +6,10 @@ import pytest
 
 from runlane.bus.audit import AuditContext
 from runlane.db.connection import Pool
+from runlane.events.digests import DIGEST_THRESHOLD
 from runlane.events.payloads.base import FindingSeverity
 from runlane.integrations import service as integration_service
 from runlane.integrations.deliveries import EXISTING_DELIVERIES
-from runlane.integrations.model import DIGEST_ABOVE
 from runlane.integrations.replay import BackfillFilter, backfill
 from tests.support.bus.delivery_harness import NOWHERE, DeliveryWorld, answering, cancelled, detected
 from tests.support.bus.inboxes import number
@@ -31,8 +31,8 @@ async def test_above_twenty_a_minute_one_delivery_says_how_many(ways: DeliveryWo
         hook,
     )
     assert [tuple(row) for row in rows] == [
-        (False, DIGEST_ABOVE + 1, DIGEST_ABOVE + 1, False),
-        (True, 1, 500 - DIGEST_ABOVE, True),
+        (False, DIGEST_THRESHOLD + 1, DIGEST_THRESHOLD + 1, False),
+        (True, 1, 500 - DIGEST_THRESHOLD, True),
     ]
 
 
@@ -45,7 +45,7 @@ async def test_findings_of_two_runs_are_two_digests_each_as_loud_as_its_loudest(
         runs[1]: ("medium", "low"),
     }
     for run_id, severities in followed.items():
-        await ways.hear(*(detected(ways.workspace_id, run_id, "low") for _ in range(DIGEST_ABOVE)))
+        await ways.hear(*(detected(ways.workspace_id, run_id, "low") for _ in range(DIGEST_THRESHOLD)))
         for severity in severities:
             await ways.hear(*(detected(ways.workspace_id, run_id, severity) for _ in range(10)))
 
@@ -65,9 +65,9 @@ async def test_each_of_many_findings_gets_its_ticket(ways: DeliveryWorld, pool: 
     tracker = await ways.connect(NOWHERE)
     await pool.execute("UPDATE integrations SET kind = 'github' WHERE id = $1", tracker)
 
-    await ways.hear(*(detected(ways.workspace_id) for _ in range(5 * DIGEST_ABOVE)))
+    await ways.hear(*(detected(ways.workspace_id) for _ in range(5 * DIGEST_THRESHOLD)))
 
-    assert await ways.states(tracker) == ["pending/0/-"] * 5 * DIGEST_ABOVE
+    assert await ways.states(tracker) == ["pending/0/-"] * 5 * DIGEST_THRESHOLD
 
 
 async def test_what_one_act_has_set_off_is_one_delivery_from_the_first_on(ways: DeliveryWorld) -> None:
@@ -87,7 +87,7 @@ async def test_a_digest_of_what_an_endpoint_was_given_already_holds_up_no_lane(
     ways: DeliveryWorld, pool: Pool
 ) -> None:
     run_id = uuid4()
-    old = [cancelled(ways.workspace_id, run_id) for _ in range(DIGEST_ABOVE + 5)]
+    old = [cancelled(ways.workspace_id, run_id) for _ in range(DIGEST_THRESHOLD + 5)]
     await number(pool, old)
     hook, other = await ways.connect(NOWHERE), await ways.connect(NOWHERE)
     past = BackfillFilter(await pool.fetchval("SELECT now() - interval '1 hour'"))
@@ -96,7 +96,7 @@ async def test_a_digest_of_what_an_endpoint_was_given_already_holds_up_no_lane(
 
     await ways.hear(*old, cancelled(ways.workspace_id, run_id))  # the lane had not come to them
 
-    for endpoint, rows in ((hook, [1] * len(old) + [1]), (other, [1] * DIGEST_ABOVE + [6])):
+    for endpoint, rows in ((hook, [1] * len(old) + [1]), (other, [1] * DIGEST_THRESHOLD + [6])):
         found = await pool.fetch(
             "SELECT events FROM deliveries WHERE integration_id = $1 ORDER BY sequence", endpoint
         )

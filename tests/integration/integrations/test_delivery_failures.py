@@ -93,7 +93,7 @@ async def test_a_delivery_that_ends_each_of_its_senders_is_given_up_unsent(
     row = await pool.fetchrow("SELECT state, losses, error FROM deliveries")
     assert row is not None
     assert (row["state"], row["losses"]) == ("failed", MAX_LOSSES)
-    assert "their senders ended" in row["error"]
+    assert "The sender stopped" in row["error"]
     assert await pool.fetchval("SELECT outcome FROM delivery_attempts") == "lost"
     assert (await ways.told())[-1] == "integration.delivery.failed"
     assert (await ways.endpoint(hook))["failures"] == 0
@@ -195,8 +195,8 @@ async def test_a_secret_that_was_changed_in_the_database_fails_attempts_and_show
     assert not served.received
     error = await pool.fetchval("SELECT error FROM deliveries")
     assert (
-        error
-        == "its secrets cannot be read: A stored secret failed its integrity check. Set the secret again."
+        error == "The integration's secrets cannot be read: "
+        "A stored secret failed its integrity check. Set the secret again."
     )
 
 
@@ -230,7 +230,7 @@ async def test_nothing_that_is_kept_of_a_delivery_shows_the_address_of_its_endpo
     )
     assert len(kept) > 6
     assert TOKEN not in "".join(row["row"] for row in kept)
-    assert [line["event"] for line in lines if line["log_level"] == "error"] == ["delivery_broke"]
+    assert [line["event"] for line in lines if line["log_level"] == "error"] == ["transport_crashed"]
     assert TOKEN not in str(lines)
 
 
@@ -253,7 +253,7 @@ async def test_what_a_chat_answers_is_kept_without_credentials_and_apart_from_it
             await ways.deliver(chat)
 
     rows = await pool.fetch("SELECT error, excerpt FROM delivery_attempts ORDER BY ended_at")
-    assert [row["error"] for row in rows] == ["HTTP 403", "Telegram answered 403"]
+    assert [row["error"] for row in rows] == ["HTTP 403", "Telegram responded with 403."]
     for row in rows:
         assert "kicked" in row["excerpt"]
         assert secret not in row["excerpt"]

@@ -77,7 +77,7 @@ async def test_rules_are_saved_by_name_and_the_default_one_comes_back(caller: Ca
     removed = await caller.http.delete(f"{ROOT}/rules/{own['id']}")
     assert removed.status_code == 200
     assert await names() == [("default", True), ("ours", False)]
-    assert_problem(await caller.http.delete(f"{ROOT}/rules/{own['id']}"), 404, "notification.rule_not_found")
+    assert_problem(await caller.http.delete(f"{ROOT}/rules/{own['id']}"), 404, "notification_rule.not_found")
     acts = await pool.fetch("SELECT data ->> 'action' AS act FROM outbox WHERE data ? 'action'")
     assert [row["act"] for row in acts] == ["notification.rule.save"] * 3 + ["notification.rule.remove"]
 
@@ -91,7 +91,7 @@ async def test_rule_that_could_never_tell_anybody_is_refused(caller: Caller) -> 
         ({"severity": "none"}, 422, "request.invalid"),
         ({"group": "none"}, 404, "group.not_found"),
         ({"target_id": str(UUID(int=1))}, 404, "target.not_found"),
-        ({"target_id": str(UUID(int=1)), "group": "x"}, 422, "notification.about"),
+        ({"target_id": str(UUID(int=1)), "group": "x"}, 422, "notification.scope"),
     ):
         assert_problem(await caller.http.put(f"{ROOT}/rules", json={"name": "x", **body}), status, code)
 
@@ -103,7 +103,7 @@ async def test_mutes_are_listed_until_they_are_over_or_ended(caller: Caller) -> 
     assert (listed["rule"], listed["reason"], listed["type"]) == ("default", "move", None)
 
     for body, status, code in (
-        ({"rule": "none", "for_s": 60}, 404, "notification.rule_not_found"),
+        ({"rule": "none", "for_s": 60}, 404, "notification_rule.not_found"),
         ({"type": "job.created", "for_s": 60}, 422, "notification.type"),
         ({"target_id": str(uuid4()), "for_s": 60}, 404, "target.not_found"),
         ({"rule": "default", "type": "job", "for_s": 60}, 422, "request.invalid"),
@@ -113,7 +113,7 @@ async def test_mutes_are_listed_until_they_are_over_or_ended(caller: Caller) -> 
     assert (await caller.http.delete(f"{ROOT}/mutes/{listed['id']}")).status_code == 200
     assert (await caller.http.get(f"{ROOT}/mutes")).json()["items"] == []
     gone = await caller.http.delete(f"{ROOT}/mutes/{listed['id']}")
-    assert_problem(gone, 404, "notification.mute_not_found")
+    assert_problem(gone, 404, "notification_mute.not_found")
 
 
 async def test_group_that_a_rule_is_about_cannot_be_deleted(caller: Caller) -> None:

@@ -179,7 +179,7 @@ async def test_key_of_one_more_name_than_may_be_told_of_events_is_refused(
     with pytest.raises(Conflict) as refused:
         await add_key(pool, settings, workspace_id, "cat")
 
-    assert refused.value.code == "key.too_many_readers"
+    assert refused.value.code == "key.too_many_recipients"
 
 
 async def test_digests_of_findings_are_of_one_run_each_and_as_loud_as_their_loudest(

@@ -104,7 +104,7 @@ async def test_group_or_tag_window_defers_matching_jobs_until_deleted(
         group = await create_group(conn, workspace_id, "shops", tags)
         if scope == "group":
             members = MemberSelection(values=["a.test"])
-            await add_members(conn, workspace_id, UUID(str(group["id"])), members)
+            await add_members(conn, workspace_id, group.id, members)
         request = NewWindow(
             workspace_id,
             OPEN,
@@ -178,7 +178,7 @@ async def test_job_whose_target_left_the_group_is_due_when_the_window_is_removed
     run = await dispatched_run(pool, workspace_id, RunShape(jobs_each=2))
     members = MemberSelection(values=["a.test", "b.test"])
     async with pool.acquire() as conn, conn.transaction():
-        group_id = UUID(str((await create_group(conn, workspace_id, "shops", []))["id"]))
+        group_id = (await create_group(conn, workspace_id, "shops", [])).id
         await add_members(conn, workspace_id, group_id, members)
         row = await create_window(conn, NewWindow(workspace_id, OPEN, group="shops"), AuditContext())
         await defer_dispatched_jobs(conn, workspace_id, run.dispatches[0])

@@ -135,7 +135,7 @@ async def make(pool: Pool, workspace_id: UUID, name: str, rules: Sequence[Member
     """Makes a project."""
     async with pool.acquire() as conn, conn.transaction():
         made = await create_project(conn, workspace_id, name, rules, AuditContext())
-    return UUID(str(made["id"]))
+    return made.id
 
 
 async def take_in(pool: Pool, workspace_id: UUID, asset_ids: Sequence[UUID]) -> None:

@@ -39,7 +39,7 @@ async def test_worker_without_any_secret_refuses_to_start(deployment: WorkerHarn
 async def test_invalid_enrollment_key_is_reported(deployment: WorkerHarness) -> None:
     settings = replace(deployment.scan_settings(), enrollment_key="rl_wrong")
 
-    with pytest.raises(JoinFailed, match="key is not valid"):
+    with pytest.raises(JoinFailed, match="API key is invalid"):
         await run_scan_worker(settings, asyncio.Event())
 
 

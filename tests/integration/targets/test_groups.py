@@ -52,7 +52,7 @@ async def tagged(caller: Caller, *lines: str) -> None:
     """Imports targets with tags, as lines of a CSV."""
     body = {"text": "\n".join(lines), "format": "csv"}
     answer = await caller.http.post("/v1/targets/import", json=body)
-    assert answer.json()["faults"] == [], answer.text
+    assert answer.json()["errors"] == [], answer.text
 
 
 async def values(caller: Caller, path: str) -> list[str]:

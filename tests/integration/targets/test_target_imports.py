@@ -21,7 +21,7 @@ async def test_every_wrong_line_is_named_and_nothing_is_added(api: ApiWorld, poo
         many = await ours.http.post("/v1/targets/import", json={"text": "\n" * 10_001})
 
     assert done.json()["added"] == 0
-    assert [(each["line"], each["code"]) for each in done.json()["faults"]] == [
+    assert [(each["line"], each["code"]) for each in done.json()["errors"]] == [
         (3, "target.address_refused"),
         (5, "target.option"),
         (6, "targets.tags"),
@@ -75,7 +75,7 @@ async def test_ten_thousand_lines_from_the_command_line(api: ApiWorld, pool: Poo
         done = await terminal.run("target", "import", str(file), "--json")
         refused = await terminal.run("target", "import", str(wrong))
 
-    assert done.json == {"added": 10_000, "known": 0, "tagged": 0, "faults": []}
+    assert done.json == {"added": 10_000, "known": 0, "tagged": 0, "errors": []}
     assert refused.code == 5
     assert "wrong.ndjson:2:" in refused.err
     assert await pool.fetchval("SELECT count(*) FROM targets") == 10_000

@@ -147,7 +147,7 @@ async def test_making_and_revoking_a_key_are_events(pool: Pool, caller: Caller) 
 
 async def test_unknown_scope_is_refused(pool: Pool) -> None:
     async with pool.acquire() as conn, conn.transaction():
-        with pytest.raises(Invalid, match="unknown scope"):
+        with pytest.raises(Invalid, match="Unknown scope"):
             await api_keys.create_key(conn, api_keys.NewKey("x", None, ["runs:everything"]), b"p" * 32)
 
 
@@ -176,7 +176,7 @@ async def test_rotated_key_works_until_the_overlap_is_over_and_its_successor_aft
         life = await conn.fetchval("SELECT expires_at - created_at FROM api_keys WHERE id = $1", new.key_id)
 
     assert before[0].scopes == before[1].scopes == {"runs:read", "jobs:read"}
-    assert [row["id"] for row in listed] == [new.key_id]
+    assert [row.id for row in listed] == [new.key_id]
     assert timedelta(days=89) < life < timedelta(days=91)
     published = await pool.fetch("SELECT type FROM outbox WHERE type LIKE '%api_key.%' ORDER BY id")
     assert [row["type"] for row in published] == [

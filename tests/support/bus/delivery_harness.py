@@ -111,7 +111,7 @@ class DeliveryWorld:
     async def _connect(self, wanted: NewIntegration) -> UUID:
         async with self.pool.acquire() as conn, conn.transaction():
             row = await integration_service.create_integration(conn, wanted, self.keyring, AuditContext())
-        return UUID(str(row["id"]))
+        return row.id
 
     async def hear(self, *events: Envelope) -> None:
         """What the lane does in one turn."""

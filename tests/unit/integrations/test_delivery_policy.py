@@ -7,6 +7,7 @@ from hypothesis import given
 from hypothesis import strategies as st
 
 from runlane.events import LEAVES, Severity
+from runlane.events.digests import get_severity, severities_from
 from runlane.integrations.model import (
     BREAKER_THRESHOLD,
     DISABLE_AFTER,
@@ -24,8 +25,6 @@ from runlane.integrations.model import (
     is_deliverable,
     matches_filter,
     next_retry_delay,
-    severities_from,
-    severity_of,
     should_disable,
     supports_event,
 )
@@ -47,10 +46,10 @@ def test_only_outbound_events_with_a_severity_leave() -> None:
 
 
 def test_a_finding_says_itself_how_severe_it_is() -> None:
-    assert severity_of("vulnerability.detected", {"severity": "critical"}) == "critical"
-    assert severity_of("vulnerability.detected", {"severity": "nonsense"}) == "high"
-    assert severity_of("workflow.run.failed", {"severity": "critical"}) == "medium"
-    assert severities_from("medium") == ["medium", "high", "critical"]
+    assert get_severity("vulnerability.detected", {"severity": "critical"}) == "critical"
+    assert get_severity("vulnerability.detected", {"severity": "nonsense"}) == "high"
+    assert get_severity("workflow.run.failed", {"severity": "critical"}) == "medium"
+    assert list(severities_from(Severity.MEDIUM)) == ["medium", "high", "critical"]
 
 
 def test_filter_entries_that_mean_nothing_are_named() -> None:

@@ -262,7 +262,7 @@ async def test_an_answer_that_is_announced_without_end_is_left(tmp_path: Path, i
     ca_file = str(tmp_path / "receiver.test.pem") if is_tls else ""
     async with receiver(announcing, tls) as served, sender(ca_file=ca_file) as (client, _):
         few = await send_request(client, OutboundRequest("POST", f"{served.url}/20"))
-        with pytest.raises(EndpointUnreachable, match="too much before the body"):
+        with pytest.raises(EndpointUnreachable, match="response headers exceed"):
             await send_request(client, OutboundRequest("POST", f"{served.url}/10000"))
 
     assert (few.status, few.body) == (200, b"well")

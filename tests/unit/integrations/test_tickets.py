@@ -248,7 +248,7 @@ async def test_an_answer_that_ends_the_attempt_is_told(
 @pytest.mark.parametrize("kind", KINDS)
 @pytest.mark.parametrize("body", [b"", b"<html>", b"[1]", b'{"data": 1}', b"{" * 10_000])
 async def test_an_answer_of_something_else_is_no_answer(kind: IntegrationKind, body: bytes) -> None:
-    with pytest.raises(EndpointUnreachable, match="not the one of this tracker"):
+    with pytest.raises(EndpointUnreachable, match="does not match the tracker's API"):
         await told(kind, Reply(200, body))
 
 

@@ -192,7 +192,7 @@ async def test_an_endpoint_that_does_not_answer_is_left_after_the_time_of_an_att
     monkeypatch.setattr(http_requests, "ATTEMPT_TIMEOUT_S", 0.2)
 
     async with receiver(lambda _request: None) as served:
-        with pytest.raises(EndpointUnreachable, match=r"no answer within 0\.2 s"):
+        with pytest.raises(EndpointUnreachable, match=r"No response within 0\.2 s"):
             await sent_to(webhook(served.url))
 
 

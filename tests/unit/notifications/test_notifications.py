@@ -152,5 +152,5 @@ def test_sentence_says_what_happened_to_what() -> None:
     data: dict[str, object] = {"step_id": "ports", "reason": "fatal", "error": "x" * 500}
 
     assert format_text("job.failed", 1, data) == "job failed: ports: fatal"
-    assert format_text("job.failed", 30, data) == "30 times job failed"
+    assert format_text("job.failed", 30, data) == "job failed (30 times)"
     assert len(format_text("job.failed", 1, {"error": "x" * 500})) == 200
