@@ -14,7 +14,7 @@ from runlane.settings import Settings
 from runlane.storage import Storage, StorageConfig
 from runlane.worker import run_core, run_results
 from tests.support.api_harness import ApiWorld, Caller, open_api, served
-from tests.support.bus.delivery_harness import DeliveryWorld, delivery_world
+from tests.support.bus.delivery_harness import DeliveryHarness, open_delivery_harness
 from tests.support.cli import Terminal
 from tests.support.registry.merge_harness import MergeHarness as MergeWorld
 from tests.support.registry.run_harness import RunHarness
@@ -48,9 +48,11 @@ async def sweeps(settings: Settings, pool: Pool) -> AsyncIterator[SweepHarness]:
 
 
 @pytest_asyncio.fixture
-async def ways(settings: Settings, pool: Pool, workspace_id: UUID) -> AsyncIterator[DeliveryWorld]:
-    """Endpoints of the test's workspace, and the parts that tell them."""
-    async with delivery_world(settings, pool, workspace_id) as opened:
+async def delivery_harness(
+    settings: Settings, pool: Pool, workspace_id: UUID
+) -> AsyncIterator[DeliveryHarness]:
+    """A delivery harness for the test workspace."""
+    async with open_delivery_harness(settings, pool, workspace_id) as opened:
         yield opened
 
 

@@ -20,7 +20,7 @@ from runlane.maintenance.model import Retention
 from runlane.settings import Settings
 from runlane.workspaces.api_keys import revoke_key
 from tests.support.api_harness import ApiWorld, assert_problem, open_api, served
-from tests.support.bus.inboxes import add_key, failed, number, tell
+from tests.support.bus.inboxes import add_key, failed, notify, sequence_events
 from tests.support.factories import insert_workspace
 from tests.support.waiting import until
 
@@ -133,13 +133,13 @@ async def test_reader_that_comes_back_to_another_replica_misses_none_and_gets_no
         reader = Reader(f"{one}{EVENTS}?type=job", key)
         async with reading(reader):
             await until(lambda: reader.names() == ["ready"])
-            await number(pool, sent[:300])
+            await sequence_events(pool, sent[:300])
             await until(lambda: len(reader.ids()) > 100)
-        await number(pool, sent[300:600])
+        await sequence_events(pool, sent[300:600])
         reader.url = f"{other}{EVENTS}?type=job"
         async with reading(reader):
             await until(lambda: len(reader.ids()) > 400)
-            await number(pool, sent[600:])
+            await sequence_events(pool, sent[600:])
             await until(lambda: len(reader.ids()) >= 1_000)
 
     assert reader.ids() == [str(event.id) for event in sent]
@@ -155,8 +155,8 @@ async def test_reader_that_comes_to_a_replica_that_is_behind_is_not_told_to_read
     sent = [failed(workspace_id, uuid4()) for _ in range(9)]
 
     async def tell_all(start: int, end: int) -> None:
-        await number(pool, sent[start:end])
-        await tell(pool, sent[start:end])
+        await sequence_events(pool, sent[start:end])
+        await notify(pool, sent[start:end])
 
     async with (
         served(api.app) as one,
@@ -193,12 +193,12 @@ async def test_digest_that_takes_its_number_along_is_nothing_that_a_reader_has_m
         reader = Reader(f"{url}{NOTIFICATIONS}", key)
         async with reading(reader):
             await until(lambda: reader.names() == ["ready"])
-            await tell(pool, [failed(workspace_id, run_id) for _ in range(25)])
+            await notify(pool, [failed(workspace_id, run_id) for _ in range(25)])
             await until(lambda: len(reader.ids()) == 21)
         early = await pool.fetchval("SELECT min(seq) FROM notifications")
         await pool.execute("DELETE FROM notifications WHERE NOT is_digest")
         for _ in range(5):
-            await tell(pool, [failed(workspace_id, run_id)])
+            await notify(pool, [failed(workspace_id, run_id)])
         reader.last_id = str(early)
         async with reading(reader):
             await until(lambda: len(reader.ids()) == 22)
@@ -211,7 +211,7 @@ async def test_reader_who_missed_what_is_pruned_is_told_so_and_one_who_did_not_i
     api: ApiWorld, settings: Settings, pool: Pool, workspace_id: UUID
 ) -> None:
     key = await add_key(pool, settings, workspace_id, "ann")
-    await tell(pool, [failed(workspace_id, uuid4()) for _ in range(6)])
+    await notify(pool, [failed(workspace_id, uuid4()) for _ in range(6)])
     newest = await pool.fetchval("SELECT max(seq) FROM notifications")
     await pool.execute("UPDATE notifications SET updated_at = updated_at - interval '31 days'")
     async with pool.acquire() as conn:
@@ -224,7 +224,7 @@ async def test_reader_who_missed_what_is_pruned_is_told_so_and_one_who_did_not_i
         early.last_id, late.last_id = str(newest - 1), str(newest)
         async with reading(early), reading(late):
             await until(lambda: early.names() == ["resync"])
-            await tell(pool, [failed(workspace_id, uuid4())])
+            await notify(pool, [failed(workspace_id, uuid4())])
             await until(lambda: len(early.ids()) == len(late.ids()) == 1)
 
     assert late.names() == ["notification"]
@@ -242,13 +242,13 @@ async def test_notifications_reach_their_recipient_and_nobody_else(
         events = Reader(f"{url}{EVENTS}?severity=medium", keys[2])
         async with reading(ann), reading(ben), reading(other), reading(events):
             await until(lambda: all(reader.seen for reader in (ann, ben, other, events)))
-            await tell(pool, [failed(workspace_id, run_id) for _ in range(30)])
-            await number(pool, [failed(workspace_id)])
+            await notify(pool, [failed(workspace_id, run_id) for _ in range(30)])
+            await sequence_events(pool, [failed(workspace_id)])
             await until(lambda: len(ann.ids()) == len(ben.ids()) == 21)
-            await tell(pool, [failed(workspace_id, run_id)])
+            await notify(pool, [failed(workspace_id, run_id)])
             await until(lambda: len(ann.ids()) == 22)
-            await tell(pool, [failed(theirs)])
-            await number(pool, [failed(theirs)])
+            await notify(pool, [failed(theirs)])
+            await sequence_events(pool, [failed(theirs)])
             await until(lambda: other.ids() and events.ids())
 
     assert not set(ann.ids()) & set(ben.ids())
@@ -272,7 +272,7 @@ async def test_reader_that_does_not_read_is_sent_away_and_holds_up_nobody(
         async with reading(quick):
             await until(lambda: quick.seen and len(hub._followers) == 2)
             for start in range(0, len(sent), 100):
-                await number(pool, sent[start : start + 100])
+                await sequence_events(pool, sent[start : start + 100])
                 await until(lambda start=start: len(quick.ids()) >= start)  # type: ignore[misc]  # bound now
             await until(lambda: len(quick.ids()) == len(sent))
             await until(lambda: len(hub._followers) == 1)
@@ -304,14 +304,14 @@ async def test_id_that_is_unknown_or_too_old_is_answered_by_resync_and_goes_on_f
     api: ApiWorld, settings: Settings, pool: Pool, workspace_id: UUID, last_id: str
 ) -> None:
     key = await add_key(pool, settings, workspace_id, "ann")
-    await number(pool, [failed(workspace_id) for _ in range(20)])
+    await sequence_events(pool, [failed(workspace_id) for _ in range(20)])
     await pool.execute("UPDATE bus_state SET pruned_seq = 10")
     sent = [failed(workspace_id) for _ in range(3)]
     async with served(api.app) as url:
         reader = Reader(f"{url}{EVENTS}", key, last_id=last_id)
         async with reading(reader):
             await until(lambda: reader.seen)
-            await number(pool, sent)
+            await sequence_events(pool, sent)
             await until(lambda: len(reader.ids()) == 3)
 
     assert reader.names() == ["resync", "event", "event", "event"]
@@ -328,7 +328,7 @@ async def test_idle_stream_says_how_far_the_feed_has_come(
         reader = Reader(f"{url}{EVENTS}?type=job", key)
         async with reading(reader):
             await until(lambda: reader.seen)
-            await number(pool, [failed(theirs) for _ in range(50)])
+            await sequence_events(pool, [failed(theirs) for _ in range(50)])
             newest = await pool.fetchval("SELECT last_seq FROM bus_state")
             await until(lambda: reader.last_id == str(newest))
 

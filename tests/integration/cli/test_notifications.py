@@ -11,7 +11,7 @@ import pytest
 from runlane.cli.errors import ExitCode
 from runlane.db.connection import Pool
 from tests.support.api_harness import ApiWorld, Caller, served
-from tests.support.bus.inboxes import failed, number, tell
+from tests.support.bus.inboxes import failed, notify, sequence_events
 from tests.support.cli import Terminal
 from tests.support.paths import ROOT
 from tests.support.waiting import until
@@ -25,7 +25,7 @@ async def test_person_reads_what_it_is_told_and_says_what_it_wants_to_hear(
     async with served(api.app) as url:
         terminal = Terminal(url, caller.key, tmp_path, api.settings)
         saved = await terminal.run("notification", "rule", "set", "mine", "--type", "job", "--to", "test")
-        await tell(pool, [failed(caller.workspace_id), failed(caller.workspace_id)])
+        await notify(pool, [failed(caller.workspace_id), failed(caller.workspace_id)])
         listed = await terminal.run("notification", "list", "--unread", "--json")
         rows = listed.json["items"]
         assert isinstance(rows, list)
@@ -48,10 +48,10 @@ def _heed_interrupts() -> None:
 async def test_tail_of_events_goes_on_behind_an_id_until_it_is_interrupted(
     api: ApiWorld, caller: Caller, pool: Pool, tmp_path: Path
 ) -> None:
-    await number(pool)
+    await sequence_events(pool)
     newest = await pool.fetchval("SELECT last_seq FROM bus_state")
     event = failed(caller.workspace_id)
-    await number(pool, [event])
+    await sequence_events(pool, [event])
     lines: list[dict[str, object]] = []
     async with served(api.app) as url:
         process = await asyncio.create_subprocess_exec(

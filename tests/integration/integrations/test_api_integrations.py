@@ -1,4 +1,4 @@
-"""Integrations over the API and the command line, and one event on its whole way to a receiver."""
+"""Integrations through the API and CLI, including one end-to-end delivery."""
 
 import json
 from collections.abc import AsyncIterator
@@ -25,9 +25,15 @@ from runlane.integrations.secrets import MAX_RETIRED_KEYS, IntegrationRef, decry
 from runlane.settings import Settings
 from runlane.worker import RUNNER, run_deliveries
 from tests.support.api_harness import ApiWorld, Caller, assert_problem, open_api, served
-from tests.support.bus.delivery_harness import NOWHERE, DeliveryWorld, cancelled, delivery_world, detected
+from tests.support.bus.delivery_harness import (
+    UNREACHABLE_URL,
+    DeliveryHarness,
+    cancelled,
+    detected,
+    open_delivery_harness,
+)
 from tests.support.bus.event_bus import lane, produce, relay, running
-from tests.support.bus.inboxes import number
+from tests.support.bus.inboxes import sequence_events
 from tests.support.bus.receivers import Received, Receiver, Reply, receiver
 from tests.support.cli import Terminal
 from tests.support.factories import insert_workspace
@@ -47,18 +53,18 @@ HOOK = {
 }
 
 
-async def connected(caller: Caller, **changes: object) -> dict[str, object]:
-    """Connects a webhook; what was answered."""
-    answer = await caller.http.post(PATH, json={**HOOK, **changes})
-    assert answer.status_code == 201, answer.text
-    made: dict[str, object] = answer.json()
-    return made
+async def create_webhook(caller: Caller, **changes: object) -> dict[str, object]:
+    """Create a webhook and return the response body."""
+    response = await caller.http.post(PATH, json={**HOOK, **changes})
+    assert response.status_code == 201, response.text
+    created: dict[str, object] = response.json()
+    return created
 
 
 @asynccontextmanager
-async def ways_of(api: ApiWorld, caller: Caller) -> AsyncIterator[DeliveryWorld]:
-    """Deliveries of the workspace of a caller."""
-    async with delivery_world(api.settings, api.pool, caller.workspace_id) as opened:
+async def open_deliveries(api: ApiWorld, caller: Caller) -> AsyncIterator[DeliveryHarness]:
+    """Open a delivery harness for the caller's workspace."""
+    async with open_delivery_harness(api.settings, api.pool, caller.workspace_id) as opened:
         yield opened
 
 
@@ -66,26 +72,24 @@ def ok(_request: Received) -> Reply:
     return Reply(200, b"thanks")
 
 
-def troubled(_request: Received) -> Reply:
+def server_error(_request: Received) -> Reply:
     return Reply(500)
 
 
-async def test_integration_is_connected_changed_and_disconnected_and_each_act_is_audited(
-    caller: Caller, pool: Pool
-) -> None:
-    made = await connected(caller)
-    path = f"{PATH}/{made['id']}"
+async def test_every_change_to_an_integration_emits_an_event(caller: Caller, pool: Pool) -> None:
+    created = await create_webhook(caller)
+    path = f"{PATH}/{created['id']}"
     twice = await caller.http.post(PATH, json=HOOK)
     shown = await caller.http.get(path)
     tag = {"If-Match": shown.headers["ETag"]}
     edited = await caller.http.patch(path, json={"events": [], "name": "other"}, headers=tag)
     stale = await caller.http.patch(path, json={"name": "third"}, headers=tag)
-    for act in ("disable", "disable", "enable", "enable"):
-        assert (await caller.http.post(f"{path}/{act}", json={})).status_code == 200
+    for action in ("disable", "disable", "enable", "enable"):
+        assert (await caller.http.post(f"{path}/{action}", json={})).status_code == 200
     gone = await caller.http.delete(path, params={"reason": "no longer"})
     again = await caller.http.delete(path)
 
-    assert str(made["signing_key"]).startswith("whsec_")
+    assert str(created["signing_key"]).startswith("whsec_")
     assert_problem(twice, 409, "integration.duplicate")
     assert edited.json()["name"] == "other"
     assert_problem(stale, 412, "etag.stale")
@@ -104,11 +108,11 @@ async def test_integration_is_connected_changed_and_disconnected_and_each_act_is
     ]
 
 
-async def test_secrets_are_written_and_never_shown_nor_sent_to_another_address(
+async def test_secrets_cannot_be_read_or_redirected_to_another_url(
     api: ApiWorld, caller: Caller, pool: Pool
 ) -> None:
-    made = await connected(caller)
-    path = f"{PATH}/{made['id']}"
+    created = await create_webhook(caller)
+    path = f"{PATH}/{created['id']}"
     shown = await caller.http.get(path)
     listed = await caller.http.get(PATH)
     tag = {"If-Match": shown.headers["ETag"]}
@@ -118,15 +122,15 @@ async def test_secrets_are_written_and_never_shown_nor_sent_to_another_address(
 
     assert_problem(moved, 422, "integration.secrets")
     assert whole.status_code == 200, whole.text
-    assert SECRET not in shown.text + listed.text + json.dumps(made) + moved.text
-    assert str(made["signing_key"]) not in shown.text + listed.text + whole.text
+    assert SECRET not in shown.text + listed.text + json.dumps(created) + moved.text
+    assert str(created["signing_key"]) not in shown.text + listed.text + whole.text
     stored = await pool.fetch("SELECT string_agg(t::text, '') AS all FROM integrations t")
     assert SECRET not in stored[0]["all"]
     async with pool.acquire() as conn:
         keyring = Keyring.from_passphrases(api.settings.secret_key_texts)
-        left = await decrypt_secrets(conn, _place(caller, made), keyring)
+        left = await decrypt_secrets(conn, _ref(caller, created), keyring)
     assert left.secrets == {}
-    assert left.signing_keys == (made["signing_key"],)
+    assert left.signing_keys == (created["signing_key"],)
 
 
 @pytest.mark.parametrize(
@@ -143,62 +147,58 @@ async def test_secrets_are_written_and_never_shown_nor_sent_to_another_address(
         ({"secrets": {"signing": "x"}}, "integration.config"),
     ],
 )
-async def test_what_cannot_be_an_integration_is_refused(
-    caller: Caller, changes: dict[str, object], code: str
-) -> None:
-    answer = await caller.http.post(PATH, json={**HOOK, **changes})
+async def test_invalid_integration_is_rejected(caller: Caller, changes: dict[str, object], code: str) -> None:
+    response = await caller.http.post(PATH, json={**HOOK, **changes})
 
-    assert_problem(answer, 422, code)
-    assert SECRET not in answer.text
+    assert_problem(response, 422, code)
+    assert SECRET not in response.text
 
 
-async def test_rotated_signing_keys_sign_along_for_a_day_also_when_somebody_rotates_twice(
+async def test_retired_signing_keys_stay_valid_until_they_expire(
     api: ApiWorld, caller: Caller, pool: Pool
 ) -> None:
-    made = await connected(caller)
-    place, keyring = _place(caller, made), Keyring.from_passphrases(api.settings.secret_key_texts)
-    path = f"{PATH}/{made['id']}/rotate"
+    created = await create_webhook(caller)
+    ref, keyring = _ref(caller, created), Keyring.from_passphrases(api.settings.secret_key_texts)
+    path = f"{PATH}/{created['id']}/rotate"
     rotated = [(await caller.http.post(path)).json()["signing_key"] for _ in range(2)]
     edited = await caller.http.patch(
-        f"{PATH}/{made['id']}", json={"secrets": {}}, headers={"If-Match": '"3"'}
+        f"{PATH}/{created['id']}", json={"secrets": {}}, headers={"If-Match": '"3"'}
     )
     async with pool.acquire() as conn:
-        all_of_them = (await decrypt_secrets(conn, place, keyring)).signing_keys
+        all_of_them = (await decrypt_secrets(conn, ref, keyring)).signing_keys
         await conn.execute("UPDATE integration_secrets SET expires_at = now() WHERE expires_at IS NOT NULL")
-        later = (await decrypt_secrets(conn, place, keyring)).signing_keys
+        later = (await decrypt_secrets(conn, ref, keyring)).signing_keys
     more = [await caller.http.post(path) for _ in range(MAX_RETIRED_KEYS + 1)]
 
     assert edited.status_code == 200
-    assert all_of_them == (rotated[1], rotated[0], made["signing_key"])
+    assert all_of_them == (rotated[1], rotated[0], created["signing_key"])
     assert later == (rotated[1],)
-    assert [answer.status_code for answer in more[:-1]] == [200] * MAX_RETIRED_KEYS
+    assert [response.status_code for response in more[:-1]] == [200] * MAX_RETIRED_KEYS
     assert_problem(more[-1], 409, "integration.too_many_keys")
 
 
-async def test_keys_of_secrets_are_rotated_for_integrations_too(
-    api: ApiWorld, caller: Caller, pool: Pool
-) -> None:
-    made = await connected(caller)
+async def test_key_rotation_reencrypts_integration_secrets(api: ApiWorld, caller: Caller, pool: Pool) -> None:
+    created = await create_webhook(caller)
     newer = Keyring.from_passphrases(["newer " * 8, *api.settings.secret_key_texts])
     async with pool.acquire() as conn, conn.transaction():
         rotated = [await secrets.reencrypt_secrets(conn, newer) for _ in range(2)]
-        opened = await decrypt_secrets(conn, _place(caller, made), Keyring.from_passphrases(["newer " * 8]))
+        opened = await decrypt_secrets(conn, _ref(caller, created), Keyring.from_passphrases(["newer " * 8]))
 
     assert rotated == [2, 0]
     assert opened.secrets == {"header.X-Token": SECRET}
 
 
-async def test_deliveries_are_shown_and_made_once_more_by_hand(api: ApiWorld, caller: Caller) -> None:
-    async with ways_of(api, caller) as ways, receiver(ok) as target:
-        hook = await ways.connect(target.url)
-        await ways.hear(*(cancelled(caller.workspace_id) for _ in range(3)))
-        await ways.deliver(hook)
+async def test_deliveries_can_be_inspected_and_replayed(api: ApiWorld, caller: Caller) -> None:
+    async with open_deliveries(api, caller) as harness, receiver(ok) as target:
+        hook = await harness.add_webhook(target.url)
+        await harness.enqueue(*(cancelled(caller.workspace_id) for _ in range(3)))
+        await harness.deliver(hook)
         rows = (await caller.http.get(f"{PATH}/{hook}/deliveries")).json()["items"]
         path = f"/v1/deliveries/{rows[0]['id']}"
         again = [(await caller.http.post(f"{path}/replay", json={})).json()["id"] for _ in range(2)]
         since = {"since": rows[-1]["created_at"]}
         bulk = [(await caller.http.post(f"{PATH}/{hook}/replay", json=since)).json() for _ in range(2)]
-        await ways.deliver(hook)
+        await harness.deliver(hook)
         shown = (await caller.http.get(path)).json()
         async with api.caller_of(caller.workspace_id, ["integrations:read"]) as reader:
             seen = (await reader.http.get(path)).json()
@@ -213,34 +213,32 @@ async def test_deliveries_are_shown_and_made_once_more_by_hand(api: ApiWorld, ca
     assert shown["body"]["type"] == "job.cancelled"
     assert seen["attempt_history"][0]["excerpt"] is None
     assert_problem(refused, 403, "key.scope")
-    acts = await ways.told("operator.")
-    assert len(acts) == 2
+    audited = await harness.list_events("operator.")
+    assert len(audited) == 2
 
 
-async def test_keys_that_may_not_change_an_integration_see_the_host_of_its_address_and_a_hint(
-    api: ApiWorld, caller: Caller
-) -> None:
+async def test_read_only_key_sees_masked_urls(api: ApiWorld, caller: Caller) -> None:
     token = "XQ4f9sYc7hQ2LmZ8wpB3"
     url = f"https://hooks.example.com:8443/in/{token}"
-    made = await connected(caller, config={"url": url}, events=[])
+    created = await create_webhook(caller, config={"url": url}, events=[])
     async with api.caller_of(caller.workspace_id, ["integrations:read", "events:read"]) as reader:
-        seen = [await reader.http.get(f"{PATH}/{made['id']}"), await reader.http.get(PATH)]
+        seen = [await reader.http.get(f"{PATH}/{created['id']}"), await reader.http.get(PATH)]
         events = await reader.http.get("/v1/events")
-    full = await caller.http.get(f"{PATH}/{made['id']}")
+    full = await caller.http.get(f"{PATH}/{created['id']}")
 
     assert seen[0].json()["config"] == {"url": "https://hooks.example.com:8443/***wpB3"}
     assert seen[1].json()["items"][0]["config"] == seen[0].json()["config"]
     assert full.json()["config"] == {"url": url}
-    assert token not in "".join(answer.text for answer in (*seen, events))
+    assert token not in "".join(response.text for response in (*seen, events))
 
 
-async def test_a_delivery_that_got_its_id_a_moment_before_is_replayed_from_its_own_time_on(
+async def test_replay_includes_a_delivery_whose_id_predates_its_creation_time(
     api: ApiWorld, caller: Caller, pool: Pool
 ) -> None:
-    async with ways_of(api, caller) as ways, receiver(ok) as target:
-        hook = await ways.connect(target.url)
-        await ways.hear(cancelled(caller.workspace_id))
-        await ways.deliver(hook)
+    async with open_deliveries(api, caller) as harness, receiver(ok) as target:
+        hook = await harness.add_webhook(target.url)
+        await harness.enqueue(cancelled(caller.workspace_id))
+        await harness.deliver(hook)
         made_at = await pool.fetchval(
             "UPDATE deliveries SET created_at = date_trunc('milliseconds', created_at) + interval '1 ms'"
             " RETURNING created_at"
@@ -250,71 +248,70 @@ async def test_a_delivery_that_got_its_id_a_moment_before_is_replayed_from_its_o
     assert again.json() == {"deliveries": 1, "has_more": False}
 
 
-async def test_what_happened_before_an_integration_was_connected_is_delivered_once_when_it_is_wanted(
-    api: ApiWorld, caller: Caller, pool: Pool
-) -> None:
-    theirs = await insert_workspace(pool, "theirs")
+async def test_backfill_delivers_each_past_event_once(api: ApiWorld, caller: Caller, pool: Pool) -> None:
+    other_tenant = await insert_workspace(pool, "theirs")
     old = [cancelled(caller.workspace_id) for _ in range(3)]
     findings = [detected(caller.workspace_id, None, severity) for severity in ("low", "critical")]
-    await number(pool, [*old, *findings, cancelled(theirs)])
+    await sequence_events(pool, [*old, *findings, cancelled(other_tenant)])
     since = {"since": (await pool.fetchval("SELECT now() - interval '1 hour'")).isoformat()}
-    async with ways_of(api, caller) as ways, receiver(ok) as target:
-        hook = await ways.connect(target.url, events=["job.*", "vulnerability.*"], least=Severity.INFO)
-        loud = await ways.connect(target.url, least=Severity.HIGH)
-        await number(pool, [cancelled(caller.workspace_id)])  # after it was connected: the lane tells it
-        asked = [
+    async with open_deliveries(api, caller) as harness, receiver(ok) as target:
+        hook = await harness.add_webhook(
+            target.url, events=["job.*", "vulnerability.*"], min_severity=Severity.INFO
+        )
+        high_only = await harness.add_webhook(target.url, min_severity=Severity.HIGH)
+        # not backfilled, because the integration already exists
+        await sequence_events(pool, [cancelled(caller.workspace_id)])
+        responses = [
             await caller.http.post(f"{PATH}/{hook}/backfill", json=since | more)
             for more in ({"events": ["vulnerability.detected"]}, {}, {})
         ]
-        asked.append(await caller.http.post(f"{PATH}/{loud}/backfill", json=since))
-        while await ways.deliver(hook) or await ways.deliver(loud):
+        responses.append(await caller.http.post(f"{PATH}/{high_only}/backfill", json=since))
+        while await harness.deliver(hook) or await harness.deliver(high_only):
             pass
         refused = [
             await caller.http.post(f"{PATH}/{hook}/backfill", json=body)
             for body in ({"since": "2999-01-01T00:00:00Z"}, since | {"events": ["notification.*"]})
         ]
         async with api.caller_of(caller.workspace_id, ["integrations:read"]) as reader:
-            foreign = await reader.http.post(f"{PATH}/{hook}/backfill", json=since)
+            forbidden = await reader.http.post(f"{PATH}/{hook}/backfill", json=since)
 
-    assert [answer.json() for answer in asked] == [
+    assert [response.json() for response in responses] == [
         {"deliveries": 2, "has_more": False},
         {"deliveries": 3, "has_more": False},
         {"deliveries": 0, "has_more": False},
         {"deliveries": 1, "has_more": False},
     ]
-    told = [request.headers["webhook-id"] for request in target.received]
-    assert sorted(told) == sorted(str(each.id) for each in (*old, *findings, findings[1]))
+    delivered = [request.headers["webhook-id"] for request in target.received]
+    assert sorted(delivered) == sorted(str(item.id) for item in (*old, *findings, findings[1]))
     assert_problem(refused[0], 422, "integration.time")
     assert_problem(refused[1], 422, "integration.events")
-    assert_problem(foreign, 403, "key.scope")
-    assert len(await ways.told("operator.")) == 3
+    assert_problem(forbidden, 403, "key.scope")
+    assert len(await harness.list_events("operator.")) == 3
 
 
-async def test_a_large_past_is_delivered_in_portions_each_behind_the_one_before(
-    api: ApiWorld, caller: Caller, pool: Pool
-) -> None:
+async def test_large_backfill_continues_across_calls(api: ApiWorld, caller: Caller, pool: Pool) -> None:
     old = [cancelled(caller.workspace_id) for _ in range(25)]
-    await number(pool, old)
+    await sequence_events(pool, old)
     past = BackfillFilter(await pool.fetchval("SELECT now() - interval '1 hour'"), limit=10)
-    async with ways_of(api, caller) as ways:
-        hook = await ways.connect(NOWHERE)
+    async with open_deliveries(api, caller) as harness:
+        hook = await harness.add_webhook(UNREACHABLE_URL)
         found = []
         for _ in range(4):
             async with pool.acquire() as conn, conn.transaction():
-                found.append(await backfill(conn, ways.place(hook), past, AuditContext()))
+                found.append(await backfill(conn, harness.ref(hook), past, AuditContext()))
 
-    assert [(each.deliveries, each.has_more) for each in found] == [
+    assert [(item.deliveries, item.has_more) for item in found] == [
         (10, True), (10, True), (5, False), (0, False),
     ]  # fmt: skip
     rows = await pool.fetch("SELECT event_id FROM deliveries ORDER BY sequence, id")
-    assert [row["event_id"] for row in rows] == [each.id for each in old]
+    assert [row["event_id"] for row in rows] == [item.id for item in old]
 
 
-async def test_a_test_is_no_event_and_is_attempted_once(api: ApiWorld, caller: Caller) -> None:
-    async with ways_of(api, caller) as ways, receiver(troubled) as target:
-        hook = await ways.connect(target.url)
+async def test_test_delivery_is_attempted_once_and_emits_no_event(api: ApiWorld, caller: Caller) -> None:
+    async with open_deliveries(api, caller) as harness, receiver(server_error) as target:
+        hook = await harness.add_webhook(target.url)
         sent = await caller.http.post(f"{PATH}/{hook}/test")
-        await ways.deliver(hook)
+        await harness.deliver(hook)
         shown = (await caller.http.get(f"/v1/deliveries/{sent.json()['id']}")).json()
         await caller.http.post(f"{PATH}/{hook}/disable", json={})
         refused = await caller.http.post(f"{PATH}/{hook}/test")
@@ -323,20 +320,20 @@ async def test_a_test_is_no_event_and_is_attempted_once(api: ApiWorld, caller: C
     assert (shown["state"], shown["status"], shown["attempts"]) == ("failed", 500, 1)
     assert target.received[0].json["type"] == "integration.test"
     assert_problem(refused, 409, "integration.disabled")
-    assert await ways.told() == ["integration.connected", "integration.settings.updated"]
+    assert await harness.list_events() == ["integration.connected", "integration.settings.updated"]
 
 
 @pytest.mark.each_redis
 @pytest.mark.slow
-async def test_event_reaches_a_receiver_through_all_parts_and_commands_show_it(
+async def test_event_is_delivered_end_to_end_and_listed_by_the_cli(
     settings: Settings, pool: Pool, tmp_path: Path
 ) -> None:
-    """Outbox, relay, lane, command, workflow, transport: and a second event while the workflow has ended."""
+    """The second event arrives after the workflow has ended, so it must start a new one."""
     inside = settings.model_copy(update={"outbound_allowed_networks": "127.0.0.0/8"})
     temporal = await Client.connect(settings.temporal_address)
     core = Worker(temporal, task_queue=names.CORE_QUEUE, workflows=[DeliverWorkflow], workflow_runner=RUNNER)
-    async with open_api(inside, pool) as world, world.caller("ours") as caller, served(world.app) as url:
-        terminal = Terminal(url, caller.key, tmp_path, world.settings)
+    async with open_api(inside, pool) as api, api.caller("ours") as caller, served(api.app) as url:
+        terminal = Terminal(url, caller.key, tmp_path, api.settings)
         async with (
             core,
             running(lambda stop: run_deliveries(inside, stop)),
@@ -381,5 +378,5 @@ def _reached(target: Receiver, number: int) -> bool:
     return [request.json["type"] for request in target.received].count("job.cancelled") == number
 
 
-def _place(caller: Caller, made: dict[str, object]) -> IntegrationRef:
-    return IntegrationRef(caller.workspace_id, UUID(str(made["id"])))
+def _ref(caller: Caller, created: dict[str, object]) -> IntegrationRef:
+    return IntegrationRef(caller.workspace_id, UUID(str(created["id"])))

@@ -1,4 +1,4 @@
-"""Digests of deliveries: many events of one type and run are one delivery that says how many."""
+"""Digests, which combine many events of one type and run into one delivery."""
 
 from uuid import UUID, uuid4
 
@@ -11,18 +11,28 @@ from runlane.events.payloads.base import FindingSeverity
 from runlane.integrations import service as integration_service
 from runlane.integrations.deliveries import EXISTING_DELIVERIES
 from runlane.integrations.replay import BackfillFilter, backfill
-from tests.support.bus.delivery_harness import NOWHERE, DeliveryWorld, answering, cancelled, detected
-from tests.support.bus.inboxes import number
+from tests.support.bus.delivery_harness import (
+    UNREACHABLE_URL,
+    DeliveryHarness,
+    cancelled,
+    detected,
+    respond_with,
+)
+from tests.support.bus.inboxes import sequence_events
 from tests.support.bus.receivers import receiver
 
 pytestmark = pytest.mark.integration
 
 
-async def test_above_twenty_a_minute_one_delivery_says_how_many(ways: DeliveryWorld, pool: Pool) -> None:
-    hook, run_id = await ways.connect(NOWHERE), uuid4()
+async def test_events_above_the_threshold_become_one_digest(
+    delivery_harness: DeliveryHarness, pool: Pool
+) -> None:
+    hook, run_id = await delivery_harness.add_webhook(UNREACHABLE_URL), uuid4()
     for _ in range(5):
-        await ways.hear(*(cancelled(ways.workspace_id, run_id) for _ in range(100)))
-    await ways.hear(cancelled(ways.workspace_id))
+        await delivery_harness.enqueue(
+            *(cancelled(delivery_harness.workspace_id, run_id) for _ in range(100))
+        )
+    await delivery_harness.enqueue(cancelled(delivery_harness.workspace_id))
 
     rows = await pool.fetch(
         "SELECT digest IS NOT NULL AS is_digest, count(*)::int AS rows, sum(events)::int AS events,"
@@ -36,21 +46,26 @@ async def test_above_twenty_a_minute_one_delivery_says_how_many(ways: DeliveryWo
     ]
 
 
-async def test_findings_of_two_runs_are_two_digests_each_as_loud_as_its_loudest(
-    ways: DeliveryWorld, pool: Pool
+async def test_each_run_has_its_own_digest_showing_its_most_severe_finding(
+    delivery_harness: DeliveryHarness, pool: Pool
 ) -> None:
-    hook, runs = await ways.connect(NOWHERE), (uuid4(), uuid4())
+    hook, runs = await delivery_harness.add_webhook(UNREACHABLE_URL), (uuid4(), uuid4())
     followed: dict[UUID, tuple[FindingSeverity, ...]] = {
         runs[0]: ("low", "critical", "medium"),
         runs[1]: ("medium", "low"),
     }
     for run_id, severities in followed.items():
-        await ways.hear(*(detected(ways.workspace_id, run_id, "low") for _ in range(DIGEST_THRESHOLD)))
+        await delivery_harness.enqueue(
+            *(detected(delivery_harness.workspace_id, run_id, "low") for _ in range(DIGEST_THRESHOLD))
+        )
         for severity in severities:
-            await ways.hear(*(detected(ways.workspace_id, run_id, severity) for _ in range(10)))
+            await delivery_harness.enqueue(
+                *(detected(delivery_harness.workspace_id, run_id, severity) for _ in range(10))
+            )
 
     rows = await pool.fetch(
-        "SELECT events, severity, body->'payload'->>'severity' AS said, body->'payload'->>'run_id' AS run_id,"
+        "SELECT events, severity, body->'payload'->>'severity' AS shown, body->'payload'->>'run_id' AS "
+        "run_id,"
         " subject = 'vulnerability/' || (body->'payload'->>'vulnerability_id') AS is_its_own"
         " FROM deliveries WHERE integration_id = $1 AND digest IS NOT NULL ORDER BY sequence",
         hook,
@@ -61,40 +76,47 @@ async def test_findings_of_two_runs_are_two_digests_each_as_loud_as_its_loudest(
     ]
 
 
-async def test_each_of_many_findings_gets_its_ticket(ways: DeliveryWorld, pool: Pool) -> None:
-    tracker = await ways.connect(NOWHERE)
+async def test_ticket_integrations_get_no_digests(delivery_harness: DeliveryHarness, pool: Pool) -> None:
+    tracker = await delivery_harness.add_webhook(UNREACHABLE_URL)
     await pool.execute("UPDATE integrations SET kind = 'github' WHERE id = $1", tracker)
 
-    await ways.hear(*(detected(ways.workspace_id) for _ in range(5 * DIGEST_THRESHOLD)))
+    await delivery_harness.enqueue(
+        *(detected(delivery_harness.workspace_id) for _ in range(5 * DIGEST_THRESHOLD))
+    )
 
-    assert await ways.states(tracker) == ["pending/0/-"] * 5 * DIGEST_THRESHOLD
+    assert await delivery_harness.states(tracker) == ["pending/0/-"] * 5 * DIGEST_THRESHOLD
 
 
-async def test_what_one_act_has_set_off_is_one_delivery_from_the_first_on(ways: DeliveryWorld) -> None:
-    async with receiver(answering(200)) as served:
-        hook, run_id = await ways.connect(served.url), uuid4()
-        await ways.hear(*(cancelled(ways.workspace_id, run_id, cause="run") for _ in range(30)))
-        assert await ways.deliver(hook) == 0
+async def test_bulk_action_becomes_a_digest_from_the_first_event(delivery_harness: DeliveryHarness) -> None:
+    async with receiver(respond_with(200)) as server:
+        hook, run_id = await delivery_harness.add_webhook(server.url), uuid4()
+        await delivery_harness.enqueue(
+            *(cancelled(delivery_harness.workspace_id, run_id, cause="run") for _ in range(30))
+        )
+        assert await delivery_harness.deliver(hook) == 0
 
-        await ways.let_time_pass(hook)
-        assert await ways.deliver(hook) == 1
+        await delivery_harness.make_due(hook)
+        assert await delivery_harness.deliver(hook) == 1
 
-    [request] = served.received
+    [request] = server.received
     assert request.headers["runlane-events"] == "30"
 
 
-async def test_a_digest_of_what_an_endpoint_was_given_already_holds_up_no_lane(
-    ways: DeliveryWorld, pool: Pool
-) -> None:
+async def test_digest_excludes_backfilled_events(delivery_harness: DeliveryHarness, pool: Pool) -> None:
     run_id = uuid4()
-    old = [cancelled(ways.workspace_id, run_id) for _ in range(DIGEST_THRESHOLD + 5)]
-    await number(pool, old)
-    hook, other = await ways.connect(NOWHERE), await ways.connect(NOWHERE)
+    old = [cancelled(delivery_harness.workspace_id, run_id) for _ in range(DIGEST_THRESHOLD + 5)]
+    await sequence_events(pool, old)
+    hook, other = (
+        await delivery_harness.add_webhook(UNREACHABLE_URL),
+        await delivery_harness.add_webhook(UNREACHABLE_URL),
+    )
     past = BackfillFilter(await pool.fetchval("SELECT now() - interval '1 hour'"))
     async with pool.acquire() as conn, conn.transaction():
-        await backfill(conn, ways.place(hook), past, AuditContext())
+        await backfill(conn, delivery_harness.ref(hook), past, AuditContext())
 
-    await ways.hear(*old, cancelled(ways.workspace_id, run_id))  # the lane had not come to them
+    await delivery_harness.enqueue(
+        *old, cancelled(delivery_harness.workspace_id, run_id)
+    )  # the lane was lagging behind
 
     for endpoint, rows in ((hook, [1] * len(old) + [1]), (other, [1] * DIGEST_THRESHOLD + [6])):
         found = await pool.fetch(
@@ -103,31 +125,35 @@ async def test_a_digest_of_what_an_endpoint_was_given_already_holds_up_no_lane(
         assert [row["events"] for row in found] == rows
 
 
-async def test_what_comes_after_an_endpoint_was_switched_off_and_on_is_in_a_digest_that_is_sent(
-    ways: DeliveryWorld,
+async def test_reenabled_integration_starts_a_new_digest(
+    delivery_harness: DeliveryHarness,
 ) -> None:
-    async with receiver(answering(200)) as served:
-        hook, run_id = await ways.connect(served.url), uuid4()
-        for act in (integration_service.disable_integration, integration_service.enable_integration):
-            await ways.hear(*(cancelled(ways.workspace_id, run_id, cause="run") for _ in range(10)))
-            async with ways.pool.acquire() as conn, conn.transaction():
-                await act(conn, ways.place(hook), AuditContext())
-        await ways.hear(*(cancelled(ways.workspace_id, run_id, cause="run") for _ in range(7)))
-        await ways.let_time_pass(hook)
-        await ways.deliver(hook)
+    async with receiver(respond_with(200)) as server:
+        hook, run_id = await delivery_harness.add_webhook(server.url), uuid4()
+        for toggle in (integration_service.disable_integration, integration_service.enable_integration):
+            await delivery_harness.enqueue(
+                *(cancelled(delivery_harness.workspace_id, run_id, cause="run") for _ in range(10))
+            )
+            async with delivery_harness.pool.acquire() as conn, conn.transaction():
+                await toggle(conn, delivery_harness.ref(hook), AuditContext())
+        await delivery_harness.enqueue(
+            *(cancelled(delivery_harness.workspace_id, run_id, cause="run") for _ in range(7))
+        )
+        await delivery_harness.make_due(hook)
+        await delivery_harness.deliver(hook)
 
-    assert [request.headers["runlane-events"] for request in served.received] == ["7"]
+    assert [request.headers["runlane-events"] for request in server.received] == ["7"]
 
 
-async def test_what_an_endpoint_was_given_is_looked_up_without_reading_its_log(
-    ways: DeliveryWorld, pool: Pool
+async def test_existing_deliveries_are_looked_up_by_the_unique_index(
+    delivery_harness: DeliveryHarness, pool: Pool
 ) -> None:
-    hooks = [await ways.connect(NOWHERE) for _ in range(5)]
+    hooks = [await delivery_harness.add_webhook(UNREACHABLE_URL) for _ in range(5)]
     await pool.execute(
         """INSERT INTO deliveries (workspace_id, integration_id, event_id, type, subject, sequence, body)
            SELECT $1, hook, gen_random_uuid(), 'job.cancelled', 'job/x', n, '{}'
            FROM unnest($2::uuid[]) hook, generate_series(1, 4000) n""",
-        ways.workspace_id,
+        delivery_harness.workspace_id,
         hooks,
     )
     await pool.execute("ANALYZE deliveries")

@@ -12,7 +12,7 @@ from runlane.db.connection import Pool
 from runlane.events import Envelope
 from runlane.tools import Category
 from tests.support.api_harness import ApiWorld, Caller, assert_problem, served
-from tests.support.bus.projections import hand, settle
+from tests.support.bus.projections import project_events, refresh_summaries
 from tests.support.cli import Terminal
 from tests.support.registry.merge_harness import START, MergeHarness
 from tests.support.scanner.scan_records import COVERAGE, finding
@@ -154,8 +154,8 @@ async def test_triage_refreshes_the_target_summary(harness: MergeHarness, caller
         Envelope(row["event_id"], row["type"], caller.workspace_id, row["subject"], row["data"])
         for row in events
     ]
-    await hand(pool, envelopes)
-    await settle(pool)
+    await project_events(pool, envelopes)
+    await refresh_summaries(pool)
 
     summary = (await caller.http.get(f"/v1/targets/{harness.target_id}/summary")).json()
     assert (summary["findings"]["high"], summary["stale_since"]) == (1, None)

@@ -19,7 +19,7 @@ from runlane.notifications import rules
 from runlane.notifications.rules import NewRule
 from runlane.settings import Settings
 from tests.support.bus.crashing_lanes import SINKS, handle_and_die
-from tests.support.bus.delivery_harness import NOWHERE, DeliveryWorld, answering
+from tests.support.bus.delivery_harness import UNREACHABLE_URL, DeliveryHarness, respond_with
 from tests.support.bus.event_bus import CAP, cancelled, lane, produce, publish, quick_lanes, running
 from tests.support.bus.inboxes import add_key
 from tests.support.bus.receivers import receiver
@@ -72,27 +72,27 @@ async def test_crash_between_commit_and_acknowledgement_causes_no_duplicates(
     pool: Pool,
     redis: Redis,
     settings: Settings,
-    ways: DeliveryWorld,
+    delivery_harness: DeliveryHarness,
     monkeypatch: pytest.MonkeyPatch,
     is_flushed: bool,
 ) -> None:
-    *before, after = events = [cancelled(ways.workspace_id) for _ in range(4)]
-    async with receiver(answering(200)) as served:
-        hook = await ways.connect(served.url, events=["job.cancelled"])
+    *before, after = events = [cancelled(delivery_harness.workspace_id) for _ in range(4)]
+    async with receiver(respond_with(200)) as served:
+        hook = await delivery_harness.add_webhook(served.url, events=["job.cancelled"])
         await publish(pool, settings, before)
 
         await handle_and_die(settings)
         for sink in SINKS:
             assert await written(pool, sink) == sorted(event.id for event in before)
             assert await pending(redis, sink) >= len(before)
-        assert await ways.deliver(hook) == len(before)
+        assert await delivery_harness.deliver(hook) == len(before)
         if is_flushed:
             await redis.flushdb()
         await publish(pool, settings, [after])
         with quick_lanes(monkeypatch):
             for sink in SINKS:
                 await catch_up(pool, redis, settings, sink)
-        await ways.deliver(hook)
+        await delivery_harness.deliver(hook)
 
     once_each = sorted(event.id for event in events)
     assert [await written(pool, sink) for sink in SINKS] == [once_each] * len(SINKS)
@@ -101,9 +101,9 @@ async def test_crash_between_commit_and_acknowledgement_causes_no_duplicates(
 
 @pytest.mark.parametrize("sink", SINKS, ids=lambda sink: sink.lane)
 async def test_lane_recovers_from_redis_data_loss_in_two_iterations(
-    pool: Pool, redis: Redis, ways: DeliveryWorld, sink: Sink
+    pool: Pool, redis: Redis, delivery_harness: DeliveryHarness, sink: Sink
 ) -> None:
-    await ways.connect(NOWHERE, events=["job.cancelled"])
+    await delivery_harness.add_webhook(UNREACHABLE_URL, events=["job.cancelled"])
     epoch_after = {
         "PING": 1,  # No loss yet. This pass creates the stream and the group.
         f"XGROUP DESTROY {names.EVENT_STREAM} {sink.lane}": 1,
@@ -118,7 +118,7 @@ async def test_lane_recovers_from_redis_data_loss_in_two_iterations(
         loop = kind(sink, conn, redis, LaneCounters())
         for loss, epoch in epoch_after.items():
             await redis.execute_command(*loss.split())  # type: ignore[no-untyped-call]
-            events.append(cancelled(ways.workspace_id))
+            events.append(cancelled(delivery_harness.workspace_id))
             await produce(pool, events[-1:])
             for step in [relay.run_once] * RELAY_ITERATIONS + [loop.run_once] * LANE_ITERATIONS:
                 await step()

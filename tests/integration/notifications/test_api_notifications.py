@@ -1,4 +1,4 @@
-"""The API of notifications: an inbox for each name, rules and mutes of the workspace."""
+"""The notifications API: inboxes, rules and mutes."""
 
 from uuid import UUID, uuid4
 
@@ -7,18 +7,18 @@ import pytest
 from runlane.db.connection import Pool
 from runlane.settings import Settings
 from tests.support.api_harness import ApiWorld, Caller, assert_problem
-from tests.support.bus.inboxes import add_key, failed, tell
+from tests.support.bus.inboxes import add_key, failed, notify
 
 pytestmark = pytest.mark.integration
 
 ROOT = "/v1/notifications"
 
 
-async def test_inbox_is_listed_counted_and_marked_by_its_own_name_only(
+async def test_recipient_lists_counts_and_marks_only_its_own_inbox(
     api: ApiWorld, caller: Caller, settings: Settings, pool: Pool
 ) -> None:
     key = await add_key(pool, settings, caller.workspace_id, "ann")
-    await tell(pool, [failed(caller.workspace_id) for _ in range(5)])
+    await notify(pool, [failed(caller.workspace_id) for _ in range(5)])
     async with api.anybody(key) as ann:
         page = (await ann.get(ROOT, params={"limit": 3})).json()
         rest = (await ann.get(ROOT, params={"limit": 3, "after": page["next"]})).json()
@@ -38,23 +38,27 @@ async def test_inbox_is_listed_counted_and_marked_by_its_own_name_only(
         assert (await ann.post(f"{ROOT}/unread", json={"ids": ids[:1]})).json() == {"changed": 1}
         assert (await ann.post(f"{ROOT}/read", json={"all": True})).json() == {"changed": 2}
 
-        # the same events are in the inbox of the other name, and no other inbox can be marked
+        # The other recipient has its own unread copies and cannot mark Ann's.
         assert (await caller.http.get(f"{ROOT}/count")).json() == {"unread": 5}
         assert (await caller.http.post(f"{ROOT}/read", json={"ids": ids})).json() == {"changed": 0}
         assert_problem(await ann.post(f"{ROOT}/read", json={}), 422, "request.invalid")
 
 
-async def test_notifications_of_another_workspace_are_not_there(
+async def test_notifications_are_isolated_between_workspaces(
     api: ApiWorld, caller: Caller, pool: Pool
 ) -> None:
-    await tell(pool, [failed(caller.workspace_id)])
+    await notify(pool, [failed(caller.workspace_id)])
     (mine,) = (await caller.http.get(ROOT)).json()["items"]
-    async with api.caller("theirs") as theirs:  # by the same name
-        assert (await theirs.http.get(ROOT)).json()["items"] == []
-        assert (await theirs.http.post(f"{ROOT}/read", json={"ids": [mine["id"]]})).json() == {"changed": 0}
+    async with api.caller("theirs") as other_tenant:  # its key has the same name
+        assert (await other_tenant.http.get(ROOT)).json()["items"] == []
+        assert (await other_tenant.http.post(f"{ROOT}/read", json={"ids": [mine["id"]]})).json() == {
+            "changed": 0
+        }
 
 
-async def test_rules_are_saved_by_name_and_the_default_one_comes_back(caller: Caller, pool: Pool) -> None:
+async def test_rules_are_replaced_by_name_and_deletion_restores_the_default(
+    caller: Caller, pool: Pool
+) -> None:
     async def names() -> list[tuple[str, bool]]:
         rows = (await caller.http.get(f"{ROOT}/rules")).json()["items"]
         return [(row["name"], row["id"] is None) for row in rows]
@@ -78,11 +82,11 @@ async def test_rules_are_saved_by_name_and_the_default_one_comes_back(caller: Ca
     assert removed.status_code == 200
     assert await names() == [("default", True), ("ours", False)]
     assert_problem(await caller.http.delete(f"{ROOT}/rules/{own['id']}"), 404, "notification_rule.not_found")
-    acts = await pool.fetch("SELECT data ->> 'action' AS act FROM outbox WHERE data ? 'action'")
-    assert [row["act"] for row in acts] == ["notification.rule.save"] * 3 + ["notification.rule.remove"]
+    audited = await pool.fetch("SELECT data ->> 'action' AS action FROM outbox WHERE data ? 'action'")
+    assert [row["action"] for row in audited] == ["notification.rule.save"] * 3 + ["notification.rule.remove"]
 
 
-async def test_rule_that_could_never_tell_anybody_is_refused(caller: Caller) -> None:
+async def test_rule_that_can_never_match_is_rejected(caller: Caller) -> None:
     for body, status, code in (
         ({"types": ["job.created"]}, 422, "notification.type"),
         ({"types": ["no.such"]}, 422, "notification.type"),
@@ -96,9 +100,11 @@ async def test_rule_that_could_never_tell_anybody_is_refused(caller: Caller) -> 
         assert_problem(await caller.http.put(f"{ROOT}/rules", json={"name": "x", **body}), status, code)
 
 
-async def test_mutes_are_listed_until_they_are_over_or_ended(caller: Caller) -> None:
-    made = await caller.http.post(f"{ROOT}/mutes", json={"rule": "default", "for_s": 3_600, "reason": "move"})
-    assert made.status_code == 201, made.text
+async def test_mute_is_listed_until_deleted(caller: Caller) -> None:
+    created = await caller.http.post(
+        f"{ROOT}/mutes", json={"rule": "default", "for_s": 3_600, "reason": "move"}
+    )
+    assert created.status_code == 201, created.text
     (listed,) = (await caller.http.get(f"{ROOT}/mutes")).json()["items"]
     assert (listed["rule"], listed["reason"], listed["type"]) == ("default", "move", None)
 
@@ -116,7 +122,7 @@ async def test_mutes_are_listed_until_they_are_over_or_ended(caller: Caller) -> 
     assert_problem(gone, 404, "notification_mute.not_found")
 
 
-async def test_group_that_a_rule_is_about_cannot_be_deleted(caller: Caller) -> None:
+async def test_group_used_by_a_rule_cannot_be_deleted(caller: Caller) -> None:
     group = (await caller.http.post("/v1/target-groups", json={"name": "shops"})).json()
     await caller.http.put(f"{ROOT}/rules", json={"name": "shops", "group": "shops"})
 

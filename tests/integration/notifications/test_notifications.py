@@ -1,4 +1,4 @@
-"""The notifications lane: rows for those who are told, digests instead of floods, nothing twice."""
+"""The notifications lane: routing, digests, batch limits and deduplication."""
 
 from collections import Counter
 from collections.abc import Sequence
@@ -28,7 +28,7 @@ from runlane.settings import Settings
 from runlane.workspaces import api_keys
 from tests.support.bus.delivery_harness import detected
 from tests.support.bus.event_bus import are_published, lane, produce, quick_lanes, relay, running
-from tests.support.bus.inboxes import add_key, cancelled, failed, inbox, tell
+from tests.support.bus.inboxes import add_key, cancelled, failed, notify, read_inbox
 from tests.support.factories import insert_workspace
 from tests.support.waiting import until
 
@@ -36,7 +36,7 @@ pytestmark = pytest.mark.integration
 
 
 @pytest.mark.each_redis
-async def test_events_reach_those_who_may_read_them_once_each_though_the_lane_is_killed(
+async def test_each_recipient_is_notified_once_despite_lane_restarts(
     pool: Pool, redis: Redis, settings: Settings, workspace_id: UUID, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     monkeypatch.setattr(base, "IDLE_WAIT", timedelta(milliseconds=50))
@@ -45,47 +45,47 @@ async def test_events_reach_those_who_may_read_them_once_each_though_the_lane_is
     await add_key(pool, settings, workspace_id, "host", ["worker:join"])
     events = [failed(workspace_id) for _ in range(120)]
 
-    async def is_told(count: int) -> bool:
-        return len(await inbox(pool, "ann")) >= count
+    async def has_notifications(count: int) -> bool:
+        return len(await read_inbox(pool, "ann")) >= count
 
     with structlog.testing.capture_logs():
-        async with running(relay(settings)), running(lane(settings, NotificationSink())) as driving:
+        async with running(relay(settings)), running(lane(settings, NotificationSink())) as consumer:
             await until(lambda: pool.fetchval("SELECT 1 FROM lane_checkpoints WHERE lane = 'notifications'"))
             for start in range(0, 120, 40):
                 await produce(pool, events[start : start + 40])
-                await until(lambda start=start: is_told(start + 10))  # type: ignore[misc]  # bound now
-                await driving.restart()
-            await until(lambda: is_told(120))
+                await until(lambda start=start: has_notifications(start + 10))  # type: ignore[misc]  # bound now
+                await consumer.restart()
+            await until(lambda: has_notifications(120))
             await until(lambda: are_published(pool))
 
-    rows = await inbox(pool, "ann")
+    rows = await read_inbox(pool, "ann")
     assert [row["event_ids"] for row in rows] == [[event.id] for event in events]
-    assert len(await inbox(pool, "ben")) == 120
-    assert await inbox(pool, "host") == []
+    assert len(await read_inbox(pool, "ben")) == 120
+    assert await read_inbox(pool, "host") == []
     assert rows[0]["severity"] == "medium"
-    told = await pool.fetchval("SELECT count(*) FROM outbox WHERE type = 'notification.created'")
-    assert told == 240
+    created = await pool.fetchval("SELECT count(*) FROM outbox WHERE type = 'notification.created'")
+    assert created == 240
 
 
 @pytest.mark.slow
-async def test_cancel_of_a_large_run_makes_one_digest_for_each_recipient(
+async def test_cancelling_a_large_run_creates_one_digest_per_recipient(
     pool: Pool, settings: Settings, workspace_id: UUID
 ) -> None:
     for name in ("ann", "ben"):
         await add_key(pool, settings, workspace_id, name)
-    await save(pool, NewRule(workspace_id, "all", [], Severity.INFO))
+    await save_rule(pool, NewRule(workspace_id, "all", [], Severity.INFO))
     run_id = uuid4()
 
     for _ in range(100):
-        await tell(pool, [cancelled(workspace_id, run_id) for _ in range(100)])
+        await notify(pool, [cancelled(workspace_id, run_id) for _ in range(100)])
 
     for name in ("ann", "ben"):
-        (digest,) = await inbox(pool, name)
+        (digest,) = await read_inbox(pool, name)
         assert (digest["is_digest"], digest["events"], digest["run_id"]) == (True, 10_000, run_id)
         assert len(digest["event_ids"]) == MAX_DIGEST_IDS
 
 
-async def test_all_of_a_large_audience_are_told_once_in_portions(
+async def test_large_audience_is_notified_once_across_chunks(
     pool: Pool, workspace_id: UUID, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     monkeypatch.setattr(notification_service, "MAX_ROWS_PER_BATCH", 100)
@@ -98,8 +98,8 @@ async def test_all_of_a_large_audience_are_told_once_in_portions(
     )
     run_id = uuid4()
 
-    await tell(pool, [*(failed(workspace_id, run_id) for _ in range(7)), failed(other)])
-    await tell(pool, [failed(workspace_id, run_id) for _ in range(30)])
+    await notify(pool, [*(failed(workspace_id, run_id) for _ in range(7)), failed(other)])
+    await notify(pool, [failed(workspace_id, run_id) for _ in range(30)])
 
     rows = await pool.fetch(
         "SELECT workspace_id, sum(events)::int AS events, count(*) FILTER (WHERE is_digest) AS digests"
@@ -109,8 +109,8 @@ async def test_all_of_a_large_audience_are_told_once_in_portions(
     assert sorted(found) == sorted([*[(workspace_id, 37, 1)] * 250, *[(other, 1, 0)] * 250])
 
 
-class Counting(NotificationSink):
-    """Counts the events of each transaction."""
+class CountingSink(NotificationSink):
+    """A sink that counts the events in each transaction."""
 
     def __init__(self) -> None:
         self.events = Counter[int]()
@@ -122,7 +122,7 @@ class Counting(NotificationSink):
 
 @pytest.mark.parametrize("is_healing", [False, True])
 @pytest.mark.slow
-async def test_turn_of_the_lane_writes_no_more_than_one_portion_however_many_are_told(
+async def test_lane_transaction_respects_the_row_limit(
     pool: Pool,
     redis: Redis,
     settings: Settings,
@@ -143,32 +143,32 @@ async def test_turn_of_the_lane_writes_no_more_than_one_portion_however_many_are
         await until(lambda: are_published(pool))
     if is_healing:
         await redis.xtrim(names.EVENT_STREAM, maxlen=1, approximate=False)
-    sink = Counting()
+    sink = CountingSink()
 
-    async def all_are_told() -> bool:
+    async def all_are_notified() -> bool:
         return bool(await pool.fetchval("SELECT count(*) = 1500 FROM notifications"))
 
     with quick_lanes(monkeypatch):
         async with running(lane(settings, sink)):
-            await until(all_are_told)
+            await until(all_are_notified)
 
     assert max(sink.events.values()) <= 50 / 10
     assert sink.events.total() == 150
-    told = "SELECT count(DISTINCT (recipient, event_ids)) FROM notifications"
-    assert await pool.fetchval(told) == 1_500
+    distinct = "SELECT count(DISTINCT (recipient, event_ids)) FROM notifications"
+    assert await pool.fetchval(distinct) == 1_500
 
 
-def test_what_one_act_has_set_off_fits_one_turn_whatever_it_is_told_of(workspace_id: UUID) -> None:
+def test_bulk_events_count_as_one_row_per_recipient(workspace_id: UUID) -> None:
     run_id, sizes = uuid4(), {workspace_id: 100}
-    caused = [BusEvent(cancelled(workspace_id, run_id), n, datetime.now(UTC)) for n in range(500)]
-    alone = [BusEvent(failed(workspace_id), n, datetime.now(UTC)) for n in range(500)]
+    bulk = [BusEvent(cancelled(workspace_id, run_id), n, datetime.now(UTC)) for n in range(500)]
+    individual = [BusEvent(failed(workspace_id), n, datetime.now(UTC)) for n in range(500)]
 
-    assert count_within_row_limit(caused, sizes, 100) == 500
-    assert count_within_row_limit(alone, sizes, 1_000) == 10
-    assert count_within_row_limit(alone, sizes, 1) == 1
+    assert count_within_row_limit(bulk, sizes, 100) == 500
+    assert count_within_row_limit(individual, sizes, 1_000) == 10
+    assert count_within_row_limit(individual, sizes, 1) == 1
 
 
-async def test_key_of_one_more_name_than_may_be_told_of_events_is_refused(
+async def test_key_beyond_the_recipient_limit_is_rejected(
     pool: Pool, settings: Settings, workspace_id: UUID, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     monkeypatch.setattr(api_keys, "MAX_RECIPIENTS", 2)
@@ -182,59 +182,59 @@ async def test_key_of_one_more_name_than_may_be_told_of_events_is_refused(
     assert refused.value.code == "key.too_many_recipients"
 
 
-async def test_digests_of_findings_are_of_one_run_each_and_as_loud_as_their_loudest(
+async def test_each_run_has_its_own_digest_with_its_highest_severity(
     pool: Pool, settings: Settings, workspace_id: UUID
 ) -> None:
     await add_key(pool, settings, workspace_id, "ann")
-    await save(pool, NewRule(workspace_id, "all", ["vulnerability"], Severity.LOW))
+    await save_rule(pool, NewRule(workspace_id, "all", ["vulnerability"], Severity.LOW))
     runs = (uuid4(), uuid4())
     for run_id in runs:
-        await tell(pool, [detected(workspace_id, run_id, "low") for _ in range(DIGEST_THRESHOLD + 5)])
-    await tell(pool, [detected(workspace_id, runs[0], "critical"), detected(workspace_id, runs[1], "medium")])
+        await notify(pool, [detected(workspace_id, run_id, "low") for _ in range(DIGEST_THRESHOLD + 5)])
+    await notify(
+        pool, [detected(workspace_id, runs[0], "critical"), detected(workspace_id, runs[1], "medium")]
+    )
 
-    digests = [row for row in await inbox(pool, "ann") if row["is_digest"]]
+    digests = [row for row in await read_inbox(pool, "ann") if row["is_digest"]]
     assert [(row["run_id"], row["events"], row["severity"]) for row in digests] == [
         (runs[0], 6, "critical"),
         (runs[1], 6, "medium"),
     ]
 
 
-async def test_what_exceeds_twenty_a_minute_goes_into_a_digest_that_is_unread_again_when_it_grows(
+async def test_digest_becomes_unread_when_it_grows(
     pool: Pool, settings: Settings, workspace_id: UUID
 ) -> None:
     await add_key(pool, settings, workspace_id, "ann")
     run_id = uuid4()
 
-    await tell(pool, [failed(workspace_id, run_id) for _ in range(15)])
-    await tell(pool, [failed(workspace_id, run_id) for _ in range(15)])
+    await notify(pool, [failed(workspace_id, run_id) for _ in range(15)])
+    await notify(pool, [failed(workspace_id, run_id) for _ in range(15)])
     await pool.execute("UPDATE notifications SET read_at = clock_timestamp()")
-    before = (await inbox(pool, "ann"))[-1]["seq"]
-    await tell(pool, [failed(workspace_id, run_id) for _ in range(70)])
-    await tell(pool, [failed(workspace_id, uuid4())])
+    before = (await read_inbox(pool, "ann"))[-1]["seq"]
+    await notify(pool, [failed(workspace_id, run_id) for _ in range(70)])
+    await notify(pool, [failed(workspace_id, uuid4())])
 
-    rows = await inbox(pool, "ann")
+    rows = await read_inbox(pool, "ann")
     assert [row["events"] for row in rows] == [1] * DIGEST_THRESHOLD + [80, 1]
     assert [row["read_at"] is None for row in rows[-3:]] == [False, True, True]
     assert rows[DIGEST_THRESHOLD]["seq"] > before
 
 
-async def test_digest_that_nothing_joined_for_a_minute_takes_in_no_more(
-    pool: Pool, settings: Settings, workspace_id: UUID
-) -> None:
+async def test_digest_closes_after_an_idle_minute(pool: Pool, settings: Settings, workspace_id: UUID) -> None:
     await add_key(pool, settings, workspace_id, "ann")
     run_id = uuid4()
-    await tell(pool, [failed(workspace_id, run_id) for _ in range(30)])
+    await notify(pool, [failed(workspace_id, run_id) for _ in range(30)])
     await pool.execute(
         "UPDATE notifications SET created_at = created_at - interval '2 minutes',"
         " updated_at = updated_at - interval '2 minutes'"
     )
 
-    await tell(pool, [failed(workspace_id, run_id)])
+    await notify(pool, [failed(workspace_id, run_id)])
 
-    assert [row["events"] for row in await inbox(pool, "ann")][-2:] == [10, 1]
+    assert [row["events"] for row in await read_inbox(pool, "ann")][-2:] == [10, 1]
 
 
-async def test_rules_of_targets_and_groups_find_the_target_of_a_job_and_of_an_asset(
+async def test_target_and_group_rules_resolve_the_target_of_an_event(
     pool: Pool, settings: Settings, workspace_id: UUID
 ) -> None:
     for name in ("ann", "ben"):
@@ -253,52 +253,52 @@ async def test_rules_of_targets_and_groups_find_the_target_of_a_job_and_of_an_as
     await pool.execute(
         "INSERT INTO target_groups (workspace_id, name, tags) VALUES ($1, 'shops', '{shop}')", workspace_id
     )
-    await save(pool, NewRule(workspace_id, "default", [], Severity.MEDIUM, enabled=False))
-    of_target = NewRule(workspace_id, "one", ["vulnerability"], Severity.LOW, target, recipients=["ann"])
-    await save(pool, of_target)
-    of_group = NewRule(workspace_id, "shops", [], Severity.HIGH, group="shops", recipients=["ben"])
-    await save(pool, of_group)
+    await save_rule(pool, NewRule(workspace_id, "default", [], Severity.MEDIUM, enabled=False))
+    target_rule = NewRule(workspace_id, "one", ["vulnerability"], Severity.LOW, target, recipients=["ann"])
+    await save_rule(pool, target_rule)
+    group_rule = NewRule(workspace_id, "shops", [], Severity.HIGH, group="shops", recipients=["ben"])
+    await save_rule(pool, group_rule)
     found = inventory.VulnerabilityDetected(
         vulnerability_id=uuid4(), asset_id=asset, check_id="x", severity="high", url=None
     )
     subject = names.vulnerability_subject(found.vulnerability_id)
     event = envelope(EVENT_CATALOG.vulnerability.detected, found, workspace_id=workspace_id, subject=subject)
 
-    await tell(pool, [event, failed(workspace_id)])
+    await notify(pool, [event, failed(workspace_id)])
 
-    assert [(row["type"], row["target_id"]) for row in await inbox(pool, "ann")] == [
+    assert [(row["type"], row["target_id"]) for row in await read_inbox(pool, "ann")] == [
         ("vulnerability.detected", target)
     ]
-    assert len(await inbox(pool, "ben")) == 1
+    assert len(await read_inbox(pool, "ben")) == 1
 
 
-async def test_what_is_muted_is_told_to_nobody_until_the_mute_is_over(
+async def test_mute_suppresses_notifications_until_it_expires(
     pool: Pool, settings: Settings, workspace_id: UUID
 ) -> None:
     await add_key(pool, settings, workspace_id, "ann")
     async with pool.acquire() as conn, conn.transaction():
-        wanted = NewMute(workspace_id, MuteScope(type="job"), timedelta(hours=1))
-        await rules.create_mute(conn, wanted, AuditContext())
+        request = NewMute(workspace_id, MuteScope(type="job"), timedelta(hours=1))
+        await rules.create_mute(conn, request, AuditContext())
 
-    await tell(pool, [failed(workspace_id)])
-    assert await inbox(pool, "ann") == []
+    await notify(pool, [failed(workspace_id)])
+    assert await read_inbox(pool, "ann") == []
     await pool.execute("UPDATE notification_mutes SET until = clock_timestamp()")
-    await tell(pool, [failed(workspace_id)])
+    await notify(pool, [failed(workspace_id)])
 
-    assert len(await inbox(pool, "ann")) == 1
+    assert len(await read_inbox(pool, "ann")) == 1
 
 
-async def test_event_of_a_workspace_that_is_gone_is_told_to_nobody(pool: Pool, workspace_id: UUID) -> None:
-    await tell(pool, [failed(uuid4()), failed(workspace_id)])
+async def test_event_of_a_deleted_workspace_creates_no_notification(pool: Pool, workspace_id: UUID) -> None:
+    await notify(pool, [failed(uuid4()), failed(workspace_id)])
 
     assert await pool.fetchval("SELECT count(*) FROM notifications") == 0
 
 
-async def test_old_notifications_and_mutes_that_are_over_are_pruned(
+async def test_retention_prunes_old_notifications_and_expired_mutes(
     pool: Pool, settings: Settings, workspace_id: UUID
 ) -> None:
     await add_key(pool, settings, workspace_id, "ann")
-    await tell(pool, [failed(workspace_id), failed(workspace_id)])
+    await notify(pool, [failed(workspace_id), failed(workspace_id)])
     await pool.execute(
         "UPDATE notifications SET updated_at = updated_at - interval '31 days'"
         " WHERE id = (SELECT id FROM notifications ORDER BY id LIMIT 1)"
@@ -310,17 +310,15 @@ async def test_old_notifications_and_mutes_that_are_over_are_pruned(
     )
 
     async with pool.acquire() as conn:
-        mine = [
+        selected = [
             rule for rule in retention.build_prune_rules(Retention()) if rule.table.startswith("notification")
         ]
-        pruned = {rule.table: await retention.prune_rows(conn, rule, 100) for rule in mine}
+        pruned = {rule.table: await retention.prune_rows(conn, rule, 100) for rule in selected}
 
     assert pruned == {"notifications": 1, "notification_mutes": 1}
 
 
-async def test_what_is_alike_is_found_by_its_index_among_many_that_are_not(
-    pool: Pool, settings: Settings, workspace_id: UUID
-) -> None:
+async def test_digest_lookup_uses_its_index(pool: Pool, settings: Settings, workspace_id: UUID) -> None:
     await add_key(pool, settings, workspace_id, "ann")
     await pool.execute(
         "INSERT INTO notifications (workspace_id, recipient, type, severity, subject, data, digest_key,"
@@ -341,6 +339,6 @@ async def test_what_is_alike_is_found_by_its_index_among_many_that_are_not(
     assert "Seq Scan on notifications" not in plan
 
 
-async def save(pool: Pool, wanted: NewRule) -> None:
+async def save_rule(pool: Pool, request: NewRule) -> None:
     async with pool.acquire() as conn, conn.transaction():
-        await rules.save_rule(conn, wanted, AuditContext())
+        await rules.save_rule(conn, request, AuditContext())

@@ -1,4 +1,4 @@
-"""Which assets are in which project: what a plain model says, whatever comes twice, late or at once."""
+"""Project membership against a reference model, with repeated, late and concurrent evaluation."""
 
 import asyncio
 from collections import Counter
@@ -39,8 +39,8 @@ TAGS = ("red", "blue")
 
 
 @dataclass(frozen=True)
-class Seen:
-    """An asset as scans saw it."""
+class AssetSpec:
+    """An asset and its inventory, as input for the reference model."""
 
     host: str
     tags: frozenset[str]
@@ -51,28 +51,28 @@ class Seen:
     is_gone: bool
 
 
-def fits(rule: MembershipRule, seen: Seen) -> bool:
-    """The model: whether a rule fits an asset."""
+def rule_matches(rule: MembershipRule, spec: AssetSpec) -> bool:
+    """Match a rule in Python, as the reference for the SQL implementation."""
     match rule.kind:
         case RuleKind.DOMAIN:
-            return f".{seen.host}".endswith(f".{rule.value}")
+            return f".{spec.host}".endswith(f".{rule.value}")
         case RuleKind.CIDR:
             network = ip_network(rule.value)
-            return any(ip_address(each) in network for each in seen.addresses)
+            return any(ip_address(item) in network for item in spec.addresses)
         case RuleKind.TAG:
-            return rule.value in seen.tags
+            return rule.value in spec.tags
         case RuleKind.PORT:
-            return int(rule.value) in seen.ports
+            return int(rule.value) in spec.ports
         case RuleKind.TECHNOLOGY:
-            return bool(seen.ports) and rule.value in {each.lower() for each in seen.technologies}
+            return bool(spec.ports) and rule.value in {item.lower() for item in spec.technologies}
         case RuleKind.SEVERITY:
-            return any(LEVELS.index(each) >= LEVELS.index(rule.value) for each in seen.severities)
+            return any(LEVELS.index(item) >= LEVELS.index(rule.value) for item in spec.severities)
         case _:
             raise AssertionError(rule)
 
 
-SEEN = st.builds(
-    Seen,
+ASSET_SPECS = st.builds(
+    AssetSpec,
     st.sampled_from(HOSTS),
     st.frozensets(st.sampled_from(TAGS)),
     st.frozensets(st.sampled_from(ADDRESSES)),
@@ -96,32 +96,32 @@ RULES = st.one_of(
 SCOPES = st.lists(RULES, min_size=1, max_size=3)
 
 
-async def write(pool: Pool, workspace_id: UUID, seen: Seen) -> UUID:
-    """Writes an asset, of a target of its own."""
+async def insert_asset(pool: Pool, workspace_id: UUID, spec: AssetSpec) -> UUID:
+    """Insert an asset with its own target and inventory."""
     target_id = await pool.fetchval(
         """INSERT INTO targets (workspace_id, kind, value, tags)
            VALUES ($1, 'domain', gen_random_uuid()::text, $2) RETURNING id""",
-        workspace_id, sorted(seen.tags),
+        workspace_id, sorted(spec.tags),
     )  # fmt: skip
     asset_id: UUID = await pool.fetchval(
         """INSERT INTO assets (workspace_id, target_id, value, addresses, first_seen, last_seen, gone_at)
            VALUES ($1, $2, $3, $4::text[]::inet[], $5, $5, CASE WHEN $6 THEN $5::timestamptz END)
            RETURNING id""",
-        workspace_id, target_id, seen.host, sorted(seen.addresses), START, seen.is_gone,
+        workspace_id, target_id, spec.host, sorted(spec.addresses), START, spec.is_gone,
     )  # fmt: skip
-    for port in seen.ports:
+    for port in spec.ports:
         service_id = await pool.fetchval(
             """INSERT INTO asset_services (workspace_id, asset_id, port, protocol, first_seen, last_seen)
                VALUES ($1, $2, $3, 'tcp', $4, $4) RETURNING id""",
             workspace_id, asset_id, port, START,
         )  # fmt: skip
-        for name in seen.technologies:
+        for name in spec.technologies:
             await pool.execute(
                 """INSERT INTO technologies (workspace_id, service_id, name, first_seen, last_seen)
                    VALUES ($1, $2, $3, $4, $4)""",
                 workspace_id, service_id, name, START,
             )  # fmt: skip
-    for level in seen.severities:
+    for level in spec.severities:
         await pool.execute(
             """INSERT INTO vulnerabilities (workspace_id, asset_id, check_id, name, severity, fingerprint,
                                             first_seen, last_seen)
@@ -131,33 +131,31 @@ async def write(pool: Pool, workspace_id: UUID, seen: Seen) -> UUID:
     return asset_id
 
 
-async def make(pool: Pool, workspace_id: UUID, name: str, rules: Sequence[MembershipRule]) -> UUID:
-    """Makes a project."""
+async def add_project(pool: Pool, workspace_id: UUID, name: str, rules: Sequence[MembershipRule]) -> UUID:
     async with pool.acquire() as conn, conn.transaction():
-        made = await create_project(conn, workspace_id, name, rules, AuditContext())
-    return made.id
+        created = await create_project(conn, workspace_id, name, rules, AuditContext())
+    return created.id
 
 
-async def take_in(pool: Pool, workspace_id: UUID, asset_ids: Sequence[UUID]) -> None:
-    """Decides about assets as a turn of the lane does."""
+async def apply_changes(pool: Pool, workspace_id: UUID, asset_ids: Sequence[UUID]) -> None:
+    """Evaluate assets as the projects lane does."""
     async with pool.acquire() as conn, conn.transaction():
-        await membership.apply_asset_changes(conn, workspace_id, [AssetChange(each) for each in asset_ids])
+        await membership.apply_asset_changes(conn, workspace_id, [AssetChange(item) for item in asset_ids])
 
 
 async def evaluate_all(pool: Pool) -> None:
-    """Compares all assets with all projects that are due."""
+    """Evaluate chunks until no project is due."""
     while await evaluate_projects(pool):
         pass
 
 
-async def inside(pool: Pool, project_id: UUID) -> set[UUID]:
-    """Assets that are in a project."""
+async def list_members(pool: Pool, project_id: UUID) -> set[UUID]:
     rows = await pool.fetch("SELECT asset_id FROM project_assets WHERE project_id = $1", project_id)
     return {row["asset_id"] for row in rows}
 
 
-async def balance(pool: Pool, project_id: UUID) -> Counter[str]:
-    """How many assets events say came into a project, and how many left it."""
+async def count_changes(pool: Pool, project_id: UUID) -> Counter[str]:
+    """Count the assets that events report as added to and removed from a project."""
     rows = await pool.fetch(
         """SELECT type, sum((data ->> 'assets')::int)::int AS assets FROM outbox
            WHERE starts_with(type, 'project.assets.') AND data ->> 'project_id' = $1::text GROUP BY type""",
@@ -172,40 +170,42 @@ async def balance(pool: Pool, project_id: UUID) -> Counter[str]:
     suppress_health_check=[HealthCheck.function_scoped_fixture, HealthCheck.too_slow],
 )
 @given(
-    seen=st.lists(SEEN, min_size=1, max_size=8),
+    specs=st.lists(ASSET_SPECS, min_size=1, max_size=8),
     scopes=st.lists(SCOPES, min_size=1, max_size=3),
     changed=SCOPES,
     is_lane_first=st.booleans(),
 )
-async def test_membership_is_what_the_model_says_and_events_balance(
+async def test_membership_and_events_match_the_reference_model(
     pool: Pool,
-    seen: list[Seen],
+    specs: list[AssetSpec],
     scopes: list[list[MembershipRule]],
     changed: list[MembershipRule],
     is_lane_first: bool,
 ) -> None:
     workspace_id = await insert_workspace(pool, "w")
-    ids = {await write(pool, workspace_id, each): each for each in seen}
-    projects = {await make(pool, workspace_id, f"p{n}", rules): rules for n, rules in enumerate(scopes)}
+    ids = {await insert_asset(pool, workspace_id, item): item for item in specs}
+    projects = {
+        await add_project(pool, workspace_id, f"p{n}", rules): rules for n, rules in enumerate(scopes)
+    }
 
     async def check() -> None:
         for project_id, rules in projects.items():
             expected = {
                 asset_id
-                for asset_id, each in ids.items()
-                if not each.is_gone and any(fits(rule, each) for rule in rules)
+                for asset_id, item in ids.items()
+                if not item.is_gone and any(rule_matches(rule, item) for rule in rules)
             }
-            assert await inside(pool, project_id) == expected
-            told = await balance(pool, project_id)
-            assert told["added"] - told["removed"] == len(expected)
+            assert await list_members(pool, project_id) == expected
+            counts = await count_changes(pool, project_id)
+            assert counts["added"] - counts["removed"] == len(expected)
 
     for _ in range(2):
-        await (take_in(pool, workspace_id, list(ids)) if is_lane_first else evaluate_all(pool))
+        await (apply_changes(pool, workspace_id, list(ids)) if is_lane_first else evaluate_all(pool))
         await check()
-    before = {each: await balance(pool, each) for each in projects}
+    before = {item: await count_changes(pool, item) for item in projects}
     await evaluate_all(pool)
-    await take_in(pool, workspace_id, list(ids))
-    assert {each: await balance(pool, each) for each in projects} == before
+    await apply_changes(pool, workspace_id, list(ids))
+    assert {item: await count_changes(pool, item) for item in projects} == before
 
     first = next(iter(projects))
     async with pool.acquire() as conn, conn.transaction():
@@ -215,22 +215,22 @@ async def test_membership_is_what_the_model_says_and_events_balance(
     await check()
 
 
-async def test_assets_that_come_while_rules_change_are_in_once_and_as_the_last_rules_say(
+async def test_membership_converges_when_rules_and_assets_change_concurrently(
     pool: Pool, workspace_id: UUID, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     monkeypatch.setattr(membership, "CHUNK_SIZE", 7)
     nothing: frozenset[str] = frozenset()
-    project_id = await make(pool, workspace_id, "p", [MembershipRule(RuleKind.DOMAIN, "a.test")])
-    sights = [
-        Seen(host, nothing, nothing, frozenset(), nothing, nothing, is_gone=False)
+    project_id = await add_project(pool, workspace_id, "p", [MembershipRule(RuleKind.DOMAIN, "a.test")])
+    specs = [
+        AssetSpec(host, nothing, nothing, frozenset(), nothing, nothing, is_gone=False)
         for host in ("x.a.test", "x.b.test") * 20
     ]
     found: list[UUID] = []
 
     async def discover() -> None:
-        for each in sights:
-            found.append(await write(pool, workspace_id, each))
-            await take_in(pool, workspace_id, found[-3:])
+        for item in specs:
+            found.append(await insert_asset(pool, workspace_id, item))
+            await apply_changes(pool, workspace_id, found[-3:])
             if len(found) % 10 == 0:
                 await pool.execute("DELETE FROM assets WHERE id = $1", found.pop(0))
 
@@ -247,42 +247,40 @@ async def test_assets_that_come_while_rules_change_are_in_once_and_as_the_last_r
     await evaluate_all(pool)
 
     rows = await pool.fetch("SELECT id FROM assets WHERE value = 'x.a.test'")
-    assert await inside(pool, project_id) == {row["id"] for row in rows}
+    assert await list_members(pool, project_id) == {row["id"] for row in rows}
     async with pool.acquire() as conn, conn.transaction():
         await delete_project(conn, workspace_id, project_id, AuditContext())
     await evaluate_all(pool)
-    await take_in(pool, workspace_id, found)
-    assert await inside(pool, project_id) == set()
+    await apply_changes(pool, workspace_id, found)
+    assert await list_members(pool, project_id) == set()
 
 
 @pytest.mark.slow
-async def test_lane_that_is_killed_again_and_again_takes_each_asset_in_once(
+async def test_each_asset_is_added_once_despite_lane_restarts(
     pool: Pool, workspace_id: UUID, settings: Settings
 ) -> None:
     nothing: frozenset[str] = frozenset()
-    project_id = await make(pool, workspace_id, "p", [MembershipRule(RuleKind.DOMAIN, "a.test")])
+    project_id = await add_project(pool, workspace_id, "p", [MembershipRule(RuleKind.DOMAIN, "a.test")])
     await evaluate_all(pool)
-    seen = Seen("x.a.test", nothing, nothing, frozenset(), nothing, nothing, is_gone=False)
+    spec = AssetSpec("x.a.test", nothing, nothing, frozenset(), nothing, nothing, is_gone=False)
 
-    async with running(lane(settings, ProjectsSink())) as driving, running(relay(settings)):
+    async with running(lane(settings, ProjectsSink())) as consumer, running(relay(settings)):
         found: list[UUID] = []
         for _ in range(5):
-            fresh = [await write(pool, workspace_id, seen) for _ in range(20)]
+            fresh = [await insert_asset(pool, workspace_id, spec) for _ in range(20)]
             found += fresh
-            await produce(pool, [_discovered(workspace_id, each) for each in fresh])
-            await driving.restart()
+            await produce(pool, [_discovered(workspace_id, item) for item in fresh])
+            await consumer.restart()
 
         async def are_all_in() -> bool:
-            return await inside(pool, project_id) == set(found)
+            return await list_members(pool, project_id) == set(found)
 
         await until(are_all_in)
 
-    assert (await balance(pool, project_id))["added"] == len(found)
+    assert (await count_changes(pool, project_id))["added"] == len(found)
 
 
-async def test_project_of_many_rules_reads_a_portion_of_many_assets_and_not_all(
-    pool: Pool, workspace_id: UUID
-) -> None:
+async def test_evaluating_a_chunk_does_not_scan_all_assets(pool: Pool, workspace_id: UUID) -> None:
     target_id = await insert_target(pool, workspace_id, "domain", "a.test")
     await pool.execute(
         """INSERT INTO assets (workspace_id, target_id, value, first_seen, last_seen)
@@ -293,7 +291,7 @@ async def test_project_of_many_rules_reads_a_portion_of_many_assets_and_not_all(
     domains = [
         [MembershipRule(RuleKind.DOMAIN, f"d{100 * p + n}.test") for n in range(100)] for p in range(2)
     ]
-    projects = [await make(pool, workspace_id, f"p{n}", rules) for n, rules in enumerate(domains)]
+    projects = [await add_project(pool, workspace_id, f"p{n}", rules) for n, rules in enumerate(domains)]
     for _ in range(4):
         await evaluate_projects(pool)
     await pool.execute(
@@ -303,14 +301,14 @@ async def test_project_of_many_rules_reads_a_portion_of_many_assets_and_not_all(
     )
     await pool.execute("ANALYZE assets, project_assets, project_scopes, projects, pending_triggers")
 
-    portion = await plan(pool, membership.NEXT_ASSETS, workspace_id, None, START, 1_000)
-    settle = await plan(pool, membership.SYNC_MEMBERSHIP, workspace_id, projects[:1], projects)
+    chunk = await plan(pool, membership.NEXT_ASSETS, workspace_id, None, START, 1_000)
+    sync = await plan(pool, membership.SYNC_MEMBERSHIP, workspace_id, projects[:1], projects)
     due = await plan(pool, membership.NEXT_DUE)
     called = await plan(pool, triggers._CREATE_PROJECT_COMMANDS)
 
     assert await pool.fetchval("SELECT count(*) FROM project_assets") == 4 * membership.CHUNK_SIZE / 4
-    assert len(await inside(pool, projects[0])) == membership.CHUNK_SIZE
-    for text in (portion, settle):
+    assert len(await list_members(pool, projects[0])) == membership.CHUNK_SIZE
+    for text in (chunk, sync):
         assert "Seq Scan on assets" not in text
         assert "Seq Scan on project_assets" not in text
     assert "projects_due" in due

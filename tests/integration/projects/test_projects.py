@@ -1,4 +1,4 @@
-"""Projects over the API, and the runs that their new assets and findings start."""
+"""The projects API, and runs triggered by a project's new assets and findings."""
 
 from collections.abc import Sequence
 from pathlib import Path
@@ -28,21 +28,20 @@ ROOT = "/v1/projects"
 DOMAIN = {"kind": "domain", "value": "shop.test"}
 
 
-async def project(caller: Caller, name: str = "shop", *rules: dict[str, str]) -> dict[str, object]:
-    """Makes a project."""
-    answer = await caller.http.post(ROOT, json={"name": name, "rules": list(rules or (DOMAIN,))})
-    assert answer.status_code == 201, answer.text
-    return dict(answer.json())
+async def create_project(caller: Caller, name: str = "shop", *rules: dict[str, str]) -> dict[str, object]:
+    response = await caller.http.post(ROOT, json={"name": name, "rules": list(rules or (DOMAIN,))})
+    assert response.status_code == 201, response.text
+    return dict(response.json())
 
 
 async def evaluate_all(pool: Pool) -> None:
-    """Compares all assets with all projects that are due."""
+    """Evaluate chunks until no project is due."""
     while await evaluate_projects(pool):
         pass
 
 
-async def find(pool: Pool, target: str, *values: str, run_id: UUID | None = None) -> list[UUID]:
-    """Writes new assets of a target, as a run has found them."""
+async def insert_assets(pool: Pool, target: str, *values: str, run_id: UUID | None = None) -> list[UUID]:
+    """Insert assets as if a run had discovered them."""
     rows = await pool.fetch(
         """INSERT INTO assets (workspace_id, target_id, run_id, value, first_seen, last_seen)
            SELECT t.workspace_id, t.id, $2, v, $3, $3 FROM targets t, unnest($4::text[]) v WHERE t.id = $1
@@ -52,29 +51,27 @@ async def find(pool: Pool, target: str, *values: str, run_id: UUID | None = None
     return [row["id"] for row in rows]
 
 
-def sent(caller: Caller, event: str, run_id: UUID | None = None, **ids: object) -> Envelope:
-    """An event as the bus has it."""
+def make_event(caller: Caller, event: str, run_id: UUID | None = None, **ids: object) -> Envelope:
     data = {name: str(value) for name, value in ids.items()} | ({"run_id": str(run_id)} if run_id else {})
     return Envelope(uuid4(), event, caller.workspace_id, "asset/x", dict(data))
 
 
-async def hand(pool: Pool, events: Sequence[Envelope]) -> None:
-    """Hands events to the sink, as one turn of the lane would."""
+async def handle_events(pool: Pool, events: Sequence[Envelope]) -> None:
+    """Pass one batch of events to the projects sink."""
     async with pool.acquire() as conn, conn.transaction():
         now = await conn.fetchval("SELECT clock_timestamp()")
         await ProjectsSink().handle(conn, [BusEvent(event, at, now) for at, event in enumerate(events, 1)])
 
 
-async def told(pool: Pool, prefix: str = "project.") -> list[tuple[str, str]]:
-    """Events of projects in the outbox: type and name, in their order."""
+async def list_events(pool: Pool, prefix: str = "project.") -> list[tuple[str, str]]:
+    """Return the type and project name of matching outbox events, in order."""
     rows = await pool.fetch(
         "SELECT type, data ->> 'name' AS name FROM outbox WHERE starts_with(type, $1) ORDER BY id", prefix
     )
     return [(row["type"], row["name"]) for row in rows]
 
 
-async def finding(pool: Pool, caller: Caller, asset_id: UUID, severity: str = "high") -> UUID:
-    """Writes an open finding on an asset."""
+async def insert_finding(pool: Pool, caller: Caller, asset_id: UUID, severity: str = "high") -> UUID:
     found: UUID = await pool.fetchval(
         """INSERT INTO vulnerabilities (workspace_id, asset_id, check_id, name, severity, fingerprint,
                                         first_seen, last_seen)
@@ -85,50 +82,54 @@ async def finding(pool: Pool, caller: Caller, asset_id: UUID, severity: str = "h
 
 
 @pytest_asyncio.fixture
-async def tagged(api: ApiWorld, caller: Caller, pool: Pool, monkeypatch: pytest.MonkeyPatch) -> str:
-    """Path of a project of a tag that no target has; five assets are compared, two at once."""
+async def tag_project(api: ApiWorld, caller: Caller, pool: Pool, monkeypatch: pytest.MonkeyPatch) -> str:
+    """Return the path of a project whose tag rule matches none of five assets. Chunks have two assets."""
     monkeypatch.setattr(membership, "CHUNK_SIZE", 2)
-    await find(pool, await api.add_target(caller, "shop.test"), *(f"{n}.shop.test" for n in range(5)))
-    made = await project(caller, "tagged", {"kind": "tag", "value": "lab"})
-    return f"{ROOT}/{made['id']}"
+    await insert_assets(
+        pool, await api.add_target(caller, "shop.test"), *(f"{n}.shop.test" for n in range(5))
+    )
+    created = await create_project(caller, "tagged", {"kind": "tag", "value": "lab"})
+    return f"{ROOT}/{created['id']}"
 
 
-async def test_project_is_made_changed_and_deleted_with_its_version_and_leaves_a_trail(
+async def test_project_lifecycle_is_versioned_and_emits_events(
     api: ApiWorld, caller: Caller, pool: Pool
 ) -> None:
     target = await api.add_target(caller, "shop.test")
-    await find(pool, target, "shop.test", "www.shop.test", "shop.test.evil.test", "myshop.test")
-    made = await project(caller, "shop", DOMAIN, {"kind": "domain", "value": "*.Shop.test"})
+    await insert_assets(pool, target, "shop.test", "www.shop.test", "shop.test.evil.test", "myshop.test")
+    created = await create_project(caller, "shop", DOMAIN, {"kind": "domain", "value": "*.Shop.test"})
     await evaluate_all(pool)
 
-    shown = await caller.http.get(f"{ROOT}/{made['id']}")
-    page = (await caller.http.get(f"{ROOT}/{made['id']}/assets", params={"limit": 1, "sort": "value"})).json()
+    shown = await caller.http.get(f"{ROOT}/{created['id']}")
+    page = (
+        await caller.http.get(f"{ROOT}/{created['id']}/assets", params={"limit": 1, "sort": "value"})
+    ).json()
     rest = await caller.http.get(
-        f"{ROOT}/{made['id']}/assets", params={"limit": 5, "sort": "value", "after": page["next"]}
+        f"{ROOT}/{created['id']}/assets", params={"limit": 5, "sort": "value", "after": page["next"]}
     )
     body = {"name": "shops", "rules": [{"kind": "domain", "value": "www.shop.test"}]}
-    stale = await caller.http.patch(f"{ROOT}/{made['id']}", json=body, headers={"If-Match": '"7"'})
-    edited = await caller.http.patch(f"{ROOT}/{made['id']}", json=body, headers={"If-Match": '"1"'})
+    stale = await caller.http.patch(f"{ROOT}/{created['id']}", json=body, headers={"If-Match": '"7"'})
+    edited = await caller.http.patch(f"{ROOT}/{created['id']}", json=body, headers={"If-Match": '"1"'})
     await evaluate_all(pool)
-    after = (await caller.http.get(f"{ROOT}/{made['id']}/assets")).json()["items"]
-    deleted = await caller.http.delete(f"{ROOT}/{made['id']}")
+    after = (await caller.http.get(f"{ROOT}/{created['id']}/assets")).json()["items"]
+    deleted = await caller.http.delete(f"{ROOT}/{created['id']}")
 
     assert (shown.json()["rules"], shown.json()["assets"]) == ([DOMAIN], 2)
     assert shown.headers["ETag"] == '"1"'
-    assert [each["value"] for each in page["items"] + rest.json()["items"]] == ["shop.test", "www.shop.test"]
+    assert [item["value"] for item in page["items"] + rest.json()["items"]] == ["shop.test", "www.shop.test"]
     assert_problem(stale, 412, "etag.stale")
     assert (edited.json()["name"], edited.json()["version"]) == ("shops", 2)
-    assert [each["value"] for each in after] == ["www.shop.test"]
+    assert [item["value"] for item in after] == ["www.shop.test"]
     assert deleted.json()["assets"] == 1
-    assert_problem(await caller.http.get(f"{ROOT}/{made['id']}"), 404, "project.not_found")
+    assert_problem(await caller.http.get(f"{ROOT}/{created['id']}"), 404, "project.not_found")
     assert await pool.fetchval("SELECT count(*) FROM project_assets") == 0
-    assert await told(pool) == [
+    assert await list_events(pool) == [
         ("project.created", "shop"), ("project.assets.added", "shop"), ("project.updated", "shops"),
         ("project.assets.removed", "shops"), ("project.deleted", "shops"),
     ]  # fmt: skip
 
 
-async def test_everything_that_is_wrong_with_a_project_is_said_at_once(caller: Caller) -> None:
+async def test_invalid_project_reports_all_errors(caller: Caller) -> None:
     rules = [
         DOMAIN,
         {"kind": "target", "value": str(uuid4())},
@@ -141,74 +142,74 @@ async def test_everything_that_is_wrong_with_a_project_is_said_at_once(caller: C
     problem = assert_problem(refused, 422, "project.rules")
     assert problem["fields"].keys() == {f"rules.{number}.value" for number in range(1, 5)}  # type: ignore[attr-defined]
     assert_problem(await caller.http.post(ROOT, json={"name": "x", "rules": []}), 422, "project.rules")
-    await project(caller, "taken")
+    await create_project(caller, "taken")
     assert_problem(
         await caller.http.post(ROOT, json={"name": "taken", "rules": [DOMAIN]}), 409, "project.duplicate"
     )
 
 
-async def test_group_that_a_project_is_about_cannot_be_deleted_and_its_members_are_in(
+async def test_group_rule_follows_group_members_and_blocks_group_deletion(
     api: ApiWorld, caller: Caller, pool: Pool
 ) -> None:
-    await find(pool, await api.add_target(caller, "shop.test"), "a.shop.test")
-    await find(pool, await api.add_target(caller, "other.test"), "a.other.test")
+    await insert_assets(pool, await api.add_target(caller, "shop.test"), "a.shop.test")
+    await insert_assets(pool, await api.add_target(caller, "other.test"), "a.other.test")
     group = (await caller.http.post("/v1/target-groups", json={"name": "shops"})).json()
-    made = await project(caller, "grouped", {"kind": "group", "value": "shops"})
+    created = await create_project(caller, "grouped", {"kind": "group", "value": "shops"})
     await evaluate_all(pool)
     await caller.http.post(f"/v1/target-groups/{group['id']}/members", json={"values": ["shop.test"]})
-    changed = sent(caller, "asset_group.updated")
+    changed = make_event(caller, "asset_group.updated")
 
-    await hand(pool, [changed])
+    await handle_events(pool, [changed])
     await evaluate_all(pool)
 
-    (inside,) = (await caller.http.get(f"{ROOT}/{made['id']}/assets")).json()["items"]
+    (inside,) = (await caller.http.get(f"{ROOT}/{created['id']}/assets")).json()["items"]
     assert inside["value"] == "a.shop.test"
     assert_problem(await caller.http.delete(f"/v1/target-groups/{group['id']}"), 409, "group.in_use")
 
 
-async def test_all_assets_are_compared_however_often_something_changes_meanwhile(
-    caller: Caller, pool: Pool, tagged: str
+async def test_frequent_changes_do_not_starve_the_last_chunk(
+    caller: Caller, pool: Pool, tag_project: str
 ) -> None:
     await evaluate_all(pool)
     await pool.execute("UPDATE targets SET tags = '{lab}'")
 
     for _ in range(3):
-        await hand(pool, [sent(caller, "target.updated")])
+        await handle_events(pool, [make_event(caller, "target.updated")])
         await evaluate_projects(pool)
-    shown = (await caller.http.get(tagged)).json()
+    shown = (await caller.http.get(tag_project)).json()
     await pool.execute("UPDATE targets SET tags = '{}'")
-    await hand(pool, [sent(caller, "target.updated")])
+    await handle_events(pool, [make_event(caller, "target.updated")])
     await evaluate_all(pool)
 
     assert shown["assets"] == 5
-    assert (await caller.http.get(tagged)).json()["assets"] == 0
+    assert (await caller.http.get(tag_project)).json()["assets"] == 0
 
 
-async def test_what_changes_behind_a_comparison_that_is_under_way_is_seen_by_the_next_one(
-    caller: Caller, pool: Pool, tagged: str
+async def test_change_behind_the_cursor_is_picked_up_by_the_next_pass(
+    caller: Caller, pool: Pool, tag_project: str
 ) -> None:
     await evaluate_projects(pool)
     await pool.execute("UPDATE targets SET tags = '{lab}'")
-    await hand(pool, [sent(caller, "target.updated")])
+    await handle_events(pool, [make_event(caller, "target.updated")])
     await evaluate_all(pool)
 
-    assert (await caller.http.get(tagged)).json()["assets"] == 5
+    assert (await caller.http.get(tag_project)).json()["assets"] == 5
 
 
-async def test_new_assets_start_one_run_of_each_project_that_says_which_one_it_is_for(
+async def test_new_assets_start_one_run_per_project_and_definition(
     api: ApiWorld, caller: Caller, pool: Pool, settings: Settings
 ) -> None:
     await save(caller, "any", on="project.assets.added")
     await save(caller, "named", on=[{"event": "project.assets.added", "projects": "shop"}])
     await save(caller, "other", on=[{"event": "project.assets.added", "projects": ["unknown"]}])
-    one = await project(caller, "shop")
-    two = await project(caller, "tagged", {"kind": "tag", "value": "lab"})
+    one = await create_project(caller, "shop")
+    two = await create_project(caller, "tagged", {"kind": "tag", "value": "lab"})
     target = await api.add_target(caller, "shop.test")
     await pool.execute("UPDATE targets SET tags = '{lab}'")
-    found = await find(pool, target, "www.shop.test", "a.shop.test")
+    found = await insert_assets(pool, target, "www.shop.test", "a.shop.test")
 
-    await hand(pool, [sent(caller, "asset.discovered", asset_id=each) for each in found])
-    await hand(pool, [sent(caller, "asset.discovered", asset_id=each) for each in found])
+    await handle_events(pool, [make_event(caller, "asset.discovered", asset_id=item) for item in found])
+    await handle_events(pool, [make_event(caller, "asset.discovered", asset_id=item) for item in found])
     await relay(api, settings)
     await relay(api, settings)
     await end_runs(api)
@@ -219,31 +220,31 @@ async def test_new_assets_start_one_run_of_each_project_that_says_which_one_it_i
     }  # fmt: skip
     assert len(rows) == 3
     assert {(row["hops"], row["created_by"]) for row in rows} == {(1, "event project.assets.added")}
-    assert sorted(await told(pool, "project.run.")) == [
+    assert sorted(await list_events(pool, "project.run.")) == [
         ("project.run.completed", "shop"), ("project.run.completed", "shop"),
         ("project.run.completed", "tagged"), ("project.run.started", "shop"),
         ("project.run.started", "shop"), ("project.run.started", "tagged"),
     ]  # fmt: skip
-    assert sorted(await told(pool, "project.trigger.")) == [
+    assert sorted(await list_events(pool, "project.trigger.")) == [
         ("project.trigger.matched", "shop"), ("project.trigger.matched", "shop"),
         ("project.trigger.matched", "tagged"),
     ]  # fmt: skip
-    assert await told(pool, "project.assets.") == [
+    assert await list_events(pool, "project.assets.") == [
         ("project.assets.added", "shop"), ("project.assets.added", "tagged")
     ]  # fmt: skip
 
 
-async def test_run_that_adds_assets_to_its_own_project_starts_itself_three_times_and_then_says_so(
+async def test_self_triggering_run_stops_at_the_hop_limit(
     api: ApiWorld, caller: Caller, pool: Pool, settings: Settings
 ) -> None:
     await save(caller, "again", on="project.assets.added")
-    await project(caller)
+    await create_project(caller)
     target = await api.add_target(caller, "shop.test")
     run_id: UUID | None = None
 
-    for turn in range(6):
-        (found,) = await find(pool, target, f"a{turn}.shop.test", run_id=run_id)
-        await hand(pool, [sent(caller, "asset.discovered", run_id, asset_id=found)])
+    for iteration in range(6):
+        (found,) = await insert_assets(pool, target, f"a{iteration}.shop.test", run_id=run_id)
+        await handle_events(pool, [make_event(caller, "asset.discovered", run_id, asset_id=found)])
         await relay(api, settings)
         newest = await pool.fetchval("SELECT id FROM job_histories ORDER BY hops DESC LIMIT 1")
         run_id = newest
@@ -253,18 +254,18 @@ async def test_run_that_adds_assets_to_its_own_project_starts_itself_three_times
     assert (stopped["cause"], stopped["reason"]) == ("project.assets.added", "hop_limit")
 
 
-async def test_change_of_rules_by_a_person_starts_runs_on_what_runs_far_away_have_found(
+async def test_rule_change_resets_the_hop_count_only_for_existing_assets(
     api: ApiWorld, caller: Caller, pool: Pool, settings: Settings
 ) -> None:
     await save(caller, "scan", on="project.assets.added")
     target = await api.add_target(caller, "shop.test")
     run = UUID(await api.start_run(caller, target))
     await pool.execute("UPDATE job_histories SET hops = 3")
-    await find(pool, target, "www.shop.test", run_id=run)
-    await project(caller)
+    await insert_assets(pool, target, "www.shop.test", run_id=run)
+    await create_project(caller)
 
     await evaluate_all(pool)
-    await find(pool, target, "later.shop.test", run_id=run)
+    await insert_assets(pool, target, "later.shop.test", run_id=run)
     await pool.execute("UPDATE projects SET due_at = clock_timestamp()")
     await evaluate_all(pool)
 
@@ -272,71 +273,73 @@ async def test_change_of_rules_by_a_person_starts_runs_on_what_runs_far_away_hav
     assert [row["hops"] for row in rows] == [1, 4]
 
 
-async def test_finding_in_a_project_starts_the_definitions_that_name_it_and_others_do_not(
+async def test_finding_triggers_only_definitions_whose_filters_match(
     api: ApiWorld, caller: Caller, pool: Pool, settings: Settings
 ) -> None:
     event = "vulnerability.detected"
     await save(caller, "inside", on=[{"event": event, "projects": ["shop"], "severity": ["high"]}])
     await save(caller, "light", on=[{"event": event, "projects": ["shop"], "severity": ["low"]}])
-    made = await project(caller)
+    created = await create_project(caller)
     target = await api.add_target(caller, "shop.test")
-    assets = await find(pool, target, "www.shop.test", "elsewhere.test")
-    findings = [await finding(pool, caller, asset) for asset in assets]
+    assets = await insert_assets(pool, target, "www.shop.test", "elsewhere.test")
+    findings = [await insert_finding(pool, caller, asset) for asset in assets]
 
     async with pool.acquire() as conn, conn.transaction():
         finder = DiscoverySource(caller.workspace_id, uuid4(), "webcheck")
-        merged = [sent(caller, event, vulnerability_id=findings[0], asset_id=assets[0], severity="high")]
+        merged = [
+            make_event(caller, event, vulnerability_id=findings[0], asset_id=assets[0], severity="high")
+        ]
         await trigger_queue.queue_discovery_triggers(conn, finder, merged)
-    assert await pool.fetchval("SELECT count(*) FROM pending_triggers") == 0  # that is the lane's
-    await hand(
+    assert await pool.fetchval("SELECT count(*) FROM pending_triggers") == 0  # left to the lane
+    await handle_events(
         pool,
         [
-            sent(caller, event, vulnerability_id=found, asset_id=asset)
+            make_event(caller, event, vulnerability_id=found, asset_id=asset)
             for found, asset in zip(findings, assets, strict=True)
         ],
     )
     await relay(api, settings)
 
     (row,) = await pool.fetch("SELECT id, name, project_id, created_by FROM job_histories")
-    assert (row["name"], str(row["project_id"])) == ("inside", made["id"])
+    assert (row["name"], str(row["project_id"])) == ("inside", created["id"])
     assert row["created_by"] == "event vulnerability.detected"
     shown = (await caller.http.get(f"/v1/runs/{row['id']}")).json()
-    assert shown["project_id"] == made["id"]
+    assert shown["project_id"] == created["id"]
     matched = await pool.fetch("SELECT data FROM outbox WHERE type = 'project.trigger.matched'")
-    assert [(each["data"]["cause"], each["data"]["name"]) for each in matched] == [(event, "shop")]
+    assert [(item["data"]["cause"], item["data"]["name"]) for item in matched] == [(event, "shop")]
     async with pool.acquire() as conn, conn.transaction():
         await cancel_run(conn, caller.workspace_id, row["id"], AuditContext())
-    assert await told(pool, "project.run.") == [("project.run.failed", "shop")]
+    assert await list_events(pool, "project.run.") == [("project.run.failed", "shop")]
     again = await caller.http.post(f"/v1/runs/{row['id']}/rerun")
     assert again.status_code == 202, again.text
     assert await pool.fetchval("SELECT count(*) FROM job_histories WHERE project_id IS NOT NULL") == 2
 
 
-async def test_project_that_is_deleted_starts_nothing_any_more(
+async def test_deleted_project_triggers_no_runs(
     api: ApiWorld, caller: Caller, pool: Pool, settings: Settings
 ) -> None:
     await save(caller, "scan", on="project.assets.added")
-    made = await project(caller)
-    (found,) = await find(pool, await api.add_target(caller, "shop.test"), "www.shop.test")
-    await hand(pool, [sent(caller, "asset.discovered", asset_id=found)])
+    created = await create_project(caller)
+    (found,) = await insert_assets(pool, await api.add_target(caller, "shop.test"), "www.shop.test")
+    await handle_events(pool, [make_event(caller, "asset.discovered", asset_id=found)])
 
-    await caller.http.delete(f"{ROOT}/{made['id']}")
-    await hand(pool, [sent(caller, "asset.discovered", asset_id=found)])
+    await caller.http.delete(f"{ROOT}/{created['id']}")
+    await handle_events(pool, [make_event(caller, "asset.discovered", asset_id=found)])
     await relay(api, settings)
 
     assert await pool.fetchval("SELECT count(*) FROM job_histories") == 0
     assert await pool.fetchval("SELECT count(*) FROM pending_triggers") == 0
 
 
-async def test_project_is_made_listed_changed_and_deleted_from_the_command_line(
-    api: ApiWorld, caller: Caller, tmp_path: Path
-) -> None:
+async def test_cli_manages_projects(api: ApiWorld, caller: Caller, tmp_path: Path) -> None:
     async with served(api.app) as url:
-        await _use(Terminal(url, caller.key, tmp_path, api.settings))
+        await _run_cli_commands(Terminal(url, caller.key, tmp_path, api.settings))
 
 
-async def _use(terminal: Terminal) -> None:
-    made = await terminal.run("project", "create", "shop", "--rule", "domain=shop.test", "--rule", "port=443")
+async def _run_cli_commands(terminal: Terminal) -> None:
+    created = await terminal.run(
+        "project", "create", "shop", "--rule", "domain=shop.test", "--rule", "port=443"
+    )
     listed = await terminal.run("project", "list", "--json")
     edited = await terminal.run("project", "update", "shop", "--rule", "tag=shop", "--json")
     shown = await terminal.run("project", "show", "shop")
@@ -344,7 +347,7 @@ async def _use(terminal: Terminal) -> None:
     wrong = await terminal.run("project", "update", "shop", "--rule", "shop.test")
     deleted = await terminal.run("project", "delete", "shop")
 
-    assert [each.code for each in (made, listed, edited, shown, inside, deleted)] == [0] * 6, edited.err
+    assert [item.code for item in (created, listed, edited, shown, inside, deleted)] == [0] * 6, edited.err
     assert '"name":"shop"' in listed.out
     assert '"version":2' in edited.out
     assert "tag=shop" in shown.out

@@ -1,4 +1,4 @@
-"""Statistics and summaries as people read them, each of its own workspace only."""
+"""Statistics and summaries through the API and CLI."""
 
 from pathlib import Path
 
@@ -10,18 +10,18 @@ from runlane.settings import Settings
 from runlane.workspaces.api_keys import NewKey, Scope, check_pepper, create_key
 from tests.support.api_harness import ApiWorld, Caller, assert_problem, served
 from tests.support.bus.inboxes import failed
-from tests.support.bus.projections import hand
+from tests.support.bus.projections import project_events
 from tests.support.cli import Terminal
 
 pytestmark = pytest.mark.integration
 
 
-async def test_statistics_and_summaries_are_those_of_the_own_workspace(
+async def test_statistics_and_summaries_are_scoped_to_the_workspace(
     api: ApiWorld, caller: Caller, pool: Pool
 ) -> None:
     target = await api.add_target(caller)
     run = await api.start_run(caller, target)
-    await hand(pool, [failed(caller.workspace_id) for _ in range(3)])
+    await project_events(pool, [failed(caller.workspace_id) for _ in range(3)])
     await pool.execute(
         "INSERT INTO target_summaries (workspace_id, target_id, last_run_id) VALUES ($1, $2, $3)",
         caller.workspace_id,
@@ -32,32 +32,39 @@ async def test_statistics_and_summaries_are_those_of_the_own_workspace(
     fresh = (await caller.http.get("/v1/workspace/summary")).json()
     await summaries.refresh_stale(pool)
     found = (await caller.http.get("/v1/statistics", params={"metric": "jobs", "days": 2})).json()["items"]
-    ours = (await caller.http.get("/v1/workspace/summary")).json()
+    summary = (await caller.http.get("/v1/workspace/summary")).json()
     own = (await caller.http.get(f"/v1/targets/{target}/summary")).json()
 
     assert [(row["metric"], row["kind"], row["value"]) for row in found] == [("jobs.failed", "counter", 3)]
     assert fresh["stale_since"] is not None
-    assert (ours["targets"], ours["assets"], ours["runs_open"], ours["stale_since"]) == (1, 1, 1, None)
-    assert (ours["today"]["jobs.failed"], ours["today"]["jobs.created"]) == (3, 0)
+    assert (summary["targets"], summary["assets"], summary["runs_open"], summary["stale_since"]) == (
+        1,
+        1,
+        1,
+        None,
+    )
+    assert (summary["today"]["jobs.failed"], summary["today"]["jobs.created"]) == (3, 0)
     assert own["findings"] == {"info": 0, "low": 0, "medium": 0, "high": 0, "critical": 0}
     assert (own["assets"], own["last_run"]["run_id"]) == (1, run)
 
-    async with api.caller("theirs") as theirs:
-        assert (await theirs.http.get("/v1/statistics", params={"metric": "jobs"})).json() == {"items": []}
-        assert (await theirs.http.get("/v1/workspace/summary")).json()["targets"] == 0
-        assert_problem(await theirs.http.get(f"/v1/targets/{target}/summary"), 404, "target.not_found")
+    async with api.caller("theirs") as other_tenant:
+        assert (await other_tenant.http.get("/v1/statistics", params={"metric": "jobs"})).json() == {
+            "items": []
+        }
+        assert (await other_tenant.http.get("/v1/workspace/summary")).json()["targets"] == 0
+        assert_problem(await other_tenant.http.get(f"/v1/targets/{target}/summary"), 404, "target.not_found")
     async with api.caller_of(caller.workspace_id, ["jobs:read"]) as other:
         assert (await other.http.get("/v1/statistics")).status_code == 403
 
 
-async def test_range_is_bounded_and_metrics_are_known(caller: Caller) -> None:
+async def test_invalid_range_or_metric_is_rejected(caller: Caller) -> None:
     for params in ({"days": 401}, {"days": 0}, {"by": "hour"}, {"until": "never"}, {"x": 1}):
         assert_problem(await caller.http.get("/v1/statistics", params=params), 422, "request.invalid")
     unknown = await caller.http.get("/v1/statistics", params={"metric": "job"})
     assert_problem(unknown, 422, "statistic.unknown")
 
 
-async def test_summaries_are_made_anew_for_a_platform_key_only(
+async def test_summary_rebuild_requires_a_platform_key(
     api: ApiWorld, caller: Caller, pool: Pool, settings: Settings
 ) -> None:
     target = await api.add_target(caller)
@@ -76,11 +83,11 @@ async def test_summaries_are_made_anew_for_a_platform_key_only(
     assert (own["stale_since"], own["refreshed_at"] is not None) == (None, True)
 
 
-async def test_person_reads_statistics_and_summaries(
+async def test_cli_shows_statistics_and_summaries(
     api: ApiWorld, caller: Caller, pool: Pool, tmp_path: Path
 ) -> None:
     target = await api.add_target(caller)
-    await hand(pool, [failed(caller.workspace_id)])
+    await project_events(pool, [failed(caller.workspace_id)])
     async with served(api.app) as url:
         terminal = Terminal(url, caller.key, tmp_path, api.settings)
         listed = await terminal.run("stats", "jobs", "--days", "7", "--by", "month")

@@ -1,4 +1,4 @@
-"""The projection lane: statistics equal what happened, and summaries equal the inventory."""
+"""The projection lane: statistics match the events, and summaries match the inventory."""
 
 from collections.abc import Iterator, Sequence
 from datetime import date, timedelta
@@ -27,7 +27,7 @@ from runlane.statistics.model import METRICS, Granularity
 from runlane.tools import Category
 from tests.support.bus.event_bus import cancelled, created, lane, produce, relay, running
 from tests.support.bus.inboxes import failed
-from tests.support.bus.projections import hand, settle
+from tests.support.bus.projections import project_events, refresh_summaries
 from tests.support.factories import insert_run_target, insert_workspace
 from tests.support.registry.merge_harness import MergeHarness
 from tests.support.waiting import until
@@ -36,7 +36,7 @@ pytestmark = pytest.mark.integration
 
 PORTS, FINDINGS, NAMES = Category.PORTS_SCANNER, Category.VULNERABILITIES, Category.SUBDOMAINS
 ORIGIN = "http://app.lab.test:8080/"
-TRUTH = """
+INVENTORY_COUNTS = """
 SELECT (SELECT count(*) FROM assets a WHERE a.target_id = $1 AND a.gone_at IS NULL) AS assets,
        (SELECT count(*) FROM ports p JOIN assets a ON a.id = p.asset_id
         WHERE a.target_id = $1 AND a.gone_at IS NULL AND p.closed_at IS NULL) AS ports,
@@ -45,7 +45,9 @@ SELECT (SELECT count(*) FROM assets a WHERE a.target_id = $1 AND a.gone_at IS NU
        (SELECT count(*) FROM vulnerabilities v JOIN assets a ON a.id = v.asset_id
         WHERE a.target_id = $1 AND v.status = 'open' AND v.severity = 'high') AS high
 """
-KEPT = "SELECT assets, ports, services, findings_high AS high FROM target_summaries WHERE target_id = $1"
+SUMMARY_COUNTS = (
+    "SELECT assets, ports, services, findings_high AS high FROM target_summaries WHERE target_id = $1"
+)
 
 
 @pytest.fixture
@@ -58,8 +60,8 @@ def _quick_lane(monkeypatch: pytest.MonkeyPatch) -> Iterator[None]:
         yield
 
 
-class Stumbling(ProjectionSink):
-    """Fails once on each batch that holds one of these events, after it has written."""
+class FlakySink(ProjectionSink):
+    """A sink that writes and then fails on each given event, until that event has been retried alone."""
 
     def __init__(self, events: Sequence[Envelope]) -> None:
         self.failing = {event.id for event in events}
@@ -82,14 +84,16 @@ def completed(workspace_id: UUID) -> Envelope:
     )
 
 
-def run_event(world: MergeHarness, what: str) -> Envelope:
-    leaf = EVENT_CATALOG.workflow.run.completed if what == "completed" else EVENT_CATALOG.workflow.run.started
-    payload = automation.RunPayload(run_id=world.run_id, name="r", kind="workflow", reason=None)
-    subject = names.run_subject(world.run_id)
-    return envelope(leaf, payload, workspace_id=world.workspace_id, subject=subject)
+def run_event(harness: MergeHarness, state: str) -> Envelope:
+    leaf = (
+        EVENT_CATALOG.workflow.run.completed if state == "completed" else EVENT_CATALOG.workflow.run.started
+    )
+    payload = automation.RunPayload(run_id=harness.run_id, name="r", kind="workflow", reason=None)
+    subject = names.run_subject(harness.run_id)
+    return envelope(leaf, payload, workspace_id=harness.workspace_id, subject=subject)
 
 
-async def values(pool: Pool, workspace_id: UUID) -> dict[str, int]:
+async def read_totals(pool: Pool, workspace_id: UUID) -> dict[str, int]:
     rows = await pool.fetch(
         "SELECT metric, sum(value)::int AS value FROM daily_statistics WHERE workspace_id = $1 GROUP BY 1",
         workspace_id,
@@ -98,12 +102,12 @@ async def values(pool: Pool, workspace_id: UUID) -> dict[str, int]:
 
 
 @pytest.mark.usefixtures("_quick_lane")
-async def test_statistics_equal_what_happened_though_the_lane_fails_dies_and_loses_the_stream(
+async def test_statistics_are_exact_despite_failures_restarts_and_stream_loss(
     pool: Pool, redis: Redis, settings: Settings, workspace_id: UUID
 ) -> None:
     sources = (created, completed, failed, cancelled)
     events = [source(workspace_id) for _ in range(60) for source in sources]
-    sink = Stumbling(events[10:240:37])
+    sink = FlakySink(events[10:240:37])
 
     async def is_done(upto: int) -> bool:
         return (
@@ -120,33 +124,35 @@ async def test_statistics_equal_what_happened_though_the_lane_fails_dies_and_los
         await until(lambda: is_done(240))
 
     assert not sink.failing
-    assert await values(pool, workspace_id) == dict.fromkeys(
+    assert await read_totals(pool, workspace_id) == dict.fromkeys(
         ("jobs.created", "jobs.completed", "jobs.failed", "jobs.cancelled"), 60
     )
 
 
-async def test_summary_equals_the_inventory_whatever_the_order_of_events_and_however_often_they_come(
+async def test_summary_matches_the_inventory_despite_reordered_and_repeated_events(
     pool: Pool,
 ) -> None:
-    world = await MergeHarness.create(pool)
-    await insert_run_target(pool, world.workspace_id, world.run_id, world.target_id)
-    told = await scans(world)
+    harness = await MergeHarness.create(pool)
+    await insert_run_target(pool, harness.workspace_id, harness.run_id, harness.target_id)
+    emitted = await merge_scans(harness)
     random = Random(7)
     for _ in range(3):
-        events = random.sample(told, len(told))
+        events = random.sample(emitted, len(emitted))
         size = random.randint(1, 5)
         for start in range(0, len(events), size):
-            await hand(pool, events[start : start + size])
+            await project_events(pool, events[start : start + size])
             await summaries.apply_run_changes(pool)
             await summaries.refresh_stale(pool)
-    await settle(pool)
+    await refresh_summaries(pool)
 
-    assert await pool.fetchrow(KEPT, world.target_id) == await pool.fetchrow(TRUTH, world.target_id)
-    kept = await pool.fetchrow("SELECT * FROM target_summaries WHERE target_id = $1", world.target_id)
-    assert kept is not None
-    assert (kept["ports"], kept["findings_high"], kept["stale_since"]) == (2, 1, None)
-    assert (kept["last_run_id"], kept["scanned_at"] is not None) == (world.run_id, True)
-    assert await values(pool, world.workspace_id) == {
+    assert await pool.fetchrow(SUMMARY_COUNTS, harness.target_id) == await pool.fetchrow(
+        INVENTORY_COUNTS, harness.target_id
+    )
+    summary = await pool.fetchrow("SELECT * FROM target_summaries WHERE target_id = $1", harness.target_id)
+    assert summary is not None
+    assert (summary["ports"], summary["findings_high"], summary["stale_since"]) == (2, 1, None)
+    assert (summary["last_run_id"], summary["scanned_at"] is not None) == (harness.run_id, True)
+    assert await read_totals(pool, harness.workspace_id) == {
         "assets.discovered": 2,
         "assets.disappeared": 1,
         "ports.opened": 3,
@@ -161,64 +167,64 @@ async def test_summary_equals_the_inventory_whatever_the_order_of_events_and_how
     }
 
 
-async def test_run_of_many_targets_is_told_in_portions_and_the_turn_of_the_lane_writes_one_row_for_it(
+async def test_large_run_is_queued_by_the_lane_and_applied_in_chunks(
     pool: Pool, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     monkeypatch.setattr(statistics_summaries, "TARGETS_PER_RUN", 20)
-    world = await MergeHarness.create(pool)
-    other = await world.add_run()
+    harness = await MergeHarness.create(pool)
+    other = await harness.add_run()
     await pool.execute(
         """WITH made AS (
              INSERT INTO targets (workspace_id, kind, value)
              SELECT $1, 'domain', 'd' || n || '.test' FROM generate_series(1, 50) n RETURNING id
            ) INSERT INTO run_targets (workspace_id, run_id, target_id) SELECT $1, $2, id FROM made""",
-        world.workspace_id,
-        world.run_id,
+        harness.workspace_id,
+        harness.run_id,
     )
-    await insert_run_target(pool, world.workspace_id, other, world.target_id)
-    await hand(pool, [run_event(world, "started")])
+    await insert_run_target(pool, harness.workspace_id, other, harness.target_id)
+    await project_events(pool, [run_event(harness, "started")])
     assert await pool.fetchval("SELECT count(*) FROM target_summaries") == 0
     assert await summaries.apply_run_changes(pool) == 20
-    await hand(pool, [run_event(world, "completed")])  # it begins again
+    await project_events(pool, [run_event(harness, "completed")])  # restarts from the first target
     async with pool.acquire() as conn, conn.transaction():
-        await statistics_summaries.queue_runs(conn, [(world.workspace_id, other)])
+        await statistics_summaries.queue_runs(conn, [(harness.workspace_id, other)])
 
-    portions = [await summaries.apply_run_changes(pool) for _ in range(4)]
+    chunks = [await summaries.apply_run_changes(pool) for _ in range(4)]
 
-    assert portions == [21, 20, 10, 0]  # a small run does not wait for the end of a large one
-    told = await pool.fetch("SELECT last_run_id, count(*)::int AS n FROM target_summaries GROUP BY 1")
-    assert {row["last_run_id"]: row["n"] for row in told} == {world.run_id: 50, other: 1}
+    assert chunks == [21, 20, 10, 0]  # the small run does not wait for the large one
+    rows = await pool.fetch("SELECT last_run_id, count(*)::int AS n FROM target_summaries GROUP BY 1")
+    assert {row["last_run_id"]: row["n"] for row in rows} == {harness.run_id: 50, other: 1}
     assert await pool.fetchval("SELECT count(*) FROM pending_summary_runs") == 0
 
 
-async def test_summaries_that_are_made_anew_equal_those_that_events_have_made(pool: Pool) -> None:
-    world = await MergeHarness.create(pool)
-    await insert_run_target(pool, world.workspace_id, world.run_id, world.target_id)
-    await hand(pool, await scans(world))
-    await settle(pool)
-    kept = "SELECT to_jsonb(s) - 'invalidations' - 'refreshed_at' FROM target_summaries s"
-    before = await pool.fetchval(kept)
+async def test_rebuilt_summaries_equal_incremental_ones(pool: Pool) -> None:
+    harness = await MergeHarness.create(pool)
+    await insert_run_target(pool, harness.workspace_id, harness.run_id, harness.target_id)
+    await project_events(pool, await merge_scans(harness))
+    await refresh_summaries(pool)
+    summary = "SELECT to_jsonb(s) - 'invalidations' - 'refreshed_at' FROM target_summaries s"
+    before = await pool.fetchval(summary)
 
     await pool.execute("DELETE FROM target_summaries")
     for _ in range(2):
         async with pool.acquire() as conn, conn.transaction():
             assert await summaries_db.rebuild_all(conn) == 1
-        await settle(pool)
+        await refresh_summaries(pool)
 
-    assert await pool.fetchval(kept) == before
+    assert await pool.fetchval(summary) == before
 
 
-async def scans(world: MergeHarness) -> list[Envelope]:
-    """Things are found, vanish, and some come back; the events of all that."""
-    told = [run_event(world, "started"), run_event(world, "completed")]
-    await world.pool.execute(
+async def merge_scans(harness: MergeHarness) -> list[Envelope]:
+    """Merge scans in which records appear, disappear and partly return, and return their events."""
+    emitted = [run_event(harness, "started"), run_event(harness, "completed")]
+    await harness.pool.execute(
         "UPDATE job_histories SET status = 'completed', started_at = now(), closed_at = now() WHERE id = $1",
-        world.run_id,
+        harness.run_id,
     )
 
     async def scan(category: Category, *raws: object, minute: int, coverage: dict[str, object]) -> None:
-        job = world.job(category, *raws, minute=minute, coverage=coverage)
-        told.extend((await world.merge(category, job)).envelopes)
+        job = harness.job(category, *raws, minute=minute, coverage=coverage)
+        emitted.extend((await harness.merge(category, job)).envelopes)
 
     ports: list[object] = [
         {"host": "app.lab.test", "address": "127.7.0.3", "port": port, "protocol": "tcp"} for port in (22, 80)
@@ -226,47 +232,47 @@ async def scans(world: MergeHarness) -> list[Envelope]:
     findings: list[object] = [
         {"check": check, "name": check, "severity": "high", "url": f"{ORIGIN}{check}"} for check in "ab"
     ]
-    looked: dict[str, object] = {"address": "127.7.0.3", "ports": "1-100"}
+    scanned: dict[str, object] = {"address": "127.7.0.3", "ports": "1-100"}
     checked: dict[str, object] = {"url": ORIGIN, "checks": ["a", "b"]}
     zone: dict[str, object] = {"zone": "lab.test", "method": ["axfr"]}
     await scan(NAMES, {"name": "b.lab.test", "records": {}}, minute=1, coverage=zone)
-    await scan(PORTS, *ports, minute=1, coverage=looked)
+    await scan(PORTS, *ports, minute=1, coverage=scanned)
     await scan(FINDINGS, *findings, minute=1, coverage=checked)
     for minute in (2, 3):
         await scan(NAMES, {"name": "app.lab.test", "records": {}}, minute=minute, coverage=zone)
-        await scan(PORTS, ports[0], minute=minute, coverage=looked)
+        await scan(PORTS, ports[0], minute=minute, coverage=scanned)
         await scan(FINDINGS, minute=minute, coverage=checked)
-    await scan(PORTS, *ports, minute=4, coverage=looked)
+    await scan(PORTS, *ports, minute=4, coverage=scanned)
     await scan(FINDINGS, findings[0], minute=4, coverage=checked)
-    return told
+    return emitted
 
 
-async def test_what_changes_while_a_summary_is_counted_leaves_it_stale(pool: Pool) -> None:
-    world = await MergeHarness.create(pool)
+async def test_summary_invalidated_during_a_recount_stays_stale(pool: Pool) -> None:
+    harness = await MergeHarness.create(pool)
     await pool.execute(
         "INSERT INTO target_summaries (workspace_id, target_id) VALUES ($1, $2)",
-        world.workspace_id,
-        world.target_id,
+        harness.workspace_id,
+        harness.target_id,
     )
-    seen = ([world.workspace_id], [world.target_id], [0])
-    touched = run_event(world, "completed")
-    await hand(pool, [touched])  # no target of this run
-    (event,) = (await world.merge(NAMES, world.job(NAMES, {"name": "lab.test", "records": {}}))).envelopes
-    await hand(pool, [event])
+    seen = ([harness.workspace_id], [harness.target_id], [0])
+    touched = run_event(harness, "completed")
+    await project_events(pool, [touched])  # this run has no targets
+    (event,) = (await harness.merge(NAMES, harness.job(NAMES, {"name": "lab.test", "records": {}}))).envelopes
+    await project_events(pool, [event])
 
-    await pool.execute(summaries_db._RECOUNT, *seen)  # by what was read before the mark
+    await pool.execute(summaries_db._RECOUNT, *seen)  # with the invalidation count from before the event
 
     assert await pool.fetchval("SELECT stale_since IS NOT NULL AND assets = 2 FROM target_summaries")
-    await settle(pool)
+    await refresh_summaries(pool)
     assert await pool.fetchval("SELECT stale_since IS NULL FROM target_summaries")
 
 
-async def test_a_count_waits_for_no_lane_and_no_lane_for_a_count(pool: Pool) -> None:
-    world = await MergeHarness.create(pool)
+async def test_recount_skips_rows_locked_by_the_lane(pool: Pool) -> None:
+    harness = await MergeHarness.create(pool)
     await pool.execute(
         "INSERT INTO target_summaries (workspace_id, target_id) VALUES ($1, $2)",
-        world.workspace_id,
-        world.target_id,
+        harness.workspace_id,
+        harness.target_id,
     )
     async with pool.acquire() as other, other.transaction():
         await other.execute("UPDATE target_summaries SET invalidations = invalidations + 1")
@@ -275,28 +281,30 @@ async def test_a_count_waits_for_no_lane_and_no_lane_for_a_count(pool: Pool) -> 
     assert await summaries.refresh_stale(pool) == 1
 
 
-async def test_a_snapshot_is_taken_once_a_day_of_each_workspace_and_told(pool: Pool) -> None:
-    world = await MergeHarness.create(pool)
+async def test_each_workspace_gets_one_snapshot_and_event_per_day(pool: Pool) -> None:
+    harness = await MergeHarness.create(pool)
     empty: UUID = await insert_workspace(pool, "e")
     await pool.execute(
         "INSERT INTO target_summaries (workspace_id, target_id) VALUES ($1, $2)",
-        world.workspace_id,
-        world.target_id,
+        harness.workspace_id,
+        harness.target_id,
     )
-    await settle(pool)
-    assert await values(pool, world.workspace_id) == {}  # it was made today
+    await refresh_summaries(pool)
+    assert await read_totals(pool, harness.workspace_id) == {}  # the workspace was created today
     await pool.execute("UPDATE workspaces SET created_at = created_at - interval '1 day'")
     for _ in range(3):
         await summaries.refresh_stale(pool)
 
-    gauges = await values(pool, world.workspace_id)
+    gauges = await read_totals(pool, harness.workspace_id)
     assert gauges.keys() == {name for name, kind in METRICS.items() if kind == "gauge"}
-    assert (gauges["live.targets"], (await values(pool, empty))["live.assets"]) == (1, 0)
-    told = await pool.fetch("SELECT workspace_id, data FROM outbox WHERE type = 'statistic.snapshot.created'")
-    assert sorted(row["workspace_id"] for row in told) == sorted([world.workspace_id, empty])
+    assert (gauges["live.targets"], (await read_totals(pool, empty))["live.assets"]) == (1, 0)
+    emitted = await pool.fetch(
+        "SELECT workspace_id, data FROM outbox WHERE type = 'statistic.snapshot.created'"
+    )
+    assert sorted(row["workspace_id"] for row in emitted) == sorted([harness.workspace_id, empty])
 
 
-async def test_weeks_add_counters_up_and_keep_the_last_of_gauges(pool: Pool, workspace_id: UUID) -> None:
+async def test_weekly_points_sum_counters_and_use_the_latest_gauge(pool: Pool, workspace_id: UUID) -> None:
     rows = [("jobs.failed", 1), ("live.assets", 5)]
     for day in (date(2026, 11, 29), date(2026, 11, 30), date(2026, 12, 1)):
         for metric, value in rows:
@@ -307,9 +315,9 @@ async def test_weeks_add_counters_up_and_keep_the_last_of_gauges(pool: Pool, wor
                 day,
                 value + day.day,
             )
-    asked = daily.SeriesQuery(["jobs.failed", "live.assets"], 3, date(2026, 12, 1), Granularity.WEEK)
+    request = daily.SeriesQuery(["jobs.failed", "live.assets"], 3, date(2026, 12, 1), Granularity.WEEK)
     async with pool.acquire() as conn:
-        found = await daily.read_series(conn, workspace_id, asked)
+        found = await daily.read_series(conn, workspace_id, request)
 
     assert [(point.metric, point.since.day, point.value) for point in found] == [
         ("jobs.failed", 23, 30),

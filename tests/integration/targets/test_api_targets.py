@@ -1,4 +1,4 @@
-"""Targets: what is accepted, what is refused and why, and that a refusal leaves nothing behind."""
+"""The targets API: creation, validation and listing."""
 
 from collections.abc import AsyncIterator
 
@@ -17,11 +17,11 @@ async def caller(api: ApiWorld) -> AsyncIterator[Caller]:
         yield opened
 
 
-async def test_add_normalises_the_target_and_says_so_on_the_bus(caller: Caller, pool: Pool) -> None:
-    answer = await caller.http.post("/v1/targets", json={"value": "Example.COM."})
+async def test_create_normalizes_the_target_and_emits_an_event(caller: Caller, pool: Pool) -> None:
+    response = await caller.http.post("/v1/targets", json={"value": "Example.COM."})
 
-    assert answer.status_code == 201
-    target = answer.json()
+    assert response.status_code == 201
+    target = response.json()
     assert (target["kind"], target["value"]) == ("domain", "example.com")
     event = await pool.fetchrow("SELECT * FROM outbox WHERE type = 'target.created'")
     assert event is not None
@@ -52,13 +52,11 @@ HOSTILE = [
 ]
 
 
-async def test_hostile_target_is_refused_with_its_reason_and_leaves_nothing(
-    caller: Caller, pool: Pool
-) -> None:
+async def test_hostile_target_is_rejected_without_side_effects(caller: Caller, pool: Pool) -> None:
     for value, code in HOSTILE:
-        answer = await caller.http.post("/v1/targets", json={"value": value})
+        response = await caller.http.post("/v1/targets", json={"value": value})
 
-        problem = assert_problem(answer, 422, code)
+        problem = assert_problem(response, 422, code)
         assert problem["fields"] == {"value": problem["detail"]}
     assert await pool.fetchval("SELECT count(*) FROM targets") == 0
     assert await pool.fetchval("SELECT count(*) FROM outbox WHERE type = 'target.created'") == 0
@@ -69,14 +67,12 @@ async def test_network_that_the_workspace_allows_is_accepted(caller: Caller) -> 
     assert (await caller.http.post("/v1/targets", json={"value": "127.7.0.0/28"})).status_code == 201
 
 
-async def test_duplicate_target_is_a_conflict_in_whatever_spelling(
-    api: ApiWorld, caller: Caller, pool: Pool
-) -> None:
+async def test_duplicate_is_detected_after_normalization(api: ApiWorld, caller: Caller, pool: Pool) -> None:
     await api.add_target(caller, "example.com")
 
-    answer = await caller.http.post("/v1/targets", json={"value": "EXAMPLE.com."})
+    response = await caller.http.post("/v1/targets", json={"value": "EXAMPLE.com."})
 
-    assert_problem(answer, 409, "target.duplicate")
+    assert_problem(response, 409, "target.duplicate")
     assert await pool.fetchval("SELECT count(*) FROM targets") == 1
 
 
@@ -91,24 +87,24 @@ MALFORMED: list[object] = [
 ]
 
 
-async def test_body_of_another_form_is_refused_with_the_place_of_the_fault(caller: Caller) -> None:
+async def test_malformed_body_is_rejected_with_field_errors(caller: Caller) -> None:
     for body in MALFORMED:
-        answer = await caller.http.post("/v1/targets", json=body)
+        response = await caller.http.post("/v1/targets", json=body)
 
-        assert assert_problem(answer, 422, "request.invalid")["fields"]
+        assert assert_problem(response, 422, "request.invalid")["fields"]
 
 
 UNREADABLE = [b'{"value":', b"\xff\xfe\xfd", b'{"value":"\\ud800.com"}', b"[" * 100_000]
 
 
-async def test_body_that_cannot_be_read_is_refused_without_our_insides(caller: Caller) -> None:
+async def test_unparsable_body_is_rejected_without_a_traceback(caller: Caller) -> None:
     for body in UNREADABLE:
         headers = {"content-type": "application/json"}
-        answer = await caller.http.post("/v1/targets", content=body, headers=headers)
+        response = await caller.http.post("/v1/targets", content=body, headers=headers)
 
-        assert answer.status_code in (400, 422)
-        assert_problem(answer, answer.status_code, answer.json()["code"])
-        assert "Traceback" not in answer.text
+        assert response.status_code in (400, 422)
+        assert_problem(response, response.status_code, response.json()["code"])
+        assert "Traceback" not in response.text
 
 
 async def test_list_pages_through_every_target_once_in_order(api: ApiWorld, caller: Caller) -> None:
@@ -136,7 +132,7 @@ async def test_list_filters_by_value(api: ApiWorld, caller: Caller) -> None:
     assert [row["value"] for row in page["items"]] == ["two.example.com"]
 
 
-STRANGE_QUERIES = [
+INVALID_QUERIES = [
     ("limit=0", "request.invalid"),
     ("limit=201", "request.invalid"),
     ("limit=x", "request.invalid"),
@@ -152,16 +148,16 @@ STRANGE_QUERIES = [
 ]
 
 
-async def test_query_that_the_list_does_not_know_is_refused(caller: Caller) -> None:
-    for query, code in STRANGE_QUERIES:
+async def test_invalid_list_query_is_rejected(caller: Caller) -> None:
+    for query, code in INVALID_QUERIES:
         assert_problem(await caller.http.get(f"/v1/targets?{query}"), 422, code)
 
 
-async def test_cursor_of_another_order_is_refused(api: ApiWorld, caller: Caller) -> None:
+async def test_cursor_from_another_sort_order_is_rejected(api: ApiWorld, caller: Caller) -> None:
     await api.add_target(caller, "one.example.com")
     await api.add_target(caller, "two.example.com")
     page = (await caller.http.get("/v1/targets", params={"limit": 1})).json()
 
-    answer = await caller.http.get("/v1/targets", params={"after": page["next"], "sort": "value"})
+    response = await caller.http.get("/v1/targets", params={"after": page["next"], "sort": "value"})
 
-    assert_problem(answer, 422, "cursor.invalid")
+    assert_problem(response, 422, "cursor.invalid")

@@ -1,4 +1,4 @@
-"""Groups and tags: what is in them, and runs about them, however many targets that are."""
+"""Target groups and tags, and runs that select targets by them."""
 
 import asyncio
 import json
@@ -24,7 +24,7 @@ pytestmark = pytest.mark.integration
 
 MANY = 100_000
 
-LOOK = {"name": "look", "jobs": {"names": {"run": "dnsprobe"}, "ports": {"run": "portprobe"}}}
+DEFINITION = {"name": "look", "jobs": {"names": {"run": "dnsprobe"}, "ports": {"run": "portprobe"}}}
 """One step over targets, one over their assets."""
 
 
@@ -34,89 +34,91 @@ SPEC = {
 }  # fmt: skip
 
 
-async def group(caller: Caller, name: str = "shops", **keys: object) -> str:
-    """Makes a group; returns its id."""
-    answer = await caller.http.post("/v1/target-groups", json={"name": name, **keys})
-    assert answer.status_code == 201, answer.text
-    return str(answer.json()["id"])
+async def create_group(caller: Caller, name: str = "shops", **keys: object) -> str:
+    """Create a group and return its id."""
+    response = await caller.http.post("/v1/target-groups", json={"name": name, **keys})
+    assert response.status_code == 201, response.text
+    return str(response.json()["id"])
 
 
-async def change(caller: Caller, group_id: str, how: str = "", **members: object) -> dict[str, object]:
-    """Adds or removes members; returns the group."""
-    answer = await caller.http.post(f"/v1/target-groups/{group_id}/members{how}", json=members)
-    assert answer.status_code == 200, answer.text
-    return dict(answer.json())
+async def change_members(
+    caller: Caller, group_id: str, suffix: str = "", **members: object
+) -> dict[str, object]:
+    """Add or remove members and return the group."""
+    response = await caller.http.post(f"/v1/target-groups/{group_id}/members{suffix}", json=members)
+    assert response.status_code == 200, response.text
+    return dict(response.json())
 
 
-async def tagged(caller: Caller, *lines: str) -> None:
-    """Imports targets with tags, as lines of a CSV."""
+async def import_targets(caller: Caller, *lines: str) -> None:
+    """Import targets and their tags from CSV lines."""
     body = {"text": "\n".join(lines), "format": "csv"}
-    answer = await caller.http.post("/v1/targets/import", json=body)
-    assert answer.json()["errors"] == [], answer.text
+    response = await caller.http.post("/v1/targets/import", json=body)
+    assert response.json()["errors"] == [], response.text
 
 
-async def values(caller: Caller, path: str) -> list[str]:
-    """Spellings of the targets that a list has."""
-    return [each["value"] for each in (await caller.http.get(path)).json()["items"]]
+async def list_values(caller: Caller, path: str) -> list[str]:
+    """Return the target values from a list endpoint."""
+    return [item["value"] for item in (await caller.http.get(path)).json()["items"]]
 
 
-async def targets_of(caller: Caller, pool: Pool, **body: object) -> list[str]:
-    """Starts a run; returns the spellings of its targets."""
-    answer = await caller.http.post("/v1/runs", json={"definition": LOOK, **body})
-    assert answer.status_code == 202, answer.text
+async def start_and_list_targets(caller: Caller, pool: Pool, **body: object) -> list[str]:
+    """Start a run and return the values of its targets."""
+    response = await caller.http.post("/v1/runs", json={"definition": DEFINITION, **body})
+    assert response.status_code == 202, response.text
     rows = await pool.fetch(
         """SELECT t.value FROM run_targets r JOIN targets t ON t.id = r.target_id
            WHERE r.run_id = $1 ORDER BY 1""",
-        UUID(answer.json()["run_id"]),
+        UUID(response.json()["run_id"]),
     )
     return [row["value"] for row in rows]
 
 
 async def is_done_or(task: asyncio.Task[httpx2.Response], pool: Pool, condition: str) -> bool:
-    """Whether a request has been answered, or a condition in the database holds."""
+    """Return whether a request has finished or a SQL condition is true."""
     return task.done() or bool(await pool.fetchval(condition))
 
 
-async def test_group_holds_its_members_and_what_its_tags_take_in(
+async def test_group_contains_explicit_members_and_tag_matches(
     api: ApiWorld, caller: Caller, pool: Pool
 ) -> None:
-    await tagged(caller, "a.test,prod eu", "b.test,prod", "c.test,prod eu", "d.test,lab")
-    shops = await group(caller, tags=["prod", "eu"])
-    added = await change(caller, shops, values=["D.test."], targets=[])
-    again = await change(caller, shops, values=["d.test"])
-    removed = await change(caller, shops, "/remove", values=["d.test", "nowhere.test"])
-    await change(caller, shops, tags=["lab"])
+    await import_targets(caller, "a.test,prod eu", "b.test,prod", "c.test,prod eu", "d.test,lab")
+    shops = await create_group(caller, tags=["prod", "eu"])
+    added = await change_members(caller, shops, values=["D.test."], targets=[])
+    again = await change_members(caller, shops, values=["d.test"])
+    removed = await change_members(caller, shops, "/remove", values=["d.test", "nowhere.test"])
+    await change_members(caller, shops, tags=["lab"])
 
     assert (added["changed"], again["changed"], removed["changed"]) == (1, 0, 1)
     assert (added["members"], added["targets"], removed["targets"]) == (1, 3, 2)
-    assert await values(caller, f"/v1/target-groups/{shops}/targets?sort=value") == [
+    assert await list_values(caller, f"/v1/target-groups/{shops}/targets?sort=value") == [
         "a.test",
         "c.test",
         "d.test",
     ]
-    assert await targets_of(caller, pool, groups=["shops"]) == ["a.test", "c.test", "d.test"]
+    assert await start_and_list_targets(caller, pool, groups=["shops"]) == ["a.test", "c.test", "d.test"]
     events = await pool.fetch("SELECT type FROM outbox WHERE type LIKE 'asset_group.%' ORDER BY id")
     assert [row["type"] for row in events] == ["asset_group.created", *["asset_group.updated"] * 3]
 
 
-async def test_run_is_about_any_mix_of_targets_groups_and_tags_as_they_are_at_its_start(
+async def test_run_selects_the_union_of_targets_groups_and_tags(
     api: ApiWorld, caller: Caller, pool: Pool
 ) -> None:
-    await tagged(caller, "a.test,prod", "b.test,lab", "c.test,eu", "d.test,lab")
+    await import_targets(caller, "a.test,prod", "b.test,lab", "c.test,eu", "d.test,lab")
     single = await api.add_target(caller, "single.test")
-    shops = await group(caller)
-    await change(caller, shops, values=["c.test", "a.test"])
+    shops = await create_group(caller)
+    await change_members(caller, shops, values=["c.test", "a.test"])
     await pool.execute("UPDATE targets SET deleted_at = clock_timestamp() WHERE value = 'd.test'")
 
-    mixed = await targets_of(caller, pool, targets=[single], groups=[shops], tags=["lab", "prod"])
-    later = await targets_of(caller, pool, groups=["shops"])
+    mixed = await start_and_list_targets(caller, pool, targets=[single], groups=[shops], tags=["lab", "prod"])
+    later = await start_and_list_targets(caller, pool, groups=["shops"])
 
     assert mixed == ["a.test", "b.test", "c.test", "single.test"]
     assert later == ["a.test", "c.test"]
 
 
-async def test_run_about_nothing_is_refused_with_its_reason(caller: Caller) -> None:
-    await group(caller, "empty", tags=["nobody"])
+async def test_run_without_targets_is_rejected(caller: Caller) -> None:
+    await create_group(caller, "empty", tags=["nobody"])
 
     cases = [
         ({"groups": ["empty"]}, 422, "run.no_target"),
@@ -127,16 +129,16 @@ async def test_run_about_nothing_is_refused_with_its_reason(caller: Caller) -> N
     ]
 
     for body, status, code in cases:
-        answer = await caller.http.post("/v1/runs", json={"definition": LOOK, **body})
-        assert_problem(answer, status, code)
+        response = await caller.http.post("/v1/runs", json={"definition": DEFINITION, **body})
+        assert_problem(response, status, code)
 
 
-async def test_tags_of_all_that_is_selected_change_at_once(api: ApiWorld, caller: Caller, pool: Pool) -> None:
-    await tagged(caller, "a.test,prod", "b.test,lab", "c.test,other", "d.test,eu lab")
-    shops = await group(caller)
-    await change(caller, shops, values=["b.test", "d.test"])
-    async with api.caller("theirs") as theirs:
-        await tagged(theirs, "theirs.test,prod")
+async def test_tag_update_applies_to_the_whole_selection(api: ApiWorld, caller: Caller, pool: Pool) -> None:
+    await import_targets(caller, "a.test,prod", "b.test,lab", "c.test,other", "d.test,eu lab")
+    shops = await create_group(caller)
+    await change_members(caller, shops, values=["b.test", "d.test"])
+    async with api.caller("theirs") as other_tenant:
+        await import_targets(other_tenant, "theirs.test,prod")
     body = {"tags": ["prod"], "groups": ["shops"], "add": ["eu"], "remove": ["prod", "lab"]}
 
     done = [(await caller.http.post("/v1/targets/tags", json=body)).json()["changed"] for _ in range(2)]
@@ -157,49 +159,49 @@ async def test_tags_of_all_that_is_selected_change_at_once(api: ApiWorld, caller
     ]
 
 
-async def test_group_of_another_workspace_is_not_there_and_takes_no_foreign_target(
-    api: ApiWorld, caller: Caller, pool: Pool
-) -> None:
-    ours = await api.add_target(caller, "ours.test")
-    shops = await group(caller)
-    async with api.caller("theirs") as theirs:
-        await tagged(theirs, "theirs.test,prod")
-        answers = [
-            await theirs.http.get(f"/v1/target-groups/{shops}"),
-            await theirs.http.get(f"/v1/target-groups/{shops}/targets"),
-            await theirs.http.post(f"/v1/target-groups/{shops}/members", json={"tags": ["prod"]}),
-            await theirs.http.post(f"/v1/target-groups/{shops}/members/remove", json={"tags": ["prod"]}),
-            await theirs.http.patch(
+async def test_groups_are_isolated_between_workspaces(api: ApiWorld, caller: Caller, pool: Pool) -> None:
+    target_id = await api.add_target(caller, "ours.test")
+    shops = await create_group(caller)
+    async with api.caller("theirs") as other_tenant:
+        await import_targets(other_tenant, "theirs.test,prod")
+        responses = [
+            await other_tenant.http.get(f"/v1/target-groups/{shops}"),
+            await other_tenant.http.get(f"/v1/target-groups/{shops}/targets"),
+            await other_tenant.http.post(f"/v1/target-groups/{shops}/members", json={"tags": ["prod"]}),
+            await other_tenant.http.post(
+                f"/v1/target-groups/{shops}/members/remove", json={"tags": ["prod"]}
+            ),
+            await other_tenant.http.patch(
                 f"/v1/target-groups/{shops}", json={"name": "x"}, headers={"If-Match": '"1"'}
             ),
-            await theirs.http.delete(f"/v1/target-groups/{shops}"),
-            await theirs.http.post("/v1/runs", json={"definition": LOOK, "groups": [shops]}),
+            await other_tenant.http.delete(f"/v1/target-groups/{shops}"),
+            await other_tenant.http.post("/v1/runs", json={"definition": DEFINITION, "groups": [shops]}),
         ]
-        foreign = await theirs.http.post(
-            f"/v1/target-groups/{await group(theirs)}/members", json={"targets": [ours]}
+        foreign = await other_tenant.http.post(
+            f"/v1/target-groups/{await create_group(other_tenant)}/members", json={"targets": [target_id]}
         )
-        listed = (await theirs.http.get("/v1/target-groups")).json()["items"]
+        listed = (await other_tenant.http.get("/v1/target-groups")).json()["items"]
 
-    for answer in answers:
-        assert_problem(answer, 404, "group.not_found")
+    for response in responses:
+        assert_problem(response, 404, "group.not_found")
     assert_problem(foreign, 404, "target.not_found")
-    assert [each["id"] != shops for each in listed] == [True]
-    await change(caller, shops, tags=["prod"])
+    assert [item["id"] != shops for item in listed] == [True]
+    await change_members(caller, shops, tags=["prod"])
     assert await pool.fetchval("SELECT count(*) FROM target_group_members") == 0
 
 
-async def test_edit_needs_the_version_that_was_read_and_renames_what_refers_to_it(
+async def test_update_requires_the_current_version_and_keeps_references(
     api: ApiWorld, caller: Caller, pool: Pool
 ) -> None:
-    await tagged(caller, "a.test,prod")
-    shops = await group(caller)
-    await group(caller, "other")
+    await import_targets(caller, "a.test,prod")
+    shops = await create_group(caller)
+    await create_group(caller, "other")
     path = f"/v1/target-groups/{shops}"
     tag = (await caller.http.get(path)).headers["etag"]
     window = {"starts_at": "2099-01-01T00:00Z", "ends_at": "2099-01-02T00:00Z", "group": "shops"}
-    made = await caller.http.post("/v1/blackouts", json=window)
+    created = await caller.http.post("/v1/blackouts", json=window)
 
-    blind = await caller.http.patch(path, json={"tags": ["prod"]})
+    unconditional = await caller.http.patch(path, json={"tags": ["prod"]})
     edited = await caller.http.patch(
         path, json={"name": "stores", "tags": ["prod"]}, headers={"If-Match": tag}
     )
@@ -208,69 +210,70 @@ async def test_edit_needs_the_version_that_was_read_and_renames_what_refers_to_i
         path, json={"name": "other"}, headers={"If-Match": edited.headers["etag"]}
     )
     used = await caller.http.delete(path)
-    await caller.http.delete(f"/v1/blackouts/{made.json()['id']}")
+    await caller.http.delete(f"/v1/blackouts/{created.json()['id']}")
     deleted = await caller.http.delete(path)
 
-    assert_problem(blind, 428, "etag.required")
+    assert_problem(unconditional, 428, "etag.required")
     assert_problem(stale, 412, "etag.stale")
     assert_problem(taken, 409, "group.duplicate")
     assert_problem(used, 409, "group.in_use")
     assert (edited.json()["name"], edited.json()["targets"], edited.headers["etag"]) == ("stores", 1, '"2"')
-    assert made.json()["group_id"] == shops
+    assert created.json()["group_id"] == shops
     assert deleted.status_code == 200
-    assert await values(caller, "/v1/targets") == ["a.test"]
+    assert await list_values(caller, "/v1/targets") == ["a.test"]
 
 
-async def test_name_that_could_be_taken_for_an_id_is_refused_wherever_names_are_given(
-    caller: Caller, pool: Pool
-) -> None:
-    """A group that was called as another one's id is would be scanned in its place."""
-    shops = await group(caller)
+async def test_names_that_look_like_ids_are_rejected(caller: Caller, pool: Pool) -> None:
+    """Otherwise a group named after another group's id could be scanned in its place."""
+    shops = await create_group(caller)
     schedule = {"definition": "domain_discovery", "groups": [shops], "cron": "@daily"}
 
     for name in (shops, shops.upper(), shops.replace("-", ""), "@last"):
-        definition = {"definition": {**LOOK, "name": name}}
+        definition = {"definition": {**DEFINITION, "name": name}}
         edited = await caller.http.patch(
             f"/v1/target-groups/{shops}", json={"name": name}, headers={"If-Match": '"1"'}
         )
-        for answer in (
+        for response in (
             edited,
             await caller.http.post("/v1/target-groups", json={"name": name}),
             await caller.http.put("/v1/definitions", json=definition),
             await caller.http.post("/v1/schedules", json={"name": name, **schedule}),
         ):
-            assert_problem(answer, 422, "name.ambiguous")
+            assert_problem(response, 422, "name.ambiguous")
         async with pool.acquire() as conn, conn.transaction():
             with pytest.raises(Invalid):
                 await create_workspace(conn, name)
 
 
-async def test_group_is_not_deleted_while_a_schedule_or_window_about_it_is_made(
-    caller: Caller, pool: Pool
-) -> None:
-    shops, stores = await group(caller), await group(caller, "stores")
+async def test_group_deletion_is_serialized_with_new_references(caller: Caller, pool: Pool) -> None:
+    shops, stores = await create_group(caller), await create_group(caller, "stores")
     run: dict[str, object] = {
-        "definition": LOOK, "groups": ["shops"], "targets": [], "tags": [], "config": {}, "priority": "high",
-    }  # fmt: skip
-    wanted = NewSchedule(caller.workspace_id, "nightly", run, SPEC)
+        "definition": DEFINITION,
+        "groups": ["shops"],
+        "targets": [],
+        "tags": [],
+        "config": {},
+        "priority": "high",
+    }
+    schedule = NewSchedule(caller.workspace_id, "nightly", run, SPEC)
     window = {"starts_at": "2099-01-01T00:00Z", "ends_at": "2099-01-02T00:00Z", "group": "stores"}
     waits = "SELECT EXISTS (SELECT FROM pg_locks WHERE NOT granted)"
 
     async with pool.acquire() as conn, conn.transaction():
-        await create_schedule(conn, wanted, AuditContext())
+        await create_schedule(conn, schedule, AuditContext())
         deleting = asyncio.create_task(caller.http.delete(f"/v1/target-groups/{shops}"))
         await until(lambda: is_done_or(deleting, pool, waits))
     async with pool.acquire() as conn, conn.transaction():
         await delete_group(conn, caller.workspace_id, UUID(stores))
-        making = asyncio.create_task(caller.http.post("/v1/blackouts", json=window))
-        await until(lambda: is_done_or(making, pool, waits))
+        creating = asyncio.create_task(caller.http.post("/v1/blackouts", json=window))
+        await until(lambda: is_done_or(creating, pool, waits))
 
     assert_problem(await deleting, 409, "group.in_use")
-    assert_problem(await making, 404, "group.not_found")
+    assert_problem(await creating, 404, "group.not_found")
 
 
 @pytest.mark.slow
-async def test_run_of_100000_targets_is_rows_and_is_prepared_chunk_by_chunk(
+async def test_run_with_100000_targets_is_prepared_in_chunks(
     api: ApiWorld, caller: Caller, pool: Pool
 ) -> None:
     await pool.execute(
@@ -279,16 +282,16 @@ async def test_run_of_100000_targets_is_rows_and_is_prepared_chunk_by_chunk(
         caller.workspace_id,
         MANY,
     )
-    shops = await group(caller, "big")
-    added = await change(caller, shops, tags=["big"])
+    shops = await create_group(caller, "big")
+    added = await change_members(caller, shops, tags=["big"])
 
-    answer = await caller.http.post("/v1/runs", json={"definition": LOOK, "groups": ["big"]})
-    assert answer.status_code == 202, answer.text
-    run_id = UUID(answer.json()["run_id"])
+    response = await caller.http.post("/v1/runs", json={"definition": DEFINITION, "groups": ["big"]})
+    assert response.status_code == 202, response.text
+    run_id = UUID(response.json()["run_id"])
     shown = (await caller.http.get(f"/v1/runs/{run_id}")).json()
     assets = await pool.fetchval("SELECT count(*) FROM assets")
     async with pool.acquire() as conn:
-        await pool.execute(  # as far as its start is concerned, all but the last chunk is done
+        await pool.execute(  # mark all but the last targets as prepared
             """UPDATE run_targets SET is_new = false WHERE run_id = $1 AND target_id NOT IN
                  (SELECT target_id FROM run_targets WHERE run_id = $1 ORDER BY target_id DESC LIMIT 1500)""",
             run_id,
@@ -307,10 +310,10 @@ async def test_run_of_100000_targets_is_rows_and_is_prepared_chunk_by_chunk(
     assert payloads < 1_000
 
 
-async def test_groups_schedules_and_windows_from_the_command_line(
+async def test_cli_manages_groups_schedules_and_blackouts(
     api: ApiWorld, caller: Caller, tmp_path: Path
 ) -> None:
-    await tagged(caller, "a.test,prod", "b.test,lab", "c.test,lab")
+    await import_targets(caller, "a.test,prod", "b.test,lab", "c.test,lab")
     (tmp_path / "members.txt").write_text("b.test\n\n")
 
     async with served(api.app) as url:
@@ -333,14 +336,14 @@ async def test_groups_schedules_and_windows_from_the_command_line(
         ]
         nothing = await terminal.run("run", "start")
 
-    assert [each.code for each in done] == [0] * len(done), [each.err for each in done]
-    answers = [json.loads(each.out) for each in done]
-    _, added, inside, retagged, _, _, edited, fired, window, renamed, plan = answers
+    assert [item.code for item in done] == [0] * len(done), [item.err for item in done]
+    responses = [json.loads(item.out) for item in done]
+    _, added, inside, retagged, _, _, edited, firing, window, renamed, plan = responses
     assert (added["changed"], added["targets"]) == (1, 2)
-    assert [each["value"] for each in inside["items"]] == ["a.test", "b.test"]
+    assert [item["value"] for item in inside["items"]] == ["a.test", "b.test"]
     assert retagged["changed"] == 2
     assert (edited["name"], edited["spec"]["every_s"], edited["spec"]["cron"]) == ("often", 7200, None)
-    assert (fired["outcome"], fired["requested_by"]) == ("ran", "test")
+    assert (firing["outcome"], firing["requested_by"]) == ("ran", "test")
     assert (window["group_id"], window["policy"]) == (renamed["id"], "cancel")
     assert (renamed["name"], renamed["targets"]) == ("stores", 1)
     assert plan["steps"][0]["jobs"] == 2

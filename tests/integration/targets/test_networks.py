@@ -1,4 +1,4 @@
-"""Internal networks as people see them: made, changed, deleted; targets in them, and moved between them."""
+"""Internal networks, their targets, and moving targets between them."""
 
 import asyncio
 from pathlib import Path
@@ -20,66 +20,64 @@ from tests.support.waiting import until
 pytestmark = pytest.mark.integration
 
 SITE = "10.1.0.0/16"
-ACTS = """
+AUDITED_ACTIONS = """
 SELECT data ->> 'action' AS action, count(*)::int AS times FROM outbox WHERE data ? 'action'
 GROUP BY 1 ORDER BY 1
 """
-LOOK = {"name": "look", "jobs": {"ports": {"run": "portprobe"}}}
+DEFINITION = {"name": "look", "jobs": {"ports": {"run": "portprobe"}}}
 STATES = "SELECT network_id, dispatch_id IS NOT NULL AS is_queued, status FROM jobs"
 
 
-async def network(caller: Caller, name: str = "site", *cidrs: str) -> str:
-    """Makes a network; returns its id."""
-    answer = await caller.http.post("/v1/networks", json={"name": name, "cidrs": cidrs or [SITE]})
-    assert answer.status_code == 201, answer.text
-    return str(answer.json()["id"])
+async def create_network(caller: Caller, name: str = "site", *cidrs: str) -> str:
+    """Create a network and return its id."""
+    response = await caller.http.post("/v1/networks", json={"name": name, "cidrs": cidrs or [SITE]})
+    assert response.status_code == 201, response.text
+    return str(response.json()["id"])
 
 
-async def target(caller: Caller, value: str, network: str | None) -> httpx2.Response:
-    """Adds a target."""
+async def create_target(caller: Caller, value: str, network: str | None) -> httpx2.Response:
     return await caller.http.post("/v1/targets", json={"value": value, "network": network})
 
 
-async def move(caller: Caller, target_id: str, network: str | None) -> httpx2.Response:
-    """Moves a target."""
+async def move_target(caller: Caller, target_id: str, network: str | None) -> httpx2.Response:
     return await caller.http.post(f"/v1/targets/{target_id}/network", json={"network": network})
 
 
-async def run_about(caller: Caller, target_id: str) -> str:
-    """Starts a run of one step about a target; returns its id."""
-    answer = await caller.http.post("/v1/runs", json={"definition": LOOK, "targets": [target_id]})
-    assert answer.status_code == 202, answer.text
-    return str(answer.json()["run_id"])
+async def start_run(caller: Caller, target_id: str) -> str:
+    """Start a one-step run on a target and return its id."""
+    response = await caller.http.post("/v1/runs", json={"definition": DEFINITION, "targets": [target_id]})
+    assert response.status_code == 202, response.text
+    return str(response.json()["run_id"])
 
 
-async def test_network_is_made_changed_and_deleted(caller: Caller, pool: Pool) -> None:
-    made = await caller.http.post("/v1/networks", json={"name": "site", "cidrs": ["FD00::/48", SITE]})
-    path = f"/v1/networks/{made.json()['id']}"
+async def test_network_lifecycle_is_versioned_and_audited(caller: Caller, pool: Pool) -> None:
+    created = await caller.http.post("/v1/networks", json={"name": "site", "cidrs": ["FD00::/48", SITE]})
+    path = f"/v1/networks/{created.json()['id']}"
     edited = await caller.http.patch(
-        path, json={"cidrs": ["10.1.0.0/24"]}, headers={"If-Match": made.headers["etag"]}
+        path, json={"cidrs": ["10.1.0.0/24"]}, headers={"If-Match": created.headers["etag"]}
     )
-    stale = await caller.http.patch(path, json={"name": "x"}, headers={"If-Match": made.headers["etag"]})
-    blind = await caller.http.patch(path, json={"name": "x"})
+    stale = await caller.http.patch(path, json={"name": "x"}, headers={"If-Match": created.headers["etag"]})
+    unconditional = await caller.http.patch(path, json={"name": "x"})
     listed = (await caller.http.get("/v1/networks?sort=name")).json()["items"]
     deleted = await caller.http.delete(path, params={"reason": "sold"})
     gone = await caller.http.get(path)
 
-    assert (made.json()["cidrs"], made.headers["etag"]) == ([SITE, "fd00::/48"], '"1"')
+    assert (created.json()["cidrs"], created.headers["etag"]) == ([SITE, "fd00::/48"], '"1"')
     assert (edited.json()["cidrs"], edited.headers["etag"]) == (["10.1.0.0/24"], '"2"')
     assert_problem(stale, 412, "etag.stale")
-    assert_problem(blind, 428, "etag.required")
-    assert [(each["name"], each["cidrs"]) for each in listed] == [("site", ["10.1.0.0/24"])]
+    assert_problem(unconditional, 428, "etag.required")
+    assert [(item["name"], item["cidrs"]) for item in listed] == [("site", ["10.1.0.0/24"])]
     assert deleted.status_code == 200
     assert_problem(gone, 404, "network.not_found")
-    assert [tuple(row) for row in await pool.fetch(ACTS)] == [
+    assert [tuple(row) for row in await pool.fetch(AUDITED_ACTIONS)] == [
         ("network.create", 1),
         ("network.delete", 1),
         ("network.save", 1),
     ]
 
 
-async def test_network_that_is_none_is_refused_with_its_reason(api: ApiWorld, caller: Caller) -> None:
-    await network(caller)
+async def test_invalid_network_is_rejected(api: ApiWorld, caller: Caller) -> None:
+    await create_network(caller)
     same_range = await caller.http.post("/v1/networks", json={"name": "other site", "cidrs": [SITE]})
 
     cases: list[tuple[dict[str, object], int, str]] = [
@@ -101,13 +99,11 @@ async def test_network_that_is_none_is_refused_with_its_reason(api: ApiWorld, ca
     assert len(seen.json()["items"]) == 2
 
 
-async def test_network_is_not_deleted_while_something_refers_to_it(
-    api: ApiWorld, caller: Caller, pool: Pool
-) -> None:
-    site = await network(caller)
+async def test_referenced_network_cannot_be_deleted(api: ApiWorld, caller: Caller, pool: Pool) -> None:
+    site = await create_network(caller)
     path = f"/v1/networks/{site}"
     pepper = api.app.state.resources.pepper
-    targeted = (await target(caller, "10.1.2.3", "site")).json()["id"]
+    targeted = (await create_target(caller, "10.1.2.3", "site")).json()["id"]
     host = await enroll(pool, caller.workspace_id, network_id=UUID(site))
     async with pool.acquire() as conn, conn.transaction():
         new = NewKey("edge", caller.workspace_id, [Scope.WORKER_JOIN], network_id=UUID(site))
@@ -141,26 +137,26 @@ async def test_network_is_not_deleted_while_something_refers_to_it(
 
 
 async def test_same_address_in_two_networks_is_two_targets(caller: Caller, pool: Pool) -> None:
-    here, there = await network(caller, "here"), await network(caller, "there")
+    here, there = await create_network(caller, "here"), await create_network(caller, "there")
 
-    answers = [await target(caller, "10.1.2.3", each) for each in ("here", there, "here")]
-    outside = await target(caller, "10.1.2.3", None)
-    public = await target(caller, "93.184.216.34", "here")
-    name = await target(caller, "db.corp.test", "here")
-    unknown = await target(caller, "10.1.2.3", "nowhere")
+    responses = [await create_target(caller, "10.1.2.3", item) for item in ("here", there, "here")]
+    outside = await create_target(caller, "10.1.2.3", None)
+    public = await create_target(caller, "93.184.216.34", "here")
+    name = await create_target(caller, "db.corp.test", "here")
+    unknown = await create_target(caller, "10.1.2.3", "nowhere")
     imported = await caller.http.post(
         "/v1/targets/import", json={"format": "csv", "text": "10.1.2.3\n10.1.2.4", "network": "there"}
     )
     listed = (await caller.http.get("/v1/targets?network=there&sort=value")).json()["items"]
 
-    assert [answer.status_code for answer in answers] == [201, 201, 409]
-    assert_problem(answers[2], 409, "target.duplicate")
+    assert [response.status_code for response in responses] == [201, 201, 409]
+    assert_problem(responses[2], 409, "target.duplicate")
     assert_problem(outside, 422, "target.address_refused")
     assert_problem(public, 422, "target.address_refused")
     assert_problem(unknown, 404, "network.not_found")
-    assert (name.json()["network_id"], answers[1].json()["network_id"]) == (here, there)
+    assert (name.json()["network_id"], responses[1].json()["network_id"]) == (here, there)
     assert (imported.json()["added"], imported.json()["known"]) == (1, 1)
-    assert [each["value"] for each in listed] == ["10.1.2.3", "10.1.2.4"]
+    assert [item["value"] for item in listed] == ["10.1.2.3", "10.1.2.4"]
     assert (
         await pool.fetchval(
             "SELECT count(*)::int FROM outbox WHERE type = 'target.created' AND data ->> 'network_id' = $1",
@@ -170,31 +166,31 @@ async def test_same_address_in_two_networks_is_two_targets(caller: Caller, pool:
     )
 
 
-async def test_network_of_another_workspace_is_nobodys(api: ApiWorld, caller: Caller, pool: Pool) -> None:
-    async with api.caller("theirs") as theirs:
-        foreign = await network(theirs, "theirs")
-    ours = await api.add_target(caller, "ours.test")
+async def test_network_of_another_workspace_is_not_found(api: ApiWorld, caller: Caller, pool: Pool) -> None:
+    async with api.caller("theirs") as other_tenant:
+        foreign = await create_network(other_tenant, "theirs")
+    target_id = await api.add_target(caller, "ours.test")
 
-    answers = [
-        await target(caller, "10.1.2.3", foreign),
-        await target(caller, "10.1.2.3", "theirs"),
-        await move(caller, ours, foreign),
+    responses = [
+        await create_target(caller, "10.1.2.3", foreign),
+        await create_target(caller, "10.1.2.3", "theirs"),
+        await move_target(caller, target_id, foreign),
         await caller.http.post("/v1/targets/import", json={"text": "", "network": foreign}),
         await caller.http.get(f"/v1/targets?network={foreign}"),
         await caller.http.put("/v1/rate-limits", json={"network_id": foreign, "per_second": 9}),
     ]
 
-    for answer in answers:
-        assert_problem(answer, 404, "network.not_found")
+    for response in responses:
+        assert_problem(response, 404, "network.not_found")
     key = NewKey("edge", caller.workspace_id, [Scope.WORKER_JOIN], network_id=UUID(foreign))
     async with pool.acquire() as conn:
         with pytest.raises(NotFound):
             await create_key(conn, key, api.app.state.resources.pepper)
 
 
-async def test_cidrs_are_not_taken_from_under_a_target(caller: Caller) -> None:
-    site = await network(caller)
-    await target(caller, "10.1.2.0/24", "site")
+async def test_cidr_update_cannot_exclude_existing_targets(caller: Caller) -> None:
+    site = await create_network(caller)
+    await create_target(caller, "10.1.2.0/24", "site")
 
     async def change(*cidrs: str) -> httpx2.Response:
         version = (await caller.http.get(f"/v1/networks/{site}")).headers["etag"]
@@ -206,10 +202,10 @@ async def test_cidrs_are_not_taken_from_under_a_target(caller: Caller) -> None:
     assert (await change("10.1.2.0/23")).status_code == 200
 
 
-async def test_jobs_that_wait_move_with_their_target(caller: Caller, pool: Pool) -> None:
-    here, there = await network(caller, "here"), await network(caller, "there")
-    moved = (await target(caller, "10.1.2.3", "here")).json()["id"]
-    run = await run_about(caller, moved)
+async def test_pending_jobs_move_with_their_target(caller: Caller, pool: Pool) -> None:
+    here, there = await create_network(caller, "here"), await create_network(caller, "there")
+    moved = (await create_target(caller, "10.1.2.3", "here")).json()["id"]
+    run = await start_run(caller, moved)
     await pool.execute(
         """WITH d AS (
              INSERT INTO dispatches (workspace_id, run_id, step_id, workflow_id, workflow_run_id, call_number,
@@ -220,23 +216,23 @@ async def test_jobs_that_wait_move_with_their_target(caller: Caller, pool: Pool)
         names.scan_queue(caller.workspace_id, "probe", UUID(here)),
     )
 
-    answers = [await move(caller, moved, "there") for _ in range(2)]
+    responses = [await move_target(caller, moved, "there") for _ in range(2)]
 
-    assert [answer.json()["network_id"] for answer in answers] == [there, there]
+    assert [response.json()["network_id"] for response in responses] == [there, there]
     assert [tuple(row) for row in await pool.fetch(STATES)] == [(UUID(there), False, "pending")]
     assert await pool.fetchval("SELECT nudged_at IS NOT NULL FROM job_histories WHERE id = $1", UUID(run))
-    assert ("target.network", 1) in [tuple(row) for row in await pool.fetch(ACTS)]
+    assert ("target.network", 1) in [tuple(row) for row in await pool.fetch(AUDITED_ACTIONS)]
 
 
-async def test_job_of_a_moved_target_is_run_again_where_the_target_is_now(caller: Caller, pool: Pool) -> None:
-    await network(caller, "here")
-    there = await network(caller, "there")
-    moved = (await target(caller, "10.1.2.3", "here")).json()["id"]
-    await run_about(caller, moved)
+async def test_job_rerun_uses_the_current_network_of_its_target(caller: Caller, pool: Pool) -> None:
+    await create_network(caller, "here")
+    there = await create_network(caller, "there")
+    moved = (await create_target(caller, "10.1.2.3", "here")).json()["id"]
+    await start_run(caller, moved)
     job = (await caller.http.get("/v1/jobs")).json()["items"][0]["id"]
     await caller.http.post(f"/v1/jobs/{job}/cancel")
 
-    assert (await move(caller, moved, "there")).status_code == 200
+    assert (await move_target(caller, moved, "there")).status_code == 200
     again = await caller.http.post(f"/v1/jobs/{job}/rerun")
 
     assert again.is_success, again.text
@@ -244,10 +240,10 @@ async def test_job_of_a_moved_target_is_run_again_where_the_target_is_now(caller
 
 
 async def test_target_with_jobs_in_progress_is_not_moved(caller: Caller, pool: Pool) -> None:
-    here = await network(caller, "here")
-    await network(caller, "there")
-    busy = (await target(caller, "10.1.2.3", "here")).json()["id"]
-    await run_about(caller, busy)
+    here = await create_network(caller, "here")
+    await create_network(caller, "there")
+    busy = (await create_target(caller, "10.1.2.3", "here")).json()["id"]
+    await start_run(caller, busy)
     host = await enroll(pool, caller.workspace_id, network_id=UUID(here))
     dispatch_id = await pool.fetchval(
         """INSERT INTO dispatches (workspace_id, run_id, step_id, workflow_id, workflow_run_id, call_number,
@@ -257,59 +253,59 @@ async def test_target_with_jobs_in_progress_is_not_moved(caller: Caller, pool: P
     await pool.execute("UPDATE jobs SET dispatch_id = $1", dispatch_id)
     assert (await host.claim(dispatch_id, "key", 1)).jobs
 
-    assert_problem(await move(caller, busy, "there"), 409, "target.busy")
+    assert_problem(await move_target(caller, busy, "there"), 409, "target.busy")
     assert [tuple(row) for row in await pool.fetch(STATES)] == [(UUID(here), True, "in_progress")]
 
 
-async def test_move_beside_a_merge_holds_nothing_that_the_merge_waits_for(caller: Caller, pool: Pool) -> None:
-    await network(caller, "here")
-    await network(caller, "there")
-    moved = (await target(caller, "10.1.2.3", "here")).json()["id"]
-    await run_about(caller, moved)
+async def test_move_does_not_deadlock_with_a_result_merge(caller: Caller, pool: Pool) -> None:
+    await create_network(caller, "here")
+    await create_network(caller, "there")
+    moved = (await create_target(caller, "10.1.2.3", "here")).json()["id"]
+    await start_run(caller, moved)
 
     async with pool.acquire() as merger, merger.transaction():
-        await merger.execute("SELECT FROM jobs FOR UPDATE")  # first the jobs, then what they are about
-        moving = asyncio.create_task(move(caller, moved, "there"))
+        await merger.execute("SELECT FROM jobs FOR UPDATE")  # a merge locks jobs before targets
+        moving = asyncio.create_task(move_target(caller, moved, "there"))
         await until(lambda: _waits_or_ended(pool, moving))
         await merger.execute("SELECT FROM targets FOR KEY SHARE")
 
     assert_problem(await moving, 409, "target.busy")
-    assert (await move(caller, moved, "there")).status_code == 200
+    assert (await move_target(caller, moved, "there")).status_code == 200
 
 
 async def _waits_or_ended(pool: Pool, task: "asyncio.Task[httpx2.Response]") -> bool:
     return task.done() or await _waits(pool)
 
 
-async def test_target_is_not_moved_to_where_it_may_not_be(caller: Caller) -> None:
-    await network(caller, "here")
-    await network(caller, "there")
-    await network(caller, "elsewhere", "10.9.0.0/16")
-    inside = (await target(caller, "10.1.2.3", "here")).json()["id"]
-    await target(caller, "10.1.2.3", "there")
+async def test_move_to_an_invalid_destination_is_rejected(caller: Caller) -> None:
+    await create_network(caller, "here")
+    await create_network(caller, "there")
+    await create_network(caller, "elsewhere", "10.9.0.0/16")
+    inside = (await create_target(caller, "10.1.2.3", "here")).json()["id"]
+    await create_target(caller, "10.1.2.3", "there")
 
-    assert_problem(await move(caller, inside, None), 422, "target.address_refused")
-    assert_problem(await move(caller, inside, "elsewhere"), 422, "target.address_refused")
-    assert_problem(await move(caller, inside, "there"), 409, "target.duplicate")
-    assert_problem(await move(caller, str(uuid4()), "there"), 404, "target.not_found")
+    assert_problem(await move_target(caller, inside, None), 422, "target.address_refused")
+    assert_problem(await move_target(caller, inside, "elsewhere"), 422, "target.address_refused")
+    assert_problem(await move_target(caller, inside, "there"), 409, "target.duplicate")
+    assert_problem(await move_target(caller, str(uuid4()), "there"), 404, "target.not_found")
 
 
-async def test_admission_beside_a_move_admits_no_job_for_the_old_place(caller: Caller, pool: Pool) -> None:
-    await network(caller, "here")
-    there = await network(caller, "there")
-    moved = (await target(caller, "10.1.2.3", "here")).json()["id"]
-    run = UUID(await run_about(caller, moved))
+async def test_job_admitted_during_a_move_ends_up_in_the_new_network(caller: Caller, pool: Pool) -> None:
+    await create_network(caller, "here")
+    there = await create_network(caller, "there")
+    moved = (await create_target(caller, "10.1.2.3", "here")).json()["id"]
+    run = UUID(await start_run(caller, moved))
     await pool.execute("DELETE FROM jobs")
     await pool.execute("UPDATE run_steps SET admit_cursor = NULL, admitted_at = NULL, jobs_total = 0")
 
     async with pool.acquire() as admitter:
         async with admitter.transaction():
             assert (await admit_chunk(admitter, run, "ports")).jobs == 1
-            moving = asyncio.create_task(move(caller, moved, "there"))
+            moving = asyncio.create_task(move_target(caller, moved, "there"))
             await until(lambda: _waits(pool))
-        answer = await moving
+        response = await moving
 
-    assert answer.status_code == 200, answer.text
+    assert response.status_code == 200, response.text
     assert [tuple(row) for row in await pool.fetch(STATES)] == [(UUID(there), False, "pending")]
 
 
@@ -317,12 +313,10 @@ async def _waits(pool: Pool) -> bool:
     return bool(await pool.fetchval("SELECT EXISTS (SELECT FROM pg_locks WHERE NOT granted)"))
 
 
-async def test_networks_are_managed_from_the_command_line(
-    api: ApiWorld, caller: Caller, tmp_path: Path
-) -> None:
+async def test_cli_manages_networks(api: ApiWorld, caller: Caller, tmp_path: Path) -> None:
     async with served(api.app) as url:
         terminal = Terminal(url, caller.key, tmp_path, api.settings)
-        made = await terminal.run("network", "create", "site", SITE, "--json")
+        created = await terminal.run("network", "create", "site", SITE, "--json")
         edited = await terminal.run("network", "update", "site", "--cidr", "10.1.0.0/17")
         shown = await terminal.run("network", "show", "site")
         added = await terminal.run("target", "create", "10.1.2.3", "--network", "site")
@@ -333,7 +327,7 @@ async def test_networks_are_managed_from_the_command_line(
         moved = await terminal.run("target", "move", "@last", "--no-network")
         refused = await terminal.run("network", "delete", "site")
 
-    assert [done.code for done in (made, edited, shown, added, listed, key)] == [0] * 6, key.err
+    assert [done.code for done in (created, edited, shown, added, listed, key)] == [0] * 6, key.err
     assert "10.1.0.0/17" in edited.out + edited.err
     assert "10.1.0.0/17" in shown.out
     assert "10.1.2.3" in listed.out

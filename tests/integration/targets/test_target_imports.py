@@ -1,4 +1,4 @@
-"""Import of targets: all of a file or none, every fault at once, twice the same as once."""
+"""Bulk target imports, which are atomic and idempotent."""
 
 from pathlib import Path
 
@@ -13,15 +13,15 @@ pytestmark = pytest.mark.integration
 ROWS = "SELECT value, tags FROM targets ORDER BY value"
 
 
-async def test_every_wrong_line_is_named_and_nothing_is_added(api: ApiWorld, pool: Pool) -> None:
+async def test_invalid_lines_are_all_reported_and_nothing_is_imported(api: ApiWorld, pool: Pool) -> None:
     text = 'value,tags\nexample.com,shop\n10.0.0.1\n\n-x\nb.example.com,"BAD"\na,b,c\n"open'
 
-    async with api.caller("ours") as ours:
-        done = await ours.http.post("/v1/targets/import", json={"format": "csv", "text": text})
-        many = await ours.http.post("/v1/targets/import", json={"text": "\n" * 10_001})
+    async with api.caller("ours") as caller:
+        done = await caller.http.post("/v1/targets/import", json={"format": "csv", "text": text})
+        many = await caller.http.post("/v1/targets/import", json={"text": "\n" * 10_001})
 
     assert done.json()["added"] == 0
-    assert [(each["line"], each["code"]) for each in done.json()["errors"]] == [
+    assert [(item["line"], item["code"]) for item in done.json()["errors"]] == [
         (3, "target.address_refused"),
         (5, "target.option"),
         (6, "targets.tags"),
@@ -32,7 +32,7 @@ async def test_every_wrong_line_is_named_and_nothing_is_added(api: ApiWorld, poo
     assert await pool.fetch(ROWS) == []
 
 
-async def test_repeated_import_changes_nothing_and_adds_tags(api: ApiWorld, pool: Pool) -> None:
+async def test_reimport_only_adds_missing_targets_and_tags(api: ApiWorld, pool: Pool) -> None:
     text = "\n".join(
         (
             '{"value": "EXAMPLE.com.", "tags": ["b"]}',
@@ -41,16 +41,16 @@ async def test_repeated_import_changes_nothing_and_adds_tags(api: ApiWorld, pool
         )
     )
 
-    async with api.caller("ours") as ours, api.caller("theirs") as theirs:
-        answers = [await ours.http.post("/v1/targets/import", json={"text": text}) for _ in range(2)]
-        more = await ours.http.post(
+    async with api.caller("ours") as caller, api.caller("theirs") as other_tenant:
+        responses = [await caller.http.post("/v1/targets/import", json={"text": text}) for _ in range(2)]
+        more = await caller.http.post(
             "/v1/targets/import", json={"format": "csv", "text": "example.com,c a\n8.8.8.8"}
         )
-        tagged = (await ours.http.get("/v1/targets?tag=a&tag=c")).json()["items"]
-        listed = (await theirs.http.get("/v1/targets")).json()["items"]
+        tagged = (await caller.http.get("/v1/targets?tag=a&tag=c")).json()["items"]
+        listed = (await other_tenant.http.get("/v1/targets")).json()["items"]
 
     counts = [
-        (each.json()["added"], each.json()["known"], each.json()["tagged"]) for each in (*answers, more)
+        (item.json()["added"], item.json()["known"], item.json()["tagged"]) for item in (*responses, more)
     ]
     assert counts == [(2, 0, 0), (0, 2, 0), (1, 1, 1)]
     assert [tuple(row) for row in await pool.fetch(ROWS)] == [
@@ -64,14 +64,14 @@ async def test_repeated_import_changes_nothing_and_adds_tags(api: ApiWorld, pool
 
 
 @pytest.mark.slow
-async def test_ten_thousand_lines_from_the_command_line(api: ApiWorld, pool: Pool, tmp_path: Path) -> None:
+async def test_cli_imports_ten_thousand_lines(api: ApiWorld, pool: Pool, tmp_path: Path) -> None:
     file = tmp_path / "targets.csv"
     file.write_text("\n".join(f"host-{n}.example.com,big" for n in range(10_000)), encoding="utf-8")
     wrong = tmp_path / "wrong.ndjson"
     wrong.write_text("{}\n[]\n", encoding="utf-8")
 
-    async with api.caller("ours") as ours, served(api.app) as url:
-        terminal = Terminal(url, ours.key, tmp_path, api.settings)
+    async with api.caller("ours") as caller, served(api.app) as url:
+        terminal = Terminal(url, caller.key, tmp_path, api.settings)
         done = await terminal.run("target", "import", str(file), "--json")
         refused = await terminal.run("target", "import", str(wrong))
 

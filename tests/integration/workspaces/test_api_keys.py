@@ -1,4 +1,4 @@
-"""Keys: which are taken, what they may do, and what is kept of them."""
+"""API keys: authentication, scopes, storage and rotation."""
 
 import itertools
 from datetime import UTC, datetime, timedelta
@@ -50,22 +50,20 @@ async def test_request_without_a_valid_key_is_401(api: ApiWorld) -> None:
     async with api.anybody() as http:
         for headers, route in itertools.product(NO_KEYS, ROUTES):
             method, _, path = route.partition(" ")
-            answer = await http.request(method, path, headers=headers, json=BODIES.get(route))
-            assert_problem(answer, 401, "key.invalid")
-            assert answer.headers["www-authenticate"] == "Bearer"
+            response = await http.request(method, path, headers=headers, json=BODIES.get(route))
+            assert_problem(response, 401, "key.invalid")
+            assert response.headers["www-authenticate"] == "Bearer"
 
 
 async def test_key_with_one_changed_letter_is_401(api: ApiWorld, caller: Caller) -> None:
-    for place in (4, 20, -1):
+    for index in (4, 20, -1):
         letters = list(caller.key)
-        letters[place] = "b" if letters[place] != "b" else "c"
+        letters[index] = "b" if letters[index] != "b" else "c"
         async with api.anybody("".join(letters)) as http:
             assert_problem(await http.get("/v1/targets"), 401, "key.invalid")
 
 
-async def test_expired_and_revoked_keys_and_those_of_a_deleted_workspace_are_401(
-    api: ApiWorld, caller: Caller, pool: Pool
-) -> None:
+async def test_expired_revoked_or_orphaned_key_is_401(api: ApiWorld, caller: Caller, pool: Pool) -> None:
     for statement in (
         "UPDATE api_keys SET expires_at = clock_timestamp() - interval '1 second'",
         "UPDATE api_keys SET revoked_at = clock_timestamp(), expires_at = NULL",
@@ -78,7 +76,7 @@ async def test_expired_and_revoked_keys_and_those_of_a_deleted_workspace_are_401
     assert_problem(await caller.http.get("/v1/targets"), 401, "key.invalid")
 
 
-async def test_each_route_takes_exactly_its_scope(api: ApiWorld, caller: Caller) -> None:
+async def test_each_route_requires_exactly_its_scope(api: ApiWorld, caller: Caller) -> None:
     for route, scope in ROUTES.items():
         method, _, path = route.partition(" ")
         others = [other for other in api_keys.Scope if other is not scope]
@@ -92,7 +90,7 @@ async def test_each_route_takes_exactly_its_scope(api: ApiWorld, caller: Caller)
         assert allowed.status_code in (200, 201, 404)
 
 
-async def test_platform_key_has_no_workspace_to_read(api: ApiWorld, pool: Pool) -> None:
+async def test_platform_key_cannot_use_workspace_routes(api: ApiWorld, pool: Pool) -> None:
     pepper = api_keys.check_pepper(api.settings.key_pepper.get_secret_value())
     async with pool.acquire() as conn, conn.transaction():
         key = await api_keys.create_key(
@@ -103,7 +101,7 @@ async def test_platform_key_has_no_workspace_to_read(api: ApiWorld, pool: Pool) 
         assert_problem(await http.get("/v1/targets"), 403, "key.scope")
 
 
-async def test_star_carries_neither_enrolment_nor_platform() -> None:
+async def test_wildcard_excludes_worker_join_and_platform_admin() -> None:
     principal = api_keys.Principal(None, None, "", frozenset({"*"}))  # type: ignore[arg-type] # ids do not matter
 
     principal.require(api_keys.Scope.RUNS_WRITE)
@@ -112,9 +110,7 @@ async def test_star_carries_neither_enrolment_nor_platform() -> None:
             principal.require(scope)
 
 
-async def test_nothing_of_the_key_is_stored_and_its_use_is_noted_once_a_minute(
-    caller: Caller, pool: Pool
-) -> None:
+async def test_plaintext_is_not_stored_and_last_use_updates_once_a_minute(caller: Caller, pool: Pool) -> None:
     secret = caller.key.split("_", 2)[2]
 
     await caller.http.get("/v1/targets")
@@ -131,7 +127,7 @@ async def test_nothing_of_the_key_is_stored_and_its_use_is_noted_once_a_minute(
     assert datetime.now(UTC) - row["last_used_at"] < timedelta(seconds=30)
 
 
-async def test_making_and_revoking_a_key_are_events(pool: Pool, caller: Caller) -> None:
+async def test_creating_and_revoking_a_key_emit_events(pool: Pool, caller: Caller) -> None:
     key_id = await pool.fetchval("SELECT id FROM api_keys")
 
     async with pool.acquire() as conn, conn.transaction():
@@ -156,9 +152,7 @@ def test_short_pepper_is_refused() -> None:
         api_keys.check_pepper("short")
 
 
-async def test_rotated_key_works_until_the_overlap_is_over_and_its_successor_after_it(
-    pool: Pool, workspace_id: UUID
-) -> None:
+async def test_rotated_key_works_until_the_overlap_ends(pool: Pool, workspace_id: UUID) -> None:
     expires_at = datetime.now(UTC) + timedelta(days=90)
     async with pool.acquire() as conn, conn.transaction():
         old = await api_keys.create_key(
@@ -166,18 +160,20 @@ async def test_rotated_key_works_until_the_overlap_is_over_and_its_successor_aft
         )
         new = await api_keys.rotate_key(conn, old.key_id, 3600, PEPPER)
 
-        before = [await api_keys.authenticate(conn, each.plaintext, PEPPER) for each in (old, new)]
+        before = [await api_keys.authenticate(conn, key.plaintext, PEPPER) for key in (old, new)]
         await conn.execute("UPDATE api_keys SET expires_at = clock_timestamp() WHERE id = $1", old.key_id)
         with pytest.raises(Unauthenticated):
             await api_keys.authenticate(conn, old.plaintext, PEPPER)
         with pytest.raises(NotFound):
             await api_keys.rotate_key(conn, old.key_id, 3600, PEPPER)
         listed = await api_keys.list_keys(conn)
-        life = await conn.fetchval("SELECT expires_at - created_at FROM api_keys WHERE id = $1", new.key_id)
+        lifetime = await conn.fetchval(
+            "SELECT expires_at - created_at FROM api_keys WHERE id = $1", new.key_id
+        )
 
     assert before[0].scopes == before[1].scopes == {"runs:read", "jobs:read"}
     assert [row.id for row in listed] == [new.key_id]
-    assert timedelta(days=89) < life < timedelta(days=91)
+    assert timedelta(days=89) < lifetime < timedelta(days=91)
     published = await pool.fetch("SELECT type FROM outbox WHERE type LIKE '%api_key.%' ORDER BY id")
     assert [row["type"] for row in published] == [
         "api_key.created",

@@ -1,4 +1,4 @@
-"""Secrets: written by people and read by nobody but the worker that runs the job, for its tool."""
+"""Workspace secrets, whose values reach only the worker that runs the job."""
 
 from collections.abc import AsyncIterator
 from pathlib import Path
@@ -33,15 +33,15 @@ WITH_SECRET = {"run": "noop", "config": {"headers": {"Authorization": {"secret_r
 
 
 async def set_secret(pool: Pool, settings: Settings, workspace_id: UUID, value: str = VALUE) -> None:
-    wanted = secrets.NewSecret(workspace_id, "site", value)
+    secret = secrets.NewSecret(workspace_id, "site", value)
     async with pool.acquire() as conn, conn.transaction():
         await secrets.set_secret(
-            conn, wanted, Keyring.from_passphrases(settings.secret_key_texts), AuditContext()
+            conn, secret, Keyring.from_passphrases(settings.secret_key_texts), AuditContext()
         )
 
 
-async def everything_written(pool: Pool) -> str:
-    """All rows of all tables, as text."""
+async def dump_database(pool: Pool) -> str:
+    """Return all rows of all tables as text."""
     tables = await pool.fetch(
         """SELECT c.oid::regclass::text AS name FROM pg_class c JOIN pg_namespace n ON n.oid = c.relnamespace
            WHERE c.relkind = 'r' AND n.nspname = 'public'"""
@@ -55,41 +55,42 @@ async def everything_written(pool: Pool) -> str:
     return "\n".join([*rows, *(row["body"].decode() for row in bodies)])
 
 
-async def test_secret_is_set_replaced_listed_and_removed_but_never_shown(
-    caller: Caller, pool: Pool, api: ApiWorld
-) -> None:
+async def test_secret_lifecycle_never_reveals_the_value(caller: Caller, pool: Pool, api: ApiWorld) -> None:
     first = await caller.http.put("/v1/secrets/site", json={"value": VALUE, "reason": "for the shop"})
     again = await caller.http.put("/v1/secrets/site", json={"value": f"{VALUE}2"})
     listed = await caller.http.get("/v1/secrets")
     short = await caller.http.put("/v1/secrets/site", json={"value": "short"})
     odd = await caller.http.put("/v1/secrets/a%20b", json={"value": VALUE})
-    written = await everything_written(pool)
+    written = await dump_database(pool)
     removed = await caller.http.delete("/v1/secrets/site")
 
     assert first.json()["id"] == again.json()["id"] == removed.json()["id"]
     assert (first.json()["rotated_at"], again.json()["rotated_at"] is None) == (None, False)
     assert [row["name"] for row in listed.json()["items"]] == ["site"]
-    for answer in (first, again, listed, removed, short):
-        assert "q7Zw" not in answer.text
-        assert 'short"' not in answer.text
+    for response in (first, again, listed, removed, short):
+        assert "q7Zw" not in response.text
+        assert 'short"' not in response.text
     assert_problem(short, 422, "request.invalid")
     assert_problem(odd, 422, "request.invalid")
     assert_problem(await caller.http.delete("/v1/secrets/site"), 404, "secret.not_found")
     assert "q7Zw" not in written
-    acts = await pool.fetch("SELECT data FROM outbox WHERE data ? 'action' ORDER BY id")
-    assert [row["data"]["action"] for row in acts] == ["secret.set", "secret.set", "secret.remove"]
-    assert acts[0]["data"]["reason"] == "for the shop"
+    audited = await pool.fetch("SELECT data FROM outbox WHERE data ? 'action' ORDER BY id")
+    assert [row["data"]["action"] for row in audited] == ["secret.set", "secret.set", "secret.remove"]
+    assert audited[0]["data"]["reason"] == "for the shop"
 
 
-async def test_others_neither_see_a_secret_nor_set_one_without_the_scope(
+async def test_secret_is_protected_by_workspace_scope_and_database_role(
     api: ApiWorld, caller: Caller, settings: Settings
 ) -> None:
     await caller.http.put("/v1/secrets/site", json={"value": VALUE})
 
-    async with api.caller("theirs") as theirs, api.caller_of(caller.workspace_id, ["runs:write"]) as runs:
-        seen = (await theirs.http.get("/v1/secrets")).json()["items"]
+    async with (
+        api.caller("theirs") as other_tenant,
+        api.caller_of(caller.workspace_id, ["runs:write"]) as runs,
+    ):
+        seen = (await other_tenant.http.get("/v1/secrets")).json()["items"]
         refused = await runs.http.put("/v1/secrets/site", json={"value": VALUE})
-        foreign = await theirs.http.delete("/v1/secrets/site")
+        foreign = await other_tenant.http.delete("/v1/secrets/site")
     conn = await asyncpg.connect(settings.database_api_url)
     try:
         await conn.execute("SELECT set_config('runlane.workspace', $1, false)", str(caller.workspace_id))
@@ -104,21 +105,19 @@ async def test_others_neither_see_a_secret_nor_set_one_without_the_scope(
     assert_problem(foreign, 404, "secret.not_found")
 
 
-async def test_without_a_key_secrets_are_refused_and_everything_else_works(
-    settings: Settings, pool: Pool
-) -> None:
+async def test_missing_encryption_key_disables_only_secrets(settings: Settings, pool: Pool) -> None:
     bare = settings.model_copy(
         update={"temporal_address": "127.0.0.1:1", "secret_keys": type(settings.secret_keys)("")}
     )
-    async with open_api(bare, pool) as world, world.caller("ours") as caller:
+    async with open_api(bare, pool) as api, api.caller("ours") as caller:
         refused = await caller.http.put("/v1/secrets/site", json={"value": VALUE})
-        target = await world.add_target(caller)
+        target = await api.add_target(caller)
 
     assert_problem(refused, 503, "secret.no_key")
     assert target
 
 
-async def test_start_that_refers_to_an_unknown_secret_is_refused(
+async def test_run_with_an_unknown_secret_is_rejected(
     pool: Pool, settings: Settings, workspace_id: UUID
 ) -> None:
     definition = parse_definition({"name": "t", "jobs": {"only": WITH_SECRET}})
@@ -134,8 +133,8 @@ async def test_start_that_refers_to_an_unknown_secret_is_refused(
     assert refusal.value.fields == {"jobs.only.config": "Unknown secrets: site"}
 
 
-async def dispatched(pool: Pool, workspace_id: UUID) -> UUID:
-    """A run of one job with a secret, dispatched; its dispatch."""
+async def dispatch_job(pool: Pool, workspace_id: UUID) -> UUID:
+    """Dispatch one job that uses the secret, and return the dispatch id."""
     definition = parse_definition({"name": "t", "jobs": {"only": WITH_SECRET}})
     async with pool.acquire() as conn, conn.transaction():
         target_id = await insert_target(conn, workspace_id, "domain", "a.test")
@@ -153,58 +152,58 @@ async def dispatched(pool: Pool, workspace_id: UUID) -> UUID:
     return dispatch_id
 
 
-async def test_claim_gives_the_value_to_a_worker_of_the_workspace_and_rows_keep_the_name(
+async def test_claim_reveals_the_secret_only_to_a_dedicated_worker(
     pool: Pool, settings: Settings, workspace_id: UUID
 ) -> None:
     await set_secret(pool, settings, workspace_id)
     await pool.execute("UPDATE workspaces SET allow_shared = true")
     own = await enroll(pool, workspace_id)
     shared = await enroll(pool, workspace_id, is_shared=True)
-    dispatch_id = await dispatched(pool, workspace_id)
+    dispatch_id = await dispatch_job(pool, workspace_id)
     keyring = Keyring.from_passphrases(settings.secret_key_texts)
 
-    answers = []
-    for host in (shared, own, own):  # the same task asks twice
+    responses = []
+    for host in (shared, own, own):  # the last claim is a repeat
         request = ClaimRequest(dispatch_id, str(host.worker_id), host.worker_id, host.incarnation, 5)
         async with pool.acquire() as conn, conn.transaction():
-            answers.append(await attach_secrets(conn, keyring, request, await claim_jobs(conn, request)))
+            responses.append(await attach_secrets(conn, keyring, request, await claim_jobs(conn, request)))
         await pool.execute(
             "UPDATE jobs SET dispatch_id = $1, due_at = clock_timestamp() WHERE status = 'pending'",
             dispatch_id,
         )
 
-    assert [len(answer.jobs) for answer in answers] == [0, 1, 1]
-    assert [dict(answer.secrets) for answer in answers] == [{}, {"site": VALUE}, {"site": VALUE}]
-    assert answers[1].options["headers"] == {"Authorization": {"secret_ref": "site"}}
-    assert "q7Zw" not in repr(answers)
-    assert "q7Zw" not in await everything_written(pool)
+    assert [len(response.jobs) for response in responses] == [0, 1, 1]
+    assert [dict(response.secrets) for response in responses] == [{}, {"site": VALUE}, {"site": VALUE}]
+    assert responses[1].options["headers"] == {"Authorization": {"secret_ref": "site"}}
+    assert "q7Zw" not in repr(responses)
+    assert "q7Zw" not in await dump_database(pool)
 
 
-async def test_job_whose_secret_was_removed_fails_at_its_claim_and_nothing_runs(
+async def test_job_with_a_deleted_secret_fails_when_claimed(
     pool: Pool, settings: Settings, workspace_id: UUID
 ) -> None:
     await set_secret(pool, settings, workspace_id)
     host = await enroll(pool, workspace_id)
-    dispatch_id = await dispatched(pool, workspace_id)
+    dispatch_id = await dispatch_job(pool, workspace_id)
     async with pool.acquire() as conn, conn.transaction():
         await secrets.delete_secret(conn, workspace_id, "site", AuditContext())
     request = ClaimRequest(dispatch_id, "key", host.worker_id, host.incarnation, 5)
 
     async with pool.acquire() as conn, conn.transaction():
-        answer = await attach_secrets(conn, Keyring(), request, await claim_jobs(conn, request))
+        response = await attach_secrets(conn, Keyring(), request, await claim_jobs(conn, request))
 
-    assert answer.jobs == ()
+    assert response.jobs == ()
     row = await pool.fetchrow("SELECT staged_outcome, staged_error FROM job_attempts")
     assert row is not None
-    assert tuple(row) == ("fatal", "secret.unknown: not there any more: site")
+    assert tuple(row) == ("fatal", "secret.unknown: Recreate these deleted secrets and rerun the job: site")
 
 
-async def test_claim_without_the_key_is_undone_and_the_jobs_wait_uncharged(
+async def test_claim_without_the_encryption_key_rolls_back(
     pool: Pool, settings: Settings, workspace_id: UUID
 ) -> None:
     await set_secret(pool, settings, workspace_id)
     host = await enroll(pool, workspace_id)
-    dispatch_id = await dispatched(pool, workspace_id)
+    dispatch_id = await dispatch_job(pool, workspace_id)
     request = ClaimRequest(dispatch_id, "key", host.worker_id, host.incarnation, 5)
 
     async with pool.acquire() as conn:
@@ -217,13 +216,13 @@ async def test_claim_without_the_key_is_undone_and_the_jobs_wait_uncharged(
     assert await pool.fetchval("SELECT status || '/' || attempt FROM jobs") == "pending/0"
 
 
-async def test_rotation_encrypts_what_has_an_older_key_and_is_repeatable(
+async def test_reencryption_covers_all_workspaces_and_is_idempotent(
     pool: Pool, settings: Settings, workspace_id: UUID, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     monkeypatch.setattr(secrets, "REENCRYPT_BATCH_SIZE", 1)
     other = await insert_workspace(pool, "other")
-    for each in (workspace_id, other):
-        await set_secret(pool, settings, each)
+    for item in (workspace_id, other):
+        await set_secret(pool, settings, item)
     before = await pool.fetchval("SELECT DISTINCT key_id FROM secrets")
     both = Keyring.from_passphrases(["newer " * 8, *settings.secret_key_texts])
 
@@ -239,7 +238,7 @@ async def test_rotation_encrypts_what_has_an_older_key_and_is_repeatable(
     assert only_new.values == {"site": VALUE}
 
 
-async def test_secrets_on_the_command_line_come_from_a_file_and_are_not_shown(
+async def test_cli_reads_a_secret_from_a_file_and_never_prints_it(
     api: ApiWorld, caller: Caller, tmp_path: Path
 ) -> None:
     (tmp_path / "value").write_text(f"{VALUE}\n")
@@ -253,7 +252,7 @@ async def test_secrets_on_the_command_line_come_from_a_file_and_are_not_shown(
     assert (done.code, listed.code, removed.code) == (0, 0, 0), done.err
     assert refused.code != 0
     assert "site" in listed.out
-    assert "q7Zw" not in "".join(each.out + each.err for each in (done, listed, refused, removed))
+    assert "q7Zw" not in "".join(item.out + item.err for item in (done, listed, refused, removed))
 
 
 @pytest_asyncio.fixture
@@ -263,13 +262,13 @@ async def running(settings: Settings, pool: Pool, tmp_path: Path) -> AsyncIterat
 
 
 @pytest.mark.slow
-async def test_protected_page_is_probed_with_the_secret_which_is_found_nowhere_afterwards(
+async def test_scan_uses_the_secret_without_storing_it_anywhere(
     running: WorkerHarness, settings: Settings
 ) -> None:
     await set_secret(running.pool, settings, running.workspace_id)
 
     def respond(request: Request) -> Reply:
-        # a server that repeats what it was sent, as debug pages do
+        # Echo the credential, as debug pages do.
         given = request.headers.get("authorization", "nobody")
         if given != VALUE.lower():
             return page("<title>401</title>", status=401)
@@ -294,9 +293,9 @@ async def test_protected_page_is_probed_with_the_secret_which_is_found_nowhere_a
         "SELECT a.argv[2] FROM job_attempts a JOIN jobs j ON j.id = a.job_id WHERE j.step_id = 'web'"
     )
     assert "q7Zw" not in argv
-    written = await everything_written(running.pool)
+    written = await dump_database(running.pool)
     client = await Client.connect(settings.temporal_address, namespace=settings.temporal_namespace)
     history = await client.get_workflow_handle(names.run_workflow_id(run_id)).fetch_history()
     spools = [path.read_bytes() for path in running.folder.rglob("*") if path.is_file()]
-    for text in (written, history.to_json(), *(each.decode(errors="replace") for each in spools)):
+    for text in (written, history.to_json(), *(item.decode(errors="replace") for item in spools)):
         assert "q7Zw" not in text

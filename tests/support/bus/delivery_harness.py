@@ -1,4 +1,4 @@
-"""Endpoints of a workspace, and the parts that tell them, one at a time or all together."""
+"""A harness that drives integration deliveries step by step, without a running lane or workflow."""
 
 from collections.abc import AsyncIterator, Callable, Mapping, Sequence
 from contextlib import asynccontextmanager
@@ -36,21 +36,21 @@ from runlane.integrations.transports.webhook_signing import generate_signing_key
 from runlane.settings import Settings
 from tests.support.bus.receivers import LOOPBACK, Received, Reply, sender
 
-NOWHERE = "http://127.0.0.1:1/hook"
+UNREACHABLE_URL = "http://127.0.0.1:1/hook"
 
 
-def answering(*statuses: int, **headers: str) -> Callable[[Received], Reply]:
-    """Answers each request with the next status, and the last one from then on."""
+def respond_with(*statuses: int, **headers: str) -> Callable[[Received], Reply]:
+    """Build a handler that returns the statuses in order and then repeats the last one."""
     left = list(statuses)
 
     def respond(_request: Received) -> Reply:
-        return Reply(left.pop(0) if len(left) > 1 else left[0], b"said so", headers)
+        return Reply(left.pop(0) if len(left) > 1 else left[0], b"response body", headers)
 
     return respond
 
 
 def cancelled(workspace_id: UUID, run_id: UUID | None = None, cause: str | None = None) -> Envelope:
-    """An event that endpoints may ask for."""
+    """Build a deliverable `job.cancelled` event."""
     job_id = uuid4()
     payload = JobCancelled(
         job_id=job_id, run_id=run_id or uuid4(), step_id="ports", tool_id="portprobe", attempt=0, reason=None
@@ -65,7 +65,7 @@ def cancelled(workspace_id: UUID, run_id: UUID | None = None, cause: str | None 
 
 
 def detected(workspace_id: UUID, run_id: UUID | None = None, severity: FindingSeverity = "high") -> Envelope:
-    """A new finding."""
+    """Build a `vulnerability.detected` event for a new finding."""
     finding_id = uuid4()
     payload = VulnerabilityDetected(
         vulnerability_id=finding_id, asset_id=uuid4(), check_id="git-exposed",
@@ -76,8 +76,8 @@ def detected(workspace_id: UUID, run_id: UUID | None = None, severity: FindingSe
 
 
 @dataclass(slots=True)
-class DeliveryWorld:
-    """What endpoints get, and what becomes of it."""
+class DeliveryHarness:
+    """A workspace's integrations, with methods for each stage of a delivery."""
 
     pool: Pool
     workspace_id: UUID
@@ -85,58 +85,64 @@ class DeliveryWorld:
     activities: DeliveryActivities
     numbers: "count[int]" = field(default_factory=lambda: count(1))
 
-    async def connect(
+    async def add_webhook(
         self,
         url: str,
         *,
         events: Sequence[str] = (),
-        least: Severity = Severity.INFO,
+        min_severity: Severity = Severity.INFO,
         is_ordered: bool = False,
         workspace_id: UUID | None = None,
     ) -> UUID:
-        """Connects a webhook; returns its id."""
-        return await self._connect(
+        """Create a webhook and return its id."""
+        return await self._create(
             NewIntegration(
-                workspace_id or self.workspace_id, IntegrationKind.WEBHOOK, f"hook {uuid4()}", {"url": url},
-                events=events, min_severity=least, is_ordered=is_ordered, signing_key=generate_signing_key(),
+                workspace_id or self.workspace_id,
+                IntegrationKind.WEBHOOK,
+                f"hook {uuid4()}",
+                {"url": url},
+                events=events,
+                min_severity=min_severity,
+                is_ordered=is_ordered,
+                signing_key=generate_signing_key(),
             )
-        )  # fmt: skip
+        )
 
-    async def connect_as(
+    async def add_integration(
         self, kind: IntegrationKind, config: Mapping[str, object], secrets: Mapping[str, str]
     ) -> UUID:
-        """Connects an endpoint of any kind; returns its id."""
-        return await self._connect(NewIntegration(self.workspace_id, kind, kind, config, secrets))
+        """Create an integration of any kind and return its id."""
+        return await self._create(NewIntegration(self.workspace_id, kind, kind, config, secrets))
 
-    async def _connect(self, wanted: NewIntegration) -> UUID:
+    async def _create(self, request: NewIntegration) -> UUID:
         async with self.pool.acquire() as conn, conn.transaction():
-            row = await integration_service.create_integration(conn, wanted, self.keyring, AuditContext())
+            row = await integration_service.create_integration(conn, request, self.keyring, AuditContext())
         return row.id
 
-    async def hear(self, *events: Envelope) -> None:
-        """What the lane does in one turn."""
+    async def enqueue(self, *events: Envelope) -> None:
+        """Pass one batch of events to the integrations sink."""
         now = datetime.now(UTC)
         async with self.pool.acquire() as conn, conn.transaction():
-            heard = [BusEvent(event, next(self.numbers), now) for event in events]
-            await IntegrationsSink().handle(conn, heard)
+            batch = [BusEvent(event, next(self.numbers), now) for event in events]
+            await IntegrationsSink().handle(conn, batch)
 
     async def deliver(self, integration_id: UUID, *, owner: UUID | None = None) -> int:
-        """What the workflow has done in one turn, in the name of a workspace; answers how many attempts."""
+        """Run the delivery activity with `owner` as its fairness key, and return the number of attempts."""
         environment = ActivityEnvironment()
         priority = Priority(fairness_key=str(owner or self.workspace_id))
         environment.info = replace(environment.info, priority=priority)
-        answer = await environment.run(self.activities.deliver, SendRequest(str(integration_id)))
-        return int(answer.attempts)
+        result = await environment.run(self.activities.deliver, SendRequest(str(integration_id)))
+        return int(result.attempts)
 
-    async def take(self, integration_id: UUID) -> DeliveryBatch:
-        """What a sender has done that ends before it has sent anything."""
+    async def claim(self, integration_id: UUID) -> DeliveryBatch:
+        """Claim deliveries without sending them, like a sender that then crashes."""
         async with self.pool.acquire() as conn, conn.transaction():
-            load = await integration_sender.claim_deliveries(conn, integration_id, self.keyring)
-        assert load is not None
-        return load
+            batch = await integration_sender.claim_deliveries(conn, integration_id, self.keyring)
+        assert batch is not None
+        return batch
 
-    async def let_time_pass(self, integration_id: UUID) -> None:
-        """Makes what waits due now, and ends what an endpoint is left alone for."""
+    async def make_due(self, integration_id: UUID) -> None:
+        """Make pending deliveries due and end the integration's pauses."""
         await self.pool.execute(
             """UPDATE deliveries SET due_at = clock_timestamp()
                WHERE integration_id = $1 AND state = 'pending'""",
@@ -147,7 +153,7 @@ class DeliveryWorld:
         )
 
     async def states(self, integration_id: UUID) -> list[str]:
-        """`state/attempts/status` of the deliveries of an endpoint, in their order."""
+        """Return `state/attempts/status` for each of an integration's deliveries, in order."""
         rows = await self.pool.fetch(
             """SELECT state || '/' || attempts || '/' || coalesce(status::text, '-') AS shown FROM deliveries
                WHERE integration_id = $1 ORDER BY sequence, id""",
@@ -155,28 +161,26 @@ class DeliveryWorld:
         )
         return [row["shown"] for row in rows]
 
-    async def endpoint(self, integration_id: UUID) -> dict[str, object]:
-        """The row of an endpoint."""
+    async def get_integration(self, integration_id: UUID) -> dict[str, object]:
         row = await self.pool.fetchrow("SELECT * FROM integrations WHERE id = $1", integration_id)
         assert row is not None
         return dict(row)
 
-    async def told(self, prefix: str = "integration.") -> list[str]:
-        """Types of events that were published, in their order."""
+    async def list_events(self, prefix: str = "integration.") -> list[str]:
+        """Return the types of matching outbox events, in order."""
         rows = await self.pool.fetch("SELECT type FROM outbox WHERE type LIKE $1 || '%' ORDER BY id", prefix)
         return [row["type"] for row in rows]
 
-    def place(self, integration_id: UUID) -> IntegrationRef:
-        """Whose it is."""
+    def ref(self, integration_id: UUID) -> IntegrationRef:
         return IntegrationRef(self.workspace_id, integration_id)
 
 
 @asynccontextmanager
-async def delivery_world(
-    settings: Settings, pool: Pool, workspace_id: UUID, *, places: int = MAX_CONCURRENT_INTEGRATIONS
-) -> AsyncIterator[DeliveryWorld]:
-    """Deliveries to receivers on loopback, by a process with so many places."""
+async def open_delivery_harness(
+    settings: Settings, pool: Pool, workspace_id: UUID, *, concurrency: int = MAX_CONCURRENT_INTEGRATIONS
+) -> AsyncIterator[DeliveryHarness]:
+    """Open a harness that can deliver to loopback receivers."""
     keyring = Keyring.from_passphrases(settings.secret_key_texts)
     async with sender() as (client, _):
         outbound = SenderResources(client, build_transports(LOOPBACK), keyring, jitter=lambda: 0.5)
-        yield DeliveryWorld(pool, workspace_id, keyring, DeliveryActivities(pool, outbound, places))
+        yield DeliveryHarness(pool, workspace_id, keyring, DeliveryActivities(pool, outbound, concurrency))

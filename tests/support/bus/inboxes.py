@@ -1,4 +1,4 @@
-"""What the tests of notifications and of streams share."""
+"""Helpers for notification and streaming tests."""
 
 from collections.abc import Sequence
 from uuid import UUID, uuid4
@@ -15,7 +15,7 @@ from tests.support.bus.event_bus import produce
 
 
 def failed(workspace_id: UUID, run_id: UUID | None = None, error: str = "no") -> Envelope:
-    """An event of medium severity."""
+    """Build a `job.failed` event, which has medium severity."""
     job = uuid4()
     payload = scanning.JobFailed(
         job_id=job, run_id=run_id or job, step_id="ports", tool_id="portprobe", attempt=1,
@@ -26,7 +26,7 @@ def failed(workspace_id: UUID, run_id: UUID | None = None, error: str = "no") ->
 
 
 def cancelled(workspace_id: UUID, run_id: UUID) -> Envelope:
-    """An event that the cancel of a run has set off; its severity is info."""
+    """Build a `job.cancelled` event caused by cancelling a run. Its severity is info."""
     job = uuid4()
     payload = scanning.JobCancelled(
         job_id=job, run_id=run_id, step_id="ports", tool_id="portprobe", attempt=0, reason=None
@@ -40,14 +40,14 @@ def cancelled(workspace_id: UUID, run_id: UUID) -> Envelope:
 async def add_key(
     pool: Pool, settings: Settings, workspace_id: UUID, name: str, scopes: Sequence[str] = ("*",)
 ) -> str:
-    """Makes a key of this name."""
+    """Create an API key and return its plaintext."""
     pepper = check_pepper(settings.key_pepper.get_secret_value())
     async with pool.acquire() as conn, conn.transaction():
         return (await create_key(conn, NewKey(name, workspace_id, scopes), pepper)).plaintext
 
 
-async def number(pool: Pool, events: Sequence[Envelope] = ()) -> None:
-    """Writes events, and gives places on the bus to all that have none."""
+async def sequence_events(pool: Pool, events: Sequence[Envelope] = ()) -> None:
+    """Write events to the outbox and assign bus positions to all unsequenced rows."""
     if events:
         await produce(pool, events)
     has_more = True
@@ -57,8 +57,8 @@ async def number(pool: Pool, events: Sequence[Envelope] = ()) -> None:
             has_more = numbered is None or bool(numbered.events)
 
 
-async def tell(pool: Pool, events: Sequence[Envelope]) -> None:
-    """Hands events to the sink's function, as one turn of the lane would."""
+async def notify(pool: Pool, events: Sequence[Envelope]) -> None:
+    """Create notifications for one batch of events, as the lane does."""
     async with pool.acquire() as conn, conn.transaction():
         now = await conn.fetchval("SELECT clock_timestamp()")
         await notification_service.create_notifications(
@@ -66,6 +66,6 @@ async def tell(pool: Pool, events: Sequence[Envelope]) -> None:
         )
 
 
-async def inbox(pool: Pool, recipient: str) -> list[Record]:
-    """Notifications of a name, in the order in which they were written."""
+async def read_inbox(pool: Pool, recipient: str) -> list[Record]:
+    """Return a recipient's notifications, oldest first."""
     return await pool.fetch("SELECT * FROM notifications WHERE recipient = $1 ORDER BY id", recipient)

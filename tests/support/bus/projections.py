@@ -9,8 +9,8 @@ from runlane.db.connection import Pool
 from runlane.events import BusEvent, Envelope
 
 
-async def hand(pool: Pool, events: Sequence[Envelope]) -> None:
-    """Hands events to the sink as a turn of the lane would: what its inbox knows goes no further."""
+async def project_events(pool: Pool, events: Sequence[Envelope]) -> None:
+    """Pass one batch to the projection sink, deduplicated by the lane's inbox."""
     async with pool.acquire() as conn, conn.transaction():
         now = await conn.fetchval("SELECT clock_timestamp()")
         new = await checkpoints.add_to_inbox(conn, "projection", list({event.id for event in events}))
@@ -18,6 +18,6 @@ async def hand(pool: Pool, events: Sequence[Envelope]) -> None:
         await ProjectionSink().handle(conn, [BusEvent(event, 1, now) for event in by_id.values()])
 
 
-async def settle(pool: Pool) -> None:
+async def refresh_summaries(pool: Pool) -> None:
     while await summaries.apply_run_changes(pool) or await summaries.refresh_stale(pool):
         pass

@@ -1,4 +1,4 @@
-"""Receivers of deliveries: small HTTP servers that keep what reached them byte by byte."""
+"""Small HTTP servers that record the exact requests they receive."""
 
 import asyncio
 import ssl
@@ -14,7 +14,7 @@ from runlane.integrations.transports.egress_policy import EgressPolicy
 from runlane.integrations.transports.ssrf_guard import open_client
 
 LOOPBACK = EgressPolicy(("127.0.0.0/8", "::1/128"))
-"""Where receivers of tests are."""
+"""An egress policy that allows the test receivers."""
 
 
 @dataclass(frozen=True)
@@ -38,11 +38,11 @@ class Reply:
     def wire(self) -> bytes:
         headers = {"Content-Length": str(len(self.body)), **self.headers}
         lines = "".join(f"{name}: {value}\r\n" for name, value in headers.items())
-        return f"HTTP/1.1 {self.status} Said\r\n{lines}\r\n".encode() + self.body
+        return f"HTTP/1.1 {self.status} Status\r\n{lines}\r\n".encode() + self.body
 
 
 def reply(value: object, status: int = 200, **headers: str) -> Reply:
-    """An answer of JSON; `_` in names of headers stands for `-`."""
+    """Build a JSON response. Underscores in header names become hyphens."""
     return Reply(
         status, orjson.dumps(value), {name.replace("_", "-"): text for name, text in headers.items()}
     )
@@ -50,7 +50,7 @@ def reply(value: object, status: int = 200, **headers: str) -> Reply:
 
 @dataclass
 class Receiver:
-    """A server. A name that leads here is one that the client of `Receiver.client` resolves to it."""
+    """A running server. Only clients from `sender` can resolve the host name in its URL."""
 
     port: int
     scheme: str
@@ -62,60 +62,60 @@ class Receiver:
 
 
 Respond = Callable[[Received], Reply | None]
-"""What is answered; None: nothing, for ever."""
+"""A request handler. If it returns None, the request hangs forever."""
 
 
 @asynccontextmanager
 async def receiver(respond: Respond, tls: ssl.SSLContext | None = None) -> AsyncIterator[Receiver]:
-    """Serves until the end of the block."""
+    """Run a receiver for the duration of the block."""
     served: Receiver | None = None
-    conversations: set[asyncio.Task[Any]] = set()
+    connections: set[asyncio.Task[Any]] = set()
 
-    async def converse(reader: asyncio.StreamReader, writer: asyncio.StreamWriter) -> None:
+    async def handle_connection(reader: asyncio.StreamReader, writer: asyncio.StreamWriter) -> None:
         task = asyncio.current_task()
         assert task is not None
         assert served is not None
-        conversations.add(task)
+        connections.add(task)
         try:
             while request := await _request(reader):
                 served.received.append(request)
-                answer = respond(request)
-                if answer is None:
+                response = respond(request)
+                if response is None:
                     await asyncio.Event().wait()
                     continue
-                writer.write(answer.wire())
+                writer.write(response.wire())
                 await writer.drain()
         except (EOFError, OSError, asyncio.CancelledError):
             pass
         finally:
             writer.close()
 
-    server = await asyncio.start_server(converse, "127.0.0.1", 0, ssl=tls, limit=1 << 20)
+    server = await asyncio.start_server(handle_connection, "127.0.0.1", 0, ssl=tls, limit=1 << 20)
     served = Receiver(server.sockets[0].getsockname()[1], "https" if tls else "http")
     try:
         yield served
     finally:
         server.close()
-        for task in conversations:
+        for task in connections:
             task.cancel()
-        await asyncio.gather(*conversations, return_exceptions=True)
+        await asyncio.gather(*connections, return_exceptions=True)
         await server.wait_closed()
 
 
 @asynccontextmanager
 async def sender(
-    *addresses: str, reach: EgressPolicy = LOOPBACK, ca_file: str = ""
+    *addresses: str, policy: EgressPolicy = LOOPBACK, ca_file: str = ""
 ) -> AsyncIterator[tuple[AsyncClient, list[str]]]:
-    """A guarded client for which every name leads to the addresses, and the names that it asked for."""
-    asked: list[str] = []
+    """Yield a guarded client that resolves every name to `addresses`, and the list of names it looked up."""
+    lookups: list[str] = []
 
     async def resolve(host: str, _port: int) -> Sequence[str]:
-        asked.append(host)
+        lookups.append(host)
         return addresses or ("127.0.0.1",)
 
-    client = open_client(reach, ca_file, resolve)
+    client = open_client(policy, ca_file, resolve)
     try:
-        yield client, asked
+        yield client, lookups
     finally:
         await client.aclose()
 

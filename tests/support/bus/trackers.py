@@ -1,4 +1,4 @@
-"""Trackers of tests: as much of GitHub, Jira and Linear as tickets need, each behind a real socket."""
+"""Fakes of the parts of the GitHub, Jira and Linear APIs that the ticket transport uses."""
 
 import re
 from collections.abc import Mapping
@@ -21,31 +21,31 @@ class Issue:
 
 
 @dataclass
-class Tracker:
-    """What all have: issues, the calls that changed something, and an answer that is lost on demand."""
+class FakeTracker:
+    """The state of a fake tracker: its issues and a log of changes."""
 
     issues: list[Issue] = field(default_factory=list)
     changes: list[str] = field(default_factory=list)
     lost_after: str = ""
-    """A change of this name is made, and answered with 502, once."""
+    """The next change with this name is applied, but gets a 502 response."""
     url: str = ""
 
-    def answer(self, request: Received) -> Reply:
+    def respond(self, request: Received) -> Reply:
         before = len(self.changes)
-        answered = self.route(request, urlsplit(request.target))
+        response = self.route(request, urlsplit(request.target))
         if len(self.changes) > before and self.changes[-1] == self.lost_after:
             self.lost_after = ""
-            return Reply(502, b"the answer is lost")
-        return answered
+            return Reply(502, b"lost response")
+        return response
 
     def route(self, request: Received, target: Any) -> Reply:
         raise NotImplementedError
 
     def issue(self, key: str) -> Issue:
-        return next(each for each in self.issues if each.key == key)
+        return next(item for item in self.issues if item.key == key)
 
 
-class Github(Tracker):
+class FakeGithub(FakeTracker):
     may_label = True
 
     def route(self, request: Received, target: Any) -> Reply:
@@ -68,19 +68,19 @@ class Github(Tracker):
         if request.method == "PATCH":
             self.changes.append(request.json["state"])
             issue.is_open = request.json["state"] == "open"
-        return reply(self._shown(issue))
+        return reply(self._serialize(issue))
 
     def _all(self, request: Received, query: Mapping[str, list[str]]) -> Reply:
         if request.method == "GET":
             assert query["state"] == ["all"]
-            return reply([self._shown(each) for each in self.issues if query["labels"][0] in each.labels])
+            return reply([self._serialize(item) for item in self.issues if query["labels"][0] in item.labels])
         self.changes.append("create")
         labels = request.json["labels"] if self.may_label else []
         issue = Issue(str(len(self.issues) + 1), labels, request.json)
         self.issues.append(issue)
-        return reply(self._shown(issue), 201)
+        return reply(self._serialize(issue), 201)
 
-    def _shown(self, issue: Issue) -> dict[str, Any]:
+    def _serialize(self, issue: Issue) -> dict[str, Any]:
         return {
             "number": int(issue.key),
             "html_url": f"https://github.test/acme/app/issues/{issue.key}",
@@ -90,7 +90,7 @@ class Github(Tracker):
         }
 
 
-class Jira(Tracker):
+class FakeJira(FakeTracker):
     def route(self, request: Received, target: Any) -> Reply:
         assert request.headers["authorization"] == "Basic bWVAYWNtZS50ZXN0OnRva2VuLW9mLWppcmE="
         if target.path == "/rest/api/3/search/jql":
@@ -105,15 +105,15 @@ class Jira(Tracker):
         issue = self.issue(found[1])
         return self._comment(issue, request) if found[2] == "comment" else self._move(issue, request)
 
-    def _search(self, asked: Mapping[str, Any]) -> Reply:
+    def _search(self, requested: Mapping[str, Any]) -> Reply:
         found = re.fullmatch(
-            r'project = "SEC" AND labels = "([a-z0-9-]+)" ORDER BY created ASC', asked["jql"]
+            r'project = "SEC" AND labels = "([a-z0-9-]+)" ORDER BY created ASC', requested["jql"]
         )
-        assert found, asked
+        assert found, requested
         issues = [
-            {"id": "1", "key": each.key, "fields": _fields(each, asked["fields"])}
-            for each in self.issues
-            if found[1] in each.labels
+            {"id": "1", "key": item.key, "fields": _fields(item, requested["fields"])}
+            for item in self.issues
+            if found[1] in item.labels
         ]
         return reply({"issues": issues, "isLast": True})
 
@@ -126,9 +126,10 @@ class Jira(Tracker):
 
     def _move(self, issue: Issue, request: Received) -> Reply:
         if request.method == "GET":
-            ways = [("11", "Start", False), ("31", "Finish", True)]
+            transitions = [("11", "Start", False), ("31", "Finish", True)]
             offered = [
-                {"id": way, "name": name, "to": _status(is_done=is_done)} for way, name, is_done in ways
+                {"id": key, "name": name, "to": _status(is_done=is_done)}
+                for key, name, is_done in transitions
             ]
             return reply({"transitions": offered})
         issue.is_open = request.json["transition"]["id"] == "11"
@@ -136,16 +137,16 @@ class Jira(Tracker):
         return Reply(204)
 
 
-class Linear(Tracker):
+class FakeLinear(FakeTracker):
     def route(self, request: Received, target: Any) -> Reply:
         assert target.path == "/graphql"
         if request.headers["authorization"] != "token-of-linear":
             return reply({"errors": [{"message": "no", "extensions": {"code": "AUTHENTICATION_ERROR"}}]}, 401)
-        query, given = request.json["query"], request.json["variables"]
+        query, variables = request.json["query"], request.json["variables"]
         if "workflowStates" in query:
-            assert given["team"] == TEAM
-            return reply({"data": {"workflowStates": {"nodes": [{"id": given["type"]}]}}})
-        for name, act in (
+            assert variables["team"] == TEAM
+            return reply({"data": {"workflowStates": {"nodes": [{"id": variables["type"]}]}}})
+        for name, handler in (
             ("issueCreate", self._create),
             ("issueUpdate", self._update),
             ("commentCreate", self._comment),
@@ -153,44 +154,50 @@ class Linear(Tracker):
             ("issues(", self._find),
         ):
             if name in query:
-                return reply({"data": act(given)})
+                return reply({"data": handler(variables)})
         raise AssertionError(query)
 
-    def _find(self, given: Mapping[str, Any]) -> dict[str, Any]:
-        return {"issues": {"nodes": [self._shown(each) for each in self.issues if each.key == given["id"]]}}
+    def _find(self, variables: Mapping[str, Any]) -> dict[str, Any]:
+        return {
+            "issues": {
+                "nodes": [self._serialize(item) for item in self.issues if item.key == variables["id"]]
+            }
+        }
 
-    def _create(self, given: Mapping[str, Any]) -> dict[str, Any]:
+    def _create(self, variables: Mapping[str, Any]) -> dict[str, Any]:
         self.changes.append("create")
-        assert given["input"]["teamId"] == TEAM
-        self.issues.append(Issue(given["input"]["id"], [], given["input"]))
-        return {"issueCreate": {"issue": self._shown(self.issues[-1])}}
+        assert variables["input"]["teamId"] == TEAM
+        self.issues.append(Issue(variables["input"]["id"], [], variables["input"]))
+        return {"issueCreate": {"issue": self._serialize(self.issues[-1])}}
 
-    def _update(self, given: Mapping[str, Any]) -> dict[str, Any]:
-        issue = self.issue(given["id"])
-        issue.is_open = given["state"] != "completed"
+    def _update(self, variables: Mapping[str, Any]) -> dict[str, Any]:
+        issue = self.issue(variables["id"])
+        issue.is_open = variables["state"] != "completed"
         self.changes.append("open" if issue.is_open else "closed")
         return {"issueUpdate": {"success": True}}
 
-    def _comment(self, given: Mapping[str, Any]) -> dict[str, Any]:
+    def _comment(self, variables: Mapping[str, Any]) -> dict[str, Any]:
         self.changes.append("comment")
-        self.issue(given["input"]["issueId"]).comments.append(given["input"])
+        self.issue(variables["input"]["issueId"]).comments.append(variables["input"])
         return {"commentCreate": {"success": True}}
 
-    def _comments(self, given: Mapping[str, Any]) -> dict[str, Any]:
-        said = [comment for issue in self.issues for comment in issue.comments]
-        return {"comments": {"nodes": [{"id": each["id"]} for each in said if each["id"] == given["id"]]}}
+    def _comments(self, variables: Mapping[str, Any]) -> dict[str, Any]:
+        comments = [comment for issue in self.issues for comment in issue.comments]
+        return {
+            "comments": {"nodes": [{"id": item["id"]} for item in comments if item["id"] == variables["id"]]}
+        }
 
-    def _shown(self, issue: Issue) -> dict[str, Any]:
+    def _serialize(self, issue: Issue) -> dict[str, Any]:
         state = "unstarted" if issue.is_open else "completed"
         url = f"https://linear.test/acme/issue/{self.issues.index(issue) + 1}"
         description = issue.fields["description"]
         return {"id": issue.key, "url": url, "state": {"type": state}, "description": description}
 
 
-def _fields(issue: Issue, asked: list[str]) -> dict[str, Any]:
-    """What Jira gives of an issue: the fields that were asked for."""
-    has = {"status": _status(is_done=not issue.is_open), "description": issue.fields["description"]}
-    return {name: has[name] for name in asked}
+def _fields(issue: Issue, requested: list[str]) -> dict[str, Any]:
+    """Return only the requested fields, as Jira does."""
+    available = {"status": _status(is_done=not issue.is_open), "description": issue.fields["description"]}
+    return {name: available[name] for name in requested}
 
 
 def _status(*, is_done: bool) -> dict[str, Any]:

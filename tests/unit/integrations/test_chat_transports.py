@@ -1,4 +1,4 @@
-"""Messages to people, as Slack and Telegram get them: within their limits, and no markup but ours."""
+"""Slack and Telegram transports: message format, length limits, escaping and error responses."""
 
 import logging
 from datetime import UTC, datetime
@@ -39,25 +39,25 @@ def message(count: int = 1, /, **payload: object) -> OutboundMessage:
     return OutboundMessage(EVENT, "vulnerability.detected", body, digest_count=count)
 
 
-async def to_slack(served: Receiver, sent: OutboundMessage) -> SendResult:
-    endpoint = Endpoint(IntegrationKind.SLACK, {}, {"url": f"{served.url}/services/T000/B000/XXXX"})
+async def to_slack(server: Receiver, outbound: OutboundMessage) -> SendResult:
+    endpoint = Endpoint(IntegrationKind.SLACK, {}, {"url": f"{server.url}/services/T000/B000/XXXX"})
     async with sender() as (client, _):
-        return await SlackTransport(LOOPBACK).send(client, endpoint, sent, AT)
+        return await SlackTransport(LOOPBACK).send(client, endpoint, outbound, AT)
 
 
-async def to_telegram(served: Receiver, sent: OutboundMessage, **config: object) -> SendResult:
-    config = {"chat_id": -100123, "api_url": served.url, **config}
+async def to_telegram(server: Receiver, outbound: OutboundMessage, **config: object) -> SendResult:
+    config = {"chat_id": -100123, "api_url": server.url, **config}
     async with sender() as (client, _):
         endpoint = Endpoint(IntegrationKind.TELEGRAM, config, {"token": TOKEN})
-        return await TelegramTransport(LOOPBACK).send(client, endpoint, sent, AT)
+        return await TelegramTransport(LOOPBACK).send(client, endpoint, outbound, AT)
 
 
 class TestSlack:
-    async def test_a_message_is_blocks_of_plain_text(self) -> None:
-        async with receiver(lambda _: Reply(200, b"ok")) as served:
-            sent = await to_slack(served, message(check_id="tls.expired", severity="high"))
+    async def test_message_uses_plain_text_blocks(self) -> None:
+        async with receiver(lambda _: Reply(200, b"ok")) as server:
+            sent = await to_slack(server, message(check_id="tls.expired", severity="high"))
 
-        [request] = served.received
+        [request] = server.received
         assert sent.status == 200
         assert request.target == "/services/T000/B000/XXXX"
         assert request.json == {
@@ -84,11 +84,11 @@ class TestSlack:
             ],
         }
 
-    async def test_what_a_hostile_host_wrote_is_no_markup(self) -> None:
-        async with receiver(lambda _: Reply(200, b"ok")) as served:
-            await to_slack(served, message(url=HOSTILE, **{f"<!here> {HOSTILE}": HOSTILE}))
+    async def test_untrusted_text_is_escaped(self) -> None:
+        async with receiver(lambda _: Reply(200, b"ok")) as server:
+            await to_slack(server, message(url=HOSTILE, **{f"<!here> {HOSTILE}": HOSTILE}))
 
-        [request] = served.received
+        [request] = server.received
         assert b"<" not in request.body
         assert b">" not in request.body
         fields = request.json["blocks"][1]["fields"]
@@ -97,38 +97,38 @@ class TestSlack:
 
     async def test_long_values_stay_within_the_limits(self) -> None:
         many = {f"field{at}": "&" * 5_000 for at in range(60)}
-        async with receiver(lambda _: Reply(200, b"ok")) as served:
-            await to_slack(served, message(1_000, **many))
+        async with receiver(lambda _: Reply(200, b"ok")) as server:
+            await to_slack(server, message(1_000, **many))
 
-        header, section, _ = served.received[0].json["blocks"]
+        header, section, _ = server.received[0].json["blocks"]
         assert header["text"]["text"] == "1000 × Vulnerability detected"
         assert len(section["fields"]) == 10
         assert all(len(field["text"]) <= 2_000 for field in section["fields"])
 
     @pytest.mark.parametrize(
-        ("status", "said"), [(404, b"no_service"), (410, b"channel_is_archived"), (403, b"invalid_token")]
+        ("status", "body"), [(404, b"no_service"), (410, b"channel_is_archived"), (403, b"invalid_token")]
     )
-    async def test_a_hook_that_is_gone_ends_it(self, status: int, said: bytes) -> None:
-        async with receiver(lambda _: Reply(status, said)) as served:
-            with pytest.raises(EndpointGone) as ended:
-                await to_slack(served, message())
+    async def test_removed_webhook_raises_endpoint_gone(self, status: int, body: bytes) -> None:
+        async with receiver(lambda _: Reply(status, body)) as server:
+            with pytest.raises(EndpointGone) as raised:
+                await to_slack(server, message())
 
-        assert "XXXX" not in str(ended.value)
+        assert "XXXX" not in str(raised.value)
 
-    @pytest.mark.parametrize(("status", "said"), [(400, b"invalid_blocks"), (403, b"action_prohibited")])
-    async def test_what_it_refuses_is_told_with_its_answer(self, status: int, said: bytes) -> None:
-        async with receiver(lambda _: Reply(status, said)) as served:
-            sent = await to_slack(served, message())
+    @pytest.mark.parametrize(("status", "body"), [(400, b"invalid_blocks"), (403, b"action_prohibited")])
+    async def test_client_error_returns_status_and_excerpt(self, status: int, body: bytes) -> None:
+        async with receiver(lambda _: Reply(status, body)) as server:
+            sent = await to_slack(server, message())
 
-        assert (sent.status, sent.excerpt) == (status, said.decode())
+        assert (sent.status, sent.excerpt) == (status, body.decode())
 
-    async def test_a_limit_says_how_long(self) -> None:
-        async with receiver(lambda _: Reply(429, b"rate_limited", {"Retry-After": "30"})) as served:
-            sent = await to_slack(served, message())
+    async def test_rate_limit_returns_retry_after(self) -> None:
+        async with receiver(lambda _: Reply(429, b"rate_limited", {"Retry-After": "30"})) as server:
+            sent = await to_slack(server, message())
 
         assert (sent.status, sent.retry_after_s) == (429, 30.0)
 
-    def test_the_address_is_the_credential(self) -> None:
+    def test_validation_errors_do_not_reveal_the_webhook_url(self) -> None:
         with pytest.raises(Invalid) as refused:
             SlackTransport(EgressPolicy()).validate({"channel": "#a"}, {"url": "http://10.0.0.1/T0PS3CR3T"})
 
@@ -137,11 +137,11 @@ class TestSlack:
 
 
 class TestTelegram:
-    async def test_a_message_is_html_without_a_preview(self) -> None:
-        async with receiver(lambda _: reply({"ok": True, "result": {"message_id": 5}})) as served:
-            sent = await to_telegram(served, message(check_id="a<b", ports=[80, 443]), thread_id=9)
+    async def test_message_is_html_without_link_previews(self) -> None:
+        async with receiver(lambda _: reply({"ok": True, "result": {"message_id": 5}})) as server:
+            sent = await to_telegram(server, message(check_id="a<b", ports=[80, 443]), thread_id=9)
 
-        [request] = served.received
+        [request] = server.received
         assert sent.status == 200
         assert request.target == f"/bot{TOKEN}/sendMessage"
         assert request.json == {
@@ -155,19 +155,19 @@ class TestTelegram:
         }
 
     @pytest.mark.parametrize(("status", "description"), [(401, "Unauthorized"), (403, "bot was kicked")])
-    async def test_a_chat_that_is_gone_ends_it_and_its_words_stand_apart(
+    async def test_inaccessible_chat_raises_endpoint_gone_with_a_separate_excerpt(
         self, status: int, description: str
     ) -> None:
-        answer = reply({"ok": False, "error_code": status, "description": description}, status)
-        async with receiver(lambda _: answer) as served:
-            with pytest.raises(EndpointGone) as ended:
-                await to_telegram(served, message())
+        response = reply({"ok": False, "error_code": status, "description": description}, status)
+        async with receiver(lambda _: response) as server:
+            with pytest.raises(EndpointGone) as raised:
+                await to_telegram(server, message())
 
-        assert description in ended.value.excerpt
-        assert description not in str(ended.value)
+        assert description in raised.value.excerpt
+        assert description not in str(raised.value)
 
     @pytest.mark.parametrize(
-        ("answer", "status", "wait_s"),
+        ("response", "status", "wait_s"),
         [
             (reply({"ok": False, "error_code": 429, "parameters": {"retry_after": 12}}, 429), 429, 12.0),
             (Reply(429, ENDLESS), 429, 86_400.0),
@@ -180,42 +180,42 @@ class TestTelegram:
             (Reply(503, b""), 503, None),
         ],
     )
-    async def test_any_other_answer_is_told_by_its_status(
-        self, answer: Reply, status: int, wait_s: float | None
+    async def test_other_responses_map_to_an_http_status(
+        self, response: Reply, status: int, wait_s: float | None
     ) -> None:
-        async with receiver(lambda _: answer) as served:
-            sent = await to_telegram(served, message())
+        async with receiver(lambda _: response) as server:
+            sent = await to_telegram(server, message())
 
         assert (sent.status, sent.retry_after_s) == (status, wait_s)
 
-    async def test_the_token_is_in_no_error_excerpt_or_log_line(
+    async def test_token_never_appears_in_errors_excerpts_or_logs(
         self, caplog: pytest.LogCaptureFixture
     ) -> None:
         caplog.set_level(logging.DEBUG)
-        async with receiver(lambda request: Reply(500, request.target.encode())) as served:
-            sent = await to_telegram(served, message())
+        async with receiver(lambda request: Reply(500, request.target.encode())) as server:
+            sent = await to_telegram(server, message())
         with pytest.raises(EndpointUnreachable) as failed:
-            await to_telegram(served, message())
+            await to_telegram(server, message())
 
         secret = TOKEN.partition(":")[2]
         assert secret not in f"{sent} {failed.value!r} {failed.value.__cause__!r} {caplog.text}"
         assert "sendMessage" in sent.excerpt
 
-    def test_all_faults_of_a_configuration_are_told_at_once(self) -> None:
+    def test_validation_reports_all_errors(self) -> None:
         config = {"chat_id": "#a", "thread_id": 0, "api_url": "https://127.1", "more": 1}
 
         with pytest.raises(Invalid) as refused:
             TelegramTransport(EgressPolicy()).validate(config, {"token": "hunter2/../"})
 
-        places = {path.split(".")[1] for path in refused.value.fields}
-        assert places == {"chat_id", "thread_id", "api_url", "more", "token"}
+        fields = {path.split(".")[1] for path in refused.value.fields}
+        assert fields == {"chat_id", "thread_id", "api_url", "more", "token"}
         assert "hunter2" not in f"{refused.value!r} {refused.value.fields}"
 
 
-def test_a_notice_names_what_there_is_and_nothing_else() -> None:
-    told = message(url=None, note="", ports=list(range(9)), is_new=True, where={"asset": "a", "gone": None})
+def test_formatting_omits_empty_fields() -> None:
+    event = message(url=None, note="", ports=list(range(9)), is_new=True, where={"asset": "a", "gone": None})
 
-    assert format_message(told).facts == (
+    assert format_message(event).facts == (
         ("Ports", "0, 1, 2, 3, 4 and 4 more"),
         ("Is new", "yes"),
         ("Where asset", "a"),

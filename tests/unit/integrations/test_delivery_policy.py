@@ -1,4 +1,4 @@
-"""What endpoints get, when an attempt is made again, and when an endpoint is left alone or given up."""
+"""Delivery policy: event filters, retry delays and the circuit breaker."""
 
 from datetime import UTC, datetime, timedelta
 
@@ -30,7 +30,7 @@ from runlane.integrations.model import (
 )
 
 
-def test_what_deliveries_cause_never_leaves() -> None:
+def test_events_caused_by_deliveries_are_not_deliverable() -> None:
     caused = ("integration.delivery.", "integration.endpoint.", "integration.sync.", "integration.ticket.")
     loops = [name for name in LEAVES if name.startswith((*caused, "notification.", "dead_letter."))]
 
@@ -38,26 +38,28 @@ def test_what_deliveries_cause_never_leaves() -> None:
     assert not [name for name in loops if is_deliverable(name)]
 
 
-def test_only_outbound_events_with_a_severity_leave() -> None:
-    leaving = {name for name in LEAVES if is_deliverable(name)}
+def test_only_outbound_events_with_a_severity_are_deliverable() -> None:
+    deliverable = {name for name in LEAVES if is_deliverable(name)}
 
-    assert {"vulnerability.detected", "workflow.run.failed", "integration.connected"} <= leaving
-    assert all(LEAVES[name].is_outbound and LEAVES[name].policy.severity != Severity.NONE for name in leaving)
+    assert {"vulnerability.detected", "workflow.run.failed", "integration.connected"} <= deliverable
+    assert all(
+        LEAVES[name].is_outbound and LEAVES[name].policy.severity != Severity.NONE for name in deliverable
+    )
 
 
-def test_a_finding_says_itself_how_severe_it_is() -> None:
+def test_finding_events_use_the_severity_of_the_finding() -> None:
     assert get_severity("vulnerability.detected", {"severity": "critical"}) == "critical"
     assert get_severity("vulnerability.detected", {"severity": "nonsense"}) == "high"
     assert get_severity("workflow.run.failed", {"severity": "critical"}) == "medium"
     assert list(severities_from(Severity.MEDIUM)) == ["medium", "high", "critical"]
 
 
-def test_filter_entries_that_mean_nothing_are_named() -> None:
-    faults = find_filter_errors(
+def test_filter_entries_that_match_no_event_are_reported() -> None:
+    errors = find_filter_errors(
         IntegrationKind.WEBHOOK, ["asset.*", "vulnerability.detected", "asset", "notification.*"]
     )
 
-    assert faults.keys() == {"events.2", "events.3"}
+    assert errors.keys() == {"events.2", "events.3"}
     assert find_filter_errors(IntegrationKind.GITHUB, ["asset.*"]).keys() == {"events.0"}
     assert matches_filter("asset.*", "asset.port.opened")
     assert not matches_filter("asset.*", "assets.port")
@@ -65,56 +67,57 @@ def test_filter_entries_that_mean_nothing_are_named() -> None:
 
 
 @pytest.mark.parametrize(
-    ("status", "answer"),
+    ("statuses", "outcome"),
     [
-        (200, DeliveryOutcome.ACCEPTED), (204, DeliveryOutcome.ACCEPTED), (301, DeliveryOutcome.TROUBLED), (304, DeliveryOutcome.TROUBLED),
-        (400, DeliveryOutcome.REFUSED), (401, DeliveryOutcome.REFUSED), (404, DeliveryOutcome.REFUSED), (408, DeliveryOutcome.TROUBLED),
-        (409, DeliveryOutcome.TROUBLED), (410, DeliveryOutcome.GONE), (425, DeliveryOutcome.TROUBLED), (429, DeliveryOutcome.TROUBLED),
-        (500, DeliveryOutcome.TROUBLED), (503, DeliveryOutcome.TROUBLED), (100, DeliveryOutcome.TROUBLED),
+        ((200, 204), DeliveryOutcome.ACCEPTED),
+        ((100, 301, 304, 408, 409, 425, 429, 500, 503), DeliveryOutcome.TROUBLED),
+        ((400, 401, 404), DeliveryOutcome.REFUSED),
+        ((410,), DeliveryOutcome.GONE),
     ],
-)  # fmt: skip
-def test_statuses_mean_what_the_rules_say(status: int, answer: DeliveryOutcome) -> None:
-    assert classify_status(status) is answer
+)
+def test_http_status_determines_the_outcome(statuses: tuple[int, ...], outcome: DeliveryOutcome) -> None:
+    for status in statuses:
+        assert classify_status(status) is outcome, status
 
 
-def test_eight_attempts_take_about_28_hours_and_then_it_has_failed() -> None:
-    pauses = [
+def test_delivery_fails_after_eight_attempts_in_about_28_hours() -> None:
+    delays = [
         next_retry_delay(RetryState(DeliveryOutcome.TROUBLED, attempt, 0), 0.5) for attempt in range(1, 9)
     ]
 
-    assert pauses == [*RETRY_DELAYS, None]
+    assert delays == [*RETRY_DELAYS, None]
     assert timedelta(hours=27) < sum(RETRY_DELAYS, timedelta()) < timedelta(hours=29)
 
 
-def test_refusals_are_tried_three_times() -> None:
-    tried = [
+def test_delivery_fails_after_three_refusals() -> None:
+    is_final = [
         next_retry_delay(RetryState(DeliveryOutcome.REFUSED, n, n), 0.5) is None
         for n in range(1, MAX_REFUSALS + 1)
     ]
 
-    assert tried == [False, False, True]
+    assert is_final == [False, False, True]
 
 
-def test_a_test_is_attempted_once() -> None:
+def test_test_delivery_is_not_retried() -> None:
     assert next_retry_delay(RetryState(DeliveryOutcome.TROUBLED, 1, 0, is_test=True), 0.5) is None
 
 
 @given(st.integers(1, 12), st.integers(0, 3), st.floats(0, 1), st.none() | st.floats(-1e9, 1e12))
-def test_a_pause_is_jittered_by_a_fifth_and_never_shorter_than_the_endpoint_asks(
-    attempt: int, refusals: int, chance: float, retry_after_s: float | None
+def test_retry_delay_has_bounded_jitter_and_honors_retry_after(
+    attempt: int, refusals: int, jitter: float, retry_after_s: float | None
 ) -> None:
-    pause = next_retry_delay(RetryState(DeliveryOutcome.TROUBLED, attempt, refusals, retry_after_s), chance)
+    delay = next_retry_delay(RetryState(DeliveryOutcome.TROUBLED, attempt, refusals, retry_after_s), jitter)
 
-    if pause is None:
+    if delay is None:
         assert refusals == MAX_REFUSALS or attempt > len(RETRY_DELAYS)
         return
-    asked = clamp_retry_after(retry_after_s)
-    assert timedelta(0) <= asked <= MAX_RETRY_AFTER
-    assert pause >= asked
-    assert pause == asked or 0.79 <= pause / RETRY_DELAYS[attempt - 1] <= 1.21
+    retry_after = clamp_retry_after(retry_after_s)
+    assert timedelta(0) <= retry_after <= MAX_RETRY_AFTER
+    assert delay >= retry_after
+    assert delay == retry_after or 0.79 <= delay / RETRY_DELAYS[attempt - 1] <= 1.21
 
 
-def test_breaks_begin_after_five_failures_and_grow_to_ten_minutes() -> None:
+def test_breaker_opens_after_five_failures_and_backs_off_to_ten_minutes() -> None:
     assert not any(breaker_delay(failures) for failures in range(BREAKER_THRESHOLD))
     assert [breaker_delay(BREAKER_THRESHOLD + n).total_seconds() for n in range(6)] == [
         30,
@@ -127,7 +130,7 @@ def test_breaks_begin_after_five_failures_and_grow_to_ten_minutes() -> None:
     assert breaker_delay(1_000_000) == MAX_BREAKER_DELAY
 
 
-def test_a_burst_of_failures_gives_up_nothing() -> None:
+def test_burst_of_failures_does_not_disable_an_integration() -> None:
     first = datetime(2026, 1, 1, tzinfo=UTC)
 
     assert not should_disable(first, first + timedelta(minutes=1))

@@ -1,4 +1,4 @@
-"""What of an endpoint's address is shown, and what of it stands in no text that is kept."""
+"""Masking of endpoint URLs in API responses and stored excerpts."""
 
 import pytest
 
@@ -20,17 +20,17 @@ TOKEN = "XQ4f9sYc7hQ2LmZ8"
         (f"https://[::1/{TOKEN}", "***"),
     ],
 )
-def test_of_an_address_the_host_is_shown_and_a_hint_of_the_rest(url: str, shown: str) -> None:
+def test_masked_url_keeps_only_the_host_and_a_short_suffix(url: str, shown: str) -> None:
     assert mask_url(url) == shown
 
 
-def test_only_addresses_of_a_configuration_are_masked() -> None:
+def test_only_urls_are_masked_in_a_configuration() -> None:
     config = {"url": f"https://a.test/{TOKEN}", "project": "SEC", "labels": ["x"], "thread_id": 7}
 
     assert mask_config(config) == {**config, "url": "https://a.test/***"}
 
 
-@pytest.mark.parametrize("told", [f"no such key: {TOKEN}", f"at services/{TOKEN}", f'{{"k":"{TOKEN}"}}'])
-def test_a_part_of_a_path_or_query_that_is_echoed_alone_is_masked(told: str) -> None:
+@pytest.mark.parametrize("echoed", [f"no such key: {TOKEN}", f"at services/{TOKEN}", f'{{"k":"{TOKEN}"}}'])
+def test_echoed_url_segment_is_masked(echoed: str) -> None:
     for url in (f"https://a.test/services/T0/{TOKEN}/in", f"https://a.test/in?a=1&key={TOKEN}"):
-        assert TOKEN not in redact_excerpt(told, find_sensitive_parts(url))
+        assert TOKEN not in redact_excerpt(echoed, find_sensitive_parts(url))

@@ -1,4 +1,4 @@
-"""What leaves the platform about an event: ten fields and nothing of the envelope besides."""
+"""The outbound event body, which has ten fields and no internal envelope attributes."""
 
 from datetime import UTC, datetime
 from typing import Any
@@ -14,26 +14,26 @@ WORKSPACE = UUID("0192d3a0-0000-7000-8000-000000000001")
 EVENT = UUID("0192d3a0-0000-7000-8000-000000000002")
 TARGET = UUID("0192d3a0-0000-7000-8000-000000000003")
 AT = datetime(2026, 12, 1, 8, 30, tzinfo=UTC)
-TEN = [
+BODY_FIELDS = [
     *("type", "workspaceId", "occurredAt", "outcome", "actor"),
     *("resourceType", "resourceId", "changes", "metadata", "payload"),
 ]
 
 
 def event(event_type: str, data: dict[str, Any], **attributes: str) -> BusEvent:
-    sent = Envelope(EVENT, event_type, WORKSPACE, f"target/{TARGET}", data, attributes)
-    return BusEvent(sent, 7, AT)
+    envelope = Envelope(EVENT, event_type, WORKSPACE, f"target/{TARGET}", data, attributes)
+    return BusEvent(envelope, 7, AT)
 
 
-def test_the_body_is_built_of_ten_fields() -> None:
-    made = event(
+def test_event_maps_to_the_ten_body_fields() -> None:
+    updated = event(
         "target.updated",
         {"value": "example.com", "changes": {"tags": ["a"]}, "metadata": {"how": "import"}},
         actorid="key-1",
         actortype="api_key",
     )
 
-    assert outbound_body(made) == {
+    assert outbound_body(updated) == {
         "type": "target.updated",
         "workspaceId": str(WORKSPACE),
         "occurredAt": "2026-12-01T08:30:00.000000Z",
@@ -48,14 +48,14 @@ def test_the_body_is_built_of_ten_fields() -> None:
 
 
 @pytest.mark.parametrize("name", sorted(LEAVES))
-def test_every_event_has_exactly_the_ten_fields_and_nothing_of_the_envelope(name: str) -> None:
+def test_every_event_type_has_ten_fields_and_no_envelope_attributes(name: str) -> None:
     fields = LEAVES[name].payload.model_fields
-    inside = {"traceparent": "planted", "cause": "planted", "requestid": "planted", "hops": "planted"}
+    internal = {"traceparent": "planted", "cause": "planted", "requestid": "planted", "hops": "planted"}
 
-    body = outbound_body(event(name, dict.fromkeys(fields, "told"), **inside))
+    body = outbound_body(event(name, dict.fromkeys(fields, "value"), **internal))
 
-    assert list(body) == TEN
-    assert body["payload"] == dict.fromkeys(fields.keys() - {"changes", "metadata"}, "told")
+    assert list(body) == BODY_FIELDS
+    assert body["payload"] == dict.fromkeys(fields.keys() - {"changes", "metadata"}, "value")
     written = orjson.dumps(body).decode()
     assert "planted" not in written
     assert str(EVENT) not in written
@@ -70,25 +70,25 @@ def test_every_event_has_exactly_the_ten_fields_and_nothing_of_the_envelope(name
         ("job.failed", {"outcome": "success"}, "success"),
     ],
 )
-def test_an_event_without_an_outcome_has_the_one_of_its_name(
+def test_outcome_defaults_from_the_event_type(
     event_type: str, attributes: dict[str, str], outcome: str
 ) -> None:
     assert outbound_body(event(event_type, {}, **attributes))["outcome"] == outcome
 
 
-def test_changes_that_are_names_only_stand_as_an_object() -> None:
+def test_list_of_changed_names_becomes_an_object() -> None:
     body = outbound_body(event("asset.updated", {"changes": ["ports", "tags"]}))
 
     assert body["changes"] == {"ports": None, "tags": None}
 
 
-def test_a_secret_that_came_by_the_stream_does_not_leave() -> None:
+def test_secrets_in_the_payload_are_redacted() -> None:
     body = outbound_body(event("target.updated", {"password": "hunter2", "note": "q8Zt" * 12}))
 
     assert body["payload"] == {"note": "***"}
 
 
-def test_the_largest_fields_of_a_huge_event_are_left_out_and_named() -> None:
+def test_oversized_body_omits_and_lists_its_largest_fields() -> None:
     data = {"list": ["x" * 30] * 3_000, "small": "kept", "changes": {"all": ["y" * 30] * 4_000}}
 
     body = outbound_body(event("target.updated", data))
@@ -98,7 +98,7 @@ def test_the_largest_fields_of_a_huge_event_are_left_out_and_named() -> None:
     assert len(orjson.dumps(body)) <= MAX_OUTBOUND_BYTES
 
 
-def test_a_body_of_many_long_names_is_within_the_limit() -> None:
+def test_body_with_many_long_field_names_stays_within_the_limit() -> None:
     body = outbound_body(event("target.updated", {f"{at} {'n ' * 250}": "v" * 30 for at in range(1_000)}))
 
     assert len(orjson.dumps(body)) <= MAX_OUTBOUND_BYTES

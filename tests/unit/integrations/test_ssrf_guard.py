@@ -1,4 +1,4 @@
-"""The guard: nothing leaves to where it may not, whatever its name says at which moment."""
+"""The egress policy and the SSRF guard."""
 
 import asyncio
 import socket
@@ -63,7 +63,7 @@ def ok(_request: Received) -> Reply:
         "https://example.com/" + "a" * 2_048,
     ],
 )
-def test_an_address_that_may_not_be_sent_to_is_not_saved(url: str) -> None:
+def test_forbidden_url_is_rejected(url: str) -> None:
     with pytest.raises(ForbiddenEndpoint):
         EgressPolicy().validate_url(url)
 
@@ -71,43 +71,43 @@ def test_an_address_that_may_not_be_sent_to_is_not_saved(url: str) -> None:
 @pytest.mark.parametrize(
     "url", ["https://example.com/hook?x=1", "https://8.8.8.8:8443/", "https://[2001:4860:4860::8888]/"]
 )
-def test_a_public_address_may_be_saved(url: str) -> None:
+def test_public_url_is_accepted(url: str) -> None:
     assert EgressPolicy().validate_url(url).scheme == "https"
 
 
-def test_receivers_of_allowed_networks_may_be_saved_and_metadata_never() -> None:
-    reach = EgressPolicy.from_settings("10.0.0.0/8, fd00::/8")
+def test_allowed_networks_permit_only_their_own_private_addresses() -> None:
+    policy = EgressPolicy.from_settings("10.0.0.0/8, fd00::/8")
 
-    assert reach.validate_url("http://10.1.2.3:8080/hook").port == 8080
-    assert reach.validate_url("https://[fd00::1]/").hostname == "fd00::1"
+    assert policy.validate_url("http://10.1.2.3:8080/hook").port == 8080
+    assert policy.validate_url("https://[fd00::1]/").hostname == "fd00::1"
     for url in ("http://8.8.8.8/", "https://192.168.0.1/", "https://169.254.169.254/"):
         with pytest.raises(ForbiddenEndpoint):
-            reach.validate_url(url)
+            policy.validate_url(url)
 
 
 @pytest.mark.parametrize("networks", ["10.0.0.0/33", "inside", "169.254.0.0/16", "169.254.169.254"])
-def test_networks_that_cannot_be_are_refused_at_the_start(networks: str) -> None:
+def test_invalid_allowed_networks_are_rejected_at_startup(networks: str) -> None:
     with pytest.raises(Invalid) as refused:
         EgressPolicy.from_settings(networks)
 
     assert refused.value.code == "settings.outbound_allowed_networks"
 
 
-async def test_the_address_that_was_judged_is_the_one_that_is_connected_to() -> None:
-    answers = [["127.0.0.1"], ["10.0.0.1"]]
+async def test_dns_rebinding_cannot_bypass_the_address_check() -> None:
+    resolutions = [["127.0.0.1"], ["10.0.0.1"]]
 
     async def rebinding(_host: str, _port: int) -> Sequence[str]:
-        return answers.pop(0)
+        return resolutions.pop(0)
 
     client = open_client(LOOPBACK, resolve=rebinding)
-    async with receiver(ok) as served, client:
-        first = await send_request(client, OutboundRequest("GET", served.url, {"Connection": "close"}))
+    async with receiver(ok) as server, client:
+        first = await send_request(client, OutboundRequest("GET", server.url, {"Connection": "close"}))
         with pytest.raises(DeliveryRejected):
-            await send_request(client, OutboundRequest("GET", served.url))
+            await send_request(client, OutboundRequest("GET", server.url))
 
     assert first.status == 200
-    assert len(served.received) == 1
-    assert served.received[0].headers["host"] == f"receiver.test:{served.port}"
+    assert len(server.received) == 1
+    assert server.received[0].headers["host"] == f"receiver.test:{server.port}"
 
 
 @pytest.mark.parametrize(
@@ -121,49 +121,49 @@ async def test_the_address_that_was_judged_is_the_one_that_is_connected_to() -> 
         ("8.8.8.8",),  # plain http is for the allowed networks only
     ],
 )
-async def test_a_name_with_one_address_that_may_not_be_is_refused_as_a_whole(
+async def test_host_with_any_forbidden_address_is_rejected(
     addresses: tuple[str, ...],
 ) -> None:
-    async with receiver(ok) as served, sender(*addresses) as (client, _):
+    async with receiver(ok) as server, sender(*addresses) as (client, _):
         with pytest.raises(DeliveryRejected) as refused:
-            await send_request(client, OutboundRequest("GET", served.url))
+            await send_request(client, OutboundRequest("GET", server.url))
 
-    assert not served.received
+    assert not server.received
     assert not any(address in str(refused.value) for address in addresses)
 
 
-async def test_without_allowed_networks_loopback_is_not_reached_by_any_spelling() -> None:
-    async with receiver(ok) as served, open_client(EgressPolicy()) as client:
+async def test_loopback_is_blocked_by_default_in_every_notation() -> None:
+    async with receiver(ok) as server, open_client(EgressPolicy()) as client:
         for host in ("127.0.0.1", "localhost", "127.1", "0x7f000001", "2130706433", "[::ffff:127.0.0.1]"):
             with pytest.raises((DeliveryRejected, EndpointUnreachable)):
-                await send_request(client, OutboundRequest("GET", f"https://{host}:{served.port}/"))
+                await send_request(client, OutboundRequest("GET", f"https://{host}:{server.port}/"))
 
-    assert not served.received
+    assert not server.received
 
 
 async def test_a_redirect_is_not_followed() -> None:
-    def inside(_request: Received) -> Reply:
+    def redirect(_request: Received) -> Reply:
         return Reply(302, b"", {"Location": "http://169.254.169.254/latest/meta-data/"})
 
-    async with receiver(inside) as served, sender() as (client, asked):
-        answer = await send_request(client, OutboundRequest("POST", served.url, body=b"{}"))
+    async with receiver(redirect) as server, sender() as (client, lookups):
+        response = await send_request(client, OutboundRequest("POST", server.url, body=b"{}"))
 
-    assert answer.status == 302
-    assert not answer.is_success
-    assert asked == ["receiver.test"]
+    assert response.status == 302
+    assert not response.is_success
+    assert lookups == ["receiver.test"]
 
 
-async def test_a_server_of_the_platform_is_not_sent_to_under_any_name() -> None:
-    async with receiver(ok) as served:
-        own = EgressPolicy(LOOPBACK.networks, frozenset({("own.test", served.port)}))
-        async with sender(reach=own) as (client, _):
+async def test_platform_server_is_blocked_under_any_host_name() -> None:
+    async with receiver(ok) as server:
+        own = EgressPolicy(LOOPBACK.networks, frozenset({("own.test", server.port)}))
+        async with sender(policy=own) as (client, _):
             with pytest.raises(DeliveryRejected, match="server of the platform"):
-                await send_request(client, OutboundRequest("GET", served.url))
+                await send_request(client, OutboundRequest("GET", server.url))
 
-    assert not served.received
+    assert not server.received
 
 
-def test_the_settings_name_the_servers_of_the_platform() -> None:
+def test_platform_servers_are_read_from_the_settings() -> None:
     settings = Settings.load().model_copy(
         update={
             "redis_url": "redis://:pw@redis.inside:6390/0",
@@ -180,111 +180,111 @@ def test_the_settings_name_the_servers_of_the_platform() -> None:
     }
 
 
-async def test_ports_of_other_protocols_are_refused_when_sending_too() -> None:
-    async with sender() as (client, asked):
+async def test_non_http_ports_are_also_blocked_when_connecting() -> None:
+    async with sender() as (client, lookups):
         with pytest.raises(DeliveryRejected, match="port 6379"):
             await send_request(client, OutboundRequest("GET", "http://receiver.test:6379/"))
 
-    assert not asked
+    assert not lookups
 
 
-async def test_a_proxy_of_the_environment_is_not_used(monkeypatch: pytest.MonkeyPatch) -> None:
-    async with receiver(ok) as proxy, receiver(ok) as served:
+async def test_proxy_environment_variables_are_ignored(monkeypatch: pytest.MonkeyPatch) -> None:
+    async with receiver(ok) as proxy, receiver(ok) as server:
         monkeypatch.setenv("HTTP_PROXY", f"http://127.0.0.1:{proxy.port}")
         monkeypatch.setenv("ALL_PROXY", f"http://127.0.0.1:{proxy.port}")
         async with sender() as (client, _):
-            await send_request(client, OutboundRequest("GET", served.url))
+            await send_request(client, OutboundRequest("GET", server.url))
 
-    assert len(served.received) == 1
+    assert len(server.received) == 1
     assert not proxy.received
 
 
-async def test_a_cookie_of_one_endpoint_is_not_sent_to_another() -> None:
-    def baking(_request: Received) -> Reply:
+async def test_cookies_are_not_stored() -> None:
+    def set_cookie(_request: Received) -> Reply:
         return Reply(200, b"", {"Set-Cookie": "session=of-one-workspace; Path=/"})
 
-    async with receiver(baking) as served, sender() as (client, _):
+    async with receiver(set_cookie) as server, sender() as (client, _):
         for _attempt in range(2):
-            await send_request(client, OutboundRequest("GET", served.url))
+            await send_request(client, OutboundRequest("GET", server.url))
 
-    assert all("cookie" not in request.headers for request in served.received)
+    assert all("cookie" not in request.headers for request in server.received)
 
 
-async def test_the_second_address_is_tried_when_the_first_takes_no_connection() -> None:
+async def test_next_address_is_tried_when_a_connection_fails() -> None:
     with socket.create_server(("127.0.0.2", 0)) as closed:
         port = closed.getsockname()[1]
-    server = await asyncio.start_server(_answer_once, "127.0.0.3", port)
+    server = await asyncio.start_server(_respond_once, "127.0.0.3", port)
     async with server, sender("127.0.0.2", "127.0.0.3") as (client, _):
-        answer = await send_request(client, OutboundRequest("GET", f"http://receiver.test:{port}/"))
+        response = await send_request(client, OutboundRequest("GET", f"http://receiver.test:{port}/"))
 
-    assert answer.status == 204
+    assert response.status == 204
 
 
-async def _answer_once(reader: asyncio.StreamReader, writer: asyncio.StreamWriter) -> None:
+async def _respond_once(reader: asyncio.StreamReader, writer: asyncio.StreamWriter) -> None:
     await reader.readuntil(b"\r\n\r\n")
     writer.write(b"HTTP/1.1 204 Fine\r\nConnection: close\r\n\r\n")
     writer.close()
 
 
-async def test_a_name_that_nobody_answers_for_takes_one_thread_however_often_it_is_tried(
+async def test_concurrent_lookups_of_a_slow_name_share_one_thread(
     monkeypatch: pytest.MonkeyPatch,
 ) -> None:
-    is_answered, asked = threading.Event(), []
+    release, lookups = threading.Event(), []
 
     def slow(host: str, *_: object, **__: object) -> list[tuple[object, ...]]:
-        asked.append(host)
-        is_answered.wait()
+        lookups.append(host)
+        release.wait()
         return [(0, 0, 0, "", ("192.0.2.1", 0))]
 
     monkeypatch.setattr(socket, "getaddrinfo", slow)
     resolve = SystemResolver()
     impatient = asyncio.create_task(resolve("slow.test", 443))
     patient = asyncio.create_task(resolve("slow.test", 443))
-    await until(lambda: asked == ["slow.test"])
+    await until(lambda: lookups == ["slow.test"])
     impatient.cancel()
-    is_answered.set()
+    release.set()
 
     assert await patient == ["192.0.2.1"]
-    assert asked == ["slow.test"]
+    assert lookups == ["slow.test"]
     assert await resolve("slow.test", 443) == ["192.0.2.1"]
-    assert len(asked) == 2
+    assert len(lookups) == 2
 
 
 @pytest.mark.parametrize("is_tls", [False, True])
-async def test_an_answer_that_is_announced_without_end_is_left(tmp_path: Path, is_tls: bool) -> None:
+async def test_endless_informational_responses_are_cut_off(tmp_path: Path, is_tls: bool) -> None:
     announced = b"HTTP/1.1 103 Soon\r\n\r\n"
 
     def announcing(request: Received) -> Reply:
-        final = b"HTTP/1.1 200 Said\r\nContent-Length: 4\r\n\r\nwell"
+        final = b"HTTP/1.1 200 OK\r\nContent-Length: 4\r\n\r\nwell"
         return Reply(103, announced * int(request.target.strip("/")) + final)
 
     tls = server_context(tmp_path, name="receiver.test") if is_tls else None
     ca_file = str(tmp_path / "receiver.test.pem") if is_tls else ""
-    async with receiver(announcing, tls) as served, sender(ca_file=ca_file) as (client, _):
-        few = await send_request(client, OutboundRequest("POST", f"{served.url}/20"))
+    async with receiver(announcing, tls) as server, sender(ca_file=ca_file) as (client, _):
+        few = await send_request(client, OutboundRequest("POST", f"{server.url}/20"))
         with pytest.raises(EndpointUnreachable, match="response headers exceed"):
-            await send_request(client, OutboundRequest("POST", f"{served.url}/10000"))
+            await send_request(client, OutboundRequest("POST", f"{server.url}/10000"))
 
     assert (few.status, few.body) == (200, b"well")
 
 
-async def test_a_certificate_is_checked_against_the_name_and_the_given_authority(tmp_path: Path) -> None:
+async def test_certificate_is_verified_against_the_host_name_and_custom_ca(tmp_path: Path) -> None:
     tls = server_context(tmp_path, name="receiver.test")
     names: list[str | None] = []
     tls.sni_callback = lambda _socket, name, _context: names.append(name)
     authority = str(tmp_path / "receiver.test.pem")
     other = server_context(tmp_path, name="impostor.test")
 
-    async with receiver(ok, tls) as served, receiver(ok, other) as impostor:
+    async with receiver(ok, tls) as server, receiver(ok, other) as impostor:
         async with sender() as (client, _):
             with pytest.raises(EndpointUnreachable, match="not trusted"):
-                await send_request(client, OutboundRequest("GET", f"{served.url}/private-path"))
+                await send_request(client, OutboundRequest("GET", f"{server.url}/private-path"))
         async with sender(ca_file=authority) as (client, _):
-            answer = await send_request(client, OutboundRequest("GET", served.url))
+            response = await send_request(client, OutboundRequest("GET", server.url))
             with pytest.raises(EndpointUnreachable, match="not trusted"):
                 await send_request(client, OutboundRequest("GET", impostor.url))
 
-    assert answer.status == 200
+    assert response.status == 200
     assert set(names) == {"receiver.test"}
-    assert len(served.received) == 1
+    assert len(server.received) == 1
     assert not impostor.received

@@ -1,4 +1,4 @@
-"""Tickets: one flow for three trackers, right after any lost answer."""
+"""The ticket transport with GitHub, Jira and Linear, including retries after lost responses."""
 
 from collections.abc import AsyncIterator, Mapping
 from contextlib import asynccontextmanager
@@ -24,7 +24,7 @@ from runlane.integrations.transports.transport import (
     SendResult,
 )
 from tests.support.bus.receivers import LOOPBACK, Received, Reply, receiver, reply, sender
-from tests.support.bus.trackers import TEAM, Github, Jira, Linear, Tracker
+from tests.support.bus.trackers import TEAM, FakeGithub, FakeJira, FakeLinear, FakeTracker
 
 FINDING = UUID("0192d3a0-0000-7000-8000-00000000000f")
 AT = datetime(2026, 12, 1, 8, 0, tzinfo=UTC)
@@ -36,10 +36,10 @@ CONFIGS: Mapping[IntegrationKind, Mapping[str, object]] = {
     IntegrationKind.JIRA: {"email": "me@acme.test", "project": "SEC"},
     IntegrationKind.LINEAR: {"team_id": TEAM},
 }
-TRACKERS: Mapping[IntegrationKind, type[Tracker]] = {
-    IntegrationKind.GITHUB: Github,
-    IntegrationKind.JIRA: Jira,
-    IntegrationKind.LINEAR: Linear,
+TRACKERS: Mapping[IntegrationKind, type[FakeTracker]] = {
+    IntegrationKind.GITHUB: FakeGithub,
+    IntegrationKind.JIRA: FakeJira,
+    IntegrationKind.LINEAR: FakeLinear,
 }
 KINDS = sorted(CONFIGS)
 
@@ -56,9 +56,9 @@ def message(event_type: str, number: int = 0, finding: UUID = FINDING) -> Outbou
 
 
 @dataclass
-class Desk:
+class TrackerHarness:
     kind: IntegrationKind
-    tracker: Tracker
+    tracker: FakeTracker
     url: str
     client: AsyncClient
 
@@ -67,142 +67,144 @@ class Desk:
         config["url" if self.kind is IntegrationKind.JIRA else "api_url"] = self.url
         return Endpoint(self.kind, config, {"token": f"token-of-{self.kind}"})
 
-    async def tell(self, event_type: str, number: int = 0) -> SendResult:
+    async def send(self, event_type: str, number: int = 0) -> SendResult:
         transport = build_transports(LOOPBACK)[self.kind]
         return await transport.send(self.client, self.endpoint(), message(event_type, number), AT)
 
 
 @asynccontextmanager
-async def desk(kind: IntegrationKind) -> AsyncIterator[Desk]:
+async def open_tracker(kind: IntegrationKind) -> AsyncIterator[TrackerHarness]:
     tracker = TRACKERS[kind]()
-    async with receiver(tracker.answer) as served, sender() as (client, _):
-        yield Desk(kind, tracker, served.url + ("/graphql" if kind is IntegrationKind.LINEAR else ""), client)
+    async with receiver(tracker.respond) as server, sender() as (client, _):
+        yield TrackerHarness(
+            kind, tracker, server.url + ("/graphql" if kind is IntegrationKind.LINEAR else ""), client
+        )
 
 
-async def told(kind: IntegrationKind, answer: Reply) -> SendResult:
-    """What comes of an event when each call is answered so."""
-    async with receiver(lambda _: answer) as served, sender() as (client, _):
-        return await Desk(kind, Tracker(), served.url, client).tell(DETECTED)
+async def send_with_reply(kind: IntegrationKind, response: Reply) -> SendResult:
+    """Send an event to a tracker that gives the same response to every request."""
+    async with receiver(lambda _: response) as server, sender() as (client, _):
+        return await TrackerHarness(kind, FakeTracker(), server.url, client).send(DETECTED)
 
 
 @pytest.mark.parametrize("kind", KINDS)
-async def test_a_finding_has_one_ticket_that_follows_it(kind: IntegrationKind) -> None:
-    async with desk(kind) as there:
-        made = await there.tell(DETECTED)
+async def test_one_ticket_follows_the_lifecycle_of_a_finding(kind: IntegrationKind) -> None:
+    async with open_tracker(kind) as harness:
+        created = await harness.send(DETECTED)
         for event_type in (DETECTED, RESOLVED, RESOLVED, REOPENED, REOPENED):
-            await there.tell(event_type)
-        [ticket] = there.tracker.issues
+            await harness.send(event_type)
+        [ticket] = harness.tracker.issues
 
-        assert there.tracker.changes == ["create", "closed", "comment", "open"]
+        assert harness.tracker.changes == ["create", "closed", "comment", "open"]
         assert ticket.is_open
-        assert made.status == 200
-        assert made.ticket_ref
-        assert (await there.tell(REOPENED, 2)).ticket_ref == made.ticket_ref
+        assert created.status == 200
+        assert created.ticket_ref
+        assert (await harness.send(REOPENED, 2)).ticket_ref == created.ticket_ref
         assert len(ticket.comments) == 2
 
 
 @pytest.mark.parametrize("kind", KINDS)
 @pytest.mark.parametrize("lost", ["create", "comment", "open", "closed"])
-async def test_a_lost_answer_makes_nothing_twice(kind: IntegrationKind, lost: str) -> None:
-    async with desk(kind) as there:
-        there.tracker.lost_after = lost
+async def test_retry_after_a_lost_response_repeats_no_change(kind: IntegrationKind, lost: str) -> None:
+    async with open_tracker(kind) as harness:
+        harness.tracker.lost_after = lost
         statuses = [
-            (await there.tell(event_type)).status
+            (await harness.send(event_type)).status
             for event_type in (DETECTED, DETECTED, RESOLVED, RESOLVED, REOPENED, REOPENED, REOPENED)
         ]
 
         assert sorted(statuses) == [200] * 6 + [502]
-        assert there.tracker.changes == ["create", "closed", "comment", "open"]
+        assert harness.tracker.changes == ["create", "closed", "comment", "open"]
 
 
 @pytest.mark.parametrize("kind", KINDS)
-async def test_a_ticket_is_new_to_the_event_that_it_was_made_for_and_to_no_other(
+async def test_ticket_is_new_only_for_the_event_that_created_it(
     kind: IntegrationKind,
 ) -> None:
-    async with desk(kind) as there:
-        there.tracker.lost_after = "create"
-        told = [await there.tell(event) for event in (DETECTED, DETECTED, RESOLVED, REOPENED)]
-        told.append(await there.tell(DETECTED, 2))
+    async with open_tracker(kind) as harness:
+        harness.tracker.lost_after = "create"
+        results = [await harness.send(event) for event in (DETECTED, DETECTED, RESOLVED, REOPENED)]
+        results.append(await harness.send(DETECTED, 2))
 
-        assert [each.status for each in told] == [502, 200, 200, 200, 200]
-        assert [each.is_new_ticket for each in told] == [False, True, False, False, False]
-        assert there.tracker.changes.count("create") == 1
+        assert [item.status for item in results] == [502, 200, 200, 200, 200]
+        assert [item.is_new_ticket for item in results] == [False, True, False, False, False]
+        assert harness.tracker.changes.count("create") == 1
 
 
 @pytest.mark.parametrize("kind", KINDS)
-async def test_what_was_never_told_is_made_up_for(kind: IntegrationKind) -> None:
-    async with desk(kind) as there:
-        nothing = await there.tell(RESOLVED)
-        await there.tell(REOPENED)
+async def test_missing_ticket_is_created_on_reopen_but_not_on_resolve(kind: IntegrationKind) -> None:
+    async with open_tracker(kind) as harness:
+        nothing = await harness.send(RESOLVED)
+        await harness.send(REOPENED)
 
         assert nothing.ticket_ref is None
-        assert there.tracker.changes == ["create"]
+        assert harness.tracker.changes == ["create"]
 
 
 @pytest.mark.parametrize("kind", KINDS)
-async def test_a_test_proves_the_credential_and_makes_nothing(kind: IntegrationKind) -> None:
-    async with desk(kind) as there:
-        assert (await there.tell(TEST_EVENT)).status == 200
-        assert (await there.tell("vulnerability.analysis.completed")).status == 200
-        assert not there.tracker.changes
+async def test_test_delivery_and_unrelated_events_change_nothing(kind: IntegrationKind) -> None:
+    async with open_tracker(kind) as harness:
+        assert (await harness.send(TEST_EVENT)).status == 200
+        assert (await harness.send("vulnerability.analysis.completed")).status == 200
+        assert not harness.tracker.changes
 
 
 @pytest.mark.parametrize("kind", KINDS)
-async def test_a_digest_is_no_ticket(kind: IntegrationKind) -> None:
+async def test_digest_is_rejected(kind: IntegrationKind) -> None:
     digest = OutboundMessage(FINDING, DETECTED, message(DETECTED).body, digest_count=21)
 
-    async with desk(kind) as there:
+    async with open_tracker(kind) as harness:
         with pytest.raises(DeliveryRejected):
-            await build_transports(LOOPBACK)[kind].send(there.client, there.endpoint(), digest, AT)
+            await build_transports(LOOPBACK)[kind].send(harness.client, harness.endpoint(), digest, AT)
 
 
-async def test_an_issue_of_github_is_found_by_its_label_and_says_what_is_in_it_as_code() -> None:
-    async with desk(IntegrationKind.GITHUB) as there:
-        sent = await there.tell(DETECTED)
+async def test_github_issue_has_a_marker_label_and_a_code_block_body() -> None:
+    async with open_tracker(IntegrationKind.GITHUB) as harness:
+        result = await harness.send(DETECTED)
 
-    asked = there.tracker.issues[0].fields
-    assert sent.ticket_ref == "https://github.test/acme/app/issues/1"
-    assert asked["labels"] == [f"runlane-{FINDING}", "security"]
-    assert asked["title"].startswith("[high] tls.expired https://a.test/")
-    first, *_, last = asked["body"].splitlines()
+    fields = harness.tracker.issues[0].fields
+    assert result.ticket_ref == "https://github.test/acme/app/issues/1"
+    assert fields["labels"] == [f"runlane-{FINDING}", "security"]
+    assert fields["title"].startswith("[high] tls.expired https://a.test/")
+    first, *_, last = fields["body"].splitlines()
     assert (first, last) == ("``````text", "``````")
 
 
-async def test_an_issue_of_jira_is_a_document_of_text_nodes() -> None:
-    async with desk(IntegrationKind.JIRA) as there:
-        sent = await there.tell(DETECTED)
-        url = there.url
+async def test_jira_description_consists_of_text_nodes() -> None:
+    async with open_tracker(IntegrationKind.JIRA) as harness:
+        result = await harness.send(DETECTED)
+        url = harness.url
 
-    asked = there.tracker.issues[0].fields
-    assert sent.ticket_ref == f"{url}/browse/SEC-1"
-    assert asked["issuetype"] == {"name": "Bug"}
-    assert asked["project"] == {"key": "SEC"}
-    assert (asked["description"]["type"], asked["description"]["version"]) == ("doc", 1)
-    [block] = asked["description"]["content"]
+    fields = harness.tracker.issues[0].fields
+    assert result.ticket_ref == f"{url}/browse/SEC-1"
+    assert fields["issuetype"] == {"name": "Bug"}
+    assert fields["project"] == {"key": "SEC"}
+    assert (fields["description"]["type"], fields["description"]["version"]) == ("doc", 1)
+    [block] = fields["description"]["content"]
     assert block["type"] == "codeBlock"
     assert HOSTILE in block["content"][0]["text"]
 
 
-async def test_ids_in_linear_are_made_of_the_finding() -> None:
-    async with desk(IntegrationKind.LINEAR) as one, desk(IntegrationKind.LINEAR) as other:
-        await one.tell(DETECTED)
-        await other.tell(DETECTED)
+async def test_linear_issue_id_is_derived_from_the_finding() -> None:
+    async with open_tracker(IntegrationKind.LINEAR) as one, open_tracker(IntegrationKind.LINEAR) as other:
+        await one.send(DETECTED)
+        await other.send(DETECTED)
 
-    keys = {each.tracker.issues[0].key for each in (one, other)}
+    keys = {item.tracker.issues[0].key for item in (one, other)}
     assert len(keys) == 1
     assert UUID(keys.pop()).version == 4
 
 
-async def test_an_issue_without_its_label_is_a_fault_that_is_told() -> None:
-    async with desk(IntegrationKind.GITHUB) as there:
-        assert isinstance(there.tracker, Github)
-        there.tracker.may_label = False
+async def test_github_issue_created_without_labels_is_an_error() -> None:
+    async with open_tracker(IntegrationKind.GITHUB) as harness:
+        assert isinstance(harness.tracker, FakeGithub)
+        harness.tracker.may_label = False
         with pytest.raises(DeliveryRejected, match="labels"):
-            await there.tell(DETECTED)
+            await harness.send(DETECTED)
 
 
 @pytest.mark.parametrize(
-    ("kind", "answer", "status", "wait_s"),
+    ("kind", "response", "status", "wait_s"),
     [
         (
             IntegrationKind.GITHUB,
@@ -236,24 +238,24 @@ async def test_an_issue_without_its_label_is_a_fault_that_is_told() -> None:
         (IntegrationKind.LINEAR, reply({"errors": [{"message": "no such field"}], "data": None}), 400, None),
     ],
 )
-async def test_an_answer_that_ends_the_attempt_is_told(
-    kind: IntegrationKind, answer: Reply, status: int, wait_s: float | None
+async def test_error_response_maps_to_status_and_retry_after(
+    kind: IntegrationKind, response: Reply, status: int, wait_s: float | None
 ) -> None:
-    sent = await told(kind, answer)
+    result = await send_with_reply(kind, response)
 
-    assert (sent.status, sent.retry_after_s) == (status, wait_s)
-    assert "token-of" not in f"{sent}"
+    assert (result.status, result.retry_after_s) == (status, wait_s)
+    assert "token-of" not in f"{result}"
 
 
 @pytest.mark.parametrize("kind", KINDS)
 @pytest.mark.parametrize("body", [b"", b"<html>", b"[1]", b'{"data": 1}', b"{" * 10_000])
-async def test_an_answer_of_something_else_is_no_answer(kind: IntegrationKind, body: bytes) -> None:
+async def test_malformed_response_counts_as_unreachable(kind: IntegrationKind, body: bytes) -> None:
     with pytest.raises(EndpointUnreachable, match="does not match the tracker's API"):
-        await told(kind, Reply(200, body))
+        await send_with_reply(kind, Reply(200, body))
 
 
 @pytest.mark.parametrize(
-    ("kind", "config", "places"),
+    ("kind", "config", "fields"),
     [
         (
             IntegrationKind.GITHUB,
@@ -272,13 +274,13 @@ async def test_an_answer_of_something_else_is_no_answer(kind: IntegrationKind, b
         ),
     ],
 )
-def test_all_faults_of_a_configuration_are_told_at_once(
-    kind: IntegrationKind, config: Mapping[str, object], places: set[str]
+def test_validation_reports_all_errors(
+    kind: IntegrationKind, config: Mapping[str, object], fields: set[str]
 ) -> None:
     with pytest.raises(Invalid) as refused:
         build_transports(EgressPolicy())[kind].validate(config, {"token": "hunter2\r\nX-Planted: 1"})
 
-    assert refused.value.fields.keys() == places
+    assert refused.value.fields.keys() == fields
     assert "hunter2" not in f"{refused.value!r} {refused.value.fields}"
 
 
@@ -288,24 +290,24 @@ def test_every_kind_has_a_transport(kind: IntegrationKind) -> None:
         build_transports(EgressPolicy())[kind].validate({"none": "of these"}, None)
 
 
-def test_code_ends_where_we_end_it() -> None:
+def test_code_fence_is_longer_than_any_backtick_run() -> None:
     block = format_code_block(["```", "a ````` b"]).splitlines()
 
     assert block[0] == "``````text"
     assert block[-1] == "``````"
 
 
-async def test_the_mark_of_a_foreign_event_cannot_leave_its_place_in_a_query() -> None:
+async def test_untrusted_resource_id_cannot_inject_into_the_search_query() -> None:
     body: dict[str, Any] = {**message(DETECTED).body, "resourceId": 'x" OR project = "HR'}
     seen: list[Received] = []
 
-    def answer(request: Received) -> Reply:
+    def respond(request: Received) -> Reply:
         seen.append(request)
         return Reply(500)
 
-    async with receiver(answer) as served, sender() as (client, _):
+    async with receiver(respond) as server, sender() as (client, _):
         for kind in (IntegrationKind.JIRA, IntegrationKind.GITHUB):
-            endpoint = Desk(kind, Tracker(), served.url, client).endpoint()
+            endpoint = TrackerHarness(kind, FakeTracker(), server.url, client).endpoint()
             await build_transports(LOOPBACK)[kind].send(
                 client, endpoint, OutboundMessage(FINDING, DETECTED, body), AT
             )

@@ -1,4 +1,4 @@
-"""Webhooks as a receiver sees them: signed by Standard Webhooks, bounded, and no secret in what is kept."""
+"""The webhook transport: signatures, response limits and redaction."""
 
 import logging
 from collections.abc import Mapping
@@ -47,7 +47,7 @@ def webhook(url: str, *signing: str, **headers: str) -> Endpoint:
     return Endpoint(IntegrationKind.WEBHOOK, {"url": url}, secrets, signing or (NEW,))
 
 
-async def sent_to(endpoint: Endpoint) -> SendResult:
+async def send_to(endpoint: Endpoint) -> SendResult:
     async with sender() as (client, _):
         return await WebhookTransport(LOOPBACK).send(client, endpoint, message(), datetime.now(UTC))
 
@@ -56,12 +56,12 @@ def ok(_request: Received) -> Reply:
     return Reply(200, b"ok")
 
 
-async def test_a_receiver_verifies_by_the_old_key_and_the_new_one_while_they_are_exchanged() -> None:
-    async with receiver(ok) as served:
-        sent = await sent_to(webhook(f"{served.url}/hook?x=1", NEW, OLD, X_Api_Key=API_KEY))
+async def test_signature_verifies_with_both_keys_during_rotation() -> None:
+    async with receiver(ok) as server:
+        result = await send_to(webhook(f"{server.url}/hook?x=1", NEW, OLD, X_Api_Key=API_KEY))
 
-    [request] = served.received
-    assert sent.status == 200
+    [request] = server.received
+    assert result.status == 200
     assert (request.method, request.target) == ("POST", "/hook?x=1")
     for key in (NEW, OLD):
         assert Webhook(key).verify(request.body, dict(request.headers)) == BODY
@@ -75,20 +75,19 @@ async def test_a_receiver_verifies_by_the_old_key_and_the_new_one_while_they_are
     assert request.headers["runlane-sequence"] == "7"
 
 
-async def test_a_second_attempt_has_the_same_id_and_body_and_its_own_time() -> None:
-    async with receiver(ok) as served, sender() as (client, _):
+async def test_retry_has_the_same_id_and_body_but_a_new_timestamp() -> None:
+    async with receiver(ok) as server, sender() as (client, _):
         for hour in (8, 9):
             at = datetime(2026, 12, 1, hour, tzinfo=UTC)
-            await WebhookTransport(LOOPBACK).send(client, webhook(served.url), message(), at)
+            await WebhookTransport(LOOPBACK).send(client, webhook(server.url), message(), at)
 
-    first, second = served.received
+    first, second = server.received
     assert first.headers["webhook-id"] == second.headers["webhook-id"]
     assert first.body == second.body == orjson.dumps(BODY)
     assert int(second.headers["webhook-timestamp"]) - int(first.headers["webhook-timestamp"]) == 3_600
 
 
-def test_a_signature_is_the_published_one() -> None:
-    """The example of the specification's own libraries."""
+def test_signature_matches_the_standard_webhooks_test_vector() -> None:
     key = "whsec_MfKQ9r8GKYqrTwjUPD8ILPZIo2LaLaSw"
     at = datetime.fromtimestamp(1_614_265_330, UTC)
 
@@ -101,7 +100,7 @@ def test_a_signature_is_the_published_one() -> None:
     "key",
     ["", "whsec_", "MfKQ9r8GKYqrTwjUPD8ILPZIo2LaLaSw", "whsec_c2hvcnQ=", "whsec_!!!!", f"whsec_{'A' * 88}"],
 )
-def test_a_text_that_is_no_signing_key_is_refused_without_showing_it(key: str) -> None:
+def test_malformed_signing_key_is_rejected_without_revealing_it(key: str) -> None:
     with pytest.raises(MalformedKey) as refused:
         decode_signing_key(key)
 
@@ -109,14 +108,14 @@ def test_a_text_that_is_no_signing_key_is_refused_without_showing_it(key: str) -
 
 
 async def test_a_webhook_without_a_key_is_not_sent() -> None:
-    async with receiver(ok) as served:
+    async with receiver(ok) as server:
         with pytest.raises(DeliveryRejected, match="no signing key"):
-            await sent_to(Endpoint(IntegrationKind.WEBHOOK, {"url": served.url}))
+            await send_to(Endpoint(IntegrationKind.WEBHOOK, {"url": server.url}))
 
-    assert not served.received
+    assert not server.received
 
 
-def test_all_faults_of_a_configuration_are_told_at_once() -> None:
+def test_validation_reports_all_errors() -> None:
     secrets = {
         "header.Host": "a",
         "header.Webhook-Id": "b",
@@ -138,76 +137,76 @@ def test_all_faults_of_a_configuration_are_told_at_once() -> None:
     assert "hunter2" not in f"{refused.value!r} {refused.value.fields} {refused.value.__cause__!r}"
 
 
-def test_a_header_is_named_once() -> None:
+def test_duplicate_header_names_are_rejected() -> None:
     secrets = {"header.X-A": "1", "header.x-a": "2"}
 
     with pytest.raises(Invalid, match="secrets"):
         WebhookTransport(EgressPolicy()).validate({"url": "https://example.com/"}, secrets)
 
 
-def test_stored_secrets_may_stay_as_they_are() -> None:
+def test_validation_allows_keeping_the_stored_secrets() -> None:
     WebhookTransport(EgressPolicy()).validate({"url": "https://example.com/"}, None)
 
 
-async def test_what_is_kept_of_an_answer_is_short_and_shows_no_secret() -> None:
+async def test_response_excerpt_is_truncated_and_redacted() -> None:
     def echoing(request: Received) -> Reply:
-        told = f"{request.target} {request.headers} {NEW} \x1b[2J\x00".encode()
-        return Reply(500, told + b"x" * 100_000)
+        output = f"{request.target} {request.headers} {NEW} \x1b[2J\x00".encode()
+        return Reply(500, output + b"x" * 100_000)
 
-    async with receiver(echoing) as served:
-        sent = await sent_to(webhook(f"{served.url}/hooks/T0PS3CR3T?key=abcdef", X_Api_Key=API_KEY))
+    async with receiver(echoing) as server:
+        result = await send_to(webhook(f"{server.url}/hooks/T0PS3CR3T?key=abcdef", X_Api_Key=API_KEY))
 
-    assert sent.status == 500
-    assert len(sent.excerpt) <= 2_048
+    assert result.status == 500
+    assert len(result.excerpt) <= 2_048
     for secret in (API_KEY, NEW, "T0PS3CR3T", "abcdef", "\x1b", "\x00"):
-        assert secret not in sent.excerpt
+        assert secret not in result.excerpt
 
 
-async def test_an_endless_answer_is_read_to_the_bound() -> None:
+async def test_oversized_response_is_read_only_up_to_the_limit() -> None:
     def endless(_request: Received) -> Reply:
         return Reply(200, b"x" * (4 * MAX_RESPONSE_BYTES), {"Content-Length": "1000000000"})
 
-    async with receiver(endless) as served:
-        sent = await sent_to(webhook(served.url))
+    async with receiver(endless) as server:
+        result = await send_to(webhook(server.url))
 
-    assert sent.status == 200
+    assert result.status == 200
 
 
-async def test_an_answer_in_very_many_parts_is_not_read_to_its_end() -> None:
+async def test_response_with_too_many_chunks_is_truncated() -> None:
     parts = b"".join(b"1\r\n%b\r\n" % b"x" for _ in range(MAX_RESPONSE_BYTES))
 
     def dripping(_request: Received) -> Reply:
         return Reply(200, parts + b"0\r\n\r\n", {"Transfer-Encoding": "chunked"})
 
-    async with receiver(dripping) as served, sender() as (client, _):
-        answer = await send_request(client, OutboundRequest("POST", served.url))
+    async with receiver(dripping) as server, sender() as (client, _):
+        response = await send_request(client, OutboundRequest("POST", server.url))
 
-    assert answer.is_truncated
-    assert len(answer.body) < MAX_RESPONSE_BYTES // 8
+    assert response.is_truncated
+    assert len(response.body) < MAX_RESPONSE_BYTES // 8
 
 
-async def test_an_endpoint_that_does_not_answer_is_left_after_the_time_of_an_attempt(
+async def test_unresponsive_endpoint_times_out(
     monkeypatch: pytest.MonkeyPatch,
 ) -> None:
     monkeypatch.setattr(http_requests, "ATTEMPT_TIMEOUT_S", 0.2)
 
-    async with receiver(lambda _request: None) as served:
+    async with receiver(lambda _request: None) as server:
         with pytest.raises(EndpointUnreachable, match=r"No response within 0\.2 s"):
-            await sent_to(webhook(served.url))
+            await send_to(webhook(server.url))
 
 
-async def test_no_log_line_or_error_shows_path_or_header(caplog: pytest.LogCaptureFixture) -> None:
+async def test_logs_and_errors_omit_the_path_and_headers(caplog: pytest.LogCaptureFixture) -> None:
     caplog.set_level(logging.DEBUG)
 
-    async with receiver(ok) as served:
-        await sent_to(webhook(f"{served.url}/hooks/T0PS3CR3T", X_Api_Key=API_KEY))
+    async with receiver(ok) as server:
+        await send_to(webhook(f"{server.url}/hooks/T0PS3CR3T", X_Api_Key=API_KEY))
     with pytest.raises(EndpointUnreachable) as failed:
-        await sent_to(webhook(f"{served.url}/hooks/T0PS3CR3T", X_Api_Key=API_KEY))
+        await send_to(webhook(f"{server.url}/hooks/T0PS3CR3T", X_Api_Key=API_KEY))
 
-    told = f"{caplog.text} {_chain(failed.value)}"
-    assert "receiver.test" in told
-    assert API_KEY not in told
-    assert "T0PS3CR3T" not in told
+    output = f"{caplog.text} {_chain(failed.value)}"
+    assert "receiver.test" in output
+    assert API_KEY not in output
+    assert "T0PS3CR3T" not in output
 
 
 def _chain(error: BaseException | None) -> str:
@@ -238,18 +237,18 @@ NOW = datetime(2026, 12, 1, 8, 0, tzinfo=UTC)
         ("Tue, 01 Dec 99999 08:00:00 GMT", None),
     ],
 )
-def test_retry_after_is_read_in_both_forms(text: str, seconds: float | None) -> None:
+def test_retry_after_accepts_seconds_and_dates(text: str, seconds: float | None) -> None:
     assert parse_retry_after(text, NOW) == seconds
 
 
-async def test_how_long_to_wait_comes_back_with_the_status() -> None:
-    async with receiver(lambda _request: Reply(429, b"", {"Retry-After": "7"})) as served:
-        sent = await sent_to(webhook(served.url))
+async def test_result_includes_retry_after() -> None:
+    async with receiver(lambda _request: Reply(429, b"", {"Retry-After": "7"})) as server:
+        result = await send_to(webhook(server.url))
 
-    assert (sent.status, sent.retry_after_s) == (429, 7.0)
+    assert (result.status, result.retry_after_s) == (429, 7.0)
 
 
-def test_nothing_of_an_endpoint_is_shown_by_its_repr() -> None:
+def test_endpoint_repr_omits_secrets() -> None:
     shown: Any = repr(webhook("https://example.com/", NEW, X_Api_Key=API_KEY))
 
     assert NEW not in shown

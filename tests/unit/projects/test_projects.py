@@ -1,4 +1,4 @@
-"""Rules of projects as people write them."""
+"""Validation and normalization of project rules."""
 
 import pytest
 
@@ -6,7 +6,7 @@ from runlane.projects.model import MAX_RULES, MembershipRule, RuleKind, parse_ru
 
 
 @pytest.mark.parametrize(
-    ("kind", "said", "kept"),
+    ("kind", "raw", "normalized"),
     [
         (RuleKind.DOMAIN, "*.Shop.Example.COM.", "shop.example.com"),
         (RuleKind.DOMAIN, "bücher.example", "xn--bcher-kva.example"),
@@ -20,12 +20,18 @@ from runlane.projects.model import MAX_RULES, MembershipRule, RuleKind, parse_ru
         (RuleKind.GROUP, "Our shops", "Our shops"),
     ],
 )
-def test_rule_has_one_spelling(kind: RuleKind, said: str, kept: str) -> None:
-    assert parse_rules([MembershipRule(kind, said)]) == ({"rules.0.value": MembershipRule(kind, kept)}, {})
-    assert parse_rules([MembershipRule(kind, kept)]) == ({"rules.0.value": MembershipRule(kind, kept)}, {})
+def test_rule_is_normalized_idempotently(kind: RuleKind, raw: str, normalized: str) -> None:
+    assert parse_rules([MembershipRule(kind, raw)]) == (
+        {"rules.0.value": MembershipRule(kind, normalized)},
+        {},
+    )
+    assert parse_rules([MembershipRule(kind, normalized)]) == (
+        {"rules.0.value": MembershipRule(kind, normalized)},
+        {},
+    )
 
 
-def test_everything_that_is_wrong_with_rules_is_said_at_once() -> None:
+def test_all_invalid_rules_are_reported() -> None:
     wrong = [
         MembershipRule(RuleKind.DOMAIN, "not a name"),
         MembershipRule(RuleKind.DOMAIN, "192.0.2.1"),
@@ -39,12 +45,12 @@ def test_everything_that_is_wrong_with_rules_is_said_at_once() -> None:
         MembershipRule(RuleKind.SEVERITY, "none"),
     ]
 
-    kept, faults = parse_rules([MembershipRule(RuleKind.TAG, "shop"), *wrong])
+    normalized, errors = parse_rules([MembershipRule(RuleKind.TAG, "shop"), *wrong])
 
-    assert kept == {"rules.0.value": MembershipRule(RuleKind.TAG, "shop")}
-    assert list(faults) == [f"rules.{number}.value" for number in range(1, len(wrong) + 1)]
+    assert normalized == {"rules.0.value": MembershipRule(RuleKind.TAG, "shop")}
+    assert list(errors) == [f"rules.{number}.value" for number in range(1, len(wrong) + 1)]
 
 
-def test_project_has_at_least_one_rule_and_not_too_many() -> None:
+def test_rule_count_is_bounded() -> None:
     assert list(parse_rules([])[1]) == ["rules"]
     assert list(parse_rules([MembershipRule(RuleKind.PORT, "1")] * (MAX_RULES + 1))[1]) == ["rules"]

@@ -1,4 +1,4 @@
-"""Which metrics there are, and what events add to them."""
+"""The metric catalog and event counting."""
 
 from datetime import UTC, date, datetime, timedelta, timezone
 from uuid import UUID, uuid4
@@ -25,14 +25,12 @@ def event(name: str, at: datetime = NOON, **data: object) -> BusEvent:
     return BusEvent(Envelope(uuid4(), name, WORKSPACE, "job/1", data), 1, at)
 
 
-def test_everything_that_is_counted_is_an_event_that_the_lane_reads_and_that_has_a_producer_or_a_name() -> (
-    None
-):
+def test_projection_lane_subscribes_to_every_projected_event() -> None:
     assert set(LEAVES) >= PROJECTED_EVENTS
     assert all(is_subscribed(Lane.PROJECTION, name) for name in PROJECTED_EVENTS)
 
 
-def test_events_count_on_their_own_day_in_utc() -> None:
+def test_events_are_counted_on_the_utc_day_they_occurred() -> None:
     east = timezone(timedelta(hours=14))
     events = [event("job.completed"), event("job.completed", NOON.astimezone(east)), event("job.failed")]
     events += [event("job.completed", NOON + timedelta(hours=12)), event("worker.joined")]
@@ -44,17 +42,17 @@ def test_events_count_on_their_own_day_in_utc() -> None:
     }
 
 
-def test_findings_count_by_severity_and_one_without_is_refused() -> None:
-    (cell,) = count_events([event("vulnerability.detected", severity="high")])
+def test_findings_are_counted_by_their_required_severity() -> None:
+    (key,) = count_events([event("vulnerability.detected", severity="high")])
 
-    assert cell.metric == "findings.detected.high"
-    assert METRICS[cell.metric] is StatisticKind.COUNTER
+    assert key.metric == "findings.detected.high"
+    assert METRICS[key.metric] is StatisticKind.COUNTER
     for severity in (None, "urgent"):
         with pytest.raises(Invalid):
             count_events([event("vulnerability.detected", severity=severity)])
 
 
-def test_events_touch_targets_assets_and_runs_and_one_without_the_id_is_refused() -> None:
+def test_affected_resources_come_from_required_event_ids() -> None:
     target, asset, run = uuid4(), uuid4(), uuid4()
     found = find_affected(
         [
@@ -70,12 +68,12 @@ def test_events_touch_targets_assets_and_runs_and_one_without_the_id_is_refused(
         find_affected([event("asset.port.opened", asset_id="none")])
 
 
-def test_metrics_are_chosen_by_name_or_beginning() -> None:
+def test_metrics_are_selected_by_name_or_prefix() -> None:
     assert select_metrics(["jobs.failed", "live.findings"]) == [
         "jobs.failed", "live.findings.critical", "live.findings.high", "live.findings.info",
         "live.findings.low", "live.findings.medium",
     ]  # fmt: skip
     assert select_metrics([]) == sorted(METRICS)
-    for word in ("job", "jobs.", "", "jobs.failed.x"):
+    for pattern in ("job", "jobs.", "", "jobs.failed.x"):
         with pytest.raises(Invalid):
-            select_metrics([word])
+            select_metrics([pattern])

@@ -1,4 +1,4 @@
-"""Counters under every order and portion of events."""
+"""Property tests for event counting."""
 
 from collections import Counter
 from datetime import UTC, datetime, timedelta
@@ -36,17 +36,15 @@ EVENTS = st.builds(
 
 
 @given(st.lists(EVENTS, max_size=50), st.randoms(use_true_random=False), st.integers(1, 10))
-def test_neither_order_nor_portions_of_events_change_what_they_add_up_to(
-    events: list[BusEvent], random: Random, portion: int
-) -> None:
+def test_counts_do_not_depend_on_order_or_batching(events: list[BusEvent], random: Random, size: int) -> None:
     shuffled = random.sample(events, len(events))
-    portions = [shuffled[start : start + portion] for start in range(0, len(shuffled), portion)]
+    batches = [shuffled[start : start + size] for start in range(0, len(shuffled), size)]
 
     added: Counter[CounterKey] = Counter()
-    for each in portions:
-        added += count_events(each)
+    for batch in batches:
+        added += count_events(batch)
 
     assert added == count_events(events)
     assert sum(added.values()) == len(events)
     for kind in range(3):
-        assert find_affected(events)[kind] == set().union(*(find_affected(each)[kind] for each in portions))
+        assert find_affected(events)[kind] == set().union(*(find_affected(batch)[kind] for batch in batches))
