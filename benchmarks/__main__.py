@@ -24,18 +24,18 @@ from benchmarks import (
     bare,
     bus,
     cpu,
-    delivering,
+    deliveries,
     growth,
-    hop,
     large,
     large_report,
     latency,
-    merging,
+    merge_memory,
     redaction,
     registry,
     report,
     work,
 )
+from benchmarks import gateway as benchmark_gateway
 from benchmarks.registry import Load
 from benchmarks.report import Bare, Bound, Result
 from runlane.cli.platform import Platform, PlatformOptions, open_platform
@@ -82,7 +82,7 @@ async def _measure(platform: Platform) -> int:
     targets = await registry.make_targets(pool, platform.workspace_id, 10_000)
     await registry.measure(platform, pool, client, WARM_UP, targets)
     idle = await latency.measure(platform, pool, targets[0], LATENCY_RUNS)
-    gateway = await hop.measure(platform)
+    gateway = await benchmark_gateway.measure(platform)
     results: list[Result] = []
     before = await _bare(platform, client)
     for load in LOADS:
@@ -90,7 +90,7 @@ async def _measure(platform: Platform) -> int:
         after = await _bare(platform, client)
         results.append(Result(measured, before, after))
         before = after
-    delivered = await delivering.measure(platform, pool)
+    delivered = await deliveries.measure(platform, pool)
     await pool.close()
     grown = await growth.measure(platform.stack)
     scrubbing = redaction.measure()
@@ -124,7 +124,7 @@ async def _bus(platform: Platform) -> list[Bound]:
 
 async def _delivering(platform: Platform) -> list[Bound]:
     async with await open_pool(platform.settings.database_system_url, size=4, name="bench") as pool:
-        delivered = await delivering.measure(platform, pool)
+        delivered = await deliveries.measure(platform, pool)
     print(delivered.line())
     return delivered.bounds()
 
@@ -167,7 +167,7 @@ def _options() -> argparse.Namespace:
     )
     parser.add_argument("--only", choices=sorted(PARTS), help="one part alone")
     parser.add_argument("--jobs", type=int, default=large.JOBS, help="jobs of the large run")
-    parser.add_argument("--records", type=int, default=merging.RECORDS, help="records of each merge")
+    parser.add_argument("--records", type=int, default=merge_memory.RECORDS, help="records of each merge")
     return parser.parse_args()
 
 

@@ -18,10 +18,10 @@ import httpx2
 from redis.asyncio import Redis
 from temporalio.client import Client
 
-from benchmarks import cpu, growth, large_bus, memory, merging, registry
+from benchmarks import cpu, growth, large_bus, memory, merge_memory, registry
 from benchmarks.histories import History, histories_of
 from benchmarks.large_bus import LargeBus, Neighbour
-from benchmarks.merging import Merging
+from benchmarks.merge_memory import Merging
 from runlane.bus.queries import count_unpublished
 from runlane.cli.platform import Platform
 from runlane.core import names
@@ -159,7 +159,7 @@ async def measure(platform: Platform, pool: Pool, client: Client, sizes: Sizes) 
         told=await large_bus.told_of_jobs(pool, cancelled.run_id),
         cancelled=cancelled.jobs,
     )
-    return Large(run, cancelled, bridge, await merging.measure(platform, pool, sizes.records))
+    return Large(run, cancelled, bridge, await merge_memory.measure(platform, pool, sizes.records))
 
 
 async def measure_run(

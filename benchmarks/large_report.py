@@ -5,7 +5,7 @@ from typing import Final
 
 from benchmarks.histories import History
 from benchmarks.large import EDGE, Large
-from benchmarks.merging import Merging
+from benchmarks.merge_memory import Merging
 from benchmarks.report import Bound
 
 MOST_EVENTS: Final = 4_096

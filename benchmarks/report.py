@@ -6,7 +6,7 @@ import platform as host
 from collections.abc import Sequence
 from dataclasses import asdict, dataclass
 
-from benchmarks.hop import Hop
+from benchmarks.gateway import Hop
 from benchmarks.latency import Latency
 from benchmarks.registry import Throughput
 

@@ -15,11 +15,11 @@ import tempfile
 from pathlib import Path
 from typing import Final
 
-from tests.chaos import bus_report, ledger, work_storm
-from tests.chaos.bus_storm import BusOutcome, BusPlan, open_storm
+from tests.chaos import bus_report, ledger, work_run
+from tests.chaos.bus_run import BusOutcome, BusPlan, open_storm
 from tests.chaos.containers import engine_at_hand
-from tests.chaos.storm import Outcome, Plan, Storm
-from tests.chaos.times import SAMPLES, measure_times
+from tests.chaos.registry_run import Outcome, Plan, Storm
+from tests.chaos.timings import SAMPLES, measure_times
 from tests.e2e.installation import open_installation
 from tests.support.paths import ROOT
 
@@ -102,10 +102,10 @@ def _compare_work(seed: int, steps: int) -> int:
     return done.returncode
 
 
-def _storm_work(planned: work_storm.WorkPlan) -> int:
+def _storm_work(planned: work_run.WorkPlan) -> int:
     with tempfile.TemporaryDirectory(prefix="runlane-work-", ignore_cleanup_errors=True) as folder:
-        outcome = asyncio.run(work_storm.run_work_storm(Path(folder), planned))
-    print(f"seed {planned.seed}: {planned.items} items, two of {work_storm.LONG.total_seconds():g} s")
+        outcome = asyncio.run(work_run.run_work_storm(Path(folder), planned))
+    print(f"seed {planned.seed}: {planned.items} items, two of {work_run.LONG.total_seconds():g} s")
     print(f"  kills: {dict(outcome.kills)}\n  attempts: {dict(outcome.attempts)}")
     for fault in outcome.faults:
         print(f"  FAULT {fault}")
@@ -130,7 +130,7 @@ def main() -> int:
     if arguments.times:
         return _print_times(arguments.samples)
     if arguments.work:
-        return _storm_work(work_storm.WorkPlan(arguments.seed, kills=arguments.kills or work_storm.KILLS))
+        return _storm_work(work_run.WorkPlan(arguments.seed, kills=arguments.kills or work_run.KILLS))
     if arguments.model:
         return _compare_work(arguments.seed, arguments.steps)
     seeds = range(arguments.seed, arguments.seed + arguments.storms)

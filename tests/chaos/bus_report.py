@@ -3,7 +3,7 @@
 from typing import Final
 
 from tests.chaos import ledger
-from tests.chaos.bus_storm import BusOutcome, BusPlan
+from tests.chaos.bus_run import BusOutcome, BusPlan
 
 BLOWS: Final = 60
 EVENTS: Final = 100_000

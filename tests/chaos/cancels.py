@@ -13,7 +13,7 @@ import httpx2
 from runlane.db.connection import Record
 from runlane.scanner.confinement import marked_processes
 from tests.chaos.bounds import NEVER_S, Times
-from tests.chaos.endless import endless_run
+from tests.chaos.endless_runs import endless_run
 from tests.chaos.fleet import Fleet, ScanWorker
 from tests.e2e.installation import Installation
 

@@ -12,7 +12,7 @@ import structlog
 
 from runlane.db.connection import Record
 from tests.chaos.bounds import NEVER_S, Times
-from tests.chaos.endless import endless_run
+from tests.chaos.endless_runs import endless_run
 from tests.chaos.fleet import Fleet, ScanWorker
 from tests.e2e.installation import Installation, until
 

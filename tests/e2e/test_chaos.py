@@ -7,8 +7,8 @@ import pytest
 from tests.chaos.bounds import NEVER_S
 from tests.chaos.containers import engine_at_hand
 from tests.chaos.plan import plan
-from tests.chaos.storm import Plan, Storm
-from tests.chaos.times import measure_times
+from tests.chaos.registry_run import Plan, Storm
+from tests.chaos.timings import measure_times
 from tests.e2e.installation import open_installation
 
 pytestmark = [pytest.mark.e2e, pytest.mark.slow]

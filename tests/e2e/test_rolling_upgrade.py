@@ -15,7 +15,7 @@ from runlane.embedded.processes import ProcessSpec
 from runlane.maintenance.invariants import check
 from tests.chaos.load import Load
 from tests.e2e.installation import Installation, open_installation, until
-from tests.e2e.rolling import UP_S, Callers, Upgrade, balanced
+from tests.e2e.rolling_upgrade import UP_S, Callers, Upgrade, balanced
 from tests.support.factories import insert_target
 from tests.support.scanner.worker_harness import free_port
 

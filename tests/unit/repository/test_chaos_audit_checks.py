@@ -5,8 +5,8 @@ from collections.abc import Mapping
 import pytest
 
 from runlane.core import names
+from tests.chaos.audit_checks import Request, Said, Tells
 from tests.chaos.containers import Account, Made
-from tests.chaos.deeds import Request, Said, Tells
 from tests.chaos.plan import CONTAINER, GUARD, WEIGHTS, WITH_CONTAINERS, plan
 
 

@@ -5,7 +5,7 @@ from pathlib import Path
 
 import pytest
 
-from tests.chaos.bus_storm import BusPlan, open_storm
+from tests.chaos.bus_run import BusPlan, open_storm
 
 pytestmark = [pytest.mark.e2e, pytest.mark.slow]
 

@@ -4,7 +4,7 @@ from pathlib import Path
 
 import pytest
 
-from tests.chaos.work_storm import WorkPlan, run_work_storm
+from tests.chaos.work_run import WorkPlan, run_work_storm
 
 pytestmark = [pytest.mark.e2e, pytest.mark.slow]
 

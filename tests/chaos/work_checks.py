@@ -8,7 +8,7 @@ from typing import Final
 from uuid import UUID
 
 from runlane.db.connection import Pool
-from tests.chaos.storm_kinds import DIARY
+from tests.chaos.work_kinds import DIARY
 
 _NOT_DONE_ONCE: Final = """
 SELECT w.id FROM work_items w

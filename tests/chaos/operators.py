@@ -9,8 +9,8 @@ from typing import Final, TypeAlias
 from runlane.cli.client import Json
 from runlane.cli.lab_scan import target_id
 from runlane.registry.lifecycle.states import Priority
+from tests.chaos.audit_checks import Operator, Request, Said, Tells
 from tests.chaos.containers import Containers
-from tests.chaos.deeds import Operator, Request, Said, Tells
 from tests.chaos.load import ACTED, NOOP, SECRET, target_names
 from tests.e2e.installation import AWAY, Installation
 

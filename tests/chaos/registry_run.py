@@ -18,12 +18,12 @@ from runlane.embedded.errors import StackError
 from runlane.embedded.processes import ProcessSpec
 from runlane.maintenance.invariants import check
 from runlane.workspaces.service import allow_networks
-from tests.chaos.accounts import container_faults
-from tests.chaos.blows import RECOVERY_LIMIT_S, Striker
+from tests.chaos.audit_checks import Operator
+from tests.chaos.container_checks import container_faults
 from tests.chaos.containers import TOOLSET, Engine, homes
-from tests.chaos.deeds import Operator
+from tests.chaos.fault_injector import RECOVERY_LIMIT_S, Striker
 from tests.chaos.load import ACTED, Load
-from tests.chaos.people import People
+from tests.chaos.operators import People
 from tests.chaos.plan import CONTAINER, GUARD, MEAN_GAP_S, WEIGHTS, WITH_CONTAINERS, Blow, plan
 from tests.e2e.installation import AWAY, Installation, lasting, until
 from tests.e2e.leftovers import missing_objects

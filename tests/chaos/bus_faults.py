@@ -20,7 +20,7 @@ from redis.exceptions import RedisError
 
 from runlane.embedded.errors import StackError
 from runlane.embedded.supervisor import Stack
-from tests.chaos.blows import Striker
+from tests.chaos.fault_injector import Striker
 from tests.chaos.plan import CUT, FLUSHED, OLDER, Blow
 
 VALKEY: Final = "valkey"

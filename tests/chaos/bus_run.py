@@ -26,11 +26,11 @@ from runlane.embedded.processes import ProcessSpec
 from runlane.events import Lane
 from runlane.maintenance.invariants import check
 from runlane.registry.runs.cancel import cancel_run
-from tests.chaos.blows import Striker
-from tests.chaos.bus_accounts import Books, bus_faults
-from tests.chaos.bus_mischief import Mischief
+from tests.chaos.bus_checks import Books, bus_faults
+from tests.chaos.bus_faults import Mischief
 from tests.chaos.bus_publishers import PUBLISHERS, Ledger, Publisher
 from tests.chaos.bus_tenants import NETWORKS, Post, Tenant, make_tenants, open_post
+from tests.chaos.fault_injector import Striker
 from tests.chaos.plan import BUS_WEIGHTS, MISCHIEFS, Blow, plan
 from tests.e2e.installation import AWAY, lasting, until
 

@@ -18,9 +18,9 @@ from runlane.embedded.processes import ProcessSpec
 from runlane.maintenance import invariants
 from runlane.work.model import NewItem
 from runlane.work.states import GRACE, MAX_LOSSES
-from tests.chaos import storm_kinds
-from tests.chaos.storm_kinds import DIARY, HOLD, STINT, Stint
-from tests.chaos.work_accounts import Note, read_diary, work_faults
+from tests.chaos import work_kinds
+from tests.chaos.work_checks import Note, read_diary, work_faults
+from tests.chaos.work_kinds import DIARY, HOLD, STINT, Stint
 from tests.e2e.installation import REST_LIMIT_S, lasting
 from tests.support.waiting import lives, until
 from tests.support.work.kind_packages import install_module
@@ -89,7 +89,7 @@ class WorkOutcome:
 
 async def run_work_storm(folder: Path, plan: WorkPlan) -> WorkOutcome:
     """Runs a storm on a platform of its own below a folder."""
-    site = install_module(folder, Path(storm_kinds.__file__))
+    site = install_module(folder, Path(work_kinds.__file__))
     options = PlatformOptions(folder / "state", processes=("core", "lanes"), guarded=True)
     async with (
         open_platform(options, {**os.environ, **SETTINGS, "PYTHONPATH": str(site)}) as platform,

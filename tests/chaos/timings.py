@@ -11,7 +11,7 @@ from typing import Final
 
 from tests.chaos.bounds import Times, percentile
 from tests.chaos.cancels import SHAPES, Cancels
-from tests.chaos.endless import make_targets
+from tests.chaos.endless_runs import make_targets
 from tests.chaos.fleet import Fleet
 from tests.chaos.load import Load
 from tests.chaos.programs import TOOLSETS, write_programs
