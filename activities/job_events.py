@@ -7,62 +7,17 @@ from uuid import UUID
 
 from runlane.core import names
 from runlane.events import EVENT_CATALOG, Envelope, Leaf, envelope
-from runlane.events.payloads.scanning import (
-    JobCompleted,
-    JobFailed,
-    JobPayload,
-    JobReleased,
-    JobRetried,
-    JobSkipped,
-)
+from runlane.events.payloads import scanning
 from runlane.registry.jobs.finalization import FinalizedAttempt, OpenAttempt
 from runlane.registry.lifecycle.states import JobVerb
 
 _JOB = EVENT_CATALOG.job
-JobPayloadT = TypeVar("JobPayloadT", bound=JobPayload)
+JobPayloadT = TypeVar("JobPayloadT", bound=scanning.JobPayload)
 
 
 def build_job_events(decisions: Sequence[FinalizedAttempt], now: datetime) -> list[Envelope]:
     """Build one `job.*` event per decision, in order. `now` is used only to report a retry's `due_at`."""
     return [_build_event(decision, now) for decision in decisions]
-
-
-def _build_event(decision: FinalizedAttempt, now: datetime) -> Envelope:
-    attempt, transition = decision.attempt, decision.transition
-    match transition.verb:
-        case JobVerb.COMPLETE:
-            records, quarantined, new = (
-                _count(decision.summary, k) for k in ("records", "quarantined", "new")
-            )
-            completed = JobCompleted(
-                **_job_fields(attempt), records=records, quarantined=quarantined, new=new
-            )
-            return _build_envelope(_JOB.completed, completed, attempt)
-        case JobVerb.FAIL:
-            failures = attempt.failures + transition.charged
-            failed = JobFailed(
-                **_job_fields(attempt), reason=transition.reason, error=decision.error, failures=failures
-            )
-            return _build_envelope(_JOB.failed, failed, attempt)
-        case JobVerb.REFUSE:
-            return _build_envelope(
-                _JOB.skipped, JobSkipped(**_job_fields(attempt), reason=transition.reason), attempt
-            )
-        case JobVerb.RETRY:
-            due_at = (now + transition.delay).astimezone(UTC).isoformat()
-            retried = JobRetried(
-                **_job_fields(attempt),
-                failures=attempt.failures + 1,
-                due_at=due_at,
-                error=decision.error,
-                retry_job_id=None,
-            )
-            return _build_envelope(_JOB.retried, retried, attempt)
-        case _:
-            released = JobReleased(
-                **_job_fields(attempt), outcome=decision.outcome, free_attempts=attempt.free_attempts + 1
-            )
-            return _build_envelope(_JOB.released, released, attempt)
 
 
 class _JobFields(TypedDict):
@@ -73,19 +28,36 @@ class _JobFields(TypedDict):
     attempt: int
 
 
-def _job_fields(attempt: OpenAttempt) -> _JobFields:
-    return {
-        "job_id": attempt.job_id,
-        "run_id": attempt.run_id,
-        "step_id": attempt.step_id,
-        "tool_id": attempt.tool_id,
-        "attempt": attempt.attempt,
-    }
+def _build_event(decision: FinalizedAttempt, now: datetime) -> Envelope:
+    job, transition, error = decision.attempt, decision.transition, decision.error
+    fields = _JobFields(
+        job_id=job.job_id, run_id=job.run_id, step_id=job.step_id, tool_id=job.tool_id, attempt=job.attempt
+    )
+    failures = job.failures + transition.charged
+    match transition.verb:
+        case JobVerb.COMPLETE:
+            counts = {name: _count(decision.summary, name) for name in ("records", "quarantined", "new")}
+            return _wrap(_JOB.completed, scanning.JobCompleted(**fields, **counts), job)
+        case JobVerb.FAIL:
+            failed = scanning.JobFailed(**fields, reason=transition.reason, error=error, failures=failures)
+            return _wrap(_JOB.failed, failed, job)
+        case JobVerb.REFUSE:
+            return _wrap(_JOB.skipped, scanning.JobSkipped(**fields, reason=transition.reason), job)
+        case JobVerb.RETRY:
+            due_at = (now + transition.delay).astimezone(UTC).isoformat()
+            retried = scanning.JobRetried(
+                **fields, failures=job.failures + 1, due_at=due_at, error=error, retry_job_id=None
+            )
+            return _wrap(_JOB.retried, retried, job)
+        case _:
+            free_attempts = job.free_attempts + 1
+            released = scanning.JobReleased(**fields, outcome=decision.outcome, free_attempts=free_attempts)
+            return _wrap(_JOB.released, released, job)
 
 
-def _build_envelope(leaf: Leaf[JobPayloadT], payload: JobPayloadT, attempt: OpenAttempt) -> Envelope:
-    subject, ordinal = names.job_subject(attempt.job_id), attempt.attempt
-    return envelope(leaf, payload, workspace_id=attempt.workspace_id, subject=subject, ordinal=ordinal)
+def _wrap(leaf: Leaf[JobPayloadT], payload: JobPayloadT, job: OpenAttempt) -> Envelope:
+    subject = names.job_subject(job.job_id)
+    return envelope(leaf, payload, workspace_id=job.workspace_id, subject=subject, ordinal=job.attempt)
 
 
 def _count(summary: dict[str, object], name: str) -> int:

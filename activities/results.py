@@ -128,13 +128,11 @@ class ResultActivities:
                 conn, [body.result_id for body in bodies], list(endings)
             )
         await _discard(self._storage, keys)
-        # Screenshots of undecided jobs stay, because a concurrent retry may have merged them.
-        out_of_scope = [
+        # Delete out-of-scope screenshots. Undecided jobs keep theirs: a retry may have merged them.
+        outside = {
             d.attempt.job_id for d in decisions if d.summary.get("outside", 0) == d.summary.get("records")
-        ]
-        await _discard(
-            self._screenshots, [screenshots[job_id] for job_id in out_of_scope if job_id in screenshots]
-        )
+        }
+        await _discard(self._screenshots, [key for job_id, key in screenshots.items() if job_id in outside])
         return FinalizeResult(
             retry=[EndedBatch(str(i), endings[i]) for i in sorted(retry | late)],
             delay_s=max((RETRY_MERGE_S * 2**a.merge_failures for a in merge.failed), default=0.0),
@@ -252,15 +250,15 @@ class _Merge:
             return [_decide_completed(a, parsed[a.job_id], None) for a in attempts]
         decisions: list[FinalizedAttempt] = []
         async with self._conn.transaction():
-            for finder, members in _group_by_source(attempts).items():
+            for source, members in _group_by_source(attempts).items():
                 jobs = [_to_merge_job(attempt, parsed[attempt.job_id]) for attempt in members]
-                announce = partial(self._announce, finder)
+                announce = partial(self._announce, source)
                 summaries = await merge.merge(self._conn, category, jobs, announce)
                 decisions += [_decide_completed(a, parsed[a.job_id], summaries[a.job_id]) for a in members]
         return decisions
 
-    async def _announce(self, finder: DiscoverySource, envelopes: Sequence[Envelope]) -> None:
-        await trigger_queue.queue_discovery_triggers(self._conn, finder, envelopes)
+    async def _announce(self, source: DiscoverySource, envelopes: Sequence[Envelope]) -> None:
+        await trigger_queue.queue_discovery_triggers(self._conn, source, envelopes)
         await outbox.insert(self._conn, envelopes)
 
     def _get_output(self, attempt: OpenAttempt) -> AttemptOutput:

@@ -18,6 +18,7 @@ from activities.heartbeats import send_heartbeats
 from runlane.bus.audit import AuditContext
 from runlane.db.connection import Connection, Pool
 from runlane.registry.jobs import admission, dispatch
+from runlane.registry.jobs.admission import AdmissionResult
 from runlane.registry.lifecycle.states import RunVerb
 from runlane.registry.lifecycle.step_graph import Step, start_to_close
 from runlane.registry.runs import cancel, shards
@@ -66,12 +67,6 @@ class StepRef:
 
 
 @dataclass
-class AdmittedChunk:
-    jobs: int
-    is_done: bool
-
-
-@dataclass
 class SkipStepsInput:
     run_id: str
     step_ids: list[str]
@@ -83,20 +78,6 @@ class CloseRunInput:
 
     run_id: str
     verb: str
-
-
-@dataclass
-class NextBatchesInput:
-    """The serializable form of `dispatch.DispatchRequest`."""
-
-    run_id: str
-    workspace_id: str
-    workflow_id: str
-    workflow_run_id: str
-    owner: str
-    call_number: int
-    max_batches: dict[str, int]
-    min_batch_size: int = 1
 
 
 @dataclass
@@ -186,14 +167,13 @@ class RunActivities:
             await admission.open_step(conn, UUID(ref.run_id), ref.step_id)
 
     @activity.defn
-    async def admit_chunk(self, ref: StepRef) -> AdmittedChunk:
+    async def admit_chunk(self, ref: StepRef) -> AdmissionResult:
         """Admit up to 1,000 jobs, starting from the step's cursor."""
         async with self._transaction() as conn:
-            admitted = await admission.admit_chunk(conn, UUID(ref.run_id), ref.step_id)
-        return AdmittedChunk(admitted.jobs, admitted.is_done)
+            return await admission.admit_chunk(conn, UUID(ref.run_id), ref.step_id)
 
     @activity.defn
-    async def admit_rest(self, ref: StepRef) -> AdmittedChunk:
+    async def admit_rest(self, ref: StepRef) -> AdmissionResult:
         """Admit chunks, one per transaction, until the step is done or `ADMIT_TIME_SLICE_S` has elapsed."""
         clock = asyncio.get_running_loop().time
         until = clock() + ADMIT_TIME_SLICE_S
@@ -203,7 +183,7 @@ class RunActivities:
                 async with self._admitting:
                     chunk = await self.admit_chunk(ref)
                 jobs, is_done = jobs + chunk.jobs, chunk.is_done
-        return AdmittedChunk(jobs, is_done)
+        return AdmissionResult(jobs, is_done)
 
     @activity.defn
     async def close_step(self, ref: StepRef) -> str:
@@ -233,24 +213,14 @@ class RunActivities:
                 await cancel.cancel_run(conn, run.workspace_id, run.run_id, audit)
 
     @activity.defn
-    async def next_batches(self, request: NextBatchesInput) -> NextBatchesResult:
+    async def next_batches(self, request: dispatch.DispatchRequest) -> NextBatchesResult:
         """Dispatch due jobs. Repeating a call number returns the same batches."""
-        call = dispatch.DispatchRequest(
-            run_id=UUID(request.run_id),
-            workspace_id=UUID(request.workspace_id),
-            workflow_id=request.workflow_id,
-            workflow_run_id=request.workflow_run_id,
-            owner=request.owner,
-            call_number=request.call_number,
-            max_batches=request.max_batches,
-            min_batch_size=request.min_batch_size,
-        )
         async with self._transaction() as conn:
-            batches = await dispatch.next_batches(conn, call)
+            batches = await dispatch.next_batches(conn, request)
         return NextBatchesResult(
             is_closed=batches.is_closed,
             is_superseded=batches.is_superseded,
-            batches=[self._batch_view(batch, call.workspace_id) for batch in batches.dispatches],
+            batches=[self._batch_view(batch, request.workspace_id) for batch in batches.dispatches],
             steps=batches.steps,
         )
 

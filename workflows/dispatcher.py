@@ -9,6 +9,7 @@ from collections.abc import Sequence
 from dataclasses import dataclass
 from datetime import timedelta
 from typing import Final
+from uuid import UUID
 
 from temporalio import workflow
 from temporalio.common import Priority, RawValue
@@ -17,9 +18,9 @@ from temporalio.exceptions import ActivityError, ApplicationError, is_cancelled_
 with workflow.unsafe.imports_passed_through():
     from activities.failures import DECODE_ERRORS
     from activities.results import EndedBatch, FinalizeInput, FinalizeResult, ResultActivities
-    from activities.runs import BatchView, NextBatchesInput, NextBatchesResult, RunActivities
+    from activities.runs import BatchView, NextBatchesResult, RunActivities
     from runlane.core import names
-    from runlane.registry.jobs.dispatch import StepBacklog
+    from runlane.registry.jobs.dispatch import DispatchRequest, StepBacklog
     from runlane.registry.jobs.finalization import BatchEnding
     from runlane.registry.lifecycle.step_graph import BatchInput, BatchResult
 
@@ -102,9 +103,9 @@ class Dispatcher:
         self._ended_since_dispatch = 0
         self._calls += 1
         info = workflow.info()
-        request = NextBatchesInput(
-            run_id=self._run.run_id,
-            workspace_id=self._run.workspace_id,
+        request = DispatchRequest(
+            run_id=UUID(self._run.run_id),
+            workspace_id=UUID(self._run.workspace_id),
             workflow_id=info.workflow_id,
             workflow_run_id=info.run_id,
             owner=self._run.owner,

@@ -14,7 +14,6 @@ from temporalio.common import SearchAttributeKey
 
 with workflow.unsafe.imports_passed_through():
     from activities.runs import (
-        AdmittedChunk,
         AdoptInput,
         CloseRunInput,
         NextBatchesResult,
@@ -27,6 +26,7 @@ with workflow.unsafe.imports_passed_through():
         StepRef,
     )
     from runlane.core import names
+    from runlane.registry.jobs.admission import AdmissionResult
     from runlane.registry.jobs.finalization import BatchEnding
     from runlane.registry.lifecycle.states import RUNS, RunStatus, RunVerb, StepStatus
     from runlane.registry.lifecycle.step_graph import Step, decide_run_end, ready_steps, unreachable_steps
@@ -176,7 +176,7 @@ class RunWorkflow:
         )
         handle.add_done_callback(partial(self._on_admitted, step_id))
 
-    def _on_admitted(self, step_id: str, ended: asyncio.Task[AdmittedChunk]) -> None:
+    def _on_admitted(self, step_id: str, ended: asyncio.Task[AdmissionResult]) -> None:
         self._admitting.discard(step_id)
         if not ended.cancelled() and ended.exception() is None:
             step = self._steps[step_id]

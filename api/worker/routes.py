@@ -231,25 +231,17 @@ async def results(request: Request) -> Response:
         body=inline,
         object_ref=_object_ref(body, dispatch),
     )
-    if submission.object_ref is not None:
+    if ref := submission.object_ref:
         async with resources.system_pool.acquire() as conn:
-            await _lock_upload(conn, worker, submission.object_ref)  # Check ownership first.
-        await _require_object(resources, submission.object_ref)
+            await staging.lock_upload(conn, worker.worker_id, ref)  # Check ownership first.
+        await _require_object(resources, ref)
     async with resources.system_pool.acquire() as conn, conn.transaction():
-        staged = await _stage(conn, worker, submission)
+        if ref:
+            await staging.lock_upload(conn, worker.worker_id, ref)
+        staged = await staging.stage_results(conn, submission)
+        if ref and staged.accepted:
+            await staging.mark_upload_staged(conn, ref)
     return _json({"accepted": staged.accepted, "stale": staged.stale})
-
-
-async def _stage(
-    conn: Connection, worker: Worker, submission: staging.ResultSubmission
-) -> staging.StagingResult:
-    if submission.object_ref is None:
-        return await staging.stage_results(conn, submission)
-    await _lock_upload(conn, worker, submission.object_ref)
-    staged = await staging.stage_results(conn, submission)
-    if staged.accepted:
-        await staging.mark_upload_staged(conn, submission.object_ref)
-    return staged
 
 
 async def _require_object(resources: Resources, ref: staging.ObjectRef) -> None:
@@ -260,11 +252,6 @@ async def _require_object(resources: Resources, ref: staging.ObjectRef) -> None:
     if size_bytes != ref.size_bytes:
         await resources.storage.discard([ref.key])
         raise Invalid(f"The object has {size_bytes} bytes instead of {ref.size_bytes}.", code="result.object")
-
-
-async def _lock_upload(conn: Connection, worker: Worker, ref: staging.ObjectRef) -> None:
-    if not await staging.lock_upload(conn, worker.worker_id, ref):
-        raise Invalid(f"Object '{ref.key}' matches no upload of this worker.", code="result.object")
 
 
 def _decode_inline(body: ResultsBody, max_bytes: int) -> bytes | None:

@@ -195,13 +195,8 @@ async def admit_chunk(conn: Connection, run_id: UUID, step_id: str) -> Admission
     if step["is_unprepared"] and not is_over_targets:
         await prepare_targets(conn, run_id)
         return AdmissionResult(0, is_done=False)
-    subjects = await conn.fetch(
-        _SUBJECTS[step["fans_out"]],
-        run_id,
-        step["scope_as_of"],
-        step["admit_cursor"] or _START_CURSOR,
-        CHUNK_SIZE,
-    )
+    after = step["admit_cursor"] or _START_CURSOR
+    subjects = await conn.fetch(_SUBJECTS[step["fans_out"]], run_id, step["scope_as_of"], after, CHUNK_SIZE)
     if step["is_unprepared"]:
         await _prepare(conn, run_id, _PREPARE_BY_ID, [subject["target_id"] for subject in subjects])
     created = await _insert(conn, step, subjects) if subjects else []

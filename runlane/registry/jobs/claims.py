@@ -87,7 +87,8 @@ SELECT {locks.lock_sql("$2")}, d.workspace_id, d.task_queue, t.toolset, s.tool_i
        t.timeout_s, s.closed_at IS NULL AS is_open, s.config, d.size, coalesce(n.cidrs, '{{}}') AS cidrs,
        CASE WHEN w.scope = 'shared' OR w.network_id IS NOT NULL THEN '{{}}' ELSE ws.allowed_networks END
          AS allowed_networks, w.network_id,
-       EXISTS (SELECT FROM limits l WHERE {concurrency.covers_sql("d.workspace_id", "t.toolset")}) AS is_limited,
+       EXISTS (SELECT FROM limits l
+               WHERE {concurrency.covers_sql("d.workspace_id", "t.toolset")}) AS is_limited,
        {exclusions.exists_sql("d.workspace_id")} AS has_exclusions,
        EXISTS (SELECT FROM blackout_windows b WHERE b.workspace_id = d.workspace_id) AS has_windows,
        {rate_limits.applies_sql("d.workspace_id", "s.tool_id")} AS has_rates
@@ -174,106 +175,76 @@ async def claim_jobs(conn: Connection, request: ClaimRequest) -> ClaimResult:
     context = await conn.fetchrow(_LOAD_CONTEXT, request.dispatch_id, request.claim_key, request.worker_id)
     if context is None:
         return ClaimResult(request.dispatch_id)
+    workspace_id, dispatch_id = context["workspace_id"], request.dispatch_id
     capacity = await _get_capacity(conn, request, context)
     if context["has_exclusions"]:
-        await exclusions.skip_dispatched(conn, request.dispatch_id)
+        await exclusions.skip_dispatched(conn, dispatch_id)
     if context["has_windows"]:
-        await blackouts.defer_dispatched_jobs(conn, context["workspace_id"], request.dispatch_id)
+        await blackouts.defer_dispatched_jobs(conn, workspace_id, dispatch_id)
     shares: Mapping[UUID, int | None] | None = None
     if context["has_rates"]:
-        shares = await rate_limits.allocate_shares(
-            conn, context["workspace_id"], request.dispatch_id, capacity.jobs or 0
-        )
+        shares = await rate_limits.allocate_shares(conn, workspace_id, dispatch_id, capacity.jobs or 0)
     allowed_ids = None if shares is None else list(shares)
-    claimant = (request.dispatch_id, request.worker_id, request.incarnation)
-    rows = await conn.fetch(_CLAIM, *claimant, capacity.jobs, request.claim_key, allowed_ids)
-    await concurrency.count_claims(
-        conn, capacity, context["workspace_id"], [(row["id"], row["attempt"]) for row in rows]
-    )
-    if not rows:
-        rows = await conn.fetch(
-            _CLAIMED_BEFORE, request.dispatch_id, request.claim_key, request.worker_id, request.incarnation
-        )
-        if not rows:
-            await conn.execute(_RELEASE_UNCLAIMED, request.dispatch_id, UNCLAIMED_DELAY)
-            return ClaimResult(request.dispatch_id)
-    else:
+    claimant = (request.worker_id, request.incarnation)
+    rows = await conn.fetch(_CLAIM, dispatch_id, *claimant, capacity.jobs, request.claim_key, allowed_ids)
+    if rows:
+        await concurrency.count_claims(conn, capacity, workspace_id, [(r["id"], r["attempt"]) for r in rows])
         await outbox.insert(conn, [_build_started_event(row, request.worker_id) for row in rows])
+    else:
+        rows = await conn.fetch(_CLAIMED_BEFORE, dispatch_id, request.claim_key, *claimant)
+    if not rows:
+        await conn.execute(_RELEASE_UNCLAIMED, dispatch_id, UNCLAIMED_DELAY)
+        return ClaimResult(dispatch_id)
     if len(rows) < context["size"]:
-        await conn.execute(_RELEASE_UNCLAIMED, request.dispatch_id, timedelta(0))
-    denied: Mapping[UUID | None, list[str]] = {}
-    if context["has_exclusions"]:
-        target_ids = [row["target_id"] for row in rows]
-        denied = await exclusions.get_deny_lists(
-            conn, context["workspace_id"], target_ids, context["network_id"]
-        )
-    result = _build_result(request, rows, context, denied)
+        await conn.execute(_RELEASE_UNCLAIMED, dispatch_id, timedelta(0))
+    granted: Mapping[UUID, int] = {}
     if shares is not None:
         granted = await rate_limits.record_shares(conn, shares, [(row["id"], row["attempt"]) for row in rows])
-        result = replace(result, jobs=[_add_rate_share(job, granted) for job in result.jobs])
-    if context["toolset"] != Toolset.CONTAINER:
-        return result
-    return replace(result, connector=await connectors.get_manifest(conn, context["tool_id"]))
+    return await _build_result(conn, dispatch_id, context, rows, granted)
 
 
 async def _get_capacity(conn: Connection, request: ClaimRequest, context: Record) -> JobCapacity:
     """Return how many jobs the worker's slots, the claim cap, job limits and fair sharing allow."""
     if not context["is_open"]:  # The step was cancelled, and its remaining jobs are about to be.
         return JobCapacity(jobs=0)
-    workspace_id, toolset, queue = context["workspace_id"], context["toolset"], context["task_queue"]
-    capacity = (
-        await concurrency.lock_claim_capacity(conn, workspace_id, toolset)
-        if context["is_limited"]
-        else JobCapacity()
-    )
-    max_jobs = max(
-        0, min(request.slots, MAX_CLAIM_SIZE, MAX_CLAIM_SIZE if capacity.jobs is None else capacity.jobs)
-    )
-    if max_jobs and queue == names.shared_scan_queue(toolset):
-        usage = await fair_share.lock_shared_usage(
-            conn, fair_share.ShareKey(workspace_id, toolset), request.dispatch_id
-        )
+    workspace_id, toolset = context["workspace_id"], context["toolset"]
+    capacity = JobCapacity()
+    if context["is_limited"]:
+        capacity = await concurrency.lock_claim_capacity(conn, workspace_id, toolset)
+    max_jobs = max(0, min(cap for cap in (request.slots, MAX_CLAIM_SIZE, capacity.jobs) if cap is not None))
+    if max_jobs and context["task_queue"] == names.shared_scan_queue(toolset):
+        key = fair_share.ShareKey(workspace_id, toolset)
+        usage = await fair_share.lock_shared_usage(conn, key, request.dispatch_id)
         max_jobs = max_jobs if usage.may_claim else 0
     return replace(capacity, jobs=max_jobs)
 
 
-def _build_result(
-    request: ClaimRequest,
-    rows: Sequence[Record],
-    context: Record,
-    denied: Mapping[UUID | None, list[str]],
+async def _build_result(
+    conn: Connection, dispatch_id: UUID, context: Record, rows: Sequence[Record], shares: Mapping[UUID, int]
 ) -> ClaimResult:
-    first = rows[0]
-    networks = [*context["allowed_networks"], *context["cidrs"]]
+    tool_id, network_id = context["tool_id"], context["network_id"]
+    denied: Mapping[UUID | None, list[str]] = {}
+    if context["has_exclusions"]:
+        target_ids = [row["target_id"] for row in rows]
+        denied = await exclusions.get_deny_lists(conn, context["workspace_id"], target_ids, network_id)
     options = {
         **context["config"],
-        "allow": [str(network) for network in networks],
-        "bound": context["network_id"] is not None,
+        "allow": [str(network) for network in (*context["allowed_networks"], *context["cidrs"])],
+        "bound": network_id is not None,
         "deny": denied.get(None, []),
         "timeout_s": context["timeout_s"],
     }
-    return ClaimResult(
-        dispatch_id=request.dispatch_id,
-        tool_id=first["tool_id"],
-        category=first["category"],
-        run_id=first["run_id"],
-        options=options,
-        jobs=[
-            ClaimedJob(row["id"], row["attempt"], _build_spec(row, denied.get(row["target_id"])))
-            for row in rows
-        ],
-    )
-
-
-def _add_rate_share(job: ClaimedJob, shares: Mapping[UUID, int]) -> ClaimedJob:
-    share = shares.get(job.job_id)
-    return job if share is None else replace(job, spec={**job.spec, "rate_per_s": share})
-
-
-def _build_spec(row: Record, denied: list[str] | None) -> Mapping[str, object]:
-    """Add target-specific exclusions to a job's spec."""
-    spec: Mapping[str, object] = row["spec"]
-    return {**spec, "deny": denied} if denied else spec
+    jobs = []
+    for row in rows:
+        spec = row["spec"]
+        if row["target_id"] in denied:
+            spec["deny"] = denied[row["target_id"]]
+        if row["id"] in shares:
+            spec["rate_per_s"] = shares[row["id"]]
+        jobs.append(ClaimedJob(row["id"], row["attempt"], spec))
+    is_connector = context["toolset"] == Toolset.CONTAINER
+    manifest = await connectors.get_manifest(conn, tool_id) if is_connector else None
+    return ClaimResult(dispatch_id, tool_id, rows[0]["category"], rows[0]["run_id"], options, manifest, jobs)
 
 
 def _build_started_event(row: Record, worker_id: UUID) -> Envelope:

@@ -6,7 +6,7 @@ a workflow, its shards and a retry never select the same job. Jobs held back by 
 fair sharing are filtered in the same statement, so they never block the jobs behind them.
 """
 
-from collections.abc import Iterable, Mapping, Sequence
+from collections.abc import Iterable, Sequence
 from dataclasses import dataclass, field
 from typing import Final
 from uuid import UUID
@@ -14,30 +14,17 @@ from uuid import UUID
 from runlane.core import names
 from runlane.db import locks
 from runlane.db.connection import Connection, Record
-from runlane.registry.fleet.routing import (
-    NO_NETWORK,
-    WORKSPACE_ONLY,
-    ZONE_SQL,
-    Routes,
-    describe_unserved_zones,
-    load_routes,
-    recall_stranded_jobs,
-)
+from runlane.registry.fleet import routing
+from runlane.registry.fleet.routing import WORKSPACE_ONLY, ZONE_SQL, Routes, describe_unserved_zones
 from runlane.registry.lifecycle.guards import LIVE_JOB, PENDING
 from runlane.registry.lifecycle.pending_reason import describe_disabled_tool, describe_no_worker
 from runlane.registry.lifecycle.step_graph import BATCHES_PER_SLOT, BatchLimits, batch_size
 from runlane.registry.policies import concurrency, rate_limits
 from runlane.registry.policies.blackouts import defer_step_jobs
-from runlane.registry.policies.concurrency import (
-    JobCapacity,
-    LimitWaiter,
-    add_waiter,
-    lock_dispatch_capacity,
-    remove_waiter,
-)
+from runlane.registry.policies.concurrency import JobCapacity, LimitWaiter
 from runlane.registry.policies.fair_share import SHARE_RECHECK_S, ShareKey, get_shared_usage
 from runlane.registry.policies.pauses import is_paused_sql
-from runlane.registry.policies.rate_limits import HEAD_JOBS, wait_for_rates
+from runlane.registry.policies.rate_limits import HEAD_JOBS, RateCapacity, wait_for_rates
 from runlane.tools.workloads import runs_sequentially
 
 MAX_DUE_COUNT: Final = 10_000
@@ -58,8 +45,8 @@ SUSPECT: Final = "losses >= 2"
 time, so that the job that crashes workers is identified and the others finish.
 """
 
-_ELIGIBLE: Final = f"""run_id = $1 AND step_id = $2 AND {LIVE_JOB} AND status = {PENDING} AND dispatch_id IS NULL
-    AND ($3 OR {ZONE_SQL} = ANY($4::uuid[]))
+_ELIGIBLE: Final = f"""run_id = $1 AND step_id = $2 AND {LIVE_JOB} AND status = {PENDING}
+    AND dispatch_id IS NULL AND ($3 OR {ZONE_SQL} = ANY($4::uuid[]))
     AND (target_id = ANY($5::uuid[]) OR network_id = ANY($5)) IS NOT TRUE"""
 
 _COUNT_DUE = f"""
@@ -143,7 +130,7 @@ class DispatchRequest:
     owner: str
     """Temporal run id of the workflow that drives the run: the caller, or the parent of a shard."""
     call_number: int
-    max_batches: Mapping[str, int]
+    max_batches: dict[str, int]
     """Maximum number of batches by step id. With 0, only the step's backlog is reported."""
     min_batch_size: int = 1
 
@@ -187,37 +174,6 @@ class RoutedBatch:
     task_queue: str
 
 
-@dataclass(frozen=True, slots=True)
-class SelectedBatches:
-    """The batches selected from one step. `due` is a capped count of its due jobs."""
-
-    groups: Sequence[RoutedBatch] = ()
-    due: int = 0
-    recheck_s: float | None = None
-    """When to check again, if due jobs are waiting for capacity."""
-    wait_reasons: Sequence[str] = ()
-
-    @property
-    def jobs(self) -> int:
-        return sum(len(group.rows) for group in self.groups)
-
-
-@dataclass(slots=True)
-class _JobFilter:
-    """The filter on a step's pending jobs, and the reasons why it holds some back."""
-
-    any_zone: bool
-    zones: list[UUID]
-    exhausted: list[UUID] = field(default_factory=list)
-    """Targets, networks or the workspace whose rate limit is exhausted."""
-    recheck_s: float | None = None
-    wait_reasons: list[str] = field(default_factory=list)
-
-    def hold(self, recheck_s: float, reason: str) -> None:
-        self.recheck_s = recheck_s
-        self.wait_reasons.append(reason)
-
-
 async def has_live_jobs(conn: Connection, run_id: UUID, step_id: str) -> bool:
     """Return whether the step has a pending or in-progress job. Uses `jobs_live`."""
     return bool(await conn.fetchval(_HAS_LIVE_JOBS, run_id, step_id))
@@ -227,195 +183,162 @@ class BatchSelector:
     """Selection of batches from the due jobs of one step."""
 
     def __init__(self, conn: Connection, call: DispatchRequest, step_id: str, step: Record) -> None:
+        self.wait_reasons: list[str] = []
         self._conn = conn
         self._call = call
         self._step_id = step_id
         self._step = step
-        self._max_size = BatchLimits(step["max_batch"], step["large_max_batch"]).max_size(step["jobs_total"])
-        self._filter = _JobFilter(any_zone=True, zones=[])
-        self._routes = Routes(call.workspace_id, step["toolset"], {})
+        self._toolset: str = step["toolset"]
+        self._routes = Routes(call.workspace_id, self._toolset, {})
+        self._zones: list[UUID] = []
+        self._exhausted: list[UUID] = []  # Targets, networks or the workspace that are at their rate limit.
+        self._due = 0  # A capped count of the due jobs.
+        self._recheck_s: float | None = None  # Set if due jobs are waiting for capacity.
 
-    async def select(self, capacity: int) -> SelectedBatches:
+    async def select(self, capacity: int) -> list[RoutedBatch]:
         """Lock the jobs of up to `capacity` batches. The caller creates the dispatches."""
-        toolset, workspace_id = self._step["toolset"], self._call.workspace_id
-        allow_shared = self._step["allow_shared"]
-        self._routes = routes = await load_routes(
-            self._conn, workspace_id, toolset, allow_shared=allow_shared
-        )
-        run_id, workflow_id = self._call.run_id, self._call.workflow_id
-        await recall_stranded_jobs(
-            self._conn, run_id, self._step_id, workflow_id, routes, self._step["queues"]
-        )
-        self._filter = _JobFilter(not routes.is_served, routes.live_zones)
+        conn, call = self._conn, self._call
+        allow_shared, queues = self._step["allow_shared"], self._step["queues"]
+        routes = await routing.load_routes(conn, call.workspace_id, self._toolset, allow_shared=allow_shared)
+        await routing.recall_stranded_jobs(conn, call.run_id, self._step_id, call.workflow_id, routes, queues)
+        self._routes, self._zones = routes, routes.live_zones
         shared_capacity = await self._apply_fair_share()
-        rates = await self._apply_rate_limits()
-        limit = await self._apply_job_limits(capacity)
+        rates = await self._apply_rate_limits() if self._step["has_rates"] else None
+        limit = await self._apply_job_limits(capacity) if self._step["is_limited"] else JobCapacity()
         if rates is not None:
             await self._register_rate_waiter()
-        if capacity <= 0 or limit.jobs == 0 or workspace_id in self._filter.exhausted:
-            return self._build_selection([], 0)
-        return await self._select(capacity, limit, shared_capacity, rates)
+        if capacity <= 0 or limit.jobs == 0 or call.workspace_id in self._exhausted:
+            return []
+        return self._route(await self._select_jobs(capacity, limit, rates), shared_capacity)
+
+    async def get_backlog(self, selected: Sequence[RoutedBatch], capacity: int) -> StepBacklog:
+        """Return the work that remains after `select`."""
+        step_id = self._step_id
+        if self._due > sum(len(batch.rows) for batch in selected) and self._recheck_s is None:
+            return StepBacklog(step_id, is_live=True, has_more=True)
+        if not selected and not await has_live_jobs(self._conn, self._call.run_id, step_id):
+            return StepBacklog(step_id, is_live=False)
+        next_due_s = await self._get_next_due_s()
+        if capacity == 0 and next_due_s is not None and next_due_s <= 0:
+            return StepBacklog(step_id, is_live=True, has_more=True)
+        return StepBacklog(step_id, is_live=True, next_due_s=next_due_s)
+
+    async def describe_missing_workers(self) -> list[str]:
+        """Describe each worker class that pending jobs need but that has no live worker."""
+        if not self._has_other_zones:
+            return [] if self._routes.is_served else [describe_no_worker(self._toolset)]
+        return await describe_unserved_zones(self._conn, self._call.run_id, self._step_id, self._routes)
+
+    async def _apply_fair_share(self) -> int | None:
+        """Return how many batches may go to shared workers, or None if there is no limit."""
+        if self._routes.get_route(routing.NO_NETWORK)[0] != names.shared_scan_queue(self._toolset):
+            return None
+        usage = await get_shared_usage(self._conn, ShareKey(self._call.workspace_id, self._toolset))
+        if usage.capacity == 0:
+            self._zones.remove(routing.NO_NETWORK)
+            reason = f"{usage.dispatched} of {usage.max_slots} shared slots while others wait"
+            self._wait(SHARE_RECHECK_S, reason)
+        return usage.capacity
+
+    async def _apply_rate_limits(self) -> RateCapacity:
+        """Filter out jobs whose rate limit is exhausted, and return the remaining rate capacity."""
+        workspace_id, tool_id = self._call.workspace_id, self._step["tool_id"]
+        step = (self._call.run_id, self._step_id)
+        rates = await rate_limits.get_capacity(self._conn, workspace_id, tool_id, step, count_unclaimed=True)
+        self._exhausted = rates.exhausted_keys()
+        if workspace_id in self._exhausted or (self._exhausted and not await self._count_due(1)):
+            self._wait(rate_limits.RECHECK_S, await rate_limits.describe_wait(self._conn, rates))
+        return rates
+
+    async def _apply_job_limits(self, capacity: int) -> JobCapacity:
+        call = self._call
+        waiter = LimitWaiter(call.workflow_id, call.workspace_id, self._toolset, self._step["priority"])
+        limit = await concurrency.lock_dispatch_capacity(self._conn, waiter)
+        if limit.jobs == 0 and await self._count_due(1):
+            self._wait(limit.wait_s, limit.reason or "")
+            if capacity > 0 or not self._step["queues"]:
+                await concurrency.add_waiter(self._conn, waiter, limit)
+        else:
+            await concurrency.remove_waiter(self._conn, waiter, limit)
+        return limit
 
     async def _register_rate_waiter(self) -> None:
         """Register the step as a waiter on the rate limits that block its first jobs."""
-        call, exhausted = self._call, self._filter.exhausted
-        step = (call.run_id, self._step_id)
-        args = (*self._filter_args[:-1], (), exhausted, call.workspace_id)  # Without the rate limit filter.
-        heads = await self._conn.fetch(_BLOCKING_RATES, *args) if exhausted else []
-        await wait_for_rates(self._conn, call.workspace_id, step, [row["key"] for row in heads])
+        workspace_id, step = self._call.workspace_id, (self._call.run_id, self._step_id)
+        args = (*self._filter_args[:-1], (), self._exhausted, workspace_id)  # Without the rate limit filter.
+        rows = await self._conn.fetch(_BLOCKING_RATES, *args) if self._exhausted else []
+        await wait_for_rates(self._conn, workspace_id, step, [row["key"] for row in rows])
 
-    async def _apply_rate_limits(self) -> rate_limits.RateCapacity | None:
-        """Filter out jobs whose rate limit is exhausted, and return the remaining rate capacity."""
-        if not self._step["has_rates"]:
-            return None
-        workspace_id = self._call.workspace_id
-        step = (self._call.run_id, self._step_id)
-        left = await rate_limits.get_capacity(
-            self._conn, workspace_id, self._step["tool_id"], step, count_unclaimed=True
-        )
-        self._filter.exhausted = left.exhausted_keys()
-        if workspace_id in self._filter.exhausted or (
-            self._filter.exhausted and not await self._count_due(1)
-        ):
-            uses = await rate_limits.get_exhausted_rates(self._conn, workspace_id)
-            reason = (
-                "; ".join(rate_limits.describe_exhausted(uses))
-                or "a rate limit is reserved for dispatched jobs"
-            )
-            self._filter.hold(
-                rate_limits.RECHECK_S,
-                left.reservation.text if left.reservation and left.reservation.has_precedence else reason,
-            )
-        return left
-
-    async def _select(
-        self,
-        capacity: int,
-        limit: JobCapacity,
-        shared_capacity: int | None,
-        rates: rate_limits.RateCapacity | None,
-    ) -> SelectedBatches:
-        slots = sum(self._routes.slots.values())
-        spread = BATCHES_PER_SLOT * max(1, slots) * self._max_size
-        count_limit = max(min(spread, MAX_DUE_COUNT), capacity * self._max_size) + 1
-        due = await self._count_due(count_limit)
-        is_capped = due == count_limit
-        size = (
-            self._max_size if is_capped else batch_size(due, slots, self._max_size, self._call.min_batch_size)
-        )
+    async def _select_jobs(
+        self, capacity: int, limit: JobCapacity, rates: RateCapacity | None
+    ) -> list[list[Record]]:
+        step, slots = self._step, sum(self._routes.slots.values())
+        max_size = BatchLimits(step["max_batch"], step["large_max_batch"]).max_size(step["jobs_total"])
+        spread = BATCHES_PER_SLOT * max(1, slots) * max_size
+        count_limit = max(min(spread, MAX_DUE_COUNT), capacity * max_size) + 1
+        self._due = due = await self._count_due(count_limit)
+        size = max_size if due == count_limit else batch_size(due, slots, max_size, self._call.min_batch_size)
         if limit.lowest_limit is not None:
             size = max(1, min(size, limit.lowest_limit // BATCHES_PER_SLOT))
-        if rates is not None and runs_sequentially(self._step["tool_id"]):
+        if rates is not None and runs_sequentially(step["tool_id"]):
             size = 1
         count = capacity * size if limit.jobs is None else min(capacity * size, limit.jobs)
         rows = await self._conn.fetch(_SELECT_DUE, *self._filter_args, count) if due else []
         fitting = rows if rates is None else rates.select_fitting(rows)
         batches = list(_group_jobs(fitting, size))[:capacity]
-        if len(batches) < capacity and (limit.jobs is None or len(rows) < limit.jobs):
+        if step["has_suspects"] and len(batches) < capacity and len(rows) != limit.jobs:
             batches += await self._select_suspect()
-        if limit.jobs is not None and len(rows) == limit.jobs and due > len(rows):
-            self._filter.recheck_s = limit.wait_s  # A fallback: these batches usually end sooner.
-        return self._build_selection(self._route(batches, shared_capacity), due)
+        if len(rows) == limit.jobs and due > len(rows):
+            self._recheck_s = limit.wait_s  # A fallback: these batches usually end sooner.
+        return batches
 
-    @property
-    def _filter_args(self) -> tuple[object, ...]:
-        criteria = self._filter
-        return self._call.run_id, self._step_id, criteria.any_zone, criteria.zones, criteria.exhausted
+    async def _select_suspect(self) -> list[list[Record]]:
+        """Select one suspect job, unless another of this workspace and toolset is already dispatched."""
+        await locks.lock(self._conn, f"suspects/{self._call.workspace_id}/{self._toolset}")
+        if await self._is_suspect_dispatched():
+            return []
+        return [[row] for row in await self._conn.fetch(_SELECT_SUSPECT, *self._filter_args)]
+
+    def _route(self, batches: Sequence[Sequence[Record]], shared_capacity: int | None) -> list[RoutedBatch]:
+        routed: list[RoutedBatch] = []
+        for rows in batches:
+            queue = self._routes.get_route(rows[0]["place"])[0]
+            if shared_capacity is not None and queue == names.shared_scan_queue(self._toolset):
+                if shared_capacity == 0:
+                    continue
+                shared_capacity -= 1
+            routed.append(RoutedBatch(rows, queue))
+        return routed
+
+    async def _get_next_due_s(self) -> float | None:
+        ((plain, suspect),) = await self._conn.fetch(_NEXT_DUE, *self._filter_args)
+        if self._recheck_s is not None and (plain is None or plain <= 0):
+            plain = self._recheck_s
+        if suspect is not None and await self._is_suspect_dispatched():
+            suspect = max(suspect, SUSPECT_RECHECK_S)
+        no_worker_s = NO_WORKER_RECHECK_S if self._routes.is_served and self._has_other_zones else None
+        return min((delay for delay in (plain, suspect, no_worker_s) if delay is not None), default=None)
+
+    async def _is_suspect_dispatched(self) -> bool:
+        return bool(await self._conn.fetchval(_IS_SUSPECT_DISPATCHED, self._call.workspace_id, self._toolset))
 
     async def _count_due(self, count_limit: int) -> int:
         return int(await self._conn.fetchval(_COUNT_DUE, *self._filter_args, count_limit))
 
-    async def _apply_fair_share(self) -> int | None:
-        """Return how many batches may go to shared workers, or None if there is no limit."""
-        queue = self._routes.get_route(NO_NETWORK)[0]
-        if queue != names.shared_scan_queue(self._step["toolset"]):
-            return None
-        usage = await get_shared_usage(self._conn, ShareKey(self._call.workspace_id, self._step["toolset"]))
-        if usage.capacity == 0:
-            self._filter.zones.remove(NO_NETWORK)
-            self._filter.hold(
-                SHARE_RECHECK_S, f"{usage.dispatched} of {usage.max_slots} shared slots while others wait"
-            )
-        return usage.capacity
+    def _wait(self, recheck_s: float, reason: str) -> None:
+        self._recheck_s = recheck_s
+        self.wait_reasons.append(reason)
 
-    async def _apply_job_limits(self, capacity: int) -> JobCapacity:
-        if not self._step["is_limited"]:
-            return JobCapacity()
-        call = self._call
-        waiter = LimitWaiter(
-            call.workflow_id, call.workspace_id, self._step["toolset"], self._step["priority"]
-        )
-        limit = await lock_dispatch_capacity(self._conn, waiter)
-        if limit.jobs == 0 and await self._count_due(1):
-            self._filter.hold(limit.wait_s, limit.reason or "")
-            if capacity > 0 or not self._step["queues"]:
-                await add_waiter(self._conn, waiter, limit)
-        else:
-            await remove_waiter(self._conn, waiter, limit)
-        return limit
-
-    async def _select_suspect(self) -> list[list[Record]]:
-        """Select one suspect job, unless another of this workspace and toolset is already dispatched."""
-        if not self._step["has_suspects"]:
-            return []
-        workspace_id, toolset = self._call.workspace_id, self._step["toolset"]
-        await locks.lock(self._conn, f"suspects/{workspace_id}/{toolset}")
-        if await self._conn.fetchval(_IS_SUSPECT_DISPATCHED, workspace_id, toolset):
-            return []
-        rows = await self._conn.fetch(_SELECT_SUSPECT, *self._filter_args)
-        return [rows] if rows else []
-
-    def _route(self, batches: Sequence[Sequence[Record]], shared_capacity: int | None) -> list[RoutedBatch]:
-        shared_queue = names.shared_scan_queue(self._step["toolset"])
-        groups: list[RoutedBatch] = []
-        left = len(batches) if shared_capacity is None else shared_capacity
-        for rows in batches:
-            queue = self._routes.get_route(rows[0]["place"])[0]
-            if queue == shared_queue:
-                left -= 1
-                if left < 0:
-                    continue
-            groups.append(RoutedBatch(rows, queue))
-        return groups
-
-    def _build_selection(self, groups: Sequence[RoutedBatch], due: int) -> SelectedBatches:
-        return SelectedBatches(groups, due, self._filter.recheck_s, self._filter.wait_reasons)
-
-    async def get_backlog(self, selected: SelectedBatches, capacity: int) -> StepBacklog:
-        step_id = self._step_id
-        if selected.due > selected.jobs and selected.recheck_s is None:
-            return StepBacklog(step_id, is_live=True, has_more=True)
-        if not selected.jobs and not await has_live_jobs(self._conn, self._call.run_id, step_id):
-            return StepBacklog(step_id, is_live=False)
-        next_due_s = await self._next_due(selected)
-        has_more = capacity == 0 and next_due_s is not None and next_due_s <= 0
-        return StepBacklog(
-            step_id, is_live=True, has_more=has_more, next_due_s=None if has_more else next_due_s
-        )
-
-    async def _next_due(self, selected: SelectedBatches) -> float | None:
-        row = await self._conn.fetchrow(_NEXT_DUE, *self._filter_args)
-        plain, suspect = (row["plain"], row["suspect"]) if row is not None else (None, None)
-        if selected.recheck_s is not None and (plain is None or plain <= 0):
-            plain = selected.recheck_s
-        if suspect is not None and await self._conn.fetchval(
-            _IS_SUSPECT_DISPATCHED, self._call.workspace_id, self._step["toolset"]
-        ):
-            suspect = max(suspect, SUSPECT_RECHECK_S)
-        no_worker_s = None if self._filter.any_zone or not self._has_other_zones else NO_WORKER_RECHECK_S
-        return min((delay for delay in (plain, suspect, no_worker_s) if delay is not None), default=None)
+    @property
+    def _filter_args(self) -> tuple[object, ...]:
+        """The arguments of `_ELIGIBLE`. If no worker at all is live, jobs of every zone are queued."""
+        return self._call.run_id, self._step_id, not self._routes.is_served, self._zones, self._exhausted
 
     @property
     def _has_other_zones(self) -> bool:
         """Whether some jobs may need a different worker class than public targets do."""
-        has_own_only: bool = self._step["has_own_only"] and WORKSPACE_ONLY not in self._routes.live_zones
-        return has_own_only or bool(self._step["has_networks"])
-
-    async def describe_missing_workers(self) -> list[str]:
-        """Describe each worker class that pending jobs need but that has no live worker."""
-        if not self._has_other_zones:
-            return [] if self._routes.is_served else [describe_no_worker(self._step["toolset"])]
-        return await describe_unserved_zones(self._conn, self._call.run_id, self._step_id, self._routes)
+        has_own_only = self._step["has_own_only"] and WORKSPACE_ONLY not in self._routes.live_zones
+        return bool(has_own_only or self._step["has_networks"])
 
 
 def _group_jobs(rows: Iterable[Record], size: int) -> Iterable[list[Record]]:
@@ -454,7 +377,8 @@ SELECT s.tool_id, s.jobs_total, t.toolset, t.enabled, t.timeout_s, t.parallelism
        ARRAY(SELECT DISTINCT d.task_queue FROM dispatches d
              WHERE d.run_id = s.run_id AND d.step_id = s.step_id AND d.workflow_id = $4
                AND d.closed_at IS NULL) AS queues,
-       EXISTS (SELECT FROM limits l WHERE {concurrency.covers_sql("s.workspace_id", "t.toolset")}) AS is_limited,
+       EXISTS (SELECT FROM limits l
+               WHERE {concurrency.covers_sql("s.workspace_id", "t.toolset")}) AS is_limited,
        {rate_limits.applies_sql("s.workspace_id", "s.tool_id")} AS has_rates,
        EXISTS (SELECT FROM internal_networks n WHERE n.workspace_id = s.workspace_id) AS has_networks,
        EXISTS (SELECT FROM jobs j WHERE j.run_id = s.run_id AND j.step_id = s.step_id
@@ -527,19 +451,17 @@ async def next_batches(conn: Connection, call: DispatchRequest) -> DispatchResul
             backlog = StepBacklog(step_id, is_live=is_live, next_due_s=PAUSED_RECHECK_S if is_live else None)
             reasons = ["paused" if step["is_paused"] else describe_disabled_tool(step["tool_id"])]
         else:
-            held = (
-                await defer_step_jobs(conn, call.workspace_id, call.run_id, step_id)
-                if step["has_windows"]
-                else ()
-            )
+            reasons = []
+            if step["has_windows"]:
+                reasons += await defer_step_jobs(conn, call.workspace_id, call.run_id, step_id)
             selector = BatchSelector(conn, call, step_id, step)
             count = 0 if repeated else capacity
             selected = await selector.select(count)
-            dispatches += await _create_dispatches(conn, call, step_id, step, selected.groups)
+            dispatches += await _create_dispatches(conn, call, step_id, step, selected)
             backlog = await selector.get_backlog(selected, count)
-            reasons = [*held, *await selector.describe_missing_workers()]
-            if not selected.groups and not step["queues"]:
-                reasons += selected.wait_reasons
+            reasons += await selector.describe_missing_workers()
+            if not selected and not step["queues"]:
+                reasons += selector.wait_reasons
         steps.append(backlog)
         blocked.update(reasons if backlog.is_live else ())
     reason = "; ".join(sorted(blocked)) or None

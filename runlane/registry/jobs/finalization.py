@@ -379,7 +379,6 @@ def _to_attempt(row: Record) -> OpenAttempt:
 
 
 # OFFSET 0 prevents a join, so that each batch is checked separately, starting from its attempts.
-
 _IS_SLOW: Final = f"""
 d.closed_at IS NULL AND d.created_at < clock_timestamp() - interval '{SLOW_BATCH_S} s'
 AND EXISTS (

@@ -17,7 +17,7 @@ import orjson
 from sqlalchemy import delete, select, update
 from sqlalchemy.dialects.postgresql import insert
 
-from runlane.core.errors import Unavailable
+from runlane.core.errors import Invalid, Unavailable
 from runlane.db import query
 from runlane.db.connection import Connection
 from runlane.db.tables import job_results, uploads, workers
@@ -231,12 +231,13 @@ async def reserve_upload(conn: Connection, request: UploadRequest, new_key: str,
     return new_key
 
 
-async def lock_upload(conn: Connection, worker_id: UUID, ref: ObjectRef) -> bool:
-    """Lock the worker's reservation for exactly this object. Return False if there is none."""
+async def lock_upload(conn: Connection, worker_id: UUID, ref: ObjectRef) -> None:
+    """Lock the worker's reservation for exactly this object. Raise `Invalid` if there is none."""
     statement = select(uploads.c.id).filter_by(
         object_key=ref.key, worker_id=worker_id, size_bytes=ref.size_bytes, sha256=ref.sha256
     )
-    return await query.fetch_value(conn, statement.with_for_update(key_share=True)) is not None
+    if await query.fetch_value(conn, statement.with_for_update(key_share=True)) is None:
+        raise Invalid(f"Object '{ref.key}' matches no upload of this worker.", code="result.object")
 
 
 async def mark_upload_staged(conn: Connection, ref: ObjectRef) -> None:

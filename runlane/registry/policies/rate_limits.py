@@ -5,7 +5,7 @@ A limit applies across all workers, so each job is granted a share of it when cl
 workspace are serialized. A share counts while its attempt is in progress, and slightly longer if the worker
 may not know that the attempt has ended.
 
-Reservations keep small jobs from starving large ones. Once a waiting step has been bypassed `MAX_BYPASSES` times,
+Reservations keep small jobs from starving large ones. Once a step has been bypassed `MAX_BYPASSES` times,
 the limit is withheld from steps of equal or lower priority until it gets its share. A workspace has one
 reservation at a time, so two steps cannot deadlock. It expires if the step stops checking.
 """
@@ -129,8 +129,8 @@ async def set_rate(conn: Connection, request: NewRate, audit: AuditContext) -> R
     if network_id:
         await pin_network_by_id(conn, workspace_id, network_id)
     if workspace_id is not None:
-        others = rates.c.target_id.is_distinct_from(target_id) | rates.c.network_id.is_distinct_from(
-            network_id
+        others = or_(
+            rates.c.target_id.is_distinct_from(target_id), rates.c.network_id.is_distinct_from(network_id)
         )
         await Quota("rate", rates, MAX_RATES).reserve(conn, workspace_id, others)
     key = ["workspace_id", "network_id", "target_id"]
@@ -190,10 +190,6 @@ class RateReservation:
     keys: Sequence[UUID]
     has_precedence: bool
     """True if it belongs to another step and takes precedence over the requesting one."""
-
-    @property
-    def text(self) -> str:
-        return f"a rate limit is reserved for step {self.step[1]} of run {self.step[0]}"
 
 
 _PRIORITY: Final = """(
@@ -446,7 +442,7 @@ async def allocate_shares(
     """Return the batch's claimable jobs, each with its share per second, or None if it is unlimited.
 
     Jobs without capacity leave the dispatch uncharged, and limited jobs that cannot be throttled are skipped.
-    This takes the workspace's rate lock: call `record_shares` in the same transaction. Uses `jobs_dispatched`.
+    Takes the workspace's rate lock: call `record_shares` in the same transaction. Uses `jobs_dispatched`.
     """
     await locks.lock(conn, f"rates/{workspace_id}")
     await conn.execute(_PRUNE, workspace_id)
@@ -526,7 +522,11 @@ async def get_exhausted_rates(conn: Connection, workspace_id: UUID) -> Mapping[U
     }
 
 
-def describe_exhausted(uses: Mapping[UUID, LimitUsage]) -> list[str]:
-    """Describe up to five exhausted rate limits."""
-    texts = [f"{use.used} of {use.maximum} per second allocated for {use.scope}" for use in uses.values()]
-    return sorted(set(texts))[:5]
+async def describe_wait(conn: Connection, capacity: RateCapacity) -> str:
+    """Explain why a step is rate limited, naming up to five exhausted limits."""
+    if (reservation := capacity.reservation) and reservation.has_precedence:
+        run_id, step_id = reservation.step
+        return f"a rate limit is reserved for step {step_id} of run {run_id}"
+    exhausted = (await get_exhausted_rates(conn, capacity.workspace_id)).values()
+    texts = {f"{rate.used} of {rate.maximum} per second allocated for {rate.scope}" for rate in exhausted}
+    return "; ".join(sorted(texts)[:5]) or "a rate limit is reserved for dispatched jobs"

@@ -77,9 +77,9 @@ async def test_claim_returns_exactly_the_first_eligible_jobs(
 
 
 @ON_DATABASE
-@given(plan=SCENARIOS, room=st.integers(1, 6), least=st.integers(1, 4))
+@given(plan=SCENARIOS, capacity=st.integers(1, 6), min_size=st.integers(1, 4))
 async def test_dispatch_selects_first_routable_jobs_within_limits(
-    pool: Pool, plan: Scenario, room: int, least: int
+    pool: Pool, plan: Scenario, capacity: int, min_size: int
 ) -> None:
     model = ClaimModel(pool, plan)
     await model.set_up()
@@ -98,8 +98,8 @@ async def test_dispatch_selects_first_routable_jobs_within_limits(
             workflow_run_id=f"workflow of {run_id}",
             owner="me",
             call_number=1,
-            max_batches={"a": room},
-            min_batch_size=least,
+            max_batches={"a": capacity},
+            min_batch_size=min_size,
         )
 
         async with pool.acquire() as conn, conn.transaction():
@@ -114,7 +114,7 @@ async def test_dispatch_selects_first_routable_jobs_within_limits(
             run_id,
         )
         assert repeated.dispatches == result.dispatches
-        assert len(result.dispatches) <= room
+        assert len(result.dispatches) <= capacity
         if plan.is_paused[tenant]:
             assert not rows
             continue

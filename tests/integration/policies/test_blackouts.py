@@ -205,11 +205,11 @@ async def test_cancel_window_releases_running_jobs_uncharged(
         request = NewWindow(workspace_id, OPEN, tag="shop", policy=BlackoutPolicy.CANCEL)
         await create_window(conn, request, AuditContext(name="me"))
 
-    given_back = [await interrupt_all(pool), await interrupt_all(pool)]
+    preempted = [await interrupt_all(pool), await interrupt_all(pool)]
     late = await host.stage(await host.delivery(run.dispatches[0], [(jobs["a.test"], FakeResult())]))
 
     # If one process runs the whole batch, its other jobs are released too and are due immediately.
-    assert given_back == [1 if shape == "stream" else 2, 0]
+    assert preempted == [1 if shape == "stream" else 2, 0]
     assert late.accepted == []
     row = await pool.fetchrow("SELECT * FROM jobs WHERE id = $1", jobs["a.test"].job_id)
     assert row is not None

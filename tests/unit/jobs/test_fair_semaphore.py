@@ -86,17 +86,17 @@ async def test_cancelled_waiter_leaks_no_permit() -> None:
 
 @given(st.integers(1, 6), st.lists(st.tuples(st.sampled_from("abc"), st.booleans()), max_size=30))
 def test_owner_never_waits_while_holding_fewer_than_are_free(
-    places: int, acts: list[tuple[str, bool]]
+    permits: int, actions: list[tuple[str, bool]]
 ) -> None:
     async def play() -> None:
-        holders = PermitHolders(places)
-        for owner, is_acquire in acts:
+        holders = PermitHolders(permits)
+        for owner, is_acquire in actions:
             if is_acquire:
                 await holders.acquire(owner)
             elif owner in holders.held:
                 await holders.release(owner)
-            assert len(holders.held) <= places
-            free = places - len(holders.held)
+            assert len(holders.held) <= permits
+            free = permits - len(holders.held)
             for item in "abc":
                 requested = sum(
                     1 for other, task, leave in holders.tasks if other == item and not leave.is_set()
