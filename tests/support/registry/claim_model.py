@@ -62,7 +62,7 @@ class Scenario:
 TENANTS = st.integers(0, 1)
 WORKERS = st.builds(
     WorkerPlan,
-    home=st.one_of(st.none(), TENANTS),
+    tenant=st.one_of(st.none(), TENANTS),
     in_network=st.booleans(),
     is_probe=st.sampled_from([True, True, True, False]),
     status=STATES,
@@ -70,14 +70,14 @@ WORKERS = st.builds(
 )
 JOBS = st.builds(
     JobPlan,
-    home=TENANTS,
+    tenant=TENANTS,
     priority=PRIORITIES,
     in_network=st.sampled_from([False, False, True]),
     has_target=st.sampled_from([True, True, True, False]),
 )
 LIMITS = st.builds(
     LimitPlan,
-    home=st.one_of(st.none(), TENANTS),
+    tenant=st.one_of(st.none(), TENANTS),
     of_toolset=st.booleans(),
     cap=st.one_of(st.none(), st.integers(1, 6)),
     rate=st.one_of(st.none(), st.integers(1, 8)),
