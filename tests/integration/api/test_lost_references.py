@@ -1,6 +1,7 @@
 """What is to refer to something that is deleted at this moment: a clear refusal, and nothing half-written."""
 
 import asyncio
+import re
 from collections.abc import Awaitable, Callable
 from typing import Final
 from uuid import UUID, uuid4
@@ -141,7 +142,7 @@ async def test_whatever_is_made_about_a_group_while_it_is_deleted_is_refused_wit
 
     problem = answer.json()
     assert answer.status_code in {404, 422}, answer.text
-    assert "Groups not found" in str(problem)
+    assert re.search(r"Group(s| '[^']+') not found", str(problem))
     assert await counts(pool) == before
 
 
