@@ -10,6 +10,8 @@ from pathlib import Path
 from uuid import UUID
 
 import asyncpg
+import httpx2
+from functools import cache
 import pytest
 import pytest_asyncio
 import structlog
@@ -37,9 +39,6 @@ TEST_REDIS_DB = 9
 
 
 def pytest_configure() -> None:
-    # Container images often disable the bytecode cache, so every subprocess would compile the product again.
-    os.environ.pop("PYTHONDONTWRITEBYTECODE", None)
-    sys.dont_write_bytecode = False
     gc.set_threshold(50_000)
 
 
@@ -64,12 +63,23 @@ def _clean_environment() -> Iterator[None]:
     os.environ.update(kept)
 
 
+@pytest.fixture(scope="session", autouse=True)
+def _shared_trust_store() -> Iterator[None]:
+    """Load the system's CA certificates once. Each new HTTP client would otherwise spend 45 ms on it."""
+    with pytest.MonkeyPatch.context() as patch:
+        patch.setattr("httpx2._transports.default.create_ssl_context", cache(httpx2.create_ssl_context))
+        yield
+
+
 @pytest.fixture(autouse=True)
 def _restored_logging() -> Iterator[None]:
     """A test that sets up the logging of its process must not silence what later ones look for."""
     root = logging.getLogger()
     handlers, level = list(root.handlers), root.level
     levels = {name: logging.getLogger(name).level for name in QUIET_LOGGERS}
+    # The default renderer takes seconds to draw a traceback with its local variables.
+    renderer = structlog.dev.ConsoleRenderer(colors=False, exception_formatter=structlog.dev.plain_traceback)
+    structlog.configure(processors=[*structlog.get_config()["processors"][:-1], renderer])
     yield
     root.handlers[:] = handlers
     root.setLevel(level)

@@ -93,10 +93,9 @@ async def test_new_poll_supersedes_the_previous_one(lane: LaneHarness) -> None:
         handle = await lane.request_poll(long)
         await until(partial(activities.is_polling, lane.name))
         first = (await handle.describe()).run_id
-        for _ in range(2):
-            await lane.request_poll(short)
 
         async def has_continued() -> bool:
+            await lane.request_poll(short)  # Repeated, because requests that arrive together count as one.
             return (await handle.describe()).run_id != first
 
         await until(has_continued)
