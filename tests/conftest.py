@@ -3,15 +3,14 @@
 import gc
 import logging
 import os
-import sys
 from collections.abc import AsyncIterator, Iterator
 from contextlib import aclosing
+from functools import cache
 from pathlib import Path
 from uuid import UUID
 
 import asyncpg
 import httpx2
-from functools import cache
 import pytest
 import pytest_asyncio
 import structlog
