@@ -223,7 +223,7 @@ async def test_option_outside_the_schema_is_fatal_and_starts_nothing(
     results = await run(make_batch(host, make(ECHO), "a", options=options))
 
     assert outcomes(results) == {"a": Outcome.FATAL}
-    assert (results["a"].error or "").startswith(f"option {next(iter(options))}: ")
+    assert (results["a"].error or "").startswith(f"Invalid option '{next(iter(options))}': ")
     assert not host.folder.exists()
 
 
