@@ -283,7 +283,7 @@ class SweepActivities:
             rows = await retention.find_old_audit_events(conn, MAX_ARCHIVE_EVENTS, self._periods.audit_days)
         if not rows:
             return SweepPartResult()
-        archive = await asyncio.to_thread(build_archive, [dict(row) for row in rows])
+        archive = await asyncio.to_thread(build_archive, rows)
         await self._archive.ensure_bucket()
         for key, body in ((archive.key, archive.body), (archive.manifest_key, archive.manifest)):
             await self._archive.put(key, body)

@@ -5,8 +5,6 @@ from collections.abc import Awaitable, Callable
 from functools import partial
 from typing import Final
 
-import structlog
-
 from lanes.consumer.runner import LaneConfig, run_lane
 from lanes.consumer.sink import Sink
 from lanes.metrics import serve_metrics
@@ -27,8 +25,6 @@ from runlane.core.errors import Refused
 from runlane.core.tasks import poll, run_supervised
 from runlane.db.connection import open_pool
 from runlane.settings import Settings
-
-log = structlog.get_logger(__name__)
 
 SINKS: Final[tuple[Sink, ...]] = (
     AuditSink(),

@@ -216,9 +216,8 @@ class LaneConsumer(ABC):
                 await self._deliver(events)
         await self._dead_letters.write_unroutable(batch)
         entry = batch[-1].entry
-        await self._save_progress(
-            position, checkpoints.CheckpointUpdate(batch[-1].sequence, entry.id if entry else None)
-        )
+        progress = checkpoints.CheckpointUpdate(batch[-1].sequence, entry.id if entry else None)
+        await self._save_progress(position, progress)
         return done
 
     async def _limit_batch(self, messages: list[LaneMessage]) -> list[LaneMessage]:
@@ -227,9 +226,8 @@ class LaneConsumer(ABC):
         limit = await self._sink.get_batch_limit(self._conn, events) if len(events) > 1 else len(events)
         if limit == len(events):
             return messages
-        return messages[
-            : next(index for index, message in enumerate(messages) if message.event is events[limit])
-        ]
+        end = next(index for index, message in enumerate(messages) if message.event is events[limit])
+        return messages[:end]
 
     @abstractmethod
     async def _save_progress(self, position: LanePosition, progress: checkpoints.CheckpointUpdate) -> None:

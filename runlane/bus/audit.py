@@ -209,10 +209,11 @@ def build_audit_event(audit: AuditContext, entry: AuditEntry | RequestAuditEntry
     if workspace_id is None:
         raise Defect(f"The audit entry for '{subject}' is platform-wide. Write it with record_audit().")
     ordinal = str(uuid4()) if entry.ordinal is None else entry.ordinal
+    fields: dict[str, Any]
     if isinstance(entry, RequestAuditEntry):
-        leaf, details = entry.leaf, {"changes": entry.changes, "metadata": entry.metadata}
+        leaf, fields = entry.leaf, {"changes": entry.changes, "metadata": entry.metadata}
         payload = truncate_payload(
-            leaf.payload(resource_id=names.parse_subject_id(subject), reason=reason, **details)
+            leaf.payload(resource_id=names.parse_subject_id(subject), reason=reason, **fields)
         )
     else:
         ordinal = f"{entry.action}/{ordinal}"

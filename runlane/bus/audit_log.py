@@ -2,10 +2,11 @@
 
 import gzip
 import hashlib
-from collections.abc import Mapping, Sequence
+from collections.abc import Sequence
 from dataclasses import dataclass
 from datetime import datetime
 from typing import Final
+from uuid import UUID
 
 import orjson
 
@@ -19,10 +20,22 @@ MAX_ARCHIVE_EVENTS: Final = 10_000
 
 FORMAT: Final = "runlane.audit/1"
 
-_FIELDS: Final = (
-    "audit_id", "workspace_id", "event_id", "bus_seq", "type", "subject", "actor_id", "actor_type", "outcome",
-    "severity", "data", "occurred_at", "recorded_at",
-)  # fmt: skip
+
+@dataclass(frozen=True, slots=True)
+class AuditEventRow:
+    audit_id: int
+    workspace_id: UUID
+    event_id: UUID
+    bus_seq: int
+    type: str
+    subject: str
+    actor_id: str | None
+    actor_type: str | None
+    outcome: str | None
+    severity: str
+    data: dict[str, object]
+    occurred_at: datetime
+    recorded_at: datetime
 
 
 @dataclass(frozen=True, slots=True)
@@ -38,7 +51,7 @@ class AuditArchive:
     manifest: bytes
 
 
-def build_archive(rows: Sequence[Mapping[str, object]]) -> AuditArchive:
+def build_archive(rows: Sequence[AuditEventRow]) -> AuditArchive:
     """Build an archive from one or more `audit_events` rows, ordered by id.
 
     The output is deterministic, so writing an archive again after a crash is harmless.
@@ -46,21 +59,19 @@ def build_archive(rows: Sequence[Mapping[str, object]]) -> AuditArchive:
     if not rows:
         raise Defect("An audit archive needs at least one event.")
     first, last = rows[0], rows[-1]
-    first_id, last_id, recorded_at = first["audit_id"], last["audit_id"], first["recorded_at"]
-    if not (isinstance(first_id, int) and isinstance(last_id, int) and isinstance(recorded_at, datetime)):
-        raise Defect("An audit archive can only be built from audit_events rows.")
-    lines = b"".join(orjson.dumps({n: row[n] for n in _FIELDS}, default=str) + b"\n" for row in rows)
+    first_id, last_id = first.audit_id, last.audit_id
+    lines = b"".join(orjson.dumps(row, default=str) + b"\n" for row in rows)
     body = gzip.compress(lines, mtime=0)
     digest = hashlib.sha256(body).digest()
-    name = f"{recorded_at:%Y/%m/%d}/{first_id:020d}-{last_id:020d}"
+    name = f"{first.recorded_at:%Y/%m/%d}/{first_id:020d}-{last_id:020d}"
     manifest = {
         "format": FORMAT,
         "object": f"{name}.ndjson.gz",
         "events": len(rows),
         "first_id": first_id,
         "last_id": last_id,
-        "first_recorded_at": first["recorded_at"],
-        "last_recorded_at": last["recorded_at"],
+        "first_recorded_at": first.recorded_at,
+        "last_recorded_at": last.recorded_at,
         "size_bytes": len(body),
         "sha256": digest.hex(),
     }

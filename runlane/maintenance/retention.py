@@ -15,11 +15,11 @@ import asyncpg
 from sqlalchemy import ColumnElement, and_, delete, exists, or_, select, update
 
 from runlane.bus import outbox
-from runlane.bus.audit_log import AuditArchive
+from runlane.bus.audit_log import AuditArchive, AuditEventRow
 from runlane.bus.outbox import LANE_DEAD_AFTER
 from runlane.core import names
 from runlane.db import query
-from runlane.db.connection import Connection, Record
+from runlane.db.connection import Connection
 from runlane.db.tables import job_attempts, job_histories, job_results, jobs
 from runlane.events import EVENT_CATALOG, Envelope, envelope
 from runlane.events.payloads.scanning import JobResultCleaned
@@ -81,11 +81,11 @@ async def prune_default_partition(conn: Connection, limit: int) -> int:
     return int(await conn.fetchval(_PRUNE_DEFAULT_PARTITION, limit, LANE_DEAD_AFTER))
 
 
-async def find_old_audit_events(conn: Connection, limit: int, days: int) -> Sequence[Record]:
+async def find_old_audit_events(conn: Connection, limit: int, days: int) -> list[AuditEventRow]:
     """Return the oldest audit events in id order, stopping at the first that is younger than `days`."""
     rows = await conn.fetch(_OLDEST_AUDIT_EVENTS, limit, days)
     old_count = next((index for index, row in enumerate(rows) if not row["is_old"]), len(rows))
-    return rows[:old_count]
+    return [query.to_row(row, AuditEventRow) for row in rows[:old_count]]
 
 
 async def delete_audit_events(conn: Connection, archive: AuditArchive, count: int) -> None:

@@ -46,6 +46,20 @@ async def test_process_audits_events_and_closes_its_connections_on_stop(
     )
 
 
+async def test_pooled_tasks_recover_from_lost_connections(pool: Pool, settings: Settings) -> None:
+    sessions = "FROM pg_stat_activity WHERE datname = current_database()"
+    sessions += " AND application_name = 'runlane-tasks'"
+    listener = f"SELECT 1 {sessions} AND query LIKE 'LISTEN%' AND pid <> ALL($1::int[])"
+
+    async with running(partial(run_lanes, settings)):
+        await until(lambda: pool.fetchval(listener, []))
+        killed = await pool.fetch(f"SELECT pid, pg_terminate_backend(pid) {sessions}")
+        await pool.execute("UPDATE lane_reports SET reported_at = 'epoch'")
+
+        await until(lambda: pool.fetchval(listener, [row["pid"] for row in killed]))
+        await until(lambda: pool.fetchval("SELECT 1 FROM lane_reports WHERE reported_at > 'epoch'"))
+
+
 async def test_redis_cluster_is_a_fatal_error(settings: Settings, tmp_path: Path) -> None:
     stop = asyncio.Event()
     with cluster(tmp_path) as url, structlog.testing.capture_logs():

@@ -8,7 +8,7 @@ from uuid import UUID, uuid4
 import orjson
 import pytest
 
-from runlane.bus.audit_log import build_archive
+from runlane.bus.audit_log import AuditEventRow, build_archive
 from runlane.core.errors import Defect
 from runlane.maintenance.model import SWEEPS, Retention, SweepCounts, SweepPart
 from runlane.settings import Settings
@@ -64,12 +64,12 @@ def test_only_staged_result_keys_yield_a_workspace() -> None:
         assert workspace_of_key(other) is None
 
 
-def audited(number: int) -> dict[str, object]:
-    return {
-        "audit_id": number, "workspace_id": UUID(int=1), "event_id": UUID(int=number), "bus_seq": number,
-        "type": "job.cancelled", "subject": "job/1", "actor_id": None, "actor_type": None, "outcome": None,
-        "severity": "info", "data": {"n": number}, "occurred_at": NOW, "recorded_at": NOW,
-    }  # fmt: skip
+def audited(number: int) -> AuditEventRow:
+    return AuditEventRow(
+        audit_id=number, workspace_id=UUID(int=1), event_id=UUID(int=number), bus_seq=number,
+        type="job.cancelled", subject="job/1", actor_id=None, actor_type=None, outcome=None,
+        severity="info", data={"n": number}, occurred_at=NOW, recorded_at=NOW,
+    )  # fmt: skip
 
 
 def test_audit_archive_is_reproducible_and_matches_its_manifest() -> None:
