@@ -307,14 +307,21 @@ async def _disable(conn: Connection, health: _IntegrationHealth, reason: str, er
 
 def _build_attempt_event(integration: IntegrationIdentity, attempt: DeliveryAttempt) -> Envelope | None:
     """Build the event for a permanent failure or a new ticket. Other attempts have none."""
-    delivery, leaves = attempt.delivery, EVENT_CATALOG.integration
+    delivery = attempt.delivery
     build = partial(build_event, row=integration, ordinal=str(delivery.delivery_id))
     if attempt.state is DeliveryState.FAILED and delivery.type != TEST_EVENT:
         return build(
-            leaves.delivery.failed, error=attempt.error, delivery_id=delivery.delivery_id, cause=delivery.type
+            EVENT_CATALOG.integration.delivery.failed,
+            error=attempt.error,
+            delivery_id=delivery.delivery_id,
+            cause=delivery.type,
         )
     if attempt.ticket is not None and attempt.is_new_ticket and not delivery.has_ticket:
         kind, _, subject_id = delivery.subject.partition("/")
         finding_id = UUID(subject_id) if kind == "vulnerability" else None
-        return build(leaves.ticket.created, reference=attempt.ticket[:200], vulnerability_id=finding_id)
+        return build(
+            EVENT_CATALOG.integration.ticket.created,
+            reference=attempt.ticket[:200],
+            vulnerability_id=finding_id,
+        )
     return None
