@@ -16,7 +16,7 @@ import structlog
 
 from runlane.core.errors import Unavailable
 from runlane.core.processes import kill_group, python_argv
-from runlane.scanner.confinement import MARK, ResourceLimits, blank_mark
+from runlane.scanner.confinement import BLANK_MARK, MARK, ResourceLimits
 from runlane.scanner.lines import LineSplitter
 
 STDERR_TAIL_BYTES: Final = 16 * 1024
@@ -421,5 +421,5 @@ def _launcher_environment() -> dict[str, str]:
         "PATH": os.environ.get("PATH", os.defpath),
         "LANG": "C.UTF-8",
         "TMPDIR": tempfile.gettempdir(),
-        MARK: blank_mark(),
+        MARK: BLANK_MARK,
     }

@@ -20,6 +20,7 @@ MARK: Final = "RUNLANE_ATTEMPT"
 """Environment variable that identifies the attempt a process belongs to."""
 
 MARK_BYTES: Final = 200
+BLANK_MARK: Final = " " * MARK_BYTES
 """Space reserved for the mark in the launcher's initial environment block."""
 
 _IS_LINUX: Final = sys.platform == "linux"
@@ -78,17 +79,12 @@ def replace_environment(environment: Mapping[str, str], mark: str) -> None:
     The mark is also written to the memory behind `/proc/<pid>/environ`. Without an exec, that file would
     otherwise keep showing the launcher's environment.
     """
-    address = _LIBC.getenv(MARK.encode()) if os.environ.get(MARK) == blank_mark() else None
+    address = _LIBC.getenv(MARK.encode()) if os.environ.get(MARK) == BLANK_MARK else None
     if address:
         ctypes.memmove(address, mark.encode()[: MARK_BYTES - 1].ljust(MARK_BYTES, b"\x00"), MARK_BYTES)
     os.environ.clear()
     os.environ.update(environment)
     os.environ[MARK] = mark
-
-
-def blank_mark() -> str:
-    """Return the placeholder that reserves space for a mark in the launcher's environment."""
-    return " " * MARK_BYTES
 
 
 def marked_processes() -> Iterator[tuple[int, str]]:

@@ -269,7 +269,7 @@ def _list_children(pid: int) -> list[int]:
         return []
 
 
-def main() -> int:
+def main() -> None:
     """Run the launcher on the socket whose descriptor is the first argument."""
     control = socket.socket(fileno=int(sys.argv[1]))
     adopt_orphans()
@@ -277,8 +277,7 @@ def main() -> int:
     gc.collect()
     gc.freeze()  # Keep the collector from writing to pages that are shared with children.
     LauncherLoop(control).run()
-    return 0
 
 
 if __name__ == "__main__":
-    sys.exit(main())
+    main()

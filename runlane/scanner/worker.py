@@ -71,9 +71,8 @@ async def run_scan_worker(
             joined = await _join_unless_stopped(api, settings, incarnation, stop)
             if joined is None:
                 return
-            log.info(
-                "worker_joined", worker_id=joined.worker_id, queues=[q.task_queue for q in joined.queues]
-            )
+            queues = [queue.task_queue for queue in joined.queues]
+            log.info("worker_joined", worker_id=joined.worker_id, queues=queues)
             programs = ProgramHost(launcher, work_dir, tools.paths, tools.versions)
             token = CurrentToken(joined.token or "", [api.use_token])
             containers = mode.create_host(joined.worker_id, incarnation) if mode is not None else None
