@@ -1,4 +1,4 @@
-"""The API as one ASGI application."""
+"""The ASGI application of the HTTP API."""
 
 from collections.abc import AsyncIterator, Callable
 from contextlib import AbstractAsyncContextManager, asynccontextmanager
@@ -45,7 +45,7 @@ from runlane.settings import Settings
 
 
 def create_app(settings: Settings) -> FastAPI:
-    """Builds the application; its lifespan opens the connections (`app.state.resources`) and closes them."""
+    """Build the application. Its connections are opened when the lifespan starts."""
     app = FastAPIOffline(
         title="Runlane",
         version=version("runlane"),
@@ -56,26 +56,26 @@ def create_app(settings: Settings) -> FastAPI:
         swagger_ui_parameters={"docExpansion": "none", "validatorUrl": None},
         redoc_url=None,
         openapi_url=OPENAPI,
-        # A slash too many is a wrong address, not a redirect that drops the body.
+        # Return 404 for a trailing slash, because clients may drop the body on a redirect.
         redirect_slashes=False,
     )
-    # What is added last is outermost: every refusal becomes a problem and has its request's id.
+    # Middleware added last runs first, so every rejection becomes a problem document with a request id.
     app.add_middleware(BodyLimit, limit_bytes=settings.body_limit_bytes)
     app.add_middleware(AuthenticationMiddleware)
     problems.install(app)
     app.add_middleware(RequestId)
     app.include_router(health)
     app.include_router(_v1())
-    agents = McpEndpoint(limit_bytes=settings.body_limit_bytes)
-    app.router.routes.append(Route(names.MCP_PATH, agents, methods=["POST"]))
+    mcp = McpEndpoint(limit_bytes=settings.body_limit_bytes)
+    app.router.routes.append(Route(names.MCP_PATH, mcp, methods=["POST"]))
     app.add_route("/", lambda _request: RedirectResponse("docs"), include_in_schema=False)
     openapi.install(app)
     return app
 
 
 def _v1() -> APIRouter:
-    always = problems.problems(Unauthenticated, Forbidden, Invalid, Unavailable)
-    router = APIRouter(prefix="/v1", responses=always)
+    common_errors = problems.problems(Unauthenticated, Forbidden, Invalid, Unavailable)
+    router = APIRouter(prefix="/v1", responses=common_errors)
     # Routes match in order: the busy worker protocol first, and `/events/stream` before `/events/{sequence}`.
     router.include_router(worker)
     for resource in (
@@ -107,12 +107,12 @@ def _v1() -> APIRouter:
 
 
 def lifespan(settings: Settings) -> Callable[[FastAPI], AbstractAsyncContextManager[None]]:
-    """What opens the connections of an application that serves, as `app.state.resources`, and closes them."""
+    """Return a lifespan handler that keeps `app.state.resources` open while the application runs."""
 
     @asynccontextmanager
-    async def live(app: FastAPI) -> AsyncIterator[None]:
+    async def manage_resources(app: FastAPI) -> AsyncIterator[None]:
         async with open_resources(settings) as resources:
             app.state.resources = resources
             yield
 
-    return live
+    return manage_resources

@@ -7,13 +7,12 @@ from dataclasses import dataclass
 from typing import Annotated, Final
 from uuid import UUID
 
-import structlog
 from fastapi import Depends, Header, Query, Request, Security, params
 from fastapi.dependencies.utils import get_flat_params
 from fastapi.security import HTTPAuthorizationCredentials, HTTPBearer
 from pydantic import BaseModel, ConfigDict, Field
 
-from api.authentication import principal_of
+from api.authentication import get_principal
 from api.resources import Resources
 from runlane.bus.audit import AuditContext
 from runlane.core.errors import Forbidden, Invalid
@@ -28,14 +27,14 @@ _TRACEPARENT: Final = re.compile(r"00-(?!0{32})[0-9a-f]{32}-(?!0{16})[0-9a-f]{16
 PLATFORM_ROOT: Final = "/v1/platform/"
 SECURITY_SCHEME: Final = "ApiKey"
 
-_bearer = HTTPBearer(auto_error=False, scheme_name=SECURITY_SCHEME, description="`rl_…`, an API key")
+_bearer = HTTPBearer(auto_error=False, scheme_name=SECURITY_SCHEME, description="An API key (`rl_…`).")
 
 
 @dataclass(frozen=True, slots=True)
 class Access:
-    """A caller inside a workspace, and the open transaction of the request.
+    """A workspace caller and the request's open transaction.
 
-    It commits when the route has returned and before anything is answered; an error rolls it back.
+    The transaction commits after the route returns and before the response is sent. An error rolls it back.
     """
 
     conn: Connection
@@ -45,71 +44,53 @@ class Access:
 
     @property
     def actor(self) -> Actor:
-        """The caller as events name it."""
+        """The caller as recorded in events."""
         return Actor(str(self.principal.key_id), "api_key", self.traceparent)
 
     def act(self, reason: str | None) -> AuditContext:
-        """What the caller does, and why."""
         return AuditContext(self.actor, self.principal.name, reason)
 
 
 @dataclass(frozen=True, slots=True)
 class PlatformAccess:
-    """A caller with the platform's key, and the open transaction of the request as the system role."""
+    """A platform caller and the request's open transaction, which uses the system role."""
 
     conn: Connection
     principal: Principal
     workspace_id: None = None
 
     def act(self, reason: str | None) -> AuditContext:
-        """What the caller does, and why."""
         return AuditContext(Actor(str(self.principal.key_id), "api_key"), self.principal.name, reason)
 
 
 def traceparent_of(request: Request) -> str | None:
-    """The trace context that the caller sent, if it is one (W3C Trace Context); its events carry it on."""
-    given = request.headers.get("traceparent", "")
-    return given if _TRACEPARENT.fullmatch(given) else None
+    """Return the W3C `traceparent` header if it is valid, so that the request's events can carry it."""
+    header = request.headers.get("traceparent", "")
+    return header if _TRACEPARENT.fullmatch(header) else None
 
 
 def resources_of(request: Request) -> Resources:
-    """What the application opened at its start."""
     resources: Resources = request.app.state.resources
     return resources
 
 
-def admitted(request: Request) -> Principal:
-    """The owner of the request's key, whose ids are on its log lines from now on.
-
-    Raises:
-        Unauthenticated: `key.invalid`, there is none.
-    """
-    principal = principal_of(request)
-    structlog.contextvars.bind_contextvars(
-        key_id=str(principal.key_id), workspace_id=str(principal.workspace_id)
-    )
-    return principal
-
-
 def workspace_of(principal: Principal, scope: Scope) -> UUID:
-    """The workspace in which the key carries the scope.
+    """Return the key's workspace after checking its scope.
 
     Raises:
-        Forbidden: `key.scope`, it does not, or is a platform key.
+        Forbidden: `key.scope`, if the key lacks the scope or is a platform key.
     """
     principal.require(scope)
     if principal.workspace_id is None:
-        raise Forbidden("a platform key has no workspace", code="key.scope")
+        raise Forbidden(
+            "A platform key has no workspace. Use a workspace key for this request.", code="key.scope"
+        )
     return principal.workspace_id
 
 
 @asynccontextmanager
 async def open_access(request: Request, principal: Principal, scope: Scope) -> AsyncIterator[Access]:
-    """The transaction of a request for which the key must carry the scope.
-
-    Raises:
-        Forbidden: as `workspace_of`.
-    """
+    """Check the key's scope and open a transaction in its workspace."""
     workspace_id = workspace_of(principal, scope)
     async with workspace_transaction(resources_of(request).api_pool, workspace_id) as conn:
         yield Access(conn, workspace_id, principal, traceparent_of(request))
@@ -119,7 +100,7 @@ async def _admitted(
     request: Request,
     _documented: Annotated[HTTPAuthorizationCredentials | None, Security(_bearer)],
 ) -> Principal:
-    return admitted(request)
+    return get_principal(request)
 
 
 def caller_with(scope: Scope) -> params.Security:
@@ -128,13 +109,13 @@ def caller_with(scope: Scope) -> params.Security:
 
 
 def _access(scope: Scope) -> Callable[[Request, Principal], AsyncIterator[Access]]:
-    async def access_of(
+    async def dependency(
         request: Request, principal: Annotated[Principal, caller_with(scope)]
     ) -> AsyncIterator[Access]:
         async with open_access(request, principal, scope) as access:
             yield access
 
-    return access_of
+    return dependency
 
 
 async def _open_platform(
@@ -146,7 +127,7 @@ async def _open_platform(
 
 
 def _scoped_access(scope: Scope) -> Callable[[Request, Principal], AsyncIterator[Access | PlatformAccess]]:
-    async def access_of(
+    async def dependency(
         request: Request, principal: Annotated[Principal, caller_with(scope)]
     ) -> AsyncIterator[Access | PlatformAccess]:
         if request.scope["path"].startswith(PLATFORM_ROOT):
@@ -156,10 +137,10 @@ def _scoped_access(scope: Scope) -> Callable[[Request, Principal], AsyncIterator
             async with open_access(request, principal, scope) as access:
                 yield access
 
-    return access_of
+    return dependency
 
 
-# Scope "function": the commit comes before the answer, so what was answered is true.
+# With scope="function" the commit precedes the response, so a success is never reported and then lost.
 ReadTargets = Annotated[Access, Depends(_access(Scope.TARGETS_READ), scope="function")]
 WriteTargets = Annotated[Access, Depends(_access(Scope.TARGETS_WRITE), scope="function")]
 ReadRuns = Annotated[Access, Depends(_access(Scope.RUNS_READ), scope="function")]
@@ -175,10 +156,8 @@ ReadNotifications = Annotated[Access, Depends(_access(Scope.NOTIFICATIONS_READ),
 WriteNotifications = Annotated[Access, Depends(_access(Scope.NOTIFICATIONS_WRITE), scope="function")]
 ReadWorkers = Annotated[Access, Depends(_access(Scope.WORKERS_READ), scope="function")]
 WriteWorkers = Annotated[Access, Depends(_access(Scope.WORKERS_WRITE), scope="function")]
-
 ReadIntegrations = Annotated[Access, Depends(_access(Scope.INTEGRATIONS_READ), scope="function")]
 WriteIntegrations = Annotated[Access, Depends(_access(Scope.INTEGRATIONS_WRITE), scope="function")]
-
 ReadWorkItems = Annotated[Access, Depends(_access(Scope.WORK_ITEMS_READ), scope="function")]
 WriteWorkItems = Annotated[Access, Depends(_access(Scope.WORK_ITEMS_WRITE), scope="function")]
 
@@ -202,30 +181,29 @@ IdempotencyKey = Annotated[
     Header(
         alias="Idempotency-Key",
         pattern=r"^[\x21-\x7e]{1,200}$",
-        description="the same request with the same key is done once and answered alike for 24 hours",
+        description="Repeating a request with the same key within 24 hours returns the first response.",
     ),
 ]
 
 
 def keyed(access: Access, route: str, key: str | None, body: BaseModel) -> IdempotentRequest | None:
-    """The request as idempotency knows it; None without a key."""
+    """Identify a request by its idempotency key and body hash. Return None if it has no key."""
     if key is None:
         return None
     return IdempotentRequest(access.workspace_id, route, key, hash_body(body.model_dump(mode="json")))
 
 
 class PageQuery(BaseModel):
-    """Query of every list. A parameter that a list does not know is refused."""
+    """Paging parameters shared by all lists. Unknown parameters are rejected."""
 
     model_config = ConfigDict(extra="forbid", frozen=True)
 
-    limit: int = Field(50, ge=1, le=MAX_LIMIT, description="rows of a page")
-    after: str | None = Field(None, max_length=2000, description="`next` of the page before")
-    sort: str | None = Field(None, max_length=50, description="an order of the list; `-` for descending")
+    limit: int = Field(50, ge=1, le=MAX_LIMIT, description="Maximum number of items per page.")
+    after: str | None = Field(None, max_length=2000, description="The previous page's `next` cursor.")
+    sort: str | None = Field(None, max_length=50, description="Sort order; prefix `-` for descending.")
 
     @property
     def page(self) -> PageRequest:
-        """The page that is asked for."""
         return PageRequest(self.limit, self.after, self.sort)
 
 
@@ -252,20 +230,19 @@ async def reject_unknown_query(request: Request) -> None:
 
 @dataclass(frozen=True, slots=True)
 class JobReader:
-    """A caller who may read jobs of a workspace."""
+    """A caller with `jobs:read` that opens short transactions as needed, for streams and downloads."""
 
     resources: Resources
     workspace_id: UUID
 
     def transaction(self) -> AbstractAsyncContextManager[Connection]:
-        """One transaction that sees the rows of the caller's workspace."""
         return workspace_transaction(self.resources.api_pool, self.workspace_id)
 
 
 def _job_reader(
-    principal: Annotated[Principal, caller_with(Scope.JOBS_READ)], opened: AppResources
+    principal: Annotated[Principal, caller_with(Scope.JOBS_READ)], resources: AppResources
 ) -> JobReader:
-    return JobReader(opened, workspace_of(principal, Scope.JOBS_READ))
+    return JobReader(resources, workspace_of(principal, Scope.JOBS_READ))
 
 
 JobReading = Annotated[JobReader, Depends(_job_reader)]

@@ -1,4 +1,4 @@
-"""Entity tags: a change says which version of a thing it was made from, so that no change is lost unseen.
+"""Entity tags for optimistic concurrency control.
 
 Source: RFC 9110 (If-Match), RFC 6585 (428).
 """
@@ -14,27 +14,26 @@ _TAG: Final = re.compile(r'"(\d{1,9})"\Z')
 
 IfMatch = Annotated[
     str | None,
-    Header(alias="If-Match", max_length=100, description="`ETag` of the thing as it was read"),
+    Header(alias="If-Match", max_length=100, description="The `ETag` returned when the resource was read."),
 ]
 
 
 def etag(version: int) -> str:
-    """The tag of a version."""
     return f'"{version}"'
 
 
 def version_in(if_match: str | None) -> int:
-    """The version that a change was made from.
+    """Return the version in an `If-Match` header.
 
     Raises:
-        Unconditional: `etag.required`, it does not say so.
-        Stale: `etag.stale`, it says something that no version of ours is.
+        PreconditionRequired: `etag.required`, if the header is missing.
+        Stale: `etag.stale`, if it is not a tag that this API issues.
     """
     if if_match is None:
-        raise PreconditionRequired("say If-Match with the ETag of what you read")
+        raise PreconditionRequired("Send the resource's ETag in the If-Match header.")
     tag = _TAG.match(if_match)
     if tag is None:
-        raise Stale("If-Match is no ETag of this thing")
+        raise Stale("If-Match is not a valid ETag. Fetch the resource and send its ETag, with the quotes.")
     return int(tag[1])
 
 

@@ -1,4 +1,4 @@
-"""What wraps every request, whoever asks: its id, and the limit of its body."""
+"""Middleware for request ids and the body size limit."""
 
 import re
 from collections.abc import Awaitable, Callable
@@ -16,12 +16,14 @@ _REQUEST_ID: Final = re.compile(r"[A-Za-z0-9._-]{8,64}\Z")
 
 
 def request_id_of(scope: Scope) -> str:
-    """Id of the request, as in its answer and in the log."""
     return str(scope.get("state", {}).get("request_id", ""))
 
 
 class RequestId:
-    """Gives each request an id (the caller's, if it looks like one) and binds it to its log lines."""
+    """Middleware that adds a request id to the response and log lines.
+
+    A valid client-supplied id is reused.
+    """
 
     def __init__(self, app: ASGIApp) -> None:
         self._app = app
@@ -30,8 +32,8 @@ class RequestId:
         if scope["type"] != "http":
             await self._app(scope, receive, send)
             return
-        given = Headers(scope=scope).get(names.REQUEST_ID_HEADER, "")
-        request_id = given if _REQUEST_ID.match(given) else uuid4().hex
+        supplied = Headers(scope=scope).get(names.REQUEST_ID_HEADER, "")
+        request_id = supplied if _REQUEST_ID.match(supplied) else uuid4().hex
         scope.setdefault("state", {})["request_id"] = request_id
 
         async def send_with_id(message: Message) -> None:
@@ -44,11 +46,7 @@ class RequestId:
 
 
 class BodyLimit:
-    """Refuses a body that is too large before the rest of it is read, and hands on the others whole.
-
-    A route gets its body in one piece, so at most `limit_bytes` of one request are held. TooLarge is raised:
-    what turns it into an answer stands around it.
-    """
+    """Middleware that buffers the body and raises `TooLarge` as soon as it exceeds `limit_bytes`."""
 
     def __init__(self, app: ASGIApp, *, limit_bytes: int) -> None:
         self._app = app
@@ -63,10 +61,10 @@ class BodyLimit:
         if body is not None:
             await self._app(scope, _replay(body, receive), send)
 
-    async def _read(self, announced: str, receive: Receive) -> bytes | None:
-        """Returns the body, or None if the client is gone."""
-        too_large = TooLarge(f"a body has at most {self._limit_bytes} bytes")
-        if announced.isascii() and announced.isdigit() and int(announced[:20]) > self._limit_bytes:
+    async def _read(self, length: str, receive: Receive) -> bytes | None:
+        """Return the body, or None if the client disconnected."""
+        too_large = TooLarge(f"The request body exceeds {self._limit_bytes} bytes. Send a smaller request.")
+        if length.isascii() and length.isdigit() and int(length[:20]) > self._limit_bytes:
             raise too_large
         parts: list[bytes] = []
         size = 0
@@ -83,13 +81,13 @@ class BodyLimit:
 
 
 def _replay(body: bytes, receive: Receive) -> Callable[[], Awaitable[Message]]:
-    is_given = False
+    is_consumed = False
 
     async def replay() -> Message:
-        nonlocal is_given
-        if is_given:
+        nonlocal is_consumed
+        if is_consumed:
             return await receive()
-        is_given = True
+        is_consumed = True
         return {"type": "http.request", "body": body, "more_body": False}
 
     return replay

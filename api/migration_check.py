@@ -1,7 +1,7 @@
-"""Keeps requests out until the database has the schema that this program needs.
+"""Rejection of requests until the database is migrated.
 
-The process serves from the first moment, so that it can say what it waits for: `/healthz` answers, `/readyz`
-and everything else says 503.
+The API starts serving immediately so that it can report the problem: `/healthz` returns 200, while `/readyz`
+and all authenticated paths return 503.
 """
 
 import asyncio
@@ -11,19 +11,14 @@ from runlane.db.migrate import require_current, until_passed
 
 
 class MigrationCheck:
-    """Asks until the answer was yes once: a schema does not go back under a running process."""
+    """A schema check that caches success, because a schema is not downgraded under a running process."""
 
     def __init__(self, pool: Pool) -> None:
         self._pool = pool
         self._is_current = False
 
     async def require(self) -> None:
-        """Passes if the schema is there.
-
-        Raises:
-            Unavailable: `schema.behind`.
-            OSError, asyncpg.PostgresError, asyncpg.InterfaceError: the database does not answer.
-        """
+        """Raise `Unavailable` (`schema.behind`) if migrations are missing. Driver errors propagate."""
         if self._is_current:
             return
         async with self._pool.acquire() as conn:
@@ -31,5 +26,5 @@ class MigrationCheck:
         self._is_current = True
 
     async def until_current(self) -> None:
-        """Returns when the schema is there; tries as long as it takes."""
+        """Wait indefinitely for the schema to be migrated."""
         await until_passed(self.require, asyncio.Event())

@@ -1,8 +1,7 @@
-"""Every error as `application/problem+json` with a stable `code`, whoever raised it.
+"""Conversion of exceptions to `application/problem+json` responses (RFC 9457).
 
-Source: RFC 9457. `code` is for programs, `detail` for people, `fields` maps a path to what is wrong there.
-Whatever is not one of our own errors is answered without a word about our insides. A client of MCP reads
-JSON-RPC only, so there the same problem is the data of an error of that form.
+`code` is stable and meant for programs, `detail` is for people, and `fields` maps field paths to validation
+errors. Unexpected exceptions reveal no internals. For MCP clients the problem is wrapped in a JSON-RPC error.
 """
 
 from collections.abc import Mapping
@@ -28,12 +27,12 @@ from runlane.events import scrub_text
 MEDIA_TYPE: Final = "application/problem+json"
 RETRY_AFTER_S: Final = 1
 MAX_FIELDS: Final = 50
-"""Faults that one answer lists; a body with more has a common cause."""
+"""The maximum number of validation errors in one response."""
 
 _HTTP_CODES: Final = {400: "request.malformed", 404: "not_found", 405: "method_not_allowed"}
-_HTTP_DETAILS: Final = {400: "the body cannot be read as JSON"}
+_HTTP_DETAILS: Final = {400: "The request body is not valid JSON."}
 _RPC_REFUSED: Final = -32600
-"""JSON-RPC 2.0, section 5.1: the request cannot be answered as it is."""
+"""JSON-RPC 2.0, section 5.1."""
 
 Responses: TypeAlias = dict[int | str, dict[str, Any]]
 """OpenAPI entries by HTTP status, as FastAPI takes them."""
@@ -43,7 +42,7 @@ log = structlog.get_logger(__name__)
 
 @dataclass(frozen=True, slots=True)
 class Problem:
-    """What went wrong, as whoever asked is told it."""
+    """An error as reported to the client."""
 
     status: int
     code: str
@@ -52,7 +51,7 @@ class Problem:
     headers: Mapping[str, str] = field(default_factory=dict)
 
     def as_json(self, request_id: str) -> dict[str, object]:
-        """The problem as RFC 9457 writes it, without anything that looks like a credential."""
+        """Build the problem document, with credentials redacted."""
         body: dict[str, object] = {
             "type": "about:blank",
             "title": HTTPStatus(self.status).phrase,
@@ -62,27 +61,27 @@ class Problem:
             "request_id": request_id,
         }
         if self.fields:
-            # a path may name a credential, it holds none
+            # Scrub as text: scrubbing the mapping would drop the errors of fields with credential-like names.
             listed = islice(self.fields.items(), MAX_FIELDS)
-            body["fields"] = {scrub_text(path): scrub_text(fault) for path, fault in listed}
+            body["fields"] = {scrub_text(path): scrub_text(message) for path, message in listed}
         return body
 
 
 def install(app: FastAPI) -> None:
-    """Registers what answers all errors, those of the middleware that was added before included."""
-    kinds = (RunlaneError, RequestValidationError, HTTPException, *DRIVER_ERRORS)
-    for kind in (*kinds, Exception):
-        app.add_exception_handler(kind, _on_error)
-    app.add_middleware(ExceptionMiddleware, handlers=dict.fromkeys(kinds, _on_error))
+    """Register the error handlers. They also cover middleware that was added before this call."""
+    error_types = (RunlaneError, RequestValidationError, HTTPException, *DRIVER_ERRORS)
+    for error_type in (*error_types, Exception):
+        app.add_exception_handler(error_type, _on_error)
+    app.add_middleware(ExceptionMiddleware, handlers=dict.fromkeys(error_types, _on_error))
 
 
-def problems(*kinds: type[RunlaneError]) -> Responses:
+def problems(*error_types: type[RunlaneError]) -> Responses:
     """Declare the errors that a route can return; `api.openapi` links them to the shared responses."""
-    return {kind.status: {} for kind in kinds}
+    return {error_type.status: {} for error_type in error_types}
 
 
 def problem_of(error: Exception, path: str) -> Problem:
-    """What an error says to whoever asked at `path`; our own bugs are logged, and say nothing."""
+    """Convert an exception raised at `path`. Bugs are logged and reported without details."""
     match error:
         case Refused() | Unavailable():
             return _refusal(error)
@@ -93,17 +92,19 @@ def problem_of(error: Exception, path: str) -> Problem:
             detail = _HTTP_DETAILS.get(error.status_code, HTTPStatus(error.status_code).description)
             return Problem(error.status_code, code, detail, headers=error.headers or {})
     if isinstance(error, DRIVER_ERRORS) and is_unavailable(error):
-        log.warning("database_away", path=path, error=type(error).__name__)
-        return _refusal(Unavailable("the database does not answer"))
+        log.warning("database_unavailable", path=path, error=type(error).__name__)
+        return _refusal(Unavailable("The database is unavailable. Try again shortly."))
     if is_missing_reference(error):
-        # Who writes a reference holds what it refers to; if one does not, the foreign key has the last word.
+        # Writers normally lock the rows that they refer to. The foreign key catches any that do not.
         log.info("reference_gone", path=path)
-        return _refusal(Conflict("what it refers to was deleted", code="reference.gone"))
+        return _refusal(
+            Conflict("A resource that the request refers to was just deleted.", code="reference.gone")
+        )
     if isinstance(error, RunlaneError):
         log.error("defect", code=error.code, detail=error.detail, path=path, exc_info=error)
     else:
         log.error("request_failed", path=path, exc_info=error)
-    detail = "the request failed; the log has more under this request id"
+    detail = "An internal error occurred. Search the server log for this request id."
     return Problem(HTTPStatus.INTERNAL_SERVER_ERROR, "internal", detail)
 
 
@@ -118,7 +119,7 @@ async def _on_error(request: Request, error: Exception) -> Response:
 
 
 def _as_rpc(body: Mapping[str, object]) -> dict[str, object]:
-    """The problem as an error of JSON-RPC whose request was not looked at, so that it has no id."""
+    """Wrap a problem in a JSON-RPC error. The id is null because the request was not parsed."""
     error = {"code": _RPC_REFUSED, "message": f"{body['code']}: {body['detail']}", "data": body}
     return {"jsonrpc": "2.0", "id": None, "error": error}
 
@@ -133,12 +134,12 @@ def _refusal(error: RunlaneError) -> Problem:
 
 
 def _invalid(error: RequestValidationError) -> Refused:
-    faults = error.errors()
-    if any(fault["type"] == "json_invalid" for fault in faults):
-        return Refused("the body is not JSON", code="request.malformed")
-    # The value itself is not repeated: it may be a secret in the wrong place, or a megabyte.
-    fields = {_path(fault["loc"]): str(fault["msg"])[:300] for fault in faults[:MAX_FIELDS]}
-    return Invalid("the request is not valid", code="request.invalid", fields=fields)
+    errors = error.errors()
+    if any(item["type"] == "json_invalid" for item in errors):
+        return Refused(_HTTP_DETAILS[400], code="request.malformed")
+    # Do not echo the value: it may be a misplaced secret or very large.
+    fields = {_path(item["loc"]): str(item["msg"])[:300] for item in errors[:MAX_FIELDS]}
+    return Invalid("The request has invalid fields.", code="request.invalid", fields=fields)
 
 
 def _path(location: tuple[str | int, ...]) -> str:

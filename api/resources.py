@@ -1,4 +1,4 @@
-"""What the API process opens at its start and closes at its end."""
+"""Connections and services that live as long as the API process."""
 
 import asyncio
 from collections.abc import AsyncIterator, Mapping
@@ -22,32 +22,31 @@ from runlane.integrations.transports.transport import Transport
 from runlane.notifications.feeds import BusFeed, NotificationFeed
 from runlane.registry.runs.progress import JobCountCache
 from runlane.settings import Settings
-from runlane.storage import Storage, StorageConfig
+from runlane.storage import Storage
 from runlane.work import KindRegistry
 from runlane.work.registry import load_registry
 from runlane.workspaces.api_keys import check_pepper
-from workflows.dispatcher import DispatchLimits
 
 API_POOL_SIZE: Final = 10
 SYSTEM_POOL_SIZE: Final = 10
 DOWNLOADS: Final = 1
-"""Results at once: each is that of a whole batch, in memory."""
+"""Each download holds the result of a whole batch in memory."""
 
 
 @dataclass(frozen=True, slots=True)
 class Resources:
-    """Connections of the process, shared by all requests."""
+    """The connections and services shared by all requests."""
 
     settings: Settings
     api_pool: Pool
-    """Role runlane_api: every request of a workspace."""
+    """The runlane_api role, for workspace requests."""
     system_pool: Pool
-    """Role runlane_system: keys, and the worker endpoints."""
+    """The runlane_system role, for authentication and for worker and platform requests."""
     schema: MigrationCheck
     storage: Storage
     screenshots: Storage
     temporal: Client
-    """Connects when first used: the API serves while Temporal is away."""
+    """Connects lazily, so that the API can serve while Temporal is down."""
     starter: RunStarter
     control: ControlHub
     pepper: bytes
@@ -57,19 +56,19 @@ class Resources:
     events: FeedHub
     notifications: FeedHub
     transports: Mapping[IntegrationKind, Transport]
-    """They judge how an endpoint is configured; nothing is sent from here."""
+    """Used only to validate integration settings. The API sends nothing."""
     registry: KindRegistry
-    """Kinds of work that may be asked for; their handlers are not called here."""
+    """Used only to validate work items. The API runs no handlers."""
     downloads: asyncio.Semaphore
     """Held while a result is read for a download."""
 
 
 @asynccontextmanager
 async def open_resources(settings: Settings) -> AsyncIterator[Resources]:
-    """Opens everything, and closes it in reverse order. Every server may be away.
+    """Open all resources and close them in reverse order. No backing server needs to be up yet.
 
     Raises:
-        Invalid: the pepper is too short, or a key of secrets is; a package of kinds of work cannot be used.
+        Invalid: The pepper or an encryption key is too short, or a work kind package cannot be loaded.
     """
     pepper = check_pepper(settings.key_pepper.get_secret_value())
     keyring = Keyring.from_passphrases(settings.secret_key_texts)
@@ -87,18 +86,18 @@ async def open_resources(settings: Settings) -> AsyncIterator[Resources]:
         temporal = await Client.connect(
             settings.temporal_address, namespace=settings.temporal_namespace, lazy=True
         )
-        starter = RunStarter(temporal, pool, DispatchLimits(**settings.dispatch_limits))
+        starter = RunStarter(temporal, pool, settings.dispatch_limits)
         stack.push_async_callback(starter.close)
         control = ControlHub(pool, grace_s=settings.worker_reconnect_grace_s)
         stack.push_async_callback(control.close)
-        beginning = asyncio.create_task(_begin(control, schema))
-        stack.callback(beginning.cancel)
+        startup = asyncio.create_task(_begin(control, schema))
+        stack.callback(startup.cancel)
         tails = TailHub(pool, settings.max_tails_per_workspace)
         stack.push_async_callback(tails.close)
         events, notifications = FeedHub(pool, BusFeed()), FeedHub(pool, NotificationFeed())
         stack.push_async_callback(events.close)
         stack.push_async_callback(notifications.close)
-        storage = Storage(StorageConfig(**settings.bucket))
+        storage = Storage(settings.storage)
         yield Resources(
             settings,
             api_pool,
@@ -115,7 +114,9 @@ async def open_resources(settings: Settings) -> AsyncIterator[Resources]:
             tails,
             events,
             notifications,
-            build_transports(EgressPolicy.from_settings(**settings.reach)),
+            build_transports(
+                EgressPolicy.from_settings(settings.outbound_allowed_networks, settings.platform_urls)
+            ),
             registry,
             asyncio.Semaphore(DOWNLOADS),
         )

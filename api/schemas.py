@@ -14,14 +14,14 @@ ItemT = TypeVar("ItemT")
 
 def _printable(value: str) -> str:
     if not value.isprintable():
-        raise ValueError("a text without control characters is required")
+        raise ValueError("The text must not contain control characters.")
     return value
 
 
 def _storable(value: object) -> object:
-    """Refuses what JSON can say and PostgreSQL cannot keep."""
-    for path, loss in find_unstorable(value):
-        raise ValueError(f"{path}: {loss}" if path else loss)
+    """Reject JSON values that PostgreSQL cannot store."""
+    for path, reason in find_unstorable(value):
+        raise ValueError(f"{path}: {reason}" if path else reason)
     return value
 
 
@@ -31,41 +31,43 @@ JsonObject = Annotated[dict[str, object], AfterValidator(_storable)]
 
 
 class Request(BaseModel):
-    """Base of every body that is taken."""
+    """The base of all request bodies."""
 
     model_config = ConfigDict(extra="forbid", frozen=True)
 
 
 class Answer(BaseModel):
-    """Base of everything that is answered."""
+    """The base of all response bodies."""
 
     model_config = ConfigDict(frozen=True, from_attributes=True)
 
 
 NetworkRef = Annotated[
     Annotated[Printable, StringConstraints(min_length=1, max_length=100)] | None,
-    Field(description="name or id of the internal network that it is in; null: in none"),
+    Field(description="Name or id of the internal network, or null for none."),
 ]
 
 
 DefinitionSource = Annotated[
     Annotated[str, StringConstraints(max_length=65_536)] | JsonObject,
     Field(
-        description="name of a saved or built-in definition, or a definition `{name, jobs: {…}}`",
+        description="The name of a saved or built-in definition, or an inline one: `{name, jobs: {…}}`.",
         examples=["domain_discovery"],
     ),
 ]
-TargetIds = Annotated[list[UUID], Field(max_length=1000, description="ids of targets; they must be there")]
+TargetIds = Annotated[list[UUID], Field(max_length=1000, description="Ids of existing targets.")]
 GroupRef = Annotated[Printable, StringConstraints(max_length=100)]
 TagName = Annotated[Printable, StringConstraints(max_length=64)]
 GroupNames = Annotated[
-    list[GroupRef], Field(max_length=100, description="names or ids: all targets of any of these groups")
+    list[GroupRef], Field(max_length=100, description="Select the targets in these groups, by name or id.")
 ]
-TagNames = Annotated[list[TagName], Field(max_length=20, description="all targets with any of these tags")]
+TagNames = Annotated[
+    list[TagName], Field(max_length=20, description="Select targets with any of these tags.")
+]
 StepOptions = Annotated[
     dict[str, dict[str, object]],
     AfterValidator(_storable),
-    Field(description="options by step id, laid over the definition's; `*`: every step"),
+    Field(description="Options by step id, which override the definition's. `*` applies to every step."),
 ]
 
 
@@ -73,7 +75,7 @@ class PageOf(Answer, Generic[ItemT]):
     """One page of a list."""
 
     items: list[ItemT]
-    next: str | None = Field(description="give it as `after` to get the next page; null at the end")
+    next: str | None = Field(description="Pass as `after` to get the next page. Null on the last page.")
 
 
 StepName = Annotated[str, Field(max_length=64, pattern=r"^[a-z0-9_-]+$")]
@@ -83,13 +85,12 @@ ReasonQuery = Annotated[Reason | None, Query(description="Reason to record in th
 
 
 class ReasonRequest(Request):
-    """Why it is done, for those who ask later."""
+    """An optional reason to record in the audit log."""
 
     reason: Reason | None = None
 
 
 def reason_of(body: ReasonRequest | None) -> str | None:
-    """What a request that need not have a body says of why."""
     return body.reason if body is not None else None
 
 
@@ -98,15 +99,15 @@ _YEARS: Final = range(1970, 9000)
 
 def _validate_year(moment: datetime) -> datetime:
     if moment.year not in _YEARS:
-        raise ValueError("a moment of our time is required")
+        raise ValueError(f"The year must be between {_YEARS[0]} and {_YEARS[-1]}, not {moment.year}.")
     return moment
 
 
 Moment = Annotated[AwareDatetime, AfterValidator(_validate_year)]
-"""A moment with its zone, that a database can compare."""
+"""A timezone-aware time within a range that the database can compare."""
 
 
 class Items(Answer, Generic[ItemT]):
-    """A list that is short enough to be given whole."""
+    """A complete list, without paging."""
 
     items: list[ItemT]

@@ -1,4 +1,4 @@
-"""Serves the API over HTTP until the process is told to stop."""
+"""The uvicorn server for the API."""
 
 import socket
 from typing import Final
@@ -11,14 +11,14 @@ from api.resources import Resources
 from runlane.settings import Settings
 
 STOP_GRACE_S: Final = 5
-"""Requests in flight at the stop get this long."""
+"""How long in-flight requests may take to finish at shutdown."""
 
 
 def serve(settings: Settings) -> None:
-    """Runs the server in this process; returns after SIGINT or SIGTERM.
+    """Serve the API until SIGINT or SIGTERM.
 
     Raises:
-        SystemExit: the address is taken, or a setting is of no use; the log says which.
+        SystemExit: The address is in use or a setting is invalid. The cause is logged.
     """
     app = create_app(settings)
     config = uvicorn.Config(
@@ -35,7 +35,7 @@ def serve(settings: Settings) -> None:
 
 
 class _Server(uvicorn.Server):
-    """Ends the streams of workers and onlookers first: they have no end of their own to wait for."""
+    """A server that closes open streams at shutdown, since they would never finish by themselves."""
 
     def __init__(self, config: uvicorn.Config, app: FastAPI) -> None:
         super().__init__(config)

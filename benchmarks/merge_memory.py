@@ -27,7 +27,7 @@ from runlane.registry.jobs.staging import JobOutcome, ObjectRef, ResultSubmissio
 from runlane.registry.lifecycle.states import Outcome
 from runlane.registry.runs.service import RunOwner, adopt_run
 from runlane.registry.runs.start import StartRun, start_run
-from runlane.storage import Storage, StorageConfig, object_key
+from runlane.storage import Storage, object_key
 from runlane.tools import Category
 
 RECORDS: Final = 300_000
@@ -191,7 +191,7 @@ class _Host:
         head = b'{"job":"%b","attempt":%d,"records":[' % (str(job.job_id).encode(), job.attempt)
         body = head + b",".join(_lines(kind, records)) + b"]}\n"
         key = object_key(self.platform.workspace_id, dispatch_id)
-        await Storage(StorageConfig(**self.platform.settings.bucket)).put(key, body)
+        await Storage(self.platform.settings.storage).put(key, body)
         return ObjectRef(key, len(body), hashlib.sha256(body).digest())
 
     async def _is_open(self, run_id: UUID) -> bool:

@@ -15,7 +15,6 @@ from runlane.db.connection import Pool
 from runlane.registry.definitions.model import parse_definition
 from runlane.registry.inventory.assets import ensure_primary_assets
 from runlane.registry.runs.start import StartRun, start_run
-from workflows.dispatcher import DispatchLimits
 from workflows.run import RunWorkflow
 from workflows.starters import RunToStart, start_run_workflow
 
@@ -79,7 +78,7 @@ async def measure(
     async with pool.acquire() as conn, conn.transaction():
         started = await start_run(conn, request)
         await conn.execute("UPDATE commands SET done_at = clock_timestamp() WHERE done_at IS NULL")
-    limits = DispatchLimits(**platform.settings.dispatch_limits)
+    limits = platform.settings.dispatch_limits
     limits.min_batch_size = load.batch
     run = RunToStart(started.run_id, platform.workspace_id, "bench", "bench")
     await start_run_workflow(client, run, limits)

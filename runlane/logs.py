@@ -1,7 +1,7 @@
-"""Logging: structlog and the standard library through one chain, scrubbed last, to standard error.
+"""Logging to standard error, with one processor chain for structlog and the standard library.
 
-Call `configure` once at process start. Programs that bring their own set-up (uvicorn) are to be told
-to leave logging alone.
+Redaction is the last step before rendering. Call `configure` once at startup, and disable the logging setup
+of libraries such as uvicorn.
 """
 
 import logging
@@ -19,19 +19,19 @@ from runlane.events.redaction.event_data import RedactionStage, count_redactions
 from runlane.events.redaction.scrub import scrub_with_paths
 
 MAX_FRAMES: Final = 40
-"""Frames of a traceback that are shown: the innermost ones."""
+"""Only this many innermost frames of a traceback are logged."""
 
 MAX_CAUSES: Final = 8
-"""Exceptions of a chain or group that are shown."""
+"""The maximum number of exceptions logged from one chain or group."""
 
 QUIET_LOGGERS: Final = ("asyncio", "httpx2", "httpcore2", "mcp", "uvicorn.access")
-"""Loggers of others that only speak from `warning` on."""
+"""Third-party loggers that are limited to warnings and errors."""
 
 _CONTROL: Final = re.compile(r"[\x00-\x08\x0b-\x1f\x7f-\x9f]")
 
 
 def configure(log_format: str, level: str) -> None:
-    """Sets up all logging of the process. `log_format`: console or json; `level`: lowest that is shown."""
+    """Configure logging for the process. `log_format` is `console` or `json`."""
     is_json = log_format == "json"
     shared: list[Processor] = [
         structlog.contextvars.merge_contextvars,
@@ -78,7 +78,7 @@ def _renderer(*, is_json: bool) -> Processor:
 
 
 def render_exception(_logger: WrappedLogger, _method: str, event: EventDict) -> EventDict:
-    """Turns `exc_info` into text: modules and lines, no source, no paths, no local values."""
+    """Render `exc_info` with module names and line numbers, but no source, file paths or local values."""
     info = event.pop("exc_info", None)
     error = sys.exc_info()[1] if info is True else info[1] if isinstance(info, tuple) else info
     if isinstance(error, BaseException):
@@ -87,7 +87,7 @@ def render_exception(_logger: WrappedLogger, _method: str, event: EventDict) -> 
 
 
 def blunt_controls(_logger: WrappedLogger, _method: str, event: EventDict) -> EventDict:
-    """Replaces terminal control characters in texts: they may come from a hostile host."""
+    """Replace terminal control characters, which may come from a hostile host."""
     for name, value in event.items():
         if isinstance(value, str):
             event[name] = _CONTROL.sub("\ufffd", value)
@@ -95,12 +95,14 @@ def blunt_controls(_logger: WrappedLogger, _method: str, event: EventDict) -> Ev
 
 
 def scrub_event(_logger: WrappedLogger, _method: str, event: EventDict) -> EventDict:
-    """Drops fields with credential names, masks credentials in values and in texts."""
-    found = scrub_with_paths(event)
-    kept = found.value if isinstance(found.value, dict) else {}
-    scrubbed = {name: scrub_text(value) if isinstance(value, str) else value for name, value in kept.items()}
-    masked = found.masked + sum(text != kept[name] for name, text in scrubbed.items())
-    count_redactions(RedactionStage.LOG, dropped=len(found.dropped), masked=masked)
+    """Drop fields with credential-like names and mask credentials in the remaining values."""
+    result = scrub_with_paths(event)
+    fields = result.value if isinstance(result.value, dict) else {}
+    scrubbed = {
+        name: scrub_text(value) if isinstance(value, str) else value for name, value in fields.items()
+    }
+    masked = result.masked + sum(text != fields[name] for name, text in scrubbed.items())
+    count_redactions(RedactionStage.LOG, dropped=len(result.dropped), masked=masked)
     return dict(scrubbed)
 
 

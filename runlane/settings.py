@@ -13,6 +13,7 @@ from pydantic import BeforeValidator, Field, SecretStr
 from pydantic_settings import BaseSettings, InitSettingsSource, PydanticBaseSettingsSource, SettingsConfigDict
 
 from runlane.core import names
+from runlane.core.config import DispatchLimits, StorageConfig
 from runlane.events.redaction.scrub import Redaction
 from runlane.maintenance.model import Retention, SweepConfig
 from runlane.work.kinds import (
@@ -270,14 +271,13 @@ class Settings(BaseSettings):
         return init_settings, env_settings, file_secret_settings, InitSettingsSource(settings_cls, aliased)
 
     @property
-    def dispatch_limits(self) -> dict[str, int]:
-        """Keyword arguments for `workflows.dispatcher.DispatchLimits`."""
-        return {
-            "window": self.dispatch_max_in_flight,
-            "budget": self.dispatch_max_per_workflow,
-            "open_shards": self.max_open_shards,
-            "min_batch_size": self.dispatch_min_batch_size,
-        }
+    def dispatch_limits(self) -> DispatchLimits:
+        return DispatchLimits(
+            window=self.dispatch_max_in_flight,
+            budget=self.dispatch_max_per_workflow,
+            open_shards=self.max_open_shards,
+            min_batch_size=self.dispatch_min_batch_size,
+        )
 
     @property
     def work_limits(self) -> AttemptLimits:
@@ -305,7 +305,6 @@ class Settings(BaseSettings):
 
     @property
     def retention(self) -> Retention:
-        """Retention periods."""
         return Retention(
             jobs_days=self.retention_jobs_days,
             results_days=self.retention_results_days,
@@ -318,25 +317,23 @@ class Settings(BaseSettings):
         )
 
     @property
-    def bucket(self) -> dict[str, str]:
-        """Keyword arguments for `runlane.storage.StorageConfig`."""
-        return {
-            "endpoint": self.s3_endpoint,
-            "access_key": self.s3_access_key.get_secret_value(),
-            "secret_key": self.s3_secret_key.get_secret_value(),
-            "region": self.s3_region,
-            "public_url": self.s3_public_url,
-        }
+    def storage(self) -> StorageConfig:
+        return StorageConfig(
+            endpoint=self.s3_endpoint,
+            access_key=self.s3_access_key.get_secret_value(),
+            secret_key=self.s3_secret_key.get_secret_value(),
+            region=self.s3_region,
+            public_url=self.s3_public_url,
+        )
 
     @property
-    def reach(self) -> dict[str, str]:
-        """Keyword arguments for the egress policy of integrations, `runlane.integrations.transports.egress_policy.EgressPolicy.from_settings`."""
-        own = (
+    def platform_urls(self) -> tuple[str, ...]:
+        """Addresses of the platform's own servers, which integrations must never contact."""
+        return (
             *(self.database_url, self.database_api_url, self.database_system_url, self.redis_url),
             *(self.s3_endpoint, self.temporal_address, self.api_url, f"{self.api_host}:{self.api_port}"),
             f"{self.gateway_host}:{self.gateway_port}",
         )
-        return {"networks": self.outbound_allowed_networks, "platform_urls": " ".join(own)}
 
     @property
     def secret_key_texts(self) -> list[str]:
@@ -353,18 +350,18 @@ class Settings(BaseSettings):
 def unknown_variables(environment: dict[str, str] | None = None) -> list[str]:
     """Return the `RUNLANE_*` variables that match no setting, which usually indicates a typo."""
     known = {_PREFIX + name.upper() for name in Settings.model_fields} | LAUNCH_VARIABLES
-    found = environment if environment is not None else dict(os.environ)
-    return sorted(name for name in found if name.startswith(_PREFIX) and name not in known)
+    variables = environment if environment is not None else dict(os.environ)
+    return sorted(name for name in variables if name.startswith(_PREFIX) and name not in known)
 
 
 def alias_conflicts(settings: Settings, environment: dict[str, str] | None = None) -> list[str]:
     """Return a warning for each fallback variable that a different `RUNLANE_*` value overrides."""
-    found = environment if environment is not None else dict(os.environ)
+    variables = environment if environment is not None else dict(os.environ)
     return [
-        f"{alias}={found[alias]} is ignored because {_PREFIX}{name.upper()}={getattr(settings, name):g} "
+        f"{alias}={variables[alias]} is ignored because {_PREFIX}{name.upper()}={getattr(settings, name):g} "
         "takes precedence. Unset one of them."
         for name, alias in ALIASES.items()
-        if found.get(alias) and not _equals_number(found[alias], getattr(settings, name))
+        if variables.get(alias) and not _equals_number(variables[alias], getattr(settings, name))
     ]
 
 

@@ -1,13 +1,7 @@
-"""The buckets: staged results and, apart from them, the screenshots of web services.
+"""S3 object storage for staged results, screenshots and audit archives.
 
-The `minio` client is blocking, so every call runs in a thread. Keys carry the dispatch and a random part:
-nothing is ever overwritten, and uniqueness is the database's business, not the bucket's.
-
-Signature version 4 of S3 in the query of a URL, for a PUT of exactly so many bytes.
-
-The client library signs the host alone, so that its URL takes a body of any size. Here `content-length` is
-signed too: a request that says another length, or none, has another signature and is refused by every server.
-Source: AWS, Authenticating Requests: Using Query Parameters (Signature Version 4).
+Result keys contain the dispatch id and a random part, so results are never overwritten. The database decides
+which upload counts.
 """
 
 import asyncio
@@ -16,11 +10,11 @@ import hmac
 import io
 import re
 import secrets
-from collections.abc import Sequence
+from collections.abc import Callable, Sequence
 from dataclasses import dataclass, field
 from datetime import UTC, datetime, timedelta
 from itertools import islice
-from typing import Final
+from typing import Final, TypeVar
 from urllib.parse import quote, urlencode, urlsplit
 from uuid import UUID
 
@@ -31,17 +25,31 @@ from urllib3 import PoolManager, Retry, Timeout
 from urllib3.exceptions import HTTPError
 
 from runlane.core import names
+from runlane.core.config import StorageConfig
 from runlane.core.errors import Unavailable
 
 _ALGORITHM: Final = "AWS4-HMAC-SHA256"
 _SIGNED: Final = "content-length;host"
 _DEFAULT_PORTS: Final = {"http": 80, "https": 443}
 _UNRESERVED: Final = "-_.~"
+_OBJECT_NAME: Final = re.compile(r"[0-9a-f]{32}\.ndjson")
+_MISSING: Final = ("NoSuchKey", "NoSuchBucket")
+
+UPLOAD_EXPIRY = timedelta(minutes=15)
+MAX_OBJECT_BYTES = 128 * 1024 * 1024
+"""Twice the output limit of one tool process. A merge holds the whole object in memory."""
+
+ResultT = TypeVar("ResultT")
 
 
 @dataclass(frozen=True, slots=True)
 class Signer:
-    """Who signs, and for which server."""
+    """A signer of upload URLs that accept exactly one body size.
+
+    The minio client signs only the host, so its URLs accept any size. This also signs `content-length`.
+
+    Source: AWS, Authenticating Requests: Using Query Parameters (Signature Version 4).
+    """
 
     endpoint: str
     """http:// or https:// URL without a path."""
@@ -50,7 +58,7 @@ class Signer:
     region: str
 
     def put_url(self, path: str, size_bytes: int, now: datetime, expiry: timedelta) -> str:
-        """URL for a PUT of `size_bytes` to `/bucket/key`, good from `now` (UTC) until `expiry` is over."""
+        """Sign a PUT of `size_bytes` to `path` (`/bucket/key`), valid for `expiry` from `now` (UTC)."""
         day, moment = f"{now:%Y%m%d}", f"{now:%Y%m%dT%H%M%SZ}"
         scope = f"{day}/{self.region}/s3/aws4_request"
         query = _encoded(
@@ -71,11 +79,11 @@ class Signer:
 
     @property
     def _host(self) -> str:
-        """As a client writes it into its header: without the port that goes without saying."""
+        """The Host header that a client sends, which omits the default port."""
         parts = urlsplit(self.endpoint)
-        is_usual = parts.port in (None, _DEFAULT_PORTS.get(parts.scheme))
+        is_default_port = parts.port in (None, _DEFAULT_PORTS.get(parts.scheme))
         name = f"[{parts.hostname}]" if ":" in (parts.hostname or "") else str(parts.hostname)
-        return name if is_usual else f"{name}:{parts.port}"
+        return name if is_default_port else f"{name}:{parts.port}"
 
     def _key(self, day: str) -> bytes:
         key = f"AWS4{self.secret_key}".encode()
@@ -88,43 +96,21 @@ def _encoded(parameters: dict[str, str]) -> str:
     return urlencode(sorted(parameters.items()), quote_via=quote, safe=_UNRESERVED)
 
 
-_OBJECT_NAME = re.compile(r"[0-9a-f]{32}\.ndjson")
-
-UPLOAD_EXPIRY = timedelta(minutes=15)
-MAX_OBJECT_BYTES = 128 * 1024 * 1024
-"""Twice what one child of a scan worker may write; the merge holds an object in memory."""
-
-
-@dataclass(frozen=True, slots=True)
-class StorageConfig:
-    """Where the bucket is and who we are there."""
-
-    endpoint: str
-    access_key: str
-    secret_key: str
-    region: str
-    public_url: str = ""
-
-
 @dataclass(frozen=True, slots=True)
 class StoredObject:
-    """An object of the bucket. `last_modified` None: its age cannot be told."""
+    """An entry of a bucket listing. `last_modified` is None if the server did not report it."""
 
     key: str
     last_modified: datetime | None
 
 
 class CorruptObject(Exception):
-    """A staged object is missing, has another size or another hash than its row says."""
+    """An object is missing, or its size or hash differs from the recorded one."""
 
 
 def _client(url: str, config: StorageConfig) -> Minio:
     parts = urlsplit(url)
-    pool = PoolManager(
-        maxsize=16,
-        timeout=Timeout(connect=5, read=60),
-        retries=Retry(total=0, redirect=0),
-    )
+    pool = PoolManager(maxsize=16, timeout=Timeout(connect=5, read=60), retries=Retry(total=0, redirect=0))
     return Minio(
         endpoint=parts.netloc,
         access_key=config.access_key,
@@ -136,23 +122,23 @@ def _client(url: str, config: StorageConfig) -> Minio:
 
 
 def object_key(workspace_id: UUID, dispatch_id: UUID) -> str:
-    """A fresh key for one delivery of a batch."""
+    """Generate a unique key for one upload of a batch's result."""
     return f"{workspace_id}/{dispatch_id}/{secrets.token_hex(16)}.ndjson"
 
 
 def is_object_key(key: str, workspace_id: UUID, dispatch_id: UUID) -> bool:
-    """Whether `object_key` may have made this key for this dispatch."""
+    """Return whether `object_key` could have generated this key for this dispatch."""
     folder, _, name = key.rpartition("/")
     return folder == f"{workspace_id}/{dispatch_id}" and _OBJECT_NAME.fullmatch(name) is not None
 
 
 def older(objects: Sequence[StoredObject], bound: datetime) -> list[str]:
-    """Keys of the objects that are older than `bound`; one whose age cannot be told is not among them."""
-    return [each.key for each in objects if each.last_modified is not None and each.last_modified < bound]
+    """Return the keys of objects modified before `bound`, excluding objects of unknown age."""
+    return [item.key for item in objects if item.last_modified is not None and item.last_modified < bound]
 
 
 def workspace_of_key(key: str) -> UUID | None:
-    """The workspace of a staged result by its key; None if `object_key` has not made it."""
+    """Return the workspace in a result key, or None if the key has another format."""
     workspace, _, rest = key.partition("/")
     try:
         workspace_id, dispatch_id = UUID(workspace), UUID(rest.partition("/")[0])
@@ -162,7 +148,7 @@ def workspace_of_key(key: str) -> UUID | None:
 
 
 class Storage:
-    """One bucket. Raises Unavailable when the server does not answer."""
+    """One bucket. Its methods raise `Unavailable` if the server is unreachable or rejects the request."""
 
     def __init__(self, config: StorageConfig, bucket: str = names.RESULTS_BUCKET) -> None:
         self._bucket = bucket
@@ -173,121 +159,91 @@ class Storage:
         )
 
     def of_screenshots(self) -> "Storage":
-        """The bucket of screenshots on the same server."""
+        """Return the screenshot bucket on the same server."""
         return Storage(self._config, names.SCREENSHOTS_BUCKET)
 
     async def ensure_bucket(self) -> None:
-        """Creates the bucket if it is not there."""
-        await asyncio.to_thread(self._ensure_bucket)
-
-    def _ensure_bucket(self) -> None:
-        try:
-            if not self._internal.bucket_exists(bucket_name=self._bucket):
-                self._internal.make_bucket(bucket_name=self._bucket)
-        except S3Error as error:
-            if error.code not in {"BucketAlreadyOwnedByYou", "BucketAlreadyExists"}:
-                raise Unavailable(f"bucket: {error.code}") from error
-        except HTTPError as error:
-            raise Unavailable("the object storage does not answer") from error
+        """Create the bucket if it does not exist."""
+        if not await _call(lambda: self._internal.bucket_exists(bucket_name=self._bucket)):
+            await _call(
+                lambda: self._internal.make_bucket(bucket_name=self._bucket),
+                ignore=("BucketAlreadyOwnedByYou", "BucketAlreadyExists"),
+            )
 
     def upload_url(self, key: str, size_bytes: int) -> str:
-        """Presigned PUT of exactly so many bytes for a scan host, valid for 15 minutes from now."""
+        """Return a presigned URL to which a scan worker can PUT exactly `size_bytes`."""
         return self._signer.put_url(f"/{self._bucket}/{key}", size_bytes, datetime.now(UTC), UPLOAD_EXPIRY)
 
     async def size_of(self, key: str) -> int | None:
-        """Size of an object in bytes; None if it is not there."""
-        return await asyncio.to_thread(self._size_of, key)
-
-    def _size_of(self, key: str) -> int | None:
-        try:
-            return self._internal.stat_object(bucket_name=self._bucket, object_name=key).size
-        except S3Error as error:
-            if error.code in {"NoSuchKey", "NoSuchBucket"}:
-                return None
-            raise Unavailable(f"object storage: {error.code}") from error
-        except HTTPError as error:
-            raise Unavailable("the object storage does not answer") from error
+        """Return an object's size in bytes, or None if it does not exist."""
+        return await _call(
+            lambda: self._internal.stat_object(bucket_name=self._bucket, object_name=key).size,
+            ignore=_MISSING,
+        )
 
     async def put(self, key: str, body: bytes) -> None:
-        """Writes an object; repeated with the same content it changes nothing."""
-        await asyncio.to_thread(self._put, key, body)
-
-    def _put(self, key: str, body: bytes) -> None:
-        try:
-            self._internal.put_object(
+        await _call(
+            lambda: self._internal.put_object(
                 bucket_name=self._bucket, object_name=key, data=io.BytesIO(body), length=len(body)
             )
-        except (S3Error, HTTPError) as error:
-            raise Unavailable("the object storage does not take an object") from error
+        )
 
     async def load(self, key: str, *, size_bytes: int, sha256: bytes) -> bytes:
-        """The whole object, checked.
+        """Read and verify a whole object.
 
         Raises:
-            CorruptObject: it is not there, or not what the row says.
-            Unavailable: the server does not answer.
+            CorruptObject: It is missing, too large, or has a different size or hash.
         """
-        body = await asyncio.to_thread(self._load, key, size_bytes)
+        if size_bytes > MAX_OBJECT_BYTES:
+            raise CorruptObject(f"Object {key} is larger than {MAX_OBJECT_BYTES} bytes.")
+        body = await _call(lambda: self._read(key, size_bytes + 1), ignore=_MISSING)
+        if body is None:
+            raise CorruptObject(f"Object {key} does not exist.")
         if len(body) != size_bytes or hashlib.sha256(body).digest() != sha256:
-            raise CorruptObject(f"staged object {key} is not the one that was announced")
+            raise CorruptObject(f"Object {key} does not match its recorded size and hash.")
         return body
 
-    def _load(self, key: str, size_bytes: int) -> bytes:
-        if size_bytes > MAX_OBJECT_BYTES:
-            raise CorruptObject(f"staged object {key} is larger than {MAX_OBJECT_BYTES} bytes")
+    def _read(self, key: str, max_bytes: int) -> bytes:
+        response = self._internal.get_object(bucket_name=self._bucket, object_name=key)
         try:
-            response = self._internal.get_object(bucket_name=self._bucket, object_name=key)
-            try:
-                return bytes(response.read(size_bytes + 1))
-            finally:
-                response.close()
-                response.release_conn()
-        except S3Error as error:
-            if error.code in {"NoSuchKey", "NoSuchBucket"}:
-                raise CorruptObject(f"staged object {key} is not there") from error
-            raise Unavailable(f"object storage: {error.code}") from error
-        except HTTPError as error:
-            raise Unavailable("the object storage does not answer") from error
+            return bytes(response.read(max_bytes))
+        finally:
+            response.close()
+            response.release_conn()
 
     async def discard(self, keys: list[str]) -> None:
-        """Deletes objects; one that is not there is fine. What fails here the orphan sweep finds."""
-        if keys:
-            await asyncio.to_thread(self._discard, keys)
-
-    def _discard(self, keys: list[str]) -> None:
-        try:
-            errors = self._internal.remove_objects(
-                bucket_name=self._bucket, delete_object_list=[DeleteObject(key) for key in keys]
+        """Delete objects. Failures of individual objects are ignored; the orphan sweep retries them."""
+        if objects := [DeleteObject(key) for key in keys]:
+            # The client sends the request only when its iterator of errors is consumed.
+            await _call(
+                lambda: list(
+                    self._internal.remove_objects(bucket_name=self._bucket, delete_object_list=objects)
+                )
             )
-            for _ in errors:
-                continue
-        except (S3Error, HTTPError) as error:
-            raise Unavailable("the object storage does not answer") from error
 
     async def page(self, after: str, limit: int) -> list[StoredObject]:
-        """Up to `limit` objects whose keys come behind `after`, in the order of their keys."""
-        return await asyncio.to_thread(self._page, after, limit)
-
-    def _page(self, after: str, limit: int) -> list[StoredObject]:
-        try:
-            found = self._internal.list_objects(
-                bucket_name=self._bucket, recursive=True, start_after=after or None
-            )
-            return [
-                StoredObject(item.object_name, item.last_modified)
-                for item in islice(found, limit)
-                if item.object_name
-            ]
-        except (S3Error, HTTPError) as error:
-            raise Unavailable("the object storage does not answer") from error
+        """List up to `limit` objects in key order, starting after the key `after`."""
+        return await _call(lambda: self._list(after=after, limit=limit)) or []
 
     async def keys(self, prefix: str = "") -> list[str]:
-        """All keys below a prefix, for sweeps and checks."""
-        return await asyncio.to_thread(self._keys, prefix)
+        """List all keys that start with `prefix`."""
+        return [item.key for item in await _call(lambda: self._list(prefix)) or []]
 
-    def _keys(self, prefix: str) -> list[str]:
-        try:
-            found = self._internal.list_objects(bucket_name=self._bucket, prefix=prefix, recursive=True)
-            return [item.object_name for item in found if item.object_name]
-        except (S3Error, HTTPError) as error:
-            raise Unavailable("the object storage does not answer") from error
+    def _list(self, prefix: str = "", after: str = "", limit: int | None = None) -> list[StoredObject]:
+        listing = self._internal.list_objects(
+            bucket_name=self._bucket, prefix=prefix, recursive=True, start_after=after or None
+        )
+        items = islice(listing, limit)
+        return [StoredObject(item.object_name, item.last_modified) for item in items if item.object_name]
+
+
+async def _call(request: Callable[[], ResultT], ignore: Sequence[str] = ()) -> ResultT | None:
+    """Run a blocking client call in a thread. Return None if it fails with an S3 error code in `ignore`."""
+    try:
+        return await asyncio.to_thread(request)
+    except S3Error as error:
+        if error.code in ignore:
+            return None
+        raise Unavailable(f"The object storage rejected the request with {error.code}.") from error
+    except HTTPError as error:
+        raise Unavailable("The object storage is unreachable. Try again shortly.") from error

@@ -1,4 +1,4 @@
-"""The core worker (workflows and light activities) and the result worker (the merge)."""
+"""The core worker (workflows and light activities) and the result worker (merges, sweeps, deliveries)."""
 
 import asyncio
 from collections.abc import Awaitable, Callable, Mapping
@@ -26,7 +26,7 @@ from runlane.integrations.transports.egress_policy import EgressPolicy
 from runlane.integrations.transports.registry import build_transports
 from runlane.integrations.transports.ssrf_guard import open_client
 from runlane.settings import Settings
-from runlane.storage import Storage, StorageConfig
+from runlane.storage import Storage
 from workflows.registration import WORKFLOWS
 from workflows.sweep_schedules import create_missing_schedules, ensure_schedules
 
@@ -37,7 +37,7 @@ CORE_SLOTS = 32
 RESULT_SLOTS = 8
 SWEEP_SLOTS = 4
 DELIVERY_SLOTS = 300
-"""Endpoints that wait for one of the places of a process, or have one: more than one workspace may have."""
+"""Integrations that are sending or waiting to send. This exceeds one workspace's integration quota."""
 SCHEDULES_LOOK_S = 300.0
 POOL_SIZE = 8
 GRACE = timedelta(seconds=10)
@@ -50,7 +50,7 @@ RUNNER = SandboxedWorkflowRunner(
 
 
 async def connect_temporal(settings: Settings) -> Client:
-    """Connects to Temporal, waiting for it with back-off as long as it takes."""
+    """Connect to Temporal, retrying indefinitely."""
     return await _until_there(
         "temporal",
         lambda: Client.connect(
@@ -60,7 +60,7 @@ async def connect_temporal(settings: Settings) -> Client:
 
 
 async def connect_database(settings: Settings, name: str, planner: Mapping[str, str] | None = None) -> Pool:
-    """Opens the system pool, waiting for PostgreSQL with back-off as long as it takes."""
+    """Open the system pool, retrying indefinitely."""
     return await _until_there(
         "postgresql",
         lambda: open_pool(settings.database_system_url, size=POOL_SIZE, name=name, planner=planner),
@@ -74,12 +74,14 @@ async def _until_there(server: str, connect: Callable[[], Awaitable[ConnectedT]]
             return await connect()
         except (OSError, RuntimeError, RPCError, asyncpg.PostgresError) as error:
             pause_s = backoff.next().total_seconds()
-            log.warning("server_not_there", server=server, error=str(error)[:200], retry_s=round(pause_s, 2))
+            log.warning(
+                "server_unavailable", server=server, error=str(error)[:200], retry_s=round(pause_s, 2)
+            )
             await asyncio.sleep(pause_s)
 
 
 async def run_core(settings: Settings, stop: asyncio.Event) -> None:
-    """Serves workflows and run activities until `stop` is set, then drains."""
+    """Run workflows and their activities until `stop` is set, then drain."""
     client = await connect_temporal(settings)
     pool = await connect_database(settings, "runlane-core")
     activities = RunActivities(pool, heartbeat_s=settings.worker_heartbeat_timeout_s)
@@ -97,9 +99,9 @@ async def run_core(settings: Settings, stop: asyncio.Event) -> None:
 
 
 async def keep_schedules(settings: Settings) -> None:
-    """Brings the schedules of the sweeps up to date, then makes again those that get lost; for ever.
+    """Update the sweep schedules, then periodically recreate missing ones.
 
-    A Temporal that lost its data has no schedules, and the sweeps are what starts lost workflows again.
+    If Temporal loses its data, it also loses the schedules of the sweeps that restart lost workflows.
     """
     client = await connect_temporal(settings)
     await _until_there("temporal", lambda: ensure_schedules(client))
@@ -110,7 +112,7 @@ async def keep_schedules(settings: Settings) -> None:
 
 
 async def run_results(settings: Settings, stop: asyncio.Event) -> None:
-    """Serves the merge, the parts of sweeps and deliveries until `stop` is set, then drains."""
+    """Run merges, sweeps and deliveries until `stop` is set, then drain."""
     async with asyncio.TaskGroup() as group:
         group.create_task(_run_merge(settings, stop))
         group.create_task(_run_sweeps(settings, stop))
@@ -123,7 +125,7 @@ async def _run_merge(settings: Settings, stop: asyncio.Event) -> None:
     worker = Worker(
         client,
         task_queue=names.RESULT_QUEUE,
-        activities=[ResultActivities(pool, Storage(StorageConfig(**settings.bucket))).finalize_batches],
+        activities=[ResultActivities(pool, Storage(settings.storage)).finalize_batches],
         max_concurrent_activities=RESULT_SLOTS,
         graceful_shutdown_timeout=GRACE,
     )
@@ -131,10 +133,10 @@ async def _run_merge(settings: Settings, stop: asyncio.Event) -> None:
 
 
 async def _run_sweeps(settings: Settings, stop: asyncio.Event) -> None:
-    """On connections of their own: a long sweep takes none from the merge."""
+    """Run sweeps on a separate pool, so that a long sweep takes no connections from merges."""
     client = await connect_temporal(settings)
     pool = await connect_database(settings, "runlane-sweeps")
-    config = StorageConfig(**settings.bucket)
+    config = settings.storage
     buckets = SweepBuckets(Storage(config), Storage(config, names.AUDIT_BUCKET))
     worker = Worker(
         client,
@@ -147,13 +149,13 @@ async def _run_sweeps(settings: Settings, stop: asyncio.Event) -> None:
 
 
 async def run_deliveries(settings: Settings, stop: asyncio.Event) -> None:
-    """Serves deliveries until `stop` is set, then drains; on connections of their own."""
+    """Run deliveries on a separate pool until `stop` is set, then drain."""
     client = await connect_temporal(settings)
     pool = await connect_database(settings, "runlane-deliveries")
-    reach = EgressPolicy.from_settings(**settings.reach)
-    async with open_client(reach, settings.outbound_ca_file) as outside:
+    policy = EgressPolicy.from_settings(settings.outbound_allowed_networks, settings.platform_urls)
+    async with open_client(policy, settings.outbound_ca_file) as http:
         outbound = SenderResources(
-            outside, build_transports(reach), Keyring.from_passphrases(settings.secret_key_texts)
+            http, build_transports(policy), Keyring.from_passphrases(settings.secret_key_texts)
         )
         worker = Worker(
             client,

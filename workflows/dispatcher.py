@@ -15,6 +15,8 @@ from temporalio import workflow
 from temporalio.common import Priority, RawValue
 from temporalio.exceptions import ActivityError, ApplicationError, is_cancelled_exception
 
+from runlane.core.config import DispatchLimits
+
 with workflow.unsafe.imports_passed_through():
     from activities.failures import DECODE_ERRORS
     from activities.results import EndedBatch, FinalizeInput, FinalizeResult, ResultActivities
@@ -40,20 +42,6 @@ LOCKED_RECHECK_S: Final = 1.0
 """The delay before retrying due jobs that another transaction had locked."""
 
 _DRAINED: Final = frozenset({"WorkerShutdown", "WorkerDraining"})
-
-
-@dataclass
-class DispatchLimits:
-    """Bounds on the batches that one workflow dispatches."""
-
-    window: int = 16
-    """Concurrent batches per step."""
-    budget: int = 200
-    """Total batches per workflow, including retries."""
-    open_shards: int = 4
-    """Concurrent shards per step."""
-    min_batch_size: int = 1
-    """The minimum jobs per batch, provided that enough are due."""
 
 
 @dataclass

@@ -34,8 +34,9 @@ with workflow.unsafe.imports_passed_through():
 
 # Not passed through, so that the sandbox also checks these modules for determinism.
 with workflow.unsafe.sandbox_import_notification_policy(workflow.SandboxImportNotificationPolicy.SILENT):
+    from runlane.core.config import DispatchLimits
     from workflows import policies
-    from workflows.dispatcher import Dispatcher, DispatchLimits, RunIdentity
+    from workflows.dispatcher import Dispatcher, RunIdentity
 
 RUN_STATUS = SearchAttributeKey.for_keyword(names.SA_RUN_STATUS)
 TOOLS = SearchAttributeKey.for_keyword_list(names.SA_TOOLS)

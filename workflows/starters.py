@@ -17,8 +17,8 @@ from temporalio.common import (
 )
 
 from runlane.core import names
+from runlane.core.config import DispatchLimits
 from workflows.delivery import DeliverInput, DeliverWorkflow
-from workflows.dispatcher import DispatchLimits
 from workflows.run import RUN_STATUS, RunInput, RunWorkflow
 from workflows.work_lane import WorkLane, WorkLaneInput
 

@@ -18,20 +18,19 @@ from runlane.work.metrics import work_metrics
 router = APIRouter(tags=["health"])
 
 PATIENCE_S: Final = 2.0
-"""A database that takes longer is as good as away."""
 
 
 @router.get("/healthz")
 async def check_liveness() -> Health:
-    """Answers while the process lives."""
+    """Return 200 while the process is running."""
     return Health(status="ok")
 
 
 @router.get("/readyz", responses={503: {"model": Health}}, response_model_exclude_defaults=True)
 async def check_readiness(opened: AppResources, response: Response) -> Readiness:
-    """Answers 200 while the database does and has the schema; Temporal may be away, runs are accepted.
+    """Return 200 if the database is reachable and migrated.
 
-    A lane that somebody has paused is a warning: what it does waits, requests do not.
+    Temporal is not checked, because runs are accepted while it is down. A paused lane is only a warning.
     """
     try:
         async with asyncio.timeout(PATIENCE_S):
@@ -48,7 +47,7 @@ metrics_router = APIRouter(tags=["health"])
 
 @metrics_router.get("/platform/metrics", response_class=Response)
 async def get_metrics(access: ForPlatform) -> Response:
-    """Answers figures in the text format of Prometheus; needs a platform key."""
+    """Return metrics in the Prometheus text format."""
     bus = await checkpoints.get_bus_status(access.conn)
     text = render_metrics([*bus_metrics(bus), *await work_metrics(access.conn)])
     return Response(text, media_type=CONTENT_TYPE_PLAIN_0_0_4)

@@ -8,12 +8,12 @@ from api.schemas import Answer
 
 
 class Health(Answer):
-    """Whether the process lives, or may be given requests."""
+    """The result of a health check."""
 
     status: Literal["ok", "unavailable"]
 
 
 class Readiness(Health):
-    """Whether the process may be given requests, and what waits for somebody, if anything does."""
+    """The result of a readiness check, with any conditions that need an operator's attention."""
 
-    warnings: list[str] = Field(default=[], description="codes, such as `lane.paused`")
+    warnings: list[str] = Field(default=[], description="Warning codes, such as `lane.paused`.")

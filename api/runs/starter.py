@@ -12,10 +12,10 @@ import structlog
 from temporalio.client import Client
 from temporalio.service import RPCError
 
+from runlane.core.config import DispatchLimits
 from runlane.db import commands
 from runlane.db.connection import Pool
 from runlane.db.errors import DRIVER_ERRORS
-from workflows.dispatcher import DispatchLimits
 from workflows.starters import RunToStart, start_run_workflow
 
 START_TIMEOUT: Final = timedelta(seconds=5)

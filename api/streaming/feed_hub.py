@@ -1,7 +1,7 @@
-"""Whoever follows a feed: one task per process reads what is new and hands it to all who follow.
+"""Fan-out of a feed to the subscribers in this process.
 
-Rows are the truth: who comes back says up to where it came, and reads what it missed from them. The task runs
-only while somebody follows. One that reads too slowly is sent away, and holds up nobody.
+One task polls the database, and only while there are subscribers. A slow subscriber is disconnected so that
+it delays nobody else. Clients that reconnect catch up from the database.
 """
 
 import asyncio
@@ -20,35 +20,30 @@ from runlane.notifications.feeds import Feed, FeedFilter, FeedItem
 log = structlog.get_logger(__name__)
 
 MOST_FOLLOWERS: Final = 200
-"""Of one feed in one process; each holds a connection of a caller."""
-
+"""Per feed and process. Each subscriber holds an HTTP connection."""
 MOST_OF_WORKSPACE: Final = 25
-"""Of these, so that others find room as well."""
-
 BACKLOG: Final = 1_000
-"""Items that wait for one follower; one that reads slower is sent away."""
-
+"""The number of unread items at which a subscriber is disconnected."""
 LOOK_S: Final = 0.5
-"""Time between looks for what is new."""
-
 CHUNK: Final = 1_000
-"""Numbers that are read at once."""
+"""Feed positions read per query."""
 
 
 class Farewell(Enum):
-    """Why a follower gets nothing any more."""
+    """The reason why the hub closed a subscription."""
 
     ENDS = auto()
-    """The process does, or there is no room; whoever follows comes back to another one."""
+    """The process is stopping or full. The client should reconnect."""
     BEHIND = auto()
-    """It was too slow, or what it follows begins anew: it has to read the list."""
+    """The client was too slow or the feed was reset. The client must reload the list."""
 
 
 @dataclass(eq=False, slots=True)
 class Follower:
-    """Whoever follows. `first`: the oldest number of the feed then; what is queued comes after `start`.
+    """One client's queue of the items after position `start`.
 
-    That is where the feed was by then, or where another replica had brought the follower that is ahead.
+    `first` is the oldest position that the feed had when the client subscribed. `start` is the hub's position
+    at that time, or the client's if another replica had already sent it more.
     """
 
     wanted: FeedFilter
@@ -58,7 +53,7 @@ class Follower:
     is_gone: bool = False
 
     def push(self, item: FeedItem) -> None:
-        """Queues an item that is wanted; one too many sends the follower away."""
+        """Queue an item that matches the filter, or close the subscription if its backlog is full."""
         if self.is_gone or item.position <= self.start or not self.wanted.matches(item):
             return
         if self.items.qsize() >= BACKLOG:
@@ -67,7 +62,7 @@ class Follower:
             self.items.put_nowait(item)
 
     def dismiss(self, why: Farewell) -> None:
-        """Sends it away; what it has not read is dropped. Idempotent."""
+        """Replace the unread items with the close reason. Idempotent."""
         if not self.is_gone:
             self.is_gone = True
             while not self.items.empty():
@@ -76,7 +71,7 @@ class Follower:
 
 
 class FeedHub:
-    """Followers of one feed in this process."""
+    """The subscribers of one feed in this process."""
 
     def __init__(self, pool: Pool, feed: Feed) -> None:
         self.feed = feed
@@ -89,34 +84,34 @@ class FeedHub:
 
     @property
     def at(self) -> int:
-        """Up to here everything was handed out."""
+        """The position up to which all items have been distributed."""
         return self._at
 
     def require_room(self, wanted: FeedFilter) -> None:
-        """Refuses one follower too many.
+        """Check that another subscriber fits.
 
         Raises:
-            Conflict: `stream.too_many`, the workspace has its share.
-            Unavailable: `stream.busy`, all have theirs, or the process ends.
+            Conflict: `stream.too_many`, if the workspace is at its limit.
+            Unavailable: `stream.busy`, if the process is full or stopping.
         """
-        theirs = sum(each.wanted.workspace_id == wanted.workspace_id for each in self._followers)
+        theirs = sum(other.wanted.workspace_id == wanted.workspace_id for other in self._followers)
         if theirs >= MOST_OF_WORKSPACE:
-            raise Conflict(f"the workspace has {theirs} such streams already", code="stream.too_many")
+            raise Conflict(
+                f"The workspace has {theirs} open streams. Close one first.", code="stream.too_many"
+            )
         if self._is_closing or len(self._followers) >= MOST_FOLLOWERS:
             raise Unavailable("too many streams are open already", code="stream.busy")
 
     @asynccontextmanager
     async def following(self, wanted: FeedFilter, resume: int | None = None) -> AsyncIterator[Follower]:
-        """Queues what is new from now on, or behind `resume` where that is later; who finds no room any more
-        is sent away.
+        """Subscribe from the current position, or from `resume` if that is later.
 
-        Raises:
-            OSError, asyncpg.PostgresError: the database does not answer.
+        If the hub is full, the subscription is closed immediately. Database errors propagate.
         """
         follower = await self._join(wanted, resume or 0)
         try:
             self.require_room(wanted)
-        except (Conflict, Unavailable):  # others came since the answer began
+        except (Conflict, Unavailable):  # The hub filled up after the route checked it.
             follower.dismiss(Farewell.ENDS)
         else:
             self._followers.add(follower)
@@ -131,13 +126,12 @@ class FeedHub:
                 self._following = None
 
     def begin_shutdown(self) -> None:
-        """Sends every follower away. Idempotent."""
+        """Close all subscriptions and accept no more. Idempotent."""
         self._is_closing = True
         for follower in self._followers:
             follower.dismiss(Farewell.ENDS)
 
     async def close(self) -> None:
-        """Ends the hub's own work."""
         self.begin_shutdown()
         if self._following is not None:
             self._following.cancel()
@@ -146,17 +140,17 @@ class FeedHub:
     async def _join(self, wanted: FeedFilter, resume: int) -> Follower:
         async with self._begin, self._pool.acquire() as conn:
             span = await self.feed.get_range(conn)
-        # from here to the set of followers nothing is awaited: what is handed out after `start` is queued
+        # Nothing is awaited until the subscriber is registered, so it misses no item after `start`.
         if self._following is None:
             self._at = span.last
-        # each replica looks at its own times: another one may have handed out more by now
+        # Replicas poll independently, so another one may already have sent this client later items.
         return Follower(wanted, span.first, max(self._at, min(resume, span.newest)))
 
     async def _follow(self) -> None:
         while True:
             try:
                 await self._advance()
-            except Exception as error:  # noqa: BLE001  # without this loop followers would see nothing
+            except Exception as error:  # noqa: BLE001  # Nothing else would restart polling.
                 log.warning("feed_interrupted", feed=self.feed.name, error=repr(error))
             await asyncio.sleep(LOOK_S)
 
@@ -164,14 +158,14 @@ class FeedHub:
         async with self._pool.acquire() as conn:
             span = await self.feed.get_range(conn)
             last = span.last
-            if span.newest < self._at:  # the database was restored: numbers begin anew
+            if span.newest < self._at:  # The database was restored, so positions will be reused.
                 self._at = last
                 for follower in self._followers:
                     follower.dismiss(Farewell.BEHIND)
             while self._at < last:
-                to = min(last, self._at + CHUNK)
-                items = await self.feed.read(conn, self._at + 1, to)
+                chunk_end = min(last, self._at + CHUNK)
+                items = await self.feed.read(conn, self._at + 1, chunk_end)
                 for item in items:
                     for follower in self._followers:
                         follower.push(item)
-                self._at = to
+                self._at = chunk_end

@@ -1,4 +1,4 @@
-"""Streams of a feed as server-sent events: what was missed, then what comes, until either side has enough."""
+"""A feed as server-sent events: missed items first, then live ones."""
 
 import asyncio
 from collections.abc import AsyncGenerator, AsyncIterator
@@ -21,26 +21,19 @@ from runlane.workspaces.api_keys import Principal
 log = structlog.get_logger(__name__)
 
 PING_S: Final = 15.0
-"""Time between signs of life."""
-
 KEY_S: Final = 5.0
-"""Time between looks at the key: a stream does not outlive it for longer."""
-
+"""A stream outlives the revocation of its API key by at most this long."""
 LONGEST_S: Final = 3_600.0
-"""Whoever follows longer has to ask again."""
-
 RETRY_MS: Final = 3_000
-"""When a browser comes back."""
-
+"""The reconnection delay sent to browsers."""
 MOST_MISSED: Final = 50_000
-"""Numbers of a feed that are looked through for what was missed; who missed more reads the list."""
-
+"""A client that is further behind receives `resync` instead of the missed items."""
 _AT_ONCE: Final = 100
 
 
 @dataclass(slots=True)
 class FeedStream:
-    """One caller that follows a feed. `resume`: the number it has come to, None at first, -1: no number."""
+    """One client's stream. `resume` is its last position: None for a new client, -1 for an invalid id."""
 
     resources: Resources
     hub: FeedHub
@@ -50,18 +43,16 @@ class FeedStream:
     loop: asyncio.AbstractEventLoop = field(default_factory=asyncio.get_running_loop)
 
     async def events(self) -> AsyncGenerator[bytes, None]:
-        """What was missed, then what comes. `ready` and `resync` carry the number to go on from.
+        """Yield encoded events. The ids of `ready` and `resync` are positions to resume from.
 
-        It ends when the database goes away: whoever follows comes back, and misses nothing.
+        A database outage ends the stream. The client misses nothing if it reconnects with its last id.
         """
         try:
             async with aclosing(self._events()) as events:
                 async for chunk in events:
                     yield chunk
-        except Unavailable:
-            log.info("stream_interrupted", feed=self.hub.feed.name)
-        except DRIVER_ERRORS as error:
-            if not is_unavailable(error):
+        except (Unavailable, *DRIVER_ERRORS) as error:
+            if not isinstance(error, Unavailable) and not is_unavailable(error):
                 raise
             log.info("stream_interrupted", feed=self.hub.feed.name)
 
@@ -80,53 +71,52 @@ class FeedStream:
                 yield chunk
 
     def _is_unknown(self, resume: int, follower: Follower) -> bool:
-        is_gone = resume < follower.first - 1
-        return is_gone or resume > follower.start or follower.start - resume > MOST_MISSED
+        is_pruned = resume < follower.first - 1
+        return is_pruned or resume > follower.start or follower.start - resume > MOST_MISSED
 
     async def _missed(self, resume: int, until: int) -> AsyncIterator[bytes]:
         for first in range(resume + 1, until + 1, CHUNK):
             last = min(until, first + CHUNK - 1)
             async with workspace_transaction(self.resources.api_pool, self.wanted.workspace_id) as conn:
                 items = await self.hub.feed.read(conn, first, last, self.wanted)
-            wanted = [self._event(item) for item in items if self.wanted.matches(item)]
-            if wanted:
-                yield b"".join(wanted)
+            if events := [self._event(item) for item in items if self.wanted.matches(item)]:
+                yield b"".join(events)
         yield format_sse_event(id=str(until))
 
     async def _live(self, follower: Follower, ends_at: float) -> AsyncIterator[bytes]:
-        key_at = self.loop.time()
-        said_at = key_at
+        key_checked_at = self.loop.time()
+        sent_at = key_checked_at
         while (now := self.loop.time()) < ends_at:
-            if now - key_at >= KEY_S:
+            if now - key_checked_at >= KEY_S:
                 if not await self._is_welcome():
                     return
-                key_at = now
-            items, farewell = await self._next(follower, min(PING_S, KEY_S))
+                key_checked_at = now
+            items, close_reason = await self._next(follower, min(PING_S, KEY_S))
             if items:
                 yield b"".join(self._event(item) for item in items)
-                said_at = self.loop.time()
-            if farewell is Farewell.BEHIND:
+                sent_at = self.loop.time()
+            if close_reason is Farewell.BEHIND:
                 yield resync_event(self.hub.at)
-            if farewell is not None:
+            if close_reason is not None:
                 return
-            if self.loop.time() - said_at >= PING_S and follower.items.empty():
-                # a sign of life, and how far the feed has come: nothing up to there was for this caller
+            if self.loop.time() - sent_at >= PING_S and follower.items.empty():
+                # The keep-alive also advances the client past items that its filter excluded.
                 yield format_sse_event(comment="", id=str(self.hub.at))
-                said_at = self.loop.time()
+                sent_at = self.loop.time()
 
-    async def _next(self, follower: Follower, for_s: float) -> tuple[list[FeedItem], Farewell | None]:
+    async def _next(self, follower: Follower, timeout_s: float) -> tuple[list[FeedItem], Farewell | None]:
         items: list[FeedItem] = []
         try:
-            async with asyncio.timeout(for_s):
-                found = await follower.items.get()
+            async with asyncio.timeout(timeout_s):
+                item = await follower.items.get()
         except TimeoutError:
             return items, None
-        while not isinstance(found, Farewell):
-            items.append(found)
+        while not isinstance(item, Farewell):
+            items.append(item)
             if len(items) >= _AT_ONCE or follower.items.empty():
                 return items, None
-            found = follower.items.get_nowait()
-        return items, found
+            item = follower.items.get_nowait()
+        return items, item
 
     async def _is_welcome(self) -> bool:
         async with self.resources.system_pool.acquire() as conn:

@@ -7,41 +7,41 @@ from fastapi import APIRouter, Header, Path, Query
 from fastapi.responses import StreamingResponse
 from pydantic import BaseModel, ConfigDict, Field
 
-from api.dependencies import AppResources, JobReading, caller_with
-from api.problems import problems
+from api.dependencies import AppResources, JobReading, caller_with, workspace_of
+from api.problems import Responses, problems
 from api.resources import Resources
 from api.streaming.feed_hub import FeedHub
 from api.streaming.feed_stream import FeedStream, resync_event
 from api.streaming.sse import EventStreamResponse
 from api.streaming.tail_stream import TailStream, encode_event
-from runlane.core.errors import Conflict, Forbidden, NotFound, Unavailable
+from runlane.core.errors import Conflict, NotFound, Unavailable
 from runlane.events import Severity
 from runlane.notifications.feeds import FeedFilter
 from runlane.workspaces.api_keys import Principal, Scope
 
 router = APIRouter()
 
-_MAX_ID = 19
-"""Digits of a number of 64 bits."""
+_MAX_ID_DIGITS = 19  # a 64-bit integer
+_EVENT_STREAM: Responses = {200: {"content": {"text/event-stream": {"schema": {"type": "string"}}}}}
 
 LastEventId = Annotated[
-    str | None, Header(alias="Last-Event-ID", max_length=100, description="the last id that was received")
+    str | None, Header(alias="Last-Event-ID", max_length=100, description="The last event id received.")
 ]
 
 
 class FeedQuery(BaseModel):
-    """What of a feed is followed, from where."""
+    """Filters and the starting position of a stream."""
 
     model_config = ConfigDict(extra="forbid", frozen=True)
 
     type: list[str] = Field(
         default_factory=list,
         max_length=20,
-        description="only events of these types, or whose types begin so (`job`, `workflow.run`)",
+        description="Event types or type prefixes to include, such as `job` or `workflow.run`.",
     )
-    severity: Severity = Field(default=Severity.NONE, description="only events at least this severe")
+    severity: Severity = Field(default=Severity.NONE, description="Minimum severity.")
     last_event_id: str | None = Field(
-        default=None, max_length=100, description="as the header `Last-Event-ID`, which goes before it"
+        default=None, max_length=100, description="Used when the `Last-Event-ID` header is absent."
     )
 
 
@@ -52,10 +52,7 @@ FeedOf = Annotated[FeedQuery, Query()]
     "/events/stream",
     tags=["events"],
     response_class=StreamingResponse,
-    responses={
-        200: {"content": {"text/event-stream": {"schema": {"type": "string"}}}},
-        **problems(Conflict, Unavailable),
-    },
+    responses=_EVENT_STREAM | problems(Conflict, Unavailable),
 )
 async def stream_events(
     principal: Annotated[Principal, caller_with(Scope.EVENTS_READ)],
@@ -63,22 +60,22 @@ async def stream_events(
     query: FeedOf,
     last_event_id: LastEventId = None,
 ) -> StreamingResponse:
-    """Streams the events of the workspace. Who comes back with the last id misses none and gets none twice.
+    """Stream the workspace's events.
 
-    `resync` says that what was missed is not there any more, or is too much.
+    Reconnect with the last event id to continue without gaps or duplicates. A `resync` event means that the
+    missed events have expired or are too many to replay.
     """
-    principal.require(Scope.EVENTS_READ)
-    return _stream(principal, opened, opened.events, query, last_event_id)
+    feed_filter = FeedFilter(
+        workspace_of(principal, Scope.EVENTS_READ), None, tuple(query.type), query.severity
+    )
+    return _stream(principal, opened, opened.events, feed_filter, _parse_position(last_event_id, query))
 
 
 @router.get(
     "/notifications/stream",
     tags=["notifications"],
     response_class=StreamingResponse,
-    responses={
-        200: {"content": {"text/event-stream": {"schema": {"type": "string"}}}},
-        **problems(Conflict, Unavailable),
-    },
+    responses=_EVENT_STREAM | problems(Conflict, Unavailable),
 )
 async def stream_notifications(
     principal: Annotated[Principal, caller_with(Scope.NOTIFICATIONS_READ)],
@@ -86,57 +83,48 @@ async def stream_notifications(
     query: FeedOf,
     last_event_id: LastEventId = None,
 ) -> StreamingResponse:
-    """Streams the caller's notifications as they are written; a digest that grew comes again.
+    """Stream the caller's notifications. A digest is sent again each time it grows.
 
-    `resync` says that what was missed is not there any more, or is too much: the list has it.
+    A `resync` event means that the missed notifications cannot be replayed. List them instead.
     """
-    principal.require(Scope.NOTIFICATIONS_READ)
-    return _stream(principal, opened, opened.notifications, query, last_event_id, principal.name)
-
-
-def _stream(
-    principal: Principal,
-    opened: Resources,
-    hub: FeedHub,
-    query: FeedQuery,
-    last_event_id: str | None,
-    recipient: str | None = None,
-) -> StreamingResponse:
-    if principal.workspace_id is None:
-        raise Forbidden("a platform key has no workspace", code="key.scope")
-    wanted = FeedFilter(principal.workspace_id, recipient, tuple(query.type), query.severity)
-    hub.require_room(wanted)
-    resume = _number(last_event_id if last_event_id is not None else query.last_event_id)
-    return EventStreamResponse(
-        FeedStream(opened, hub, principal, wanted, resume).events(), on_timeout=resync_event()
+    workspace_id = workspace_of(principal, Scope.NOTIFICATIONS_READ)
+    feed_filter = FeedFilter(workspace_id, principal.name, tuple(query.type), query.severity)
+    return _stream(
+        principal, opened, opened.notifications, feed_filter, _parse_position(last_event_id, query)
     )
 
 
-def _number(text: str | None) -> int | None:
-    """The number that an id is; -1 for what is none, as the feed has no such number."""
+def _stream(
+    principal: Principal, opened: Resources, hub: FeedHub, feed_filter: FeedFilter, resume: int | None
+) -> StreamingResponse:
+    hub.require_room(feed_filter)
+    stream = FeedStream(opened, hub, principal, feed_filter, resume)
+    return EventStreamResponse(stream.events(), on_timeout=resync_event())
+
+
+def _parse_position(header: str | None, query: FeedQuery) -> int | None:
+    """Return the client's last position, None if it sent none, or -1 if it is malformed."""
+    text = header if header is not None else query.last_event_id
     if not text:
         return None
-    return int(text) if text.isascii() and text.isdecimal() and len(text) <= _MAX_ID else -1
+    return int(text) if text.isascii() and text.isdecimal() and len(text) <= _MAX_ID_DIGITS else -1
 
 
-JobId = Annotated[UUID, Path(description="id of a job")]
+JobId = Annotated[UUID, Path(description="The job id.")]
 
 
 @router.get(
     "/jobs/{job_id}/tail",
     tags=["jobs"],
     response_class=StreamingResponse,
-    responses={
-        200: {"content": {"text/event-stream": {"schema": {"type": "string"}}}},
-        **problems(NotFound, Conflict, Unavailable),
-    },
+    responses=_EVENT_STREAM | problems(NotFound, Conflict, Unavailable),
 )
 async def tail_job(reader: JobReading, job_id: JobId) -> StreamingResponse:
-    """Streams what a job writes while it runs: events `state`, `line` and, last of all, `end`.
+    """Stream a running job's output as `state` and `line` events, followed by `end`.
 
-    Lines have numbers within their attempt; a gap means that some were written faster than they were read.
+    Lines are numbered within their attempt. A gap means that the job wrote faster than the client read.
     """
-    view = TailStream(reader, job_id)
-    await view.look()
+    stream = TailStream(reader, job_id)
+    await stream.look()
     reader.resources.tails.require_room(reader.workspace_id)
-    return EventStreamResponse(view.events(), on_timeout=encode_event("end", {"status": None}))
+    return EventStreamResponse(stream.events(), on_timeout=encode_event("end", {"status": None}))

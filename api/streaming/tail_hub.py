@@ -1,7 +1,7 @@
-"""Onlookers of running jobs: lines come by NOTIFY from whichever replica the worker told them to.
+"""Fan-out of live job output to the subscribers in this process.
 
-This process listens only while somebody looks. Nothing is kept: who comes later gets what the worker still
-remembers.
+Lines arrive by NOTIFY from the replica that the worker sent them to, and the hub listens only while it has
+subscribers. Nothing is stored: a late subscriber gets the lines that the worker still has buffered.
 """
 
 import asyncio
@@ -20,15 +20,15 @@ from runlane.db.listener import listen_forever
 from runlane.registry.jobs import logs
 
 MOST_ONLOOKERS: Final = 100
-"""Of one process; each holds a connection of a caller."""
+"""Per process. Each subscriber holds an HTTP connection."""
 
 _BACKLOG: Final = 256
-"""Pieces that wait for one onlooker; one that reads slower misses lines, and sees it by their numbers."""
+"""Unread chunks per subscriber. A slower client loses lines and sees a gap in their numbers."""
 
 
 @dataclass(frozen=True, slots=True)
 class Piece:
-    """Lines of one attempt, the first of which has this number."""
+    """Consecutive output lines of one attempt, numbered from `first`."""
 
     attempt: int
     first: int
@@ -37,20 +37,20 @@ class Piece:
 
 @dataclass(eq=False, slots=True)
 class Onlooker:
-    """Whoever looks at one job. None in the queue sends it away."""
+    """One client's queue of output. None in the queue closes the stream."""
 
     workspace_id: UUID
     pieces: asyncio.Queue[Piece | None] = field(default_factory=lambda: asyncio.Queue(_BACKLOG))
 
     def push(self, piece: Piece | None) -> None:
-        """Queues a piece; the oldest goes when there are too many."""
+        """Queue a chunk, dropping the oldest if the queue is full."""
         if self.pieces.full():
             self.pieces.get_nowait()
         self.pieces.put_nowait(piece)
 
 
 class TailHub:
-    """Onlookers by job; `most_of_workspace` of one workspace at once, so that others find room as well."""
+    """Subscribers by job, with a limit per workspace so that one tenant cannot take all the capacity."""
 
     def __init__(self, pool: Pool, most_of_workspace: int) -> None:
         self._pool = pool
@@ -60,26 +60,26 @@ class TailHub:
         self._is_closing = False
 
     def require_room(self, workspace_id: UUID) -> None:
-        """Refuses one onlooker too many.
+        """Check that another subscriber fits.
 
         Raises:
-            Conflict: `tail.too_many`, the workspace has its share.
-            Unavailable: `tail.busy`, all have theirs, or the process ends.
+            Conflict: `tail.too_many`, if the workspace is at its limit.
+            Unavailable: `tail.busy`, if the process is full or stopping.
         """
-        there = [each.workspace_id for onlookers in self._onlookers.values() for each in onlookers]
-        if there.count(workspace_id) >= self._most_of_workspace:
-            detail = f"the workspace looks at {self._most_of_workspace} jobs already"
+        workspaces = [other.workspace_id for group in self._onlookers.values() for other in group]
+        if workspaces.count(workspace_id) >= self._most_of_workspace:
+            detail = f"The workspace is already tailing {self._most_of_workspace} jobs. Close one first."
             raise Conflict(detail, code="tail.too_many")
-        if self._is_closing or len(there) >= MOST_ONLOOKERS:
-            raise Unavailable("too many look at jobs already", code="tail.busy")
+        if self._is_closing or len(workspaces) >= MOST_ONLOOKERS:
+            raise Unavailable("The server cannot tail more jobs. Try again later.", code="tail.busy")
 
     @asynccontextmanager
     async def looking_at(self, job_id: UUID, workspace_id: UUID) -> AsyncIterator[Onlooker]:
-        """Gives what a job writes from now on; who finds no room any more is sent away."""
+        """Subscribe to a job's output. If the hub is full, the subscription is closed immediately."""
         onlooker = Onlooker(workspace_id)
         try:
             self.require_room(workspace_id)
-        except (Conflict, Unavailable):  # others came since the answer began
+        except (Conflict, Unavailable):  # The hub filled up after the route checked it.
             onlooker.push(None)
             yield onlooker
             return
@@ -94,19 +94,18 @@ class TailHub:
             self._leave(job_id, onlooker)
 
     async def ask(self, job_id: UUID, looked: logs.TailedJob, *, is_new: bool) -> None:
-        """Asks the worker of a job for its lines."""
+        """Ask the job's worker to send its output."""
         async with self._pool.acquire() as conn:
             await logs.request_tail(conn, job_id, looked, is_new=is_new)
 
     def begin_shutdown(self) -> None:
-        """Sends every onlooker away. Idempotent."""
+        """Close all subscriptions and accept no more. Idempotent."""
         self._is_closing = True
         for onlookers in self._onlookers.values():
             for onlooker in onlookers:
                 onlooker.push(None)
 
     async def close(self) -> None:
-        """Ends the hub's own work."""
         self.begin_shutdown()
         if self._listening is not None:
             self._listening.cancel()
@@ -122,8 +121,7 @@ class TailHub:
             self._listening = None
 
     def _route(self, text: str) -> None:
-        notice: object = orjson.loads(text)
-        match notice:
+        match orjson.loads(text):
             case {"job": str(job), "attempt": int(attempt), "first": int(first), "lines": list(lines)}:
                 piece = Piece(attempt, first, tuple(str(line) for line in lines))
                 for onlooker in self._onlookers.get(UUID(job), ()):

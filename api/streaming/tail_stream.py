@@ -12,21 +12,18 @@ from fastapi.sse import format_sse_event
 from api.dependencies import JobReader
 from api.streaming.tail_hub import Onlooker, Piece
 from runlane.core.errors import NotFound
+from runlane.db.crud import require_found
 from runlane.registry.jobs import logs
 from runlane.registry.jobs.logs import TailedJob
 from runlane.registry.lifecycle.states import JOBS, JobStatus
 
 LOOK_S: Final = 2.0
-"""Time between looks at the row of a job that somebody looks at."""
-
 ASK_S: Final = 5.0
-"""Time between askings; a worker takes one for good for three times as long."""
-
+"""How often the request for output is renewed. A worker honors it for three times as long."""
 LAST_LINES_S: Final = 1.5
-"""How long lines of a job that has ended are waited for."""
-
+"""How long to wait for the remaining output of a finished job."""
 LONGEST_S: Final = 3_600.0
-"""Whoever looks longer has to ask again, with a key that is valid then."""
+"""After this the client must reconnect, which checks its API key again."""
 
 
 @dataclass(slots=True)
@@ -47,9 +44,7 @@ class TailStream:
         """Read the status and current attempt of the job."""
         async with self.reader.transaction() as conn:
             looked = await logs.find_job(conn, self.reader.workspace_id, self.job_id)
-        if looked is None:
-            raise NotFound("no such job", code="job.not_found")
-        return looked
+        return require_found(looked, "job", self.job_id)
 
     async def events(self) -> AsyncGenerator[bytes, None]:
         """Yield `state` and `line` events, then `end`."""
@@ -63,12 +58,12 @@ class TailStream:
                 if looked != self.looked:
                     self.looked = looked
                     yield encode_event("state", {"status": looked.status, "attempt": looked.attempt})
-                is_over = looked.status in JOBS.terminal
+                is_finished = looked.status in JOBS.terminal
                 if looked.status is JobStatus.IN_PROGRESS:
                     await self._ask(looked)
-                async for event in self._lines(onlooker, LAST_LINES_S if is_over else LOOK_S):
+                async for event in self._lines(onlooker, LAST_LINES_S if is_finished else LOOK_S):
                     yield event
-                if is_over or self.is_sent_away:
+                if is_finished or self.is_sent_away:
                     break
                 yield format_sse_event(comment="")
             yield encode_event("end", {"status": self.looked.status if self.looked else None})
@@ -80,15 +75,15 @@ class TailStream:
             await self.reader.resources.tails.ask(self.job_id, looked, is_new=is_new)
             self.asked_attempt, self.requested_at = looked.attempt, now
 
-    async def _lines(self, onlooker: Onlooker, for_s: float) -> AsyncIterator[bytes]:
-        until = self.loop.time() + for_s
+    async def _lines(self, onlooker: Onlooker, duration_s: float) -> AsyncIterator[bytes]:
+        until = self.loop.time() + duration_s
         while (left := until - self.loop.time()) > 0:
             try:
                 async with asyncio.timeout(left):
                     piece = await onlooker.pieces.get()
             except TimeoutError:
                 return
-            if piece is None:  # the process ends; who looks on comes back to another one
+            if piece is None:  # The hub is full or stopping.
                 self.is_sent_away = True
                 return
             for event in self._unseen(piece):
@@ -99,7 +94,7 @@ class TailStream:
             return []
         if piece.attempt > self.shown_attempt:
             self.shown_attempt, self.next_number = piece.attempt, 0
-        numbered = [(piece.first + place, line) for place, line in enumerate(piece.lines)]
+        numbered = enumerate(piece.lines, piece.first)
         unseen = [(number, line) for number, line in numbered if number >= self.next_number]
         if unseen:
             self.next_number = unseen[-1][0] + 1

@@ -18,6 +18,7 @@ from temporalio.service import RPCError, RPCStatusCode
 
 from lanes.consumer.dead_letters import describe_error
 from runlane.core import names
+from runlane.core.config import DispatchLimits
 from runlane.db import commands
 from runlane.db.commands import Command, CommandKind
 from runlane.db.connection import Pool, open_pool
@@ -25,7 +26,6 @@ from runlane.db.listener import run_on_notify
 from runlane.events import scrub_text
 from runlane.registry.automation import schedules
 from runlane.settings import Settings
-from workflows.dispatcher import DispatchLimits
 from workflows.schedules import start_firing_workflow, sync_schedule
 from workflows.starters import RunToStart, start_deliveries, start_run_workflow
 
@@ -56,7 +56,7 @@ async def run_command_relay(settings: Settings, stop: asyncio.Event) -> None:
     client = await _connect(settings)
     pool = await open_pool(settings.database_system_url, size=3, name="runlane-commands")
     try:
-        await _relay(pool, client, DispatchLimits(**settings.dispatch_limits), stop)
+        await _relay(pool, client, settings.dispatch_limits, stop)
     finally:
         await pool.close()
 

@@ -1,4 +1,4 @@
-"""The page of the state machines, generated from their tables. Pure."""
+"""The state machine reference page, generated from the transition tables."""
 
 from enum import StrEnum
 from typing import TypeVar
@@ -20,16 +20,16 @@ StatusT = TypeVar("StatusT", bound=StrEnum)
 VerbT = TypeVar("VerbT", bound=StrEnum)
 
 _DECIDED_ELSEWHERE = frozenset({Outcome.CANCELLED, Outcome.STALE})
-"""Outcomes that no settle decides: a cancel wrote the first, the second changes nothing."""
+"""Outcomes without a transition at finalization: the job is already cancelled, or the result is ignored."""
 
 
 def render_states() -> str:
-    """Markdown: each machine as a diagram and a table, then what an outcome leads to."""
+    """Render each state machine as a Markdown diagram and table."""
     parts = [
-        "<!-- Generated from runlane/registry/lifecycle/states.py and runlane/work/states.py by `runlane docs`; edit there. -->",
+        "<!-- Generated from the job and work item state machines by `runlane docs`. Do not edit. -->",
         "# States",
-        "Every state change is one conditional update whose guard comes from these tables. A terminal state\n"
-        "is never left: a re-run is a new row.",
+        "Every state change is a conditional update guarded by these tables. Terminal states are final:\na "
+        "rerun creates a new row.",
         _machine(JOBS),
         _machine(STEPS),
         _machine(RUNS),
@@ -46,7 +46,7 @@ def _machine(machine: StateMachine[StatusT, VerbT]) -> str:
         ["```mermaid", "stateDiagram-v2", f"    [*] --> {machine.initial}", *arrows, *ends, "```"]
     )
     rows = [f"| `{source}` | {verb} | `{target}` |" for (source, verb), target in machine.transitions.items()]
-    table = "\n".join(["| from | verb | to |", "|-|-|-|", *rows])
+    table = "\n".join(["| From | Action | To |", "|-|-|-|", *rows])
     return f"## {machine.name.capitalize()}\n\n{diagram}\n\n{table}"
 
 
@@ -62,12 +62,12 @@ def _outcomes() -> str:
             f"| `{outcome}` | {charged} | {first.verb} | {' '.join(filter(None, (last.verb, last.reason)))} |"
         )
     head = [
-        "## What an attempt's outcome leads to",
+        "## Attempt outcomes",
         "",
-        f"The budget is {MAX_FAILURES} charged attempts; {MAX_FREE_ATTEMPTS} attempts may end without blame.",
-        f"A job that was lost in {MAX_LOSSES} lives of workers, outside of any outage, fails as quarantined.",
+        f"A job is allowed {MAX_FAILURES} charged attempts and {MAX_FREE_ATTEMPTS} uncharged ones.",
+        f"It fails as quarantined after being lost by {MAX_LOSSES} worker incarnations outside an outage.",
         "",
-        "| outcome | charged | at first | at the limit |",
+        "| Outcome | Charged | First attempt | At the limit |",
         "|-|-|-|-|",
     ]
     return "\n".join([*head, *rows])

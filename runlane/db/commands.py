@@ -1,41 +1,45 @@
 # ruff: noqa: S608  # SQL interpolates only constants; values are bound parameters.
-"""Commands: what rows have decided and Temporal is to be told, until somebody has told it.
+"""The outbox of commands for Temporal.
 
-A command is written in the transaction of what it tells of. Telling it twice is harmless: a start finds the
-running workflow, a nudge is only a reason to look, a schedule is told as its row is by then.
+A command is written in the transaction that causes it and relayed later. Relaying it twice is harmless: a
+start finds the running workflow, a nudge only triggers a read, and a schedule is synced from its current row.
 
-Nudges: "look at your rows", as a flag on the workflow's row and one signal command per flip.
+A nudge tells a workflow to reload its rows. It sets a flag on the workflow's row, and only the statement that
+turns the flag on writes a command, so repeated nudges produce one signal. The workflow clears the flag in the
+read that starts its next iteration.
 
-However often a workflow is asked to look before it does, it gets one signal: only the statement that turns
-the flag on writes a command. The workflow turns it off in the read that begins its turn.
-
-Whoever nudges holds the flag until its transaction ends, also a flag that was on already. Otherwise the
-workflow could turn it off and read the rows between the nudge and the commit of what the nudge is about: it
-would see nothing, and nobody would call it again. Now its read waits for the commit.
+A nudge locks the row until commit, even if the flag was already set. Otherwise the workflow could clear the
+flag and read before the change is committed, see nothing, and never be signaled again.
 """
 
 from collections.abc import Mapping, Sequence
 from dataclasses import dataclass, field
+from datetime import timedelta
 from enum import StrEnum
 from typing import Final
 from uuid import UUID
 
+from sqlalchemy import func, select, update
+from sqlalchemy.dialects.postgresql import insert
+
 from runlane.core import names
+from runlane.db import query
 from runlane.db.connection import Connection, Record
+from runlane.db.tables.runs import commands, job_histories
 
 
 class CommandKind(StrEnum):
-    """What Temporal is told, as in `commands.kind`."""
+    """The values of `commands.kind`."""
 
     START_RUN = "start_run"
     NUDGE = "nudge"
     SCHEDULE = "schedule"
     FIRE = "fire"
-    """A fire that a person wanted and that waits: it needs a workflow."""
+    """Start the workflow of a manual firing that has to wait."""
     DELIVER = "deliver"
-    """Something is due at an endpoint outside of the platform."""
+    """Send an integration's due deliveries."""
     TRIGGER = "trigger"
-    """Not of Temporal: events that were gathered start runs, which then have commands of their own."""
+    """Create runs for debounced triggers. This does not call Temporal; the runs get their own commands."""
 
 
 @dataclass(frozen=True, slots=True)
@@ -56,41 +60,17 @@ class Command:
     kind: CommandKind
     workflow_id: str
     run: OpenRun | None
-    """Of a start; None when the run is closed or gone by now, so that there is nothing to start."""
+    """Set for `START_RUN`, unless the run has since been closed or deleted."""
     schedule_id: UUID | None = None
-    """The schedule that Temporal is to have as its row says; None of any other kind."""
+    """Set for `SCHEDULE`."""
     payload: Mapping[str, object] = field(default_factory=dict)
     workspace_id: UUID | None = None
-    """None: of the platform."""
+    """None for platform commands."""
 
 
 MOST_ASIDE_S: Final = 600.0
-"""Longest time until a command that was put aside is told again: by then another version may be able to."""
+"""Parked commands are still retried, because a newer version may be able to handle them."""
 
-_WRITE_START: Final = f"""
-WITH written AS (
-  INSERT INTO commands (workspace_id, kind, workflow_id, due_at)
-  VALUES ($1, '{CommandKind.START_RUN}', $2, clock_timestamp() + make_interval(secs => $3))
-  RETURNING id
-)
-SELECT id, pg_notify('{names.COMMANDS_CHANNEL}', '') FROM written
-"""
-
-_WRITE_SCHEDULE: Final = f"""
-WITH written AS (
-  INSERT INTO commands (workspace_id, kind, workflow_id) VALUES ($1, '{CommandKind.SCHEDULE}', $2)
-  RETURNING id
-)
-SELECT id, pg_notify('{names.COMMANDS_CHANNEL}', '') FROM written
-"""
-
-_WRITE_FIRE: Final = f"""
-WITH written AS (
-  INSERT INTO commands (workspace_id, kind, workflow_id, payload) VALUES ($1, '{CommandKind.FIRE}', $2, $3)
-  RETURNING id
-)
-SELECT id, pg_notify('{names.COMMANDS_CHANNEL}', '') FROM written
-"""
 
 # Shown in the Temporal UI, for example "domain_discovery: lab.test". Names at most three targets.
 _RUN_SUMMARY: Final = """
@@ -103,7 +83,7 @@ left(concat_ws(': ', h.definition ->> 'name', (
 
 _READ_SUMMARY: Final = f"SELECT {_RUN_SUMMARY} FROM job_histories h WHERE h.workspace_id = $1 AND h.id = $2"
 
-# A kind that this program does not know is left to one that does.
+# Unknown kinds are left for a newer version.
 _TAKE: Final = f"""
 SELECT c.id, c.kind, c.workflow_id, c.payload, c.workspace_id, h.id AS run_id, h.kind AS run_kind,
        {_RUN_SUMMARY} AS summary
@@ -132,51 +112,59 @@ FROM unnest($1::bigint[], $2::text[]) AS u (id, error)
 WHERE commands.id = u.id
 """
 
-_STARTED: Final = f"""
-UPDATE commands SET done_at = clock_timestamp()
-WHERE kind = '{CommandKind.START_RUN}' AND workflow_id = $1 AND done_at IS NULL
-"""
-
 
 async def write_start(conn: Connection, workspace_id: UUID, run_id: UUID, *, delay_s: float = 0.0) -> int:
-    """Writes the command that starts (or starts again) a run's workflow; returns the command's id."""
-    return int(await conn.fetchval(_WRITE_START, workspace_id, names.run_workflow_id(run_id), delay_s))
+    """Enqueue a start or restart of a run's workflow, and return the command id."""
+    due_at = query.clock_timestamp() + timedelta(seconds=delay_s)
+    return await _enqueue(
+        conn, workspace_id, CommandKind.START_RUN, names.run_workflow_id(run_id), due_at=due_at
+    )
 
 
 async def write_schedule(conn: Connection, workspace_id: UUID, schedule_id: UUID) -> int:
-    """Writes the command to let Temporal have a schedule as its row says; returns the command's id."""
-    return int(await conn.fetchval(_WRITE_SCHEDULE, workspace_id, names.schedule_id(schedule_id)))
+    """Enqueue a sync of a schedule to Temporal, and return the command id."""
+    return await _enqueue(conn, workspace_id, CommandKind.SCHEDULE, names.schedule_id(schedule_id))
 
 
 async def write_fire(
     conn: Connection, workspace_id: UUID, workflow_id: str, payload: Mapping[str, object]
 ) -> int:
-    """Writes the command to start the workflow of a fire that waits; returns the command's id."""
-    return int(await conn.fetchval(_WRITE_FIRE, workspace_id, workflow_id, payload))
+    """Enqueue the start of a waiting firing's workflow, and return the command id."""
+    return await _enqueue(conn, workspace_id, CommandKind.FIRE, workflow_id, payload=dict(payload))
+
+
+async def _enqueue(
+    conn: Connection, workspace_id: UUID, kind: CommandKind, workflow_id: str, **values: object
+) -> int:
+    statement = (
+        insert(commands)
+        .values(workspace_id=workspace_id, kind=kind, workflow_id=workflow_id, **values)
+        .returning(commands.c.id, func.pg_notify(names.COMMANDS_CHANNEL, ""))
+    )
+    return int(await query.fetch_value(conn, statement))
 
 
 async def take(conn: Connection, limit: int, kinds: Sequence[CommandKind]) -> list[Command]:
-    """Locks up to `limit` due commands of these kinds for the transaction, passing over what others hold.
+    """Lock up to `limit` due commands until the transaction ends, skipping those that others have locked.
 
-    Whoever takes them marks each with `mark_done` or `put_off`; one that dies leaves them to the next.
+    The caller marks each as done, postponed or parked. If it crashes, the next relay claims them.
     """
     return [_command(row) for row in await conn.fetch(_TAKE, limit, kinds)]
 
 
 async def mark_done(conn: Connection, command_ids: Sequence[int]) -> None:
-    """Notes that Temporal was told."""
     if command_ids:
         await conn.execute(_DONE, command_ids)
 
 
 async def put_off(conn: Connection, errors: Mapping[int, str], most_s: float) -> None:
-    """Makes commands due again after half a second, doubled each time up to `most_s`; keeps their errors."""
+    """Record errors by command id and retry after a delay that doubles from 0.5 s to `max_delay_s`."""
     if errors:
         await conn.execute(_AGAIN, list(errors), list(errors.values()), most_s, False)
 
 
 async def put_aside(conn: Connection, errors: Mapping[int, str]) -> None:
-    """Likewise for commands that failed in a way that nobody foresaw: up to `MOST_ASIDE_S`, and counted."""
+    """Postpone commands that failed unexpectedly, and mark them as parked for monitoring."""
     if errors:
         await conn.execute(_AGAIN, list(errors), list(errors.values()), MOST_ASIDE_S, True)
 
@@ -187,8 +175,13 @@ async def run_summary(conn: Connection, workspace_id: UUID, run_id: UUID) -> str
 
 
 async def mark_started(conn: Connection, run_id: UUID) -> None:
-    """Notes that a run's workflow has been started without a relay; harmless when one was faster."""
-    await conn.execute(_STARTED, names.run_workflow_id(run_id))
+    """Complete the start command of a run that was started directly. The relay may have done so already."""
+    statement = update(commands).where(
+        commands.c.kind == query.inline(CommandKind.START_RUN),
+        commands.c.workflow_id == names.run_workflow_id(run_id),
+        commands.c.done_at.is_(None),
+    )
+    await query.execute(conn, statement.values(done_at=query.clock_timestamp()))
 
 
 def _command(row: Record) -> Command:
@@ -250,27 +243,21 @@ UNION ALL
 SELECT workflow_id FROM run_shards WHERE run_id = ANY($1::uuid[]) AND closed_at IS NULL
 """
 
-_BLOCKED = """
-SELECT id FROM job_histories
-WHERE closed_at IS NULL AND blocked_reason IS NOT NULL AND ($1::uuid IS NULL OR workspace_id = $1)
-ORDER BY id
-"""
-
 
 async def nudge(conn: Connection, workflow_ids: Sequence[str]) -> int:
-    """Asks workflows to look at their rows; returns how many had not been asked already.
+    """Signal workflows to reload their rows, and return how many were not already flagged.
 
-    In the transaction of what they are to see. Locks the rows of runs, then of shards, each by their ids; a
-    workflow that is about to look waits until the transaction ends.
+    Call it in the transaction that makes the change. It locks runs and then shards, each in id order, so a
+    workflow's next read waits for the commit.
     """
     return int(await conn.fetchval(_NUDGE, list(workflow_ids), _runs_among(workflow_ids)))
 
 
 async def nudge_unheld(conn: Connection, workflow_ids: Sequence[str]) -> int:
-    """As `nudge`, from a transaction that has locked jobs: who holds a run's row may wait for those.
+    """Nudge without waiting for locks. Use it after locking jobs, where waiting for a run could deadlock.
 
-    A workflow whose row is held gets a signal without the flag: whoever holds it may let it look, or commit
-    a flag of its own, before this transaction ends.
+    A workflow whose row is locked is signaled regardless of its flag, because the lock holder may clear the
+    flag or commit its own nudge before this transaction ends.
     """
     return int(await conn.fetchval(_NUDGE_UNHELD, list(workflow_ids), _runs_among(workflow_ids)))
 
@@ -280,13 +267,15 @@ def _runs_among(workflow_ids: Sequence[str]) -> list[UUID]:
 
 
 async def nudge_blocked(conn: Connection, workspace_id: UUID | None) -> None:
-    """Asks the runs of a workspace, or of all (None), that wait for something which may be there now."""
-    rows = await conn.fetch(_BLOCKED, workspace_id)
-    if rows:
-        await nudge_runs(conn, [row["id"] for row in rows])
+    """Nudge the blocked runs of a workspace, or of all workspaces if it is None."""
+    runs = job_histories.c
+    blocked = select(runs.id).where(runs.closed_at.is_(None), runs.blocked_reason.is_not(None))
+    if workspace_id is not None:
+        blocked = blocked.where(runs.workspace_id == workspace_id)
+    if run_ids := await query.fetch_values(conn, blocked.order_by(runs.id)):
+        await nudge_runs(conn, run_ids)
 
 
 async def nudge_runs(conn: Connection, run_ids: Sequence[UUID]) -> int:
-    """Asks the workflows of these runs and of their open shards to look."""
-    rows = await conn.fetch(_OF_RUNS, list(run_ids))
-    return await nudge(conn, [row[0] for row in rows])
+    """Nudge the workflows of these runs and of their open shards."""
+    return await nudge(conn, await query.fetch_values(conn, _OF_RUNS, list(run_ids)))

@@ -24,18 +24,20 @@ else:
 
 
 COMMAND_TIMEOUT_S: Final = 60.0
-"""How long one statement may take, on whatever connection."""
+"""The time limit for one statement."""
 
 ACQUIRE_TIMEOUT_S: Final = 10.0
 """How long an API request waits for a connection before it fails with 503."""
 
 IDLE_IN_TRANSACTION_S: Final = 120
-"""After this the server ends a transaction that nobody continues: dead rows are kept while it is open.
-The longest pause of ours is the work between two statements of a large merge."""
+"""The server ends transactions that idle this long, because they block vacuum.
+
+It must exceed the longest gap between two statements of a large merge.
+"""
 
 
 def session_settings(name: str) -> dict[str, str]:
-    """Settings of every session of ours. `name` shows in pg_stat_activity."""
+    """Return the settings for every session. `name` appears in pg_stat_activity."""
     return {
         "application_name": name,
         "timezone": "UTC",
@@ -45,30 +47,27 @@ def session_settings(name: str) -> dict[str, str]:
 
 
 def encode_json(value: object) -> str:
-    """JSON text for a jsonb parameter; the value must have passed `clean()` if it came from outside."""
+    """Encode a jsonb parameter. External values must first be cleaned of content that PostgreSQL rejects."""
     return orjson.dumps(value, option=orjson.OPT_NON_STR_KEYS).decode()
 
 
 async def prepare(connection: "Connection") -> None:
-    """Teaches a connection jsonb; each connection of the pool passes here once."""
     codec: dict[str, Any] = {"encoder": encode_json, "decoder": orjson.loads, "schema": "pg_catalog"}
     await connection.set_type_codec("jsonb", **codec)
     await connection.set_type_codec("json", **codec)
 
 
 async def _keep_session(connection: "Connection") -> None:
-    """Nothing of a session outlives its transaction here, so there is no round trip to reset it."""
+    """Skip asyncpg's reset query, since no session state outlives a transaction."""
 
 
 async def open_pool(
     url: str, *, size: int, name: str = "runlane", at_once: int = 2, planner: Mapping[str, str] | None = None
 ) -> "Pool":
-    """Opens a pool of up to `size` connections, `at_once` of them now. `name` shows in pg_stat_activity.
-
-    `planner`: settings of the planner for all of its sessions.
+    """Open a pool of up to `size` connections. `planner` holds extra settings for its sessions.
 
     Raises:
-        OSError, asyncpg.PostgresError: the server does not answer or refuses; not with none at once.
+        OSError, asyncpg.PostgresError: The first `min_size` connections could not be opened.
     """
     pool: Pool = await asyncpg.create_pool(
         url,

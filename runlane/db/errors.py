@@ -9,7 +9,10 @@ from typing import Final
 import asyncpg
 
 DRIVER_ERRORS: Final = (OSError, asyncpg.PostgresError, asyncpg.InterfaceError, asyncpg.InternalClientError)
-"""Everything that a statement may raise; the last on a connection that the server is just ending."""
+"""Everything that a statement can raise.
+
+`InternalClientError` occurs while the server closes a connection.
+"""
 
 _TRANSIENT: Final = (
     OSError,
@@ -18,9 +21,9 @@ _TRANSIENT: Final = (
     asyncpg.OperatorInterventionError,
     asyncpg.TransactionRollbackError,
     asyncpg.LockNotAvailableError,
-    asyncpg.ReadOnlySQLTransactionError,  # a standby that is not yet, or no longer, the server to write to
+    asyncpg.ReadOnlySQLTransactionError,  # connected to a standby during a failover
     asyncpg.IdleInTransactionSessionTimeoutError,
-    asyncpg.InvalidCachedStatementError,  # the schema has changed under a statement that was prepared
+    asyncpg.InvalidCachedStatementError,  # a migration invalidated a prepared statement
     asyncpg.InternalClientError,
 )
 
@@ -28,12 +31,12 @@ _OF_VALUES: Final = (
     asyncpg.DataError,
     asyncpg.IntegrityConstraintViolationError,
     asyncpg.ProgramLimitExceededError,
-    ValueError,  # the driver's own, of an argument that it cannot encode
+    ValueError,  # asyncpg could not encode an argument
 )
 
 
 def is_transient(error: BaseException) -> bool:
-    """Whether the server was away, full or busy: later the same may go through, and no value is to blame."""
+    """Return whether the server was down, full or busy, so that the same statement may succeed later."""
     if isinstance(error, asyncpg.InterfaceError):
         return not isinstance(error, ValueError)  # those are bad arguments
     return isinstance(error, _TRANSIENT)
@@ -57,10 +60,10 @@ def is_missing_reference(error: BaseException) -> bool:
 
 
 def is_overlong(error: BaseException) -> bool:
-    """Whether a statement took too long: the server is there, and others may go through meanwhile."""
+    """Return whether a statement timed out. Other statements may still succeed."""
     return isinstance(error, TimeoutError | asyncpg.QueryCanceledError)
 
 
 def is_of_values(error: BaseException) -> bool:
-    """Whether what was to be written is at fault: it will be refused again, by whatever server."""
+    """Return whether the values were rejected, in which case a retry cannot succeed."""
     return isinstance(error, _OF_VALUES)

@@ -1,31 +1,35 @@
-"""Idempotency keys: the same request sent again gets the first answer and does nothing.
+"""Idempotency keys: a repeated request returns the first response and has no effect.
 
-The row is written in the transaction of what it protects, so there is no moment with one and not the other.
+The key is stored in the request's transaction, so it commits or rolls back together with the change.
 """
 
 import hashlib
 from collections.abc import Awaitable, Callable
-from dataclasses import dataclass
+from dataclasses import asdict, dataclass
+from datetime import timedelta
 from typing import ClassVar
 from uuid import UUID
 
 import orjson
+from sqlalchemy import select
+from sqlalchemy.dialects.postgresql import insert
 
 from runlane.core import names
 from runlane.core.errors import Conflict, Invalid
-from runlane.db import locks
+from runlane.db import locks, query
 from runlane.db.connection import Connection
+from runlane.db.tables.tenancy import idempotency_keys
 
 
 class InFlight(Conflict):
-    """The same key is being worked on by another request; ask again in a moment."""
+    """Another request with the same key is in progress."""
 
     default_code: ClassVar[str] = names.IN_FLIGHT_CODE
 
 
 @dataclass(frozen=True, slots=True)
 class IdempotentRequest:
-    """A request with an Idempotency-Key. Keys are apart by workspace and route."""
+    """A request with an Idempotency-Key. Keys are scoped to a workspace and route."""
 
     workspace_id: UUID
     route: str
@@ -35,79 +39,61 @@ class IdempotentRequest:
 
 @dataclass(frozen=True, slots=True)
 class Answer:
-    """What was answered: HTTP status and body."""
+    """The HTTP status and body to replay."""
 
     status: int
     response: dict[str, object]
 
 
 def hash_body(body: object) -> bytes:
-    """SHA-256 of a JSON value, whatever the order of its keys."""
+    """Return the SHA-256 of a JSON value, independent of key order."""
     return hashlib.sha256(orjson.dumps(body, option=orjson.OPT_SORT_KEYS)).digest()
 
 
 async def once(
     conn: Connection, request: IdempotentRequest | None, act: Callable[[], Awaitable[Answer]]
 ) -> Answer:
-    """Does what a request asks for once, and answers it alike for 24 hours; without a key, each time.
+    """Run `act`, or return the response stored for the key in the last 24 hours. Always run without a key.
 
     Raises:
-        InFlight, Invalid: as `begin`.
+        InFlight, Invalid: See `begin`.
     """
     if request is None:
         return await act()
     if answer := await begin(conn, request):
         return answer
     answer = await act()
-    await finish(conn, request, answer)
+    values = {**asdict(request), "status": answer.status, "response": answer.response}
+    statement = insert(idempotency_keys).values(**values, created_at=query.clock_timestamp())
+    replaced = {
+        name: statement.excluded[name] for name in ("body_sha256", "status", "response", "created_at")
+    }
+    await query.execute(
+        conn, statement.on_conflict_do_update(index_elements=["workspace_id", "route", "key"], set_=replaced)
+    )
     return answer
 
 
 async def begin(conn: Connection, request: IdempotentRequest) -> Answer | None:
-    """Takes the key until the end of the transaction; returns the answer given in the last 24 hours.
+    """Lock the key until the transaction ends, and return its response from the last 24 hours, if any.
 
     Raises:
-        InFlight: another transaction holds the key.
-        Invalid: the key was used with another body (`idempotency.body_mismatch`).
+        InFlight: Another transaction holds the key.
+        Invalid: `idempotency.body_mismatch`.
     """
-    is_ours = await locks.try_lock(conn, f"idempotency/{request.workspace_id}/{request.route}/{request.key}")
-    if not is_ours:
-        raise InFlight("a request with this Idempotency-Key is in flight")
-    row = await conn.fetchrow(
-        """
-        SELECT body_sha256, status, response FROM idempotency_keys
-        WHERE workspace_id = $1 AND route = $2 AND key = $3
-          AND created_at > clock_timestamp() - interval '24 hours'
-        """,
-        request.workspace_id,
-        request.route,
-        request.key,
+    if not await locks.try_lock(conn, f"idempotency/{request.workspace_id}/{request.route}/{request.key}"):
+        raise InFlight("A request with this Idempotency-Key is in progress. Try again shortly.")
+    keys = idempotency_keys.c
+    statement = select(keys.body_sha256, keys.status, keys.response).where(
+        keys.workspace_id == request.workspace_id,
+        keys.route == request.route,
+        keys.key == request.key,
+        keys.created_at > query.clock_timestamp() - timedelta(hours=24),
     )
+    row = await conn.fetchrow(*query.to_sql(statement))
     if row is None:
         return None
     if row["body_sha256"] != request.body_sha256:
-        raise Invalid(
-            "this Idempotency-Key was used with another body",
-            code="idempotency.body_mismatch",
-            fields={"Idempotency-Key": "used with another body in the last 24 hours"},
-        )
-    return Answer(row["status"], row["response"])
-
-
-async def finish(conn: Connection, request: IdempotentRequest, answer: Answer) -> None:
-    """Stores the answer; it is there if and only if the transaction commits."""
-    await conn.execute(
-        """
-        INSERT INTO idempotency_keys (workspace_id, route, key, body_sha256, status, response)
-        VALUES ($1, $2, $3, $4, $5, $6)
-        ON CONFLICT (workspace_id, route, key) DO UPDATE SET
-          body_sha256 = excluded.body_sha256, status = excluded.status, response = excluded.response,
-          created_at = clock_timestamp()
-        """,
-        request.workspace_id,
-        request.route,
-        request.key,
-        request.body_sha256,
-        answer.status,
-        answer.response,
-    )
+        detail = "This Idempotency-Key was used with a different body in the last 24 hours. Use a new key."
+        raise Invalid(detail, code="idempotency.body_mismatch", fields={"Idempotency-Key": detail})
+    return query.to_row(row, Answer)

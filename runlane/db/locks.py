@@ -64,6 +64,6 @@ async def try_hold(conn: Connection, name: str) -> bool:
 async def lock_inventory(conn: Connection, subject_ids: Iterable[UUID]) -> None:
     """Lock the inventory of targets and assets, in key order so that concurrent merges cannot deadlock."""
     # The last four bytes of a UUIDv7 are random.
-    if keys := sorted({int.from_bytes(each.bytes[-4:], signed=True) for each in subject_ids}):
+    if keys := sorted({int.from_bytes(subject.bytes[-4:], signed=True) for subject in subject_ids}):
         statement = "SELECT pg_advisory_xact_lock($1::int4, key) FROM unnest($2::int4[]) AS key"
         await conn.execute(statement, _INVENTORY_NAMESPACE, keys)

@@ -1,9 +1,7 @@
-"""Brings the schema to its newest revision, as the owner role.
+"""Schema migration, and the startup check that the schema is recent enough.
 
-Whether the database has the schema that this program needs.
-
-A newer schema is fine: migrations only add while processes of the version before still run. An older one is
-not: a process that began on it would work until it met what is missing.
+A newer schema is accepted, because migrations stay compatible with the previous version. An older one is
+rejected, because the process would run until it reached a missing table or column.
 """
 
 import asyncio
@@ -19,25 +17,24 @@ import asyncpg
 import structlog
 from alembic import command
 from alembic.config import Config
+from sqlalchemy.dialects.postgresql import insert
 
 from runlane.core.backoff import Backoff, pause
 from runlane.core.errors import Unavailable
+from runlane.db import query
 from runlane.db.connection import Connection, Pool
 from runlane.db.errors import DRIVER_ERRORS
+from runlane.db.tables.definitions import tools
 from runlane.tools import TOOLS
 
-_SEED_TOOLS = """
-INSERT INTO tools (id, category, fans_out, toolset, shape, version, timeout_s, parallelism, max_batch,
-                   large_max_batch)
-SELECT * FROM unnest($1::text[], $2::text[], $3::text[], $4::text[], $5::text[], $6::text[], $7::float8[],
-                     $8::int[], $9::int[], $10::int[])
-ON CONFLICT (id) DO UPDATE SET
-  category = excluded.category, fans_out = excluded.fans_out, toolset = excluded.toolset,
-  shape = excluded.shape, version = excluded.version, timeout_s = excluded.timeout_s,
-  parallelism = excluded.parallelism, max_batch = excluded.max_batch,
-  large_max_batch = excluded.large_max_batch
-WHERE tools.workspace_id IS NULL
-"""
+log = structlog.get_logger(__name__)
+
+BEHIND: Final = "schema.behind"
+
+_FIRST_PAUSE: Final = timedelta(milliseconds=200)
+_MOST_PAUSE: Final = timedelta(seconds=2)
+_REVISION: Final = re.compile(r'^revision = "(\w+)"', re.MULTILINE)
+_BEFORE: Final = re.compile(r'^down_revision = "(\w+)"', re.MULTILINE)
 
 
 def _config(url: str) -> Config:
@@ -48,63 +45,56 @@ def _config(url: str) -> Config:
 
 
 async def upgrade(url: str) -> None:
-    """Runs all missing migrations; safe to repeat. Runs in a thread: Alembic brings its own loop."""
+    """Apply missing migrations as the owner role. Uses a thread, because they start their own event loop."""
     await asyncio.to_thread(command.upgrade, _config(url), "head")
 
 
 async def seed_tools(pool: Pool) -> None:
-    """Writes the built-in tools of this program into `tools`; safe to repeat."""
-    tools = sorted(TOOLS.values(), key=lambda tool: tool.name)
-    columns = (
-        [t.name for t in tools],
-        [t.category for t in tools],
-        [t.fans_out for t in tools],
-        [t.toolset for t in tools],
-        [t.process_mode for t in tools],
-        [t.version for t in tools],
-        [t.timeout_s for t in tools],
-        [t.parallelism for t in tools],
-        [t.max_batch for t in tools],
-        [t.large_max_batch for t in tools],
+    """Insert or update the built-in tools."""
+    rows = [
+        {
+            "id": tool.name,
+            "category": tool.category,
+            "fans_out": tool.fans_out,
+            "toolset": tool.toolset,
+            "shape": tool.process_mode,
+            "version": tool.version,
+            "timeout_s": tool.timeout_s,
+            "parallelism": tool.parallelism,
+            "max_batch": tool.max_batch,
+            "large_max_batch": tool.large_max_batch,
+        }
+        for tool in sorted(TOOLS.values(), key=lambda tool: tool.name)
+    ]
+    statement = insert(tools).values(rows)
+    upsert = statement.on_conflict_do_update(
+        index_elements=["id"],
+        set_={name: statement.excluded[name] for name in rows[0] if name != "id"},
+        where=tools.c.workspace_id.is_(None),
     )
-    await pool.execute(_SEED_TOOLS, *columns)
-
-
-log = structlog.get_logger(__name__)
-
-BEHIND: Final = "schema.behind"
-"""Code of what is refused on an older schema."""
-
-_FIRST_PAUSE: Final = timedelta(milliseconds=200)
-_MOST_PAUSE: Final = timedelta(seconds=2)
-
-_REVISION: Final = re.compile(r'^revision = "(\w+)"', re.MULTILINE)
-_BEFORE: Final = re.compile(r'^down_revision = "(\w+)"', re.MULTILINE)
+    await pool.execute(*query.to_sql(upsert))
 
 
 @cache
 def revisions() -> tuple[str, ...]:
-    """The revisions that this program knows, the newest first.
-
-    Read from the files alone: a process that only asks needs nothing of what runs migrations.
-    """
+    """Return the known revisions, newest first, without importing the migration files."""
     folder = Path(str(resources.files("migrations"))) / "versions"
     texts = [path.read_text() for path in folder.glob("*.py")]
-    before = {_first(_REVISION, text): _first(_BEFORE, text) for text in texts}
-    (newest,) = before.keys() - before.values()
+    parents = {_first(_REVISION, text): _first(_BEFORE, text) for text in texts}
+    (newest,) = parents.keys() - parents.values()
     chain = [newest]
-    while earlier := before[chain[-1]]:
+    while earlier := parents[chain[-1]]:
         chain.append(earlier)
     return tuple(chain)
 
 
 def head() -> str:
-    """The newest revision that this program knows."""
+    """Return the newest known revision."""
     return revisions()[0]
 
 
 async def revision_of(conn: Connection) -> str | None:
-    """The revision that a database is at; None if nothing was ever migrated there."""
+    """Return the database's revision, or None if it has never been migrated."""
     try:
         revision: str | None = await conn.fetchval("SELECT version_num FROM alembic_version")
     except asyncpg.UndefinedTableError:
@@ -113,24 +103,26 @@ async def revision_of(conn: Connection) -> str | None:
 
 
 async def require_current(conn: Connection) -> None:
-    """Passes if the schema is at this program's revision, or at one that this program does not know yet.
+    """Check that the schema is at the newest known revision, or at an unknown and therefore newer one.
 
     Raises:
-        Unavailable: `schema.behind`, migrations are missing.
+        Unavailable: `schema.behind`.
     """
     found = await revision_of(conn)
     if found is None or found in revisions()[1:]:
-        detail = f"the schema is at {found or 'nothing'}, this version needs {head()}: run `runlane migrate`"
+        detail = (
+            f"The schema revision is {found or 'missing'}, but {head()} is required. Run `runlane migrate`."
+        )
         raise Unavailable(detail, code=BEHIND)
 
 
 async def until_current(url: str, stop: asyncio.Event) -> bool:
-    """Waits until the database is there and its schema current; False if the stop came first."""
+    """Wait until the database is reachable and migrated. Return False if `stop` is set first."""
     return await until_passed(partial(_look, url), stop)
 
 
 async def until_passed(look: Callable[[], Awaitable[None]], stop: asyncio.Event) -> bool:
-    """Looks until `look` passes, as `require_current` does, and logs what it waits for; False: see above."""
+    """Retry a schema check until it passes, logging each failure. Return False if `stop` is set first."""
     backoff = Backoff(_FIRST_PAUSE, _MOST_PAUSE)
     while not stop.is_set():
         try:
@@ -138,7 +130,7 @@ async def until_passed(look: Callable[[], Awaitable[None]], stop: asyncio.Event)
         except Unavailable as error:
             log.warning("schema_behind", detail=error.detail)
         except DRIVER_ERRORS as error:
-            log.warning("server_not_there", server="postgresql", error=str(error)[:200])
+            log.warning("server_unavailable", server="postgresql", error=str(error)[:200])
         else:
             return True
         await pause(backoff.next(), stop)
@@ -153,6 +145,6 @@ async def _look(url: str) -> None:
         await conn.close()
 
 
-def _first(form: re.Pattern[str], text: str) -> str:
-    found = form.search(text)
-    return found[1] if found else ""
+def _first(pattern: re.Pattern[str], text: str) -> str:
+    match = pattern.search(text)
+    return match[1] if match else ""

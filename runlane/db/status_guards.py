@@ -1,3 +1,5 @@
+"""SQL conditions on status columns."""
+
 from enum import StrEnum
 from typing import TypeVar
 

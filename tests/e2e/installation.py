@@ -29,7 +29,7 @@ from runlane.lab.server import Lab
 from runlane.maintenance.invariants import Violation, check
 from runlane.registry.lifecycle.states import JOBS, RUNS
 from runlane.scanner.confinement import marked_processes
-from runlane.storage import Storage, StorageConfig
+from runlane.storage import Storage
 from runlane.worker import connect_temporal
 from tests.e2e import leftovers
 from workflows.run import RunWorkflow
@@ -306,7 +306,7 @@ async def open_installation(
         try:
             with ApiClient(platform.profile) as api:
                 temporal = await connect_temporal(platform.settings)
-                storage = Storage(StorageConfig(**platform.settings.bucket))
+                storage = Storage(platform.settings.storage)
                 yield Installation(platform, lab, api, pool, temporal, storage)
         finally:
             await pool.close()

@@ -11,7 +11,7 @@ from temporalio.client import Client
 
 from runlane.db.connection import Pool
 from runlane.settings import Settings
-from runlane.storage import Storage, StorageConfig
+from runlane.storage import Storage
 from runlane.worker import run_core, run_results
 from tests.support.api_harness import ApiWorld, Caller, open_api, served
 from tests.support.bus.delivery_harness import DeliveryHarness, open_delivery_harness
@@ -74,7 +74,7 @@ async def terminal(api: ApiWorld, caller: Caller, tmp_path: Path) -> AsyncIterat
 async def idle_harness(settings: Settings, pool: Pool, workspace_id: UUID) -> RunHarness:
     """A workspace for runs, without any Temporal worker."""
     client = await Client.connect(settings.temporal_address)
-    storage = Storage(StorageConfig(**settings.bucket))
+    storage = Storage(settings.storage)
     return RunHarness(pool, settings.database_url, client, storage, workspace_id)
 
 

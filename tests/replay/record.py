@@ -21,7 +21,7 @@ from runlane.db.connection import Pool, open_pool
 from runlane.db.migrate import seed_tools, upgrade
 from runlane.embedded.supervisor import Stack
 from runlane.settings import Settings
-from runlane.storage import Storage, StorageConfig
+from runlane.storage import Storage
 from tests.replay.scenarios import SCENARIOS, Execution, Scenario
 from tests.support.factories import insert_workspace
 from tests.support.registry.run_harness import RunHarness
@@ -104,7 +104,7 @@ async def record(scenarios: list[Scenario]) -> None:
             pool = await open_pool(settings.database_system_url, size=8, name="recorder")
             await seed_tools(pool)
             client = await Client.connect(stack.urls.temporal_address, identity=IDENTITY)
-            storage = Storage(StorageConfig(**settings.bucket))
+            storage = Storage(settings.storage)
             recorder = Recorder(pool, stack.urls.database_owner, client, storage)
             for scenario in scenarios:
                 await recorder.record(scenario)

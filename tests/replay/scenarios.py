@@ -20,6 +20,7 @@ from activities.schedules import ScheduleActivities
 from activities.sweeps import SweepActivities, SweepBuckets
 from activities.work import WorkActivities
 from runlane.core import names
+from runlane.core.config import DispatchLimits
 from runlane.core.crypto import Keyring
 from runlane.integrations.transports.registry import build_transports
 from runlane.maintenance.model import SweepConfig, SweepPart
@@ -32,7 +33,6 @@ from tests.support.bus.receivers import LOOPBACK, sender
 from tests.support.registry.run_harness import Gate, RunHarness, graph
 from tests.support.scanner.scan_host import FakeResult
 from tests.support.waiting import WAIT_S, until
-from workflows.dispatcher import DispatchLimits
 from workflows.schedule_firing import FiringInput, ScheduleFiringWorkflow
 from workflows.starters import request_poll, start_deliveries
 from workflows.sweeps import SweepInput, SweepWorkflow

@@ -13,7 +13,7 @@ from temporalio.client import Client, WorkflowHistory
 
 from runlane.db.connection import Pool
 from runlane.settings import Settings
-from runlane.storage import Storage, StorageConfig
+from runlane.storage import Storage
 from tests.replay.description import describe
 from tests.replay.nondeterministic_workflows import PatchedRunWorkflow
 from tests.replay.record import IDENTITY, Recorder
@@ -33,7 +33,7 @@ HINT: Final = (
 @pytest_asyncio.fixture
 async def recorder(settings: Settings, pool: Pool, database: Database) -> AsyncIterator[Recorder]:
     client = await Client.connect(settings.temporal_address, identity=IDENTITY)
-    yield Recorder(pool, database.owner, client, Storage(StorageConfig(**settings.bucket)))
+    yield Recorder(pool, database.owner, client, Storage(settings.storage))
 
 
 def stored_commands(workflow_type: str) -> list[tuple[str, ...]]:

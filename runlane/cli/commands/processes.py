@@ -109,7 +109,7 @@ async def migrate_database(settings: "Settings") -> None:
     """Apply migrations, register built-in tools and create buckets. Idempotent."""
     from runlane.db.connection import open_pool
     from runlane.db.migrate import seed_tools, upgrade
-    from runlane.storage import Storage, StorageConfig
+    from runlane.storage import Storage
 
     await upgrade(settings.database_url)
     pool = await open_pool(settings.database_system_url, size=1, name="runlane-migrate")
@@ -118,7 +118,7 @@ async def migrate_database(settings: "Settings") -> None:
     finally:
         await pool.close()
     if settings.s3_endpoint:
-        storage = Storage(StorageConfig(**settings.bucket))
+        storage = Storage(settings.storage)
         await storage.ensure_bucket()
         await storage.of_screenshots().ensure_bucket()
 

@@ -4,6 +4,7 @@ URLs are validated here when they are saved. `ssrf_guard` checks the resolved ad
 """
 
 import re
+from collections.abc import Iterable
 from dataclasses import dataclass
 from typing import Final, Self
 from urllib.parse import SplitResult, urlsplit
@@ -39,8 +40,8 @@ class EgressPolicy:
     platform_servers: frozenset[tuple[str, int]] = frozenset()
 
     @classmethod
-    def from_settings(cls, networks: str, platform_urls: str = "") -> Self:
-        """Build the policy from comma- or space-separated CIDRs and space-separated server URLs.
+    def from_settings(cls, networks: str, platform_urls: Iterable[str] = ()) -> Self:
+        """Build the policy from comma- or space-separated CIDRs and the platform's server URLs.
 
         Raises:
             Invalid: `settings.outbound_allowed_networks`.
@@ -54,7 +55,7 @@ class EgressPolicy:
         if any(is_always_denied(network) for network in parsed):
             detail = "RUNLANE_OUTBOUND_ALLOWED_NETWORKS must not include metadata or multicast addresses."
             raise Invalid(detail, code="settings.outbound_allowed_networks")
-        servers = (_parse_server(url) for url in platform_urls.split())
+        servers = (_parse_server(url) for url in platform_urls if url)
         return cls(texts, frozenset(server for server in servers if server is not None))
 
     def allows(self, address: str, *, internal_only: bool = False) -> bool:

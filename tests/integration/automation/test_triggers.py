@@ -20,7 +20,7 @@ from runlane.registry.definitions.model import parse_definition
 from runlane.registry.definitions.service import save_definition
 from runlane.registry.definitions.trigger_queue import MAX_HOPS, DiscoverySource
 from runlane.settings import Settings
-from runlane.storage import Storage, StorageConfig
+from runlane.storage import Storage
 from tests.support.api_harness import ApiWorld, Caller, assert_problem
 from tests.support.registry.dispatched_run import RunShape, dispatched_run
 from tests.support.registry.triggers import STEP, end_runs, list_run_hops, relay, save
@@ -216,7 +216,7 @@ async def test_merge_queues_triggers_with_its_run_and_tool(
     found = FakeResult(records=[{"name": "app.a.test"}, {"name": "www.a.test"}])
     await host.stage(await host.delivery(run.dispatches[0], [(job, found)]))
 
-    results = ResultActivities(pool, Storage(StorageConfig(**settings.bucket)))
+    results = ResultActivities(pool, Storage(settings.storage))
     batches = FinalizeInput([EndedBatch(str(run.dispatches[0]))])
     await ActivityEnvironment().run(results.finalize_batches, batches)
 

@@ -11,7 +11,7 @@ from runlane.cli.errors import ExitCode
 from runlane.core import names
 from runlane.db.connection import Pool
 from runlane.settings import Settings
-from runlane.storage import Storage, StorageConfig
+from runlane.storage import Storage
 from runlane.tools import Category
 from tests.support.api_harness import ApiWorld, assert_problem, served
 from tests.support.cli import Terminal
@@ -27,7 +27,7 @@ async def take_screenshot(inventory: MergeHarness, settings: Settings) -> Storag
     await inventory.merge(Category.PORTS_SCANNER, inventory.job(Category.PORTS_SCANNER, scan))
     screenshot = {"url": URL, "png": base64.b64encode(png()).decode()}
     job = inventory.job(Category.SCREENSHOT, screenshot, minute=1)
-    screenshots = Storage(StorageConfig(**settings.bucket)).of_screenshots()
+    screenshots = Storage(settings.storage).of_screenshots()
     await screenshots.ensure_bucket()
     await screenshots.put(names.screenshot_key(job.workspace_id, job.run_id, job.job_id, 1), png())
     await inventory.merge(Category.SCREENSHOT, job)

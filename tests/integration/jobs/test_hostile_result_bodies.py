@@ -15,7 +15,7 @@ from runlane.registry.jobs.claims import ClaimedJob
 from runlane.registry.jobs.staging import JobOutcome, ResultSubmission
 from runlane.registry.lifecycle.states import Outcome
 from runlane.settings import Settings
-from runlane.storage import Storage, StorageConfig
+from runlane.storage import Storage
 from runlane.tools import staged
 from tests.support.registry.dispatched_run import RunShape, dispatched_run
 from tests.support.scanner.scan_host import FakeScanWorker, enroll
@@ -75,7 +75,7 @@ class FinalizeHarness:
 
 @pytest_asyncio.fixture
 async def harness(pool: Pool, workspace_id: UUID, settings: Settings) -> FinalizeHarness:
-    results = ResultActivities(pool, Storage(StorageConfig(**settings.bucket)))
+    results = ResultActivities(pool, Storage(settings.storage))
     hosts = [await enroll(pool, workspace_id) for _ in range(2)]
     run = await dispatched_run(pool, workspace_id, RunShape("dnsprobe", batches=2))
     claimed: list[Batch] = []

@@ -14,6 +14,7 @@ import pytest
 import pytest_asyncio
 
 from runlane.bus.audit import AuditContext
+from runlane.core.config import DispatchLimits
 from runlane.registry.jobs import admission
 from runlane.registry.jobs.claims import ClaimedJob
 from runlane.registry.lifecycle.states import Outcome
@@ -22,7 +23,6 @@ from runlane.registry.runs.start import resume_run
 from tests.support.registry.run_harness import RunHarness, graph
 from tests.support.scanner.scan_host import FakeResult
 from tests.support.waiting import until
-from workflows.dispatcher import DispatchLimits
 
 pytestmark = [pytest.mark.integration, pytest.mark.slow]
 

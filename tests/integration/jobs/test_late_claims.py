@@ -11,7 +11,7 @@ from runlane.db.connection import Pool
 from runlane.registry.jobs.claims import ClaimRequest, claim_jobs
 from runlane.registry.jobs.finalization import BatchEnding
 from runlane.settings import Settings
-from runlane.storage import Storage, StorageConfig
+from runlane.storage import Storage
 from tests.support.registry.dispatched_run import dispatched_run
 from tests.support.scanner.scan_host import enroll
 from tests.support.waiting import until
@@ -29,7 +29,7 @@ async def test_job_claimed_during_finalization_is_finalized_on_retry(
 ) -> None:
     host = await enroll(pool, workspace_id)
     (dispatch_id,) = (await dispatched_run(pool, workspace_id)).dispatches
-    results = ResultActivities(pool, Storage(StorageConfig(**settings.bucket)))
+    results = ResultActivities(pool, Storage(settings.storage))
     batch = EndedBatch(str(dispatch_id), BatchEnding.LOST)
     request = ClaimRequest(dispatch_id, "key", host.worker_id, host.incarnation, 1)
 

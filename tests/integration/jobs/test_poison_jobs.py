@@ -8,7 +8,7 @@ from runlane.db.connection import Pool
 from runlane.registry.fleet.presence import begin_outage, end_outages, record_losses
 from runlane.registry.jobs.finalization import BatchEnding
 from runlane.settings import Settings
-from runlane.storage import Storage, StorageConfig
+from runlane.storage import Storage
 from tests.support.registry.dispatched_run import RunShape, dispatched_run
 from tests.support.registry.run_driver import RunDriver
 from tests.support.scanner.scan_host import FakeResult, FakeScanWorker, enroll
@@ -24,7 +24,7 @@ async def create_run(
 ) -> tuple[RunDriver, UUID]:
     """Create a run with one unclaimed batch."""
     run = await dispatched_run(pool, workspace_id, shape)
-    storage = Storage(StorageConfig(**settings.bucket))
+    storage = Storage(settings.storage)
     return RunDriver(pool, storage, workspace_id, run.run_id), run.dispatches[0]
 
 

@@ -11,7 +11,7 @@ from runlane.db.connection import Pool
 from runlane.registry.fleet.presence import disconnect_if_gone, open_stream
 from runlane.registry.runs.cancel import cancel_run
 from runlane.settings import Settings
-from runlane.storage import Storage, StorageConfig
+from runlane.storage import Storage
 from tests.support.factories import insert_network
 from tests.support.registry.dispatched_run import RunShape, dispatched_run
 from tests.support.registry.run_driver import RunDriver
@@ -94,7 +94,7 @@ async def test_batch_is_not_moved_to_shared_workers_without_opt_in(
     own = await enroll(pool, workspace_id)
     await enroll(pool, workspace_id, is_shared=True)
     run = await dispatched_run(pool, workspace_id, RunShape(batches=2))
-    storage = Storage(StorageConfig(**settings.bucket))
+    storage = Storage(settings.storage)
     await pool.execute("UPDATE workers SET status = 'offline' WHERE id = $1", own.worker_id)
 
     result = await RunDriver(pool, storage, workspace_id, run.run_id).request_batches()
@@ -111,7 +111,7 @@ async def test_claimed_job_is_not_rerouted(pool: Pool, workspace_id: UUID, setti
     own = await enroll(pool, workspace_id)
     await enroll(pool, workspace_id, is_shared=True)
     run = await dispatched_run(pool, workspace_id, RunShape(jobs_each=3))
-    driver = RunDriver(pool, Storage(StorageConfig(**settings.bucket)), workspace_id, run.run_id)
+    driver = RunDriver(pool, Storage(settings.storage), workspace_id, run.run_id)
     await pool.execute("UPDATE dispatches SET workflow_id = $1", names.run_workflow_id(run.run_id))
     (claimed,) = (await own.claim(run.dispatches[0], "key", 1)).jobs
     await pool.execute("UPDATE jobs SET dispatch_id = $1", run.dispatches[0])
@@ -139,7 +139,7 @@ async def test_jobs_of_unserved_network_do_not_block_others(
         network_id,
     )
     await pool.execute("UPDATE targets t SET network_id = j.network_id FROM jobs j WHERE j.target_id = t.id")
-    driver = RunDriver(pool, Storage(StorageConfig(**settings.bucket)), workspace_id, run.run_id)
+    driver = RunDriver(pool, Storage(settings.storage), workspace_id, run.run_id)
 
     result = await driver.request_batches(capacity=2)
 
@@ -159,7 +159,7 @@ async def test_reroute_does_not_deadlock_with_cancel(
     own = await enroll(pool, workspace_id)
     await enroll(pool, workspace_id, is_shared=True)
     run = await dispatched_run(pool, workspace_id, RunShape(batches=2))
-    driver = RunDriver(pool, Storage(StorageConfig(**settings.bucket)), workspace_id, run.run_id)
+    driver = RunDriver(pool, Storage(settings.storage), workspace_id, run.run_id)
     await pool.execute("UPDATE workers SET status = 'offline' WHERE id = $1", own.worker_id)
 
     async with pool.acquire() as conn, conn.transaction():

@@ -5,13 +5,13 @@ from uuid import UUID
 
 import pytest
 
+from runlane.core.config import DispatchLimits
 from runlane.maintenance.model import SweepCounts, SweepPart
 from runlane.registry.lifecycle.states import Outcome
 from tests.support.registry.run_harness import Gate, RunHarness, graph
 from tests.support.registry.sweep_harness import SweepHarness
 from tests.support.scanner.scan_host import FakeResult
 from tests.support.waiting import until
-from workflows.dispatcher import DispatchLimits
 
 pytestmark = pytest.mark.integration
 

@@ -14,7 +14,7 @@ from runlane.core.errors import Invalid, Unavailable
 from runlane.maintenance.model import SweepPart
 from runlane.registry.jobs import staging
 from runlane.settings import Settings
-from runlane.storage import Signer, Storage, StorageConfig
+from runlane.storage import Signer, Storage
 from tests.support.registry.sweep_harness import open_sweep_harness
 from tests.support.scanner.worker_harness import WorkerHarness
 from tests.support.scanner.worker_host import JoinedWorker, claimed_host, dispatch, joined_host, package, post
@@ -26,7 +26,7 @@ BODY = b"x" * 1000
 
 @pytest.fixture
 def storage(settings: Settings) -> Storage:
-    return Storage(StorageConfig(**settings.bucket))
+    return Storage(settings.storage)
 
 
 async def request_upload(

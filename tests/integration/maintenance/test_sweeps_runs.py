@@ -8,6 +8,7 @@ from uuid import UUID
 import pytest
 
 from runlane.core import names
+from runlane.core.config import DispatchLimits
 from runlane.db import commands
 from runlane.db.connection import Pool
 from runlane.maintenance import recovery
@@ -22,7 +23,6 @@ from tests.support.registry.sweep_harness import SweepHarness
 from tests.support.registry.sweep_jobs import claim_all, completed, count_events
 from tests.support.scanner.scan_host import FakeResult, FakeScanWorker, enroll
 from tests.support.waiting import WAIT_S, until
-from workflows.dispatcher import DispatchLimits
 
 pytestmark = pytest.mark.integration
 

@@ -9,7 +9,7 @@ from runlane.core import names
 from runlane.db.connection import Pool
 from runlane.registry.jobs.finalization import BatchEnding
 from runlane.settings import Settings
-from runlane.storage import Storage, StorageConfig
+from runlane.storage import Storage
 from tests.support.registry.dispatched_run import DispatchedRun, RunShape, dispatched_run
 from tests.support.registry.run_driver import RunDriver
 from tests.support.scanner.scan_host import FakeScanWorker, enroll
@@ -36,7 +36,7 @@ async def create_tenant(pool: Pool, settings: Settings, name: str, batches: int)
         "INSERT INTO workspaces (name, allow_shared) VALUES ($1, true) RETURNING id", name
     )
     run = await dispatched_run(pool, workspace_id, RunShape(batches=batches))
-    storage = Storage(StorageConfig(**settings.bucket))
+    storage = Storage(settings.storage)
     return Tenant(workspace_id, run, RunDriver(pool, storage, workspace_id, run.run_id))
 
 

@@ -13,7 +13,7 @@ from runlane.registry.policies.concurrency import get_limit_usage
 from runlane.registry.runs import cancel
 from runlane.registry.runs.cancel import cancel_run
 from runlane.settings import Settings
-from runlane.storage import Storage, StorageConfig
+from runlane.storage import Storage
 from tests.support.factories import insert_workspace
 from tests.support.registry.dispatched_run import RunShape, dispatched_run
 from tests.support.registry.run_driver import RunDriver
@@ -44,7 +44,7 @@ class Limit:
 async def create_run(pool: Pool, workspace_id: UUID, settings: Settings, shape: RunShape) -> RunDriver:
     """Start a run and dispatch as many jobs as its limits allow."""
     run = await dispatched_run(pool, workspace_id, shape)
-    return RunDriver(pool, Storage(StorageConfig(**settings.bucket)), workspace_id, run.run_id)
+    return RunDriver(pool, Storage(settings.storage), workspace_id, run.run_id)
 
 
 async def list_unclaimed_batches(pool: Pool) -> list[UUID]:

@@ -9,7 +9,7 @@ from runlane.db.connection import Pool
 from runlane.registry.jobs.staging import JobOutcome, ResultSubmission
 from runlane.registry.lifecycle.states import Outcome
 from runlane.settings import Settings
-from runlane.storage import Storage, StorageConfig
+from runlane.storage import Storage
 from tests.support.api_harness import ApiWorld, Caller, assert_problem
 from tests.support.registry.dispatched_run import RunShape, dispatched_run
 from tests.support.scanner.scan_host import FakeResult, FakeScanWorker, enroll
@@ -30,7 +30,7 @@ async def _staged(host: FakeScanWorker, pool: Pool) -> list[UUID]:
 async def test_download_contains_only_the_requested_job(
     api: ApiWorld, caller: Caller, pool: Pool, settings: Settings, in_bucket: bool
 ) -> None:
-    storage = Storage(StorageConfig(**settings.bucket))
+    storage = Storage(settings.storage)
     await storage.ensure_bucket()
     host = await enroll(pool, caller.workspace_id, storage=storage if in_bucket else None)
     for job_id in await _staged(host, pool):
@@ -51,7 +51,7 @@ async def test_download_contains_only_the_requested_job(
 async def test_result_with_a_wrong_checksum_is_not_served(
     api: ApiWorld, caller: Caller, pool: Pool, settings: Settings
 ) -> None:
-    storage = Storage(StorageConfig(**settings.bucket))
+    storage = Storage(settings.storage)
     await storage.ensure_bucket()
     host = await enroll(pool, caller.workspace_id, storage=storage)
     job_id = (await _staged(host, pool))[0]

@@ -6,12 +6,12 @@ from uuid import UUID
 
 import pytest
 
+from runlane.core.config import DispatchLimits
 from runlane.registry.definitions.model import parse_definition
 from runlane.registry.jobs.claims import ClaimedJob
 from runlane.registry.runs.start import StartRun, start_run
 from tests.support.registry.run_harness import RunHarness
 from tests.support.scanner.scan_host import FakeResult
-from workflows.dispatcher import DispatchLimits
 
 pytestmark = pytest.mark.integration
 

@@ -14,6 +14,7 @@ import pytest_asyncio
 
 from benchmarks.histories import histories_of
 from benchmarks.large_report import MOST_EVENTS, MOST_PARENT_EVENTS
+from runlane.core.config import DispatchLimits
 from runlane.db.connection import Pool
 from runlane.registry.jobs import dispatch
 from runlane.registry.jobs.claims import ClaimedJob
@@ -23,7 +24,6 @@ from runlane.registry.runs.start import StartRun, start_run
 from tests.support.registry.dispatched_run import OWNER
 from tests.support.registry.run_harness import RunHarness, graph
 from tests.support.scanner.scan_host import FakeResult, enroll
-from workflows.dispatcher import DispatchLimits
 
 pytestmark = [pytest.mark.integration, pytest.mark.slow]
 

@@ -8,6 +8,7 @@ import pytest
 from temporalio.api.enums.v1 import EventType
 
 from runlane.bus.audit import AuditContext, StepRef
+from runlane.core.config import DispatchLimits
 from runlane.registry.jobs.claims import ClaimedJob
 from runlane.registry.jobs.dispatch import PAUSED_RECHECK_S
 from runlane.registry.lifecycle.states import Outcome, Priority
@@ -19,7 +20,6 @@ from runlane.registry.runs.cancel import cancel_job, cancel_step
 from runlane.registry.runs.rerun import rerun_job, rerun_run
 from tests.support.registry.run_harness import Gate, RunHarness, graph
 from tests.support.scanner.scan_host import FakeResult, enroll
-from workflows.dispatcher import DispatchLimits
 
 pytestmark = pytest.mark.integration
 

@@ -11,7 +11,7 @@ from temporalio.client import Client
 from runlane.db.connection import Pool
 from runlane.embedded.supervisor import Stack
 from runlane.settings import Settings
-from runlane.storage import Storage, StorageConfig
+from runlane.storage import Storage
 from tests.replay.scenarios import SCENARIOS, Scenario
 from tests.support.databases import Database
 from tests.support.registry.run_harness import RunHarness
@@ -24,7 +24,7 @@ async def test_run_ends_the_same_when_every_task_replays(
     scenario: Scenario, stack: Stack, database: Database, settings: Settings, pool: Pool, workspace_id: UUID
 ) -> None:
     client = await Client.connect(stack.urls.temporal_address)
-    storage = Storage(StorageConfig(**settings.bucket))
+    storage = Storage(settings.storage)
     harness = RunHarness(pool, database.owner, client, storage, workspace_id, cached_workflows=0)
 
     result = await scenario.play(harness)

@@ -7,13 +7,13 @@ import pytest
 from temporalio.client import WorkflowExecutionStatus
 
 from runlane.core import names
+from runlane.core.config import DispatchLimits
 from runlane.registry.jobs.claims import ClaimedJob
 from runlane.registry.jobs.staging import StagingResult
 from runlane.registry.lifecycle.states import MAX_FAILURES, Outcome
 from tests.support.registry.run_harness import DISCONNECTED, RESTARTED, Gate, RunHarness, graph
 from tests.support.scanner.scan_host import FakeResult
 from tests.support.waiting import until
-from workflows.dispatcher import DispatchLimits
 
 pytestmark = pytest.mark.integration
 

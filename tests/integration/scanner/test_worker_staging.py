@@ -13,7 +13,7 @@ from runlane.db.connection import Pool
 from runlane.registry.definitions.model import parse_definition
 from runlane.registry.runs.start import StartRun, start_run
 from runlane.settings import Settings
-from runlane.storage import Storage, StorageConfig
+from runlane.storage import Storage
 from runlane.worker import run_core, run_results
 from tests.support.factories import insert_target
 from tests.support.scanner.worker_harness import WorkerHarness, open_worker_harness
@@ -72,7 +72,7 @@ async def scan(harness: WorkerHarness, port: int) -> UUID:
 async def test_inline_limit_decides_where_result_is_staged(
     settings: Settings, pool: Pool, tmp_path: Path, inline_bytes: int, is_object: bool
 ) -> None:
-    storage = Storage(StorageConfig(**settings.bucket))
+    storage = Storage(settings.storage)
     changed = settings.model_copy(update={"max_inline_result_bytes": inline_bytes})
     async with AsyncExitStack() as running:
         harness = await running.enter_async_context(open_worker_harness(changed, pool, tmp_path))

@@ -19,6 +19,7 @@ from activities.runs import RunActivities
 from lanes.relays.commands import relay_once
 from runlane.bus.audit import AuditContext
 from runlane.core import names
+from runlane.core.config import DispatchLimits
 from runlane.db.commands import nudge, write_start
 from runlane.db.connection import Pool
 from runlane.registry.definitions.model import Definition, parse_definition
@@ -30,7 +31,6 @@ from runlane.storage import Storage
 from runlane.worker import RUNNER
 from tests.support.scanner.scan_host import FakeResult, FakeScanWorker, ToolFunction, enroll, serve
 from tests.support.waiting import WAIT_S, until
-from workflows.dispatcher import DispatchLimits
 from workflows.registration import WORKFLOWS
 from workflows.run import RunOutcome, RunWorkflow
 

@@ -13,12 +13,12 @@ from temporalio.worker import Worker
 from activities.schedules import ScheduleActivities
 from lanes.relays.commands import relay_once
 from runlane.core import names
+from runlane.core.config import DispatchLimits
 from runlane.db.connection import Pool
 from runlane.registry.automation import firings
 from runlane.settings import Settings
 from runlane.worker import RUNNER
 from tests.support.api_harness import ApiWorld, Caller, open_api
-from workflows.dispatcher import DispatchLimits
 from workflows.schedule_firing import ScheduleFiringWorkflow
 
 YEARLY = {"cron": "0 0 1 1 *", "jitter_s": 0}

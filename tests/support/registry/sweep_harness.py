@@ -11,11 +11,11 @@ from activities.results import FinalizeInput, ResultActivities
 from activities.sweeps import SweepActivities, SweepBuckets, SweepPartInput
 from lanes.relays.commands import relay_once
 from runlane.core import names
+from runlane.core.config import DispatchLimits
 from runlane.db.connection import Pool
 from runlane.maintenance.model import SweepCounts, SweepPart
 from runlane.settings import Settings
-from runlane.storage import Storage, StorageConfig
-from workflows.dispatcher import DispatchLimits
+from runlane.storage import Storage
 
 
 @dataclass(frozen=True, slots=True)
@@ -49,6 +49,6 @@ class SweepHarness:
 @asynccontextmanager
 async def open_sweep_harness(settings: Settings, pool: Pool) -> AsyncIterator[SweepHarness]:
     client = await Client.connect(settings.temporal_address)
-    config = StorageConfig(**settings.bucket)
+    config = settings.storage
     buckets = SweepBuckets(Storage(config), Storage(config, names.AUDIT_BUCKET))
     yield SweepHarness(pool, client, buckets, SweepActivities(pool, client, buckets, settings.sweep_bounds))

@@ -6,11 +6,11 @@ from temporalio.client import Client
 
 from lanes.relays.commands import relay_once
 from lanes.tasks.triggers import start_triggered
+from runlane.core.config import DispatchLimits
 from runlane.registry.lifecycle.states import RunVerb
 from runlane.registry.runs.service import RunOwner, adopt_run, close_run
 from runlane.settings import Settings
 from tests.support.api_harness import ApiWorld, Caller
-from workflows.dispatcher import DispatchLimits
 
 STEP = {"look": {"run": "dnsprobe"}}
 

@@ -173,7 +173,9 @@ def test_platform_servers_are_read_from_the_settings() -> None:
         }
     )
 
-    assert EgressPolicy.from_settings(**settings.reach).platform_servers >= {
+    assert EgressPolicy.from_settings(
+        settings.outbound_allowed_networks, settings.platform_urls
+    ).platform_servers >= {
         ("redis.inside", 6390),
         ("s3.inside", 443),
         ("temporal.inside", 7233),
