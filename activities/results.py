@@ -78,7 +78,7 @@ class ResultActivities:
     def __init__(self, pool: Pool, storage: Storage) -> None:
         self._pool = pool
         self._storage = storage
-        self._screenshots = storage.of_screenshots()
+        self._screenshots = storage.screenshot_bucket()
 
     @activity.defn
     async def finalize_batches(self, request: FinalizeInput) -> FinalizeResult:

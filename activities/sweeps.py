@@ -31,7 +31,7 @@ from runlane.maintenance.model import SweepConfig, SweepCounts, SweepPart
 from runlane.registry.automation import firings
 from runlane.registry.jobs import finalization, staging
 from runlane.registry.jobs.finalization import BatchEnding
-from runlane.storage import Storage, older, workspace_of_key
+from runlane.storage import Storage, keys_older_than, parse_workspace_id
 from runlane.work import sweeps
 
 log = structlog.get_logger(__name__)
@@ -83,7 +83,7 @@ class SweepActivities:
         self._temporal = temporal
         self._storage = buckets.results
         self._archive = buckets.archive
-        self._screenshots = buckets.results.of_screenshots()
+        self._screenshots = buckets.results.screenshot_bucket()
         self._results = ResultActivities(pool, buckets.results)
         self._periods = periods = config.retention
 
@@ -249,10 +249,12 @@ class SweepActivities:
 
     async def _remove_objects(self, cursor: str) -> SweepPartResult:
         """Delete old objects that no row refers to. Keep those with an unknown age or key format."""
-        objects = await self._storage.page(cursor, PAGE_SIZE)
+        objects = await self._storage.list_page(cursor, PAGE_SIZE)
         async with self._pool.acquire() as conn, conn.transaction():
             cutoff = await retention.days_ago(conn, self._periods.results_days)
-            owners = {key: owner for key in older(objects, cutoff) if (owner := workspace_of_key(key))}
+            owners = {
+                key: owner for key in keys_older_than(objects, cutoff) if (owner := parse_workspace_id(key))
+            }
             orphans = await staging.find_unreferenced_keys(conn, list(owners))
             await retention.emit_objects_cleaned(conn, {key: owners[key] for key in orphans})
         await self._storage.discard(orphans)
@@ -269,10 +271,10 @@ class SweepActivities:
 
     async def _remove_screenshots(self, cursor: str) -> SweepPartResult:
         """Delete old screenshots that no row refers to. Recent ones may still be waiting to be merged."""
-        objects = await self._screenshots.page(cursor, PAGE_SIZE)
+        objects = await self._screenshots.list_page(cursor, PAGE_SIZE)
         async with self._pool.acquire() as conn:
             cutoff = await retention.days_ago(conn, self._periods.results_days)
-            orphans = await staging.find_unreferenced_keys(conn, older(objects, cutoff))
+            orphans = await staging.find_unreferenced_keys(conn, keys_older_than(objects, cutoff))
         await self._screenshots.discard(orphans)
         next_key = objects[-1].key if len(objects) == PAGE_SIZE else ""
         return SweepPartResult(len(objects), len(orphans), cursor=next_key)

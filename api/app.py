@@ -10,7 +10,7 @@ from fastapi_offline import FastAPIOffline
 from starlette.routing import Route
 
 from api import openapi, problems
-from api.authentication import OPENAPI, AuthenticationMiddleware
+from api.authentication import OPENAPI_PATH, AuthenticationMiddleware
 from api.blackouts.routes import router as blackouts
 from api.connectors.routes import router as connectors
 from api.definitions.routes import router as definitions
@@ -24,7 +24,7 @@ from api.inventory.routes import router as inventory
 from api.jobs.routes import router as jobs
 from api.limits.routes import router as limits
 from api.mcp.server import McpEndpoint
-from api.middleware import BodyLimit, RequestId
+from api.middleware import BodyLimitMiddleware, RequestIdMiddleware
 from api.networks.routes import router as networks
 from api.notifications.routes import router as notifications
 from api.pauses.routes import router as pauses
@@ -55,17 +55,17 @@ def create_app(settings: Settings) -> FastAPI:
         static_url="/docs/static",
         swagger_ui_parameters={"docExpansion": "none", "validatorUrl": None},
         redoc_url=None,
-        openapi_url=OPENAPI,
+        openapi_url=OPENAPI_PATH,
         # Return 404 for a trailing slash, because clients may drop the body on a redirect.
         redirect_slashes=False,
     )
     # Middleware added last runs first, so every rejection becomes a problem document with a request id.
-    app.add_middleware(BodyLimit, limit_bytes=settings.body_limit_bytes)
+    app.add_middleware(BodyLimitMiddleware, limit_bytes=settings.body_limit_bytes)
     app.add_middleware(AuthenticationMiddleware)
     problems.install(app)
-    app.add_middleware(RequestId)
+    app.add_middleware(RequestIdMiddleware)
     app.include_router(health)
-    app.include_router(_v1())
+    app.include_router(_build_v1_router())
     mcp = McpEndpoint(limit_bytes=settings.body_limit_bytes)
     app.router.routes.append(Route(names.MCP_PATH, mcp, methods=["POST"]))
     app.add_route("/", lambda _request: RedirectResponse("docs"), include_in_schema=False)
@@ -73,7 +73,7 @@ def create_app(settings: Settings) -> FastAPI:
     return app
 
 
-def _v1() -> APIRouter:
+def _build_v1_router() -> APIRouter:
     common_errors = problems.problems(Unauthenticated, Forbidden, Invalid, Unavailable)
     router = APIRouter(prefix="/v1", responses=common_errors)
     # Routes match in order: the busy worker protocol first, and `/events/stream` before `/events/{sequence}`.

@@ -25,10 +25,10 @@ ROOT: Final = "/v1/"
 """Every path under this prefix requires authentication, even one that does not exist."""
 
 WORKER_ROOT: Final = f"{ROOT}worker/"
-OPENAPI: Final = f"{ROOT}openapi.json"
+OPENAPI_PATH: Final = f"{ROOT}openapi.json"
 """The only public path under `ROOT`."""
 
-_JOIN: Final = f"{WORKER_ROOT}join"
+_JOIN_PATH: Final = f"{WORKER_ROOT}join"
 
 Caller: TypeAlias = Principal | Worker
 
@@ -40,8 +40,8 @@ class AuthenticationMiddleware:
         self._app = app
 
     async def __call__(self, scope: Scope, receive: Receive, send: Send) -> None:
-        if scope["type"] == "http" and _is_closed(scope["path"]):
-            credential = _bearer(Headers(scope=scope))
+        if scope["type"] == "http" and _requires_authentication(scope["path"]):
+            credential = _parse_bearer(Headers(scope=scope))
             resources: Resources = scope["app"].state.resources
             await resources.schema.require()
             caller = await _authenticate(scope["path"], credential, resources)
@@ -49,8 +49,8 @@ class AuthenticationMiddleware:
         await self._app(scope, receive, send)
 
 
-def _is_closed(path: str) -> bool:
-    return path == names.MCP_PATH or (path.startswith(ROOT) and path != OPENAPI)
+def _requires_authentication(path: str) -> bool:
+    return path == names.MCP_PATH or (path.startswith(ROOT) and path != OPENAPI_PATH)
 
 
 def get_principal(request: Request) -> Principal:
@@ -61,12 +61,12 @@ def get_principal(request: Request) -> Principal:
     """
     caller = request.scope.get("state", {}).get("caller")
     if not isinstance(caller, Principal):
-        raise _no_key()
+        raise _missing_key()
     structlog.contextvars.bind_contextvars(key_id=str(caller.key_id), workspace_id=str(caller.workspace_id))
     return caller
 
 
-def worker_of(request: Request) -> Worker:
+def get_worker(request: Request) -> Worker:
     """Return the scan worker that sent the request.
 
     Raises:
@@ -74,24 +74,24 @@ def worker_of(request: Request) -> Worker:
     """
     caller = request.scope.get("state", {}).get("caller")
     if not isinstance(caller, Worker):
-        raise _no_token()
+        raise _missing_token()
     return caller
 
 
 async def _authenticate(path: str, credential: str, resources: Resources) -> Caller:
     is_worker_path = path.startswith(WORKER_ROOT)
     if not credential:
-        raise _no_token() if is_worker_path else _no_key()
-    is_enrollment = path == _JOIN and not credential.startswith(fleet_service.TOKEN_PREFIX)
+        raise _missing_token() if is_worker_path else _missing_key()
+    is_enrollment = path == _JOIN_PATH and not credential.startswith(fleet_service.TOKEN_PREFIX)
     async with resources.system_pool.acquire() as conn:
         if is_worker_path and not is_enrollment:
-            return await _worker(conn, credential, path, resources.pepper)
+            return await _authenticate_worker(conn, credential, path, resources.pepper)
         return await api_keys.authenticate(conn, credential, resources.pepper)
 
 
-async def _worker(conn: Connection, credential: str, path: str, pepper: bytes) -> Worker:
+async def _authenticate_worker(conn: Connection, credential: str, path: str, pepper: bytes) -> Worker:
     worker = await fleet_service.authenticate(conn, credential, pepper)
-    if path == _JOIN:
+    if path == _JOIN_PATH:
         credentials.reject_replaced_token(worker)
     if worker.token_generation is TokenGeneration.NEXT:
         async with conn.transaction():
@@ -99,16 +99,16 @@ async def _worker(conn: Connection, credential: str, path: str, pepper: bytes) -
     return worker
 
 
-def _bearer(headers: Headers) -> str:
+def _parse_bearer(headers: Headers) -> str:
     scheme, _, credential = headers.get("authorization", "").partition(" ")
     return credential if scheme.lower() == "bearer" else ""
 
 
-def _no_key() -> Unauthenticated:
+def _missing_key() -> Unauthenticated:
     return Unauthenticated("Send an API key as `Authorization: Bearer rl_…`.", code="key.invalid")
 
 
-def _no_token() -> Unauthenticated:
+def _missing_token() -> Unauthenticated:
     return Unauthenticated(
         "Send the worker token as `Authorization: Bearer …`.", code=names.WORKER_TOKEN_CODE
     )

@@ -47,7 +47,7 @@ class Access:
         """The caller as recorded in events."""
         return Actor(str(self.principal.key_id), "api_key", self.traceparent)
 
-    def act(self, reason: str | None) -> AuditContext:
+    def audit_context(self, reason: str | None) -> AuditContext:
         return AuditContext(self.actor, self.principal.name, reason)
 
 
@@ -59,22 +59,22 @@ class PlatformAccess:
     principal: Principal
     workspace_id: None = None
 
-    def act(self, reason: str | None) -> AuditContext:
+    def audit_context(self, reason: str | None) -> AuditContext:
         return AuditContext(Actor(str(self.principal.key_id), "api_key"), self.principal.name, reason)
 
 
-def traceparent_of(request: Request) -> str | None:
+def get_traceparent(request: Request) -> str | None:
     """Return the W3C `traceparent` header if it is valid, so that the request's events can carry it."""
     header = request.headers.get("traceparent", "")
     return header if _TRACEPARENT.fullmatch(header) else None
 
 
-def resources_of(request: Request) -> Resources:
+def get_resources(request: Request) -> Resources:
     resources: Resources = request.app.state.resources
     return resources
 
 
-def workspace_of(principal: Principal, scope: Scope) -> UUID:
+def require_workspace(principal: Principal, scope: Scope) -> UUID:
     """Return the key's workspace after checking its scope.
 
     Raises:
@@ -91,12 +91,12 @@ def workspace_of(principal: Principal, scope: Scope) -> UUID:
 @asynccontextmanager
 async def open_access(request: Request, principal: Principal, scope: Scope) -> AsyncIterator[Access]:
     """Check the key's scope and open a transaction in its workspace."""
-    workspace_id = workspace_of(principal, scope)
-    async with workspace_transaction(resources_of(request).api_pool, workspace_id) as conn:
-        yield Access(conn, workspace_id, principal, traceparent_of(request))
+    workspace_id = require_workspace(principal, scope)
+    async with workspace_transaction(get_resources(request).api_pool, workspace_id) as conn:
+        yield Access(conn, workspace_id, principal, get_traceparent(request))
 
 
-async def _admitted(
+async def _authenticated(
     request: Request,
     _documented: Annotated[HTTPAuthorizationCredentials | None, Security(_bearer)],
 ) -> Principal:
@@ -105,7 +105,7 @@ async def _admitted(
 
 def caller_with(scope: Scope) -> params.Security:
     """Return a dependency on the authenticated caller that lists `scope` in the OpenAPI document."""
-    return params.Security(_admitted, scopes=[scope.value])
+    return params.Security(_authenticated, scopes=[scope.value])
 
 
 def _access(scope: Scope) -> Callable[[Request, Principal], AsyncIterator[Access]]:
@@ -122,7 +122,7 @@ async def _open_platform(
     request: Request, principal: Annotated[Principal, caller_with(Scope.PLATFORM_ADMIN)]
 ) -> AsyncIterator[PlatformAccess]:
     principal.require(Scope.PLATFORM_ADMIN)
-    async with resources_of(request).system_pool.acquire() as conn, conn.transaction():
+    async with get_resources(request).system_pool.acquire() as conn, conn.transaction():
         yield PlatformAccess(conn, principal)
 
 
@@ -161,7 +161,7 @@ WriteIntegrations = Annotated[Access, Depends(_access(Scope.INTEGRATIONS_WRITE),
 ReadWorkItems = Annotated[Access, Depends(_access(Scope.WORK_ITEMS_READ), scope="function")]
 WriteWorkItems = Annotated[Access, Depends(_access(Scope.WORK_ITEMS_WRITE), scope="function")]
 
-ForPlatform = Annotated[PlatformAccess, Depends(_open_platform, scope="function")]
+PlatformAdmin = Annotated[PlatformAccess, Depends(_open_platform, scope="function")]
 
 # For handlers with two paths: platform access under `PLATFORM_ROOT`, workspace access elsewhere.
 ScopedReadRuns = Annotated[
@@ -174,7 +174,7 @@ ScopedWriteWorkers = Annotated[
     Access | PlatformAccess, Depends(_scoped_access(Scope.WORKERS_WRITE), scope="function")
 ]
 
-AppResources = Annotated[Resources, Depends(resources_of)]
+AppResources = Annotated[Resources, Depends(get_resources)]
 
 IdempotencyKey = Annotated[
     str | None,
@@ -186,7 +186,9 @@ IdempotencyKey = Annotated[
 ]
 
 
-def keyed(access: Access, route: str, key: str | None, body: BaseModel) -> IdempotentRequest | None:
+def idempotent_request(
+    access: Access, route: str, key: str | None, body: BaseModel
+) -> IdempotentRequest | None:
     """Identify a request by its idempotency key and body hash. Return None if it has no key."""
     if key is None:
         return None
@@ -242,7 +244,7 @@ class JobReader:
 def _job_reader(
     principal: Annotated[Principal, caller_with(Scope.JOBS_READ)], resources: AppResources
 ) -> JobReader:
-    return JobReader(resources, workspace_of(principal, Scope.JOBS_READ))
+    return JobReader(resources, require_workspace(principal, Scope.JOBS_READ))
 
 
-JobReading = Annotated[JobReader, Depends(_job_reader)]
+JobReaderAccess = Annotated[JobReader, Depends(_job_reader)]

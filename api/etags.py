@@ -22,7 +22,7 @@ def etag(version: int) -> str:
     return f'"{version}"'
 
 
-def version_in(if_match: str | None) -> int:
+def parse_if_match(if_match: str | None) -> int:
     """Return the version in an `If-Match` header.
 
     Raises:

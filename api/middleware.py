@@ -15,11 +15,11 @@ from runlane.core.errors import TooLarge
 _REQUEST_ID: Final = re.compile(r"[A-Za-z0-9._-]{8,64}\Z")
 
 
-def request_id_of(scope: Scope) -> str:
+def get_request_id(scope: Scope) -> str:
     return str(scope.get("state", {}).get("request_id", ""))
 
 
-class RequestId:
+class RequestIdMiddleware:
     """Middleware that adds a request id to the response and log lines.
 
     A valid client-supplied id is reused.
@@ -45,7 +45,7 @@ class RequestId:
             await self._app(scope, receive, send_with_id)
 
 
-class BodyLimit:
+class BodyLimitMiddleware:
     """Middleware that buffers the body and raises `TooLarge` as soon as it exceeds `limit_bytes`."""
 
     def __init__(self, app: ASGIApp, *, limit_bytes: int) -> None:

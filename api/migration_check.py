@@ -7,7 +7,7 @@ and all authenticated paths return 503.
 import asyncio
 
 from runlane.db.connection import Pool
-from runlane.db.migrate import require_current, until_passed
+from runlane.db.migrate import require_current, retry_check
 
 
 class MigrationCheck:
@@ -25,6 +25,6 @@ class MigrationCheck:
             await require_current(conn)
         self._is_current = True
 
-    async def until_current(self) -> None:
+    async def wait(self) -> None:
         """Wait indefinitely for the schema to be migrated."""
-        await until_passed(self.require, asyncio.Event())
+        await retry_check(self.require, asyncio.Event())

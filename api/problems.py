@@ -17,11 +17,11 @@ from fastapi.responses import JSONResponse, Response
 from starlette.exceptions import HTTPException
 from starlette.middleware.exceptions import ExceptionMiddleware
 
-from api.middleware import request_id_of
+from api.middleware import get_request_id
 from runlane.core import names
 from runlane.core.errors import Conflict, Invalid, Refused, RunlaneError, Unavailable
 from runlane.db.errors import DRIVER_ERRORS, is_missing_reference, is_unavailable
-from runlane.db.idempotency import InFlight
+from runlane.db.idempotency import RequestInFlight
 from runlane.events import scrub_text
 
 MEDIA_TYPE: Final = "application/problem+json"
@@ -31,7 +31,7 @@ MAX_FIELDS: Final = 50
 
 _HTTP_CODES: Final = {400: "request.malformed", 404: "not_found", 405: "method_not_allowed"}
 _HTTP_DETAILS: Final = {400: "The request body is not valid JSON."}
-_RPC_REFUSED: Final = -32600
+_RPC_INVALID_REQUEST: Final = -32600
 """JSON-RPC 2.0, section 5.1."""
 
 Responses: TypeAlias = dict[int | str, dict[str, Any]]
@@ -80,24 +80,24 @@ def problems(*error_types: type[RunlaneError]) -> Responses:
     return {error_type.status: {} for error_type in error_types}
 
 
-def problem_of(error: Exception, path: str) -> Problem:
+def to_problem(error: Exception, path: str) -> Problem:
     """Convert an exception raised at `path`. Bugs are logged and reported without details."""
     match error:
         case Refused() | Unavailable():
-            return _refusal(error)
+            return _from_runlane_error(error)
         case RequestValidationError():
-            return _refusal(_invalid(error))
+            return _from_runlane_error(_convert_validation_error(error))
         case HTTPException():
             code = _HTTP_CODES.get(error.status_code, "refused")
             detail = _HTTP_DETAILS.get(error.status_code, HTTPStatus(error.status_code).description)
             return Problem(error.status_code, code, detail, headers=error.headers or {})
     if isinstance(error, DRIVER_ERRORS) and is_unavailable(error):
         log.warning("database_unavailable", path=path, error=type(error).__name__)
-        return _refusal(Unavailable("The database is unavailable. Try again shortly."))
+        return _from_runlane_error(Unavailable("The database is unavailable. Try again shortly."))
     if is_missing_reference(error):
         # Writers normally lock the rows that they refer to. The foreign key catches any that do not.
         log.info("reference_gone", path=path)
-        return _refusal(
+        return _from_runlane_error(
             Conflict("A resource that the request refers to was just deleted.", code="reference.gone")
         )
     if isinstance(error, RunlaneError):
@@ -109,8 +109,8 @@ def problem_of(error: Exception, path: str) -> Problem:
 
 
 async def _on_error(request: Request, error: Exception) -> Response:
-    problem = problem_of(error, request.url.path)
-    request_id = request_id_of(request.scope)
+    problem = to_problem(error, request.url.path)
+    request_id = get_request_id(request.scope)
     headers = {names.REQUEST_ID_HEADER: request_id, **problem.headers}
     body = problem.as_json(request_id)
     if request.url.path == names.MCP_PATH:
@@ -120,20 +120,20 @@ async def _on_error(request: Request, error: Exception) -> Response:
 
 def _as_rpc(body: Mapping[str, object]) -> dict[str, object]:
     """Wrap a problem in a JSON-RPC error. The id is null because the request was not parsed."""
-    error = {"code": _RPC_REFUSED, "message": f"{body['code']}: {body['detail']}", "data": body}
+    error = {"code": _RPC_INVALID_REQUEST, "message": f"{body['code']}: {body['detail']}", "data": body}
     return {"jsonrpc": "2.0", "id": None, "error": error}
 
 
-def _refusal(error: RunlaneError) -> Problem:
+def _from_runlane_error(error: RunlaneError) -> Problem:
     headers = {}
     if error.status == HTTPStatus.UNAUTHORIZED:
         headers["WWW-Authenticate"] = "Bearer"
-    if error.retryable or isinstance(error, InFlight):
+    if error.retryable or isinstance(error, RequestInFlight):
         headers["Retry-After"] = str(RETRY_AFTER_S)
     return Problem(error.status, error.code, error.detail, error.fields, headers)
 
 
-def _invalid(error: RequestValidationError) -> Refused:
+def _convert_validation_error(error: RequestValidationError) -> Refused:
     errors = error.errors()
     if any(item["type"] == "json_invalid" for item in errors):
         return Refused(_HTTP_DETAILS[400], code="request.malformed")

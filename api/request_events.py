@@ -80,7 +80,7 @@ def emits(
                 changes=_summarize_lists(changes(body, response)),
                 metadata=_summarize_lists(metadata(body, response)),
             )
-            await record_audit(access.conn, access.act(reason), entry)
+            await record_audit(access.conn, access.audit_context(reason), entry)
             return response
 
         return wrapper

@@ -29,7 +29,7 @@ from runlane.workspaces.api_keys import check_pepper
 
 API_POOL_SIZE: Final = 10
 SYSTEM_POOL_SIZE: Final = 10
-DOWNLOADS: Final = 1
+MAX_CONCURRENT_DOWNLOADS: Final = 1
 """Each download holds the result of a whole batch in memory."""
 
 
@@ -75,11 +75,11 @@ async def open_resources(settings: Settings) -> AsyncIterator[Resources]:
     registry = load_registry()
     async with AsyncExitStack() as stack:
         api_pool = await open_pool(
-            settings.database_api_url, size=API_POOL_SIZE, name="runlane-api", at_once=0
+            settings.database_api_url, size=API_POOL_SIZE, name="runlane-api", min_size=0
         )
         stack.push_async_callback(api_pool.close)
         pool = await open_pool(
-            settings.database_system_url, size=SYSTEM_POOL_SIZE, name="runlane-api-system", at_once=0
+            settings.database_system_url, size=SYSTEM_POOL_SIZE, name="runlane-api-system", min_size=0
         )
         stack.push_async_callback(pool.close)
         schema = MigrationCheck(pool)
@@ -90,7 +90,7 @@ async def open_resources(settings: Settings) -> AsyncIterator[Resources]:
         stack.push_async_callback(starter.close)
         control = ControlHub(pool, grace_s=settings.worker_reconnect_grace_s)
         stack.push_async_callback(control.close)
-        startup = asyncio.create_task(_begin(control, schema))
+        startup = asyncio.create_task(_start_when_migrated(control, schema))
         stack.callback(startup.cancel)
         tails = TailHub(pool, settings.max_tails_per_workspace)
         stack.push_async_callback(tails.close)
@@ -104,7 +104,7 @@ async def open_resources(settings: Settings) -> AsyncIterator[Resources]:
             pool,
             schema,
             storage,
-            storage.of_screenshots(),
+            storage.screenshot_bucket(),
             temporal,
             starter,
             control,
@@ -118,10 +118,10 @@ async def open_resources(settings: Settings) -> AsyncIterator[Resources]:
                 EgressPolicy.from_settings(settings.outbound_allowed_networks, settings.platform_urls)
             ),
             registry,
-            asyncio.Semaphore(DOWNLOADS),
+            asyncio.Semaphore(MAX_CONCURRENT_DOWNLOADS),
         )
 
 
-async def _begin(control: ControlHub, schema: MigrationCheck) -> None:
-    await schema.until_current()
+async def _start_when_migrated(control: ControlHub, schema: MigrationCheck) -> None:
+    await schema.wait()
     await control.start()

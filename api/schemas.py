@@ -12,31 +12,31 @@ from runlane.core.json_values import find_unstorable
 ItemT = TypeVar("ItemT")
 
 
-def _printable(value: str) -> str:
+def _validate_printable(value: str) -> str:
     if not value.isprintable():
         raise ValueError("The text must not contain control characters.")
     return value
 
 
-def _storable(value: object) -> object:
+def _validate_storable(value: object) -> object:
     """Reject JSON values that PostgreSQL cannot store."""
     for path, reason in find_unstorable(value):
         raise ValueError(f"{path}: {reason}" if path else reason)
     return value
 
 
-Printable = Annotated[str, AfterValidator(_printable)]
+Printable = Annotated[str, AfterValidator(_validate_printable)]
 Name = Annotated[Printable, StringConstraints(min_length=1, max_length=200, strip_whitespace=True)]
-JsonObject = Annotated[dict[str, object], AfterValidator(_storable)]
+JsonObject = Annotated[dict[str, object], AfterValidator(_validate_storable)]
 
 
-class Request(BaseModel):
+class RequestModel(BaseModel):
     """The base of all request bodies."""
 
     model_config = ConfigDict(extra="forbid", frozen=True)
 
 
-class Answer(BaseModel):
+class ResponseModel(BaseModel):
     """The base of all response bodies."""
 
     model_config = ConfigDict(frozen=True, from_attributes=True)
@@ -66,12 +66,12 @@ TagNames = Annotated[
 ]
 StepOptions = Annotated[
     dict[str, dict[str, object]],
-    AfterValidator(_storable),
+    AfterValidator(_validate_storable),
     Field(description="Options by step id, which override the definition's. `*` applies to every step."),
 ]
 
 
-class PageOf(Answer, Generic[ItemT]):
+class PageOf(ResponseModel, Generic[ItemT]):
     """One page of a list."""
 
     items: list[ItemT]
@@ -84,13 +84,13 @@ Reason = Annotated[Printable, StringConstraints(max_length=1000)]
 ReasonQuery = Annotated[Reason | None, Query(description="Reason to record in the audit log.")]
 
 
-class ReasonRequest(Request):
+class ReasonRequest(RequestModel):
     """An optional reason to record in the audit log."""
 
     reason: Reason | None = None
 
 
-def reason_of(body: ReasonRequest | None) -> str | None:
+def get_reason(body: ReasonRequest | None) -> str | None:
     return body.reason if body is not None else None
 
 
@@ -103,11 +103,11 @@ def _validate_year(moment: datetime) -> datetime:
     return moment
 
 
-Moment = Annotated[AwareDatetime, AfterValidator(_validate_year)]
+Timestamp = Annotated[AwareDatetime, AfterValidator(_validate_year)]
 """A timezone-aware time within a range that the database can compare."""
 
 
-class Items(Answer, Generic[ItemT]):
+class Items(ResponseModel, Generic[ItemT]):
     """A complete list, without paging."""
 
     items: list[ItemT]

@@ -23,7 +23,7 @@ def is_transient(error: BaseException) -> bool:
 
 def is_outage(error: BaseException) -> bool:
     """Return whether an error must not count against an event. A statement timeout does count."""
-    return is_transient(error) and not errors.is_overlong(error)
+    return is_transient(error) and not errors.is_timeout(error)
 
 
 def is_lock_lost(error: BaseException) -> bool:

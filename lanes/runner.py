@@ -52,7 +52,7 @@ async def run_lanes(settings: Settings, stop: asyncio.Event) -> None:
     """
     database_url, redis_url = settings.database_system_url, settings.redis_url
     config = LaneConfig(database_url, redis_url)
-    pool = await open_pool(database_url, size=TASK_POOL_SIZE, name="runlane-tasks", at_once=0)
+    pool = await open_pool(database_url, size=TASK_POOL_SIZE, name="runlane-tasks", min_size=0)
     tasks: dict[str, BackgroundTask] = {
         "relay": partial(run_relay, RelayConfig(database_url, redis_url, settings.stream_max_length)),
         "commands": partial(run_command_relay, settings),

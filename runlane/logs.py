@@ -56,7 +56,7 @@ def configure(log_format: str, level: str) -> None:
             processors=[
                 structlog.stdlib.ProcessorFormatter.remove_processors_meta,
                 render_exception,
-                *([] if is_json else [blunt_controls]),
+                *([] if is_json else [replace_control_characters]),
                 scrub_event,
                 _renderer(is_json=is_json),
             ],
@@ -82,11 +82,11 @@ def render_exception(_logger: WrappedLogger, _method: str, event: EventDict) -> 
     info = event.pop("exc_info", None)
     error = sys.exc_info()[1] if info is True else info[1] if isinstance(info, tuple) else info
     if isinstance(error, BaseException):
-        event["exception"] = "\n".join(_lines(error))
+        event["exception"] = "\n".join(_format_exception(error))
     return event
 
 
-def blunt_controls(_logger: WrappedLogger, _method: str, event: EventDict) -> EventDict:
+def replace_control_characters(_logger: WrappedLogger, _method: str, event: EventDict) -> EventDict:
     """Replace terminal control characters, which may come from a hostile host."""
     for name, value in event.items():
         if isinstance(value, str):
@@ -106,14 +106,14 @@ def scrub_event(_logger: WrappedLogger, _method: str, event: EventDict) -> Event
     return dict(scrubbed)
 
 
-def _lines(error: BaseException) -> Iterator[str]:
+def _format_exception(error: BaseException) -> Iterator[str]:
     shown = 0
     waiting: list[tuple[str, BaseException]] = [("", error)]
     while waiting and shown < MAX_CAUSES:
         relation, current = waiting.pop(0)
         shown += 1
         yield f"{relation}{type(current).__module__}.{type(current).__qualname__}: {current}"
-        yield from _frames(current.__traceback__)
+        yield from _format_frames(current.__traceback__)
         if isinstance(current, BaseExceptionGroup):
             waiting += [("with ", inner) for inner in current.exceptions]
         if current.__cause__ is not None:
@@ -122,7 +122,7 @@ def _lines(error: BaseException) -> Iterator[str]:
             waiting.append(("while handling ", current.__context__))
 
 
-def _frames(traceback: TracebackType | None) -> Iterator[str]:
+def _format_frames(traceback: TracebackType | None) -> Iterator[str]:
     frames: list[str] = []
     while traceback is not None:
         frame = traceback.tb_frame

@@ -20,7 +20,7 @@ from runlane.work.claims import PLANNER_SETTINGS
 from runlane.work.kinds import ClaimLane
 from runlane.work.registry import load_registry
 from runlane.work.runner.executor import ExecutorConfig, LaneWatcher, WorkerSlots, WorkExecutor
-from runlane.worker import GRACE, connect_database, connect_temporal
+from runlane.worker import SHUTDOWN_GRACE, connect_database, connect_temporal
 from workflows.starters import request_poll
 
 log = structlog.get_logger(__name__)
@@ -65,7 +65,7 @@ async def run_queue_worker(settings: Settings, stop: asyncio.Event) -> None:
                 task_queue=queue,
                 activities=[activities.poll],
                 max_concurrent_activities=MAX_CONCURRENT_POLLS,
-                graceful_shutdown_timeout=GRACE,
+                graceful_shutdown_timeout=SHUTDOWN_GRACE,
             )
             watcher = LaneWatcher(pool, executor, start_poll, activities.is_polling)
             async with worker:

@@ -295,7 +295,7 @@ class Settings(BaseSettings):
         return self.container_engine_url or os.environ.get("DOCKER_HOST") or "unix:///var/run/docker.sock"
 
     @property
-    def sweep_bounds(self) -> SweepConfig:
+    def sweep_config(self) -> SweepConfig:
         """Retention periods, poll timeout and aging policy for the sweeps."""
         return SweepConfig(
             self.retention,

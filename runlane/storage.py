@@ -29,7 +29,7 @@ from runlane.core.config import StorageConfig
 from runlane.core.errors import Unavailable
 
 _ALGORITHM: Final = "AWS4-HMAC-SHA256"
-_SIGNED: Final = "content-length;host"
+_SIGNED_HEADERS: Final = "content-length;host"
 _DEFAULT_PORTS: Final = {"http": 80, "https": 443}
 _UNRESERVED: Final = "-_.~"
 _OBJECT_NAME: Final = re.compile(r"[0-9a-f]{32}\.ndjson")
@@ -43,7 +43,7 @@ ResultT = TypeVar("ResultT")
 
 
 @dataclass(frozen=True, slots=True)
-class Signer:
+class UploadSigner:
     """A signer of upload URLs that accept exactly one body size.
 
     The minio client signs only the host, so its URLs accept any size. This also signs `content-length`.
@@ -59,21 +59,21 @@ class Signer:
 
     def put_url(self, path: str, size_bytes: int, now: datetime, expiry: timedelta) -> str:
         """Sign a PUT of `size_bytes` to `path` (`/bucket/key`), valid for `expiry` from `now` (UTC)."""
-        day, moment = f"{now:%Y%m%d}", f"{now:%Y%m%dT%H%M%SZ}"
+        day, timestamp = f"{now:%Y%m%d}", f"{now:%Y%m%dT%H%M%SZ}"
         scope = f"{day}/{self.region}/s3/aws4_request"
-        query = _encoded(
+        query = _encode_query(
             {
                 "X-Amz-Algorithm": _ALGORITHM,
                 "X-Amz-Credential": f"{self.access_key}/{scope}",
-                "X-Amz-Date": moment,
+                "X-Amz-Date": timestamp,
                 "X-Amz-Expires": str(int(expiry.total_seconds())),
-                "X-Amz-SignedHeaders": _SIGNED,
+                "X-Amz-SignedHeaders": _SIGNED_HEADERS,
             }
         )
         address = quote(path, safe=f"/{_UNRESERVED}")
         headers = f"content-length:{size_bytes}\nhost:{self._host}\n"
-        request = "\n".join(("PUT", address, query, headers, _SIGNED, "UNSIGNED-PAYLOAD"))
-        to_sign = "\n".join((_ALGORITHM, moment, scope, hashlib.sha256(request.encode()).hexdigest()))
+        request = "\n".join(("PUT", address, query, headers, _SIGNED_HEADERS, "UNSIGNED-PAYLOAD"))
+        to_sign = "\n".join((_ALGORITHM, timestamp, scope, hashlib.sha256(request.encode()).hexdigest()))
         signature = hmac.new(self._key(day), to_sign.encode(), hashlib.sha256).hexdigest()
         return f"{self.endpoint.rstrip('/')}{address}?{query}&X-Amz-Signature={signature}"
 
@@ -92,7 +92,7 @@ class Signer:
         return key
 
 
-def _encoded(parameters: dict[str, str]) -> str:
+def _encode_query(parameters: dict[str, str]) -> str:
     return urlencode(sorted(parameters.items()), quote_via=quote, safe=_UNRESERVED)
 
 
@@ -108,7 +108,7 @@ class CorruptObject(Exception):
     """An object is missing, or its size or hash differs from the recorded one."""
 
 
-def _client(url: str, config: StorageConfig) -> Minio:
+def _create_client(url: str, config: StorageConfig) -> Minio:
     parts = urlsplit(url)
     pool = PoolManager(maxsize=16, timeout=Timeout(connect=5, read=60), retries=Retry(total=0, redirect=0))
     return Minio(
@@ -132,12 +132,12 @@ def is_object_key(key: str, workspace_id: UUID, dispatch_id: UUID) -> bool:
     return folder == f"{workspace_id}/{dispatch_id}" and _OBJECT_NAME.fullmatch(name) is not None
 
 
-def older(objects: Sequence[StoredObject], bound: datetime) -> list[str]:
-    """Return the keys of objects modified before `bound`, excluding objects of unknown age."""
-    return [item.key for item in objects if item.last_modified is not None and item.last_modified < bound]
+def keys_older_than(objects: Sequence[StoredObject], cutoff: datetime) -> list[str]:
+    """Return the keys of objects modified before `cutoff`, excluding objects of unknown age."""
+    return [item.key for item in objects if item.last_modified is not None and item.last_modified < cutoff]
 
 
-def workspace_of_key(key: str) -> UUID | None:
+def parse_workspace_id(key: str) -> UUID | None:
     """Return the workspace in a result key, or None if the key has another format."""
     workspace, _, rest = key.partition("/")
     try:
@@ -153,20 +153,20 @@ class Storage:
     def __init__(self, config: StorageConfig, bucket: str = names.RESULTS_BUCKET) -> None:
         self._bucket = bucket
         self._config = config
-        self._internal = _client(config.endpoint, config)
-        self._signer = Signer(
+        self._minio = _create_client(config.endpoint, config)
+        self._signer = UploadSigner(
             config.public_url or config.endpoint, config.access_key, config.secret_key, config.region
         )
 
-    def of_screenshots(self) -> "Storage":
+    def screenshot_bucket(self) -> "Storage":
         """Return the screenshot bucket on the same server."""
         return Storage(self._config, names.SCREENSHOTS_BUCKET)
 
     async def ensure_bucket(self) -> None:
         """Create the bucket if it does not exist."""
-        if not await _call(lambda: self._internal.bucket_exists(bucket_name=self._bucket)):
+        if not await _call(lambda: self._minio.bucket_exists(bucket_name=self._bucket)):
             await _call(
-                lambda: self._internal.make_bucket(bucket_name=self._bucket),
+                lambda: self._minio.make_bucket(bucket_name=self._bucket),
                 ignore=("BucketAlreadyOwnedByYou", "BucketAlreadyExists"),
             )
 
@@ -174,16 +174,16 @@ class Storage:
         """Return a presigned URL to which a scan worker can PUT exactly `size_bytes`."""
         return self._signer.put_url(f"/{self._bucket}/{key}", size_bytes, datetime.now(UTC), UPLOAD_EXPIRY)
 
-    async def size_of(self, key: str) -> int | None:
+    async def get_size(self, key: str) -> int | None:
         """Return an object's size in bytes, or None if it does not exist."""
         return await _call(
-            lambda: self._internal.stat_object(bucket_name=self._bucket, object_name=key).size,
+            lambda: self._minio.stat_object(bucket_name=self._bucket, object_name=key).size,
             ignore=_MISSING,
         )
 
     async def put(self, key: str, body: bytes) -> None:
         await _call(
-            lambda: self._internal.put_object(
+            lambda: self._minio.put_object(
                 bucket_name=self._bucket, object_name=key, data=io.BytesIO(body), length=len(body)
             )
         )
@@ -204,7 +204,7 @@ class Storage:
         return body
 
     def _read(self, key: str, max_bytes: int) -> bytes:
-        response = self._internal.get_object(bucket_name=self._bucket, object_name=key)
+        response = self._minio.get_object(bucket_name=self._bucket, object_name=key)
         try:
             return bytes(response.read(max_bytes))
         finally:
@@ -216,12 +216,10 @@ class Storage:
         if objects := [DeleteObject(key) for key in keys]:
             # The client sends the request only when its iterator of errors is consumed.
             await _call(
-                lambda: list(
-                    self._internal.remove_objects(bucket_name=self._bucket, delete_object_list=objects)
-                )
+                lambda: list(self._minio.remove_objects(bucket_name=self._bucket, delete_object_list=objects))
             )
 
-    async def page(self, after: str, limit: int) -> list[StoredObject]:
+    async def list_page(self, after: str, limit: int) -> list[StoredObject]:
         """List up to `limit` objects in key order, starting after the key `after`."""
         return await _call(lambda: self._list(after=after, limit=limit)) or []
 
@@ -230,7 +228,7 @@ class Storage:
         return [item.key for item in await _call(lambda: self._list(prefix)) or []]
 
     def _list(self, prefix: str = "", after: str = "", limit: int | None = None) -> list[StoredObject]:
-        listing = self._internal.list_objects(
+        listing = self._minio.list_objects(
             bucket_name=self._bucket, prefix=prefix, recursive=True, start_after=after or None
         )
         items = islice(listing, limit)

@@ -38,11 +38,11 @@ RESULT_SLOTS = 8
 SWEEP_SLOTS = 4
 DELIVERY_SLOTS = 300
 """Integrations that are sending or waiting to send. This exceeds one workspace's integration quota."""
-SCHEDULES_LOOK_S = 300.0
+SCHEDULE_CHECK_INTERVAL_S = 300.0
 POOL_SIZE = 8
-GRACE = timedelta(seconds=10)
-FIRST_PAUSE = timedelta(milliseconds=100)
-MOST_PAUSE = timedelta(seconds=2)
+SHUTDOWN_GRACE = timedelta(seconds=10)
+MIN_RETRY_DELAY = timedelta(milliseconds=100)
+MAX_RETRY_DELAY = timedelta(seconds=2)
 
 RUNNER = SandboxedWorkflowRunner(
     restrictions=SandboxRestrictions.default.with_passthrough_modules("runlane", "activities")
@@ -51,7 +51,7 @@ RUNNER = SandboxedWorkflowRunner(
 
 async def connect_temporal(settings: Settings) -> Client:
     """Connect to Temporal, retrying indefinitely."""
-    return await _until_there(
+    return await _retry_forever(
         "temporal",
         lambda: Client.connect(
             settings.temporal_address, namespace=settings.temporal_namespace, data_converter=DATA_CONVERTER
@@ -61,14 +61,14 @@ async def connect_temporal(settings: Settings) -> Client:
 
 async def connect_database(settings: Settings, name: str, planner: Mapping[str, str] | None = None) -> Pool:
     """Open the system pool, retrying indefinitely."""
-    return await _until_there(
+    return await _retry_forever(
         "postgresql",
         lambda: open_pool(settings.database_system_url, size=POOL_SIZE, name=name, planner=planner),
     )
 
 
-async def _until_there(server: str, connect: Callable[[], Awaitable[ConnectedT]]) -> ConnectedT:
-    backoff = Backoff(FIRST_PAUSE, MOST_PAUSE)
+async def _retry_forever(server: str, connect: Callable[[], Awaitable[ConnectedT]]) -> ConnectedT:
+    backoff = Backoff(MIN_RETRY_DELAY, MAX_RETRY_DELAY)
     while True:
         try:
             return await connect()
@@ -93,22 +93,22 @@ async def run_core(settings: Settings, stop: asyncio.Event) -> None:
         workflow_runner=RUNNER,
         max_concurrent_activities=CORE_SLOTS,
         workflow_task_poller_behavior=PollerBehaviorAutoscaling(),
-        graceful_shutdown_timeout=GRACE,
+        graceful_shutdown_timeout=SHUTDOWN_GRACE,
     )
     await _serve(worker, pool, stop, "core")
 
 
-async def keep_schedules(settings: Settings) -> None:
+async def maintain_sweep_schedules(settings: Settings) -> None:
     """Update the sweep schedules, then periodically recreate missing ones.
 
     If Temporal loses its data, it also loses the schedules of the sweeps that restart lost workflows.
     """
     client = await connect_temporal(settings)
-    await _until_there("temporal", lambda: ensure_schedules(client))
+    await _retry_forever("temporal", lambda: ensure_schedules(client))
     log.info("sweeps_scheduled")
     while True:
-        await asyncio.sleep(SCHEDULES_LOOK_S)
-        await _until_there("temporal", lambda: create_missing_schedules(client))
+        await asyncio.sleep(SCHEDULE_CHECK_INTERVAL_S)
+        await _retry_forever("temporal", lambda: create_missing_schedules(client))
 
 
 async def run_results(settings: Settings, stop: asyncio.Event) -> None:
@@ -127,7 +127,7 @@ async def _run_merge(settings: Settings, stop: asyncio.Event) -> None:
         task_queue=names.RESULT_QUEUE,
         activities=[ResultActivities(pool, Storage(settings.storage)).finalize_batches],
         max_concurrent_activities=RESULT_SLOTS,
-        graceful_shutdown_timeout=GRACE,
+        graceful_shutdown_timeout=SHUTDOWN_GRACE,
     )
     await _serve(worker, pool, stop, "results")
 
@@ -141,9 +141,9 @@ async def _run_sweeps(settings: Settings, stop: asyncio.Event) -> None:
     worker = Worker(
         client,
         task_queue=names.SWEEP_QUEUE,
-        activities=[SweepActivities(pool, client, buckets, settings.sweep_bounds).sweep],
+        activities=[SweepActivities(pool, client, buckets, settings.sweep_config).sweep],
         max_concurrent_activities=SWEEP_SLOTS,
-        graceful_shutdown_timeout=GRACE,
+        graceful_shutdown_timeout=SHUTDOWN_GRACE,
     )
     await _serve(worker, pool, stop, "sweeps")
 
@@ -162,7 +162,7 @@ async def run_deliveries(settings: Settings, stop: asyncio.Event) -> None:
             task_queue=names.DELIVERY_QUEUE,
             activities=[DeliveryActivities(pool, outbound).deliver],
             max_concurrent_activities=DELIVERY_SLOTS,
-            graceful_shutdown_timeout=GRACE,
+            graceful_shutdown_timeout=SHUTDOWN_GRACE,
         )
         await _serve(worker, pool, stop, "deliveries")
 

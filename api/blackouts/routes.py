@@ -30,14 +30,16 @@ async def create_blackout(access: WriteRuns, body: NewBlackout) -> Blackout:
     """Create a blackout window. While it is open, the jobs that it covers do not start."""
     scope = (body.target_id, body.group, body.tag)
     request = blackouts.NewWindow(access.workspace_id, _parse_period(body), *scope, body.policy, body.network)
-    row = await blackouts.create_window(access.conn, request, access.act(body.reason))
+    row = await blackouts.create_window(access.conn, request, access.audit_context(body.reason))
     return Blackout.model_validate(row)
 
 
 @router.delete("/blackouts/{window_id}", responses=problems(NotFound))
 async def delete_blackout(access: WriteRuns, window_id: WindowId, reason: ReasonQuery = None) -> Blackout:
     """Delete a blackout window. The jobs that it deferred become due immediately."""
-    row = await blackouts.delete_window(access.conn, access.workspace_id, window_id, access.act(reason))
+    row = await blackouts.delete_window(
+        access.conn, access.workspace_id, window_id, access.audit_context(reason)
+    )
     return Blackout.model_validate(row)
 
 

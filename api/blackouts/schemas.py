@@ -6,11 +6,20 @@ from uuid import UUID
 
 from pydantic import Field
 
-from api.schemas import Answer, GroupRef, Moment, NetworkRef, Printable, ReasonRequest, Request, TagName
+from api.schemas import (
+    GroupRef,
+    NetworkRef,
+    Printable,
+    ReasonRequest,
+    RequestModel,
+    ResponseModel,
+    TagName,
+    Timestamp,
+)
 from runlane.registry.policies.blackout_windows import BlackoutPolicy
 
 
-class WeeklyWindow(Request):
+class WeeklyWindow(RequestModel):
     """A window that opens every week."""
 
     weekdays: list[int] = Field(max_length=7, description="The days on which the window opens. 1 is Monday.")
@@ -22,8 +31,8 @@ class WeeklyWindow(Request):
 class NewBlackout(ReasonRequest):
     """A one-off or weekly window. It covers the whole workspace unless one scope is set."""
 
-    starts_at: Moment | None = None
-    ends_at: Moment | None = None
+    starts_at: Timestamp | None = None
+    ends_at: Timestamp | None = None
     weekly: WeeklyWindow | None = None
     target_id: UUID | None = Field(default=None, description="Cover only this target.")
     group: GroupRef | None = Field(default=None, description="Cover only this target group (name or id).")
@@ -34,7 +43,7 @@ class NewBlackout(ReasonRequest):
     )
 
 
-class Blackout(Answer):
+class Blackout(ResponseModel):
     """A period during which the covered jobs do not start."""
 
     id: UUID
@@ -54,5 +63,5 @@ class Blackout(Answer):
     created_at: datetime
 
 
-class Blackouts(Answer):
+class Blackouts(ResponseModel):
     items: list[Blackout]

@@ -7,7 +7,7 @@ from fastapi import APIRouter, Path
 from api.connectors.schemas import Connector, ConnectorChanged, Connectors, NewConnector
 from api.dependencies import ReadRuns, ScopedReadRuns, ScopedWriteRuns
 from api.problems import problems
-from api.schemas import ReasonRequest, reason_of
+from api.schemas import ReasonRequest, get_reason
 from runlane.core.errors import Conflict, NotFound
 from runlane.registry.definitions import connectors
 from runlane.tools.connectors import Manifest, load_manifest, read_manifest
@@ -34,7 +34,7 @@ async def save_connector(access: ScopedWriteRuns, body: NewConnector) -> Connect
     image digest. Platform connectors are available to every workspace.
     """
     request = connectors.NewConnector(access.workspace_id, _manifest(body))
-    row = await connectors.save_connector(access.conn, request, access.act(body.reason))
+    row = await connectors.save_connector(access.conn, request, access.audit_context(body.reason))
     return ConnectorChanged.model_validate(row)
 
 
@@ -53,7 +53,7 @@ async def disable_connector(
     access: ScopedWriteRuns, slug: Slug, body: ReasonRequest | None = None
 ) -> ConnectorChanged:
     """Disable a connector. Running jobs finish, and no new ones start."""
-    audit = access.act(reason_of(body))
+    audit = access.audit_context(get_reason(body))
     row = await connectors.set_connector_enabled(access.conn, access.workspace_id, slug, audit, enabled=False)
     return ConnectorChanged.model_validate(row)
 
@@ -66,7 +66,7 @@ async def enable_connector(
     access: ScopedWriteRuns, slug: Slug, body: ReasonRequest | None = None
 ) -> ConnectorChanged:
     """Enable a connector, so that its pending jobs can start."""
-    audit = access.act(reason_of(body))
+    audit = access.audit_context(get_reason(body))
     row = await connectors.set_connector_enabled(access.conn, access.workspace_id, slug, audit, enabled=True)
     return ConnectorChanged.model_validate(row)
 

@@ -6,7 +6,7 @@ from uuid import UUID
 
 from pydantic import Field, StringConstraints
 
-from api.schemas import Answer, JsonObject, ReasonRequest
+from api.schemas import JsonObject, ReasonRequest, ResponseModel
 from runlane.tools import Category, FanOut
 from runlane.tools.connectors import MAX_SOURCE_BYTES
 
@@ -19,7 +19,7 @@ class NewConnector(ReasonRequest):
     )
 
 
-class Connector(Answer):
+class Connector(ResponseModel):
     """A tool that is packaged as a container image."""
 
     id: UUID
@@ -44,7 +44,7 @@ class ConnectorChanged(Connector):
     is_changed: bool
 
 
-class Connectors(Answer):
+class Connectors(ResponseModel):
     """The connectors available to the caller."""
 
     items: list[Connector]

@@ -24,7 +24,7 @@ async def save_definition(access: WriteRuns, body: NewDefinition) -> SavedDefini
     """Create a definition, or add a version if its name already exists."""
     conn, workspace_id = access.conn, access.workspace_id
     definition = await definition_service.read_definition(conn, workspace_id, body.definition)
-    row = await definition_service.save_definition(conn, workspace_id, definition, access.act(None))
+    row = await definition_service.save_definition(conn, workspace_id, definition, access.audit_context(None))
     return SavedDefinition.model_validate(row)
 
 
@@ -56,7 +56,7 @@ async def delete_definition(
     access: WriteRuns, definition_id: DefinitionId, reason: ReasonQuery = None
 ) -> SavedDefinition:
     """Delete a saved definition. Its open runs continue."""
-    audit = access.act(reason)
+    audit = access.audit_context(reason)
     row = await definition_service.delete_definition(access.conn, access.workspace_id, definition_id, audit)
     return SavedDefinition.model_validate(row)
 
@@ -65,7 +65,7 @@ async def delete_definition(
 async def save_config_profile(access: WriteRuns, body: NewProfile) -> Profile:
     """Create a config profile or replace its options. Existing runs are not affected."""
     request = profiles.NewProfile(access.workspace_id, body.tool, body.name, body.options)
-    row = await profiles.save_profile(access.conn, request, access.act(body.reason))
+    row = await profiles.save_profile(access.conn, request, access.audit_context(body.reason))
     return Profile.model_validate(row)
 
 
@@ -81,6 +81,6 @@ async def delete_config_profile(
     access: WriteRuns, profile_id: ProfileId, reason: ReasonQuery = None
 ) -> Profile:
     """Delete a config profile. Definitions that refer to it can no longer be started."""
-    audit = access.act(reason)
+    audit = access.audit_context(reason)
     row = await profiles.delete_profile(access.conn, access.workspace_id, profile_id, audit)
     return Profile.model_validate(row)

@@ -6,10 +6,10 @@ from uuid import UUID
 
 from pydantic import Field, StringConstraints
 
-from api.schemas import Answer, JsonObject, Printable, ReasonRequest, Request, StepName
+from api.schemas import JsonObject, Printable, ReasonRequest, RequestModel, ResponseModel, StepName
 
 
-class NewDefinition(Request):
+class NewDefinition(RequestModel):
     """A request to save a definition."""
 
     definition: Annotated[str, StringConstraints(max_length=65_536)] | JsonObject = Field(
@@ -17,7 +17,7 @@ class NewDefinition(Request):
     )
 
 
-class SavedDefinition(Answer):
+class SavedDefinition(ResponseModel):
     """The latest version of a saved definition."""
 
     id: UUID
@@ -27,7 +27,7 @@ class SavedDefinition(Answer):
     created_at: datetime
 
 
-class DefinitionVersion(Answer):
+class DefinitionVersion(ResponseModel):
     """One version of a saved definition."""
 
     version: int
@@ -47,7 +47,7 @@ class NewProfile(ReasonRequest):
     options: JsonObject = Field(description="Like a step's `config`. Give secrets as `{secret_ref: NAME}`.")
 
 
-class Profile(Answer):
+class Profile(ResponseModel):
     """A named set of tool options that steps can use as defaults."""
 
     id: UUID

@@ -5,7 +5,7 @@ from uuid import UUID
 
 from fastapi import APIRouter, Path, Query
 
-from api.dependencies import ForPlatform, ReadEvents, WriteEvents
+from api.dependencies import PlatformAdmin, ReadEvents, WriteEvents
 from api.events.schemas import (
     BusStatus,
     DeadLetter,
@@ -22,7 +22,7 @@ from api.events.schemas import (
     UnroutableEntry,
 )
 from api.problems import problems
-from api.schemas import Items, PageOf, ReasonRequest, reason_of
+from api.schemas import Items, PageOf, ReasonRequest, get_reason
 from runlane.bus import checkpoints, dead_letters
 from runlane.bus import queries as bus_queries
 from runlane.core.errors import NotFound
@@ -48,7 +48,7 @@ async def get_event(access: ReadEvents, sequence: SequenceNumber) -> Event:
 
 @router.get("/platform/events")
 async def list_platform_events(
-    access: ForPlatform, query: Annotated[PlatformEventsQuery, Query()]
+    access: PlatformAdmin, query: Annotated[PlatformEventsQuery, Query()]
 ) -> EventPage:
     """List events across workspaces. Requires a platform key."""
     page = await bus_queries.list_events(access.conn, query.workspace, query.filters, query.page)
@@ -56,26 +56,32 @@ async def list_platform_events(
 
 
 @router.get("/platform/lanes")
-async def list_lanes(access: ForPlatform) -> BusStatus:
+async def list_lanes(access: PlatformAdmin) -> BusStatus:
     """Get the health and lag of each lane. Requires a platform key."""
     return BusStatus.model_validate(await checkpoints.get_bus_status(access.conn))
 
 
 @router.post("/platform/lanes/{lane}/pause", responses=problems(NotFound))
-async def pause_lane(access: ForPlatform, lane: LaneName, body: ReasonRequest | None = None) -> LaneChanged:
+async def pause_lane(access: PlatformAdmin, lane: LaneName, body: ReasonRequest | None = None) -> LaneChanged:
     """Pause a lane after its current batch. Requires a platform key.
 
     Other lanes keep running. Resume the lane within 7 days, or it loses the events that expire from the
     outbox. The request is idempotent and is audited in every workspace.
     """
-    changed = await checkpoints.set_paused(access.conn, lane, access.act(reason_of(body)), paused=True)
+    changed = await checkpoints.set_paused(
+        access.conn, lane, access.audit_context(get_reason(body)), paused=True
+    )
     return LaneChanged(lane=lane, changed=changed)
 
 
 @router.post("/platform/lanes/{lane}/resume", responses=problems(NotFound))
-async def resume_lane(access: ForPlatform, lane: LaneName, body: ReasonRequest | None = None) -> LaneChanged:
+async def resume_lane(
+    access: PlatformAdmin, lane: LaneName, body: ReasonRequest | None = None
+) -> LaneChanged:
     """Resume a paused lane from its checkpoint. Requires a platform key and is audited in every workspace."""
-    changed = await checkpoints.set_paused(access.conn, lane, access.act(reason_of(body)), paused=False)
+    changed = await checkpoints.set_paused(
+        access.conn, lane, access.audit_context(get_reason(body)), paused=False
+    )
     return LaneChanged(lane=lane, changed=changed)
 
 
@@ -101,7 +107,7 @@ async def get_dead_letter(access: ReadEvents, letter_id: DeadLetterId) -> DeadLe
 @router.post("/dead-letters/redrive", status_code=202)
 async def redrive_dead_letters(access: WriteEvents, body: DeadLetterSelection) -> DeadLetterCount:
     """Retry open dead letters in the lane where they failed. The outcome is recorded on each dead letter."""
-    audit = access.act(body.reason)
+    audit = access.audit_context(body.reason)
     count = await dead_letters.redrive(access.conn, access.workspace_id, body.filters, audit)
     return DeadLetterCount(letters=count)
 
@@ -109,20 +115,20 @@ async def redrive_dead_letters(access: WriteEvents, body: DeadLetterSelection) -
 @router.post("/dead-letters/purge")
 async def purge_dead_letters(access: WriteEvents, body: DeadLetterSelection) -> DeadLetterCount:
     """Delete dead letters and their copies in Redis."""
-    audit = access.act(body.reason)
+    audit = access.audit_context(body.reason)
     count = await dead_letters.purge(access.conn, access.workspace_id, body.filters, audit)
     return DeadLetterCount(letters=count)
 
 
 @router.get("/platform/dead-letters")
-async def list_unroutable_entries(access: ForPlatform) -> Items[UnroutableEntry]:
+async def list_unroutable_entries(access: PlatformAdmin) -> Items[UnroutableEntry]:
     """List the newest stream entries that have no workspace or known event type. Requires a platform key."""
     rows = await dead_letters.list_unroutable(access.conn, MAX_LIMIT)
     return Items(items=[UnroutableEntry.model_validate(row) for row in rows])
 
 
 @router.post("/platform/dead-letters/purge")
-async def purge_unroutable_entries(access: ForPlatform, body: DeadLetterSelection) -> DeadLetterCount:
+async def purge_unroutable_entries(access: PlatformAdmin, body: DeadLetterSelection) -> DeadLetterCount:
     """Delete unroutable entries and their copies in Redis. Requires a platform key."""
-    audit = access.act(body.reason)
+    audit = access.audit_context(body.reason)
     return DeadLetterCount(letters=await dead_letters.purge(access.conn, None, body.filters, audit))

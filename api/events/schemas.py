@@ -7,7 +7,7 @@ from uuid import UUID
 from pydantic import Field
 
 from api.dependencies import PageQuery
-from api.schemas import Answer, Moment, ReasonRequest
+from api.schemas import ReasonRequest, ResponseModel, Timestamp
 from runlane.bus.dead_letters import MAX_BATCH_SIZE, DeadLetterFilter, DeadLetterStatus
 from runlane.bus.queries import EventFilter
 
@@ -24,8 +24,8 @@ class DeadLettersQuery(PageQuery):
     status: DeadLetterStatus | None = Field(
         None, description="`open`, `asked` (awaiting redrive) or `redriven`."
     )
-    since: Moment | None = Field(None, description="Only dead letters created at or after this time.")
-    until: Moment | None = Field(None, description="Only dead letters created before this time.")
+    since: Timestamp | None = Field(None, description="Only dead letters created at or after this time.")
+    until: Timestamp | None = Field(None, description="Only dead letters created before this time.")
 
     @property
     def filters(self) -> DeadLetterFilter:
@@ -44,13 +44,13 @@ class DeadLetterSelection(ReasonRequest):
         return DeadLetterFilter(self.ids, self.lane, self.type)
 
 
-class DeadLetterCount(Answer):
+class DeadLetterCount(ResponseModel):
     """The number of affected dead letters."""
 
     letters: int
 
 
-class DeadLetterSummary(Answer):
+class DeadLetterSummary(ResponseModel):
     """An event that a lane failed to handle."""
 
     id: UUID
@@ -77,7 +77,7 @@ class DeadLetter(DeadLetterSummary):
     fields: dict[str, str] = Field(description="All fields of the stream entry.")
 
 
-class UnroutableEntry(Answer):
+class UnroutableEntry(ResponseModel):
     """A stream entry without a workspace or a known event type."""
 
     id: UUID
@@ -94,8 +94,8 @@ class EventsQuery(PageQuery):
 
     type: EventType | None = Field(None, description="Filter by event type.")
     subject: Subject | None = Field(None, description="Filter by subject, such as `run/<id>`.")
-    since: Moment | None = Field(None, description="Only events recorded at or after this time.")
-    until: Moment | None = Field(None, description="Only events recorded before this time.")
+    since: Timestamp | None = Field(None, description="Only events recorded at or after this time.")
+    until: Timestamp | None = Field(None, description="Only events recorded before this time.")
 
     @property
     def filters(self) -> EventFilter:
@@ -108,7 +108,7 @@ class PlatformEventsQuery(EventsQuery):
     workspace: UUID | None = Field(None, description="Filter by workspace ID.")
 
 
-class Event(Answer):
+class Event(ResponseModel):
     """An event on the bus."""
 
     sequence: int = Field(description="Position in the global event order.")
@@ -122,7 +122,7 @@ class Event(Answer):
     stored_in: str = Field(description="`outbox`, or `audit` for an older event read from the audit log.")
 
 
-class EventPage(Answer):
+class EventPage(ResponseModel):
     """One page of events."""
 
     items: list[Event]
@@ -135,7 +135,7 @@ class EventPage(Answer):
     )
 
 
-class LaneStatus(Answer):
+class LaneStatus(ResponseModel):
     """The health, lag and counters of a lane."""
 
     lane: str
@@ -163,14 +163,14 @@ class LaneStatus(Answer):
     pause_reason: str | None
 
 
-class LaneChanged(Answer):
+class LaneChanged(ResponseModel):
     """The result of pausing or resuming a lane."""
 
     lane: str
     changed: bool = Field(description="False if the lane was already in the requested state.")
 
 
-class BusStatus(Answer):
+class BusStatus(ResponseModel):
     """The status of the outbox and of all lanes."""
 
     last_seq: int

@@ -5,7 +5,7 @@ from uuid import UUID
 
 from fastapi import APIRouter, Path
 
-from api.dependencies import ForPlatform, ScopedReadRuns, ScopedWriteRuns, WriteRuns
+from api.dependencies import PlatformAdmin, ScopedReadRuns, ScopedWriteRuns, WriteRuns
 from api.exclusions.schemas import CreatedExclusion, Exclusion, Exclusions, NewExclusion, NewPlatformExclusion
 from api.problems import problems
 from api.schemas import ReasonQuery
@@ -34,7 +34,7 @@ async def create_exclusion(access: WriteRuns, body: NewExclusion) -> CreatedExcl
     request = exclusions.NewExclusion(
         access.workspace_id, body.kind, body.value, body.target_id, body.network
     )
-    row = await exclusions.create_exclusion(access.conn, request, access.act(body.reason))
+    row = await exclusions.create_exclusion(access.conn, request, access.audit_context(body.reason))
     return CreatedExclusion.model_validate(row)
 
 
@@ -49,14 +49,14 @@ async def delete_exclusion(
 ) -> Exclusion:
     """Delete an exclusion. Jobs that it skipped or cancelled are not restarted."""
     row = await exclusions.delete_exclusion(
-        access.conn, access.workspace_id, exclusion_id, access.act(reason)
+        access.conn, access.workspace_id, exclusion_id, access.audit_context(reason)
     )
     return Exclusion.model_validate(row)
 
 
 @router.post("/platform/exclusions", responses=problems(Conflict))
-async def create_platform_exclusion(access: ForPlatform, body: NewPlatformExclusion) -> CreatedExclusion:
+async def create_platform_exclusion(access: PlatformAdmin, body: NewPlatformExclusion) -> CreatedExclusion:
     """Create an exclusion for all workspaces. Requires a platform key."""
     request = exclusions.NewExclusion(None, body.kind, body.value)
-    row = await exclusions.create_exclusion(access.conn, request, access.act(body.reason))
+    row = await exclusions.create_exclusion(access.conn, request, access.audit_context(body.reason))
     return CreatedExclusion.model_validate(row)

@@ -6,7 +6,7 @@ from uuid import UUID
 
 from pydantic import Field, StringConstraints, model_validator
 
-from api.schemas import Answer, NetworkRef, Printable, ReasonRequest
+from api.schemas import NetworkRef, Printable, ReasonRequest, ResponseModel
 from runlane.tools.exclusions import ExclusionKind
 
 Value = Annotated[Printable, StringConstraints(min_length=1, max_length=253)]
@@ -32,7 +32,7 @@ class NewExclusion(NewPlatformExclusion):
         return self
 
 
-class Exclusion(Answer):
+class Exclusion(ResponseModel):
     """A domain, host, network or port that must not be scanned."""
 
     id: UUID
@@ -52,5 +52,5 @@ class CreatedExclusion(Exclusion):
     jobs: int
 
 
-class Exclusions(Answer):
+class Exclusions(ResponseModel):
     items: list[Exclusion]

@@ -6,7 +6,7 @@ from typing import Final
 from fastapi import APIRouter, Response
 from prometheus_client import CONTENT_TYPE_PLAIN_0_0_4
 
-from api.dependencies import AppResources, ForPlatform
+from api.dependencies import AppResources, PlatformAdmin
 from api.health.schemas import Health, Readiness
 from runlane.bus import checkpoints
 from runlane.bus.checkpoints import any_lane_paused
@@ -17,7 +17,7 @@ from runlane.work.metrics import work_metrics
 
 router = APIRouter(tags=["health"])
 
-PATIENCE_S: Final = 2.0
+READINESS_TIMEOUT_S: Final = 2.0
 
 
 @router.get("/healthz")
@@ -27,15 +27,15 @@ async def check_liveness() -> Health:
 
 
 @router.get("/readyz", responses={503: {"model": Health}}, response_model_exclude_defaults=True)
-async def check_readiness(opened: AppResources, response: Response) -> Readiness:
+async def check_readiness(resources: AppResources, response: Response) -> Readiness:
     """Return 200 if the database is reachable and migrated.
 
     Temporal is not checked, because runs are accepted while it is down. A paused lane is only a warning.
     """
     try:
-        async with asyncio.timeout(PATIENCE_S):
-            await opened.schema.require()
-            is_paused = await any_lane_paused(opened.system_pool)
+        async with asyncio.timeout(READINESS_TIMEOUT_S):
+            await resources.schema.require()
+            is_paused = await any_lane_paused(resources.system_pool)
     except (*DRIVER_ERRORS, Unavailable):
         response.status_code = 503
         return Readiness(status="unavailable")
@@ -46,7 +46,7 @@ metrics_router = APIRouter(tags=["health"])
 
 
 @metrics_router.get("/platform/metrics", response_class=Response)
-async def get_metrics(access: ForPlatform) -> Response:
+async def get_metrics(access: PlatformAdmin) -> Response:
     """Return metrics in the Prometheus text format."""
     bus = await checkpoints.get_bus_status(access.conn)
     text = render_metrics([*bus_metrics(bus), *await work_metrics(access.conn)])

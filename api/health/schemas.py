@@ -4,10 +4,10 @@ from typing import Literal
 
 from pydantic import Field
 
-from api.schemas import Answer
+from api.schemas import ResponseModel
 
 
-class Health(Answer):
+class Health(ResponseModel):
     """The result of a health check."""
 
     status: Literal["ok", "unavailable"]

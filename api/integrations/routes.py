@@ -9,7 +9,7 @@ from fastapi import APIRouter, Path, Response
 from pydantic import SecretStr
 
 from api.dependencies import Access, AppResources, Paging, ReadIntegrations, WriteIntegrations
-from api.etags import IfMatch, version_in, with_etag
+from api.etags import IfMatch, parse_if_match, with_etag
 from api.integrations.schemas import (
     BackfillRequest,
     Delivery,
@@ -22,7 +22,7 @@ from api.integrations.schemas import (
     ReplayRequest,
 )
 from api.problems import problems
-from api.schemas import PageOf, ReasonQuery, ReasonRequest, reason_of
+from api.schemas import PageOf, ReasonQuery, ReasonRequest, get_reason
 from runlane.core.errors import Conflict, NotFound, PreconditionRequired, Stale
 from runlane.integrations import replay, service
 from runlane.integrations.model import IntegrationKind
@@ -58,7 +58,9 @@ async def create_integration(
         signing_key=key,
         **body.model_dump(exclude={"secrets", "reason"}),
     )
-    row = await service.create_integration(access.conn, request, resources.keyring, access.act(body.reason))
+    row = await service.create_integration(
+        access.conn, request, resources.keyring, access.audit_context(body.reason)
+    )
     return _with_signing_key(response, row, key)
 
 
@@ -88,9 +90,11 @@ async def update_integration(
     row = await service.get_integration(access.conn, ref)
     resources.transports[row.kind].validate(row.config if body.config is None else body.config, secrets)
     changes = service.IntegrationUpdate(
-        version_in(if_match), secrets=secrets, **body.model_dump(exclude={"secrets"})
+        parse_if_match(if_match), secrets=secrets, **body.model_dump(exclude={"secrets"})
     )
-    row = await service.update_integration(access.conn, ref, changes, resources.keyring, access.act(None))
+    row = await service.update_integration(
+        access.conn, ref, changes, resources.keyring, access.audit_context(None)
+    )
     return with_etag(response, Integration.model_validate(row))
 
 
@@ -99,7 +103,9 @@ async def delete_integration(
     access: WriteIntegrations, integration_id: IntegrationId, reason: ReasonQuery = None
 ) -> Integration:
     """Delete an integration and its secrets. Pending deliveries are skipped."""
-    row = await service.delete_integration(access.conn, _ref(access, integration_id), access.act(reason))
+    row = await service.delete_integration(
+        access.conn, _ref(access, integration_id), access.audit_context(reason)
+    )
     return Integration.model_validate(row)
 
 
@@ -108,7 +114,7 @@ async def disable_integration(
     access: WriteIntegrations, integration_id: IntegrationId, body: ReasonRequest | None = None
 ) -> Integration:
     """Disable an integration. Its deliveries are logged as skipped until it is enabled. Idempotent."""
-    ref, audit = _ref(access, integration_id), access.act(reason_of(body))
+    ref, audit = _ref(access, integration_id), access.audit_context(get_reason(body))
     return Integration.model_validate(await service.disable_integration(access.conn, ref, audit))
 
 
@@ -117,7 +123,7 @@ async def enable_integration(
     access: WriteIntegrations, integration_id: IntegrationId, body: ReasonRequest | None = None
 ) -> Integration:
     """Enable an integration. It receives one delivery at a time until one succeeds. Idempotent."""
-    ref, audit = _ref(access, integration_id), access.act(reason_of(body))
+    ref, audit = _ref(access, integration_id), access.audit_context(get_reason(body))
     return Integration.model_validate(await service.enable_integration(access.conn, ref, audit))
 
 
@@ -127,7 +133,9 @@ async def rotate_signing_key(
 ) -> IntegrationWithKey:
     """Rotate a webhook's signing key. Deliveries are also signed with the previous key for 24 hours."""
     ref, key = _ref(access, integration_id), generate_signing_key()
-    row = await service.rotate_signing_key(access.conn, ref, key, resources.keyring, access.act(None))
+    row = await service.rotate_signing_key(
+        access.conn, ref, key, resources.keyring, access.audit_context(None)
+    )
     return _with_signing_key(response, row, key)
 
 
@@ -143,7 +151,7 @@ async def replay_deliveries(
     access: WriteIntegrations, integration_id: IntegrationId, body: ReplayRequest
 ) -> ReplayedDeliveries:
     """Resend the deliveries created since a given time, oldest first and with the same event IDs."""
-    ref, audit = _ref(access, integration_id), access.act(body.reason)
+    ref, audit = _ref(access, integration_id), access.audit_context(body.reason)
     result = await replay.replay_deliveries(access.conn, ref, body.since, body.state, audit)
     return ReplayedDeliveries.model_validate(result)
 
@@ -159,7 +167,7 @@ async def backfill_integration(
     Events that already have a delivery are skipped, so a second call continues after the first.
     """
     filters = replay.BackfillFilter(body.since, body.until, body.events)
-    ref, audit = _ref(access, integration_id), access.act(body.reason)
+    ref, audit = _ref(access, integration_id), access.audit_context(body.reason)
     return ReplayedDeliveries.model_validate(await replay.backfill(access.conn, ref, filters, audit))
 
 
@@ -187,7 +195,7 @@ async def replay_delivery(
     access: WriteIntegrations, delivery_id: DeliveryId, body: ReasonRequest | None = None
 ) -> Delivery:
     """Resend a delivery with the same event ID. Idempotent while the new delivery is pending."""
-    audit = access.act(reason_of(body))
+    audit = access.audit_context(get_reason(body))
     row = await replay.replay_delivery(access.conn, access.workspace_id, delivery_id, audit)
     return Delivery.model_validate(row)
 

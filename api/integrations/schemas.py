@@ -6,7 +6,7 @@ from uuid import UUID
 
 from pydantic import AfterValidator, Field, SecretStr, StringConstraints
 
-from api.schemas import Answer, JsonObject, Moment, Printable, ReasonRequest, Request
+from api.schemas import JsonObject, Printable, ReasonRequest, RequestModel, ResponseModel, Timestamp
 from runlane.events import Severity
 from runlane.integrations.model import DeliveryOutcome, DeliveryState, IntegrationKind
 
@@ -63,7 +63,7 @@ class NewIntegration(ReasonRequest):
     )
 
 
-class IntegrationPatch(Request):
+class IntegrationPatch(RequestModel):
     """Changes to an integration. Omitted fields are kept; `secrets` replaces all secrets."""
 
     name: IntegrationName | None = None
@@ -74,7 +74,7 @@ class IntegrationPatch(Request):
     is_ordered: bool | None = None
 
 
-class Integration(Answer):
+class Integration(ResponseModel):
     """An integration and its delivery health."""
 
     id: UUID
@@ -106,26 +106,26 @@ class IntegrationWithKey(Integration):
 class ReplayRequest(ReasonRequest):
     """A selection of deliveries to resend."""
 
-    since: Moment = Field(description="Replay up to 1,000 deliveries created since this time.")
+    since: Timestamp = Field(description="Replay up to 1,000 deliveries created since this time.")
     state: DeliveryState | None = Field(default=None, description="Replay only deliveries in this state.")
 
 
 class BackfillRequest(ReasonRequest):
     """A selection of events from before the integration was created."""
 
-    since: Moment = Field(description="Deliver up to 1,000 events that occurred since this time.")
-    until: Moment | None = Field(default=None, description="Defaults to the integration's creation time.")
+    since: Timestamp = Field(description="Deliver up to 1,000 events that occurred since this time.")
+    until: Timestamp | None = Field(default=None, description="Defaults to the integration's creation time.")
     events: Events = Field(default_factory=list)
 
 
-class ReplayedDeliveries(Answer):
+class ReplayedDeliveries(ResponseModel):
     """The number of deliveries that a replay or backfill enqueued."""
 
     deliveries: int
     has_more: bool = Field(description="True if more deliveries matched than one call can enqueue.")
 
 
-class Delivery(Answer):
+class Delivery(ResponseModel):
     """The delivery of one event or digest to one integration."""
 
     id: UUID
@@ -149,7 +149,7 @@ class Delivery(Answer):
     ended_at: datetime | None
 
 
-class DeliveryAttemptLog(Answer):
+class DeliveryAttemptLog(ResponseModel):
     """One attempt to send a delivery."""
 
     attempt: int

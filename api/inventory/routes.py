@@ -78,7 +78,7 @@ async def triage_finding(
 
 
 async def _triage(access: Access, body: TriageRequest, findings: list[UUID]) -> TriageResponse:
-    conn, audit = access.conn, access.act(body.reason)
+    conn, audit = access.conn, access.audit_context(body.reason)
     return TriageResponse(
         changed=await set_finding_status(conn, access.workspace_id, findings, body.status, audit)
     )

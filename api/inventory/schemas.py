@@ -8,14 +8,14 @@ from uuid import UUID
 from pydantic import Field, StringConstraints
 
 from api.dependencies import PageQuery
-from api.schemas import Answer, Printable, Request
+from api.schemas import Printable, RequestModel, ResponseModel
 from runlane.registry.inventory.queries import InventoryFilter
 from runlane.registry.inventory.triage import MAX_FINDINGS, FindingStatus
 
 Severity = Literal["info", "low", "medium", "high", "critical"]
 
 
-class TriageDecision(Answer):
+class TriageDecision(ResponseModel):
     """The most recent manual status change of a finding."""
 
     by: str | None = Field(description="The name of the API key that made the change.")
@@ -23,7 +23,7 @@ class TriageDecision(Answer):
     at: datetime
 
 
-class TriageRequest(Request):
+class TriageRequest(RequestModel):
     """A new status for a finding, and the reason for it."""
 
     status: FindingStatus
@@ -36,13 +36,13 @@ class BulkTriageRequest(TriageRequest):
     findings: list[UUID] = Field(min_length=1, max_length=MAX_FINDINGS, description="The findings' IDs.")
 
 
-class TriageResponse(Answer):
+class TriageResponse(ResponseModel):
     """The result of a triage request."""
 
     changed: int = Field(description="The number of findings whose status or reason changed.")
 
 
-class _Entry(Answer):
+class _Entry(ResponseModel):
     id: UUID
     run_id: UUID | None = Field(description="The run that first found it. Null if that run was deleted.")
     first_seen: datetime
@@ -119,7 +119,7 @@ class Finding(_AssetEntry):
     resolved_at: datetime | None
 
 
-class Screenshot(Answer):
+class Screenshot(ResponseModel):
     """The metadata of a screenshot of a web service."""
 
     id: UUID

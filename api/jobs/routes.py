@@ -10,13 +10,13 @@ from api.dependencies import (
     AppResources,
     IdempotencyKey,
     JobReader,
-    JobReading,
+    JobReaderAccess,
     Paging,
     ReadJobs,
     ReadRuns,
     WriteJobs,
     WriteRuns,
-    keyed,
+    idempotent_request,
 )
 from api.jobs.schemas import (
     AttemptDetail,
@@ -39,10 +39,10 @@ from api.problems import problems
 from api.runs.reruns import Reruns
 from api.runs.routes import RunId
 from api.runs.schemas import NewPriority, PriorityChanged, Rerun
-from api.schemas import Items, PageOf, ReasonRequest, reason_of
+from api.schemas import Items, PageOf, ReasonRequest, get_reason
 from runlane.core.errors import Conflict, NotFound
 from runlane.db import idempotency
-from runlane.db.idempotency import Answer
+from runlane.db.idempotency import StoredResponse
 from runlane.registry.lifecycle.states import JobStatus
 from runlane.registry.runs import bulk, cancel, priority, queries, rerun
 from runlane.registry.runs.attempts import (
@@ -81,11 +81,13 @@ async def cancel_jobs(
     conn = access.conn
     filters = CancelFilter(body.run, body.step, body.tool, body.target, body.status)
 
-    async def begin() -> Answer:
-        row = await bulk.begin_cancel(conn, access.workspace_id, filters, access.act(body.reason))
-        return Answer(202, Operation.model_validate(row).model_dump(mode="json"))
+    async def begin() -> StoredResponse:
+        row = await bulk.begin_cancel(conn, access.workspace_id, filters, access.audit_context(body.reason))
+        return StoredResponse(202, Operation.model_validate(row).model_dump(mode="json"))
 
-    stored = await idempotency.once(conn, keyed(access, "POST /v1/jobs/cancel", key, body), begin)
+    stored = await idempotency.run_once(
+        conn, idempotent_request(access, "POST /v1/jobs/cancel", key, body), begin
+    )
     operation = Operation.model_validate(stored.response)
     response.headers["Location"] = f"/v1/operations/{operation.id}"
     return operation
@@ -100,7 +102,7 @@ async def get_job(access: ReadJobs, job_id: JobId) -> JobDetail:
 @router.post("/jobs/{job_id}/cancel", responses=problems(NotFound, Conflict))
 async def cancel_job(access: WriteJobs, job_id: JobId, body: ReasonRequest | None = None) -> JobCancelled:
     """Cancel a job and stop its process. The other jobs of its batch continue."""
-    audit = access.act(reason_of(body))
+    audit = access.audit_context(get_reason(body))
     is_changed = await cancel.cancel_job(access.conn, access.workspace_id, job_id, audit)
     return JobCancelled(job_id=job_id, status=JobStatus.CANCELLED, changed=is_changed)
 
@@ -108,7 +110,7 @@ async def cancel_job(access: WriteJobs, job_id: JobId, body: ReasonRequest | Non
 @router.post("/jobs/{job_id}/priority", responses=problems(NotFound, Conflict))
 async def set_job_priority(access: WriteJobs, job_id: JobId, body: NewPriority) -> PriorityChanged:
     """Set the priority of an unfinished job. A pending job is requeued."""
-    audit = access.act(body.reason)
+    audit = access.audit_context(body.reason)
     result = await priority.set_job_priority(access.conn, access.workspace_id, job_id, body.priority, audit)
     return PriorityChanged(run_id=result.run_id, priority=body.priority, jobs=result.jobs, moved=result.moved)
 
@@ -127,8 +129,8 @@ async def remerge_job(
 ) -> Rerun:
     """Retry a failed merge from the job's stored result. This creates a new job but does not scan again."""
     options = body or ReasonRequest()
-    conn, audit = access.conn, access.act(options.reason)
-    request = keyed(access, f"POST /v1/jobs/{job_id}/remerge", key, options)
+    conn, audit = access.conn, access.audit_context(options.reason)
+    request = idempotent_request(access, f"POST /v1/jobs/{job_id}/remerge", key, options)
 
     return await responder.respond(
         conn, request, lambda: rerun.remerge_job(conn, access.workspace_id, job_id, audit)
@@ -149,8 +151,8 @@ async def rerun_job(
 ) -> Rerun:
     """Rerun a finished job, in the same run if its step is still open and otherwise in a new run."""
     options = body or RerunJob()
-    conn, audit = access.conn, access.act(options.reason)
-    request = keyed(access, f"POST /v1/jobs/{job_id}/rerun", key, options)
+    conn, audit = access.conn, access.audit_context(options.reason)
+    request = idempotent_request(access, f"POST /v1/jobs/{job_id}/rerun", key, options)
 
     return await responder.respond(
         conn,
@@ -179,7 +181,7 @@ async def list_job_errors(access: ReadJobs, job_id: JobId) -> Items[JobError]:
     responses=binary_response("application/x-ndjson") | problems(NotFound, Conflict),
 )
 async def download_job_result(
-    reader: JobReading, job_id: JobId, query: Annotated[ResultQuery, Query()]
+    reader: JobReaderAccess, job_id: JobId, query: Annotated[ResultQuery, Query()]
 ) -> Response:
     """Download an attempt's raw result as NDJSON. Results are deleted once they are merged."""
     async with reader.transaction() as conn:
@@ -255,6 +257,6 @@ async def abort_operation(
     access: WriteJobs, operation_id: OperationId, body: ReasonRequest | None = None
 ) -> Operation:
     """Abort a bulk operation. Jobs that it has already cancelled stay cancelled."""
-    audit = access.act(reason_of(body))
+    audit = access.audit_context(get_reason(body))
     result = await bulk.abort(access.conn, access.workspace_id, operation_id, audit)
     return Operation.model_validate(result)

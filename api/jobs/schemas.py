@@ -7,13 +7,13 @@ from uuid import UUID
 from pydantic import BaseModel, ConfigDict, Field
 
 from api.dependencies import PageQuery
-from api.schemas import Answer, ReasonRequest, StepName, ToolId
+from api.schemas import ReasonRequest, ResponseModel, StepName, ToolId
 from runlane.registry.lifecycle.pending_reason import PendingReason
 from runlane.registry.lifecycle.states import JobStatus, Outcome, Priority, RunStatus, StepStatus
 from runlane.registry.runs.queries import JobFilter
 
 
-class PendingCheck(Answer):
+class PendingCheck(ResponseModel):
     """The result of checking one possible reason for a job's wait."""
 
     reason: PendingReason
@@ -21,7 +21,7 @@ class PendingCheck(Answer):
     text: str
 
 
-class PendingExplanation(Answer):
+class PendingExplanation(ResponseModel):
     """The first blocking check, and all checks in order."""
 
     reason: PendingReason
@@ -29,7 +29,7 @@ class PendingExplanation(Answer):
     checks: list[PendingCheck]
 
 
-class JobDiagnosis(Answer):
+class JobDiagnosis(ResponseModel):
     """A job's status in words, with an explanation if it is pending."""
 
     job_id: UUID
@@ -41,14 +41,14 @@ class JobDiagnosis(Answer):
     explanation: PendingExplanation | None = Field(description="Null unless the job is pending.")
 
 
-class PendingGroup(Answer):
+class PendingGroup(ResponseModel):
     """Jobs that are pending for the same reason."""
 
     jobs: int
     explanation: PendingExplanation
 
 
-class StepDiagnosis(Answer):
+class StepDiagnosis(ResponseModel):
     """The pending jobs of an open step, largest group first."""
 
     step_id: str
@@ -56,7 +56,7 @@ class StepDiagnosis(Answer):
     groups: list[PendingGroup]
 
 
-class RunDiagnosis(Answer):
+class RunDiagnosis(ResponseModel):
     """The pending jobs of each open step of a run."""
 
     run_id: UUID
@@ -64,7 +64,7 @@ class RunDiagnosis(Answer):
     steps: list[StepDiagnosis]
 
 
-class BacklogEntry(Answer):
+class BacklogEntry(ResponseModel):
     """The oldest pending job of a toolset and priority."""
 
     toolset: str
@@ -76,7 +76,7 @@ class BacklogEntry(Answer):
     waited_s: float
 
 
-class Job(Answer):
+class Job(ResponseModel):
     """One tool invocation on one target, asset or service."""
 
     id: UUID
@@ -103,7 +103,7 @@ class Job(Answer):
     completed_at: datetime | None
 
 
-class Attempt(Answer):
+class Attempt(ResponseModel):
     """One claim of a job and how it ended."""
 
     attempt: int
@@ -131,7 +131,7 @@ class AttemptDetail(Attempt):
     result_bytes: int | None = Field(description="The size of the stored upload that contains the result.")
 
 
-class JobError(Answer):
+class JobError(ResponseModel):
     """A distinct error of a job. Repeats increment `occurrences`."""
 
     attempt: int
@@ -167,7 +167,7 @@ class RerunJob(ReasonRequest):
     follow: bool = Field(default=False, description="If a new run is needed, include the dependent steps.")
 
 
-class JobCancelled(Answer):
+class JobCancelled(ResponseModel):
     """The result of cancelling a job."""
 
     job_id: UUID
@@ -175,7 +175,7 @@ class JobCancelled(Answer):
     changed: bool = Field(description="False if the job was already cancelled.")
 
 
-class Operation(Answer):
+class Operation(ResponseModel):
     """A bulk action on jobs, and its progress."""
 
     id: UUID

@@ -5,7 +5,7 @@ from uuid import UUID
 
 from fastapi import APIRouter, Path
 
-from api.dependencies import ForPlatform, ScopedReadRuns, ScopedWriteRuns, WriteRuns
+from api.dependencies import PlatformAdmin, ScopedReadRuns, ScopedWriteRuns, WriteRuns
 from api.limits.schemas import (
     JobLimit,
     JobLimits,
@@ -38,7 +38,7 @@ async def list_job_limits(access: ScopedReadRuns) -> JobLimits:
 async def set_job_limit(access: WriteRuns, body: NewJobLimit) -> JobLimit:
     """Set a job limit for the workspace or one toolset. It applies to future dispatches and claims."""
     request = concurrency.NewLimit(access.workspace_id, body.toolset, body.max_in_progress, body.per_minute)
-    row = await concurrency.set_limit(access.conn, request, access.act(body.reason))
+    row = await concurrency.set_limit(access.conn, request, access.audit_context(body.reason))
     return JobLimit.model_validate(row)
 
 
@@ -50,15 +50,19 @@ async def delete_job_limit(
     access: ScopedWriteRuns, limit_id: LimitId, reason: ReasonQuery = None
 ) -> JobLimit:
     """Delete a job limit."""
-    row = await concurrency.delete_limit(access.conn, access.workspace_id, limit_id, access.act(reason))
+    row = await concurrency.delete_limit(
+        access.conn, access.workspace_id, limit_id, access.audit_context(reason)
+    )
     return JobLimit.model_validate(row)
 
 
 @router.put("/platform/job-limits")
-async def set_platform_job_limit(access: ForPlatform, body: NewPlatformJobLimit) -> JobLimit:
+async def set_platform_job_limit(access: PlatformAdmin, body: NewPlatformJobLimit) -> JobLimit:
     """Set a toolset's combined job limit across all workspaces. Requires a platform key."""
     request = concurrency.NewLimit(None, body.toolset, body.max_in_progress, body.per_minute)
-    return JobLimit.model_validate(await concurrency.set_limit(access.conn, request, access.act(body.reason)))
+    return JobLimit.model_validate(
+        await concurrency.set_limit(access.conn, request, access.audit_context(body.reason))
+    )
 
 
 @router.get("/rate-limits")
@@ -73,7 +77,7 @@ async def list_rate_limits(access: ScopedReadRuns) -> RateLimits:
 async def set_rate_limit(access: WriteRuns, body: NewRateLimit) -> RateLimit:
     """Limit the packets or requests per second. The limit applies to jobs claimed from now on."""
     request = rate_limits.NewRate(access.workspace_id, body.per_second, body.target_id, body.network_id)
-    row = await rate_limits.set_rate(access.conn, request, access.act(body.reason))
+    row = await rate_limits.set_rate(access.conn, request, access.audit_context(body.reason))
     return RateLimit.model_validate(row)
 
 
@@ -85,12 +89,16 @@ async def delete_rate_limit(
     access: ScopedWriteRuns, rate_id: LimitId, reason: ReasonQuery = None
 ) -> RateLimit:
     """Delete a rate limit."""
-    row = await rate_limits.delete_rate(access.conn, access.workspace_id, rate_id, access.act(reason))
+    row = await rate_limits.delete_rate(
+        access.conn, access.workspace_id, rate_id, access.audit_context(reason)
+    )
     return RateLimit.model_validate(row)
 
 
 @router.put("/platform/rate-limits")
-async def set_platform_rate_limit(access: ForPlatform, body: NewPlatformRateLimit) -> RateLimit:
+async def set_platform_rate_limit(access: PlatformAdmin, body: NewPlatformRateLimit) -> RateLimit:
     """Set a per-target rate limit that workspaces cannot override. Requires a platform key."""
     request = rate_limits.NewRate(None, body.per_second)
-    return RateLimit.model_validate(await rate_limits.set_rate(access.conn, request, access.act(body.reason)))
+    return RateLimit.model_validate(
+        await rate_limits.set_rate(access.conn, request, access.audit_context(body.reason))
+    )

@@ -6,7 +6,7 @@ from uuid import UUID
 
 from pydantic import Field, model_validator
 
-from api.schemas import Answer, ReasonRequest, StepName
+from api.schemas import ReasonRequest, ResponseModel, StepName
 from runlane.core.rate import MAX_RATE
 from runlane.registry.policies.concurrency import MAX_LIMIT
 
@@ -32,7 +32,7 @@ class NewPlatformJobLimit(JobLimitCaps):
     toolset: StepName
 
 
-class JobLimit(Answer):
+class JobLimit(ResponseModel):
     """A cap on concurrent jobs, on jobs started per minute, or on both."""
 
     id: UUID
@@ -50,7 +50,7 @@ class JobLimitWithUsage(JobLimit):
     last_minute: int = Field(description="Jobs started in the last 60 seconds.")
 
 
-class JobLimits(Answer):
+class JobLimits(ResponseModel):
     items: list[JobLimitWithUsage]
 
 
@@ -76,7 +76,7 @@ class NewRateLimit(NewPlatformRateLimit):
         return self
 
 
-class RateLimit(Answer):
+class RateLimit(ResponseModel):
     """A cap on packets or requests per second."""
 
     id: UUID
@@ -88,5 +88,5 @@ class RateLimit(Answer):
     created_at: datetime
 
 
-class RateLimits(Answer):
+class RateLimits(ResponseModel):
     items: list[RateLimit]

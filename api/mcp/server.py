@@ -29,12 +29,12 @@ from mcp_types import (
 from pydantic import ValidationError
 from starlette.types import Receive, Scope, Send
 
-from api.authentication import principal_of
-from api.dependencies import admitted, open_access
+from api.authentication import get_principal
+from api.dependencies import open_access
 from api.mcp.tools import TOOLS, AgentTool
-from api.middleware import request_id_of
-from api.problems import problem_of
-from api.schemas import Answer
+from api.middleware import get_request_id
+from api.problems import to_problem
+from api.schemas import ResponseModel
 from runlane.core import names
 from runlane.core.errors import Forbidden
 
@@ -63,7 +63,7 @@ class McpEndpoint:
     async def __call__(self, scope: Scope, receive: Receive, send: Send) -> None:
         request = Request(scope)
         _reject_browser(request)
-        principal = admitted(request)
+        principal = get_principal(request)
         if not any(principal.has(tool.scope) for tool in TOOLS.values()):
             raise Forbidden(
                 "The API key needs the scope work_items:read or work_items:write.", code="key.scope"
@@ -119,13 +119,13 @@ async def _call_tool(context: ServerRequestContext[Any], params: CallToolRequest
         content = (await _call(tool, request, params.arguments or {})).model_dump(mode="json")
         return CallToolResult(content=[_text(content)], structured_content=content)
     except Exception as error:  # noqa: BLE001  # The SDK would send the raw exception text to the client.
-        problem = problem_of(error, names.MCP_PATH).as_json(request_id_of(request.scope))
+        problem = to_problem(error, names.MCP_PATH).as_json(get_request_id(request.scope))
         return CallToolResult(content=[_text(problem)], is_error=True)
 
 
-async def _call(tool: AgentTool[Any], request: Request, arguments: Mapping[str, object]) -> Answer:
+async def _call(tool: AgentTool[Any], request: Request, arguments: Mapping[str, object]) -> ResponseModel:
     try:
-        async with open_access(request, principal_of(request), tool.scope) as access:
+        async with open_access(request, get_principal(request), tool.scope) as access:
             return await tool.call(access, arguments)
     except ValidationError as error:
         errors = [{**item, "loc": ("arguments", *item["loc"])} for item in error.errors()]

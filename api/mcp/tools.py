@@ -11,7 +11,7 @@ import orjson
 from pydantic import BaseModel, Field
 
 from api.dependencies import Access
-from api.schemas import Answer, ReasonRequest, Request
+from api.schemas import ReasonRequest, RequestModel, ResponseModel
 from api.work_items.schemas import ItemId, WorkItem, WorkItemChanged, WorkItemDetail, WorkQuery
 from runlane.work import admin, queries
 from runlane.work.states import WorkStatus
@@ -36,7 +36,7 @@ class ListItemsArguments(WorkQuery):
     limit: int = Field(20, ge=1, le=MAX_PAGE_SIZE, description="Maximum number of items per page.")
 
 
-class GetItemArguments(Request):
+class GetItemArguments(RequestModel):
     """The work item to fetch."""
 
     id: ItemId = Field(description="The item's id, as `work_item:<uuid>` or `<uuid>`.")
@@ -46,7 +46,7 @@ class RetryItemArguments(GetItemArguments, ReasonRequest):
     """The failed work item to retry, and the reason."""
 
 
-class ListItemsResult(Answer):
+class ListItemsResult(ResponseModel):
     """A page of work items."""
 
     items: list[WorkItem] = Field(description=f"`last_error` is truncated to {MAX_TEXT_LENGTH} characters.")
@@ -72,11 +72,11 @@ class AgentTool(Generic[ArgumentsT]):
     title: str
     scope: Scope
     arguments_type: type[ArgumentsT]
-    result_type: type[Answer]
-    run: Callable[[Access, ArgumentsT], Awaitable[Answer]]
+    result_type: type[ResponseModel]
+    run: Callable[[Access, ArgumentsT], Awaitable[ResponseModel]]
     is_read_only: bool = True
 
-    async def call(self, access: Access, arguments: Mapping[str, object]) -> Answer:
+    async def call(self, access: Access, arguments: Mapping[str, object]) -> ResponseModel:
         """Validate the arguments and run the tool in the caller's transaction.
 
         Raises:
@@ -113,7 +113,7 @@ async def retry_work_item(access: Access, arguments: RetryItemArguments) -> Retr
     that the item was queued, not that it is done. Describe the fix in `reason`, which is stored in the audit
     log.
     """
-    audit = access.act(arguments.reason)
+    audit = access.audit_context(arguments.reason)
     await admin.retry_item(access.conn, access.workspace_id, arguments.id, audit)
     return RetryItemResult(id=arguments.id, status=WorkStatus.RUNNABLE, changed=True, note=_QUEUED)
 

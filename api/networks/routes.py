@@ -6,7 +6,7 @@ from uuid import UUID
 from fastapi import APIRouter, Path, Response
 
 from api.dependencies import Paging, ReadTargets, WriteWorkers
-from api.etags import IfMatch, version_in, with_etag
+from api.etags import IfMatch, parse_if_match, with_etag
 from api.networks.schemas import Network, NetworkPatch, NewNetwork
 from api.problems import problems
 from api.schemas import PageOf, ReasonQuery
@@ -28,7 +28,7 @@ async def list_networks(access: ReadTargets, query: Paging) -> PageOf[Network]:
 @router.post("/networks", status_code=201, responses=problems(Conflict))
 async def create_network(access: WriteWorkers, body: NewNetwork, response: Response) -> Network:
     """Create an internal network. Its CIDRs may overlap those of other networks, but not each other."""
-    audit = access.act(None)
+    audit = access.audit_context(None)
     row = await networks.create_network(access.conn, access.workspace_id, body.name, body.cidrs, audit)
     return with_etag(response, Network.model_validate(row))
 
@@ -49,8 +49,8 @@ async def update_network(
     if_match: IfMatch = None,
 ) -> Network:
     """Rename a network or replace its CIDRs for future jobs. Send its `ETag` in `If-Match`."""
-    changes = networks.NetworkUpdate(version_in(if_match), body.name, body.cidrs)
-    audit = access.act(None)
+    changes = networks.NetworkUpdate(parse_if_match(if_match), body.name, body.cidrs)
+    audit = access.audit_context(None)
     row = await networks.update_network(access.conn, access.workspace_id, network_id, changes, audit)
     return with_etag(response, Network.model_validate(row))
 
@@ -58,5 +58,7 @@ async def update_network(
 @router.delete("/networks/{network_id}", responses=problems(NotFound, Conflict))
 async def delete_network(access: WriteWorkers, network_id: NetworkId, reason: ReasonQuery = None) -> Network:
     """Delete a network that no target, worker, active key or rule refers to."""
-    row = await networks.delete_network(access.conn, access.workspace_id, network_id, access.act(reason))
+    row = await networks.delete_network(
+        access.conn, access.workspace_id, network_id, access.audit_context(reason)
+    )
     return Network.model_validate(row)

@@ -6,7 +6,7 @@ from uuid import UUID
 
 from pydantic import Field, StringConstraints
 
-from api.schemas import Answer, Printable, Request
+from api.schemas import Printable, RequestModel, ResponseModel
 from runlane.tools.targets import MAX_CIDRS
 
 NetworkName = Annotated[Printable, StringConstraints(min_length=1, max_length=100, strip_whitespace=True)]
@@ -16,21 +16,21 @@ Cidrs = Annotated[
 ]
 
 
-class NewNetwork(Request):
+class NewNetwork(RequestModel):
     """An internal network to create."""
 
     name: NetworkName
     cidrs: Cidrs = Field(examples=[["10.1.0.0/16"]])
 
 
-class NetworkPatch(Request):
+class NetworkPatch(RequestModel):
     """Changes to a network. Omitted fields are kept."""
 
     name: NetworkName | None = None
     cidrs: Cidrs | None = None
 
 
-class Network(Answer):
+class Network(ResponseModel):
     """An internal network."""
 
     id: UUID

@@ -72,7 +72,9 @@ async def save_notification_rule(access: WriteNotifications, body: NewNotificati
     """Create a notification rule, or replace the rule with the same name."""
     fields = body.model_dump(exclude={"severity", "reason"})
     rule = rules.NewRule(access.workspace_id, min_severity=body.severity, **fields)
-    return NotificationRule.model_validate(await rules.save_rule(access.conn, rule, access.act(body.reason)))
+    return NotificationRule.model_validate(
+        await rules.save_rule(access.conn, rule, access.audit_context(body.reason))
+    )
 
 
 @router.delete("/notifications/rules/{rule_id}", responses=problems(NotFound))
@@ -80,7 +82,7 @@ async def delete_notification_rule(
     access: WriteNotifications, rule_id: RuleId, reason: ReasonQuery = None
 ) -> NotificationRule:
     """Delete a notification rule. Deleting the rule named `default` restores the built-in one."""
-    row = await rules.delete_rule(access.conn, access.workspace_id, rule_id, access.act(reason))
+    row = await rules.delete_rule(access.conn, access.workspace_id, rule_id, access.audit_context(reason))
     return NotificationRule.model_validate(row)
 
 
@@ -95,13 +97,15 @@ async def create_mute(access: WriteNotifications, body: NewMute) -> Mute:
     """Temporarily mute a rule, an event type or a target for the whole workspace."""
     scope = MuteScope(body.rule, body.type, body.target_id)
     request = rules.NewMute(access.workspace_id, scope, timedelta(seconds=body.for_s))
-    return Mute.model_validate(await rules.create_mute(access.conn, request, access.act(body.reason)))
+    return Mute.model_validate(
+        await rules.create_mute(access.conn, request, access.audit_context(body.reason))
+    )
 
 
 @router.delete("/notifications/mutes/{mute_id}", responses=problems(NotFound))
 async def delete_mute(access: WriteNotifications, mute_id: MuteId, reason: ReasonQuery = None) -> Mute:
     """End a mute early."""
-    row = await rules.delete_mute(access.conn, access.workspace_id, mute_id, access.act(reason))
+    row = await rules.delete_mute(access.conn, access.workspace_id, mute_id, access.audit_context(reason))
     return Mute.model_validate(row)
 
 

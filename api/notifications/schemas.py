@@ -7,7 +7,7 @@ from uuid import UUID
 from pydantic import Field, StringConstraints, model_validator
 
 from api.dependencies import PageQuery
-from api.schemas import Answer, GroupRef, Printable, ReasonRequest, Request
+from api.schemas import GroupRef, Printable, ReasonRequest, RequestModel, ResponseModel
 from runlane.events import Severity
 
 RuleName = Annotated[Printable, StringConstraints(min_length=1, max_length=100, strip_whitespace=True)]
@@ -15,7 +15,7 @@ EventType = Annotated[str, StringConstraints(pattern=r"^[a-z_]+(\.[a-z_]+){0,2}$
 MinSeverity = Annotated[Severity, Field(description="The lowest severity to notify about, from `info`.")]
 
 
-class Notification(Answer):
+class Notification(ResponseModel):
     """A notification of one event, or a digest of similar events."""
 
     id: UUID
@@ -41,13 +41,13 @@ class InboxQuery(PageQuery):
     unread: bool = Field(default=False, description="List only unread notifications.")
 
 
-class UnreadCount(Answer):
+class UnreadCount(ResponseModel):
     """The number of unread notifications."""
 
     unread: int = Field(description="Counting stops at 10,000.")
 
 
-class MarkRequest(Request):
+class MarkRequest(RequestModel):
     """The notifications to mark: either `ids` or `all`."""
 
     ids: list[UUID] | None = Field(default=None, max_length=1_000)
@@ -63,7 +63,7 @@ class MarkRequest(Request):
         return self
 
 
-class MarkResult(Answer):
+class MarkResult(ResponseModel):
     """The number of notifications that changed."""
 
     changed: int
@@ -93,7 +93,7 @@ class NewNotificationRule(ReasonRequest):
         return self
 
 
-class NotificationRule(Answer):
+class NotificationRule(ResponseModel):
     """A rule that routes events to recipients."""
 
     id: UUID | None = Field(description="Null for the built-in default rule.")
@@ -124,7 +124,7 @@ class NewMute(ReasonRequest):
         return self
 
 
-class Mute(Answer):
+class Mute(ResponseModel):
     """A temporary suppression of notifications."""
 
     id: UUID

@@ -5,10 +5,10 @@ from uuid import UUID
 
 from fastapi import APIRouter, Path
 
-from api.dependencies import ForPlatform, ScopedReadRuns, ScopedWriteRuns, WriteRuns
+from api.dependencies import PlatformAdmin, ScopedReadRuns, ScopedWriteRuns, WriteRuns
 from api.pauses.schemas import Pause, PauseRequest, Pauses
 from api.problems import problems
-from api.schemas import ReasonQuery, ReasonRequest, reason_of
+from api.schemas import ReasonQuery, ReasonRequest, get_reason
 from runlane.core.errors import NotFound
 from runlane.registry.policies import pauses
 from runlane.registry.policies.pauses import NewPause
@@ -31,7 +31,7 @@ async def create_pause(access: WriteRuns, body: PauseRequest | None = None) -> P
     """Pause dispatch for the workspace or one toolset. Running jobs finish."""
     body = body or PauseRequest()
     request = NewPause(access.workspace_id, toolset=body.toolset)
-    result = await pauses.create_pause(access.conn, request, access.act(body.reason))
+    result = await pauses.create_pause(access.conn, request, access.audit_context(body.reason))
     return Pause.model_validate(result.row)
 
 
@@ -39,12 +39,12 @@ async def create_pause(access: WriteRuns, body: PauseRequest | None = None) -> P
 @router.delete("/platform/pauses/{pause_id}", name="delete_platform_pause", responses=problems(NotFound))
 async def delete_pause(access: ScopedWriteRuns, pause_id: PauseId, reason: ReasonQuery = None) -> Pause:
     """End a pause. Dispatch resumes unless another pause applies."""
-    result = await pauses.end_pause(access.conn, access.workspace_id, pause_id, access.act(reason))
+    result = await pauses.end_pause(access.conn, access.workspace_id, pause_id, access.audit_context(reason))
     return Pause.model_validate(result.row)
 
 
 @router.post("/platform/pauses")
-async def create_platform_pause(access: ForPlatform, body: ReasonRequest | None = None) -> Pause:
+async def create_platform_pause(access: PlatformAdmin, body: ReasonRequest | None = None) -> Pause:
     """Pause dispatch in all workspaces. Running jobs finish. Requires a platform key."""
-    result = await pauses.create_pause(access.conn, NewPause(None), access.act(reason_of(body)))
+    result = await pauses.create_pause(access.conn, NewPause(None), access.audit_context(get_reason(body)))
     return Pause.model_validate(result.row)

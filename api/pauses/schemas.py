@@ -5,7 +5,7 @@ from uuid import UUID
 
 from pydantic import Field
 
-from api.schemas import Answer, ReasonRequest, StepName
+from api.schemas import ReasonRequest, ResponseModel, StepName
 from runlane.registry.lifecycle.pending_reason import PauseScope
 
 
@@ -13,7 +13,7 @@ class PauseRequest(ReasonRequest):
     toolset: StepName | None = Field(default=None, description="Omit to pause the whole workspace.")
 
 
-class Pause(Answer):
+class Pause(ResponseModel):
     """A dispatch pause, which is active until `resumed_at` is set."""
 
     id: UUID
@@ -27,5 +27,5 @@ class Pause(Answer):
     resumed_by: str | None
 
 
-class Pauses(Answer):
+class Pauses(ResponseModel):
     items: list[Pause]

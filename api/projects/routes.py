@@ -6,7 +6,7 @@ from uuid import UUID
 from fastapi import APIRouter, Path, Response
 
 from api.dependencies import Paging, ReadTargets, WriteTargets
-from api.etags import IfMatch, version_in, with_etag
+from api.etags import IfMatch, parse_if_match, with_etag
 from api.problems import problems
 from api.projects.schemas import NewProject, Project, ProjectAsset, ProjectDetail, ProjectPatch, ProjectRule
 from api.schemas import PageOf, ReasonQuery
@@ -30,7 +30,9 @@ async def list_projects(access: ReadTargets, query: Paging) -> PageOf[Project]:
 async def create_project(access: WriteTargets, body: NewProject, response: Response) -> ProjectDetail:
     """Create a project. Existing and future assets that match any rule are added in the background."""
     rules = _to_rules(body.rules)
-    row = await service.create_project(access.conn, access.workspace_id, body.name, rules, access.act(None))
+    row = await service.create_project(
+        access.conn, access.workspace_id, body.name, rules, access.audit_context(None)
+    )
     return with_etag(response, ProjectDetail.model_validate(row))
 
 
@@ -51,9 +53,9 @@ async def update_project(
 ) -> ProjectDetail:
     """Rename a project or replace its rules. Send its `ETag` in `If-Match`."""
     rules = None if body.rules is None else _to_rules(body.rules)
-    changes = service.ProjectUpdate(version_in(if_match), body.name, rules)
+    changes = service.ProjectUpdate(parse_if_match(if_match), body.name, rules)
     row = await service.update_project(
-        access.conn, access.workspace_id, project_id, changes, access.act(None)
+        access.conn, access.workspace_id, project_id, changes, access.audit_context(None)
     )
     return with_etag(response, ProjectDetail.model_validate(row))
 
@@ -63,7 +65,9 @@ async def delete_project(
     access: WriteTargets, project_id: ProjectId, reason: ReasonQuery = None
 ) -> ProjectDetail:
     """Delete a project. Its assets and runs are kept."""
-    row = await service.delete_project(access.conn, access.workspace_id, project_id, access.act(reason))
+    row = await service.delete_project(
+        access.conn, access.workspace_id, project_id, access.audit_context(reason)
+    )
     return ProjectDetail.model_validate(row)
 
 

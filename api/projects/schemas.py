@@ -6,13 +6,13 @@ from uuid import UUID
 
 from pydantic import Field, StringConstraints
 
-from api.schemas import Answer, Printable, Request
+from api.schemas import Printable, RequestModel, ResponseModel
 from runlane.projects.model import MAX_RULES, RuleKind
 
 ProjectName = Annotated[Printable, StringConstraints(min_length=1, max_length=100, strip_whitespace=True)]
 
 
-class ProjectRule(Request):
+class ProjectRule(RequestModel):
     """A rule that adds matching assets to the project."""
 
     kind: RuleKind
@@ -22,28 +22,28 @@ class ProjectRule(Request):
 Rules = Annotated[list[ProjectRule], Field(max_length=MAX_RULES)]
 
 
-class NewProject(Request):
+class NewProject(RequestModel):
     """A project to create."""
 
     name: ProjectName
     rules: Rules
 
 
-class ProjectPatch(Request):
+class ProjectPatch(RequestModel):
     """Changes to a project. Omitted fields are kept."""
 
     name: ProjectName | None = None
     rules: Rules | None = None
 
 
-class NormalizedProjectRule(Answer):
+class NormalizedProjectRule(ResponseModel):
     """A rule in canonical form. Groups and targets are given by ID."""
 
     kind: RuleKind
     value: str
 
 
-class Project(Answer):
+class Project(ResponseModel):
     """A named, rule-based set of assets."""
 
     id: UUID
@@ -60,7 +60,7 @@ class ProjectDetail(Project):
     assets: int = Field(description="The current number of assets. It lags briefly after a rule change.")
 
 
-class ProjectAsset(Answer):
+class ProjectAsset(ResponseModel):
     """An asset in a project, and the time it was added."""
 
     id: UUID

@@ -6,7 +6,7 @@ from uuid import UUID
 from fastapi import APIRouter, BackgroundTasks, Path, Query, Response
 from fastapi.responses import JSONResponse
 
-from api.dependencies import Access, AppResources, IdempotencyKey, ReadRuns, WriteRuns, keyed
+from api.dependencies import Access, AppResources, IdempotencyKey, ReadRuns, WriteRuns, idempotent_request
 from api.pauses.schemas import Pause
 from api.problems import problems
 from api.resources import Resources
@@ -27,11 +27,11 @@ from api.runs.schemas import (
     StartQuery,
     StepCancelled,
 )
-from api.schemas import PageOf, ReasonRequest, reason_of
+from api.schemas import PageOf, ReasonRequest, get_reason
 from runlane.bus.audit import StepRef
 from runlane.core.errors import Conflict, NotFound
 from runlane.db import idempotency
-from runlane.db.idempotency import Answer
+from runlane.db.idempotency import StoredResponse
 from runlane.registry.fleet.routing import load_routes
 from runlane.registry.lifecycle.states import RunStatus
 from runlane.registry.policies import pauses
@@ -81,16 +81,18 @@ async def start_run(
         return JSONResponse(plan.model_dump(mode="json"))
     is_replay = True
 
-    async def create() -> Answer:
+    async def create() -> StoredResponse:
         nonlocal is_replay
         is_replay = False
         run = await start.resolve_request(access.conn, request)
         run_id = (await start.start_run(access.conn, run)).run_id
         to_start = RunToStart(run_id, run.workspace_id, run.name, run.kind)
         background.add_task(resources.starter.start_soon, to_start)  # Runs after the commit.
-        return Answer(202, RunRef(run_id=run_id, status=RunStatus.ACCEPTED).model_dump(mode="json"))
+        return StoredResponse(202, RunRef(run_id=run_id, status=RunStatus.ACCEPTED).model_dump(mode="json"))
 
-    stored = await idempotency.once(access.conn, keyed(access, "POST /v1/runs", key, body), create)
+    stored = await idempotency.run_once(
+        access.conn, idempotent_request(access, "POST /v1/runs", key, body), create
+    )
     ref = RunRef.model_validate(stored.response)
     if is_replay:
         response.headers["Idempotency-Replayed"] = "true"
@@ -111,7 +113,7 @@ async def cancel_run(access: WriteRuns, run_id: RunId, body: ReasonRequest | Non
 
     Jobs beyond the first 1,000 are cancelled by a background operation and cannot start in the meantime.
     """
-    audit = access.act(reason_of(body))
+    audit = access.audit_context(get_reason(body))
     result = await cancel.cancel_run(access.conn, access.workspace_id, run_id, audit)
     return RunCancelled(run_id=run_id, status=RunStatus.CANCELLED, jobs=result.jobs)
 
@@ -123,7 +125,7 @@ async def cancel_run(access: WriteRuns, run_id: RunId, body: ReasonRequest | Non
 )
 async def resume_run(access: WriteRuns, run_id: RunId, body: ReasonRequest | None = None) -> RunRef:
     """Resume a paused run, and restart its workflow if it was terminated. Safe to repeat."""
-    audit = access.act(reason_of(body))
+    audit = access.audit_context(get_reason(body))
     status = await start.resume_run(access.conn, access.workspace_id, run_id, audit)
     return RunRef(run_id=run_id, status=status)
 
@@ -132,14 +134,14 @@ async def resume_run(access: WriteRuns, run_id: RunId, body: ReasonRequest | Non
 async def pause_run(access: WriteRuns, run_id: RunId, body: ReasonRequest | None = None) -> Pause:
     """Pause a run. Running jobs finish, and no new ones start until it is resumed."""
     request = NewPause(access.workspace_id, run_id=run_id)
-    result = await pauses.create_pause(access.conn, request, access.act(reason_of(body)))
+    result = await pauses.create_pause(access.conn, request, access.audit_context(get_reason(body)))
     return Pause.model_validate(result.row)
 
 
 @router.post("/runs/{run_id}/priority", responses=problems(NotFound, Conflict))
 async def set_run_priority(access: WriteRuns, run_id: RunId, body: NewPriority) -> PriorityChanged:
     """Set the priority of a run, including its unfinished and future jobs."""
-    audit = access.act(body.reason)
+    audit = access.audit_context(body.reason)
     result = await priority.set_run_priority(access.conn, access.workspace_id, run_id, body.priority, audit)
     return PriorityChanged(run_id=run_id, priority=body.priority, jobs=result.jobs, moved=result.moved)
 
@@ -158,8 +160,8 @@ async def rerun_run(
 ) -> Rerun:
     """Start a new run that repeats this one, either entirely or from one step onward."""
     options = body or RerunRun()
-    conn, audit = access.conn, access.act(options.reason)
-    request = keyed(access, f"POST /v1/runs/{run_id}/rerun", key, options)
+    conn, audit = access.conn, access.audit_context(options.reason)
+    request = idempotent_request(access, f"POST /v1/runs/{run_id}/rerun", key, options)
 
     return await responder.respond(
         conn,
@@ -173,7 +175,7 @@ async def cancel_step(
     access: WriteRuns, run_id: RunId, step_id: StepId, body: ReasonRequest | None = None
 ) -> StepCancelled:
     """Cancel a step and its unfinished jobs. Dependent steps are skipped, and other branches continue."""
-    audit = access.act(reason_of(body))
+    audit = access.audit_context(get_reason(body))
     result = await cancel.cancel_step(access.conn, StepRef(access.workspace_id, run_id, step_id), audit)
     return StepCancelled(run_id=run_id, step_id=step_id, jobs=result.jobs)
 
@@ -184,7 +186,9 @@ async def set_step_priority(
 ) -> PriorityChanged:
     """Set the priority of a step, including its unfinished and future jobs."""
     step = StepRef(access.workspace_id, run_id, step_id)
-    result = await priority.set_step_priority(access.conn, step, body.priority, access.act(body.reason))
+    result = await priority.set_step_priority(
+        access.conn, step, body.priority, access.audit_context(body.reason)
+    )
     return PriorityChanged(run_id=run_id, priority=body.priority, jobs=result.jobs, moved=result.moved)
 
 

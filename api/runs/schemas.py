@@ -7,24 +7,24 @@ from pydantic import BaseModel, ConfigDict, Field
 
 from api.dependencies import PageQuery
 from api.schemas import (
-    Answer,
     DefinitionSource,
     GroupNames,
-    Moment,
     Name,
     Printable,
     ReasonRequest,
-    Request,
+    RequestModel,
+    ResponseModel,
     StepName,
     StepOptions,
     TagNames,
     TargetIds,
+    Timestamp,
 )
 from runlane.registry.lifecycle.states import JobStatus, Priority, RunStatus, StepStatus
 from runlane.registry.runs.queries import RunFilter
 
 
-class NewRun(Request):
+class NewRun(RequestModel):
     """A request to run a definition on the targets that `targets`, `groups` or `tags` select at its start."""
 
     definition: DefinitionSource
@@ -36,7 +36,7 @@ class NewRun(Request):
     config: StepOptions = Field(default_factory=dict)
 
 
-class RunRef(Answer):
+class RunRef(ResponseModel):
     """A run's id and status."""
 
     run_id: UUID
@@ -49,7 +49,7 @@ class RunCancelled(RunRef):
     jobs: int = Field(description="The number of jobs cancelled; 0 if the run was already cancelled.")
 
 
-class Run(Answer):
+class Run(ResponseModel):
     """One execution of a definition on a set of targets."""
 
     id: UUID
@@ -69,7 +69,7 @@ class Run(Answer):
     closed_at: datetime | None
 
 
-class Step(Answer):
+class Step(ResponseModel):
     """A step of a run."""
 
     step_id: str
@@ -104,7 +104,7 @@ class RerunRun(ReasonRequest):
     from_step: StepName | None = Field(default=None, description="Repeat only this step and its dependents.")
 
 
-class StepCancelled(Answer):
+class StepCancelled(ResponseModel):
     """The result of cancelling a step."""
 
     run_id: UUID
@@ -112,7 +112,7 @@ class StepCancelled(Answer):
     jobs: int = Field(description="The number of jobs cancelled; 0 if the step was already cancelled.")
 
 
-class PriorityChanged(Answer):
+class PriorityChanged(ResponseModel):
     """The result of a priority change."""
 
     run_id: UUID
@@ -121,7 +121,7 @@ class PriorityChanged(Answer):
     moved: int = Field(description="How many of those jobs were pending and have been requeued.")
 
 
-class Rerun(Answer):
+class Rerun(ResponseModel):
     """The run and job that perform a rerun."""
 
     run_id: UUID = Field(description="A new run, or the original run if the job's step is still open.")
@@ -129,7 +129,7 @@ class Rerun(Answer):
     changed: bool = Field(description="False if an unfinished earlier rerun was returned instead.")
 
 
-class Estimate(Answer):
+class Estimate(ResponseModel):
     """The estimated remaining time, or the reason why it is `unknown`."""
 
     left_s: float | None = Field(description="Remaining seconds.")
@@ -137,7 +137,7 @@ class Estimate(Answer):
     unknown: str | None
 
 
-class StepProgress(Answer):
+class StepProgress(ResponseModel):
     """A step's job counts and remaining time."""
 
     step_id: str
@@ -149,7 +149,7 @@ class StepProgress(Answer):
     estimate: Estimate
 
 
-class RunProgress(Answer):
+class RunProgress(ResponseModel):
     """A run's job counts and remaining time."""
 
     run_id: UUID
@@ -161,7 +161,7 @@ class RunProgress(Answer):
     estimate: Estimate
 
 
-class RoutePlan(Answer):
+class RoutePlan(ResponseModel):
     """Jobs of a step that would go to the same queue."""
 
     task_queue: str
@@ -170,7 +170,7 @@ class RoutePlan(Answer):
     slots: int = Field(description="Total slots of the online workers that poll the queue.")
 
 
-class StepPlan(Answer):
+class StepPlan(ResponseModel):
     """The forecast for one step, based on the current inventory."""
 
     step_id: str
@@ -186,7 +186,7 @@ class StepPlan(Answer):
     missing: list[str] = Field(description="Descriptions of missing workers and disabled tools.")
 
 
-class RunPlan(Answer):
+class RunPlan(ResponseModel):
     """The result of a dry run."""
 
     name: str
@@ -204,8 +204,8 @@ class RunQuery(PageQuery):
     kind: str | None = Field(None, max_length=64, pattern=r"^[a-z0-9_-]+$", description="The kind of run.")
     name: Printable | None = Field(None, max_length=200, description="A case-insensitive part of the name.")
     started_by: Printable | None = Field(None, max_length=200, description="The name of the run's creator.")
-    since: Moment | None = Field(None, description="Only runs created at or after this time.")
-    until: Moment | None = Field(None, description="Only runs created before this time.")
+    since: Timestamp | None = Field(None, description="Only runs created at or after this time.")
+    until: Timestamp | None = Field(None, description="Only runs created before this time.")
 
     @property
     def filters(self) -> RunFilter:

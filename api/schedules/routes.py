@@ -5,13 +5,13 @@ from uuid import UUID
 
 from fastapi import APIRouter, Path, Response
 
-from api.dependencies import IdempotencyKey, Paging, ReadRuns, WriteRuns, keyed
-from api.etags import IfMatch, etag, version_in
+from api.dependencies import IdempotencyKey, Paging, ReadRuns, WriteRuns, idempotent_request
+from api.etags import IfMatch, etag, parse_if_match
 from api.problems import problems
 from api.schedules.schemas import NewSchedule, Schedule, ScheduleFiring, ScheduleUpdate
-from api.schemas import PageOf, ReasonQuery, ReasonRequest, reason_of
+from api.schemas import PageOf, ReasonQuery, ReasonRequest, get_reason
 from runlane.core.errors import Conflict, NotFound, PreconditionRequired, Stale
-from runlane.db.idempotency import Answer, once
+from runlane.db.idempotency import StoredResponse, run_once
 from runlane.registry.automation import firings, schedules
 
 router = APIRouter(tags=["schedules"])
@@ -29,11 +29,11 @@ async def create_schedule(
     conn = access.conn
     request = schedules.NewSchedule(access.workspace_id, body.name, body.run, body.spec)
 
-    async def create() -> Answer:
-        schedule = await schedules.create_schedule(conn, request, access.act(None))
-        return Answer(201, Schedule.model_validate(schedule).model_dump(mode="json"))
+    async def create() -> StoredResponse:
+        schedule = await schedules.create_schedule(conn, request, access.audit_context(None))
+        return StoredResponse(201, Schedule.model_validate(schedule).model_dump(mode="json"))
 
-    stored = await once(conn, keyed(access, ROUTE, key, body), create)
+    stored = await run_once(conn, idempotent_request(access, ROUTE, key, body), create)
     schedule = Schedule.model_validate(stored.response)
     response.headers["Location"] = f"/v1/schedules/{schedule.id}"
     response.headers["ETag"] = etag(schedule.version)
@@ -65,9 +65,9 @@ async def update_schedule(
     if_match: IfMatch = None,
 ) -> Schedule:
     """Update a schedule without affecting its open runs. Send its `ETag` in `If-Match`."""
-    request = schedules.ScheduleChanges(version_in(if_match), body.name, body.run, body.spec)
+    request = schedules.ScheduleChanges(parse_if_match(if_match), body.name, body.run, body.spec)
     row = await schedules.update_schedule(
-        access.conn, access.workspace_id, schedule_id, request, access.act(None)
+        access.conn, access.workspace_id, schedule_id, request, access.audit_context(None)
     )
     schedule = Schedule.model_validate(row)
     response.headers["ETag"] = etag(schedule.version)
@@ -81,11 +81,15 @@ async def trigger_schedule(
     """Trigger a schedule now, even if it is paused. Its overlap policy applies."""
     request, conn = body or ReasonRequest(), access.conn
 
-    async def trigger() -> Answer:
-        firing = await firings.fire_now(conn, access.workspace_id, schedule_id, access.act(request.reason))
-        return Answer(200, ScheduleFiring.model_validate(firing).model_dump(mode="json"))
+    async def trigger() -> StoredResponse:
+        firing = await firings.fire_now(
+            conn, access.workspace_id, schedule_id, access.audit_context(request.reason)
+        )
+        return StoredResponse(200, ScheduleFiring.model_validate(firing).model_dump(mode="json"))
 
-    stored = await once(conn, keyed(access, f"{ROUTE}/{schedule_id}/run", key, request), trigger)
+    stored = await run_once(
+        conn, idempotent_request(access, f"{ROUTE}/{schedule_id}/run", key, request), trigger
+    )
     return ScheduleFiring.model_validate(stored.response)
 
 
@@ -103,7 +107,7 @@ async def pause_schedule(
     access: WriteRuns, schedule_id: ScheduleId, body: ReasonRequest | None = None
 ) -> Schedule:
     """Pause a schedule. Its open runs continue."""
-    audit = access.act(reason_of(body))
+    audit = access.audit_context(get_reason(body))
     row = await schedules.pause_schedule(access.conn, access.workspace_id, schedule_id, audit)
     return Schedule.model_validate(row)
 
@@ -113,7 +117,7 @@ async def resume_schedule(
     access: WriteRuns, schedule_id: ScheduleId, body: ReasonRequest | None = None
 ) -> Schedule:
     """Resume a schedule. Firings that were due during the pause are not caught up."""
-    audit = access.act(reason_of(body))
+    audit = access.audit_context(get_reason(body))
     row = await schedules.resume_schedule(access.conn, access.workspace_id, schedule_id, audit)
     return Schedule.model_validate(row)
 
@@ -121,6 +125,6 @@ async def resume_schedule(
 @router.delete("/schedules/{schedule_id}", responses=problems(NotFound))
 async def delete_schedule(access: WriteRuns, schedule_id: ScheduleId, reason: ReasonQuery = None) -> Schedule:
     """Delete a schedule. Its open runs continue."""
-    audit = access.act(reason)
+    audit = access.audit_context(reason)
     row = await schedules.delete_schedule(access.conn, access.workspace_id, schedule_id, audit)
     return Schedule.model_validate(row)

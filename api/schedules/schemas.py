@@ -8,16 +8,16 @@ from pydantic import Field, StringConstraints
 
 from api.runs.schemas import NewRun
 from api.schemas import (
-    Answer,
     DefinitionSource,
     GroupNames,
     JsonObject,
-    Moment,
     Printable,
-    Request,
+    RequestModel,
+    ResponseModel,
     StepOptions,
     TagNames,
     TargetIds,
+    Timestamp,
 )
 from runlane.registry.automation.schedule_spec import (
     DEFAULT_CATCH_UP_S,
@@ -73,7 +73,7 @@ class NewSchedule(NewRun):
     jitter_s: JitterSeconds = DEFAULT_JITTER_S
     overlap: Overlap = Field(default=Overlap.SKIP, description="Applies while an earlier run is open.")
     catch_up_s: CatchUpSeconds = DEFAULT_CATCH_UP_S
-    ends_at: Moment | None = Field(default=None, description="The schedule does not fire after this time.")
+    ends_at: Timestamp | None = Field(default=None, description="The schedule does not fire after this time.")
 
     @property
     def run(self) -> dict[str, object]:
@@ -86,7 +86,7 @@ class NewSchedule(NewRun):
         return self.model_dump(mode="json", exclude={"name", *_RUN_FIELDS})
 
 
-class ScheduleUpdate(Request):
+class ScheduleUpdate(RequestModel):
     """A partial update of a schedule. Setting `cron` clears `every_s`, and vice versa."""
 
     name: ScheduleName | None = None
@@ -102,7 +102,7 @@ class ScheduleUpdate(Request):
     jitter_s: JitterSeconds | None = None
     overlap: Overlap | None = None
     catch_up_s: CatchUpSeconds | None = None
-    ends_at: Moment | None = Field(default=None, description="Send null to remove the end time.")
+    ends_at: Timestamp | None = Field(default=None, description="Send null to remove the end time.")
 
     @property
     def run(self) -> dict[str, object]:
@@ -127,7 +127,7 @@ class ScheduleUpdate(Request):
         return {name: value for name, value in fields.items() if value is not None or name == "ends_at"}
 
 
-class ScheduleSpec(Answer):
+class ScheduleSpec(ResponseModel):
     """The timing of a schedule."""
 
     cron: str | None
@@ -139,7 +139,7 @@ class ScheduleSpec(Answer):
     ends_at: datetime | None
 
 
-class ScheduledRun(Answer):
+class ScheduledRun(ResponseModel):
     """The template of the runs that a schedule starts."""
 
     definition: str | JsonObject
@@ -150,7 +150,7 @@ class ScheduledRun(Answer):
     priority: Priority
 
 
-class Schedule(Answer):
+class Schedule(ResponseModel):
     """A recurring run."""
 
     id: UUID
@@ -165,7 +165,7 @@ class Schedule(Answer):
     next_firings: list[datetime] = Field(description="Upcoming times without jitter; empty while paused.")
 
 
-class ScheduleFiring(Answer):
+class ScheduleFiring(ResponseModel):
     """An entry of a schedule's firing history."""
 
     due_at: datetime = Field(description="The scheduled time, without jitter.")

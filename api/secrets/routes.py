@@ -4,7 +4,7 @@ from typing import Annotated
 
 from fastapi import APIRouter, Path
 
-from api.dependencies import AppResources, ForPlatform, ReadRuns, WriteSecrets
+from api.dependencies import AppResources, PlatformAdmin, ReadRuns, WriteSecrets
 from api.problems import problems
 from api.schemas import Items, ReasonQuery
 from api.secrets.schemas import Secret, SecretsRotated, SecretValue
@@ -34,19 +34,19 @@ async def set_secret(
 ) -> Secret:
     """Create a secret or replace its value. Runs refer to it by name."""
     secret = secrets.NewSecret(access.workspace_id, name, body.value.get_secret_value())
-    row = await secrets.set_secret(access.conn, secret, resources.keyring, access.act(body.reason))
+    row = await secrets.set_secret(access.conn, secret, resources.keyring, access.audit_context(body.reason))
     return Secret.model_validate(row)
 
 
 @router.delete("/secrets/{name}", responses=problems(NotFound))
 async def delete_secret(access: WriteSecrets, name: SecretName, reason: ReasonQuery = None) -> Secret:
     """Delete a secret. Jobs that refer to it fail when they are claimed."""
-    row = await secrets.delete_secret(access.conn, access.workspace_id, name, access.act(reason))
+    row = await secrets.delete_secret(access.conn, access.workspace_id, name, access.audit_context(reason))
     return Secret.model_validate(row)
 
 
 @router.post("/platform/secrets/rotate")
-async def reencrypt_secrets(access: ForPlatform, resources: AppResources) -> SecretsRotated:
+async def reencrypt_secrets(access: PlatformAdmin, resources: AppResources) -> SecretsRotated:
     """Re-encrypt all workspace and integration secrets with the newest encryption key. Idempotent."""
     rotated = await secrets.reencrypt_secrets(access.conn, resources.keyring)
     rotated += await integration_secrets.reencrypt_secrets(access.conn, resources.keyring)

@@ -6,7 +6,7 @@ from uuid import UUID
 
 from pydantic import AfterValidator, Field, SecretStr
 
-from api.schemas import Answer, ReasonRequest
+from api.schemas import ReasonRequest, ResponseModel
 
 MIN_VALUE_LENGTH = 8
 """Shorter values could not be distinguished from ordinary words when redacting tool output."""
@@ -30,7 +30,7 @@ class SecretValue(ReasonRequest):
     )
 
 
-class Secret(Answer):
+class Secret(ResponseModel):
     """A secret without its value."""
 
     id: UUID
@@ -40,7 +40,7 @@ class Secret(Answer):
     rotated_at: datetime | None = Field(description="The time the value was last replaced.")
 
 
-class SecretsRotated(Answer):
+class SecretsRotated(ResponseModel):
     """The newest encryption key, and the number of secrets re-encrypted with it."""
 
     key_id: str

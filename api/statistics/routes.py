@@ -6,7 +6,7 @@ from uuid import UUID
 
 from fastapi import APIRouter, Path, Query
 
-from api.dependencies import ForPlatform, ReadInventory
+from api.dependencies import PlatformAdmin, ReadInventory
 from api.problems import problems
 from api.schemas import Items
 from api.statistics.schemas import (
@@ -54,6 +54,6 @@ async def get_target_summary(access: ReadInventory, target_id: TargetId) -> Targ
 
 
 @router.post("/platform/summaries/rebuild")
-async def rebuild_summaries(access: ForPlatform) -> RebuildResult:
+async def rebuild_summaries(access: PlatformAdmin) -> RebuildResult:
     """Recount the target summaries of all workspaces in the background. Idempotent."""
     return RebuildResult(marked=await summaries.rebuild_all(access.conn))

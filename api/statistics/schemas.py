@@ -5,7 +5,7 @@ from uuid import UUID
 
 from pydantic import BaseModel, ConfigDict, Field
 
-from api.schemas import Answer, Printable
+from api.schemas import Printable, ResponseModel
 from runlane.registry.lifecycle.states import RunStatus
 from runlane.statistics.model import MAX_DAYS, Granularity, StatisticKind
 
@@ -25,7 +25,7 @@ class StatisticQuery(BaseModel):
     by: Granularity = Field(Granularity.DAY, description="The period of each point. Weeks start on Monday.")
 
 
-class StatisticPoint(Answer):
+class StatisticPoint(ResponseModel):
     """A metric's value in one period. Periods without data have no point."""
 
     metric: str
@@ -34,7 +34,7 @@ class StatisticPoint(Answer):
     value: int
 
 
-class OpenFindings(Answer):
+class OpenFindings(ResponseModel):
     """Open findings by severity."""
 
     info: int
@@ -44,7 +44,7 @@ class OpenFindings(Answer):
     critical: int
 
 
-class _Summary(Answer):
+class _Summary(ResponseModel):
     assets: int = Field(description="The number of live assets.")
     ports: int = Field(description="Open ports of live assets, counted once per address.")
     services: int = Field(description="Open services of live assets.")
@@ -53,7 +53,7 @@ class _Summary(Answer):
     stale_since: datetime | None = Field(description="The time of the oldest change not yet counted.")
 
 
-class LastRun(Answer):
+class LastRun(ResponseModel):
     """The newest run on a target."""
 
     run_id: UUID
@@ -80,7 +80,7 @@ class WorkspaceSummary(_Summary):
     today: dict[str, int] = Field(description="Job counters since midnight UTC, by metric name.")
 
 
-class RebuildResult(Answer):
+class RebuildResult(ResponseModel):
     """The result of requesting a summary rebuild."""
 
     marked: int = Field(description="The number of summaries scheduled for a recount.")

@@ -19,55 +19,57 @@ from runlane.notifications.feeds import Feed, FeedFilter, FeedItem
 
 log = structlog.get_logger(__name__)
 
-MOST_FOLLOWERS: Final = 200
+MAX_SUBSCRIBERS: Final = 200
 """Per feed and process. Each subscriber holds an HTTP connection."""
-MOST_OF_WORKSPACE: Final = 25
-BACKLOG: Final = 1_000
+MAX_PER_WORKSPACE: Final = 25
+MAX_BACKLOG: Final = 1_000
 """The number of unread items at which a subscriber is disconnected."""
-LOOK_S: Final = 0.5
-CHUNK: Final = 1_000
+POLL_INTERVAL_S: Final = 0.5
+CHUNK_SIZE: Final = 1_000
 """Feed positions read per query."""
 
 
-class Farewell(Enum):
+class CloseReason(Enum):
     """The reason why the hub closed a subscription."""
 
-    ENDS = auto()
+    RECONNECT = auto()
     """The process is stopping or full. The client should reconnect."""
-    BEHIND = auto()
+    RESYNC = auto()
     """The client was too slow or the feed was reset. The client must reload the list."""
 
 
 @dataclass(eq=False, slots=True)
-class Follower:
+class FeedSubscriber:
     """One client's queue of the items after position `start`.
 
     `first` is the oldest position that the feed had when the client subscribed. `start` is the hub's position
     at that time, or the client's if another replica had already sent it more.
     """
 
-    wanted: FeedFilter
+    feed_filter: FeedFilter
     first: int
     start: int
-    items: asyncio.Queue[FeedItem | Farewell] = field(default_factory=lambda: asyncio.Queue(BACKLOG + 1))
-    is_gone: bool = False
+    items: asyncio.Queue[FeedItem | CloseReason] = field(
+        default_factory=lambda: asyncio.Queue(MAX_BACKLOG + 1)
+    )
+    is_closed: bool = False
 
     def push(self, item: FeedItem) -> None:
         """Queue an item that matches the filter, or close the subscription if its backlog is full."""
-        if self.is_gone or item.position <= self.start or not self.wanted.matches(item):
+        if self.is_closed or item.position <= self.start or not self.feed_filter.matches(item):
             return
-        if self.items.qsize() >= BACKLOG:
-            self.dismiss(Farewell.BEHIND)
+        if self.items.qsize() >= MAX_BACKLOG:
+            self.close(CloseReason.RESYNC)
         else:
             self.items.put_nowait(item)
 
-    def dismiss(self, why: Farewell) -> None:
+    def close(self, reason: CloseReason) -> None:
         """Replace the unread items with the close reason. Idempotent."""
-        if not self.is_gone:
-            self.is_gone = True
+        if not self.is_closed:
+            self.is_closed = True
             while not self.items.empty():
                 self.items.get_nowait()
-            self.items.put_nowait(why)
+            self.items.put_nowait(reason)
 
 
 class FeedHub:
@@ -76,96 +78,98 @@ class FeedHub:
     def __init__(self, pool: Pool, feed: Feed) -> None:
         self.feed = feed
         self._pool = pool
-        self._followers: set[Follower] = set()
-        self._at = 0
-        self._begin = asyncio.Lock()
-        self._following: asyncio.Task[None] | None = None
+        self._subscribers: set[FeedSubscriber] = set()
+        self._position = 0
+        self._subscribe_lock = asyncio.Lock()
+        self._poller: asyncio.Task[None] | None = None
         self._is_closing = False
 
     @property
-    def at(self) -> int:
+    def position(self) -> int:
         """The position up to which all items have been distributed."""
-        return self._at
+        return self._position
 
-    def require_room(self, wanted: FeedFilter) -> None:
+    def check_capacity(self, feed_filter: FeedFilter) -> None:
         """Check that another subscriber fits.
 
         Raises:
             Conflict: `stream.too_many`, if the workspace is at its limit.
             Unavailable: `stream.busy`, if the process is full or stopping.
         """
-        theirs = sum(other.wanted.workspace_id == wanted.workspace_id for other in self._followers)
-        if theirs >= MOST_OF_WORKSPACE:
+        count = sum(other.feed_filter.workspace_id == feed_filter.workspace_id for other in self._subscribers)
+        if count >= MAX_PER_WORKSPACE:
             raise Conflict(
-                f"The workspace has {theirs} open streams. Close one first.", code="stream.too_many"
+                f"The workspace has {count} open streams. Close one first.", code="stream.too_many"
             )
-        if self._is_closing or len(self._followers) >= MOST_FOLLOWERS:
-            raise Unavailable("too many streams are open already", code="stream.busy")
+        if self._is_closing or len(self._subscribers) >= MAX_SUBSCRIBERS:
+            raise Unavailable("The server cannot open more streams. Try again later.", code="stream.busy")
 
     @asynccontextmanager
-    async def following(self, wanted: FeedFilter, resume: int | None = None) -> AsyncIterator[Follower]:
+    async def subscribe(
+        self, feed_filter: FeedFilter, resume: int | None = None
+    ) -> AsyncIterator[FeedSubscriber]:
         """Subscribe from the current position, or from `resume` if that is later.
 
         If the hub is full, the subscription is closed immediately. Database errors propagate.
         """
-        follower = await self._join(wanted, resume or 0)
+        subscriber = await self._create_subscriber(feed_filter, resume or 0)
         try:
-            self.require_room(wanted)
+            self.check_capacity(feed_filter)
         except (Conflict, Unavailable):  # The hub filled up after the route checked it.
-            follower.dismiss(Farewell.ENDS)
+            subscriber.close(CloseReason.RECONNECT)
         else:
-            self._followers.add(follower)
-            if self._following is None:
-                self._following = asyncio.create_task(self._follow())
+            self._subscribers.add(subscriber)
+            if self._poller is None:
+                self._poller = asyncio.create_task(self._poll())
         try:
-            yield follower
+            yield subscriber
         finally:
-            self._followers.discard(follower)
-            if not self._followers and self._following is not None:
-                self._following.cancel()
-                self._following = None
+            self._subscribers.discard(subscriber)
+            if not self._subscribers and self._poller is not None:
+                self._poller.cancel()
+                self._poller = None
 
     def begin_shutdown(self) -> None:
         """Close all subscriptions and accept no more. Idempotent."""
         self._is_closing = True
-        for follower in self._followers:
-            follower.dismiss(Farewell.ENDS)
+        for subscriber in self._subscribers:
+            subscriber.close(CloseReason.RECONNECT)
 
     async def close(self) -> None:
         self.begin_shutdown()
-        if self._following is not None:
-            self._following.cancel()
-            await asyncio.wait([self._following])
+        if self._poller is not None:
+            self._poller.cancel()
+            await asyncio.wait([self._poller])
 
-    async def _join(self, wanted: FeedFilter, resume: int) -> Follower:
-        async with self._begin, self._pool.acquire() as conn:
+    async def _create_subscriber(self, feed_filter: FeedFilter, resume: int) -> FeedSubscriber:
+        async with self._subscribe_lock, self._pool.acquire() as conn:
             span = await self.feed.get_range(conn)
         # Nothing is awaited until the subscriber is registered, so it misses no item after `start`.
-        if self._following is None:
-            self._at = span.last
+        if self._poller is None:
+            self._position = span.last
         # Replicas poll independently, so another one may already have sent this client later items.
-        return Follower(wanted, span.first, max(self._at, min(resume, span.newest)))
+        return FeedSubscriber(feed_filter, span.first, max(self._position, min(resume, span.newest)))
 
-    async def _follow(self) -> None:
+    async def _poll(self) -> None:
         while True:
             try:
                 await self._advance()
             except Exception as error:  # noqa: BLE001  # Nothing else would restart polling.
                 log.warning("feed_interrupted", feed=self.feed.name, error=repr(error))
-            await asyncio.sleep(LOOK_S)
+            await asyncio.sleep(POLL_INTERVAL_S)
 
     async def _advance(self) -> None:
         async with self._pool.acquire() as conn:
             span = await self.feed.get_range(conn)
             last = span.last
-            if span.newest < self._at:  # The database was restored, so positions will be reused.
-                self._at = last
-                for follower in self._followers:
-                    follower.dismiss(Farewell.BEHIND)
-            while self._at < last:
-                chunk_end = min(last, self._at + CHUNK)
-                items = await self.feed.read(conn, self._at + 1, chunk_end)
+            if span.newest < self._position:  # The database was restored, so positions will be reused.
+                self._position = last
+                for subscriber in self._subscribers:
+                    subscriber.close(CloseReason.RESYNC)
+            while self._position < last:
+                chunk_end = min(last, self._position + CHUNK_SIZE)
+                items = await self.feed.read(conn, self._position + 1, chunk_end)
                 for item in items:
-                    for follower in self._followers:
-                        follower.push(item)
-                self._at = chunk_end
+                    for subscriber in self._subscribers:
+                        subscriber.push(item)
+                self._position = chunk_end

@@ -10,7 +10,7 @@ import structlog
 from fastapi.sse import format_sse_event
 
 from api.resources import Resources
-from api.streaming.feed_hub import CHUNK, Farewell, FeedHub, Follower
+from api.streaming.feed_hub import CHUNK_SIZE, CloseReason, FeedHub, FeedSubscriber
 from runlane.core.errors import Unavailable
 from runlane.db.connection import workspace_transaction
 from runlane.db.errors import DRIVER_ERRORS, is_unavailable
@@ -20,15 +20,15 @@ from runlane.workspaces.api_keys import Principal
 
 log = structlog.get_logger(__name__)
 
-PING_S: Final = 15.0
-KEY_S: Final = 5.0
+PING_INTERVAL_S: Final = 15.0
+KEY_CHECK_INTERVAL_S: Final = 5.0
 """A stream outlives the revocation of its API key by at most this long."""
-LONGEST_S: Final = 3_600.0
+MAX_DURATION_S: Final = 3_600.0
 RETRY_MS: Final = 3_000
 """The reconnection delay sent to browsers."""
-MOST_MISSED: Final = 50_000
+MAX_REPLAY_POSITIONS: Final = 50_000
 """A client that is further behind receives `resync` instead of the missed items."""
-_AT_ONCE: Final = 100
+_MAX_ITEMS_PER_WRITE: Final = 100
 
 
 @dataclass(slots=True)
@@ -38,7 +38,7 @@ class FeedStream:
     resources: Resources
     hub: FeedHub
     principal: Principal
-    wanted: FeedFilter
+    feed_filter: FeedFilter
     resume: int | None
     loop: asyncio.AbstractEventLoop = field(default_factory=asyncio.get_running_loop)
 
@@ -57,72 +57,76 @@ class FeedStream:
             log.info("stream_interrupted", feed=self.hub.feed.name)
 
     async def _events(self) -> AsyncGenerator[bytes, None]:
-        ends_at = self.loop.time() + LONGEST_S
-        async with self.hub.following(self.wanted, self.resume) as follower:
+        ends_at = self.loop.time() + MAX_DURATION_S
+        async with self.hub.subscribe(self.feed_filter, self.resume) as subscriber:
             yield format_sse_event(retry=RETRY_MS)
             if self.resume is None:
-                yield format_sse_event(event="ready", id=str(follower.start), data_str="{}")
-            elif self._is_unknown(self.resume, follower):
-                yield resync_event(follower.start)
+                yield format_sse_event(event="ready", id=str(subscriber.start), data_str="{}")
+            elif self._needs_resync(self.resume, subscriber):
+                yield resync_event(subscriber.start)
             else:
-                async for chunk in self._missed(self.resume, follower.start):
+                async for chunk in self._replay(self.resume, subscriber.start):
                     yield chunk
-            async for chunk in self._live(follower, ends_at):
+            async for chunk in self._stream_live(subscriber, ends_at):
                 yield chunk
 
-    def _is_unknown(self, resume: int, follower: Follower) -> bool:
-        is_pruned = resume < follower.first - 1
-        return is_pruned or resume > follower.start or follower.start - resume > MOST_MISSED
+    def _needs_resync(self, resume: int, subscriber: FeedSubscriber) -> bool:
+        is_pruned = resume < subscriber.first - 1
+        return is_pruned or resume > subscriber.start or subscriber.start - resume > MAX_REPLAY_POSITIONS
 
-    async def _missed(self, resume: int, until: int) -> AsyncIterator[bytes]:
-        for first in range(resume + 1, until + 1, CHUNK):
-            last = min(until, first + CHUNK - 1)
-            async with workspace_transaction(self.resources.api_pool, self.wanted.workspace_id) as conn:
-                items = await self.hub.feed.read(conn, first, last, self.wanted)
-            if events := [self._event(item) for item in items if self.wanted.matches(item)]:
+    async def _replay(self, resume: int, until: int) -> AsyncIterator[bytes]:
+        for first in range(resume + 1, until + 1, CHUNK_SIZE):
+            last = min(until, first + CHUNK_SIZE - 1)
+            async with workspace_transaction(self.resources.api_pool, self.feed_filter.workspace_id) as conn:
+                items = await self.hub.feed.read(conn, first, last, self.feed_filter)
+            if events := [self._encode(item) for item in items if self.feed_filter.matches(item)]:
                 yield b"".join(events)
         yield format_sse_event(id=str(until))
 
-    async def _live(self, follower: Follower, ends_at: float) -> AsyncIterator[bytes]:
+    async def _stream_live(self, subscriber: FeedSubscriber, ends_at: float) -> AsyncIterator[bytes]:
         key_checked_at = self.loop.time()
         sent_at = key_checked_at
         while (now := self.loop.time()) < ends_at:
-            if now - key_checked_at >= KEY_S:
-                if not await self._is_welcome():
+            if now - key_checked_at >= KEY_CHECK_INTERVAL_S:
+                if not await self._is_key_active():
                     return
                 key_checked_at = now
-            items, close_reason = await self._next(follower, min(PING_S, KEY_S))
+            items, close_reason = await self._next_batch(
+                subscriber, min(PING_INTERVAL_S, KEY_CHECK_INTERVAL_S)
+            )
             if items:
-                yield b"".join(self._event(item) for item in items)
+                yield b"".join(self._encode(item) for item in items)
                 sent_at = self.loop.time()
-            if close_reason is Farewell.BEHIND:
-                yield resync_event(self.hub.at)
+            if close_reason is CloseReason.RESYNC:
+                yield resync_event(self.hub.position)
             if close_reason is not None:
                 return
-            if self.loop.time() - sent_at >= PING_S and follower.items.empty():
+            if self.loop.time() - sent_at >= PING_INTERVAL_S and subscriber.items.empty():
                 # The keep-alive also advances the client past items that its filter excluded.
-                yield format_sse_event(comment="", id=str(self.hub.at))
+                yield format_sse_event(comment="", id=str(self.hub.position))
                 sent_at = self.loop.time()
 
-    async def _next(self, follower: Follower, timeout_s: float) -> tuple[list[FeedItem], Farewell | None]:
+    async def _next_batch(
+        self, subscriber: FeedSubscriber, timeout_s: float
+    ) -> tuple[list[FeedItem], CloseReason | None]:
         items: list[FeedItem] = []
         try:
             async with asyncio.timeout(timeout_s):
-                item = await follower.items.get()
+                item = await subscriber.items.get()
         except TimeoutError:
             return items, None
-        while not isinstance(item, Farewell):
+        while not isinstance(item, CloseReason):
             items.append(item)
-            if len(items) >= _AT_ONCE or follower.items.empty():
+            if len(items) >= _MAX_ITEMS_PER_WRITE or subscriber.items.empty():
                 return items, None
-            item = follower.items.get_nowait()
+            item = subscriber.items.get_nowait()
         return items, item
 
-    async def _is_welcome(self) -> bool:
+    async def _is_key_active(self) -> bool:
         async with self.resources.system_pool.acquire() as conn:
             return await api_keys.is_key_active(conn, self.principal.key_id)
 
-    def _event(self, item: FeedItem) -> bytes:
+    def _encode(self, item: FeedItem) -> bytes:
         return format_sse_event(event=self.hub.feed.name, id=str(item.position), data_str=item.body.decode())
 
 

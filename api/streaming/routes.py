@@ -7,7 +7,7 @@ from fastapi import APIRouter, Header, Path, Query
 from fastapi.responses import StreamingResponse
 from pydantic import BaseModel, ConfigDict, Field
 
-from api.dependencies import AppResources, JobReading, caller_with, workspace_of
+from api.dependencies import AppResources, JobReaderAccess, caller_with, require_workspace
 from api.problems import Responses, problems
 from api.resources import Resources
 from api.streaming.feed_hub import FeedHub
@@ -45,7 +45,7 @@ class FeedQuery(BaseModel):
     )
 
 
-FeedOf = Annotated[FeedQuery, Query()]
+FeedParams = Annotated[FeedQuery, Query()]
 
 
 @router.get(
@@ -56,8 +56,8 @@ FeedOf = Annotated[FeedQuery, Query()]
 )
 async def stream_events(
     principal: Annotated[Principal, caller_with(Scope.EVENTS_READ)],
-    opened: AppResources,
-    query: FeedOf,
+    resources: AppResources,
+    query: FeedParams,
     last_event_id: LastEventId = None,
 ) -> StreamingResponse:
     """Stream the workspace's events.
@@ -66,9 +66,9 @@ async def stream_events(
     missed events have expired or are too many to replay.
     """
     feed_filter = FeedFilter(
-        workspace_of(principal, Scope.EVENTS_READ), None, tuple(query.type), query.severity
+        require_workspace(principal, Scope.EVENTS_READ), None, tuple(query.type), query.severity
     )
-    return _stream(principal, opened, opened.events, feed_filter, _parse_position(last_event_id, query))
+    return _stream(principal, resources, resources.events, feed_filter, _parse_position(last_event_id, query))
 
 
 @router.get(
@@ -79,26 +79,26 @@ async def stream_events(
 )
 async def stream_notifications(
     principal: Annotated[Principal, caller_with(Scope.NOTIFICATIONS_READ)],
-    opened: AppResources,
-    query: FeedOf,
+    resources: AppResources,
+    query: FeedParams,
     last_event_id: LastEventId = None,
 ) -> StreamingResponse:
     """Stream the caller's notifications. A digest is sent again each time it grows.
 
     A `resync` event means that the missed notifications cannot be replayed. List them instead.
     """
-    workspace_id = workspace_of(principal, Scope.NOTIFICATIONS_READ)
+    workspace_id = require_workspace(principal, Scope.NOTIFICATIONS_READ)
     feed_filter = FeedFilter(workspace_id, principal.name, tuple(query.type), query.severity)
     return _stream(
-        principal, opened, opened.notifications, feed_filter, _parse_position(last_event_id, query)
+        principal, resources, resources.notifications, feed_filter, _parse_position(last_event_id, query)
     )
 
 
 def _stream(
-    principal: Principal, opened: Resources, hub: FeedHub, feed_filter: FeedFilter, resume: int | None
+    principal: Principal, resources: Resources, hub: FeedHub, feed_filter: FeedFilter, resume: int | None
 ) -> StreamingResponse:
-    hub.require_room(feed_filter)
-    stream = FeedStream(opened, hub, principal, feed_filter, resume)
+    hub.check_capacity(feed_filter)
+    stream = FeedStream(resources, hub, principal, feed_filter, resume)
     return EventStreamResponse(stream.events(), on_timeout=resync_event())
 
 
@@ -119,12 +119,12 @@ JobId = Annotated[UUID, Path(description="The job id.")]
     response_class=StreamingResponse,
     responses=_EVENT_STREAM | problems(NotFound, Conflict, Unavailable),
 )
-async def tail_job(reader: JobReading, job_id: JobId) -> StreamingResponse:
+async def tail_job(reader: JobReaderAccess, job_id: JobId) -> StreamingResponse:
     """Stream a running job's output as `state` and `line` events, followed by `end`.
 
     Lines are numbered within their attempt. A gap means that the job wrote faster than the client read.
     """
     stream = TailStream(reader, job_id)
-    await stream.look()
-    reader.resources.tails.require_room(reader.workspace_id)
+    await stream.fetch_job()
+    reader.resources.tails.check_capacity(reader.workspace_id)
     return EventStreamResponse(stream.events(), on_timeout=encode_event("end", {"status": None}))

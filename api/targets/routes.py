@@ -6,7 +6,7 @@ from uuid import UUID
 from fastapi import APIRouter, Path, Query, Response
 
 from api.dependencies import Paging, ReadTargets, WriteTargets
-from api.etags import IfMatch, version_in, with_etag
+from api.etags import IfMatch, parse_if_match, with_etag
 from api.problems import problems
 from api.request_events import emits, has_changed, response_fields
 from api.schemas import PageOf, ReasonQuery
@@ -72,7 +72,9 @@ async def import_targets(access: WriteTargets, body: TargetImport) -> TargetsImp
 async def update_target_tags(access: WriteTargets, body: UpdateTagsRequest) -> UpdateTagsResult:
     """Add and remove tags on the targets selected by `targets`, `groups` or `tags`. Idempotent."""
     request = TagUpdate(body.targets, body.groups, body.tags, body.add, body.remove)
-    changed = await service.update_tags(access.conn, access.workspace_id, request, access.act(body.reason))
+    changed = await service.update_tags(
+        access.conn, access.workspace_id, request, access.audit_context(body.reason)
+    )
     return UpdateTagsResult(changed=changed)
 
 
@@ -85,7 +87,7 @@ async def get_target(access: ReadTargets, target_id: TargetId) -> Target:
 @router.post("/targets/{target_id}/network", responses=problems(NotFound, Conflict))
 async def move_target(access: WriteTargets, target_id: TargetId, body: MoveTargetRequest) -> Target:
     """Move a target and its pending jobs into an internal network, or out of one. Idempotent."""
-    conn, audit = access.conn, access.act(body.reason)
+    conn, audit = access.conn, access.audit_context(body.reason)
     return Target.model_validate(
         await service.move_target(conn, access.workspace_id, target_id, body.network, audit)
     )
@@ -128,7 +130,7 @@ async def update_target_group(
     access: WriteTargets, group_id: GroupId, body: GroupPatch, response: Response, if_match: IfMatch = None
 ) -> GroupDetail:
     """Rename a target group or replace its tags. Send its `ETag` in `If-Match`."""
-    changes = groups.GroupUpdate(version_in(if_match), body.name, body.tags)
+    changes = groups.GroupUpdate(parse_if_match(if_match), body.name, body.tags)
     group = await groups.update_group(access.conn, access.workspace_id, group_id, changes)
     return with_etag(response, GroupDetail.model_validate(group))
 

@@ -8,12 +8,12 @@ from pydantic import Field, StringConstraints
 
 from api.dependencies import PageQuery
 from api.schemas import (
-    Answer,
     GroupNames,
     NetworkRef,
     Printable,
     ReasonRequest,
-    Request,
+    RequestModel,
+    ResponseModel,
     TagName,
     TagNames,
     TargetIds,
@@ -21,14 +21,14 @@ from api.schemas import (
 from runlane.tools.targets import FileFormat
 
 
-class NewTarget(Request):
+class NewTarget(RequestModel):
     """A target to create."""
 
     value: str = Field(max_length=1000, description="A domain, IP address or CIDR.", examples=["example.com"])
     network: NetworkRef = None
 
 
-class TargetImport(Request):
+class TargetImport(RequestModel):
     """A file of targets."""
 
     format: FileFormat = FileFormat.NDJSON
@@ -39,7 +39,7 @@ class TargetImport(Request):
     )
 
 
-class Target(Answer):
+class Target(ResponseModel):
     """A domain, IP address or CIDR to scan."""
 
     id: UUID
@@ -50,7 +50,7 @@ class Target(Answer):
     created_at: datetime
 
 
-class ImportLineError(Answer):
+class ImportLineError(ResponseModel):
     """An error in one line of an import. Line numbers start at 1."""
 
     line: int
@@ -58,7 +58,7 @@ class ImportLineError(Answer):
     detail: str
 
 
-class TargetsImported(Answer):
+class TargetsImported(ResponseModel):
     """The result of an import. If there are errors, nothing was imported."""
 
     added: int
@@ -91,7 +91,7 @@ class UpdateTagsRequest(ReasonRequest):
     remove: list[TagName] = Field(default_factory=list, max_length=20)
 
 
-class UpdateTagsResult(Answer):
+class UpdateTagsResult(ResponseModel):
     """The result of a tag update."""
 
     changed: int = Field(description="The number of targets whose tags changed.")
@@ -103,14 +103,14 @@ GroupTags = Annotated[
 ]
 
 
-class NewGroup(Request):
+class NewGroup(RequestModel):
     """A target group to create."""
 
     name: GroupName
     tags: GroupTags = Field(default_factory=list)
 
 
-class GroupPatch(Request):
+class GroupPatch(RequestModel):
     """Changes to a target group. Omitted fields are kept."""
 
     name: GroupName | None = None
@@ -127,7 +127,7 @@ class GroupMembers(ReasonRequest):
     tags: TagNames = Field(default_factory=list)
 
 
-class Group(Answer):
+class Group(ResponseModel):
     """A named set of targets."""
 
     id: UUID

@@ -6,9 +6,16 @@ from typing import Annotated
 
 from fastapi import APIRouter, Path, Query
 
-from api.dependencies import Access, AppResources, IdempotencyKey, ReadWorkItems, WriteWorkItems, keyed
+from api.dependencies import (
+    Access,
+    AppResources,
+    IdempotencyKey,
+    ReadWorkItems,
+    WriteWorkItems,
+    idempotent_request,
+)
 from api.problems import problems
-from api.schemas import Items, PageOf, ReasonRequest, reason_of
+from api.schemas import Items, PageOf, ReasonRequest, get_reason
 from api.work_items.schemas import (
     CancelWorkItemsRequest,
     EnqueuedItems,
@@ -28,7 +35,7 @@ from api.work_items.schemas import (
 )
 from runlane.core.errors import Conflict, Invalid, NotFound
 from runlane.db import idempotency
-from runlane.db.idempotency import Answer
+from runlane.db.idempotency import StoredResponse
 from runlane.work import KindRegistry, admin, dead_letters, enqueue, queries
 from runlane.work.kinds import AttemptLimits
 from runlane.work.model import NewItem
@@ -53,13 +60,17 @@ async def enqueue_work_items(
     """Enqueue work items and their dependencies atomically. Results are in request order."""
     conn = access.conn
 
-    async def create() -> Answer:
+    async def create() -> StoredResponse:
         items = _validate_items(opened.registry, body.items, access)
-        results = await enqueue.enqueue_with_audit(conn, access.workspace_id, items, access.act(body.reason))
+        results = await enqueue.enqueue_with_audit(
+            conn, access.workspace_id, items, access.audit_context(body.reason)
+        )
         result = EnqueuedItems.model_validate({"items": results})
-        return Answer(201, result.model_dump(mode="json"))
+        return StoredResponse(201, result.model_dump(mode="json"))
 
-    result = await idempotency.once(conn, keyed(access, "POST /v1/work-items", key, body), create)
+    result = await idempotency.run_once(
+        conn, idempotent_request(access, "POST /v1/work-items", key, body), create
+    )
     return EnqueuedItems.model_validate(result.response)
 
 
@@ -90,7 +101,7 @@ async def list_work_dead_letters(
 @router.post("/work-items/retry")
 async def retry_work_items(access: WriteWorkItems, body: RetryWorkItemsRequest) -> WorkItemsChanged:
     """Retry the oldest 1,000 failed items that match a filter. Repeat the request for more."""
-    audit = access.act(body.reason)
+    audit = access.audit_context(body.reason)
     changed = await admin.retry_items(access.conn, access.workspace_id, body.selector, audit)
     return WorkItemsChanged(items=len(changed))
 
@@ -98,7 +109,7 @@ async def retry_work_items(access: WriteWorkItems, body: RetryWorkItemsRequest) 
 @router.post("/work-items/cancel")
 async def cancel_work_items(access: WriteWorkItems, body: CancelWorkItemsRequest) -> WorkItemsChanged:
     """Cancel the oldest 1,000 unfinished items that match a filter. Repeat the request for more."""
-    audit = access.act(body.reason)
+    audit = access.audit_context(body.reason)
     changed = await admin.cancel_items(access.conn, access.workspace_id, body.selector, audit)
     return WorkItemsChanged(items=len(changed))
 
@@ -115,7 +126,7 @@ async def retry_work_item(
     access: WriteWorkItems, item_id: ItemPath, body: ReasonRequest | None = None
 ) -> WorkItemChanged:
     """Make a failed item runnable again, clearing its lease, error and failure count."""
-    audit = access.act(reason_of(body))
+    audit = access.audit_context(get_reason(body))
     await admin.retry_item(access.conn, access.workspace_id, item_id, audit)
     return WorkItemChanged(id=item_id, status=WorkStatus.RUNNABLE, changed=True)
 
@@ -125,7 +136,7 @@ async def cancel_work_item(
     access: WriteWorkItems, item_id: ItemPath, body: ReasonRequest | None = None
 ) -> WorkItemChanged:
     """Cancel an unfinished item immediately. Its dependents stay pending."""
-    audit = access.act(reason_of(body))
+    audit = access.audit_context(get_reason(body))
     is_changed = await admin.cancel_item(access.conn, access.workspace_id, item_id, audit)
     return WorkItemChanged(id=item_id, status=WorkStatus.CANCELLED, changed=is_changed)
 

@@ -8,7 +8,7 @@ from uuid import UUID
 from pydantic import BeforeValidator, Field, StringConstraints
 
 from api.dependencies import PageQuery
-from api.schemas import Answer, JsonObject, Moment, Printable, ReasonRequest, Request
+from api.schemas import JsonObject, Printable, ReasonRequest, RequestModel, ResponseModel, Timestamp
 from runlane.core import names
 from runlane.work.admin import CHUNK_SIZE
 from runlane.work.enqueue import MAX_ITEMS_PER_REQUEST
@@ -42,8 +42,8 @@ class WorkQuery(PageQuery):
     lane: ClaimLane | None = None
     source: Text | None = Field(None, description="Only items with this source label.")
     key: Text | None = Field(None, description="Only the item with this idempotency key.")
-    since: Moment | None = Field(None, description="Only items enqueued at or after this time.")
-    until: Moment | None = Field(None, description="Only items enqueued before this time.")
+    since: Timestamp | None = Field(None, description="Only items enqueued at or after this time.")
+    until: Timestamp | None = Field(None, description="Only items enqueued before this time.")
 
     @property
     def filters(self) -> ItemFilter:
@@ -83,7 +83,7 @@ class CancelWorkItemsRequest(RetryWorkItemsRequest):
         return replace(super().selector, status=self.status)
 
 
-class NewWorkItem(Request):
+class NewWorkItem(RequestModel):
     """A work item to enqueue."""
 
     kind: KindName
@@ -100,7 +100,7 @@ class NewWorkItem(Request):
     priority: int | None = Field(
         None, ge=PRIORITIES.start, lt=PRIORITIES.stop, description="Overrides the kind's; higher runs first."
     )
-    run_after: Moment | None = Field(None, description="The earliest time at which the item may run.")
+    run_after: Timestamp | None = Field(None, description="The earliest time at which the item may run.")
     delay_s: float = Field(
         0, ge=0, le=MAX_START_DELAY.total_seconds(), description="Seconds until it may run."
     )
@@ -112,7 +112,7 @@ class NewWorkItems(ReasonRequest):
     items: list[NewWorkItem] = Field(min_length=1, max_length=MAX_ITEMS_PER_REQUEST)
 
 
-class EnqueuedItem(Answer):
+class EnqueuedItem(ResponseModel):
     """The result of enqueuing one item."""
 
     id: UUID
@@ -120,13 +120,13 @@ class EnqueuedItem(Answer):
     is_new: bool = Field(description="False if an item with the same key already existed.")
 
 
-class EnqueuedItems(Answer):
+class EnqueuedItems(ResponseModel):
     """The enqueued items, in request order."""
 
     items: list[EnqueuedItem]
 
 
-class WorkItemChanged(Answer):
+class WorkItemChanged(ResponseModel):
     """The result of retrying or cancelling an item."""
 
     id: UUID
@@ -134,13 +134,13 @@ class WorkItemChanged(Answer):
     changed: bool = Field(description="False if the item already had this status.")
 
 
-class WorkItemsChanged(Answer):
+class WorkItemsChanged(ResponseModel):
     """The number of items changed, at most 1,000. Repeat the request until it is zero."""
 
     items: int
 
 
-class WorkItem(Answer):
+class WorkItem(ResponseModel):
     """A work item."""
 
     id: UUID
@@ -165,7 +165,7 @@ class WorkItem(Answer):
     archived_at: datetime | None
 
 
-class RelatedWorkItem(Answer):
+class RelatedWorkItem(ResponseModel):
     """A dependency or dependent of a work item."""
 
     id: UUID
@@ -174,7 +174,7 @@ class RelatedWorkItem(Answer):
     satisfied_at: datetime | None = Field(description="When the dependency was completed.")
 
 
-class WorkItemBlocker(Answer):
+class WorkItemBlocker(ResponseModel):
     """An item that keeps another pending. A failed or cancelled blocker needs an operator's attention."""
 
     id: UUID
@@ -183,7 +183,7 @@ class WorkItemBlocker(Answer):
     reason: str | None
 
 
-class WorkAttempt(Answer):
+class WorkAttempt(ResponseModel):
     """One claim of an item."""
 
     attempt: int
@@ -197,7 +197,7 @@ class WorkAttempt(Answer):
     usage: dict[str, float] | None
 
 
-class WorkDeadLetterSummary(Answer):
+class WorkDeadLetterSummary(ResponseModel):
     """A final failure of a work item."""
 
     epoch: int
@@ -231,7 +231,7 @@ class WorkItemDetail(WorkItem):
     )
 
 
-class WorkCount(Answer):
+class WorkCount(ResponseModel):
     """The number of items with one lane, kind and status."""
 
     lane: str
@@ -241,13 +241,13 @@ class WorkCount(Answer):
     due: int = Field(description="How many of these items can be claimed now.")
 
 
-class WorkCounts(Answer):
+class WorkCounts(ResponseModel):
     """Exact counts of all work items in the workspace."""
 
     items: list[WorkCount]
 
 
-class WorkKindInfo(Answer):
+class WorkKindInfo(ResponseModel):
     """A work kind with its effective limits."""
 
     name: str

@@ -16,8 +16,8 @@ from fastapi.exceptions import RequestValidationError
 from fastapi.responses import Response, StreamingResponse
 from pydantic import BaseModel, ValidationError
 
-from api.authentication import Caller, caller_of, worker_of
-from api.dependencies import resources_of
+from api.authentication import Caller, get_worker
+from api.dependencies import get_resources
 from api.resources import Resources
 from api.worker.control import ControlHub
 from api.worker.schemas import (
@@ -53,7 +53,7 @@ BodyT = TypeVar("BodyT", bound=BaseModel)
 @router.post("/join")
 async def join(request: Request) -> Response:
     """Enroll a host that has an enrollment key, or start a new incarnation of one that has a token."""
-    resources, caller = resources_of(request), caller_of(request)
+    resources, caller = get_resources(request), request.state.caller
     if isinstance(caller, Principal):
         caller.require(Scope.WORKER_JOIN)
     await _require_protocol(request, caller, await _read_body(request, JoinPreamble))
@@ -75,7 +75,7 @@ async def _require_protocol(request: Request, caller: Caller, head: JoinPreamble
     advice = "Upgrade the worker." if skew is ProtocolSkew.TOO_OLD else "Upgrade the API first."
     detail = f"The API uses protocol {names.WORKER_PROTOCOL}, but the worker uses {head.protocol}. {advice}"
     if isinstance(caller, Worker):
-        async with resources_of(request).system_pool.acquire() as conn:
+        async with get_resources(request).system_pool.acquire() as conn:
             await _report_rejection(request, conn, caller, head.incarnation, detail)
     raise Conflict(detail, code="worker.protocol")
 
@@ -95,12 +95,12 @@ async def _report_rejection(
     request: Request, conn: Connection, worker: Worker, incarnation: UUID, reason: str
 ) -> None:
     """Publish a rejection once per incarnation, however often the host retries."""
-    if resources_of(request).control.is_first_rejection(incarnation):
+    if get_resources(request).control.is_first_rejection(incarnation):
         await fleet_service.publish_rejection(conn, worker, incarnation, reason)
 
 
 def _build_join_response(request: Request, worker: Worker, token: str | None) -> Response:
-    settings = resources_of(request).settings
+    settings = get_resources(request).settings
     queues = [
         {"toolset": toolset, "task_queue": queue, "slots": worker.slots[toolset]}
         for toolset, queue in worker.queues.items()
@@ -122,7 +122,7 @@ def _build_join_response(request: Request, worker: Worker, token: str | None) ->
 @router.post("/heartbeat")
 async def heartbeat(request: Request) -> Response:
     """Record a heartbeat. Return the jobs that the worker must cancel and whether to rotate its token."""
-    worker, resources = _require_worker(request), resources_of(request)
+    worker, resources = _require_worker(request), get_resources(request)
     body = await _read_body(request, HeartbeatBody)
     running = [(job.job_id, job.attempt) for job in body.running]
     max_age_days = resources.settings.worker_credential_rotation_days
@@ -136,7 +136,7 @@ async def heartbeat(request: Request) -> Response:
 @router.post("/credential")
 async def credential(request: Request) -> Response:
     """Issue a new token, which replaces the old one when it is first used."""
-    worker, resources = _require_worker(request), resources_of(request)
+    worker, resources = _require_worker(request), get_resources(request)
     max_age_days = resources.settings.worker_credential_rotation_days
     async with resources.system_pool.acquire() as conn, conn.transaction():
         token = await credentials.issue_token(conn, worker, resources.pepper, max_age_days)
@@ -146,7 +146,7 @@ async def credential(request: Request) -> Response:
 @router.get("/stream")
 async def stream(request: Request) -> StreamingResponse:
     """Stream control messages as NDJSON. The open connection also signals the worker's presence."""
-    lines = _stream_lines(resources_of(request).control, _require_worker(request))
+    lines = _stream_lines(get_resources(request).control, _require_worker(request))
     return StreamingResponse(lines, media_type="application/x-ndjson")
 
 
@@ -164,7 +164,7 @@ async def claim(request: Request) -> Response:
     """Claim up to `slots` jobs of a dispatch. Idempotent per claim key."""
     worker = _require_worker(request)
     body = await _read_body(request, ClaimBody)
-    async with resources_of(request).system_pool.acquire() as conn:
+    async with get_resources(request).system_pool.acquire() as conn:
         dispatch = await fleet_service.find_dispatch(conn, body.dispatch_id)
         if dispatch is None:
             return _json({"jobs": []})
@@ -180,7 +180,7 @@ async def claim(request: Request) -> Response:
                 body.dispatch_id, body.claim_key, worker.worker_id, worker.require_incarnation(), body.slots
             )
             result = await claims.claim_jobs(conn, claim_request)
-            result = await attach_secrets(conn, resources_of(request).keyring, claim_request, result)
+            result = await attach_secrets(conn, get_resources(request).keyring, claim_request, result)
     return _json(
         {
             "tool_id": result.tool_id,
@@ -197,7 +197,7 @@ async def claim(request: Request) -> Response:
 @router.post("/uploads")
 async def upload(request: Request) -> Response:
     """Return a presigned URL, valid for 15 minutes, for uploading one large result."""
-    worker, resources = _require_worker(request), resources_of(request)
+    worker, resources = _require_worker(request), get_resources(request)
     body = await _read_body(request, UploadBody)
     async with resources.system_pool.acquire() as conn:
         dispatch = await fleet_service.find_dispatch(conn, body.dispatch_id)
@@ -216,7 +216,7 @@ async def upload(request: Request) -> Response:
 @router.post("/results")
 async def results(request: Request) -> Response:
     """Stage the outcomes of job attempts. Idempotent."""
-    worker, resources = _require_worker(request), resources_of(request)
+    worker, resources = _require_worker(request), get_resources(request)
     body = await _read_body(request, ResultsBody)
     inline = _decode_inline(body, resources.settings.max_inline_result_bytes)
     async with resources.system_pool.acquire() as conn:
@@ -246,7 +246,7 @@ async def results(request: Request) -> Response:
 
 async def _require_object(resources: Resources, ref: staging.ObjectRef) -> None:
     """Check that an uploaded object exists and has the declared size. Delete it if the size differs."""
-    size_bytes = await resources.storage.size_of(ref.key)
+    size_bytes = await resources.storage.get_size(ref.key)
     if size_bytes is None:
         raise Unavailable(f"Object '{ref.key}' is missing. Upload it again.", code="result.object_missing")
     if size_bytes != ref.size_bytes:
@@ -282,7 +282,7 @@ async def tail(request: Request) -> Response:
     """Relay a running job's output to its current subscribers without storing it."""
     worker = _require_worker(request)
     body = await _read_body(request, TailBody)
-    async with resources_of(request).system_pool.acquire() as conn:
+    async with get_resources(request).system_pool.acquire() as conn:
         source = logs.LogSource(body.job_id, body.attempt, worker.worker_id, worker.require_incarnation())
         await logs.publish_lines(conn, source, body.first, body.redacted_lines)
     return _json({})
@@ -292,7 +292,7 @@ async def tail(request: Request) -> Response:
 async def leave(request: Request) -> Response:
     """End the worker's incarnation after it has released its unfinished jobs."""
     worker = _require_worker(request)
-    async with resources_of(request).system_pool.acquire() as conn, conn.transaction():
+    async with get_resources(request).system_pool.acquire() as conn, conn.transaction():
         await fleet_service.leave(conn, worker)
     return _json({})
 
@@ -306,7 +306,7 @@ def _require_queue(worker: Worker, dispatch: DispatchContext) -> None:
 
 def _require_worker(request: Request) -> Worker:
     """Return the authenticated worker after checking its incarnation header, without reading the body."""
-    worker = worker_of(request)
+    worker = get_worker(request)
     incarnation = request.headers.get(names.WORKER_INCARNATION_HEADER, "")
     if incarnation != str(worker.require_incarnation()):
         raise fleet_service.stale_incarnation()

@@ -7,7 +7,7 @@ from fastapi import APIRouter, Path
 
 from api.dependencies import Paging, ReadWorkers, ScopedWriteWorkers
 from api.problems import problems
-from api.schemas import PageOf, ReasonQuery, ReasonRequest, reason_of
+from api.schemas import PageOf, ReasonQuery, ReasonRequest, get_reason
 from api.workers.schemas import Worker, WorkerActionResult, WorkerDetail, WorkerRotation
 from runlane.core.errors import Conflict, NotFound
 from runlane.registry.fleet import service as fleet_service
@@ -44,7 +44,7 @@ async def rotate_worker_token(
     access: ScopedWriteWorkers, worker_id: WorkerId, body: ReasonRequest | None = None
 ) -> WorkerRotation:
     """Request that a worker replace its token, now or when it reconnects. Idempotent."""
-    audit = access.act(reason_of(body))
+    audit = access.audit_context(get_reason(body))
     requested_at = await request_rotation(access.conn, access.workspace_id, worker_id, audit)
     return WorkerRotation(worker_id=worker_id, rotation_requested_at=requested_at)
 
@@ -55,7 +55,7 @@ async def drain_worker(
     access: ScopedWriteWorkers, worker_id: WorkerId, body: ReasonRequest | None = None
 ) -> WorkerActionResult:
     """Let a worker finish its running jobs without claiming new ones."""
-    audit = access.act(reason_of(body))
+    audit = access.audit_context(get_reason(body))
     changed = await fleet_service.drain_worker(access.conn, access.workspace_id, worker_id, audit)
     return WorkerActionResult(worker_id=worker_id, changed=changed)
 
@@ -66,7 +66,7 @@ async def undrain_worker(
     access: ScopedWriteWorkers, worker_id: WorkerId, body: ReasonRequest | None = None
 ) -> WorkerActionResult:
     """Let a drained worker claim jobs again."""
-    audit = access.act(reason_of(body))
+    audit = access.audit_context(get_reason(body))
     changed = await fleet_service.undrain_worker(access.conn, access.workspace_id, worker_id, audit)
     return WorkerActionResult(worker_id=worker_id, changed=changed)
 
@@ -77,7 +77,7 @@ async def revoke_worker(
     access: ScopedWriteWorkers, worker_id: WorkerId, body: ReasonRequest | None = None
 ) -> WorkerActionResult:
     """Permanently revoke a worker's token. Its jobs go to other workers."""
-    audit = access.act(reason_of(body))
+    audit = access.audit_context(get_reason(body))
     changed = await fleet_service.revoke_worker(access.conn, access.workspace_id, worker_id, audit)
     return WorkerActionResult(worker_id=worker_id, changed=changed)
 
@@ -89,6 +89,6 @@ async def delete_worker(
 ) -> WorkerActionResult:
     """Delete an offline or revoked worker. Its past attempts still refer to it."""
     changed = await fleet_service.delete_worker(
-        access.conn, access.workspace_id, worker_id, access.act(reason)
+        access.conn, access.workspace_id, worker_id, access.audit_context(reason)
     )
     return WorkerActionResult(worker_id=worker_id, changed=changed)

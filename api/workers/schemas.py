@@ -5,10 +5,10 @@ from uuid import UUID
 
 from pydantic import Field
 
-from api.schemas import Answer
+from api.schemas import ResponseModel
 
 
-class Worker(Answer):
+class Worker(ResponseModel):
     """A scan worker."""
 
     id: UUID
@@ -38,14 +38,14 @@ class WorkerDetail(Worker):
     deleted_at: datetime | None = Field(description="When it was deleted. Past attempts still refer to it.")
 
 
-class WorkerActionResult(Answer):
+class WorkerActionResult(ResponseModel):
     """The result of an action on a worker. `changed` is false if it was already in that state."""
 
     worker_id: UUID
     changed: bool
 
 
-class WorkerRotation(Answer):
+class WorkerRotation(ResponseModel):
     """A pending token rotation."""
 
     worker_id: UUID

@@ -78,7 +78,7 @@ async def _relay(pool: Pool, client: Client, limits: DispatchLimits, stop: async
 async def relay_once(pool: Pool, client: Client, limits: DispatchLimits) -> RelayResult:
     """Send one batch of due commands, and mark each as done, postponed or parked."""
     async with pool.acquire() as conn, conn.transaction():
-        due = await commands.take(conn, BATCH_SIZE, RELAYED_KINDS)
+        due = await commands.claim_due(conn, BATCH_SIZE, RELAYED_KINDS)
         plans = await schedules.lock_desired_schedules(
             conn, [item.schedule_id for item in due if item.schedule_id]
         )
@@ -88,8 +88,8 @@ async def relay_once(pool: Pool, client: Client, limits: DispatchLimits) -> Rela
         await commands.mark_done(conn, [item.command_id for item in due if item.command_id not in failed])
         expected = {key: error.text for key, error in failed.items() if error.is_expected}
         unexpected = {key: error.text for key, error in failed.items() if not error.is_expected}
-        await commands.put_off(conn, expected, MAX_BACKOFF_S)
-        await commands.put_aside(conn, unexpected)
+        await commands.postpone(conn, expected, MAX_BACKOFF_S)
+        await commands.park(conn, unexpected)
     return RelayResult(len(due) - len(failed), len(failed))
 
 

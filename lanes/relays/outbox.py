@@ -22,9 +22,9 @@ from runlane.bus import checkpoints, dead_letters, outbox, stream
 from runlane.core import names
 from runlane.core.backoff import pause
 from runlane.core.errors import Defect
-from runlane.db.connection import COMMAND_TIMEOUT_S, Connection, prepare, session_settings
+from runlane.db.connection import COMMAND_TIMEOUT_S, Connection, register_json_codecs, session_settings
 from runlane.db.errors import DRIVER_ERRORS
-from runlane.db.locks import RELAY_LEADER, try_hold
+from runlane.db.locks import RELAY_LEADER, try_lock_session
 from runlane.events import BusEvent
 from runlane.events.wire import to_fields, validate
 
@@ -89,7 +89,7 @@ async def _connection(url: str) -> AsyncIterator[Connection]:
     settings = session_settings("runlane-relay") | _KEEPALIVE | PLANNER_SETTINGS
     conn: Connection = await asyncpg.connect(url, command_timeout=COMMAND_TIMEOUT_S, server_settings=settings)
     try:
-        await prepare(conn)
+        await register_json_codecs(conn)
         yield conn
     finally:
         with suppress(*DRIVER_ERRORS):
@@ -121,7 +121,7 @@ class OutboxRelay:
         """Wait for the leader lock, then relay events until `stop` is set."""
         await self._conn.add_listener(names.OUTBOX_CHANNEL, lambda *_: self._wake.set())
         while not stop.is_set():
-            if await try_hold(self._conn, RELAY_LEADER):
+            if await try_lock_session(self._conn, RELAY_LEADER):
                 log.info("relay_became_leader")
                 await self._lead(stop)
             else:

@@ -43,7 +43,7 @@ async def start_triggered(pool: Pool) -> int:
 
 async def _process_next(conn: Connection) -> bool:
     async with conn.transaction():
-        due = await commands.take(conn, 1, (CommandKind.TRIGGER,))
+        due = await commands.claim_due(conn, 1, (CommandKind.TRIGGER,))
         for command in due:
             await _start(conn, command)
     return bool(due)
@@ -55,7 +55,7 @@ async def _start(conn: Connection, command: Command) -> None:
         async with conn.transaction():
             await triggers.start_triggered_run(conn, command.payload)
     except Conflict as error:
-        await commands.put_off(conn, {command_id: error.detail}, MAX_BACKOFF_S)
+        await commands.postpone(conn, {command_id: error.detail}, MAX_BACKOFF_S)
     except Refused as error:
         log.warning("trigger_refused", command=command_id, code=error.code)
         await triggers.discard_triggers(conn, command.payload, error)
@@ -64,6 +64,6 @@ async def _start(conn: Connection, command: Command) -> None:
         if is_outage(error):
             raise
         log.exception("command_parked", command=command_id, kind=command.kind)
-        await commands.put_aside(conn, {command_id: describe_error(error)})
+        await commands.park(conn, {command_id: describe_error(error)})
     else:
         await commands.mark_done(conn, [command_id])

@@ -15,7 +15,7 @@ from runlane.core import names
 from runlane.db import query
 from runlane.db.connection import Connection, Pool
 from runlane.db.crud import not_found
-from runlane.db.locks import lane_turn, try_lock_sql
+from runlane.db.locks import lane_consumer, try_lock_sql
 from runlane.db.tables import bus_state, lane_checkpoints, lane_inbox
 
 DOWN_AFTER_S: Final = 30
@@ -260,7 +260,7 @@ async def set_stall_timeout(conn: Connection, limit: timedelta) -> None:
 
 async def lock_lane(conn: Connection, lane: str) -> LanePosition | None:
     """Lock the lane for this transaction and return its position, or None if another instance holds it."""
-    rows = await conn.fetch(_LOCK_LANE, lane, lane_turn(lane))
+    rows = await conn.fetch(_LOCK_LANE, lane, lane_consumer(lane))
     return LanePosition(*rows[0].values()) if rows else None
 
 

@@ -20,7 +20,7 @@ from runlane.core.errors import TooLarge, UnknownEvent
 from runlane.db import query
 from runlane.db.connection import Connection, Record, encode_json
 from runlane.db.errors import DRIVER_ERRORS
-from runlane.db.locks import RELAY_TURN, try_lock
+from runlane.db.locks import RELAY_ITERATION, try_lock
 from runlane.db.tables import bus_state, outbox
 from runlane.events import BusEvent, Envelope, require_publishable
 from runlane.events.sizes import MAX_DATA_BYTES, is_too_large
@@ -277,7 +277,7 @@ async def assign_sequences(
     Run this in its own transaction: the numbers become final on commit, and a rollback leaves no gap. Returns
     None if another relay holds the lock.
     """
-    if not await try_lock(conn, RELAY_TURN):
+    if not await try_lock(conn, RELAY_ITERATION):
         return None
     before: int = await conn.fetchval("SELECT last_seq FROM bus_state FOR UPDATE")
     # This must be a separate statement so that its snapshot is taken after the lock.

@@ -30,16 +30,16 @@ def render_states() -> str:
         "# States",
         "Every state change is a conditional update guarded by these tables. Terminal states are final:\na "
         "rerun creates a new row.",
-        _machine(JOBS),
-        _machine(STEPS),
-        _machine(RUNS),
-        _outcomes(),
-        _machine(WORK_ITEMS),
+        _render_machine(JOBS),
+        _render_machine(STEPS),
+        _render_machine(RUNS),
+        _render_outcomes(),
+        _render_machine(WORK_ITEMS),
     ]
     return "\n\n".join(parts) + "\n"
 
 
-def _machine(machine: StateMachine[StatusT, VerbT]) -> str:
+def _render_machine(machine: StateMachine[StatusT, VerbT]) -> str:
     arrows = [f"    {source} --> {target} : {verb}" for (source, verb), target in machine.transitions.items()]
     ends = [f"    {status} --> [*]" for status in type(machine.initial) if status in machine.terminal]
     diagram = "\n".join(
@@ -50,7 +50,7 @@ def _machine(machine: StateMachine[StatusT, VerbT]) -> str:
     return f"## {machine.name.capitalize()}\n\n{diagram}\n\n{table}"
 
 
-def _outcomes() -> str:
+def _render_outcomes() -> str:
     rows = []
     for outcome in Outcome:
         if outcome in _DECIDED_ELSEWHERE:

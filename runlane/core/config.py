@@ -1,4 +1,4 @@
-""" """
+"""Configuration values that `Settings` builds for layers that it must not import."""
 
 from dataclasses import dataclass
 

@@ -68,7 +68,7 @@ class Command:
     """None for platform commands."""
 
 
-MOST_ASIDE_S: Final = 600.0
+MAX_PARKED_DELAY_S: Final = 600.0
 """Parked commands are still retried, because a newer version may be able to handle them."""
 
 
@@ -84,7 +84,7 @@ left(concat_ws(': ', h.definition ->> 'name', (
 _READ_SUMMARY: Final = f"SELECT {_RUN_SUMMARY} FROM job_histories h WHERE h.workspace_id = $1 AND h.id = $2"
 
 # Unknown kinds are left for a newer version.
-_TAKE: Final = f"""
+_CLAIM_DUE: Final = f"""
 SELECT c.id, c.kind, c.workflow_id, c.payload, c.workspace_id, h.id AS run_id, h.kind AS run_kind,
        {_RUN_SUMMARY} AS summary
 FROM commands c
@@ -98,12 +98,12 @@ LIMIT $1
 FOR UPDATE OF c SKIP LOCKED
 """
 
-_DONE: Final = """
+_MARK_DONE: Final = """
 UPDATE commands SET done_at = clock_timestamp(), error = NULL, parked_at = NULL, request_id = NULL
 WHERE id = ANY($1::bigint[])
 """
 
-_AGAIN: Final = """
+_POSTPONE: Final = """
 UPDATE commands
 SET attempts = attempts + 1, error = u.error,
     parked_at = CASE WHEN $4 THEN coalesce(parked_at, clock_timestamp()) END,
@@ -113,7 +113,7 @@ WHERE commands.id = u.id
 """
 
 
-async def write_start(conn: Connection, workspace_id: UUID, run_id: UUID, *, delay_s: float = 0.0) -> int:
+async def enqueue_start(conn: Connection, workspace_id: UUID, run_id: UUID, *, delay_s: float = 0.0) -> int:
     """Enqueue a start or restart of a run's workflow, and return the command id."""
     due_at = query.clock_timestamp() + timedelta(seconds=delay_s)
     return await _enqueue(
@@ -121,12 +121,12 @@ async def write_start(conn: Connection, workspace_id: UUID, run_id: UUID, *, del
     )
 
 
-async def write_schedule(conn: Connection, workspace_id: UUID, schedule_id: UUID) -> int:
+async def enqueue_schedule_sync(conn: Connection, workspace_id: UUID, schedule_id: UUID) -> int:
     """Enqueue a sync of a schedule to Temporal, and return the command id."""
     return await _enqueue(conn, workspace_id, CommandKind.SCHEDULE, names.schedule_id(schedule_id))
 
 
-async def write_fire(
+async def enqueue_firing(
     conn: Connection, workspace_id: UUID, workflow_id: str, payload: Mapping[str, object]
 ) -> int:
     """Enqueue the start of a waiting firing's workflow, and return the command id."""
@@ -144,29 +144,29 @@ async def _enqueue(
     return int(await query.fetch_value(conn, statement))
 
 
-async def take(conn: Connection, limit: int, kinds: Sequence[CommandKind]) -> list[Command]:
+async def claim_due(conn: Connection, limit: int, kinds: Sequence[CommandKind]) -> list[Command]:
     """Lock up to `limit` due commands until the transaction ends, skipping those that others have locked.
 
     The caller marks each as done, postponed or parked. If it crashes, the next relay claims them.
     """
-    return [_command(row) for row in await conn.fetch(_TAKE, limit, kinds)]
+    return [_to_command(row) for row in await conn.fetch(_CLAIM_DUE, limit, kinds)]
 
 
 async def mark_done(conn: Connection, command_ids: Sequence[int]) -> None:
     if command_ids:
-        await conn.execute(_DONE, command_ids)
+        await conn.execute(_MARK_DONE, command_ids)
 
 
-async def put_off(conn: Connection, errors: Mapping[int, str], most_s: float) -> None:
+async def postpone(conn: Connection, errors: Mapping[int, str], max_delay_s: float) -> None:
     """Record errors by command id and retry after a delay that doubles from 0.5 s to `max_delay_s`."""
     if errors:
-        await conn.execute(_AGAIN, list(errors), list(errors.values()), most_s, False)
+        await conn.execute(_POSTPONE, list(errors), list(errors.values()), max_delay_s, False)
 
 
-async def put_aside(conn: Connection, errors: Mapping[int, str]) -> None:
+async def park(conn: Connection, errors: Mapping[int, str]) -> None:
     """Postpone commands that failed unexpectedly, and mark them as parked for monitoring."""
     if errors:
-        await conn.execute(_AGAIN, list(errors), list(errors.values()), MOST_ASIDE_S, True)
+        await conn.execute(_POSTPONE, list(errors), list(errors.values()), MAX_PARKED_DELAY_S, True)
 
 
 async def run_summary(conn: Connection, workspace_id: UUID, run_id: UUID) -> str:
@@ -184,7 +184,7 @@ async def mark_started(conn: Connection, run_id: UUID) -> None:
     await query.execute(conn, statement.values(done_at=query.clock_timestamp()))
 
 
-def _command(row: Record) -> Command:
+def _to_command(row: Record) -> Command:
     run, workspace_id = None, row["workspace_id"]
     if row["run_id"] is not None:
         run = OpenRun(row["run_id"], workspace_id, row["summary"], row["run_kind"])
@@ -193,25 +193,25 @@ def _command(row: Record) -> Command:
     return Command(row["id"], kind, workflow_id, run, schedule_id, row["payload"], workspace_id)
 
 
-_RUNS = f"""
+_OPEN_RUNS = f"""
 job_histories
 WHERE '{names.RUN_PREFIX}' || id = ANY($1::text[]) AND id = ANY($2::uuid[]) AND closed_at IS NULL
 """
 
-_SHARDS = "run_shards WHERE workflow_id = ANY($1::text[]) AND closed_at IS NULL"
+_OPEN_SHARDS = "run_shards WHERE workflow_id = ANY($1::text[]) AND closed_at IS NULL"
 
 
-def _statement(lock: str, passed_over: str = "") -> str:
+def _build_nudge_sql(lock: str, skipped_rows: str = "") -> str:
     return f"""
 WITH held AS (
-  SELECT id, nudged_at FROM {_RUNS} ORDER BY id {lock}
+  SELECT id, nudged_at FROM {_OPEN_RUNS} ORDER BY id {lock}
 ), flipped AS (
   UPDATE job_histories h SET nudged_at = clock_timestamp()
   FROM held
   WHERE h.id = held.id AND held.nudged_at IS NULL
   RETURNING h.workspace_id, '{names.RUN_PREFIX}' || h.id AS workflow_id
 ), held_shards AS (
-  SELECT workflow_id, nudged_at FROM {_SHARDS} ORDER BY workflow_id {lock}
+  SELECT workflow_id, nudged_at FROM {_OPEN_SHARDS} ORDER BY workflow_id {lock}
 ), flipped_shards AS (
   UPDATE run_shards s SET nudged_at = clock_timestamp()
   FROM held_shards
@@ -220,24 +220,24 @@ WITH held AS (
 ), written AS (
   INSERT INTO commands (workspace_id, kind, workflow_id)
   SELECT workspace_id, '{CommandKind.NUDGE}', workflow_id
-  FROM (TABLE flipped UNION ALL TABLE flipped_shards {passed_over}) f
+  FROM (TABLE flipped UNION ALL TABLE flipped_shards {skipped_rows}) f
   RETURNING 1
 )
 SELECT count(*), pg_notify('{names.COMMANDS_CHANNEL}', '') FROM written
 """
 
 
-_NUDGE = _statement("FOR NO KEY UPDATE")
+_NUDGE = _build_nudge_sql("FOR NO KEY UPDATE")
 
-_NUDGE_UNHELD = _statement(
+_NUDGE_NOWAIT = _build_nudge_sql(
     "FOR NO KEY UPDATE SKIP LOCKED",
     f"""
-    UNION ALL SELECT workspace_id, '{names.RUN_PREFIX}' || id FROM {_RUNS} AND id NOT IN (SELECT id FROM held)
-    UNION ALL SELECT workspace_id, workflow_id FROM {_SHARDS}
+    UNION ALL SELECT workspace_id, '{names.RUN_PREFIX}' || id FROM {_OPEN_RUNS} AND id NOT IN (SELECT id FROM held)
+    UNION ALL SELECT workspace_id, workflow_id FROM {_OPEN_SHARDS}
       AND workflow_id NOT IN (SELECT workflow_id FROM held_shards)""",
 )
 
-_OF_RUNS = f"""
+_SELECT_WORKFLOW_IDS = f"""
 SELECT '{names.RUN_PREFIX}' || id FROM unnest($1::uuid[]) AS r (id)
 UNION ALL
 SELECT workflow_id FROM run_shards WHERE run_id = ANY($1::uuid[]) AND closed_at IS NULL
@@ -250,19 +250,19 @@ async def nudge(conn: Connection, workflow_ids: Sequence[str]) -> int:
     Call it in the transaction that makes the change. It locks runs and then shards, each in id order, so a
     workflow's next read waits for the commit.
     """
-    return int(await conn.fetchval(_NUDGE, list(workflow_ids), _runs_among(workflow_ids)))
+    return int(await conn.fetchval(_NUDGE, list(workflow_ids), _parse_run_ids(workflow_ids)))
 
 
-async def nudge_unheld(conn: Connection, workflow_ids: Sequence[str]) -> int:
+async def nudge_nowait(conn: Connection, workflow_ids: Sequence[str]) -> int:
     """Nudge without waiting for locks. Use it after locking jobs, where waiting for a run could deadlock.
 
     A workflow whose row is locked is signaled regardless of its flag, because the lock holder may clear the
     flag or commit its own nudge before this transaction ends.
     """
-    return int(await conn.fetchval(_NUDGE_UNHELD, list(workflow_ids), _runs_among(workflow_ids)))
+    return int(await conn.fetchval(_NUDGE_NOWAIT, list(workflow_ids), _parse_run_ids(workflow_ids)))
 
 
-def _runs_among(workflow_ids: Sequence[str]) -> list[UUID]:
+def _parse_run_ids(workflow_ids: Sequence[str]) -> list[UUID]:
     return [UUID(parts[1]) for parts in (name.split("/") for name in workflow_ids) if len(parts) == 2]
 
 
@@ -278,4 +278,4 @@ async def nudge_blocked(conn: Connection, workspace_id: UUID | None) -> None:
 
 async def nudge_runs(conn: Connection, run_ids: Sequence[UUID]) -> int:
     """Nudge the workflows of these runs and of their open shards."""
-    return await nudge(conn, await query.fetch_values(conn, _OF_RUNS, list(run_ids)))
+    return await nudge(conn, await query.fetch_values(conn, _SELECT_WORKFLOW_IDS, list(run_ids)))

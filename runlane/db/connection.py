@@ -51,18 +51,18 @@ def encode_json(value: object) -> str:
     return orjson.dumps(value, option=orjson.OPT_NON_STR_KEYS).decode()
 
 
-async def prepare(connection: "Connection") -> None:
+async def register_json_codecs(connection: "Connection") -> None:
     codec: dict[str, Any] = {"encoder": encode_json, "decoder": orjson.loads, "schema": "pg_catalog"}
     await connection.set_type_codec("jsonb", **codec)
     await connection.set_type_codec("json", **codec)
 
 
-async def _keep_session(connection: "Connection") -> None:
+async def _skip_reset(connection: "Connection") -> None:
     """Skip asyncpg's reset query, since no session state outlives a transaction."""
 
 
 async def open_pool(
-    url: str, *, size: int, name: str = "runlane", at_once: int = 2, planner: Mapping[str, str] | None = None
+    url: str, *, size: int, name: str = "runlane", min_size: int = 2, planner: Mapping[str, str] | None = None
 ) -> "Pool":
     """Open a pool of up to `size` connections. `planner` holds extra settings for its sessions.
 
@@ -71,10 +71,10 @@ async def open_pool(
     """
     pool: Pool = await asyncpg.create_pool(
         url,
-        min_size=min(at_once, size),
+        min_size=min(min_size, size),
         max_size=size,
-        init=prepare,
-        reset=_keep_session,
+        init=register_json_codecs,
+        reset=_skip_reset,
         command_timeout=COMMAND_TIMEOUT_S,
         server_settings={**session_settings(name), **(planner or {})},
     )

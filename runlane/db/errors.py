@@ -27,7 +27,7 @@ _TRANSIENT: Final = (
     asyncpg.InternalClientError,
 )
 
-_OF_VALUES: Final = (
+_DATA_ERRORS: Final = (
     asyncpg.DataError,
     asyncpg.IntegrityConstraintViolationError,
     asyncpg.ProgramLimitExceededError,
@@ -59,11 +59,11 @@ def is_missing_reference(error: BaseException) -> bool:
     return isinstance(error, asyncpg.ForeignKeyViolationError)
 
 
-def is_overlong(error: BaseException) -> bool:
+def is_timeout(error: BaseException) -> bool:
     """Return whether a statement timed out. Other statements may still succeed."""
     return isinstance(error, TimeoutError | asyncpg.QueryCanceledError)
 
 
-def is_of_values(error: BaseException) -> bool:
+def is_data_error(error: BaseException) -> bool:
     """Return whether the values were rejected, in which case a retry cannot succeed."""
-    return isinstance(error, _OF_VALUES)
+    return isinstance(error, _DATA_ERRORS)

@@ -21,7 +21,7 @@ from runlane.db.connection import Connection
 from runlane.db.tables.tenancy import idempotency_keys
 
 
-class InFlight(Conflict):
+class RequestInFlight(Conflict):
     """Another request with the same key is in progress."""
 
     default_code: ClassVar[str] = names.IN_FLIGHT_CODE
@@ -38,7 +38,7 @@ class IdempotentRequest:
 
 
 @dataclass(frozen=True, slots=True)
-class Answer:
+class StoredResponse:
     """The HTTP status and body to replay."""
 
     status: int
@@ -50,20 +50,20 @@ def hash_body(body: object) -> bytes:
     return hashlib.sha256(orjson.dumps(body, option=orjson.OPT_SORT_KEYS)).digest()
 
 
-async def once(
-    conn: Connection, request: IdempotentRequest | None, act: Callable[[], Awaitable[Answer]]
-) -> Answer:
-    """Run `act`, or return the response stored for the key in the last 24 hours. Always run without a key.
+async def run_once(
+    conn: Connection, request: IdempotentRequest | None, operation: Callable[[], Awaitable[StoredResponse]]
+) -> StoredResponse:
+    """Run `operation`, or return the response stored for the key in the last 24 hours. Always run without a key.
 
     Raises:
-        InFlight, Invalid: See `begin`.
+        InFlight, Invalid: See `lock_key`.
     """
     if request is None:
-        return await act()
-    if answer := await begin(conn, request):
-        return answer
-    answer = await act()
-    values = {**asdict(request), "status": answer.status, "response": answer.response}
+        return await operation()
+    if stored := await lock_key(conn, request):
+        return stored
+    stored = await operation()
+    values = {**asdict(request), "status": stored.status, "response": stored.response}
     statement = insert(idempotency_keys).values(**values, created_at=query.clock_timestamp())
     replaced = {
         name: statement.excluded[name] for name in ("body_sha256", "status", "response", "created_at")
@@ -71,10 +71,10 @@ async def once(
     await query.execute(
         conn, statement.on_conflict_do_update(index_elements=["workspace_id", "route", "key"], set_=replaced)
     )
-    return answer
+    return stored
 
 
-async def begin(conn: Connection, request: IdempotentRequest) -> Answer | None:
+async def lock_key(conn: Connection, request: IdempotentRequest) -> StoredResponse | None:
     """Lock the key until the transaction ends, and return its response from the last 24 hours, if any.
 
     Raises:
@@ -82,7 +82,7 @@ async def begin(conn: Connection, request: IdempotentRequest) -> Answer | None:
         Invalid: `idempotency.body_mismatch`.
     """
     if not await locks.try_lock(conn, f"idempotency/{request.workspace_id}/{request.route}/{request.key}"):
-        raise InFlight("A request with this Idempotency-Key is in progress. Try again shortly.")
+        raise RequestInFlight("A request with this Idempotency-Key is in progress. Try again shortly.")
     keys = idempotency_keys.c
     statement = select(keys.body_sha256, keys.status, keys.response).where(
         keys.workspace_id == request.workspace_id,
@@ -96,4 +96,4 @@ async def begin(conn: Connection, request: IdempotentRequest) -> Answer | None:
     if row["body_sha256"] != request.body_sha256:
         detail = "This Idempotency-Key was used with a different body in the last 24 hours. Use a new key."
         raise Invalid(detail, code="idempotency.body_mismatch", fields={"Idempotency-Key": detail})
-    return query.to_row(row, Answer)
+    return query.to_row(row, StoredResponse)

@@ -11,13 +11,13 @@ from uuid import UUID
 from runlane.db.connection import Connection
 
 RELAY_LEADER: Final = "relay.leader"
-RELAY_TURN: Final = "relay.turn"
+RELAY_ITERATION: Final = "relay.turn"
 SUMMARIES: Final = "summaries"
 
 _INVENTORY_NAMESPACE: Final = 0x494E_5645
 
 
-def lane_turn(lane: str) -> str:
+def lane_consumer(lane: str) -> str:
     """Name the lock that lets one process at a time consume a lane."""
     return f"lane.{lane}"
 
@@ -56,7 +56,7 @@ async def try_lock(conn: Connection, name: str) -> bool:
     return bool(await conn.fetchval(f"SELECT {try_lock_sql('$1')}", name))
 
 
-async def try_hold(conn: Connection, name: str) -> bool:
+async def try_lock_session(conn: Connection, name: str) -> bool:
     """Like `try_lock`, but keep the lock until the connection closes."""
     return bool(await conn.fetchval("SELECT pg_try_advisory_lock(hashtextextended($1, 0))", name))
 

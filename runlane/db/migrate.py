@@ -29,12 +29,12 @@ from runlane.tools import TOOLS
 
 log = structlog.get_logger(__name__)
 
-BEHIND: Final = "schema.behind"
+SCHEMA_BEHIND_CODE: Final = "schema.behind"
 
-_FIRST_PAUSE: Final = timedelta(milliseconds=200)
-_MOST_PAUSE: Final = timedelta(seconds=2)
+_MIN_RETRY_DELAY: Final = timedelta(milliseconds=200)
+_MAX_RETRY_DELAY: Final = timedelta(seconds=2)
 _REVISION: Final = re.compile(r'^revision = "(\w+)"', re.MULTILINE)
-_BEFORE: Final = re.compile(r'^down_revision = "(\w+)"', re.MULTILINE)
+_DOWN_REVISION: Final = re.compile(r'^down_revision = "(\w+)"', re.MULTILINE)
 
 
 def _config(url: str) -> Config:
@@ -80,7 +80,7 @@ def revisions() -> tuple[str, ...]:
     """Return the known revisions, newest first, without importing the migration files."""
     folder = Path(str(resources.files("migrations"))) / "versions"
     texts = [path.read_text() for path in folder.glob("*.py")]
-    parents = {_first(_REVISION, text): _first(_BEFORE, text) for text in texts}
+    parents = {_first_match(_REVISION, text): _first_match(_DOWN_REVISION, text) for text in texts}
     (newest,) = parents.keys() - parents.values()
     chain = [newest]
     while earlier := parents[chain[-1]]:
@@ -93,7 +93,7 @@ def head() -> str:
     return revisions()[0]
 
 
-async def revision_of(conn: Connection) -> str | None:
+async def get_revision(conn: Connection) -> str | None:
     """Return the database's revision, or None if it has never been migrated."""
     try:
         revision: str | None = await conn.fetchval("SELECT version_num FROM alembic_version")
@@ -108,25 +108,25 @@ async def require_current(conn: Connection) -> None:
     Raises:
         Unavailable: `schema.behind`.
     """
-    found = await revision_of(conn)
+    found = await get_revision(conn)
     if found is None or found in revisions()[1:]:
         detail = (
             f"The schema revision is {found or 'missing'}, but {head()} is required. Run `runlane migrate`."
         )
-        raise Unavailable(detail, code=BEHIND)
+        raise Unavailable(detail, code=SCHEMA_BEHIND_CODE)
 
 
-async def until_current(url: str, stop: asyncio.Event) -> bool:
+async def wait_for_schema(url: str, stop: asyncio.Event) -> bool:
     """Wait until the database is reachable and migrated. Return False if `stop` is set first."""
-    return await until_passed(partial(_look, url), stop)
+    return await retry_check(partial(_connect_and_check, url), stop)
 
 
-async def until_passed(look: Callable[[], Awaitable[None]], stop: asyncio.Event) -> bool:
+async def retry_check(check: Callable[[], Awaitable[None]], stop: asyncio.Event) -> bool:
     """Retry a schema check until it passes, logging each failure. Return False if `stop` is set first."""
-    backoff = Backoff(_FIRST_PAUSE, _MOST_PAUSE)
+    backoff = Backoff(_MIN_RETRY_DELAY, _MAX_RETRY_DELAY)
     while not stop.is_set():
         try:
-            await look()
+            await check()
         except Unavailable as error:
             log.warning("schema_behind", detail=error.detail)
         except DRIVER_ERRORS as error:
@@ -137,7 +137,7 @@ async def until_passed(look: Callable[[], Awaitable[None]], stop: asyncio.Event)
     return False
 
 
-async def _look(url: str) -> None:
+async def _connect_and_check(url: str) -> None:
     conn = await asyncpg.connect(url, timeout=10)
     try:
         await require_current(conn)
@@ -145,6 +145,6 @@ async def _look(url: str) -> None:
         await conn.close()
 
 
-def _first(pattern: re.Pattern[str], text: str) -> str:
+def _first_match(pattern: re.Pattern[str], text: str) -> str:
     match = pattern.search(text)
     return match[1] if match else ""

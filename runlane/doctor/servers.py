@@ -115,7 +115,7 @@ async def _check_schema(settings: Settings) -> list[CheckResult]:
     head = migrate.head()
     try:
         async with _connect(settings.database_url) as connection:
-            revision = await migrate.revision_of(connection)
+            revision = await migrate.get_revision(connection)
     except (*DRIVER_ERRORS, ValueError) as error:
         return [CheckResult("schema", CheckLevel.FAIL, f"Cannot read the revision: {error}")]
     if revision is None:

@@ -17,7 +17,7 @@ from sqlalchemy import select, update
 from runlane.bus import outbox
 from runlane.core import names
 from runlane.db import commands, query
-from runlane.db.commands import CommandKind, write_start
+from runlane.db.commands import CommandKind, enqueue_start
 from runlane.db.connection import Connection, Record
 from runlane.db.tables import job_histories, jobs
 from runlane.events import EVENT_CATALOG, Envelope, envelope
@@ -126,7 +126,7 @@ async def _create_run(conn: Connection, run_id: UUID, step_id: str, job_ids: lis
     await conn.execute(_NEW_TARGETS, job_ids, new_run_id)
     await conn.execute(_NEW_STEP, run_id, step_id, new_run_id, len(job_ids))
     workspace = select(job_histories.c.workspace_id).where(job_histories.c.id == new_run_id)
-    await write_start(conn, await query.fetch_value(conn, workspace), new_run_id)
+    await enqueue_start(conn, await query.fetch_value(conn, workspace), new_run_id)
     return new_run_id
 
 

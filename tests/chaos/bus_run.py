@@ -272,7 +272,7 @@ async def open_storm(folder: Path, planned: BusPlan, env: dict[str, str]) -> Asy
     environment = {**env, "RUNLANE_LOG_LEVEL": "info", **planned.settings}
     async with open_post() as post, open_platform(options, environment) as platform:
         pool = await open_pool(
-            platform.settings.database_system_url, size=PUBLISHERS + 3, name="storm", at_once=0
+            platform.settings.database_system_url, size=PUBLISHERS + 3, name="storm", min_size=0
         )
         try:
             yield BusStorm(platform, pool, post, planned)

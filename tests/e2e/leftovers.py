@@ -93,7 +93,7 @@ async def unreferred_objects(pool: Pool, storage: Storage) -> list[str]:
 
 
 def _buckets(storage: Storage) -> dict[str, Storage]:
-    return {"results": storage, "screenshots": storage.of_screenshots()}
+    return {"results": storage, "screenshots": storage.screenshot_bucket()}
 
 
 async def _referred(pool: Pool, name: str) -> set[str]:

@@ -120,13 +120,13 @@ async def migrate_database(settings: "Settings") -> None:
     if settings.s3_endpoint:
         storage = Storage(settings.storage)
         await storage.ensure_bucket()
-        await storage.of_screenshots().ensure_bucket()
+        await storage.screenshot_bucket().ensure_bucket()
 
 
 async def _run_core(settings: "Settings", stop: asyncio.Event) -> None:
-    from runlane.worker import keep_schedules, run_core
+    from runlane.worker import maintain_sweep_schedules, run_core
 
-    scheduling = asyncio.create_task(keep_schedules(settings))
+    scheduling = asyncio.create_task(maintain_sweep_schedules(settings))
     try:
         await run_core(settings, stop)
     finally:
@@ -227,6 +227,6 @@ async def _wait_for_schema(settings: "Settings", stop: asyncio.Event) -> bool:
     """Wait for the current schema, if a database is configured. Return False if stopped first."""
     if not settings.database_system_url:
         return True
-    from runlane.db.migrate import until_current
+    from runlane.db.migrate import wait_for_schema
 
-    return await until_current(settings.database_system_url, stop)
+    return await wait_for_schema(settings.database_system_url, stop)

@@ -19,7 +19,7 @@ from runlane.bus.audit import AuditAction, AuditContext, AuditEntry, record_audi
 from runlane.core import names
 from runlane.core.errors import Refused
 from runlane.db import query
-from runlane.db.commands import CommandKind, write_fire
+from runlane.db.commands import CommandKind, enqueue_firing
 from runlane.db.connection import Connection
 from runlane.db.pagination import Orders, Page, PageRequest, fetch_page
 from runlane.db.tables import job_histories, schedule_firings, schedules
@@ -158,7 +158,7 @@ async def fire_now(conn: Connection, workspace_id: UUID, schedule_id: UUID, audi
     firing = DueFiring(schedule_id, due_at, workflow_id, audit.name or "unknown")
     row = await _record(conn, schedule, firing, await _execute(conn, schedule, firing))
     if row.outcome is FiringOutcome.BUFFERED:
-        await write_fire(conn, workspace_id, workflow_id, {"schedule": schedule_id, "due_at": due_at})
+        await enqueue_firing(conn, workspace_id, workflow_id, {"schedule": schedule_id, "due_at": due_at})
     subject, ordinal = names.schedule_subject(schedule_id), due_at.isoformat()
     entry = AuditEntry(
         AuditAction.SCHEDULE_RUN,

@@ -19,7 +19,7 @@ from runlane.core import names
 from runlane.core.errors import Conflict, Invalid, NotFound
 from runlane.core.names import validate_resource_name
 from runlane.db import locks, query
-from runlane.db.commands import write_schedule
+from runlane.db.commands import enqueue_schedule_sync
 from runlane.db.connection import Connection
 from runlane.db.crud import Quota, check_version, require_found
 from runlane.db.pagination import Orders, Page, PageRequest, fetch_page
@@ -268,7 +268,7 @@ async def _publish(
     conn: Connection, schedule: ScheduleRow, audit: AuditContext, leaf: Leaf[Any], **fields: object
 ) -> None:
     """Queue the synchronization with Temporal and emit the event for a change."""
-    await write_schedule(conn, schedule.workspace_id, schedule.id)
+    await enqueue_schedule_sync(conn, schedule.workspace_id, schedule.id)
     event = envelope(
         leaf,
         leaf.payload(schedule_id=schedule.id, name=schedule.name, **fields),

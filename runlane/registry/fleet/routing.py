@@ -197,7 +197,7 @@ async def recall_stranded_jobs(
     if not dead or not routes.is_served:
         return
     if await query.execute(conn, _RECALL_JOBS, run_id, step_id, workflow_id, sorted(dead)):
-        await commands.nudge_unheld(conn, [workflow_id])
+        await commands.nudge_nowait(conn, [workflow_id])
 
 
 async def describe_unserved_zones(conn: Connection, run_id: UUID, step_id: str, routes: Routes) -> list[str]:

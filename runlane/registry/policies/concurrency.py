@@ -189,7 +189,7 @@ async def lock_dispatch_capacity(conn: Connection, waiter: LimitWaiter) -> JobCa
         return capacity
     nudged = [row["workflow_id"] for row in ahead[: capacity.jobs]]
     await conn.execute(_MARK_NUDGED, ids, nudged)
-    await commands.nudge_unheld(conn, nudged)
+    await commands.nudge_nowait(conn, nudged)
     is_outranked = any(row["priority"] < waiter.priority for row in ahead)
     left = 0 if is_outranked else max(0, capacity.jobs - len(ahead))
     reason = capacity.reason or f"waiting behind {len(ahead)} runs for a job limit"
@@ -199,13 +199,13 @@ async def lock_dispatch_capacity(conn: Connection, waiter: LimitWaiter) -> JobCa
 async def nudge_first_waiters(conn: Connection) -> int:
     """Nudge the first waiter of each limit, after a run that will not dispatch again has freed capacity."""
     rows = await conn.fetch(_FIRST_WAITERS)
-    return await commands.nudge_unheld(conn, [row["workflow_id"] for row in rows]) if rows else 0
+    return await commands.nudge_nowait(conn, [row["workflow_id"] for row in rows]) if rows else 0
 
 
 async def nudge_waiters_if_closed(conn: Connection, dispatch_ids: Sequence[UUID]) -> int:
     """Nudge the first waiter of each limit if one of these batches belongs to a closed step."""
     rows = await conn.fetch(_FIRST_WAITERS_IF_CLOSED, list(dispatch_ids))
-    return await commands.nudge_unheld(conn, [row["workflow_id"] for row in rows]) if rows else 0
+    return await commands.nudge_nowait(conn, [row["workflow_id"] for row in rows]) if rows else 0
 
 
 async def add_waiter(conn: Connection, waiter: LimitWaiter, capacity: JobCapacity) -> None:

@@ -504,7 +504,7 @@ async def nudge_waiting_runs(conn: Connection, dispatch_ids: Sequence[UUID]) -> 
     """Nudge the blocked runs in the workspaces of these batches, because shares have become available."""
     rows = await conn.fetch(_WAITING_RUNS, list(dispatch_ids))
     workflow_ids = [names.run_workflow_id(row["id"]) for row in rows]
-    return await commands.nudge_unheld(conn, workflow_ids) if rows else 0
+    return await commands.nudge_nowait(conn, workflow_ids) if rows else 0
 
 
 async def get_exhausted_rates(conn: Connection, workspace_id: UUID) -> Mapping[UUID, LimitUsage]:

@@ -20,7 +20,7 @@ from runlane.bus.audit import AuditAction, AuditContext, AuditEntry, record_audi
 from runlane.core import names
 from runlane.core.errors import Conflict
 from runlane.db import commands, query
-from runlane.db.commands import write_start
+from runlane.db.commands import enqueue_start
 from runlane.db.connection import Connection
 from runlane.db.crud import require_found
 from runlane.db.tables import job_results, jobs, run_steps, run_targets, targets
@@ -299,7 +299,7 @@ async def _copy_run(
         rerun_of=run.id,
     )
     run_id = await write_run(conn, start, merge_only=merge_only)
-    await write_start(conn, run.workspace_id, run_id, delay_s=RELAY_DELAY_S)
+    await enqueue_start(conn, run.workspace_id, run_id, delay_s=RELAY_DELAY_S)
     return RerunResult(run_id, started=start)
 
 

@@ -16,7 +16,7 @@ from runlane.bus.audit import AuditAction, AuditContext, AuditEntry, record_audi
 from runlane.core import names
 from runlane.core.errors import Conflict, Invalid
 from runlane.db import locks, query
-from runlane.db.commands import write_start
+from runlane.db.commands import enqueue_start
 from runlane.db.connection import Connection
 from runlane.db.crud import not_found
 from runlane.db.tables import job_histories, workspaces
@@ -153,7 +153,7 @@ async def start_run(conn: Connection, request: StartRun) -> StartedRun:
     """
     run_id = await write_run(conn, request)
     jobs = await open_root_steps(conn, run_id, request.definition, scopes={})
-    await write_start(conn, request.workspace_id, run_id, delay_s=RELAY_DELAY_S)
+    await enqueue_start(conn, request.workspace_id, run_id, delay_s=RELAY_DELAY_S)
     return StartedRun(run_id, jobs)
 
 
@@ -216,7 +216,7 @@ async def resume_run(conn: Connection, workspace_id: UUID, run_id: UUID, audit: 
     run = await lock_run(conn, workspace_id, run_id)
     run.require_open()
     await pauses.end_run_pause(conn, workspace_id, run_id, audit)
-    command_id = await write_start(conn, workspace_id, run_id)
+    command_id = await enqueue_start(conn, workspace_id, run_id)
     subject = names.run_subject(run_id)
     entry = AuditEntry(AuditAction.RUN_RESUME, workspace_id, subject, ordinal=str(command_id), run_id=run_id)
     await record_audit(conn, audit, entry)

@@ -14,7 +14,7 @@ import structlog
 from runlane.core.errors import RunlaneError
 from runlane.core.tasks import new_backoff
 from runlane.db.connection import Connection, Pool
-from runlane.db.errors import DRIVER_ERRORS, is_of_values, is_overlong, is_transient
+from runlane.db.errors import DRIVER_ERRORS, is_data_error, is_timeout, is_transient
 from runlane.work.completion import complete_items
 from runlane.work.dead_letters import fail_attempts
 from runlane.work.model import AttemptFailure, AttemptSuccess
@@ -64,7 +64,7 @@ class BatchCompleter:
                 backoff.reset()
                 batch_size = min(2 * batch_size, MAX_BATCH_SIZE)
             except DRIVER_ERRORS as error:
-                batch_size = 1 if is_overlong(error) else batch_size
+                batch_size = 1 if is_timeout(error) else batch_size
                 self._log.warning("work_write_failed", items=len(self._waiting), error=type(error).__name__)
                 await asyncio.sleep(backoff.next().total_seconds())
             if not self._waiting:
@@ -83,7 +83,7 @@ class BatchCompleter:
             async with conn.transaction():
                 results = [*await complete_items(conn, successes), *await fail_attempts(conn, failures)]
         except (RunlaneError, *DRIVER_ERRORS) as error:
-            if is_transient(error) and (len(items) > 1 or not is_overlong(error)):
+            if is_transient(error) and (len(items) > 1 or not is_timeout(error)):
                 raise
             if len(items) == 1:
                 self._handle_write_error(items[0], error)
@@ -101,12 +101,12 @@ class BatchCompleter:
     def _handle_write_error(self, item: InFlightItem, error: Exception) -> None:
         """Postpone a result that timed out, turn an invalid one into a failure, and abandon any other."""
         fields = {**item.log_fields, "error": type(error).__name__}
-        if is_overlong(error):
+        if is_timeout(error):
             self._log.warning("work_result_postponed", **fields)
             del self._waiting[item]
             asyncio.get_running_loop().call_later(POSTPONE_S, self.put, item)
         elif isinstance(item.result, AttemptSuccess) and (
-            isinstance(error, RunlaneError) or is_of_values(error)
+            isinstance(error, RunlaneError) or is_data_error(error)
         ):
             item.result = unwritable_result(item, error)
         else:  # The lease will expire and the item will run again.

@@ -26,7 +26,7 @@ async def test_body_that_cannot_be_read_is_called_so(caller: Caller, body: bytes
     answer = await caller.http.post("/v1/targets", content=body, headers=JSON)
 
     problem = assert_problem(answer, 400, "request.malformed")
-    assert problem["detail"] == "the body cannot be read as JSON"
+    assert problem["detail"] == "The request body is not valid JSON."
 
 
 @pytest.mark.parametrize("key", ["\\ud800", "\\u0000", "k" * 10_000])
@@ -73,4 +73,4 @@ async def test_moment_that_no_database_can_compare_is_refused_wherever_one_is_ta
     assert {path for path, _ in taken} >= {"/v1/events", "/v1/dead-letters", "/v1/runs"}
     for answer in answers:
         fields = assert_problem(answer, 422, "request.invalid")["fields"]
-        assert "a moment of our time is required" in str(fields)
+        assert "The year must be between 1970 and 8999" in str(fields)

@@ -13,7 +13,7 @@ from prometheus_client import CollectorRegistry, Counter
 
 from api.dependencies import Access
 from api.request_events import emits
-from api.schemas import Answer
+from api.schemas import ResponseModel
 from api.targets.routes import router
 from runlane.bus import outbox
 from runlane.bus.counters import MAX_EVENT_TYPES, PublishFailureCounter
@@ -238,7 +238,7 @@ def test_an_emitting_route_keeps_its_signature() -> None:
 
 
 def test_a_route_whose_event_could_not_be_read_off_it_is_refused_when_it_is_declared() -> None:
-    async def remove(access: Access) -> Answer:
+    async def remove(access: Access) -> ResponseModel:
         raise NotImplementedError
 
     with pytest.raises(Defect, match="remove has no"):

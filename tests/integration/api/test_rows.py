@@ -15,7 +15,7 @@ pytestmark = pytest.mark.integration
 
 
 async def test_json_goes_through_raw_and_core_alike(settings: Settings) -> None:
-    api_pool = await open_pool(settings.database_api_url, size=1, at_once=0)
+    api_pool = await open_pool(settings.database_api_url, size=1, min_size=0)
     value = {"a": [1, None, "ä"], "b": {"c": True}}
     try:
         async with workspace_transaction(api_pool, uuid4()) as conn:
@@ -27,7 +27,7 @@ async def test_json_goes_through_raw_and_core_alike(settings: Settings) -> None:
 
 
 async def test_error_in_the_block_rolls_everything_back(settings: Settings) -> None:
-    api_pool = await open_pool(settings.database_api_url, size=1, at_once=0)
+    api_pool = await open_pool(settings.database_api_url, size=1, min_size=0)
 
     async def fail() -> None:
         async with workspace_transaction(api_pool, uuid4()) as conn:
@@ -44,7 +44,7 @@ async def test_error_in_the_block_rolls_everything_back(settings: Settings) -> N
 
 
 async def test_database_that_is_away_is_unavailable(settings: Settings) -> None:
-    api_pool = await open_pool("postgresql://nobody@127.0.0.1:1/none", size=1, at_once=0)
+    api_pool = await open_pool("postgresql://nobody@127.0.0.1:1/none", size=1, min_size=0)
     try:
         with pytest.raises(Unavailable):
             async with workspace_transaction(api_pool, uuid4()):
@@ -54,7 +54,7 @@ async def test_database_that_is_away_is_unavailable(settings: Settings) -> None:
 
 
 async def test_connection_that_breaks_in_the_block_is_unavailable(settings: Settings) -> None:
-    api_pool = await open_pool(settings.database_api_url, size=1, at_once=0)
+    api_pool = await open_pool(settings.database_api_url, size=1, min_size=0)
 
     async def use_broken() -> None:
         async with workspace_transaction(api_pool, uuid4()) as conn:

@@ -32,7 +32,7 @@ NOTIFICATIONS = "/v1/notifications/stream"
 
 @pytest.fixture(autouse=True)
 def _quick(monkeypatch: pytest.MonkeyPatch) -> None:
-    monkeypatch.setattr(feed_hub, "LOOK_S", 0.02)
+    monkeypatch.setattr(feed_hub, "POLL_INTERVAL_S", 0.02)
 
 
 @dataclass(slots=True)
@@ -93,15 +93,15 @@ async def _held(hub: FeedHub) -> AsyncIterator[None]:
     async def idle() -> None:
         await asyncio.Event().wait()
 
-    following, hub._following = hub._following, asyncio.create_task(idle())
+    following, hub._poller = hub._poller, asyncio.create_task(idle())
     assert following is not None
     following.cancel()
     await asyncio.wait([following])
     try:
         yield
     finally:
-        hub._following.cancel()
-        hub._following = asyncio.create_task(hub._follow())
+        hub._poller.cancel()
+        hub._poller = asyncio.create_task(hub._poll())
 
 
 @asynccontextmanager
@@ -173,7 +173,7 @@ async def test_reader_that_comes_to_a_replica_that_is_behind_is_not_told_to_read
                 await until(lambda: len(reader.ids()) == 3)
                 come_back = Reader(f"{other}{stream}?type=job", key, list(reader.seen), reader.last_id)
                 async with reading(come_back):
-                    await until(lambda: len(hub._followers) == 2)
+                    await until(lambda: len(hub._subscribers) == 2)
                     await tell_all(3, 6)
             async with reading(come_back):
                 await tell_all(6, 9)
@@ -262,7 +262,7 @@ async def test_notifications_reach_their_recipient_and_nobody_else(
 async def test_reader_that_does_not_read_is_sent_away_and_holds_up_nobody(
     api: ApiWorld, settings: Settings, pool: Pool, workspace_id: UUID, monkeypatch: pytest.MonkeyPatch
 ) -> None:
-    monkeypatch.setattr(feed_hub, "BACKLOG", 300)
+    monkeypatch.setattr(feed_hub, "MAX_BACKLOG", 300)
     monkeypatch.setattr(sse, "SEND_TIMEOUT_S", 0.5)
     key = await add_key(pool, settings, workspace_id, "ann")
     hub = api.app.state.resources.events
@@ -270,12 +270,12 @@ async def test_reader_that_does_not_read_is_sent_away_and_holds_up_nobody(
     async with served(api.app) as url, idling(url, key) as slow:
         quick = Reader(f"{url}{EVENTS}?type=job", key)
         async with reading(quick):
-            await until(lambda: quick.seen and len(hub._followers) == 2)
+            await until(lambda: quick.seen and len(hub._subscribers) == 2)
             for start in range(0, len(sent), 100):
                 await sequence_events(pool, sent[start : start + 100])
                 await until(lambda start=start: len(quick.ids()) >= start)  # type: ignore[misc]  # bound now
             await until(lambda: len(quick.ids()) == len(sent))
-            await until(lambda: len(hub._followers) == 1)
+            await until(lambda: len(hub._subscribers) == 1)
         text = b""
         while b"event: resync" not in text[-4_000:]:
             piece = await slow.read(65_536)
@@ -286,7 +286,7 @@ async def test_reader_that_does_not_read_is_sent_away_and_holds_up_nobody(
 async def test_stream_ends_when_its_key_is_revoked(
     api: ApiWorld, settings: Settings, pool: Pool, workspace_id: UUID, monkeypatch: pytest.MonkeyPatch
 ) -> None:
-    monkeypatch.setattr(feed_stream, "KEY_S", 0.05)
+    monkeypatch.setattr(feed_stream, "KEY_CHECK_INTERVAL_S", 0.05)
     key = await add_key(pool, settings, workspace_id, "ann")
     async with served(api.app) as url:
         reader = Reader(f"{url}{NOTIFICATIONS}", key)
@@ -321,7 +321,7 @@ async def test_id_that_is_unknown_or_too_old_is_answered_by_resync_and_goes_on_f
 async def test_idle_stream_says_how_far_the_feed_has_come(
     api: ApiWorld, settings: Settings, pool: Pool, workspace_id: UUID, monkeypatch: pytest.MonkeyPatch
 ) -> None:
-    monkeypatch.setattr(feed_stream, "PING_S", 0.05)
+    monkeypatch.setattr(feed_stream, "PING_INTERVAL_S", 0.05)
     theirs = await insert_workspace(pool, "theirs")
     key = await add_key(pool, settings, workspace_id, "ann")
     async with served(api.app) as url:
@@ -338,7 +338,7 @@ async def test_idle_stream_says_how_far_the_feed_has_come(
 async def test_workspace_with_too_many_streams_is_refused_and_other_scopes_are(
     api: ApiWorld, settings: Settings, pool: Pool, workspace_id: UUID, monkeypatch: pytest.MonkeyPatch
 ) -> None:
-    monkeypatch.setattr(feed_hub, "MOST_OF_WORKSPACE", 1)
+    monkeypatch.setattr(feed_hub, "MAX_PER_WORKSPACE", 1)
     key = await add_key(pool, settings, workspace_id, "ann")
     jobs = await add_key(pool, settings, workspace_id, "jobs", ["jobs:read"])
     async with served(api.app) as url, api.anybody(key) as http, api.anybody(jobs) as stranger:
@@ -349,5 +349,5 @@ async def test_workspace_with_too_many_streams_is_refused_and_other_scopes_are(
             for path in (EVENTS, NOTIFICATIONS):
                 assert_problem(await stranger.get(path), 403, "key.scope")
         hub = api.app.state.resources.events
-        await until(lambda: not hub._followers)
-        assert hub._following is None
+        await until(lambda: not hub._subscribers)
+        assert hub._poller is None

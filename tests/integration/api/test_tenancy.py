@@ -170,7 +170,7 @@ async def test_transaction_without_a_workspace_sees_no_row_of_any_tenant_table(
     )
     tables = [row["relname"] for row in rows]
     assert len(tables) > 30
-    api_pool = await open_pool(settings.database_api_url, size=1, at_once=0)
+    api_pool = await open_pool(settings.database_api_url, size=1, min_size=0)
     try:
         async with api_pool.acquire() as conn:
             for table in tables:

@@ -68,7 +68,7 @@ async def test_tail_of_events_goes_on_behind_an_id_until_it_is_interrupted(
         lines.append(json.loads(await process.stdout.readline()))
         process.send_signal(signal.SIGINT)
         await process.communicate()
-        await until(lambda: not api.app.state.resources.events._followers)
+        await until(lambda: not api.app.state.resources.events._subscribers)
 
     assert process.returncode == ExitCode.INTERRUPTED
     data = lines[0]["data"]

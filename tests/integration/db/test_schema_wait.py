@@ -15,7 +15,7 @@ import pytest_asyncio
 from alembic import command
 from alembic.script import ScriptDirectory
 
-from runlane.db.migrate import BEHIND, _config, head, revisions, until_current, upgrade
+from runlane.db.migrate import SCHEMA_BEHIND_CODE, _config, head, revisions, upgrade, wait_for_schema
 from runlane.embedded.supervisor import Stack
 from runlane.settings import Settings
 from tests.support.databases import Database
@@ -112,7 +112,7 @@ async def test_api_on_an_older_schema_refuses_until_it_is_migrated(
     async with serve_api(old):
         assert await status(old, "/healthz") == (200, None)
         assert await status(old, "/readyz") == (503, None)
-        assert await status(old, "/v1/targets") == (503, BEHIND)
+        assert await status(old, "/v1/targets") == (503, SCHEMA_BEHIND_CODE)
 
         await upgrade(old_database.owner)
 
@@ -122,7 +122,7 @@ async def test_api_on_an_older_schema_refuses_until_it_is_migrated(
 
 async def test_process_on_an_older_schema_waits_until_it_is_migrated(old_database: Database) -> None:
     stop = asyncio.Event()
-    waiting = asyncio.create_task(until_current(old_database.system, stop))
+    waiting = asyncio.create_task(wait_for_schema(old_database.system, stop))
     assert await asyncio.wait([waiting], timeout=0.5) == (set(), {waiting})
 
     await upgrade(old_database.owner)
@@ -132,7 +132,7 @@ async def test_process_on_an_older_schema_waits_until_it_is_migrated(old_databas
 
 async def test_process_that_waits_for_its_schema_can_be_stopped(old_database: Database) -> None:
     stop = asyncio.Event()
-    waiting = asyncio.create_task(until_current(old_database.system, stop))
+    waiting = asyncio.create_task(wait_for_schema(old_database.system, stop))
 
     stop.set()
 
@@ -142,7 +142,7 @@ async def test_process_that_waits_for_its_schema_can_be_stopped(old_database: Da
 async def test_newer_schema_is_no_obstacle(database: Database) -> None:
     await _administer(database.owner, "UPDATE alembic_version SET version_num = '9999_of_a_later_version'")
 
-    assert await until_current(database.system, asyncio.Event())
+    assert await wait_for_schema(database.system, asyncio.Event())
 
 
 async def test_check_of_the_schema_changes_nothing_and_tells_by_its_exit_code(

@@ -27,7 +27,7 @@ async def take_screenshot(inventory: MergeHarness, settings: Settings) -> Storag
     await inventory.merge(Category.PORTS_SCANNER, inventory.job(Category.PORTS_SCANNER, scan))
     screenshot = {"url": URL, "png": base64.b64encode(png()).decode()}
     job = inventory.job(Category.SCREENSHOT, screenshot, minute=1)
-    screenshots = Storage(settings.storage).of_screenshots()
+    screenshots = Storage(settings.storage).screenshot_bucket()
     await screenshots.ensure_bucket()
     await screenshots.put(names.screenshot_key(job.workspace_id, job.run_id, job.job_id, 1), png())
     await inventory.merge(Category.SCREENSHOT, job)

@@ -36,7 +36,7 @@ async def test_partial_claim_does_not_deadlock_with_cancel(pool: Pool, workspace
 
 
 async def test_deadlock_is_classified_as_retryable(database: Database) -> None:
-    api_pool = await open_pool(database.api, size=1, at_once=0)
+    api_pool = await open_pool(database.api, size=1, min_size=0)
     raising = "DO $$ BEGIN RAISE EXCEPTION 'held' USING ERRCODE = 'deadlock_detected'; END $$"
     try:
         async with api_pool.acquire() as conn:

@@ -173,7 +173,7 @@ async def test_doctor_identifies_owner_of_long_transaction(stack: Stack, databas
 
 async def test_pools_set_idle_in_transaction_timeout(database: Database, pool: Pool) -> None:
     setting = "SELECT setting FROM pg_settings WHERE name = 'idle_in_transaction_session_timeout'"
-    api_pool = await open_pool(database.api, size=1, at_once=0)
+    api_pool = await open_pool(database.api, size=1, min_size=0)
     try:
         async with api_pool.acquire() as conn:
             of_api = await conn.fetchval(setting)

@@ -14,7 +14,7 @@ from runlane.core.errors import Invalid, Unavailable
 from runlane.maintenance.model import SweepPart
 from runlane.registry.jobs import staging
 from runlane.settings import Settings
-from runlane.storage import Signer, Storage
+from runlane.storage import Storage, UploadSigner
 from tests.support.registry.sweep_harness import open_sweep_harness
 from tests.support.scanner.worker_harness import WorkerHarness
 from tests.support.scanner.worker_host import JoinedWorker, claimed_host, dispatch, joined_host, package, post
@@ -58,11 +58,11 @@ async def test_bucket_rejects_body_of_undeclared_size(
         upload = await request_upload(deployment, host, dispatch_id)
         assert await put(upload["url"], BODY + b"x" * more if more > 0 else BODY[:more]) == 403
         assert await put(upload["url"], in_pieces(BODY + b"x" * 5000)) == 403  # No Content-Length.
-        assert await storage.size_of(upload["key"]) is None
+        assert await storage.get_size(upload["key"]) is None
 
         assert await put(upload["url"], BODY) == 200
 
-    assert await storage.size_of(upload["key"]) == len(BODY)
+    assert await storage.get_size(upload["key"]) == len(BODY)
     await storage.discard([upload["key"]])
 
 
@@ -72,10 +72,10 @@ async def test_bytes_beyond_declared_length_are_not_stored(
     async with claimed_host(deployment) as (host, dispatch_id, _):
         upload = await request_upload(deployment, host, dispatch_id)
         await send_raw(upload["url"], b"", b"x" * 5000)
-        assert await storage.size_of(upload["key"]) in {None, len(BODY)}
+        assert await storage.get_size(upload["key"]) in {None, len(BODY)}
         chunked = b"1388\r\n" + b"x" * 5000 + b"\r\n0\r\n\r\n"
         await send_raw(upload["url"], b"Transfer-Encoding: chunked\r\n", chunked)
-        assert await storage.size_of(upload["key"]) in {None, len(BODY)}
+        assert await storage.get_size(upload["key"]) in {None, len(BODY)}
     await storage.discard([upload["key"]])
 
 
@@ -119,7 +119,7 @@ async def test_oversized_object_is_deleted(deployment: WorkerHarness, storage: S
             await host.api.stage_results(
                 {**package(host, dispatch_id, claimed).fields, "object": object_ref}, None
             )
-    assert await storage.size_of(upload["key"]) is None
+    assert await storage.get_size(upload["key"]) is None
 
 
 async def test_missing_object_is_a_retryable_error(deployment: WorkerHarness) -> None:
@@ -189,7 +189,7 @@ async def test_object_of_another_worker_is_neither_staged_nor_removed(
         with pytest.raises(Invalid) as refused:
             await other_host.api.stage_results({**fields, "object": object_ref}, None)
     assert refused.value.code == "result.object"
-    assert await storage.size_of(upload["key"]) == len(BODY)
+    assert await storage.get_size(upload["key"]) == len(BODY)
     await storage.discard([upload["key"]])
 
 
@@ -215,7 +215,7 @@ async def test_sweep_deletes_expired_unreferenced_uploads(
         report = await swept.sweep(SweepPart.UPLOADS)
 
     assert (report.examined, report.changed, report.failed) == (3, 3, 0)
-    sizes = [await storage.size_of(upload["key"]) for upload in (left, staged, merged)]
+    sizes = [await storage.get_size(upload["key"]) for upload in (left, staged, merged)]
     assert sizes == [None, len(BODY) + 1, None]
     await storage.discard([staged["key"]])
 
@@ -233,10 +233,12 @@ def test_url_signature_covers_host_port_and_size() -> None:
     now, minute = datetime(2026, 1, 2, 3, 4, 5, tzinfo=UTC), timedelta(minutes=1)
 
     def signature(endpoint: str, size_bytes: int = 10) -> str:
-        signer = Signer(endpoint, "key", "secret", "us-east-1")
+        signer = UploadSigner(endpoint, "key", "secret", "us-east-1")
         return signer.put_url("/bucket/a b", size_bytes, now, minute).rpartition("=")[2]
 
     assert signature("https://s3.test") == signature("https://s3.test:443")
     assert signature("https://s3.test") != signature("https://s3.test:9000")
     assert signature("https://s3.test") != signature("https://s3.test", 11)
-    assert "/bucket/a%20b?" in Signer("http://[::1]:9", "k", "s", "r").put_url("/bucket/a b", 1, now, minute)
+    assert "/bucket/a%20b?" in UploadSigner("http://[::1]:9", "k", "s", "r").put_url(
+        "/bucket/a b", 1, now, minute
+    )

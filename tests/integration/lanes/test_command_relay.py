@@ -59,10 +59,10 @@ async def test_unexpected_error_parks_only_the_failing_command(
 ) -> None:
     client = await Client.connect(settings.temporal_address)
     async with pool.acquire() as conn:
-        poisonous = await commands.write_fire(
+        poisonous = await commands.enqueue_firing(
             conn, workspace_id, f"schedule/{uuid4()}/fire-x", {"no": "date"}
         )
-        good = await commands.write_start(conn, workspace_id, uuid4())  # A no-op: there is no such run.
+        good = await commands.enqueue_start(conn, workspace_id, uuid4())  # A no-op: there is no such run.
 
     with structlog.testing.capture_logs() as lines:
         rounds = [await relay_once(pool, client, DispatchLimits()) for _ in range(2)]

@@ -79,9 +79,9 @@ async def make_job(pool: Pool, workspace_id: UUID, run_id: UUID, status: str, ag
 
 def bucket(settings: Settings) -> Minio:
     """Return a direct client for the object store."""
-    config = settings.bucket
-    host = config["endpoint"].removeprefix("http://")
-    return Minio(host, config["access_key"], config["secret_key"], secure=False, region=config["region"])
+    config = settings.storage
+    host = config.endpoint.removeprefix("http://")
+    return Minio(host, config.access_key, config.secret_key, secure=False, region=config.region)
 
 
 @pytest.mark.breaks_invariants  # rows are written without their events

@@ -34,7 +34,7 @@ async def test_only_old_unreferenced_screenshots_are_deleted(
     await harness.merge(PORTS, harness.job(PORTS, scan))
     taken = harness.job(Category.SCREENSHOT, screenshot(URL))
     await harness.merge(Category.SCREENSHOT, taken)
-    screenshots = sweeps.buckets.results.of_screenshots()
+    screenshots = sweeps.buckets.results.screenshot_bucket()
     await screenshots.ensure_bucket()
 
     def build_key(job_id: UUID) -> str:

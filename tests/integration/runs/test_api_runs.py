@@ -181,7 +181,7 @@ async def test_request_in_flight_returns_409_with_retry_after(
     request = idempotency.IdempotentRequest(caller.workspace_id, "POST /v1/runs", "monday", b"x" * 32)
 
     async with pool.acquire() as conn, conn.transaction():
-        await idempotency.begin(conn, request)
+        await idempotency.lock_key(conn, request)
         headers = {"Idempotency-Key": "monday"}
         response = await caller.http.post("/v1/runs", json=_discovery(target), headers=headers)
 

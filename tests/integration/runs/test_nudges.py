@@ -10,7 +10,7 @@ import pytest_asyncio
 
 from runlane.bus.audit import AuditContext
 from runlane.core import names
-from runlane.db.commands import nudge, nudge_unheld
+from runlane.db.commands import nudge, nudge_nowait
 from runlane.db.connection import Connection, Pool
 from runlane.registry.fleet.presence import disconnect_if_gone
 from runlane.registry.fleet.routing import recover_jobs
@@ -115,11 +115,11 @@ async def test_nonblocking_nudge_is_sent_while_the_row_is_locked(harness: NudgeH
         await holder.execute("SELECT FROM job_histories FOR SHARE")
         await holder.execute("SELECT FROM run_shards FOR SHARE")
         async with harness.pool.acquire() as conn, conn.transaction():
-            assert await nudge_unheld(conn, [harness.workflow_id]) == 1
+            assert await nudge_nowait(conn, [harness.workflow_id]) == 1
 
     assert await harness.pool.fetchval(OPEN_NUDGES) == 1
     async with harness.pool.acquire() as conn, conn.transaction():
-        assert await nudge_unheld(conn, [harness.workflow_id]) == 0  # Coalesced, since the row is unlocked.
+        assert await nudge_nowait(conn, [harness.workflow_id]) == 0  # Coalesced, since the row is unlocked.
 
 
 async def test_concurrent_nudges_in_different_orders_do_not_deadlock(pool: Pool, workspace_id: UUID) -> None:

@@ -44,7 +44,7 @@ def queue(pool: Pool, workspace_id: UUID) -> QueueHarness:
 @pytest_asyncio.fixture
 async def api_pool(settings: Settings) -> AsyncIterator[Pool]:
     """Yield a pool with the API's role, which is subject to row-level security."""
-    opened = await open_pool(settings.database_api_url, size=2, at_once=0)
+    opened = await open_pool(settings.database_api_url, size=2, min_size=0)
     yield opened
     await opened.close()
 

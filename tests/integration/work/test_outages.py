@@ -30,7 +30,7 @@ TERMINATE_CONNECTIONS = """SELECT pg_terminate_backend(pid, 60000) FROM pg_stat_
 @pytest.fixture
 async def worker_pool(database: Database) -> AsyncIterator[Pool]:
     """Yield a separate pool for a worker, with no connections open yet."""
-    opened = await open_pool(database.system, size=8, name="apart", at_once=0)
+    opened = await open_pool(database.system, size=8, name="apart", min_size=0)
     yield opened
     opened.terminate()
 

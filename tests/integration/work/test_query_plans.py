@@ -163,7 +163,7 @@ async def test_key_and_dependent_lookups_use_their_indexes(pool: Pool, crowded: 
 
 
 async def test_lists_and_metrics_avoid_full_scans(pool: Pool, crowded: UUID, settings: Settings) -> None:
-    reader = await open_pool(settings.database_system_url, size=1, at_once=0)
+    reader = await open_pool(settings.database_system_url, size=1, min_size=0)
     try:
         by_status = await _rows_read(reader, crowded, ItemSelector(status=WorkStatus.DONE))
         by_source = await _rows_read(reader, crowded, ItemSelector(source="doc/17"))
@@ -183,7 +183,7 @@ async def test_time_filter_reads_no_rows_outside_its_range(
     pool: Pool, crowded: UUID, settings: Settings
 ) -> None:
     """UUIDv7 ids encode their time, so the filter becomes a range on the primary key."""
-    reader = await open_pool(settings.database_system_url, size=1, at_once=0)
+    reader = await open_pool(settings.database_system_url, size=1, min_size=0)
     now = datetime.now(UTC)
     filters = (
         work_queries.ItemFilter(since=now + timedelta(days=1)),
@@ -203,7 +203,7 @@ async def test_dead_letter_list_avoids_a_full_scan(pool: Pool, crowded: UUID, se
            SELECT workspace_id, id, 0, 1, kind, 'permanent', 'no' FROM work_items WHERE status = 'done'"""
     )
     await pool.execute("VACUUM ANALYZE work_dead_letters")
-    reader = await open_pool(settings.database_system_url, size=1, at_once=0)
+    reader = await open_pool(settings.database_system_url, size=1, min_size=0)
     try:
         async with workspace_transaction(reader, crowded) as conn:
             before = await conn.fetchval(_READS)

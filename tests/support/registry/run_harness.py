@@ -20,7 +20,7 @@ from lanes.relays.commands import relay_once
 from runlane.bus.audit import AuditContext
 from runlane.core import names
 from runlane.core.config import DispatchLimits
-from runlane.db.commands import nudge, write_start
+from runlane.db.commands import enqueue_start, nudge
 from runlane.db.connection import Pool
 from runlane.registry.definitions.model import Definition, parse_definition
 from runlane.registry.fleet.routing import recover_jobs
@@ -166,7 +166,7 @@ class RunHarness:
     async def start_again(self, run_id: UUID) -> None:
         """Restart a run's workflow, as a resume does."""
         async with self.pool.acquire() as conn, conn.transaction():
-            await write_start(conn, self.workspace_id, run_id)
+            await enqueue_start(conn, self.workspace_id, run_id)
         await self.relay()
 
     async def reset(self, run_id: UUID) -> None:

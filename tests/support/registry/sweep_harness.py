@@ -51,4 +51,4 @@ async def open_sweep_harness(settings: Settings, pool: Pool) -> AsyncIterator[Sw
     client = await Client.connect(settings.temporal_address)
     config = settings.storage
     buckets = SweepBuckets(Storage(config), Storage(config, names.AUDIT_BUCKET))
-    yield SweepHarness(pool, client, buckets, SweepActivities(pool, client, buckets, settings.sweep_bounds))
+    yield SweepHarness(pool, client, buckets, SweepActivities(pool, client, buckets, settings.sweep_config))

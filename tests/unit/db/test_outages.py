@@ -33,27 +33,27 @@ DEFECTS = [asyncpg.UndefinedColumnError(), asyncpg.InsufficientPrivilegeError()]
 def test_server_that_is_away_full_or_busy_blames_no_value(error: Exception) -> None:
     assert errors.is_transient(error)
     assert lanes.outages.is_outage(error)
-    assert not errors.is_overlong(error)
-    assert not errors.is_of_values(error)
+    assert not errors.is_timeout(error)
+    assert not errors.is_data_error(error)
 
 
 @pytest.mark.parametrize("error", OVERLONG, ids=lambda error: type(error).__name__)
 def test_statement_that_took_too_long_is_no_outage(error: Exception) -> None:
     assert errors.is_transient(error)
-    assert errors.is_overlong(error)
+    assert errors.is_timeout(error)
     assert not lanes.outages.is_outage(error)
 
 
 @pytest.mark.parametrize("error", OF_VALUES, ids=lambda error: type(error).__name__)
 def test_value_that_is_refused_is_refused_again(error: Exception) -> None:
-    assert errors.is_of_values(error)
+    assert errors.is_data_error(error)
     assert not errors.is_transient(error)
 
 
 @pytest.mark.parametrize("error", DEFECTS, ids=lambda error: type(error).__name__)
 def test_statement_that_does_not_fit_the_schema_blames_neither_server_nor_value(error: Exception) -> None:
     assert not errors.is_transient(error)
-    assert not errors.is_of_values(error)
+    assert not errors.is_data_error(error)
 
 
 def test_lanes_wait_for_the_stream_as_well() -> None:

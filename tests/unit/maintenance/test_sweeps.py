@@ -12,7 +12,7 @@ from runlane.bus.audit_log import AuditEventRow, build_archive
 from runlane.core.errors import Defect
 from runlane.maintenance.model import SWEEPS, Retention, SweepCounts, SweepPart
 from runlane.settings import Settings
-from runlane.storage import StoredObject, object_key, older, workspace_of_key
+from runlane.storage import StoredObject, keys_older_than, object_key, parse_workspace_id
 from workflows.sweep_schedules import build_schedule
 
 NOW = datetime(2026, 12, 1, 10, 0, tzinfo=UTC)
@@ -52,16 +52,16 @@ def test_object_of_unknown_age_is_never_old() -> None:
         StoredObject("young", NOW),
     ]
 
-    assert older(objects, NOW) == ["old"]
+    assert keys_older_than(objects, NOW) == ["old"]
 
 
 def test_only_staged_result_keys_yield_a_workspace() -> None:
     workspace_id = uuid4()
     key = object_key(workspace_id, uuid4())
 
-    assert workspace_of_key(key) == workspace_id
+    assert parse_workspace_id(key) == workspace_id
     for other in ("", "notes", f"{workspace_id}", f"{key}.bak", f"x/{key}", "doctor/0123", f"{uuid4()}/a/b"):
-        assert workspace_of_key(other) is None
+        assert parse_workspace_id(other) is None
 
 
 def audited(number: int) -> AuditEventRow:
