@@ -6,6 +6,7 @@ from dataclasses import dataclass, replace
 from datetime import datetime, timedelta
 from typing import Final
 
+import structlog
 from temporalio.client import (
     Client,
     Schedule,
@@ -13,6 +14,7 @@ from temporalio.client import (
     ScheduleActionStartWorkflow,
     ScheduleAlreadyRunningError,
     ScheduleIntervalSpec,
+    ScheduleListActionStartWorkflow,
     ScheduleOverlapPolicy,
     SchedulePolicy,
     ScheduleSpec,
@@ -25,6 +27,8 @@ from temporalio.service import RPCError, RPCStatusCode
 from runlane.core import names
 from runlane.maintenance.model import DAY, SWEEPS, Sweep
 from workflows.sweeps import SweepInput, SweepResult, SweepWorkflow
+
+log = structlog.get_logger(__name__)
 
 JITTER: Final = timedelta(minutes=10)
 """Applies to sweeps that run at most once a day."""
@@ -50,9 +54,13 @@ class SweepState:
 
 
 async def ensure_schedules(client: Client) -> None:
-    """Create or update all sweep schedules, preserving pauses. Safe to repeat and to call concurrently."""
+    """Create or update all sweep schedules, preserving pauses, and delete obsolete ones.
+
+    Safe to repeat and to call concurrently.
+    """
     for sweep in SWEEPS.values():
         await _ensure(client, sweep)
+    await _delete_obsolete(client)
 
 
 async def create_missing_schedules(client: Client) -> None:
@@ -151,6 +159,23 @@ def build_schedule(sweep: Sweep) -> Schedule:
             overlap=ScheduleOverlapPolicy.SKIP, catchup_window=sweep.every, pause_on_failure=False
         ),
     )
+
+
+async def _delete_obsolete(client: Client) -> None:
+    """Delete the schedules of renamed or removed sweeps. Other applications may share the namespace."""
+    current = {names.sweep_schedule_id(name) for name in SWEEPS}
+    starts_sweep = ScheduleListActionStartWorkflow(names.SWEEP_WORKFLOW)
+    async for entry in await client.list_schedules():
+        is_obsolete = entry.id.startswith(names.sweep_schedule_id("")) and entry.id not in current
+        if is_obsolete and entry.schedule and entry.schedule.action == starts_sweep:
+            try:
+                await client.get_schedule_handle(entry.id).delete()
+            except RPCError as error:
+                # The listing is eventually consistent, and other replicas delete the same schedules.
+                if error.status is not RPCStatusCode.NOT_FOUND:
+                    raise
+            else:
+                log.info("obsolete_sweep_deleted", schedule=entry.id)
 
 
 async def _ensure(client: Client, sweep: Sweep) -> None:

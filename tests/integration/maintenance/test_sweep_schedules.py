@@ -9,7 +9,13 @@ from typing import cast
 
 import pytest
 import pytest_asyncio
-from temporalio.client import Client, ScheduleOverlapPolicy, ScheduleUpdate, WorkflowFailureError
+from temporalio.client import (
+    Client,
+    ScheduleActionStartWorkflow,
+    ScheduleOverlapPolicy,
+    ScheduleUpdate,
+    WorkflowFailureError,
+)
 from temporalio.worker import Worker
 
 from activities.sweeps import SweepActivities
@@ -71,6 +77,33 @@ async def test_only_missing_schedules_are_recreated(sweeps: SweepHarness) -> Non
 
     assert (await read_schedule(client, SWEEPS["stuck"])).exists
     assert (await read_schedule(client, SWEEPS["jobs"])).is_paused
+
+
+async def test_only_obsolete_sweep_schedules_are_deleted(sweeps: SweepHarness) -> None:
+    client = sweeps.temporal
+    obsolete = replace(SWEEPS["jobs"], name="obsolete")
+    schedule = build_schedule(obsolete)
+    other_workflow = ScheduleActionStartWorkflow("Other", id="other", task_queue="other")
+    unrelated = {"operator/sweep": schedule, "sweep/other": replace(schedule, action=other_workflow)}
+    created = {names.sweep_schedule_id(obsolete.name): schedule, **unrelated}
+    await ensure_schedules(client)
+    for schedule_id, definition in created.items():
+        await client.create_schedule(schedule_id, definition)
+
+    async def all_are_listed() -> bool:
+        listed = {entry.id async for entry in await client.list_schedules() if entry.schedule}
+        return listed >= {*created, *map(names.sweep_schedule_id, SWEEPS)}
+
+    await until(all_are_listed)
+
+    await asyncio.gather(ensure_schedules(client), ensure_schedules(client))
+
+    for schedule_id in unrelated:
+        handle = client.get_schedule_handle(schedule_id)
+        assert (await handle.describe()).id == schedule_id
+        await handle.delete()
+    assert not (await read_schedule(client, obsolete)).exists
+    assert await schedules_exist(client)
 
 
 async def test_ensuring_schedules_preserves_an_operators_pause(
