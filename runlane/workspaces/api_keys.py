@@ -13,7 +13,7 @@ from dataclasses import asdict, dataclass, replace
 from datetime import datetime, timedelta
 from enum import StrEnum
 from typing import Final
-from uuid import UUID, uuid4
+from uuid import UUID
 
 from sqlalchemy import and_, bindparam, func, or_, select, update
 from sqlalchemy.dialects.postgresql import insert
@@ -241,7 +241,8 @@ async def rotate_key(conn: Connection, key_id: UUID, overlap_s: float, pepper: b
         replaced_by=successor.key_id,
         expires_at=row["expires_at"].isoformat(),
     )
-    await _emit(conn, EVENT_CATALOG.workspace.api_key.rotated, payload, row["workspace_id"], key_id)
+    leaf = EVENT_CATALOG.workspace.api_key.rotated
+    await _emit(conn, leaf, payload, row["workspace_id"], key_id, ordinal=str(successor.key_id))
     return successor
 
 
@@ -277,10 +278,16 @@ async def _check_recipient_limit(conn: Connection, workspace_id: UUID) -> None:
 
 
 async def _emit(
-    conn: Connection, leaf: Leaf[PayloadT], payload: PayloadT, workspace_id: UUID | None, key_id: UUID
+    conn: Connection,
+    leaf: Leaf[PayloadT],
+    payload: PayloadT,
+    workspace_id: UUID | None,
+    key_id: UUID,
+    *,
+    ordinal: int | str = 0,
 ) -> None:
     """Emit an event about a key. Platform keys have no events, because every event needs a workspace."""
     if workspace_id is not None:
         subject = names.api_key_subject(key_id)
-        event = envelope(leaf, payload, workspace_id=workspace_id, subject=subject, ordinal=str(uuid4()))
+        event = envelope(leaf, payload, workspace_id=workspace_id, subject=subject, ordinal=ordinal)
         await outbox.insert(conn, [event])

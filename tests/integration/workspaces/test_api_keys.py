@@ -6,6 +6,7 @@ from uuid import UUID
 
 import pytest
 
+from runlane.core import names
 from runlane.core.errors import Forbidden, Invalid, NotFound, Unauthenticated
 from runlane.db.connection import Pool
 from runlane.workspaces import api_keys
@@ -150,6 +151,21 @@ async def test_unknown_scope_is_refused(pool: Pool) -> None:
 def test_short_pepper_is_refused() -> None:
     with pytest.raises(Invalid, match="RUNLANE_KEY_PEPPER"):
         api_keys.check_pepper("short")
+
+
+async def test_key_events_have_deterministic_ids(pool: Pool, workspace_id: UUID) -> None:
+    async with pool.acquire() as conn, conn.transaction():
+        key = await api_keys.create_key(conn, NewKey("robot", workspace_id, ["runs:read"]), PEPPER)
+        successors = [await api_keys.rotate_key(conn, key.key_id, 3600, PEPPER) for _ in range(2)]
+        await api_keys.revoke_key(conn, key.key_id)
+
+    subject = names.api_key_subject(key.key_id)
+    rows = await pool.fetch("SELECT event_id FROM outbox WHERE subject = $1 ORDER BY id", subject)
+    assert [row["event_id"] for row in rows] == [
+        names.event_id("api_key.created", subject),
+        *(names.event_id("workspace.api_key.rotated", subject, str(new.key_id)) for new in successors),
+        names.event_id("api_key.revoked", subject),
+    ]
 
 
 async def test_rotated_key_works_until_the_overlap_ends(pool: Pool, workspace_id: UUID) -> None:
