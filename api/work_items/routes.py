@@ -55,13 +55,13 @@ async def list_work_items(access: ReadWorkItems, query: Annotated[WorkQuery, Que
 
 @router.post("/work-items", status_code=201, responses=problems(Conflict))
 async def enqueue_work_items(
-    access: WriteWorkItems, opened: AppResources, body: NewWorkItems, key: IdempotencyKey = None
+    access: WriteWorkItems, resources: AppResources, body: NewWorkItems, key: IdempotencyKey = None
 ) -> EnqueuedItems:
     """Enqueue work items and their dependencies atomically. Results are in request order."""
     conn = access.conn
 
     async def create() -> StoredResponse:
-        items = _validate_items(opened.registry, body.items, access)
+        items = _validate_items(resources.registry, body.items, access)
         results = await enqueue.enqueue_with_audit(
             conn, access.workspace_id, items, access.audit_context(body.reason)
         )
@@ -82,9 +82,9 @@ async def count_work_items(access: ReadWorkItems) -> WorkCounts:
 
 
 @router.get("/work-items/kinds")
-async def list_work_kinds(_: ReadWorkItems, opened: AppResources) -> Items[WorkKindInfo]:
+async def list_work_kinds(_: ReadWorkItems, resources: AppResources) -> Items[WorkKindInfo]:
     """List the registered work kinds and whether each has a handler."""
-    return Items(items=_describe_kinds(opened.registry, opened.settings.work_limits))
+    return Items(items=_describe_kinds(resources.registry, resources.settings.work_limits))
 
 
 @router.get("/work-items/dead-letters")

@@ -47,8 +47,8 @@ class WorkQuery(PageQuery):
 
     @property
     def filters(self) -> ItemFilter:
-        which = ItemSelector(status=self.status, kind=self.kind, lane=self.lane, source=self.source)
-        return ItemFilter(which, self.key, self.since, self.until)
+        selector = ItemSelector(status=self.status, kind=self.kind, lane=self.lane, source=self.source)
+        return ItemFilter(selector, self.key, self.since, self.until)
 
 
 class WorkDeadLetterQuery(PageQuery):

@@ -53,10 +53,10 @@ def hash_body(body: object) -> bytes:
 async def run_once(
     conn: Connection, request: IdempotentRequest | None, operation: Callable[[], Awaitable[StoredResponse]]
 ) -> StoredResponse:
-    """Run `operation`, or return the response stored for the key in the last 24 hours. Always run without a key.
+    """Run `operation`, unless the request has a key with a stored response from the last 24 hours.
 
     Raises:
-        InFlight, Invalid: See `lock_key`.
+        RequestInFlight, Invalid: See `lock_key`.
     """
     if request is None:
         return await operation()
@@ -78,7 +78,7 @@ async def lock_key(conn: Connection, request: IdempotentRequest) -> StoredRespon
     """Lock the key until the transaction ends, and return its response from the last 24 hours, if any.
 
     Raises:
-        InFlight: Another transaction holds the key.
+        RequestInFlight: Another transaction holds the key.
         Invalid: `idempotency.body_mismatch`.
     """
     if not await locks.try_lock(conn, f"idempotency/{request.workspace_id}/{request.route}/{request.key}"):

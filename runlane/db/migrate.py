@@ -1,6 +1,6 @@
 """Schema migration, and the startup check that the schema is recent enough.
 
-A newer schema is accepted, because migrations stay compatible with the previous version. An older one is
+A newer schema is accepted, so that compatible migrations allow rolling upgrades. An older one is
 rejected, because the process would run until it reached a missing table or column.
 """
 

@@ -197,7 +197,7 @@ async def add_usage(conn: Connection, attempts: Sequence[Record]) -> None:
 # An archived item has no attempt rows, but its status is enough to explain a rejection.
 _CLAIM_STATES: Final = """
 SELECT w.workspace_id, w.id, r.token, w.status, w.epoch, w.attempt, w.lease_token = r.token AS is_last,
-  a.attempt AS its_attempt, a.epoch AS its_epoch
+  a.attempt AS claim_attempt, a.epoch AS claim_epoch
 FROM unnest($1::uuid[], $2::uuid[], $3::uuid[]) AS r (workspace_id, id, token)
 JOIN work_items w ON w.workspace_id = r.workspace_id AND w.id = r.id
 LEFT JOIN work_attempts a ON a.workspace_id = w.workspace_id AND a.item_id = w.id AND a.token = r.token
@@ -220,8 +220,8 @@ def _rejection_reason(row: Record) -> RejectionReason | None:
         return None
     if row["status"] in ENDED:
         return RejectionReason(row["status"])
-    if row["its_attempt"] is None:
+    if row["claim_attempt"] is None:
         return RejectionReason.UNKNOWN
-    if row["its_epoch"] < row["epoch"]:
+    if row["claim_epoch"] < row["epoch"]:
         return RejectionReason.RESET
-    return RejectionReason.NEWER if row["its_attempt"] < row["attempt"] else RejectionReason.ENDED
+    return RejectionReason.NEWER if row["claim_attempt"] < row["attempt"] else RejectionReason.ENDED
