@@ -29,7 +29,7 @@ from tests.support.bus.redis_servers import EMBEDDED, INSTALLED, installed_serve
 from tests.support.databases import Database, DatabaseRecycler, database_url, tune_for_tests
 from tests.support.factories import insert_workspace
 
-# How fast an example is says nothing: the machine may have other things to do.
+# Disable time limits, which fail on a busy machine.
 hypothesis_settings.register_profile("runlane", deadline=None, suppress_health_check=[HealthCheck.too_slow])
 hypothesis_settings.load_profile("runlane")
 
@@ -72,7 +72,7 @@ def _shared_trust_store() -> Iterator[None]:
 
 @pytest.fixture(autouse=True)
 def _restored_logging() -> Iterator[None]:
-    """A test that sets up the logging of its process must not silence what later ones look for."""
+    """Undo any logging configuration that a test applies."""
     root = logging.getLogger()
     handlers, level = list(root.handlers), root.level
     levels = {name: logging.getLogger(name).level for name in QUIET_LOGGERS}
@@ -102,7 +102,7 @@ async def template(stack: Stack) -> str:
     assert stack.database_admin is not None
     admin = await asyncpg.connect(stack.database_admin)
     await admin.execute(f"CREATE DATABASE {TEMPLATE} OWNER runlane")
-    # Tests of plans analyse their tables; without the right to, that is passed over with a mere warning.
+    # Query plan tests run ANALYZE, which only warns without this privilege.
     await admin.execute("GRANT pg_maintain TO runlane_system")
     await admin.close()
     await upgrade(database_url(stack.urls.database_owner, TEMPLATE))
@@ -137,7 +137,7 @@ async def pool(database: Database) -> AsyncIterator[Pool]:
 
 
 def pytest_generate_tests(metafunc: pytest.Metafunc) -> None:
-    """Tests with the mark `each_redis` run on the embedded server, and again on that of the system."""
+    """Run tests marked `each_redis` on both the embedded server and the installed redis-server."""
     if "redis_server" in metafunc.fixturenames:
         is_marked = metafunc.definition.get_closest_marker("each_redis") is not None
         servers = [EMBEDDED, pytest.param(INSTALLED, marks=pytest.mark.slow)] if is_marked else [EMBEDDED]
@@ -148,7 +148,7 @@ def pytest_generate_tests(metafunc: pytest.Metafunc) -> None:
 async def redis_server(
     request: pytest.FixtureRequest, stack: Stack, tmp_path_factory: pytest.TempPathFactory
 ) -> AsyncIterator[str]:
-    """URL of a server that speaks the protocol of Redis, without database."""
+    """The URL of a Redis-compatible server, without a database number."""
     if request.param == EMBEDDED:
         yield stack.urls.redis
         return

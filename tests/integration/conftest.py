@@ -35,14 +35,14 @@ async def api(settings: Settings, pool: Pool, request: pytest.FixtureRequest) ->
 
 @pytest_asyncio.fixture
 async def caller(api: ApiWorld) -> AsyncIterator[Caller]:
-    """Somebody with every right in the workspace `ours`."""
+    """A caller with all scopes in a new workspace."""
     async with api.caller("ours") as opened:
         yield opened
 
 
 @pytest_asyncio.fixture
 async def sweeps(settings: Settings, pool: Pool) -> AsyncIterator[SweepHarness]:
-    """The sweeps, a turn at a time, on the test's database."""
+    """A harness that runs sweeps one iteration at a time."""
     async with open_sweep_harness(settings, pool) as opened:
         yield opened
 
@@ -58,7 +58,7 @@ async def delivery_harness(
 
 @pytest.fixture
 def work_runner(pool: Pool, workspace_id: UUID, tmp_path: Path) -> Iterator[RunnerHarness]:
-    """Work items of the test's workspace, and handlers of them that processes can import."""
+    """A work queue harness with importable test handlers."""
     with installed_kinds(tmp_path) as registry:
         yield RunnerHarness(pool, workspace_id, registry, tmp_path)
 

@@ -1,4 +1,4 @@
-"""The API in this process on a database of the test's own, and callers with keys."""
+"""An in-process API on the test's database, and authenticated clients."""
 
 import asyncio
 from collections import defaultdict
@@ -19,10 +19,7 @@ from runlane.workspaces.service import create_workspace
 from tests.support.waiting import until
 
 _IDLE: defaultdict[int, list[FastAPI]] = defaultdict(list)
-"""Applications that no test has now, by their limit of a body: the one setting that is built in.
-
-To build one, and to have it answer for the first time, takes as long as many a test.
-"""
+"""Reusable applications, which are slow to build. The body limit is the only setting fixed at build time."""
 
 
 @dataclass(frozen=True, slots=True)
@@ -46,7 +43,7 @@ class ApiWorld:
     async def caller(
         self, name: str, scopes: Sequence[str] = ("*",), networks: Sequence[str] = ("127.0.0.0/8",)
     ) -> AsyncIterator[Caller]:
-        """A caller of a new workspace."""
+        """Create a workspace and a caller in it."""
         async with self.pool.acquire() as conn, conn.transaction():
             workspace_id = await create_workspace(conn, name, networks)
         async with self.caller_of(workspace_id, scopes) as caller:
@@ -54,7 +51,7 @@ class ApiWorld:
 
     @asynccontextmanager
     async def caller_of(self, workspace_id: UUID, scopes: Sequence[str] = ("*",)) -> AsyncIterator[Caller]:
-        """Another caller of a workspace."""
+        """Create a caller in an existing workspace."""
         pepper = check_pepper(self.settings.key_pepper.get_secret_value())
         async with self.pool.acquire() as conn, conn.transaction():
             key = await create_key(conn, NewKey("test", workspace_id, scopes), pepper)
@@ -63,20 +60,20 @@ class ApiWorld:
 
     @asynccontextmanager
     async def anybody(self, key: str | None = None) -> AsyncIterator[httpx2.AsyncClient]:
-        """A client with this very key, or none."""
+        """Open a client with the given key, or an anonymous one."""
         headers = {"Authorization": f"Bearer {key}"} if key is not None else {}
         transport = httpx2.ASGITransport(self.app, raise_app_exceptions=False)
         async with httpx2.AsyncClient(transport=transport, base_url="http://api", headers=headers) as http:
             yield http
 
     async def add_target(self, caller: Caller, value: str = "lab.test") -> str:
-        """Adds a target; returns its id."""
+        """Create a target and return its id."""
         answer = await caller.http.post("/v1/targets", json={"value": value})
         assert answer.status_code == 201, answer.text
         return str(answer.json()["id"])
 
     async def start_run(self, caller: Caller, target: str) -> str:
-        """Starts a discovery; returns the run's id."""
+        """Start a discovery run and return its id."""
         body = {"definition": "domain_discovery", "targets": [target]}
         answer = await caller.http.post("/v1/runs", json=body)
         assert answer.status_code == 202, answer.text
@@ -85,14 +82,13 @@ class ApiWorld:
 
 @asynccontextmanager
 async def open_api(settings: Settings, pool: Pool) -> AsyncIterator[ApiWorld]:
-    """Opens the application; Temporal is away unless the settings name one."""
     async with open_app(settings) as app:
         yield ApiWorld(app, settings, pool)
 
 
 @asynccontextmanager
 async def open_app(settings: Settings) -> AsyncIterator[FastAPI]:
-    """An application with connections of its own. Others have it afterwards: add nothing to it."""
+    """Open an application with fresh connections. Later tests reuse it, so do not modify it."""
     idle = _IDLE[settings.body_limit_bytes]
     app = idle.pop() if idle else create_app(settings)
     async with lifespan(settings)(app):
@@ -102,7 +98,7 @@ async def open_app(settings: Settings) -> AsyncIterator[FastAPI]:
 
 @asynccontextmanager
 async def served(app: FastAPI, port: int = 0) -> AsyncIterator[str]:
-    """Serves an application whose lifespan is open on a port, by default a free one; gives its URL."""
+    """Serve an open application over TCP and yield its URL."""
     config = uvicorn.Config(
         app,
         host="127.0.0.1",
@@ -113,7 +109,7 @@ async def served(app: FastAPI, port: int = 0) -> AsyncIterator[str]:
         timeout_graceful_shutdown=1,
     )
     server = uvicorn.Server(config)
-    # not `serve`: it would take the signals of the test process
+    # `serve` would replace the test process's signal handlers.
     serving = asyncio.create_task(server._serve())
     try:
         await until(lambda: server.started or serving.done())
@@ -126,7 +122,7 @@ async def served(app: FastAPI, port: int = 0) -> AsyncIterator[str]:
 
 
 def assert_problem(answer: httpx2.Response, status: int, code: str) -> dict[str, object]:
-    """Checks that an answer is a problem of this status and code; returns it."""
+    """Assert that a response is a problem document with this status and code, and return it."""
     assert answer.status_code == status, answer.text
     assert answer.headers["content-type"] == "application/problem+json"
     problem: dict[str, object] = answer.json()

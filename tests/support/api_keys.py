@@ -11,7 +11,7 @@ from tests.support.scanner.worker_harness import WorkerHarness
 
 
 async def key_of(world: WorkerHarness, network_id: UUID | None, *scopes: Scope) -> str:
-    """A key of the workspace; for a network, one to enrol with."""
+    """Create a workspace key, by default an enrollment key."""
     pepper = world.settings.key_pepper.get_secret_value().encode()
     new = NewKey("k", world.workspace_id, scopes or [Scope.WORKER_JOIN], network_id=network_id)
     async with world.pool.acquire() as conn, conn.transaction():
@@ -20,7 +20,7 @@ async def key_of(world: WorkerHarness, network_id: UUID | None, *scopes: Scope) 
 
 @asynccontextmanager
 async def operator(world: WorkerHarness) -> AsyncIterator[httpx2.AsyncClient]:
-    """Somebody who may do everything in the workspace."""
+    """Open a client with all scopes."""
     headers = {"Authorization": f"Bearer {await key_of(world, None, *Scope)}"}
     async with httpx2.AsyncClient(base_url=world.settings.api_url, trust_env=False, headers=headers) as http:
         yield http

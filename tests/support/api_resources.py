@@ -50,11 +50,11 @@ MADE_BY: Mapping[str, tuple[str, str, dict[str, object]]] = {
     "operation_id": ("POST", "/v1/jobs/cancel", {"tool": "nmap"}),
     "pause_id": ("POST", "/v1/pauses", {"toolset": "nmap"}),
 }
-"""The request that makes a thing of each kind, by the name that paths have for it."""
+"""The request that creates each resource, by path parameter name."""
 
 
 async def things_of(world: ApiWorld, caller: Caller) -> dict[str, str]:
-    """Makes one thing of every kind; what a path has to say to name it."""
+    """Create one resource of every type and return their ids by path parameter name."""
     target = await world.add_target(caller)
     run = await world.start_run(caller, target)
     job = (await caller.http.get("/v1/jobs")).json()["items"][0]
@@ -86,7 +86,6 @@ async def _seen_by_scans(world: ApiWorld, workspace_id: UUID, run: str) -> dict[
 
 
 async def _found(world: ApiWorld, workspace_id: UUID) -> dict[str, str]:
-    """Two findings on an asset of the workspace."""
     rows = await world.pool.fetch(
         """WITH asset AS (
              INSERT INTO assets (workspace_id, target_id, value, addresses, first_seen, last_seen)
@@ -104,7 +103,6 @@ async def _found(world: ApiWorld, workspace_id: UUID) -> dict[str, str]:
 
 
 async def _failed_work(world: ApiWorld, workspace_id: UUID) -> dict[str, str]:
-    """Two work items that have failed."""
     queue = QueueHarness(world.pool, workspace_id)
     one, other = await queue.add(item(1), item(2))
     await queue.fail(*(each.ref for each in await queue.claim(2)))
@@ -112,7 +110,6 @@ async def _failed_work(world: ApiWorld, workspace_id: UUID) -> dict[str, str]:
 
 
 async def _on_the_bus(world: ApiWorld, workspace_id: UUID) -> dict[str, str]:
-    """An event of the workspace, and one that a lane has given up."""
     place = 987_654_321
     await world.pool.execute(
         """INSERT INTO outbox (workspace_id, event_id, type, subject, data, bus_seq)

@@ -52,7 +52,7 @@ FROM generate_series(1, $4::int) n
 
 
 async def run_of(pool: Pool, workspace_id: UUID, jobs: int) -> UUID:
-    """An open run of one step with so many jobs that wait."""
+    """Insert a running one-step run with pending jobs."""
     definition = parse_definition({"name": "n", "jobs": {"a": {"run": "noop"}}}).as_json()
     run_id: UUID = await pool.fetchval(
         """INSERT INTO job_histories (workspace_id, name, definition, status) VALUES ($1, 'n', $2, 'running')
@@ -72,7 +72,7 @@ async def run_of(pool: Pool, workspace_id: UUID, jobs: int) -> UUID:
 
 
 async def add_jobs(pool: Pool, workspace_id: UUID, run_id: UUID, count: int) -> None:
-    """More jobs that wait."""
+    """Add pending jobs to the run's step."""
     await pool.execute(
         """INSERT INTO jobs (workspace_id, run_id, step_id, tool_id, toolset, category, subject_id, spec)
            SELECT $1, $2, 'a', 'noop', 'probe', 'bench', gen_random_uuid(), '{}'

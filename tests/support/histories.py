@@ -14,14 +14,13 @@ STORED: Final = {path.stem: path.read_text() for path in sorted(FOLDER.glob("*.j
 
 
 def history_of(text: str) -> WorkflowHistory:
-    """A history from its JSON, under the id of its workflow."""
+    """Parse a JSON history, keeping its workflow id."""
     history = WorkflowHistory.from_json("unnamed", text)
     started = history.events[0].workflow_execution_started_event_attributes
     return WorkflowHistory(started.workflow_id, history.events)
 
 
 def type_of(text: str) -> str:
-    """The workflow type of a history."""
     started = history_of(text).events[0].workflow_execution_started_event_attributes
     return started.workflow_type.name
 
@@ -29,8 +28,7 @@ def type_of(text: str) -> str:
 async def replay(text: str, workflows: Sequence[type] = WORKFLOWS) -> None:
     """Replay a history in the core worker's sandbox.
 
-    In debug mode nothing looks at the clock: the SDK takes a workflow task of 2 s for a deadlock, and on a
-    busy machine the replay of a whole history may last as long.
+    Debug mode disables the SDK's two-second deadlock detector, which a busy machine can trigger.
     """
     replayer = Replayer(workflows=workflows, workflow_runner=RUNNER, debug_mode=True)
     await replayer.replay_workflow(history_of(text))

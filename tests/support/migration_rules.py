@@ -1,7 +1,6 @@
-"""What a migration may do while processes of the version before still run: add, and hold no lock for long.
+"""Rules that keep migrations compatible with the previous version and free of long locks.
 
-Judged by the text of its statements, so it is strict rather than clever. A statement that is right all the
-same says why behind `-- expand-only:` in its own lines.
+The rules match SQL text conservatively. Exempt a safe statement with `-- expand-only: <reason>`.
 """
 
 import re
@@ -17,12 +16,12 @@ _NEW_TABLE: Final = re.compile(r"create\s+table\s+(?:if\s+not\s+exists\s+)?(\w+)
 
 @dataclass(frozen=True, slots=True)
 class Rule:
-    """A form of statement that is refused, and what to do instead."""
+    """A forbidden statement pattern and its remedy."""
 
     form: re.Pattern[str]
     fault: str
     is_fine_on_new_tables: bool = True
-    """A table that the same migration makes is nobody's yet."""
+    """No running process uses a table that the same migration creates."""
 
 
 def _rule(form: str, fault: str, *, on_new: bool = True) -> Rule:
@@ -35,14 +34,14 @@ _CONSTRAINT: Final = r"\badd\s+(?:constraint\s+\w+\s+)?"
 RULES: Final = (
     _rule(r"^drop\s+table\b", "a table is dropped two releases after its last use", on_new=False),
     _rule(_ON + r"\bdrop\s+column\b", "a column is dropped two releases after its last use"),
-    _rule(_ON + r"\brename\b", "a name in use is not changed: add, copy, drop later"),
+    _rule(_ON + r"\brename\b", "do not rename: add, copy, drop later"),
     _rule(
         _ON + r"\balter\s+(?:column\s+)?\w+\s+(?:set\s+data\s+)?type\b", "a change of type rewrites the table"
     ),
     _rule(_ON + r"\bset\s+not\s+null\b", "add a CHECK NOT VALID, validate it, SET NOT NULL a release later"),
     _rule(
         _ON + _COLUMN + r"(?![^,;]*\bdefault\b)[^,;]*?\bnot\s+null\b",
-        "a new column that must be there has a default: older processes do not write it",
+        "give a new NOT NULL column a default, because older processes do not write it",
     ),
     _rule(
         _ON + _CONSTRAINT + r"(?:check|foreign\s+key)\b(?![^;]*\bnot\s+valid\b)",
@@ -54,20 +53,18 @@ RULES: Final = (
     ),
     _rule(
         r"^create\s+(?:unique\s+)?index\s+(?!concurrently\b).*?\bon\s+(?:only\s+)?(?P<table>\w+)",
-        "an index is made CONCURRENTLY, in an autocommit block: else nobody can write meanwhile",
+        "create the index CONCURRENTLY in an autocommit block, so that writes can continue",
     ),
     _rule(r"^drop\s+index\s+(?!concurrently\b)", "an index is dropped CONCURRENTLY", on_new=False),
-    _rule(
-        r"^drop\s+(?:function|trigger|view|policy|type|schema|sequence)\b", "what is in use is not dropped"
-    ),
+    _rule(r"^drop\s+(?:function|trigger|view|policy|type|schema|sequence)\b", "older processes may use it"),
     _rule(r"^(?:update|delete\s+from)\s+(?P<table>\w+)", "rows are changed by a sweep, in batches"),
-    _rule(r"^(?:lock\s+table|truncate|vacuum\s+full|cluster|reindex)\b", "that is a lock for long"),
-    _rule(r"^revoke\b.*\bfrom\b", "a right that a process uses is not taken away", on_new=False),
+    _rule(r"^(?:lock\s+table|truncate|vacuum\s+full|cluster|reindex)\b", "this holds a long lock"),
+    _rule(r"^revoke\b.*\bfrom\b", "older processes may need the privilege", on_new=False),
 )
 
 
 def faults_of(sql: str) -> list[str]:
-    """What is wrong with the statements of a migration."""
+    """Return the rule violations in a migration's SQL."""
     new = {name.lower() for name in _NEW_TABLE.findall(_COMMENT.sub("", sql))}
     return [fault for statement in _statements(sql) for fault in _faults(statement, new)]
 
@@ -87,5 +84,5 @@ def _faults(statement: str, new: set[str]) -> Iterator[str]:
 
 
 def _statements(sql: str) -> list[str]:
-    """Apart at semicolons, bodies of functions left out: what they do is done when they are called."""
+    """Split SQL into statements, omitting function bodies, which do not run during the migration."""
     return [each for each in _BODY.sub("''", sql).split(";") if each.strip()]

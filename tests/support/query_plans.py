@@ -4,7 +4,7 @@ from runlane.db.connection import Pool
 
 
 async def plan(pool: Pool, sql: str, *args: object) -> str:
-    """The plan that is used once statistics say that finished rows outnumber live ones by far."""
+    """Return the EXPLAIN output of a statement with generic plans forced."""
     async with pool.acquire() as conn, conn.transaction():
         await conn.execute("SET LOCAL plan_cache_mode = force_generic_plan")
         rows = await conn.fetch(f"EXPLAIN (COSTS OFF) {sql}", *args)

@@ -1,4 +1,4 @@
-"""What is between a client and a server: everything is passed on, both ways."""
+"""A minimal TCP proxy."""
 
 import asyncio
 from contextlib import suppress
@@ -7,11 +7,7 @@ _CHUNK = 65_536
 
 
 async def forward(reader: asyncio.StreamReader, writer: asyncio.StreamWriter, host: str, port: int) -> None:
-    """Passes a connection on to a server, until both sides have ended it.
-
-    Raises:
-        OSError: the server cannot be reached; the connection is left as it is.
-    """
+    """Relay a connection until both sides close it. Raise `OSError` if the server is unreachable."""
     inner_reader, inner_writer = await asyncio.open_connection(host, port)
     await asyncio.gather(_pipe(reader, inner_writer), _pipe(inner_reader, writer))
 

@@ -1,4 +1,4 @@
-"""Waiting for what other processes bring about. Nothing announces it, so it is looked for."""
+"""Polling for changes made by other processes."""
 
 import asyncio
 from collections.abc import Awaitable, Callable
@@ -13,13 +13,9 @@ LOOK_S = 0.02
 async def until(
     condition: Callable[[], object | Awaitable[object]], limit_s: float = WAIT_S, look_s: float = LOOK_S
 ) -> None:
-    """Waits until a condition holds; it may be asked on servers, so it may be awaitable.
-
-    Raises:
-        TimeoutError: not within `limit_s`, which fails the test.
-    """
+    """Poll a sync or async condition until it is true. Raise `TimeoutError` after `limit_s`."""
     async with asyncio.timeout(limit_s):
-        while not await _answer(condition):  # noqa: ASYNC110  # see above
+        while not await _answer(condition):  # noqa: ASYNC110  # There is no event to wait for.
             await asyncio.sleep(look_s)
 
 
@@ -29,7 +25,7 @@ async def _answer(condition: Callable[[], object | Awaitable[object]]) -> object
 
 
 def lives(pid: int) -> bool:
-    """Whether a process is there and has not ended."""
+    """Return whether a process exists and is not a zombie."""
     try:
         return bool(psutil.Process(pid).status() != psutil.STATUS_ZOMBIE)
     except psutil.NoSuchProcess:

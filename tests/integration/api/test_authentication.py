@@ -1,4 +1,4 @@
-"""Who asks is settled first: without a credential nothing of a body counts, and none of it is read."""
+"""Requests are authenticated before their body is read."""
 
 from collections.abc import Iterator
 from uuid import uuid4
@@ -24,14 +24,16 @@ BODIES = {"malformed": b'{"a":', "of another form": b"[]", "huge": b"[" * TEN_MB
 
 @pytest_asyncio.fixture
 async def worker_token(api: ApiWorld, caller: Caller, pool: Pool) -> str:
-    life = WorkerProcess("host", ["probe"], {"probe": 2}, "1", 1, uuid4())
+    process = WorkerProcess("host", ["probe"], {"probe": 2}, "1", 1, uuid4())
     async with pool.acquire() as conn:
-        _, token = await enroll(conn, WorkerScope(caller.workspace_id), life, api.app.state.resources.pepper)
+        _, token = await enroll(
+            conn, WorkerScope(caller.workspace_id), process, api.app.state.resources.pepper
+        )
     return token
 
 
-def routes_of(api: ApiWorld) -> Iterator[tuple[str, str]]:
-    """Method and path of every route that wants a credential."""
+def list_routes(api: ApiWorld) -> Iterator[tuple[str, str]]:
+    """Yield the method and path of every authenticated route."""
     for path, methods in api.app.openapi()["paths"].items():
         if path.startswith("/v1/"):
             for method in methods:
@@ -44,7 +46,7 @@ def routes_of(api: ApiWorld) -> Iterator[tuple[str, str]]:
 
 @pytest.mark.parametrize("body", BODIES.values(), ids=BODIES)
 async def test_any_body_without_a_credential_is_401_on_every_route(api: ApiWorld, body: bytes) -> None:
-    routes = list(routes_of(api))
+    routes = list(list_routes(api))
     assert ("POST", "/v1/worker/results") in routes
     assert ("POST", "/v1/runs") in routes
 
@@ -64,7 +66,7 @@ async def test_no_byte_of_a_body_is_read_without_a_valid_credential(
     api: ApiWorld, path: str, credential: bytes | None
 ) -> None:
     async def receive() -> Message:
-        raise AssertionError("the body is asked for")
+        raise AssertionError("The body was read.")
 
     sent: list[Message] = []
 
@@ -89,7 +91,7 @@ async def test_no_byte_of_a_body_is_read_without_a_valid_credential(
     assert b'"status":401' in sent[1]["body"]
 
 
-async def test_connection_is_good_after_a_huge_body_without_a_credential(api: ApiWorld) -> None:
+async def test_connection_survives_a_huge_unauthenticated_body(api: ApiWorld) -> None:
     async with served(api.app) as url, httpx2.AsyncClient(base_url=url, trust_env=False) as http:
         answer = await http.post("/v1/worker/results", content=BODIES["huge"], headers=JSON)
         after = await http.get("/healthz")
@@ -98,7 +100,7 @@ async def test_connection_is_good_after_a_huge_body_without_a_credential(api: Ap
     assert after.status_code == 200
 
 
-async def test_key_opens_no_worker_route_and_a_worker_token_no_other(
+async def test_api_keys_and_worker_tokens_are_not_interchangeable(
     api: ApiWorld, caller: Caller, worker_token: str
 ) -> None:
     assert_problem(await caller.http.post("/v1/worker/leave"), 401, "worker.token")
@@ -107,20 +109,20 @@ async def test_key_opens_no_worker_route_and_a_worker_token_no_other(
         assert_problem(await http.get("/v1/targets"), 401, "key.invalid")
 
 
-async def test_key_without_the_scope_to_enrol_is_told_so_whatever_the_body(caller: Caller) -> None:
+async def test_join_scope_is_checked_before_the_body(caller: Caller) -> None:
     answer = await caller.http.post("/v1/worker/join", content=BODIES["malformed"])
 
     assert_problem(answer, 403, "key.scope")
 
 
-async def test_stale_life_is_told_so_whatever_the_body(api: ApiWorld, worker_token: str) -> None:
+async def test_incarnation_is_checked_before_the_body(api: ApiWorld, worker_token: str) -> None:
     async with api.anybody(worker_token) as http:
         answer = await http.post("/v1/worker/claims", content=BODIES["malformed"])
 
     assert_problem(answer, 409, "worker.stale_incarnation")
 
 
-async def test_database_that_is_away_at_the_gate_is_503(api: ApiWorld, caller: Caller) -> None:
+async def test_database_outage_during_authentication_is_503(api: ApiWorld, caller: Caller) -> None:
     api.app.state.resources.system_pool.terminate()
 
     answer = await caller.http.post("/v1/targets", content=BODIES["malformed"], headers=JSON)
@@ -128,7 +130,7 @@ async def test_database_that_is_away_at_the_gate_is_503(api: ApiWorld, caller: C
     assert_problem(answer, 503, "unavailable")
 
 
-async def test_description_of_the_api_is_open(api: ApiWorld) -> None:
+async def test_openapi_document_is_public(api: ApiWorld) -> None:
     async with api.anybody() as http:
         answer = await http.get("/v1/openapi.json")
 

@@ -1,4 +1,4 @@
-"""Errors: one form for all of them, whoever raises them, and nothing of the inside."""
+"""All errors are problem documents that reveal no internals."""
 
 import asyncio
 from collections.abc import AsyncIterator
@@ -18,7 +18,7 @@ pytestmark = [pytest.mark.integration, pytest.mark.api_with_temporal]
 TEN_MB = 10_000_000
 
 
-async def test_health_needs_no_key_and_tells_nothing(api: ApiWorld) -> None:
+async def test_health_checks_are_public_and_return_only_a_status(api: ApiWorld) -> None:
     async with api.anybody() as http:
         for path in ("/healthz", "/readyz"):
             answer = await http.get(path)
@@ -26,7 +26,7 @@ async def test_health_needs_no_key_and_tells_nothing(api: ApiWorld) -> None:
             assert (answer.status_code, answer.json()) == (200, {"status": "ok"})
 
 
-async def test_ready_answers_503_while_the_database_is_away(api: ApiWorld) -> None:
+async def test_readiness_is_503_during_a_database_outage(api: ApiWorld) -> None:
     api.app.state.resources.system_pool.terminate()
 
     async with api.anybody() as http:
@@ -44,7 +44,7 @@ async def test_unknown_path_and_method_are_problems(caller: Caller) -> None:
     assert answer.headers["allow"]
 
 
-async def test_unexpected_error_says_nothing_of_the_inside(settings: Settings) -> None:
+async def test_unexpected_error_reveals_no_details(settings: Settings) -> None:
     def fail() -> None:
         raise ZeroDivisionError("secret inside")
 
@@ -72,7 +72,7 @@ async def test_lost_database_is_503_with_retry_after(api: ApiWorld, caller: Call
     assert answer.headers["retry-after"]
 
 
-async def test_request_id_of_the_caller_is_kept_and_a_strange_one_is_not(caller: Caller) -> None:
+async def test_client_request_id_is_used_only_if_valid(caller: Caller) -> None:
     kept = await caller.http.get("/v1/targets", headers={"X-Request-Id": "abc-12345"})
     strange = await caller.http.get("/v1/nothing", headers={"X-Request-Id": "a b<script>"})
 
@@ -84,13 +84,13 @@ async def _send(app: FastAPI, key: str, content: bytes | AsyncIterator[bytes]) -
     async with served(app) as url, httpx2.AsyncClient(base_url=url, trust_env=False) as http:
         headers = {"Authorization": f"Bearer {key}", "content-type": "application/json"}
         answer = await http.post("/v1/targets", content=content, headers=headers)
-        # The connection is still good: nothing of the refused body is taken for a request.
+        # The rest of the rejected body must not be parsed as another request.
         after = await http.get("/healthz")
         assert after.status_code == 200
         return answer
 
 
-async def test_body_of_ten_megabytes_is_refused_by_its_announced_length(
+async def test_oversized_body_is_rejected_by_content_length(
     api: ApiWorld, caller: Caller, pool: Pool
 ) -> None:
     answer = await _send(api.app, caller.key, b'{"value":"' + b"a" * TEN_MB + b'"}')
@@ -99,9 +99,7 @@ async def test_body_of_ten_megabytes_is_refused_by_its_announced_length(
     assert await pool.fetchval("SELECT count(*) FROM targets") == 0
 
 
-async def test_body_of_ten_megabytes_without_a_length_is_refused_as_it_comes(
-    api: ApiWorld, caller: Caller
-) -> None:
+async def test_oversized_chunked_body_is_rejected(api: ApiWorld, caller: Caller) -> None:
     async def pieces() -> AsyncIterator[bytes]:
         for _ in range(TEN_MB // 100_000):
             yield b"a" * 100_000

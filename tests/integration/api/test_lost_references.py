@@ -1,4 +1,4 @@
-"""What is to refer to something that is deleted at this moment: a clear refusal, and nothing half-written."""
+"""A request that refers to a concurrently deleted resource is rejected and writes nothing."""
 
 import asyncio
 import re
@@ -27,7 +27,7 @@ WRITTEN: Final = (
     *("blackout_windows", "notification_rules", "schedules", "projects", "target_group_members"),
 )
 WEEKLY: Final = {"weekdays": [1], "begins": "22:00", "ends": "23:00"}
-LOOK: Final = {"name": "look", "jobs": {"ports": {"run": "portprobe"}}}
+DEFINITION: Final = {"name": "look", "jobs": {"ports": {"run": "portprobe"}}}
 
 IN_NETWORK: Final[dict[str, tuple[str, str, dict[str, object]]]] = {
     "target": ("POST", "/v1/targets", {"value": "10.1.2.3", "network": "site"}),
@@ -56,7 +56,7 @@ ABOUT_GROUP: Final[dict[str, tuple[str, str, dict[str, object]]]] = {
     "schedule": (
         "POST",
         "/v1/schedules",
-        {"name": "nightly", "definition": LOOK, "groups": ["team"], "cron": "0 3 * * *"},
+        {"name": "nightly", "definition": DEFINITION, "groups": ["team"], "cron": "0 3 * * *"},
     ),
     "project": ("POST", "/v1/projects", {"name": "p", "rules": [{"kind": "group", "value": "team"}]}),
 }
@@ -65,22 +65,22 @@ ABOUT_GROUP: Final[dict[str, tuple[str, str, dict[str, object]]]] = {
 async def while_deleted(
     pool: Pool, ask: Callable[[], Awaitable[httpx2.Response]], *statements: str
 ) -> httpx2.Response:
-    """The answer to a request that meets a transaction which has deleted something and not ended yet."""
+    """Send a request, wait until it blocks on an uncommitted delete, then commit and return the response."""
     async with pool.acquire() as conn, conn.transaction():
         for statement in statements:
             await conn.execute(statement)
-        asking = asyncio.ensure_future(ask())
+        request = asyncio.ensure_future(ask())
 
-        async def has_met() -> bool:
-            return asking.done() or bool(await pool.fetchval(WAITS))
+        async def is_blocked() -> bool:
+            return request.done() or bool(await pool.fetchval(WAITS))
 
-        await until(has_met)
-        assert not asking.done(), asking.result().text
-    return await asking
+        await until(is_blocked)
+        assert not request.done(), request.result().text
+    return await request
 
 
 def filled(value: object, ids: dict[str, str]) -> object:
-    """The value with `{name}` replaced by ids."""
+    """Replace `{name}` placeholders with ids."""
     if isinstance(value, dict):
         return {key: filled(each, ids) for key, each in value.items()}
     if isinstance(value, list):
@@ -89,16 +89,15 @@ def filled(value: object, ids: dict[str, str]) -> object:
 
 
 async def counts(pool: Pool) -> dict[str, int]:
-    """Rows of everything that requests of these tests may write."""
+    """Count the rows of every table that these requests can write."""
     counted = [f"(SELECT count(*)::int FROM {table}) AS {table}" for table in WRITTEN]  # noqa: S608
     return dict(await pool.fetchrow(f"SELECT {', '.join(counted)}") or {})
 
 
 @pytest.mark.parametrize("case", IN_NETWORK)
-async def test_whatever_joins_a_network_while_it_is_deleted_is_refused_without_a_trace(
+async def test_reference_to_a_concurrently_deleted_network_is_rejected(
     api: ApiWorld, caller: Caller, pool: Pool, case: str
 ) -> None:
-    """A worker, and a rate, were answered 500: the foreign key had the last word."""
     made = await caller.http.post("/v1/networks", json={"name": "site", "cidrs": ["10.1.0.0/16"]})
     ids = {"site": made.json()["id"], "target": await api.add_target(caller, "db.corp.test")}
     key = NewKey("edge", caller.workspace_id, [Scope.WORKER_JOIN], network_id=UUID(ids["site"]))
@@ -126,7 +125,7 @@ async def test_whatever_joins_a_network_while_it_is_deleted_is_refused_without_a
 
 
 @pytest.mark.parametrize("case", ABOUT_GROUP)
-async def test_whatever_is_made_about_a_group_while_it_is_deleted_is_refused_without_a_trace(
+async def test_reference_to_a_concurrently_deleted_group_is_rejected(
     api: ApiWorld, caller: Caller, pool: Pool, case: str
 ) -> None:
     made = await caller.http.post("/v1/target-groups", json={"name": "team"})
@@ -146,10 +145,9 @@ async def test_whatever_is_made_about_a_group_while_it_is_deleted_is_refused_wit
     assert await counts(pool) == before
 
 
-async def test_reference_that_only_its_foreign_key_refuses_is_a_conflict_and_no_failure_of_ours(
+async def test_foreign_key_violation_is_a_conflict(
     caller: Caller, pool: Pool, monkeypatch: pytest.MonkeyPatch
 ) -> None:
-    """Wherever a writer does not hold what it refers to, the answer was 500."""
 
     async def holds_nothing(*_: object) -> str:
         return "site"

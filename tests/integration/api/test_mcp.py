@@ -1,4 +1,4 @@
-"""Work items as agents deal with them: over the Model Context Protocol, with the client of its makers."""
+"""The MCP tools for work items, called through the official client."""
 
 import asyncio
 import itertools
@@ -34,7 +34,7 @@ AGENTS = 10
 
 
 class Replicas(httpx2.AsyncHTTPTransport):
-    """Sends each request to the next replica, as a proxy without any memory does."""
+    """A round-robin load balancer without session affinity."""
 
     def __init__(self, urls: Sequence[str]) -> None:
         super().__init__(verify=False)  # there is no TLS, and its certificates take long to load
@@ -58,7 +58,7 @@ def queue(pool: Pool, caller: Caller) -> QueueHarness:
 
 @asynccontextmanager
 async def agent(key: str, *urls: str, mode: Literal["auto", "legacy"] = "auto") -> AsyncIterator[Client]:
-    """An agent that is connected; `legacy`: it speaks the protocol with a handshake."""
+    """Connect an MCP client. The `legacy` mode uses the initialization handshake."""
     headers = {"Authorization": f"Bearer {key}"}
     async with (
         httpx2.AsyncClient(transport=Replicas(urls), headers=headers, timeout=WAIT_S) as http,
@@ -67,16 +67,16 @@ async def agent(key: str, *urls: str, mode: Literal["auto", "legacy"] = "auto") 
         yield client
 
 
-async def told(client: Client, tool: str, **arguments: object) -> Any:
-    """What a tool answers."""
+async def call_tool(client: Client, tool: str, **arguments: object) -> Any:
+    """Call a tool and return its result."""
     result = await client.call_tool(tool, arguments)
     assert not result.is_error, result.content
     assert json.loads(result.content[0].text) == result.structured_content  # type: ignore[union-attr]  # one text
     return result.structured_content
 
 
-async def refusal(client: Client, tool: str, **arguments: object) -> dict[str, Any]:
-    """The problem with which a tool refuses."""
+async def call_failing_tool(client: Client, tool: str, **arguments: object) -> dict[str, Any]:
+    """Call a tool that must fail and return its problem document."""
     result = await client.call_tool(tool, arguments)
     assert result.is_error, result.structured_content
     problem: dict[str, Any] = json.loads(result.content[0].text)  # type: ignore[union-attr]  # one text
@@ -90,17 +90,17 @@ async def failed_item(queue: QueueHarness, **changes: object) -> str:
 
 
 @pytest.mark.parametrize("mode", ["auto", "legacy"])
-async def test_failed_work_is_found_looked_at_and_retried(
+async def test_failed_item_can_be_listed_inspected_and_retried(
     url: str, caller: Caller, queue: QueueHarness, mode: Literal["auto", "legacy"]
 ) -> None:
     failed = await failed_item(queue)
     await queue.add(item())
 
     async with agent(caller.key, url, mode=mode) as client:
-        page = await told(client, "list_work_items", status="failed")
-        shown = await told(client, "get_work_item", id=page["items"][0]["id"])
-        done = await told(client, "retry_work_item", id=f"work_item:{failed}", reason="disk is mended")
-        after = await told(client, "get_work_item", id=f"work_item:{failed}")
+        page = await call_tool(client, "list_work_items", status="failed")
+        shown = await call_tool(client, "get_work_item", id=page["items"][0]["id"])
+        done = await call_tool(client, "retry_work_item", id=f"work_item:{failed}", reason="disk is fixed")
+        after = await call_tool(client, "get_work_item", id=f"work_item:{failed}")
 
     assert [(each["id"], each["last_error"]) for each in page["items"]] == [(failed, "disk is full")]
     assert (shown["id"], shown["last_error"], shown["partial"]) == (failed, "disk is full", [])
@@ -110,42 +110,38 @@ async def test_failed_work_is_found_looked_at_and_retried(
     assert (after["status"], after["last_error"], after["failures"]) == ("runnable", None, 0)
 
 
-async def test_retry_by_an_agent_is_on_the_trail_as_one_by_a_route(
+async def test_retry_is_audited_like_the_rest_route(
     url: str, caller: Caller, queue: QueueHarness, pool: Pool
 ) -> None:
     first, second = [await failed_item(queue) for _ in range(2)]
 
-    await caller.http.post(f"/v1/work-items/{first}/retry", json={"reason": "mended"})
+    await caller.http.post(f"/v1/work-items/{first}/retry", json={"reason": "fixed"})
     async with agent(caller.key, url) as client:
-        await told(client, "retry_work_item", id=second, reason="mended")
+        await call_tool(client, "retry_work_item", id=second, reason="fixed")
 
     acts = await pool.fetch(
         """SELECT data, attributes ->> 'actorid' AS key_id FROM outbox
            WHERE type = 'operator.acted' ORDER BY id"""
     )
     assert acts[0] == acts[1]
-    assert (acts[1]["data"]["action"], acts[1]["data"]["reason"]) == ("work.retry", "mended")
+    assert (acts[1]["data"]["action"], acts[1]["data"]["reason"]) == ("work.retry", "fixed")
     assert acts[1]["key_id"] == str(await pool.fetchval("SELECT id FROM api_keys"))
 
 
-async def test_list_is_filtered_as_the_route_and_goes_page_by_page(
-    url: str, caller: Caller, queue: QueueHarness
-) -> None:
+async def test_list_supports_filters_and_pagination(url: str, caller: Caller, queue: QueueHarness) -> None:
     added = [str(each) for each in await queue.add(*(item(source="doc/1") for _ in range(3)), item())]
 
     async with agent(caller.key, url) as client:
-        first = await told(client, "list_work_items", source="doc/1", limit=2)
-        rest = await told(client, "list_work_items", source="doc/1", limit=2, after=first["next"])
-        none = await told(client, "list_work_items", kind="extract_assertions")
+        first = await call_tool(client, "list_work_items", source="doc/1", limit=2)
+        rest = await call_tool(client, "list_work_items", source="doc/1", limit=2, after=first["next"])
+        none = await call_tool(client, "list_work_items", kind="extract_assertions")
 
     assert [each["id"] for each in first["items"] + rest["items"]] == added[2::-1]
     assert (rest["next"], none["items"]) == (None, [])
 
 
-async def test_history_of_any_size_is_cut_to_what_an_agent_can_read(
-    url: str, caller: Caller, queue: QueueHarness
-) -> None:
-    error = "no room. " * 400
+async def test_large_item_history_is_truncated(url: str, caller: Caller, queue: QueueHarness) -> None:
+    error = "no disk. " * 400
     (large,) = await queue.add(item(payload=encode_json({"text": "x" * 200_000})))
     await queue.add(*(item(after=(large,), priority=1) for _ in range(30)))
     for _ in range(12):
@@ -154,8 +150,8 @@ async def test_history_of_any_size_is_cut_to_what_an_agent_can_read(
     await queue.fail(await queue.claim_one(), error=error)
 
     async with agent(caller.key, url) as client:
-        shown = await told(client, "get_work_item", id=str(large))
-        page = await told(client, "list_work_items", status="failed")
+        shown = await call_tool(client, "get_work_item", id=str(large))
+        page = await call_tool(client, "list_work_items", status="failed")
 
     assert set(shown["partial"]) == {"payload", "attempts", "dead_letters", "dependents"}
     assert (shown["payload"], shown["last_error"]) == ({}, error)
@@ -164,7 +160,7 @@ async def test_history_of_any_size_is_cut_to_what_an_agent_can_read(
     assert page["items"][0]["last_error"] == error[:500] + "…"
 
 
-async def test_what_cannot_be_is_refused_with_the_codes_of_the_routes(
+async def test_errors_have_the_same_codes_as_rest_routes(
     api: ApiWorld, url: str, caller: Caller, queue: QueueHarness
 ) -> None:
     (waits,) = await queue.add(item())
@@ -173,7 +169,7 @@ async def test_what_cannot_be_is_refused_with_the_codes_of_the_routes(
 
     async with agent(caller.key, url) as client:
         refused = [
-            await refusal(client, tool, **arguments)
+            await call_failing_tool(client, tool, **arguments)
             for tool, arguments in (
                 ("retry_work_item", {"id": str(waits)}),
                 ("retry_work_item", {"id": foreign}),
@@ -186,7 +182,7 @@ async def test_what_cannot_be_is_refused_with_the_codes_of_the_routes(
                 ("list_work_items", {"after": "x"}),
             )
         ]
-        listed = await told(client, "list_work_items")
+        listed = await call_tool(client, "list_work_items")
 
     assert [each["code"] for each in refused] == [
         "work.not_failed",
@@ -199,13 +195,13 @@ async def test_what_cannot_be_is_refused_with_the_codes_of_the_routes(
     assert await queue.status(waits) == ["runnable"]
 
 
-async def test_unknown_tool_is_told_which_there_are(url: str, caller: Caller) -> None:
+async def test_unknown_tool_error_lists_the_tools(url: str, caller: Caller) -> None:
     async with agent(caller.key, url) as client:
         with pytest.raises(MCPError, match=r"tool\.unknown: Use one of list_work_items, get_work_item"):
             await client.call_tool("cancel_work_item", {"id": str(uuid4())})
 
 
-async def test_tools_say_what_they_take_and_whether_they_change_anything(url: str, caller: Caller) -> None:
+async def test_tools_declare_schemas_and_read_only_hints(url: str, caller: Caller) -> None:
     async with agent(caller.key, url) as client:
         tools = {tool.name: tool for tool in (await client.list_tools()).tools}
 
@@ -228,36 +224,34 @@ async def test_each_tool_takes_the_scope_of_its_route(
         agent(writer.key, url) as writing,
     ):
         may_not = [
-            await refusal(reading, "retry_work_item", id=failed),
-            await refusal(writing, "get_work_item", id=failed),
-            await refusal(writing, "list_work_items"),
+            await call_failing_tool(reading, "retry_work_item", id=failed),
+            await call_failing_tool(writing, "get_work_item", id=failed),
+            await call_failing_tool(writing, "list_work_items"),
         ]
         before = await queue.status(UUID(failed))
-        done = await told(writing, "retry_work_item", id=failed)
+        done = await call_tool(writing, "retry_work_item", id=failed)
 
     assert [each["code"] for each in may_not] == ["key.scope"] * 3
     assert "work_items:write" in may_not[0]["detail"]
     assert (before, done["status"]) == (["failed"], "runnable")
 
 
-async def test_agent_without_a_valid_key_is_told_so_by_its_client(url: str) -> None:
+async def test_invalid_key_raises_a_client_error(url: str) -> None:
     with pytest.RaisesGroup(pytest.RaisesExc(MCPError, match=r"key\.invalid"), flatten_subgroups=True):
         async with agent("rl_nonsense", url):
             pass
 
 
-async def test_key_that_is_revoked_is_good_for_no_further_call(url: str, caller: Caller, pool: Pool) -> None:
+async def test_revoked_key_is_rejected_on_the_next_call(url: str, caller: Caller, pool: Pool) -> None:
     async with agent(caller.key, url) as client:
-        await told(client, "list_work_items")
+        await call_tool(client, "list_work_items")
         await pool.execute("UPDATE api_keys SET revoked_at = clock_timestamp()")
 
         with pytest.raises(MCPError, match=r"key\.invalid"):
             await client.call_tool("list_work_items", {})
 
 
-async def test_refusals_before_a_tool_is_called_have_their_status_and_the_form_of_the_protocol(
-    api: ApiWorld, caller: Caller
-) -> None:
+async def test_http_errors_use_the_json_rpc_format(api: ApiWorld, caller: Caller) -> None:
     async with (
         api.anybody() as nobody,
         api.caller_of(caller.workspace_id, ["jobs:read"]) as stranger,
@@ -284,7 +278,7 @@ async def test_refusals_before_a_tool_is_called_have_their_status_and_the_form_o
 
 
 @pytest.mark.parametrize("mode", ["auto", "legacy"])
-async def test_unexpected_error_says_nothing_of_the_inside_to_an_agent(
+async def test_unexpected_error_reveals_no_details(
     url: str, caller: Caller, monkeypatch: pytest.MonkeyPatch, mode: Literal["auto", "legacy"]
 ) -> None:
     async def fail(*_: object) -> None:
@@ -293,13 +287,13 @@ async def test_unexpected_error_says_nothing_of_the_inside_to_an_agent(
     monkeypatch.setattr("runlane.work.queries.get_item", fail)
 
     async with agent(caller.key, url, mode=mode) as client:
-        problem = await refusal(client, "get_work_item", id=str(uuid4()))
+        problem = await call_failing_tool(client, "get_work_item", id=str(uuid4()))
 
     assert problem["code"] == "internal"
     assert "secret" not in str(problem)
 
 
-async def test_of_many_agents_that_retry_an_item_one_has_done_it(
+async def test_only_one_concurrent_retry_succeeds(
     url: str, caller: Caller, queue: QueueHarness, pool: Pool
 ) -> None:
     failed = await failed_item(queue)
@@ -316,7 +310,7 @@ async def test_of_many_agents_that_retry_an_item_one_has_done_it(
 
 
 @pytest.mark.parametrize("mode", ["auto", "legacy"])
-async def test_any_replica_answers_any_request_of_an_agent(
+async def test_requests_need_no_session_affinity(
     settings: Settings,
     pool: Pool,
     url: str,
@@ -331,8 +325,8 @@ async def test_any_replica_answers_any_request_of_an_agent(
         served(other.app) as other_url,
         agent(caller.key, url, other_url, mode=mode) as client,
     ):
-        shown = [await told(client, "get_work_item", id=failed) for _ in range(4)]
-        await told(client, "retry_work_item", id=failed)
-        after = [await told(client, "get_work_item", id=failed) for _ in range(2)]
+        shown = [await call_tool(client, "get_work_item", id=failed) for _ in range(4)]
+        await call_tool(client, "retry_work_item", id=failed)
+        after = [await call_tool(client, "get_work_item", id=failed) for _ in range(2)]
 
     assert [each["status"] for each in shown + after] == ["failed"] * 4 + ["runnable"] * 2

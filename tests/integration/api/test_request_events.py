@@ -1,4 +1,4 @@
-"""Events that mirror a request, and the two postures of publishing, with a database that refuses them."""
+"""Events emitted by API requests, and transactional and best-effort publishing."""
 
 import json
 from collections.abc import AsyncIterator
@@ -36,7 +36,7 @@ pytestmark = pytest.mark.integration
 
 @asynccontextmanager
 async def refusing(database: Database, role: str) -> AsyncIterator[None]:
-    """A database that takes no event of a role."""
+    """Make the outbox reject inserts by a role."""
     owner = await asyncpg.connect(database.owner)
     await owner.execute(f"REVOKE INSERT ON outbox FROM {role}")
     yield
@@ -50,12 +50,12 @@ def rejected(workspace_id: UUID) -> Envelope:
     return envelope(leaf, payload, workspace_id=workspace_id, subject=f"worker/{payload.worker_id}")
 
 
-async def test_an_event_mirrors_the_request_and_its_answer(caller: Caller, pool: Pool) -> None:
+async def test_event_contains_request_and_response_fields(caller: Caller, pool: Pool) -> None:
     made = await caller.http.post("/v1/target-groups", json={"name": "shops", "tags": ["prod"]})
     path = f"/v1/target-groups/{made.json()['id']}"
     edited = await caller.http.patch(path, json={"name": "stores"}, headers={"If-Match": '"1"'})
-    wanted = {"tags": ["eu"], "reason": "there is none yet"}
-    nothing = await caller.http.post(f"{path}/members", json=wanted)
+    body = {"tags": ["eu"], "reason": "there is none yet"}
+    nothing = await caller.http.post(f"{path}/members", json=body)
     deleted = await caller.http.delete(path, params={"reason": "sold"})
 
     assert [each.status_code for each in (made, edited, nothing, deleted)] == [201, 200, 200, 200]
@@ -76,9 +76,7 @@ async def test_an_event_mirrors_the_request_and_its_answer(caller: Caller, pool:
     assert (rows[2]["data"]["changes"], rows[2]["data"]["reason"]) == ({}, "sold")
 
 
-async def test_a_long_list_of_a_request_is_told_by_its_length(
-    api: ApiWorld, caller: Caller, pool: Pool
-) -> None:
+async def test_long_list_is_replaced_by_its_length(api: ApiWorld, caller: Caller, pool: Pool) -> None:
     await api.add_target(caller, "a.test")
     group = (await caller.http.post("/v1/target-groups", json={"name": "shops"})).json()["id"]
     retag = {"targets": [(await caller.http.get("/v1/targets")).json()["items"][0]["id"]], "add": ["prod"]}
@@ -108,9 +106,7 @@ async def test_events_of_a_request_carry_its_trace_context(caller: Caller, pool:
     assert [row["trace"] for row in rows] == [trace, None, None]
 
 
-async def test_events_of_a_run_that_events_started_say_how_far_that_went(
-    api: ApiWorld, caller: Caller, pool: Pool
-) -> None:
+async def test_triggered_run_events_carry_the_hop_count(api: ApiWorld, caller: Caller, pool: Pool) -> None:
     runs = [UUID(await api.start_run(caller, await api.add_target(caller, f"{n}.test"))) for n in "ab"]
     await pool.execute("UPDATE job_histories SET hops = 2 WHERE id = $1", runs[1])
     async with pool.acquire() as conn, conn.transaction():
@@ -134,7 +130,7 @@ async def test_a_request_whose_event_cannot_be_written_changes_nothing(
     assert (await caller.http.post("/v1/target-groups", json={"name": "shops"})).status_code == 201
 
 
-async def test_what_is_published_quietly_is_lost_and_counted_when_the_database_refuses(
+async def test_best_effort_publish_counts_rejected_events(
     database: Database, pool: Pool, workspace_id: UUID
 ) -> None:
     event = rejected(workspace_id)
@@ -153,9 +149,7 @@ async def test_what_is_published_quietly_is_lost_and_counted_when_the_database_r
     assert await pool.fetchval("SELECT array_agg(type) FROM outbox") == ["worker.rejected"]
 
 
-async def test_event_with_too_much_data_is_refused_before_any_is_written_and_lost_where_nobody_waits(
-    pool: Pool, workspace_id: UUID
-) -> None:
+async def test_oversized_event_is_rejected_before_any_write(pool: Pool, workspace_id: UUID) -> None:
     small = rejected(workspace_id)
     large = replace(small, data={"reason": "x" * MAX_DATA_BYTES})
     exact = replace(small, id=uuid4(), data={"reason": "x" * (MAX_DATA_BYTES - len('{"reason":""}'))})
@@ -174,7 +168,7 @@ async def test_event_with_too_much_data_is_refused_before_any_is_written_and_los
     assert await pool.fetchval("SELECT count(*) FROM outbox") == 1
 
 
-async def test_request_that_says_more_than_an_event_may_is_told_shortened(
+async def test_oversized_request_event_is_truncated(
     caller: Caller, pool: Pool, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     monkeypatch.setattr(sizes, "MAX_DATA_BYTES", sizes._RESERVED_BYTES + 400)
@@ -190,7 +184,7 @@ async def test_request_that_says_more_than_an_event_may_is_told_shortened(
     assert data["truncated"] is True
 
 
-def test_what_was_redacted_is_counted_by_door_and_kind(workspace_id: UUID) -> None:
+def test_redactions_are_counted_by_stage_and_kind(workspace_id: UUID) -> None:
     def counted(kind: str) -> float:
         return metric_value("bridge_redacted_total", stage="event", kind=kind)
 
@@ -210,7 +204,7 @@ def test_what_was_redacted_is_counted_by_door_and_kind(workspace_id: UUID) -> No
     }
 
 
-async def test_what_is_published_quietly_on_a_lost_connection_raises_nothing(
+async def test_best_effort_publish_tolerates_a_closed_connection(
     database: Database, workspace_id: UUID
 ) -> None:
     conn = await asyncpg.connect(database.system)
@@ -219,7 +213,7 @@ async def test_what_is_published_quietly_on_a_lost_connection_raises_nothing(
     assert not await publish_best_effort(conn, [rejected(workspace_id)])
 
 
-def test_names_without_end_are_counted_together() -> None:
+def test_failure_counter_limits_label_cardinality() -> None:
     registry = CollectorRegistry()
     counts = PublishFailureCounter("event_refused", Counter("refused_total", "", ["type"], registry=registry))
 
@@ -237,7 +231,7 @@ def test_an_emitting_route_keeps_its_signature() -> None:
     assert {"access", "body", "response"} <= set(create.endpoint.__annotations__)  # type: ignore[attr-defined]
 
 
-def test_a_route_whose_event_could_not_be_read_off_it_is_refused_when_it_is_declared() -> None:
+def test_emits_rejects_a_route_without_id_and_version() -> None:
     async def remove(access: Access) -> ResponseModel:
         raise NotImplementedError
 

@@ -1,8 +1,9 @@
-"""Every request that changes something is told on the bus: each operation of the API's description is called.
+"""Every API operation that changes something publishes an event.
 
-A route that is added fails here until it publishes, or stands among the exceptions with a reason.
+A new route must be in `CALLS` or `SILENT`, or have a test marked `checks_route_event`.
 """
 
+import re
 from collections.abc import AsyncIterator, Mapping
 from contextlib import asynccontextmanager
 
@@ -26,51 +27,38 @@ SILENT: Mapping[str, str] = {
         for act in WORKER_ACTS
     },
     "DELETE /v1/platform/workers/{worker_id}": "a shared worker belongs to no workspace",
-    "POST /v1/notifications/read": "a person's own mark on what was told",
-    "POST /v1/notifications/unread": "likewise",
-    "POST /v1/integrations/{integration_id}/test": "a test is no event; its delivery shows what became of it",
-    "POST /v1/platform/secrets/rotate": "the same values, encrypted with another key",
-    "POST /v1/platform/summaries/rebuild": "what is known is counted anew, nothing is changed",
-    "POST /v1/platform/dead-letters/purge": "entries of no workspace are on nobody's trail; it is logged",
+    "POST /v1/notifications/read": "read marks are private to the recipient",
+    "POST /v1/notifications/unread": "read marks are private to the recipient",
+    "POST /v1/integrations/{integration_id}/test": "the test is recorded as a delivery",
+    "POST /v1/platform/secrets/rotate": "re-encryption changes no value",
+    "POST /v1/platform/summaries/rebuild": "only derived data is recomputed",
+    "POST /v1/platform/dead-letters/purge": "the entries have no workspace, so the purge is only logged",
 }
-"""Operations that change something and tell nothing, with the reason."""
+"""Operations that publish no event, with the reason."""
 
-ELSEWHERE: Mapping[str, str] = {
-    "POST /v1/integrations/{integration_id}/backfill": (
-        "test_api_integrations.py"
-        "::test_what_happened_before_an_integration_was_connected_is_delivered_once_when_it_is_wanted"
-    ),
-    "POST /v1/jobs/{job_id}/remerge": (
-        "test_remerge.py::test_kept_result_is_merged_in_a_new_run_without_a_worker"
-    ),
-    "POST /v1/work-items": (
-        "test_api_work_items.py::test_items_with_edges_are_enqueued_at_once_and_told_as_one_act"
-    ),
-    "POST /v1/operations/{operation_id}/abort": "test_cancel_many.py::test_aborted_operation_leaves_the_rest",
-}
-"""Operations that need more of a scene than there is here, with the test that looks at their event."""
+EVENT_MARKER = re.compile(r'^@pytest\.mark\.checks_route_event\("([^"]+)"\)', re.MULTILINE)
 
 CALLS: tuple[tuple[str, dict[str, object] | None], ...] = (
-    ("POST /v1/targets", {"value": "told.test"}),
+    ("POST /v1/targets", {"value": "sample.test"}),
     ("POST /v1/targets/import", {"format": "csv", "text": "value\nmore.test\n"}),
-    ("POST /v1/targets/tags", {"targets": ["{target_id}"], "add": ["told"]}),
-    ("POST /v1/networks", {"name": "told", "cidrs": ["10.2.0.0/16"]}),
-    ("POST /v1/targets/{target_id}/network", {"network": "told"}),
+    ("POST /v1/targets/tags", {"targets": ["{target_id}"], "add": ["sample"]}),
+    ("POST /v1/networks", {"name": "sample", "cidrs": ["10.2.0.0/16"]}),
+    ("POST /v1/targets/{target_id}/network", {"network": "sample"}),
     ("PATCH /v1/networks/{network_id}", {"name": "renamed"}),
     ("DELETE /v1/networks/{network_id}", None),
-    ("POST /v1/target-groups", {"name": "told"}),
+    ("POST /v1/target-groups", {"name": "sample"}),
     ("PATCH /v1/target-groups/{group_id}", {"name": "renamed"}),
     ("POST /v1/target-groups/{group_id}/members", {"targets": ["{target_id}"]}),
     ("POST /v1/target-groups/{group_id}/members/remove", {"targets": ["{target_id}"]}),
     ("DELETE /v1/target-groups/{group_id}", None),
-    ("POST /v1/projects", {"name": "told", "rules": [{"kind": "domain", "value": "y.test"}]}),
+    ("POST /v1/projects", {"name": "sample", "rules": [{"kind": "domain", "value": "y.test"}]}),
     ("PATCH /v1/projects/{project_id}", {"name": "renamed"}),
     ("DELETE /v1/projects/{project_id}", None),
-    ("PUT /v1/definitions", {"definition": {**DEFINITION, "name": "told"}}),
+    ("PUT /v1/definitions", {"definition": {**DEFINITION, "name": "sample"}}),
     ("DELETE /v1/definitions/{definition_id}", None),
-    ("PUT /v1/config-profiles", {"tool": "dnsprobe", "name": "told", "options": {}}),
+    ("PUT /v1/config-profiles", {"tool": "dnsprobe", "name": "sample", "options": {}}),
     ("DELETE /v1/config-profiles/{profile_id}", None),
-    ("POST /v1/connectors", {"manifest": {**MANIFEST, "slug": "told-echo"}}),
+    ("POST /v1/connectors", {"manifest": {**MANIFEST, "slug": "sample-echo"}}),
     ("POST /v1/connectors/{slug}/disable", None),
     ("POST /v1/connectors/{slug}/enable", None),
     ("POST /v1/platform/connectors", {"manifest": {**MANIFEST, "slug": "shared-echo"}}),
@@ -79,7 +67,7 @@ CALLS: tuple[tuple[str, dict[str, object] | None], ...] = (
     ("PUT /v1/secrets/{name}", {"value": "another value"}),
     ("DELETE /v1/secrets/{name}", None),
     ("POST /v1/integrations", {
-        "kind": "webhook", "name": "told", "config": {"url": "https://hooks.example.com/told"},
+        "kind": "webhook", "name": "sample", "config": {"url": "https://hooks.example.com/sample"},
     }),
     ("PATCH /v1/integrations/{integration_id}", {"name": "renamed"}),
     ("POST /v1/integrations/{integration_id}/rotate", None),
@@ -89,14 +77,14 @@ CALLS: tuple[tuple[str, dict[str, object] | None], ...] = (
     ("POST /v1/integrations/{integration_id}/enable", None),
     ("DELETE /v1/integrations/{integration_id}", None),
     ("POST /v1/schedules", {
-        "name": "told", "every_s": 3_600, "definition": DEFINITION, "targets": ["{target_id}"],
+        "name": "sample", "every_s": 3_600, "definition": DEFINITION, "targets": ["{target_id}"],
     }),
     ("PATCH /v1/schedules/{schedule_id}", {"name": "renamed"}),
     ("POST /v1/schedules/{schedule_id}/run", None),
     ("POST /v1/schedules/{schedule_id}/pause", None),
     ("POST /v1/schedules/{schedule_id}/resume", None),
     ("DELETE /v1/schedules/{schedule_id}", None),
-    ("PUT /v1/notifications/rules", {"name": "told"}),
+    ("PUT /v1/notifications/rules", {"name": "sample"}),
     ("DELETE /v1/notifications/rules/{rule_id}", None),
     ("POST /v1/notifications/mutes", {"type": "scan", "for_s": 3_600}),
     ("DELETE /v1/notifications/mutes/{mute_id}", None),
@@ -112,7 +100,7 @@ CALLS: tuple[tuple[str, dict[str, object] | None], ...] = (
     ("DELETE /v1/rate-limits/{rate_id}", None),
     ("PUT /v1/platform/rate-limits", {"per_second": 7}),
     ("DELETE /v1/platform/rate-limits/{made}", None),
-    ("POST /v1/exclusions", {"kind": "domain", "value": "told-off.test"}),
+    ("POST /v1/exclusions", {"kind": "domain", "value": "sample-off.test"}),
     ("DELETE /v1/exclusions/{exclusion_id}", None),
     ("POST /v1/platform/exclusions", {"kind": "domain", "value": "never.test"}),
     ("DELETE /v1/platform/exclusions/{made}", None),
@@ -145,7 +133,7 @@ CALLS: tuple[tuple[str, dict[str, object] | None], ...] = (
     ("POST /v1/work-items/retry", {"ids": ["{other_item_id}"]}),
     ("POST /v1/work-items/cancel", {"ids": ["{other_item_id}"]}),
 )  # fmt: skip
-"""Calls in an order in which each finds something to change. `{made}`: the id in the answer before."""
+"""Ordered so that each call has something to change. `{made}` is the id in the previous response."""
 
 
 @asynccontextmanager
@@ -157,8 +145,8 @@ async def operator(api: ApiWorld, pool: Pool) -> AsyncIterator[httpx2.AsyncClien
         yield http
 
 
-async def scene(api: ApiWorld, caller: Caller, pool: Pool) -> dict[str, str]:
-    """One thing of each kind, with two deliveries that have ended and a lane."""
+async def create_fixtures(api: ApiWorld, caller: Caller, pool: Pool) -> dict[str, str]:
+    """Create one resource of each type, two finished deliveries and a lane."""
     things = await things_of(api, caller)
     await pool.execute("INSERT INTO lane_checkpoints (lane) VALUES ('audit')")
     delivered = """
@@ -179,8 +167,8 @@ def filled(value: object, things: Mapping[str, str]) -> object:
     return {name: filled(each, things) for name, each in value.items()} if isinstance(value, dict) else value
 
 
-def described(route: str) -> str:
-    """The operation of a call, as the description has it."""
+def to_openapi_route(route: str) -> str:
+    """Return the route as the OpenAPI document spells it."""
     method, path = route.split(" ")
     parts = path.replace("{delivered_id}", "{delivery_id}").replace("/shared-echo/", "/{slug}/").split("/")
     kinds = {
@@ -196,10 +184,8 @@ def described(route: str) -> str:
     return f"{method} {'/'.join(named)}"
 
 
-async def test_every_request_that_changes_something_is_told(
-    api: ApiWorld, caller: Caller, pool: Pool
-) -> None:
-    things = await scene(api, caller, pool)
+async def test_every_mutating_request_publishes_an_event(api: ApiWorld, caller: Caller, pool: Pool) -> None:
+    things = await create_fixtures(api, caller, pool)
     silent, refused = [], {}
     async with operator(api, pool) as ops:
         for route, body in CALLS:
@@ -221,12 +207,12 @@ async def test_every_request_that_changes_something_is_told(
     assert not silent
 
 
-def test_every_operation_is_called_or_has_a_reason_not_to_be(api: ApiWorld) -> None:
+def test_every_mutating_operation_is_covered(api: ApiWorld) -> None:
     changing = {f"{method} {path}" for method, path in operations(api) if method != "GET"}
-    called = {described(route) for route, _ in CALLS}
+    called = {to_openapi_route(route) for route, _ in CALLS}
+    # Read the sources, because pytest may have collected only this file.
+    files = (ROOT / "tests/integration").rglob("test_*.py")
+    marked = {route for file in files for route in EVENT_MARKER.findall(file.read_text())}
 
-    assert called | SILENT.keys() | ELSEWHERE.keys() == changing
-    assert not called & (SILENT.keys() | ELSEWHERE.keys())
-    for place in ELSEWHERE.values():
-        file, _, name = place.partition("::")
-        assert f"def {name}(" in (ROOT / "tests/integration" / file).read_text()
+    assert called | SILENT.keys() | marked == changing
+    assert not called & (SILENT.keys() | marked)

@@ -1,4 +1,4 @@
-"""What the API's code says of the database, compared with the database."""
+"""Workspace transactions: JSON codecs, rollback and outages."""
 
 from uuid import uuid4
 
@@ -14,7 +14,7 @@ from runlane.settings import Settings
 pytestmark = pytest.mark.integration
 
 
-async def test_json_goes_through_raw_and_core_alike(settings: Settings) -> None:
+async def test_json_round_trips_in_raw_sql_and_core(settings: Settings) -> None:
     api_pool = await open_pool(settings.database_api_url, size=1, min_size=0)
     value = {"a": [1, None, "ä"], "b": {"c": True}}
     try:
@@ -43,7 +43,7 @@ async def test_error_in_the_block_rolls_everything_back(settings: Settings) -> N
         await api_pool.close()
 
 
-async def test_database_that_is_away_is_unavailable(settings: Settings) -> None:
+async def test_unreachable_database_raises_unavailable(settings: Settings) -> None:
     api_pool = await open_pool("postgresql://nobody@127.0.0.1:1/none", size=1, min_size=0)
     try:
         with pytest.raises(Unavailable):

@@ -1,4 +1,4 @@
-"""Streams of events and notifications: no gap, no repeat, other tenants, slow readers, lost keys."""
+"""Event and notification streams: resumption, tenant isolation, slow clients and revoked keys."""
 
 import asyncio
 import socket
@@ -37,7 +37,7 @@ def _quick(monkeypatch: pytest.MonkeyPatch) -> None:
 
 @dataclass(slots=True)
 class Reader:
-    """A client of a stream and what it has got. `last_id` is what a browser would come back with."""
+    """An SSE client that records events. Like a browser, it reconnects with `last_id`."""
 
     url: str
     key: str
@@ -51,7 +51,7 @@ class Reader:
         return [name for name, _ in self.seen]
 
     async def read(self) -> None:
-        """Reads until the stream ends."""
+        """Read until the stream ends."""
         headers = {"Authorization": f"Bearer {self.key}"}
         if self.last_id is not None:
             headers["Last-Event-ID"] = self.last_id
@@ -69,7 +69,7 @@ class Reader:
                 elif name in event:
                     event[name] = value
                 elif not line:
-                    self.last_id = last_id  # only now: of an event that is cut off a browser has got nothing
+                    self.last_id = last_id  # A browser ignores the id of an incomplete event.
                     if event["event"]:
                         self.seen.append((event["event"], orjson.loads(event["data"])))
                     event = {"event": "", "data": ""}
@@ -77,7 +77,7 @@ class Reader:
 
 @asynccontextmanager
 async def reading(reader: Reader) -> AsyncIterator[asyncio.Task[None]]:
-    """Reads for the length of the block; its end drops the connection."""
+    """Read in the background and disconnect on exit."""
     task = asyncio.create_task(reader.read())
     try:
         yield task
@@ -88,7 +88,7 @@ async def reading(reader: Reader) -> AsyncIterator[asyncio.Task[None]]:
 
 @asynccontextmanager
 async def _held(hub: FeedHub) -> AsyncIterator[None]:
-    """A replica that does not look for what is new, as between two looks."""
+    """Suspend a hub's polling."""
 
     async def idle() -> None:
         await asyncio.Event().wait()
@@ -106,7 +106,7 @@ async def _held(hub: FeedHub) -> AsyncIterator[None]:
 
 @asynccontextmanager
 async def idling(url: str, key: str) -> AsyncIterator[asyncio.StreamReader]:
-    """A client that asks for the events and reads nothing by itself."""
+    """Open an event stream without reading from it."""
     place = urlsplit(url)
     small = socket.socket()
     small.setsockopt(socket.SOL_SOCKET, socket.SO_RCVBUF, 4_096)
@@ -119,7 +119,7 @@ async def idling(url: str, key: str) -> AsyncIterator[asyncio.StreamReader]:
         writer.transport.abort()
 
 
-async def test_reader_that_comes_back_to_another_replica_misses_none_and_gets_none_twice(
+async def test_reconnect_to_another_replica_has_no_gaps_or_duplicates(
     api: ApiWorld, settings: Settings, pool: Pool, workspace_id: UUID
 ) -> None:
     key = await add_key(pool, settings, workspace_id, "ann")
@@ -127,8 +127,8 @@ async def test_reader_that_comes_back_to_another_replica_misses_none_and_gets_no
     sent = [failed(workspace_id) for _ in range(1_000)]
     async with (
         served(api.app) as one,
-        open_api(away, pool) as other_world,
-        served(other_world.app) as other,
+        open_api(away, pool) as other_api,
+        served(other_api.app) as other,
     ):
         reader = Reader(f"{one}{EVENTS}?type=job", key)
         async with reading(reader):
@@ -147,46 +147,46 @@ async def test_reader_that_comes_back_to_another_replica_misses_none_and_gets_no
 
 
 @pytest.mark.parametrize("stream", [EVENTS, NOTIFICATIONS])
-async def test_reader_that_comes_to_a_replica_that_is_behind_is_not_told_to_read_all_again(
+async def test_reconnect_to_a_lagging_replica_does_not_resync(
     api: ApiWorld, settings: Settings, pool: Pool, workspace_id: UUID, stream: str
 ) -> None:
     key = await add_key(pool, settings, workspace_id, "ann")
     away = settings.model_copy(update={"temporal_address": "127.0.0.1:1"})
     sent = [failed(workspace_id, uuid4()) for _ in range(9)]
 
-    async def tell_all(start: int, end: int) -> None:
+    async def publish(start: int, end: int) -> None:
         await sequence_events(pool, sent[start:end])
         await notify(pool, sent[start:end])
 
     async with (
         served(api.app) as one,
-        open_api(away, pool) as other_world,
-        served(other_world.app) as other,
+        open_api(away, pool) as other_api,
+        served(other_api.app) as other,
     ):
         reader, slow = Reader(f"{one}{stream}?type=job", key), Reader(f"{other}{stream}?type=job", key)
         async with reading(slow), reading(reader):
             await until(lambda: reader.names() == slow.names() == ["ready"])
-            hub = other_world.app.state.resources.events
-            hub = hub if stream == EVENTS else other_world.app.state.resources.notifications
+            hub = other_api.app.state.resources.events
+            hub = hub if stream == EVENTS else other_api.app.state.resources.notifications
             async with _held(hub):
-                await tell_all(0, 3)
+                await publish(0, 3)
                 await until(lambda: len(reader.ids()) == 3)
-                come_back = Reader(f"{other}{stream}?type=job", key, list(reader.seen), reader.last_id)
-                async with reading(come_back):
+                resumed = Reader(f"{other}{stream}?type=job", key, list(reader.seen), reader.last_id)
+                async with reading(resumed):
                     await until(lambda: len(hub._subscribers) == 2)
-                    await tell_all(3, 6)
-            async with reading(come_back):
-                await tell_all(6, 9)
-                await until(lambda: len(slow.ids()) == len(come_back.ids()) == 9)
+                    await publish(3, 6)
+            async with reading(resumed):
+                await publish(6, 9)
+                await until(lambda: len(slow.ids()) == len(resumed.ids()) == 9)
 
-    assert set(come_back.names()) == {"ready", stream.split("/")[2].removesuffix("s")}
-    assert come_back.ids() == slow.ids()
+    assert set(resumed.names()) == {"ready", stream.split("/")[2].removesuffix("s")}
+    assert resumed.ids() == slow.ids()
 
 
-async def test_digest_that_takes_its_number_along_is_nothing_that_a_reader_has_missed(
+async def test_updated_digest_does_not_cause_a_resync(
     api: ApiWorld, settings: Settings, pool: Pool, workspace_id: UUID
 ) -> None:
-    """The oldest row has a number far behind those that the reader has seen, and nothing was pruned."""
+    """The oldest remaining row is newer than the client's position, although nothing was pruned."""
     key = await add_key(pool, settings, workspace_id, "ann")
     run_id = uuid4()
     async with served(api.app) as url:
@@ -207,7 +207,7 @@ async def test_digest_that_takes_its_number_along_is_nothing_that_a_reader_has_m
     assert reader.seen[-1][1]["events"] == 10
 
 
-async def test_reader_who_missed_what_is_pruned_is_told_so_and_one_who_did_not_is_not(
+async def test_only_clients_that_missed_pruned_items_resync(
     api: ApiWorld, settings: Settings, pool: Pool, workspace_id: UUID
 ) -> None:
     key = await add_key(pool, settings, workspace_id, "ann")
@@ -259,7 +259,7 @@ async def test_notifications_reach_their_recipient_and_nobody_else(
 
 
 @pytest.mark.slow
-async def test_reader_that_does_not_read_is_sent_away_and_holds_up_nobody(
+async def test_stalled_client_is_disconnected_without_delaying_others(
     api: ApiWorld, settings: Settings, pool: Pool, workspace_id: UUID, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     monkeypatch.setattr(feed_hub, "MAX_BACKLOG", 300)
@@ -300,7 +300,7 @@ async def test_stream_ends_when_its_key_is_revoked(
 
 
 @pytest.mark.parametrize("last_id", ["nonsense", "-1", "999999", "1"])
-async def test_id_that_is_unknown_or_too_old_is_answered_by_resync_and_goes_on_from_there(
+async def test_invalid_or_expired_id_resyncs_and_continues(
     api: ApiWorld, settings: Settings, pool: Pool, workspace_id: UUID, last_id: str
 ) -> None:
     key = await add_key(pool, settings, workspace_id, "ann")
@@ -318,7 +318,7 @@ async def test_id_that_is_unknown_or_too_old_is_answered_by_resync_and_goes_on_f
     assert reader.ids() == [str(event.id) for event in sent]
 
 
-async def test_idle_stream_says_how_far_the_feed_has_come(
+async def test_keep_alive_advances_the_last_event_id(
     api: ApiWorld, settings: Settings, pool: Pool, workspace_id: UUID, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     monkeypatch.setattr(feed_stream, "PING_INTERVAL_S", 0.05)
@@ -335,7 +335,7 @@ async def test_idle_stream_says_how_far_the_feed_has_come(
     assert reader.ids() == []
 
 
-async def test_workspace_with_too_many_streams_is_refused_and_other_scopes_are(
+async def test_stream_limit_and_scopes_are_enforced(
     api: ApiWorld, settings: Settings, pool: Pool, workspace_id: UUID, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     monkeypatch.setattr(feed_hub, "MAX_PER_WORKSPACE", 1)

@@ -1,4 +1,4 @@
-"""Two workspaces on one database: neither sees, changes or learns of anything of the other's."""
+"""Isolation between workspaces, and the inventory lists."""
 
 import base64
 from collections.abc import AsyncIterator
@@ -47,7 +47,7 @@ VALUES ('workspace', $1, 'edge', $4, '{"probe": 4}')
 
 @dataclass(frozen=True, slots=True)
 class Tenant:
-    """A caller with one thing of each kind."""
+    """A caller with one resource of each type."""
 
     caller: Caller
     target: str
@@ -55,7 +55,7 @@ class Tenant:
     job: str
 
 
-async def _furnish(api: ApiWorld, caller: Caller) -> Tenant:
+async def _populate(api: ApiWorld, caller: Caller) -> Tenant:
     target = await api.add_target(caller)
     run = await api.start_run(caller, target)
     job = (await caller.http.get("/v1/jobs")).json()["items"][0]["id"]
@@ -66,13 +66,13 @@ async def _furnish(api: ApiWorld, caller: Caller) -> Tenant:
 @pytest_asyncio.fixture
 async def ours(api: ApiWorld) -> AsyncIterator[Tenant]:
     async with api.caller("ours") as caller:
-        yield await _furnish(api, caller)
+        yield await _populate(api, caller)
 
 
 @pytest_asyncio.fixture
 async def theirs(api: ApiWorld) -> AsyncIterator[Tenant]:
     async with api.caller("theirs") as caller:
-        yield await _furnish(api, caller)
+        yield await _populate(api, caller)
 
 
 LISTS = {
@@ -96,7 +96,7 @@ async def test_every_list_shows_own_rows_only(ours: Tenant, theirs: Tenant) -> N
         assert not mine & others, path
 
 
-async def test_every_thing_of_another_workspace_is_404(ours: Tenant, theirs: Tenant, pool: Pool) -> None:
+async def test_resources_of_another_workspace_are_404(ours: Tenant, theirs: Tenant, pool: Pool) -> None:
     for method, path, body, code in [
         ("GET", f"/v1/targets/{theirs.target}", None, "target.not_found"),
         ("GET", f"/v1/runs/{theirs.run}", None, "run.not_found"),
@@ -125,7 +125,7 @@ async def test_filters_by_ids_of_another_workspace_find_nothing(ours: Tenant, th
         assert (await ours.caller.http.get(path)).json()["items"] == [], path
 
 
-async def test_inventory_rows_carry_what_a_person_needs(ours: Tenant) -> None:
+async def test_inventory_lists_return_sorted_and_filtered_details(ours: Tenant) -> None:
     http = ours.caller.http
 
     service = (await http.get("/v1/services")).json()["items"][0]
@@ -143,13 +143,13 @@ async def test_inventory_rows_carry_what_a_person_needs(ours: Tenant) -> None:
     assert (asset["value"], asset["addresses"]) == ("app.lab.test", ["127.7.0.3"])
 
 
-async def test_asset_that_answered_nothing_is_in_the_list(ours: Tenant, pool: Pool) -> None:
+async def test_asset_without_services_is_listed(ours: Tenant, pool: Pool) -> None:
     await pool.execute("DELETE FROM asset_services")
 
     assert len((await ours.caller.http.get("/v1/assets")).json()["items"]) == LISTS["/v1/assets"]
 
 
-async def test_what_is_gone_is_listed_only_if_asked_for(ours: Tenant, pool: Pool) -> None:
+async def test_gone_inventory_is_listed_only_on_request(ours: Tenant, pool: Pool) -> None:
     await pool.execute("UPDATE assets SET gone_at = now()")
     await pool.execute("UPDATE asset_services SET closed_at = now()")
     await pool.execute("UPDATE urls SET gone_at = now()")
@@ -182,9 +182,7 @@ async def test_transaction_without_a_workspace_sees_no_row_of_any_tenant_table(
         await api_pool.close()
 
 
-async def test_row_security_holds_a_query_that_forgot_its_workspace(
-    api: ApiWorld, ours: Tenant, theirs: Tenant
-) -> None:
+async def test_row_security_scopes_an_unfiltered_query(api: ApiWorld, ours: Tenant, theirs: Tenant) -> None:
     api_pool = api.app.state.resources.api_pool
     async with workspace_transaction(api_pool, ours.caller.workspace_id) as conn:
         seen = await query.fetch_values(conn, "SELECT DISTINCT workspace_id FROM jobs")
@@ -200,7 +198,7 @@ async def test_row_security_holds_a_query_that_forgot_its_workspace(
     assert changed == "UPDATE 1"
 
 
-async def test_choice_of_workspace_ends_with_its_transaction(api: ApiWorld, ours: Tenant) -> None:
+async def test_workspace_setting_ends_with_the_transaction(api: ApiWorld, ours: Tenant) -> None:
     api_pool = api.app.state.resources.api_pool
     async with workspace_transaction(api_pool, ours.caller.workspace_id) as conn:
         assert await conn.fetchval("SELECT count(*) FROM jobs") == 1
@@ -208,7 +206,7 @@ async def test_choice_of_workspace_ends_with_its_transaction(api: ApiWorld, ours
         assert await conn.fetchval("SELECT count(*) FROM jobs") == 0
 
 
-async def test_cursor_that_somebody_wrote_is_refused_or_read_but_breaks_nothing(ours: Tenant) -> None:
+async def test_forged_cursor_is_rejected(ours: Tenant) -> None:
     some_id = ours.run
     cursors: list[tuple[str, str, list[object]]] = [
         ("/v1/services", "port", [2**40, some_id]),

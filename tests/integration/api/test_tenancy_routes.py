@@ -1,6 +1,6 @@
-"""Every route of the API, as its own description lists them: none reaches what is another workspace's.
+"""Tenant isolation of every operation in the OpenAPI document.
 
-A route that is added is in these tests at once. One that names a new kind of thing fails until one is made.
+New routes are covered automatically. A new resource type must be added to `tests.support.api_resources`.
 """
 
 from collections.abc import Mapping
@@ -39,21 +39,21 @@ NOT_A_DOCUMENT = {
     "/v1/screenshots/{screenshot_id}/image",
     "/v1/jobs/{job_id}/result",
 }
-"""Routes that answer something else than a document, or nothing yet, to the owner."""
+"""Routes that return no JSON document, even to the owner."""
 
 
 ENDLESS = {"/v1/events/stream", "/v1/notifications/stream"}
-"""Streams of what is to come; `test_streams` is about them."""
+"""Covered by `test_streams`."""
 
 
 async def call(caller: Caller, method: str, path: str, things: Mapping[str, str]) -> httpx2.Response:
-    """Calls an operation about these things, as somebody would who has read that they are there."""
+    """Call an operation with the given resource ids."""
     headers = {"If-Match": '"1"'} if method == "PATCH" else {}
     body = BODIES.get(path, {}) if method not in {"GET", "DELETE"} else None
     return await caller.http.request(method, path.format_map(things), json=body, headers=headers)
 
 
-async def test_no_operation_reaches_what_another_workspace_has(api: ApiWorld) -> None:
+async def test_operations_reject_ids_of_another_workspace(api: ApiWorld) -> None:
     async with api.caller("ours") as ours, api.caller("theirs") as theirs:
         things = await things_of(api, theirs)
         named = [each for each in operations(api) if "{" in each[1] and each not in MAKES_ITS_OWN]
@@ -74,7 +74,7 @@ async def test_no_operation_reaches_what_another_workspace_has(api: ApiWorld) ->
     assert set(owned.values()) == {200}, owned
 
 
-async def test_no_list_shows_what_another_workspace_has(api: ApiWorld) -> None:
+async def test_lists_hide_resources_of_another_workspace(api: ApiWorld) -> None:
     async with api.caller("ours") as ours, api.caller("theirs") as theirs:
         things = await things_of(api, theirs)
         listed_by = {path for method, path in operations(api) if method == "GET" and "{" not in path}

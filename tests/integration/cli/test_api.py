@@ -1,4 +1,4 @@
-"""Commands against a real API: what they print, where, and with which exit code."""
+"""Output and exit codes of commands against a real API."""
 
 import pytest
 
@@ -28,7 +28,7 @@ async def test_target_and_run_from_start_to_cancel(terminal: Terminal) -> None:
     assert (watched.code, watched.json["status"]) == (ExitCode.RUN_CANCELLED, "cancelled")
 
 
-async def test_acts_on_runs_steps_and_jobs(terminal: Terminal, caller: Caller, pool: Pool) -> None:
+async def test_run_step_and_job_control_commands(terminal: Terminal, caller: Caller, pool: Pool) -> None:
     await terminal.run("target", "create", "lab.test")
     started = await terminal.run("run", "start", "--target", "lab.test", "--json")
     run = str(started.json["run_id"])
@@ -78,7 +78,7 @@ async def test_lists_are_tab_separated_in_a_pipe_with_controls_shown(
     assert "\x1b" not in done.out + done.err
 
 
-async def test_limit_is_said(terminal: Terminal) -> None:
+async def test_truncated_list_reports_its_limit(terminal: Terminal) -> None:
     await terminal.run("target", "create", "a.example.com", "b.example.com", "c.example.com")
 
     done = await terminal.run("target", "list", "--limit", "2", "--sort", "value", "--json")
@@ -89,7 +89,7 @@ async def test_limit_is_said(terminal: Terminal) -> None:
     assert "Showing the first 2 rows" in done.err
 
 
-async def test_failures_say_what_why_and_end_with_their_code(terminal: Terminal) -> None:
+async def test_failures_print_a_reason_and_set_the_exit_code(terminal: Terminal) -> None:
     await terminal.run("target", "create", "lab.test")
     for arguments, code, said in [
         (["target", "create", "169.254.169.254"], ExitCode.REFUSED, "code: target.address_refused"),
@@ -113,7 +113,7 @@ async def test_wrong_key_is_code_4(terminal: Terminal) -> None:
     assert (await stranger.run("run", "list")).code == ExitCode.UNAUTHENTICATED
 
 
-async def test_watch_that_ends_before_the_run_is_code_124(terminal: Terminal) -> None:
+async def test_watch_timeout_exits_with_124(terminal: Terminal) -> None:
     await terminal.run("target", "create", "lab.test")
     await terminal.run("run", "start", "--target", "lab.test")
 

@@ -1,4 +1,4 @@
-"""What a person types about notifications and streams, against a real API."""
+"""Notification and event stream commands against a real API."""
 
 import asyncio
 import json
@@ -19,7 +19,7 @@ from tests.support.waiting import until
 pytestmark = pytest.mark.integration
 
 
-async def test_person_reads_what_it_is_told_and_says_what_it_wants_to_hear(
+async def test_notification_rule_list_read_and_mute_commands(
     api: ApiWorld, caller: Caller, pool: Pool, tmp_path: Path
 ) -> None:
     async with served(api.app) as url:
@@ -40,12 +40,12 @@ async def test_person_reads_what_it_is_told_and_says_what_it_wants_to_hear(
     assert (muted.json["type"], removed.code) == ("job", 0)
 
 
-def _heed_interrupts() -> None:
-    """A shell that starts the tests in the background has all that they start ignore Ctrl-C."""
+def _restore_sigint() -> None:
+    """Restore SIGINT, which is ignored when a shell runs the tests in the background."""
     signal.signal(signal.SIGINT, signal.SIG_DFL)
 
 
-async def test_tail_of_events_goes_on_behind_an_id_until_it_is_interrupted(
+async def test_event_tail_resumes_after_an_id_until_interrupted(
     api: ApiWorld, caller: Caller, pool: Pool, tmp_path: Path
 ) -> None:
     await sequence_events(pool)
@@ -58,7 +58,7 @@ async def test_tail_of_events_goes_on_behind_an_id_until_it_is_interrupted(
             sys.executable, "-m", "runlane.cli", "event", "tail", "--type", "job", "--json",
             "--after", str(newest),
             cwd=tmp_path, stdout=asyncio.subprocess.PIPE, stderr=asyncio.subprocess.PIPE,
-            preexec_fn=_heed_interrupts,
+            preexec_fn=_restore_sigint,
             env={
                 "PATH": "", "PYTHONPATH": str(ROOT), "RUNLANE_API_URL": url,
                 "RUNLANE_API_KEY": caller.key,

@@ -1,4 +1,4 @@
-"""When `runlane up` takes its scan worker for ready."""
+"""The scan worker readiness check of `runlane up`."""
 
 from collections.abc import AsyncIterator
 from uuid import UUID
@@ -20,7 +20,7 @@ PEPPER = b"p" * 32
 FIRST, SECOND, THIRD = UUID(int=1), UUID(int=2), UUID(int=3)
 
 
-def life(incarnation: UUID) -> WorkerProcess:
+def make_process(incarnation: UUID) -> WorkerProcess:
     return WorkerProcess("host", ["probe"], {"probe": 2}, "1", 1, incarnation)
 
 
@@ -36,19 +36,19 @@ async def test_dead_workers_row_does_not_make_its_successor_ready(
 ) -> None:
     caller, probe = probed_api
     async with pool.acquire() as conn:
-        worker, _ = await enroll(conn, WorkerScope(caller.workspace_id), life(FIRST), PEPPER)
+        worker, _ = await enroll(conn, WorkerScope(caller.workspace_id), make_process(FIRST), PEPPER)
         workers = WorkerProbe(probe, await get_last_join_time(conn, caller.workspace_id))
 
         with pytest.raises(Unavailable):
             await workers.ready()
 
-        await rejoin(conn, worker, life(SECOND))
+        await rejoin(conn, worker, make_process(SECOND))
         await workers.ready()
 
         with pytest.raises(Unavailable):
             await workers.ready()
 
-        await rejoin(conn, worker, life(THIRD))
+        await rejoin(conn, worker, make_process(THIRD))
         await workers.ready()
 
 
@@ -61,6 +61,6 @@ async def test_first_worker_of_a_workspace_is_ready_when_it_has_joined(
         with pytest.raises(Unavailable):
             await workers.ready()
 
-        await enroll(conn, WorkerScope(caller.workspace_id), life(FIRST), PEPPER)
+        await enroll(conn, WorkerScope(caller.workspace_id), make_process(FIRST), PEPPER)
 
         await workers.ready()

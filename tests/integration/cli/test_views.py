@@ -1,4 +1,4 @@
-"""What an operator types to watch runs and jobs, against a real API."""
+"""Commands that inspect runs and jobs, against a real API."""
 
 from pathlib import Path
 

@@ -1,4 +1,4 @@
-"""`runlane work …` against a real API: what it prints, and with which exit code."""
+"""Output and exit codes of `runlane work` against a real API."""
 
 import json
 from collections.abc import AsyncIterator
@@ -36,8 +36,8 @@ def queue(pool: Pool, caller: Caller) -> QueueHarness:
     return QueueHarness(pool, caller.workspace_id)
 
 
-async def made(terminal: Terminal, *arguments: str) -> list[dict[str, str]]:
-    """Enqueues; what became of the items."""
+async def enqueue(terminal: Terminal, *arguments: str) -> list[dict[str, str]]:
+    """Enqueue items and return them."""
     done = await terminal.run("work", "enqueue", *arguments, "--json")
     assert done.code == 0, done.err
     items: list[dict[str, str]] = json.loads(done.out)["items"]
@@ -50,11 +50,11 @@ async def failed_item(queue: QueueHarness, **changes: object) -> str:
     return str(added)
 
 
-async def test_item_is_enqueued_after_another_and_shown_with_what_holds_it_up(terminal: Terminal) -> None:
-    (first,) = await made(
+async def test_dependent_item_is_shown_with_its_blocker(terminal: Terminal) -> None:
+    (first,) = await enqueue(
         terminal, "seal_folder", "--payload", PAYLOAD, "--source", "mail", "--priority", "9"
     )
-    (second,) = await made(
+    (second,) = await enqueue(
         terminal, "seal_folder", "--payload", PAYLOAD, "--after", f"work_item:{first['id']}", "--key", "k"
     )
 
@@ -99,7 +99,7 @@ async def test_items_of_a_file_are_enqueued_with_their_edges(terminal: Terminal)
         (("render_doc",), ExitCode.REFUSED, "code: kind.no_handler"),
     ],
 )
-async def test_what_cannot_be_enqueued_is_said(
+async def test_invalid_enqueue_reports_the_reason(
     terminal: Terminal, arguments: tuple[str, ...], code: ExitCode, said: str
 ) -> None:
     done = await terminal.run("work", "enqueue", *arguments)
@@ -113,7 +113,7 @@ async def test_failed_items_are_found_and_retried(terminal: Terminal, queue: Que
     other = await failed_item(queue, source="doc/2")
 
     failed = await terminal.run("work", "list", "--status", "failed", "--json")
-    of_one = await terminal.run("work", "retry", f"work_item:{one}", "--reason", "mended", "--json")
+    of_one = await terminal.run("work", "retry", f"work_item:{one}", "--reason", "fixed", "--json")
     again = await terminal.run("work", "retry", one)
     by_filter = await terminal.run("work", "retry", "--source", "doc/2")
     letters = await terminal.run("work", "dead-letters", "--closed", "--json")
@@ -127,7 +127,7 @@ async def test_failed_items_are_found_and_retried(terminal: Terminal, queue: Que
     assert [each["item_id"] for each in json.loads(letters.out)["items"]] == [other, one]
 
 
-async def test_cancel_of_many_asks_first_and_of_one_does_not(terminal: Terminal, queue: QueueHarness) -> None:
+async def test_only_bulk_cancel_requires_confirmation(terminal: Terminal, queue: QueueHarness) -> None:
     one, two, three = await queue.add(item(1), item(2), item(3))
 
     of_one = await terminal.run("work", "cancel", str(one), "--json")

@@ -1,4 +1,4 @@
-"""The schema mirrors the machines."""
+"""CHECK constraints match the enums and state machines in the code."""
 
 import re
 from typing import Any, get_args
@@ -49,13 +49,13 @@ async def test_check_constraints_list_the_states_of_the_machine(
     assert {str(status) for status in machine.terminal} in found
 
 
-async def test_outcomes_of_attempts_are_those_of_the_code(pool: Pool) -> None:
+async def test_attempt_outcomes_match(pool: Pool) -> None:
     found = [literals(check) for check in await checks(pool, "job_attempts")]
 
     assert {str(outcome) for outcome in Outcome} in found
 
 
-async def test_states_and_ends_of_work_items_and_their_attempts_are_those_of_the_code(pool: Pool) -> None:
+async def test_work_item_statuses_and_outcomes_match(pool: Pool) -> None:
     items = [literals(check) for check in await checks(pool, "work_items")]
     attempts = [literals(check) for check in await checks(pool, "work_attempts")]
 
@@ -64,19 +64,19 @@ async def test_states_and_ends_of_work_items_and_their_attempts_are_those_of_the
     assert set(AttemptOutcome) in attempts
 
 
-async def test_live_jobs_are_those_without_an_end(pool: Pool) -> None:
+async def test_live_job_condition_excludes_terminal_statuses(pool: Pool) -> None:
     ends = [check for check in await checks(pool, "jobs") if LIVE_JOB.replace(" NULL", " NOT NULL") in check]
 
     assert [literals(check) for check in ends] == [{str(status) for status in JOBS.terminal}]
 
 
-async def test_states_of_a_worker_are_those_of_the_code(pool: Pool) -> None:
+async def test_worker_statuses_match(pool: Pool) -> None:
     found = [literals(check) for check in await checks(pool, "workers")]
 
     assert {str(status) for status in WorkerStatus} in found
 
 
-async def test_kinds_of_commands_include_those_of_the_code(pool: Pool) -> None:
+async def test_all_command_kinds_are_allowed(pool: Pool) -> None:
     found = [literals(check) for check in await checks(pool, "commands")]
 
     assert any({str(kind) for kind in CommandKind} <= kinds for kinds in found)
@@ -90,7 +90,7 @@ async def test_severities_are_the_same_wherever_they_are_listed(pool: Pool) -> N
     assert severities == list(get_args(FindingSeverity)) == list(get_args(inventory_schemas.Severity))
 
 
-async def test_states_of_a_finding_are_those_of_the_api(pool: Pool) -> None:
+async def test_finding_statuses_match(pool: Pool) -> None:
     found = [literals(check) for check in await checks(pool, "vulnerabilities")]
 
     assert set(FindingStatus) in found

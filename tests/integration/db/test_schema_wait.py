@@ -1,4 +1,4 @@
-"""Processes that are started before their database is there, or before it has their schema."""
+"""Processes that start before the database is reachable or migrated."""
 
 import asyncio
 import os
@@ -29,7 +29,7 @@ OLDER = "0007_events"
 
 @pytest_asyncio.fixture
 async def old_database(stack: Stack) -> AsyncIterator[Database]:
-    """A database one migration behind."""
+    """A database at an older revision."""
     assert stack.database_admin is not None
     name = f"t_{uuid4().hex[:12]}"
     await _administer(stack.database_admin, f"CREATE DATABASE {name} OWNER runlane")
@@ -53,7 +53,7 @@ def served(settings: Settings, **more: object) -> Settings:
     return settings.model_copy(update={"api_port": port, "api_url": f"http://127.0.0.1:{port}", **more})
 
 
-def behind(port: int, url: str) -> str:
+def via_port(port: int, url: str) -> str:
     """The same database, reached through another port."""
     parts = urlsplit(url)
     user = parts.netloc.rpartition("@")[0]
@@ -62,7 +62,7 @@ def behind(port: int, url: str) -> str:
 
 @asynccontextmanager
 async def forwarded(port: int, url: str) -> AsyncIterator[None]:
-    """Somebody listens on the port and passes everything on to the database of the URL."""
+    """Forward a local port to the database."""
     at = urlsplit(url)
 
     async def serve(reader: asyncio.StreamReader, writer: asyncio.StreamWriter) -> None:
@@ -76,20 +76,20 @@ async def forwarded(port: int, url: str) -> AsyncIterator[None]:
 
 
 async def status(settings: Settings, path: str) -> tuple[int, object]:
-    """Status and code of an answer."""
+    """Return the HTTP status and error code of a request."""
     async with httpx2.AsyncClient(base_url=settings.api_url, trust_env=False) as http:
         answer = await http.get(path, headers={"Authorization": "Bearer nobody"})
     return answer.status_code, answer.json().get("code")
 
 
-async def test_api_that_starts_before_its_database_says_503_and_serves_once_it_is_there(
+async def test_api_returns_503_until_the_database_is_reachable(
     settings: Settings,
 ) -> None:
     port = free_port()
     away = served(
         settings,
-        database_api_url=behind(port, settings.database_api_url),
-        database_system_url=behind(port, settings.database_system_url),
+        database_api_url=via_port(port, settings.database_api_url),
+        database_system_url=via_port(port, settings.database_system_url),
     )
     async with serve_api(away):
         assert await status(away, "/healthz") == (200, None)
@@ -139,35 +139,33 @@ async def test_process_that_waits_for_its_schema_can_be_stopped(old_database: Da
     assert await waiting is False
 
 
-async def test_newer_schema_is_no_obstacle(database: Database) -> None:
+async def test_newer_schema_is_accepted(database: Database) -> None:
     await _administer(database.owner, "UPDATE alembic_version SET version_num = '9999_of_a_later_version'")
 
     assert await wait_for_schema(database.system, asyncio.Event())
 
 
-async def test_check_of_the_schema_changes_nothing_and_tells_by_its_exit_code(
-    settings: Settings, old_database: Database
-) -> None:
-    before = await checked(old_database)
+async def test_migrate_check_reports_by_exit_code(settings: Settings, old_database: Database) -> None:
+    before = await run_migrate_check(old_database)
     await upgrade(old_database.owner)
-    after = await checked(old_database)
+    after = await run_migrate_check(old_database)
 
     assert before == 10
     assert after == 0
 
 
-def test_revisions_are_those_that_the_migrations_run_through() -> None:
+def test_parsed_revisions_match_alembic() -> None:
     scripts = ScriptDirectory.from_config(_config("")).walk_revisions()
 
     assert [script.revision for script in scripts] == list(revisions())
 
 
-async def checked(database: Database) -> int | None:
+async def run_migrate_check(database: Database) -> int | None:
     process = await asyncio.create_subprocess_exec(
         *(sys.executable, "-m", "runlane.cli", "migrate", "--check"),
         env={"PATH": os.environ["PATH"], "RUNLANE_DATABASE_SYSTEM_URL": database.system},
         stderr=asyncio.subprocess.PIPE,
     )
-    _, said = await process.communicate()
-    assert (head() in said.decode()) or process.returncode == 0, said.decode()
+    _, stderr = await process.communicate()
+    assert (head() in stderr.decode()) or process.returncode == 0, stderr.decode()
     return process.returncode

@@ -1,4 +1,4 @@
-"""The built-in tools, as each start of a new version writes them."""
+"""Seeding of the built-in tools."""
 
 import pytest
 
@@ -9,7 +9,7 @@ from runlane.tools import TOOLS
 pytestmark = pytest.mark.integration
 
 
-async def test_start_of_a_new_version_renews_tools_and_leaves_a_switched_off_one_off(pool: Pool) -> None:
+async def test_seeding_updates_a_tool_without_enabling_it(pool: Pool) -> None:
     await pool.execute("UPDATE tools SET enabled = false, version = 'old' WHERE id = 'dnsprobe'")
 
     await seed_tools(pool)

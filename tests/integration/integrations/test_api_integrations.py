@@ -248,6 +248,7 @@ async def test_replay_includes_a_delivery_whose_id_predates_its_creation_time(
     assert again.json() == {"deliveries": 1, "has_more": False}
 
 
+@pytest.mark.checks_route_event("POST /v1/integrations/{integration_id}/backfill")
 async def test_backfill_delivers_each_past_event_once(api: ApiWorld, caller: Caller, pool: Pool) -> None:
     other_tenant = await insert_workspace(pool, "theirs")
     old = [cancelled(caller.workspace_id) for _ in range(3)]

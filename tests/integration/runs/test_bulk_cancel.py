@@ -175,6 +175,7 @@ async def test_empty_or_cross_workspace_filter_is_rejected(pool: Pool, workspace
     assert await pool.fetchval("SELECT count(*) FROM jobs WHERE status = 'pending'") == 1
 
 
+@pytest.mark.checks_route_event("POST /v1/operations/{operation_id}/abort")
 async def test_aborted_operation_leaves_remaining_jobs_pending(
     pool: Pool, workspace_id: UUID, monkeypatch: pytest.MonkeyPatch
 ) -> None:

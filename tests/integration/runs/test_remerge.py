@@ -33,6 +33,7 @@ def unmergeable_result(_step: str, job: ClaimedJob) -> FakeResult:
 
 
 @pytest.mark.parametrize("in_bucket", [False, True], ids=["inline", "bucket"])
+@pytest.mark.checks_route_event("POST /v1/jobs/{job_id}/remerge")
 async def test_remerge_completes_in_a_new_run_without_a_worker(
     run_harness: RunHarness, *, in_bucket: bool
 ) -> None:

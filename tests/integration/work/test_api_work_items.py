@@ -71,6 +71,7 @@ async def failed_item(queue: QueueHarness, **changes: object) -> str:
     return str(added)
 
 
+@pytest.mark.checks_route_event("POST /v1/work-items")
 async def test_batch_with_dependencies_is_enqueued_with_one_audit_entry(caller: Caller, pool: Pool) -> None:
     file, folder, last = await post_items(
         caller,

@@ -1,4 +1,4 @@
-"""Onlookers of jobs in one API process: bounded, and sent away when it ends."""
+"""Limits and shutdown of live job tails."""
 
 from uuid import uuid4
 
@@ -9,7 +9,7 @@ from api.streaming.tail_hub import MAX_SUBSCRIBERS, OutputChunk, TailHub, TailSu
 from runlane.core.errors import Conflict, Unavailable
 
 
-async def test_slow_onlooker_misses_the_oldest_lines() -> None:
+async def test_slow_subscriber_loses_the_oldest_lines() -> None:
     onlooker = TailSubscriber(uuid4())
     for number in range(1_000):
         onlooker.push(OutputChunk(1, number, ("x",)))
@@ -19,13 +19,13 @@ async def test_slow_onlooker_misses_the_oldest_lines() -> None:
     assert first.first == 1_000 - onlooker.chunks.qsize() - 1
 
 
-def hub_of(share: int) -> TailHub:
-    # nobody is there to listen to
+def make_hub(share: int) -> TailHub:
+    # No database listens on this port.
     return TailHub(asyncpg.create_pool("postgresql://127.0.0.1:1/none", min_size=0), share)
 
 
-async def test_one_onlooker_too_many_and_those_of_a_process_that_ends_are_refused() -> None:
-    hub, job_id, ours = hub_of(MAX_SUBSCRIBERS), uuid4(), uuid4()
+async def test_full_or_stopping_hub_rejects_subscribers() -> None:
+    hub, job_id, ours = make_hub(MAX_SUBSCRIBERS), uuid4(), uuid4()
     async with hub.subscribe(job_id, ours) as first:
         hub.check_capacity(ours)
         hub._subscribers[uuid4()] = {TailSubscriber(uuid4()) for _ in range(MAX_SUBSCRIBERS - 1)}
@@ -42,8 +42,8 @@ async def test_one_onlooker_too_many_and_those_of_a_process_that_ends_are_refuse
     await hub.close()
 
 
-async def test_workspace_with_many_onlookers_leaves_room_for_others() -> None:
-    hub, ours, theirs = hub_of(2), uuid4(), uuid4()
+async def test_workspace_limit_does_not_affect_other_workspaces() -> None:
+    hub, ours, theirs = make_hub(2), uuid4(), uuid4()
     async with hub.subscribe(uuid4(), ours), hub.subscribe(uuid4(), ours):
         with pytest.raises(Conflict) as too_many:
             hub.check_capacity(ours)

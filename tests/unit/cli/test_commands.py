@@ -1,4 +1,4 @@
-"""The command line without any server: its tree, its weight, its exit codes, its profile."""
+"""CLI behavior that needs no server: help, imports, exit codes and profiles."""
 
 import shlex
 import subprocess
@@ -71,16 +71,16 @@ HEAVY = (
         "work dead-letters", "work wait",
     ],
 )  # fmt: skip
-def test_command_is_there_and_explains_itself(command: str, tmp_path: Path) -> None:
-    done = run_cli(*command.split(), "--help", cwd=tmp_path)
+def test_command_has_help(command: str, tmp_path: Path) -> None:
+    result = run_cli(*command.split(), "--help", cwd=tmp_path)
 
-    assert done.code == 0, done.err
-    assert f" {command} [OPTIONS]" in done.out
+    assert result.code == 0, result.err
+    assert f" {command} [OPTIONS]" in result.out
 
 
 def test_help_loads_nothing_heavy(tmp_path: Path) -> None:
     program = "import sys, runlane.cli; print('\\n'.join(sys.modules))"
-    done = subprocess.run(
+    result = subprocess.run(
         [sys.executable, "-c", program],
         capture_output=True,
         text=True,
@@ -88,43 +88,43 @@ def test_help_loads_nothing_heavy(tmp_path: Path) -> None:
         cwd=ROOT,
     )
 
-    assert not set(HEAVY) & set(done.stdout.split())
+    assert not set(HEAVY) & set(result.stdout.split())
 
 
 def test_unknown_command_is_a_usage_error(tmp_path: Path) -> None:
-    done = run_cli("rnu", "list", cwd=tmp_path)
+    result = run_cli("rnu", "list", cwd=tmp_path)
 
-    assert done.code == ExitCode.USAGE
-    assert "rnu" in done.err
+    assert result.code == ExitCode.USAGE
+    assert "rnu" in result.err
 
 
 def test_command_without_a_profile_says_how_to_get_one(tmp_path: Path) -> None:
-    done = run_cli("run", "list", cwd=tmp_path)
+    result = run_cli("run", "list", cwd=tmp_path)
 
-    assert done.code == ExitCode.UNAUTHENTICATED
-    assert done.out == ""
-    assert "error: No API is configured" in done.err
-    assert "try: runlane up" in done.err
+    assert result.code == ExitCode.UNAUTHENTICATED
+    assert result.out == ""
+    assert "error: No API is configured" in result.err
+    assert "try: runlane up" in result.err
 
 
 def test_unreachable_api_is_code_6(tmp_path: Path) -> None:
     (tmp_path / ".runlane").mkdir()
     write_profile(tmp_path / ".runlane" / "cli.json", Profile("http://127.0.0.1:1", "rl_x_y"))
 
-    done = run_cli("target", "create", "example.com", cwd=tmp_path)
+    result = run_cli("target", "create", "example.com", cwd=tmp_path)
 
-    assert done.code == ExitCode.UNREACHABLE
-    assert "Cannot reach the API at http://127.0.0.1:1" in done.err
-
-
-def test_key_is_made_only_with_a_database(tmp_path: Path) -> None:
-    done = run_cli("workspace", "create", "x", cwd=tmp_path)
-
-    assert done.code == ExitCode.UNREACHABLE
-    assert "No database is configured" in done.err
+    assert result.code == ExitCode.UNREACHABLE
+    assert "Cannot reach the API at http://127.0.0.1:1" in result.err
 
 
-def test_exit_codes_tell_the_kinds_of_failure_apart() -> None:
+def test_workspace_create_requires_a_database(tmp_path: Path) -> None:
+    result = run_cli("workspace", "create", "x", cwd=tmp_path)
+
+    assert result.code == ExitCode.UNREACHABLE
+    assert "No database is configured" in result.err
+
+
+def test_failures_map_to_exit_codes() -> None:
     assert [exit_code_of_status(status) for status in (400, 401, 403, 404, 409, 422, 500, 503)] == [
         5, 4, 5, 3, 5, 5, 6, 6,
     ]  # fmt: skip
@@ -132,7 +132,7 @@ def test_exit_codes_tell_the_kinds_of_failure_apart() -> None:
     assert [from_runlane_error(kind("x")).exit_code for kind in kinds] == [5, 5, 5, 3, 4, 6, 1]
 
 
-def test_profile_is_for_its_owner_only_and_survives_the_round_trip(tmp_path: Path) -> None:
+def test_profile_is_private_and_round_trips(tmp_path: Path) -> None:
     path = tmp_path / "cli.json"
     profile = Profile("http://127.0.0.1:8300", "rl_x_y", workspace_id="w")
 
@@ -153,7 +153,7 @@ def test_broken_profile_is_none(tmp_path: Path, text: str) -> None:
     assert read_profile(tmp_path / "none.json") is None
 
 
-def test_environment_comes_before_the_file(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
+def test_environment_overrides_the_profile(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
     write_profile(tmp_path / "cli.json", Profile("http://file", "k"))
     monkeypatch.setenv("RUNLANE_PROFILE", str(tmp_path / "cli.json"))
     assert load_profile().api_url == "http://file"
@@ -163,7 +163,7 @@ def test_environment_comes_before_the_file(tmp_path: Path, monkeypatch: pytest.M
     assert load_profile().api_url == "http://environment"
 
 
-def test_options_are_json_where_they_can_be() -> None:
+def test_option_values_are_parsed_as_json_if_valid() -> None:
     assert parse_options(["*.resolver=127.7.0.1:53", "ports.ports=80,443", "a.n=5", 'a.l=["x"]', "a.e="]) == {
         "*": {"resolver": "127.7.0.1:53"},
         "ports": {"ports": "80,443"},
@@ -172,7 +172,7 @@ def test_options_are_json_where_they_can_be() -> None:
 
 
 @pytest.mark.parametrize("text", ["", "a", "a=b", ".b=c", "a.=c"])
-def test_option_of_another_form_is_a_usage_error(text: str) -> None:
+def test_malformed_option_is_a_usage_error(text: str) -> None:
     with pytest.raises(CommandError) as error:
         parse_options([text])
 
@@ -181,11 +181,11 @@ def test_option_of_another_form_is_a_usage_error(text: str) -> None:
 
 def test_generated_documents_are_up_to_date() -> None:
     root = ROOT
-    done = subprocess.run(
+    result = subprocess.run(
         [sys.executable, "-m", "runlane.cli", "docs", "--check"], capture_output=True, text=True, cwd=root
     )
 
-    assert done.returncode == 0, done.stderr
+    assert result.returncode == 0, result.stderr
 
 
 def test_top_level_help_lists_every_command_in_one_section(tmp_path: Path) -> None:

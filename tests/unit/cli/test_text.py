@@ -1,4 +1,4 @@
-"""Foreign text on a terminal: everything is seen, nothing is obeyed."""
+"""Formatting of untrusted text and timestamps for the terminal."""
 
 from datetime import UTC, datetime
 
@@ -13,22 +13,22 @@ def test_plain_text_is_left_alone() -> None:
     assert escape_controls("Ünïcode [bold] 200 ✓") == "Ünïcode [bold] 200 ✓"
 
 
-def test_nothing_is_a_dash() -> None:
+def test_none_is_shown_as_a_dash() -> None:
     assert escape_controls(None) == "-"
 
 
-def test_what_a_terminal_obeys_is_shown_by_name() -> None:
+def test_control_characters_are_shown_by_name() -> None:
     assert escape_controls("\x1b]52;c;aGk=\x07") == "⟦ESC⟧]52;c;aGk=⟦BEL⟧"
     assert escape_controls("a\rb\nc\td\0") == "a⟦CR⟧b⟦LF⟧c⟦TAB⟧d⟦NUL⟧"
 
 
-def test_what_hides_or_turns_text_is_shown_by_number() -> None:
+def test_invisible_characters_are_shown_by_code_point() -> None:
     assert escape_controls("a\u202eb\u200bc\x9b") == "a⟦U+202E⟧b⟦U+200B⟧c⟦U+009B⟧"
     assert escape_controls("\ud800") == "⟦U+D800⟧"
 
 
 @given(st.text())
-def test_every_text_becomes_printable_and_keeps_what_was_printable(text: str) -> None:
+def test_escaped_text_is_printable(text: str) -> None:
     shown = escape_controls(text)
 
     assert shown.isprintable() or any(character.isspace() for character in shown)
@@ -44,11 +44,11 @@ def test_every_text_becomes_printable_and_keeps_what_was_printable(text: str) ->
         ("2026-11-30T07:00:00+00:00", "3 h ago"),
     ],
 )
-def test_age_is_said_as_a_person_does(moment: str, said: str) -> None:
+def test_recent_time_is_shown_as_an_age(moment: str, said: str) -> None:
     assert format_age(moment, datetime(2026, 11, 30, 10, tzinfo=UTC)) == said
 
 
-def test_age_of_long_ago_and_of_the_future_is_the_day() -> None:
+def test_old_or_future_time_is_shown_as_a_date() -> None:
     now = datetime(2026, 11, 30, 10, tzinfo=UTC)
 
     assert format_age("2026-11-02T10:00:00Z", now).startswith("2026-11-02")

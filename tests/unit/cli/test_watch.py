@@ -1,4 +1,4 @@
-"""Watching a run: what is drawn, what is said, and when it ends."""
+"""Output and exit codes of `runlane run watch`."""
 
 import io
 from collections.abc import Iterator
@@ -27,7 +27,7 @@ def _state(status: str = "running", done: int = 1, name: str = "weekly") -> Json
 
 
 class ScriptedApi(ApiClient):
-    """Answers with one state after the other; the last one again and again."""
+    """A client that returns the given states in order and then repeats the last."""
 
     def __init__(self, *states: Json) -> None:
         super().__init__(Profile("http://127.0.0.1:1", "k"))
@@ -38,7 +38,7 @@ class ScriptedApi(ApiClient):
         return next(self._states, self._last)
 
 
-def test_drawing_shows_steps_with_bars_and_no_foreign_markup() -> None:
+def test_render_shows_progress_and_escapes_markup() -> None:
     console = Console(file=io.StringIO(), width=120, force_terminal=False)
 
     console.print(render(_state(name="a[red]b\x1b[2J")))
@@ -52,13 +52,13 @@ def test_drawing_shows_steps_with_bars_and_no_foreign_markup() -> None:
     assert "1 failed" in drawn
 
 
-def test_lines_are_said_once_each(capsys: pytest.CaptureFixture[str]) -> None:
+def test_unchanged_progress_is_not_repeated(capsys: pytest.CaptureFixture[str]) -> None:
     with ScriptedApi(_state(), _state(), _state(done=2), _state("completed", done=4)) as client:
         code = watch_run(client, "x", timeout_s=30, is_json=False)
 
-    said = capsys.readouterr().err.splitlines()
+    lines = capsys.readouterr().err.splitlines()
     assert code is ExitCode.OK
-    assert [line for line in said if line.startswith("ports")] == [
+    assert [line for line in lines if line.startswith("ports")] == [
         "ports: running 2/4",
         "ports: running 3/5",
         "ports: completed 5/7",
@@ -69,7 +69,7 @@ def test_lines_are_said_once_each(capsys: pytest.CaptureFixture[str]) -> None:
     ("status", "code"),
     [("completed", ExitCode.OK), ("failed", ExitCode.RUN_FAILED), ("cancelled", ExitCode.RUN_CANCELLED)],
 )
-def test_exit_code_is_how_the_run_ended(
+def test_exit_code_reflects_the_run_status(
     capsys: pytest.CaptureFixture[str], status: str, code: ExitCode
 ) -> None:
     with ScriptedApi(_state(status)) as client:

@@ -1,4 +1,4 @@
-"""Migrations after the first release only add, so that an upgrade needs no standstill."""
+"""Migrations after the first release must allow an upgrade without downtime."""
 
 import ast
 import hashlib
@@ -13,11 +13,11 @@ from tests.support.paths import ROOT
 MIGRATIONS: Final = ROOT / "migrations"
 FILES: Final = sorted((MIGRATIONS / "versions").glob("*.py"))
 RELEASED: Final = [line.split("  ") for line in (MIGRATIONS / "released.txt").read_text().splitlines()]
-"""Digest and file of each migration that a release has; lines are added by a release and never changed."""
+"""The digest and file name of each released migration. The list is append-only."""
 
 
-def texts_of(source: str) -> str:
-    """All SQL that a migration may run: every text in it but the docstrings."""
+def extract_sql(source: str) -> str:
+    """Return all string literals of a migration except its docstrings."""
     tree = ast.parse(source)
     documents = {
         id(node.body[0].value)
@@ -34,7 +34,7 @@ def texts_of(source: str) -> str:
     return ";\n".join(texts)
 
 
-def test_released_migrations_are_as_they_were_released() -> None:
+def test_released_migrations_are_unchanged() -> None:
     paths = [MIGRATIONS / "versions" / file for _, file in RELEASED]
 
     assert [[hashlib.sha256(path.read_bytes()).hexdigest(), path.name] for path in paths] == RELEASED
@@ -46,7 +46,7 @@ def test_migration_after_the_first_release_only_adds(path: Path) -> None:
     if not released or path.name in released:
         return
 
-    assert faults_of(texts_of(path.read_text())) == []
+    assert faults_of(extract_sql(path.read_text())) == []
 
 
 @pytest.mark.parametrize(
@@ -72,7 +72,7 @@ def test_migration_after_the_first_release_only_adds(path: Path) -> None:
         "DROP FUNCTION runlane_drop_outbox_partition",
     ],
 )
-def test_statement_that_an_older_process_would_notice_is_refused(sql: str) -> None:
+def test_incompatible_or_blocking_statement_is_rejected(sql: str) -> None:
     assert len(faults_of(f"SELECT 1; {sql};")) == 1
 
 
@@ -98,14 +98,13 @@ def test_statement_that_only_adds_passes(sql: str) -> None:
     assert faults_of(sql) == []
 
 
-def test_statements_of_a_migration_are_found_wherever_they_stand() -> None:
+def test_sql_is_extracted_from_constants_but_not_docstrings() -> None:
     source = '"""DROP TABLE a"""\nSQL = "DROP TABLE b"\ndef upgrade():\n    """DROP TABLE c."""\n'
 
-    assert len(faults_of(texts_of(source))) == 1
+    assert len(faults_of(extract_sql(source))) == 1
 
 
-def test_migrations_run_one_after_the_other() -> None:
-    """Each names the one before it, in the order of the files."""
+def test_revision_chain_follows_file_order() -> None:
     found = [
         {
             target.id: node.value.value

@@ -1,4 +1,4 @@
-"""What a storm makes of answers to acts of people, and of what an engine says of its containers."""
+"""The chaos run's audit expectations, container log and fault plan."""
 
 from collections.abc import Mapping
 
@@ -15,7 +15,7 @@ from tests.chaos.plan import CONTAINER, GUARD, WEIGHTS, WITH_CONTAINERS, plan
     [
         (Tells.ALWAYS, 200, {}, (1,)),
         (Tells.ALWAYS, 409, {"code": "run.closed"}, (0,)),
-        (Tells.ALWAYS, 503, {}, (0, 1)),  # perhaps it was done, and the answer lost
+        (Tells.ALWAYS, 503, {}, (0, 1)),  # It may have committed before the response was lost.
         (Tells.ALWAYS, None, {}, (0, 1)),
         (Tells.CHANGED, 200, {"changed": True}, (1,)),
         (Tells.CHANGED, 200, {"changed": 0}, (0,)),
@@ -25,7 +25,7 @@ from tests.chaos.plan import CONTAINER, GUARD, WEIGHTS, WITH_CONTAINERS, plan
         (Tells.NOT, 200, {}, (0, 1)),
     ],
 )
-def test_answer_says_how_many_events_there_are(
+def test_response_determines_the_expected_event_count(
     tells: Tells, status: int | None, answer: Mapping[str, object], events: tuple[int, ...]
 ) -> None:
     assert Said(Request("/v1/x", tells=tells), "mine", status, dict(answer)).events == events
@@ -35,7 +35,7 @@ def event(action: str, container_id: str, **labels: str) -> dict[str, object]:
     return {"Action": action, "Actor": {"ID": container_id, "Attributes": labels}}
 
 
-def test_account_has_containers_of_jobs_and_what_is_gone() -> None:
+def test_container_log_tracks_created_and_removed_containers() -> None:
     ours = {names.CONTAINER_HOME: "home", names.CONTAINER_JOB: "job", names.CONTAINER_ATTEMPT: "2"}
     account = Account()
 
@@ -46,7 +46,7 @@ def test_account_has_containers_of_jobs_and_what_is_gone() -> None:
     assert account.gone == {"a"}
 
 
-def test_guards_and_containers_are_hit_only_where_there_is_an_engine() -> None:
+def test_container_faults_require_an_engine() -> None:
     without = {blow.process for blow in plan(7, 500, weights=WEIGHTS)}
     with_engine = {blow.process for blow in plan(7, 500, weights=WITH_CONTAINERS)}
 

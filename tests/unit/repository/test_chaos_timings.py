@@ -1,4 +1,4 @@
-"""What the measurement of times rests on: percentiles, verdicts, and a wire that can be cut."""
+"""Percentiles, bounds and the TCP relay used by the timing measurements."""
 
 import asyncio
 from collections.abc import AsyncIterator
@@ -18,7 +18,7 @@ def test_percentile_is_a_value_that_was_measured(share: float, expected: float) 
     assert percentile([float(number) for number in range(20, 0, -1)], share) == expected
 
 
-def test_nothing_measured_is_no_good_time() -> None:
+def test_percentile_of_no_samples_is_infinite() -> None:
     assert percentile([], 0.5) == inf
 
 
@@ -33,7 +33,7 @@ def test_nothing_measured_is_no_good_time() -> None:
     ],
     ids=["within", "beyond", "too few", "never", "fault"],
 )
-def test_bound_is_missed_by_a_late_a_lacking_and_a_faulty_sample(
+def test_late_missing_or_faulty_sample_misses_the_bound(
     values: list[float], faults: list[str], *, holds: bool
 ) -> None:
     times = Times("release", bound_s=1.0, share=1.0, least=2, values=values, faults=faults)
@@ -70,7 +70,7 @@ async def closed(writer: asyncio.StreamWriter) -> None:
         await writer.wait_closed()
 
 
-async def test_nothing_passes_a_cut_link_and_nobody_is_told_until_it_is_mended() -> None:
+async def test_cut_link_drops_data_silently_until_restored() -> None:
     async with echo() as port, Link.to("127.0.0.1", port) as link:
         reader, writer = await asyncio.open_connection("127.0.0.1", link.port)
         writer.write(b"before")

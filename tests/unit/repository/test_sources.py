@@ -1,4 +1,4 @@
-"""What no line of the product may do, whoever writes it."""
+"""Rules that apply to all product source code."""
 
 import re
 import tomllib
@@ -21,11 +21,11 @@ def _lines(*folders: str) -> Iterator[tuple[str, str]]:
 @pytest.mark.parametrize(
     "pattern",
     [
-        # An archive names the places that it is unpacked to.
+        # Archive entries can escape the destination directory.
         r"\b(zipfile|tarfile|unpack_archive)\b",
-        # A shell reads more than one word in what a target is called.
+        # A shell would interpret target names.
         r"shell=True|\bos\.system\(|create_subprocess_shell",
-        # The time at which a transaction began is old in a long one: a lease would be born expired.
+        # These return the transaction's start time, so a new lease could already be expired.
         r"(?<![\w.])now\(\)|CURRENT_TIMESTAMP|transaction_timestamp",
     ],
     ids=["archives", "shells", "transaction_time"],
