@@ -22,7 +22,7 @@ from tests.chaos import work_kinds
 from tests.chaos.work_checks import Note, read_diary, work_faults
 from tests.chaos.work_kinds import DIARY, HOLD, STINT, Stint
 from tests.e2e.installation import REST_LIMIT_S, lasting
-from tests.support.waiting import lives, until
+from tests.support.waiting import is_process_alive, until
 from tests.support.work.kind_packages import install_module
 from tests.support.work.work_queue_harness import QueueHarness
 
@@ -144,7 +144,7 @@ class _Storm:
         children = [child.pid for child in psutil.Process(pid).children()]
         self._stack.kill(name)
         self._outcome.kills[name] += 1
-        await until(lambda: not any(map(lives, children)))
+        await until(lambda: not any(map(is_process_alive, children)))
         await self._stack.wait_for_restart(name, pid)
         (self._folder / HOLD).unlink()
 

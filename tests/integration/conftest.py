@@ -13,7 +13,7 @@ from runlane.db.connection import Pool
 from runlane.settings import Settings
 from runlane.storage import Storage
 from runlane.worker import run_core, run_results
-from tests.support.api_harness import ApiWorld, Caller, open_api, served
+from tests.support.api_harness import ApiHarness, Caller, open_api, served
 from tests.support.bus.delivery_harness import DeliveryHarness, open_delivery_harness
 from tests.support.cli import Terminal
 from tests.support.registry.merge_harness import MergeHarness as MergeWorld
@@ -25,7 +25,7 @@ from tests.support.work.work_runner_harness import RunnerHarness, installed_kind
 
 
 @pytest_asyncio.fixture
-async def api(settings: Settings, pool: Pool, request: pytest.FixtureRequest) -> AsyncIterator[ApiWorld]:
+async def api(settings: Settings, pool: Pool, request: pytest.FixtureRequest) -> AsyncIterator[ApiHarness]:
     """The API in this process. Temporal is unreachable unless the test is marked `api_with_temporal`."""
     if not request.node.get_closest_marker("api_with_temporal"):
         settings = settings.model_copy(update={"temporal_address": "127.0.0.1:1"})
@@ -34,7 +34,7 @@ async def api(settings: Settings, pool: Pool, request: pytest.FixtureRequest) ->
 
 
 @pytest_asyncio.fixture
-async def caller(api: ApiWorld) -> AsyncIterator[Caller]:
+async def caller(api: ApiHarness) -> AsyncIterator[Caller]:
     """A caller with all scopes in a new workspace."""
     async with api.caller("ours") as opened:
         yield opened
@@ -64,7 +64,7 @@ def work_runner(pool: Pool, workspace_id: UUID, tmp_path: Path) -> Iterator[Runn
 
 
 @pytest_asyncio.fixture
-async def terminal(api: ApiWorld, caller: Caller, tmp_path: Path) -> AsyncIterator[Terminal]:
+async def terminal(api: ApiHarness, caller: Caller, tmp_path: Path) -> AsyncIterator[Terminal]:
     """The CLI, connected to `api` with the key of `caller`."""
     async with served(api.app) as url:
         yield Terminal(url, caller.key, tmp_path, api.settings)

@@ -13,7 +13,7 @@ from temporalio import workflow
 from tests.replay.nondeterministic_workflows import ExtraCommandRunWorkflow
 from tests.replay.record import IDENTITY, MANIFEST, compute_digest
 from tests.replay.scenarios import SCENARIOS
-from tests.support.histories import STORED, replay, type_of
+from tests.support.histories import STORED, get_workflow_type, replay
 from workflows.registration import WORKFLOWS
 from workflows.shard import StepShard
 
@@ -28,7 +28,7 @@ async def test_stored_history_replays(name: str) -> None:
 async def test_every_workflow_has_a_stored_history() -> None:
     names = {workflow._Definition.must_from_class(cls).name for cls in WORKFLOWS}
 
-    assert names == {type_of(text) for text in STORED.values()}
+    assert names == {get_workflow_type(text) for text in STORED.values()}
 
 
 async def test_every_scenario_has_stored_histories() -> None:

@@ -8,7 +8,7 @@ from typing import Final
 import pytest
 
 from tests.replay.description import describe
-from tests.support.histories import STORED, history_of
+from tests.support.histories import STORED, parse_history
 from workflows import patches
 from workflows.patches import PATCHES
 
@@ -41,7 +41,7 @@ def check_patches(source: str, registered: Collection[object], histories: list[t
 
 def test_workflow_patches_are_registered_and_covered_by_histories() -> None:
     source = "\n".join(path.read_text() for path in Path(patches.__file__).parent.glob("*.py"))
-    histories = [describe(history_of(text)) for text in STORED.values()]
+    histories = [describe(parse_history(text)) for text in STORED.values()]
 
     assert check_patches(source, PATCHES, histories) == set()
 

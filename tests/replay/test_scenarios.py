@@ -19,7 +19,7 @@ from tests.replay.nondeterministic_workflows import PatchedRunWorkflow
 from tests.replay.record import IDENTITY, Recorder
 from tests.replay.scenarios import SCENARIOS, Scenario
 from tests.support.databases import Database
-from tests.support.histories import STORED, history_of, replay, type_of
+from tests.support.histories import STORED, get_workflow_type, parse_history, replay
 from workflows.shard import StepShard
 
 pytestmark = pytest.mark.integration
@@ -38,7 +38,9 @@ async def recorder(settings: Settings, pool: Pool, database: Database) -> AsyncI
 
 def stored_commands(workflow_type: str) -> list[tuple[str, ...]]:
     """Describe each stored history of a workflow type."""
-    return [describe(history_of(text)) for text in STORED.values() if type_of(text) == workflow_type]
+    return [
+        describe(parse_history(text)) for text in STORED.values() if get_workflow_type(text) == workflow_type
+    ]
 
 
 def uncovered_commands(histories: Mapping[str, str]) -> dict[str, Sequence[str]]:
@@ -49,7 +51,7 @@ def uncovered_commands(histories: Mapping[str, str]) -> dict[str, Sequence[str]]
     """
     found: dict[str, Sequence[str]] = {}
     for name, text in histories.items():
-        commands, stored = set(describe(history_of(text))), stored_commands(type_of(text))
+        commands, stored = set(describe(parse_history(text))), stored_commands(get_workflow_type(text))
         new = min((commands - set(item) for item in stored), key=len)
         if new:
             found[name] = sorted(new)
@@ -74,7 +76,7 @@ async def test_patched_change_without_a_history_of_its_own_is_caught(recorder: R
 
 
 def test_description_ignores_event_order_and_count() -> None:
-    whole = history_of(STORED["run_completed"])
+    whole = parse_history(STORED["run_completed"])
     shuffled = WorkflowHistory(whole.workflow_id, [*whole.events[::-1], *whole.events])
 
     assert describe(whole) == describe(shuffled)

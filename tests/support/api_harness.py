@@ -32,7 +32,7 @@ class Caller:
 
 
 @dataclass(frozen=True, slots=True)
-class ApiWorld:
+class ApiHarness:
     """A running API."""
 
     app: FastAPI
@@ -46,20 +46,20 @@ class ApiWorld:
         """Create a workspace and a caller in it."""
         async with self.pool.acquire() as conn, conn.transaction():
             workspace_id = await create_workspace(conn, name, networks)
-        async with self.caller_of(workspace_id, scopes) as caller:
+        async with self.caller_in(workspace_id, scopes) as caller:
             yield caller
 
     @asynccontextmanager
-    async def caller_of(self, workspace_id: UUID, scopes: Sequence[str] = ("*",)) -> AsyncIterator[Caller]:
+    async def caller_in(self, workspace_id: UUID, scopes: Sequence[str] = ("*",)) -> AsyncIterator[Caller]:
         """Create a caller in an existing workspace."""
         pepper = check_pepper(self.settings.key_pepper.get_secret_value())
         async with self.pool.acquire() as conn, conn.transaction():
             key = await create_key(conn, NewKey("test", workspace_id, scopes), pepper)
-        async with self.anybody(key.plaintext) as http:
+        async with self.client(key.plaintext) as http:
             yield Caller(http, workspace_id, key.plaintext)
 
     @asynccontextmanager
-    async def anybody(self, key: str | None = None) -> AsyncIterator[httpx2.AsyncClient]:
+    async def client(self, key: str | None = None) -> AsyncIterator[httpx2.AsyncClient]:
         """Open a client with the given key, or an anonymous one."""
         headers = {"Authorization": f"Bearer {key}"} if key is not None else {}
         transport = httpx2.ASGITransport(self.app, raise_app_exceptions=False)
@@ -68,22 +68,22 @@ class ApiWorld:
 
     async def add_target(self, caller: Caller, value: str = "lab.test") -> str:
         """Create a target and return its id."""
-        answer = await caller.http.post("/v1/targets", json={"value": value})
-        assert answer.status_code == 201, answer.text
-        return str(answer.json()["id"])
+        response = await caller.http.post("/v1/targets", json={"value": value})
+        assert response.status_code == 201, response.text
+        return str(response.json()["id"])
 
     async def start_run(self, caller: Caller, target: str) -> str:
         """Start a discovery run and return its id."""
         body = {"definition": "domain_discovery", "targets": [target]}
-        answer = await caller.http.post("/v1/runs", json=body)
-        assert answer.status_code == 202, answer.text
-        return str(answer.json()["run_id"])
+        response = await caller.http.post("/v1/runs", json=body)
+        assert response.status_code == 202, response.text
+        return str(response.json()["run_id"])
 
 
 @asynccontextmanager
-async def open_api(settings: Settings, pool: Pool) -> AsyncIterator[ApiWorld]:
+async def open_api(settings: Settings, pool: Pool) -> AsyncIterator[ApiHarness]:
     async with open_app(settings) as app:
-        yield ApiWorld(app, settings, pool)
+        yield ApiHarness(app, settings, pool)
 
 
 @asynccontextmanager
@@ -121,13 +121,13 @@ async def served(app: FastAPI, port: int = 0) -> AsyncIterator[str]:
         await serving
 
 
-def assert_problem(answer: httpx2.Response, status: int, code: str) -> dict[str, object]:
+def assert_problem(response: httpx2.Response, status: int, code: str) -> dict[str, object]:
     """Assert that a response is a problem document with this status and code, and return it."""
-    assert answer.status_code == status, answer.text
-    assert answer.headers["content-type"] == "application/problem+json"
-    problem: dict[str, object] = answer.json()
+    assert response.status_code == status, response.text
+    assert response.headers["content-type"] == "application/problem+json"
+    problem: dict[str, object] = response.json()
     assert problem["code"] == code, problem
     assert problem["status"] == status
     assert problem["detail"]
-    assert problem["request_id"] == answer.headers["x-request-id"]
+    assert problem["request_id"] == response.headers["x-request-id"]
     return problem

@@ -10,17 +10,19 @@ from runlane.workspaces.api_keys import NewKey, Scope, create_key
 from tests.support.scanner.worker_harness import WorkerHarness
 
 
-async def key_of(world: WorkerHarness, network_id: UUID | None, *scopes: Scope) -> str:
+async def create_test_key(harness: WorkerHarness, network_id: UUID | None, *scopes: Scope) -> str:
     """Create a workspace key, by default an enrollment key."""
-    pepper = world.settings.key_pepper.get_secret_value().encode()
-    new = NewKey("k", world.workspace_id, scopes or [Scope.WORKER_JOIN], network_id=network_id)
-    async with world.pool.acquire() as conn, conn.transaction():
+    pepper = harness.settings.key_pepper.get_secret_value().encode()
+    new = NewKey("k", harness.workspace_id, scopes or [Scope.WORKER_JOIN], network_id=network_id)
+    async with harness.pool.acquire() as conn, conn.transaction():
         return (await create_key(conn, new, pepper)).plaintext
 
 
 @asynccontextmanager
-async def operator(world: WorkerHarness) -> AsyncIterator[httpx2.AsyncClient]:
+async def operator(harness: WorkerHarness) -> AsyncIterator[httpx2.AsyncClient]:
     """Open a client with all scopes."""
-    headers = {"Authorization": f"Bearer {await key_of(world, None, *Scope)}"}
-    async with httpx2.AsyncClient(base_url=world.settings.api_url, trust_env=False, headers=headers) as http:
+    headers = {"Authorization": f"Bearer {await create_test_key(harness, None, *Scope)}"}
+    async with httpx2.AsyncClient(
+        base_url=harness.settings.api_url, trust_env=False, headers=headers
+    ) as http:
         yield http

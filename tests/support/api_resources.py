@@ -3,7 +3,7 @@
 from collections.abc import Iterator, Mapping
 from uuid import UUID, uuid4
 
-from tests.support.api_harness import ApiWorld, Caller
+from tests.support.api_harness import ApiHarness, Caller
 from tests.support.work.work_queue_harness import QueueHarness, item
 
 MANIFEST = {
@@ -20,7 +20,7 @@ MANIFEST = {
     "network": "none",
 }
 DEFINITION = {"name": "tenants", "jobs": {"a": {"run": "dnsprobe"}}}
-MADE_BY: Mapping[str, tuple[str, str, dict[str, object]]] = {
+CREATE_REQUESTS: Mapping[str, tuple[str, str, dict[str, object]]] = {
     "window_id": (
         "POST",
         "/v1/blackouts",
@@ -53,40 +53,40 @@ MADE_BY: Mapping[str, tuple[str, str, dict[str, object]]] = {
 """The request that creates each resource, by path parameter name."""
 
 
-async def things_of(world: ApiWorld, caller: Caller) -> dict[str, str]:
+async def create_resources(harness: ApiHarness, caller: Caller) -> dict[str, str]:
     """Create one resource of every type and return their ids by path parameter name."""
-    target = await world.add_target(caller)
-    run = await world.start_run(caller, target)
+    target = await harness.add_target(caller)
+    run = await harness.start_run(caller, target)
     job = (await caller.http.get("/v1/jobs")).json()["items"][0]
-    things = {"target_id": target, "run_id": run, "job_id": job["id"], "step_id": job["step_id"]}
-    for name, (method, path, body) in MADE_BY.items():
-        answer = await caller.http.request(method, path, json=body)
-        assert answer.is_success, (path, answer.text)
-        made = answer.json()
-        things[name] = str(made[name] if name in made else made["id"])
+    ids = {"target_id": target, "run_id": run, "job_id": job["id"], "step_id": job["step_id"]}
+    for name, (method, path, body) in CREATE_REQUESTS.items():
+        response = await caller.http.request(method, path, json=body)
+        assert response.is_success, (path, response.text)
+        created = response.json()
+        ids[name] = str(created[name] if name in created else created["id"])
     schedule = {"name": "tenants", "every_s": 3_600, "definition": DEFINITION, "targets": [target]}
-    answer = await caller.http.post("/v1/schedules", json=schedule)
-    things["schedule_id"] = answer.json()["id"]
-    sent = await caller.http.post(f"/v1/integrations/{things['integration_id']}/test")
-    things["delivery_id"] = sent.json()["id"]
-    return things | await _seen_by_scans(world, caller.workspace_id, run)
+    response = await caller.http.post("/v1/schedules", json=schedule)
+    ids["schedule_id"] = response.json()["id"]
+    sent = await caller.http.post(f"/v1/integrations/{ids['integration_id']}/test")
+    ids["delivery_id"] = sent.json()["id"]
+    return ids | await _insert_internal_resources(harness, caller.workspace_id, run)
 
 
-async def _seen_by_scans(world: ApiWorld, workspace_id: UUID, run: str) -> dict[str, str]:
-    worker = await world.pool.fetchval(
+async def _insert_internal_resources(harness: ApiHarness, workspace_id: UUID, run: str) -> dict[str, str]:
+    worker = await harness.pool.fetchval(
         """INSERT INTO workers (scope, workspace_id, name, token_digest, slots)
            VALUES ('workspace', $1, 'edge', $2, '{}') RETURNING id""",
         workspace_id,
         uuid4().bytes * 2,
     )
     seen = {"worker_id": str(worker), "screenshot_id": str(uuid4())}
-    seen |= await _found(world, workspace_id)
-    seen |= await _failed_work(world, workspace_id)
-    return seen | await _on_the_bus(world, workspace_id)
+    seen |= await _insert_findings(harness, workspace_id)
+    seen |= await _failed_work(harness, workspace_id)
+    return seen | await _insert_event_and_dead_letter(harness, workspace_id)
 
 
-async def _found(world: ApiWorld, workspace_id: UUID) -> dict[str, str]:
-    rows = await world.pool.fetch(
+async def _insert_findings(harness: ApiHarness, workspace_id: UUID) -> dict[str, str]:
+    rows = await harness.pool.fetch(
         """WITH asset AS (
              INSERT INTO assets (workspace_id, target_id, value, addresses, first_seen, last_seen)
              SELECT workspace_id, id, 'found.lab.test', '{}', now(), now() FROM targets
@@ -102,22 +102,22 @@ async def _found(world: ApiWorld, workspace_id: UUID) -> dict[str, str]:
     return {"finding_id": one, "other_finding_id": other}
 
 
-async def _failed_work(world: ApiWorld, workspace_id: UUID) -> dict[str, str]:
-    queue = QueueHarness(world.pool, workspace_id)
+async def _failed_work(harness: ApiHarness, workspace_id: UUID) -> dict[str, str]:
+    queue = QueueHarness(harness.pool, workspace_id)
     one, other = await queue.add(item(1), item(2))
-    await queue.fail(*(each.ref for each in await queue.claim(2)))
+    await queue.fail(*(entry.ref for entry in await queue.claim(2)))
     return {"item_id": str(one), "other_item_id": str(other)}
 
 
-async def _on_the_bus(world: ApiWorld, workspace_id: UUID) -> dict[str, str]:
+async def _insert_event_and_dead_letter(harness: ApiHarness, workspace_id: UUID) -> dict[str, str]:
     place = 987_654_321
-    await world.pool.execute(
+    await harness.pool.execute(
         """INSERT INTO outbox (workspace_id, event_id, type, subject, data, bus_seq)
            VALUES ($1, gen_random_uuid(), 'job.created', 'job/x', '{}', $2)""",
         workspace_id,
         place,
     )
-    letter = await world.pool.fetchval(
+    letter = await harness.pool.fetchval(
         """INSERT INTO dead_letters (workspace_id, lane, event_id, bus_seq, type, subject, fields, attempts,
                                      error, first_failed_at)
            VALUES ($1, 'audit', gen_random_uuid(), 1, 'job.failed', 'job/x', '{}', 5, 'no', now())
@@ -127,7 +127,7 @@ async def _on_the_bus(world: ApiWorld, workspace_id: UUID) -> dict[str, str]:
     return {"sequence": str(place), "letter_id": str(letter), "lane": "audit"}
 
 
-def operations(world: ApiWorld) -> Iterator[tuple[str, str]]:
+def operations(harness: ApiHarness) -> Iterator[tuple[str, str]]:
     """Method and path of each operation."""
-    for path, methods in world.app.openapi()["paths"].items():
+    for path, methods in harness.app.openapi()["paths"].items():
         yield from ((method.upper(), path) for method in methods)

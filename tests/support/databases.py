@@ -120,7 +120,7 @@ class DatabaseRecycler:
     async def release(self) -> list[invariants.Violation]:
         """End the test's sessions and reset the database. Return the invariants that the test broke."""
         conn = await self._connection()
-        await until(lambda: conn.fetchval(_TERMINATE_SESSIONS), look_s=0.002)
+        await until(lambda: conn.fetchval(_TERMINATE_SESSIONS), poll_s=0.002)
         violations = await invariants.check(conn, None, at_rest=False)
         relations = await conn.fetch(_USED_RELATIONS)
         is_small = all(row["bytes"] <= MAX_REUSED_RELATION_BYTES for row in relations)

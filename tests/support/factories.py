@@ -42,7 +42,7 @@ async def insert_network(db: Pool | Connection, workspace_id: UUID, name: str) -
     return network_id
 
 
-LETTER = """
+INSERT_DEAD_LETTERS = """
 INSERT INTO dead_letters (workspace_id, lane, event_id, bus_seq, type, subject, fields, attempts, error,
                           first_failed_at, created_at)
 SELECT $1, $2, gen_random_uuid(), n, $3, 'job/' || n, '{"id": "x"}', 5, 'ValueError: no', now(),
@@ -51,7 +51,7 @@ FROM generate_series(1, $4::int) n
 """
 
 
-async def run_of(pool: Pool, workspace_id: UUID, jobs: int) -> UUID:
+async def insert_pending_run(pool: Pool, workspace_id: UUID, jobs: int) -> UUID:
     """Insert a running one-step run with pending jobs."""
     definition = parse_definition({"name": "n", "jobs": {"a": {"run": "noop"}}}).as_json()
     run_id: UUID = await pool.fetchval(

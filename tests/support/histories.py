@@ -13,15 +13,15 @@ from workflows.registration import WORKFLOWS
 STORED: Final = {path.stem: path.read_text() for path in sorted(FOLDER.glob("*.json"))}
 
 
-def history_of(text: str) -> WorkflowHistory:
+def parse_history(text: str) -> WorkflowHistory:
     """Parse a JSON history, keeping its workflow id."""
     history = WorkflowHistory.from_json("unnamed", text)
     started = history.events[0].workflow_execution_started_event_attributes
     return WorkflowHistory(started.workflow_id, history.events)
 
 
-def type_of(text: str) -> str:
-    started = history_of(text).events[0].workflow_execution_started_event_attributes
+def get_workflow_type(text: str) -> str:
+    started = parse_history(text).events[0].workflow_execution_started_event_attributes
     return started.workflow_type.name
 
 
@@ -31,4 +31,4 @@ async def replay(text: str, workflows: Sequence[type] = WORKFLOWS) -> None:
     Debug mode disables the SDK's two-second deadlock detector, which a busy machine can trigger.
     """
     replayer = Replayer(workflows=workflows, workflow_runner=RUNNER, debug_mode=True)
-    await replayer.replay_workflow(history_of(text))
+    await replayer.replay_workflow(parse_history(text))

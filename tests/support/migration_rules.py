@@ -18,8 +18,8 @@ _NEW_TABLE: Final = re.compile(r"create\s+table\s+(?:if\s+not\s+exists\s+)?(\w+)
 class Rule:
     """A forbidden statement pattern and its remedy."""
 
-    form: re.Pattern[str]
-    fault: str
+    pattern: re.Pattern[str]
+    remedy: str
     is_fine_on_new_tables: bool = True
     """No running process uses a table that the same migration creates."""
 
@@ -63,7 +63,7 @@ RULES: Final = (
 )
 
 
-def faults_of(sql: str) -> list[str]:
+def find_violations(sql: str) -> list[str]:
     """Return the rule violations in a migration's SQL."""
     new = {name.lower() for name in _NEW_TABLE.findall(_COMMENT.sub("", sql))}
     return [fault for statement in _statements(sql) for fault in _faults(statement, new)]
@@ -74,15 +74,15 @@ def _faults(statement: str, new: set[str]) -> Iterator[str]:
         return
     text = _COMMENT.sub("", statement).strip()
     for rule in RULES:
-        found = rule.form.search(text)
+        found = rule.pattern.search(text)
         if found is None:
             continue
         table = found.groupdict().get("table")
         if rule.is_fine_on_new_tables and table and table.lower() in new:
             continue
-        yield f"{rule.fault}: {' '.join(text.split())[:120]}"
+        yield f"{rule.remedy}: {' '.join(text.split())[:120]}"
 
 
 def _statements(sql: str) -> list[str]:
     """Split SQL into statements, omitting function bodies, which do not run during the migration."""
-    return [each for each in _BODY.sub("''", sql).split(";") if each.strip()]
+    return [entry for entry in _BODY.sub("''", sql).split(";") if entry.strip()]

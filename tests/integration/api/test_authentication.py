@@ -13,7 +13,7 @@ from api.worker import routes as worker_routes
 from runlane.core import names
 from runlane.db.connection import Pool
 from runlane.registry.fleet.service import WorkerProcess, WorkerScope, enroll
-from tests.support.api_harness import ApiWorld, Caller, assert_problem, served
+from tests.support.api_harness import ApiHarness, Caller, assert_problem, served
 
 pytestmark = [pytest.mark.integration, pytest.mark.api_with_temporal]
 
@@ -23,7 +23,7 @@ BODIES = {"malformed": b'{"a":', "of another form": b"[]", "huge": b"[" * TEN_MB
 
 
 @pytest_asyncio.fixture
-async def worker_token(api: ApiWorld, caller: Caller, pool: Pool) -> str:
+async def worker_token(api: ApiHarness, caller: Caller, pool: Pool) -> str:
     process = WorkerProcess("host", ["probe"], {"probe": 2}, "1", 1, uuid4())
     async with pool.acquire() as conn:
         _, token = await enroll(
@@ -32,7 +32,7 @@ async def worker_token(api: ApiWorld, caller: Caller, pool: Pool) -> str:
     return token
 
 
-def list_routes(api: ApiWorld) -> Iterator[tuple[str, str]]:
+def list_routes(api: ApiHarness) -> Iterator[tuple[str, str]]:
     """Yield the method and path of every authenticated route."""
     for path, methods in api.app.openapi()["paths"].items():
         if path.startswith("/v1/"):
@@ -45,17 +45,17 @@ def list_routes(api: ApiWorld) -> Iterator[tuple[str, str]]:
 
 
 @pytest.mark.parametrize("body", BODIES.values(), ids=BODIES)
-async def test_any_body_without_a_credential_is_401_on_every_route(api: ApiWorld, body: bytes) -> None:
+async def test_any_body_without_a_credential_is_401_on_every_route(api: ApiHarness, body: bytes) -> None:
     routes = list(list_routes(api))
     assert ("POST", "/v1/worker/results") in routes
     assert ("POST", "/v1/runs") in routes
 
-    async with api.anybody() as http:
+    async with api.client() as http:
         for method, path in routes:
-            answer = await http.request(method, path, content=body, headers=JSON)
+            response = await http.request(method, path, content=body, headers=JSON)
 
             code = "worker.token" if path.startswith("/v1/worker/") else "key.invalid"
-            assert_problem(answer, 401, code)
+            assert_problem(response, 401, code)
 
 
 @pytest.mark.parametrize(
@@ -63,7 +63,7 @@ async def test_any_body_without_a_credential_is_401_on_every_route(api: ApiWorld
 )
 @pytest.mark.parametrize("credential", [None, b"Bearer rl_wrong", b"Bearer rlw_wrong"])
 async def test_no_byte_of_a_body_is_read_without_a_valid_credential(
-    api: ApiWorld, path: str, credential: bytes | None
+    api: ApiHarness, path: str, credential: bytes | None
 ) -> None:
     async def receive() -> Message:
         raise AssertionError("The body was read.")
@@ -91,47 +91,47 @@ async def test_no_byte_of_a_body_is_read_without_a_valid_credential(
     assert b'"status":401' in sent[1]["body"]
 
 
-async def test_connection_survives_a_huge_unauthenticated_body(api: ApiWorld) -> None:
+async def test_connection_survives_a_huge_unauthenticated_body(api: ApiHarness) -> None:
     async with served(api.app) as url, httpx2.AsyncClient(base_url=url, trust_env=False) as http:
-        answer = await http.post("/v1/worker/results", content=BODIES["huge"], headers=JSON)
+        response = await http.post("/v1/worker/results", content=BODIES["huge"], headers=JSON)
         after = await http.get("/healthz")
 
-    assert_problem(answer, 401, "worker.token")
+    assert_problem(response, 401, "worker.token")
     assert after.status_code == 200
 
 
 async def test_api_keys_and_worker_tokens_are_not_interchangeable(
-    api: ApiWorld, caller: Caller, worker_token: str
+    api: ApiHarness, caller: Caller, worker_token: str
 ) -> None:
     assert_problem(await caller.http.post("/v1/worker/leave"), 401, "worker.token")
 
-    async with api.anybody(worker_token) as http:
+    async with api.client(worker_token) as http:
         assert_problem(await http.get("/v1/targets"), 401, "key.invalid")
 
 
 async def test_join_scope_is_checked_before_the_body(caller: Caller) -> None:
-    answer = await caller.http.post("/v1/worker/join", content=BODIES["malformed"])
+    response = await caller.http.post("/v1/worker/join", content=BODIES["malformed"])
 
-    assert_problem(answer, 403, "key.scope")
-
-
-async def test_incarnation_is_checked_before_the_body(api: ApiWorld, worker_token: str) -> None:
-    async with api.anybody(worker_token) as http:
-        answer = await http.post("/v1/worker/claims", content=BODIES["malformed"])
-
-    assert_problem(answer, 409, "worker.stale_incarnation")
+    assert_problem(response, 403, "key.scope")
 
 
-async def test_database_outage_during_authentication_is_503(api: ApiWorld, caller: Caller) -> None:
+async def test_incarnation_is_checked_before_the_body(api: ApiHarness, worker_token: str) -> None:
+    async with api.client(worker_token) as http:
+        response = await http.post("/v1/worker/claims", content=BODIES["malformed"])
+
+    assert_problem(response, 409, "worker.stale_incarnation")
+
+
+async def test_database_outage_during_authentication_is_503(api: ApiHarness, caller: Caller) -> None:
     api.app.state.resources.system_pool.terminate()
 
-    answer = await caller.http.post("/v1/targets", content=BODIES["malformed"], headers=JSON)
+    response = await caller.http.post("/v1/targets", content=BODIES["malformed"], headers=JSON)
 
-    assert_problem(answer, 503, "unavailable")
+    assert_problem(response, 503, "unavailable")
 
 
-async def test_openapi_document_is_public(api: ApiWorld) -> None:
-    async with api.anybody() as http:
-        answer = await http.get("/v1/openapi.json")
+async def test_openapi_document_is_public(api: ApiHarness) -> None:
+    async with api.client() as http:
+        response = await http.get("/v1/openapi.json")
 
-    assert answer.status_code == 200
+    assert response.status_code == 200

@@ -4,7 +4,7 @@ from uuid import uuid4
 
 import pytest
 
-from tests.support.api_harness import ApiWorld, Caller, assert_problem
+from tests.support.api_harness import ApiHarness, Caller, assert_problem
 
 pytestmark = [pytest.mark.integration, pytest.mark.api_with_temporal]
 
@@ -23,9 +23,9 @@ JSON = {"Content-Type": "application/json"}
     ids=["nested lists", "nested objects", "long number", "not UTF-8", "compressed"],
 )
 async def test_unparsable_body_is_400(caller: Caller, body: bytes) -> None:
-    answer = await caller.http.post("/v1/targets", content=body, headers=JSON)
+    response = await caller.http.post("/v1/targets", content=body, headers=JSON)
 
-    problem = assert_problem(answer, 400, "request.malformed")
+    problem = assert_problem(response, 400, "request.malformed")
     assert problem["detail"] == "The request body is not valid JSON."
 
 
@@ -33,24 +33,24 @@ async def test_unparsable_body_is_400(caller: Caller, body: bytes) -> None:
 async def test_unusual_key_is_a_validation_error(caller: Caller, key: str) -> None:
     body = f'{{"value": "a.test", "{key}": 1}}'.encode()
 
-    answer = await caller.http.post("/v1/targets", content=body, headers=JSON)
+    response = await caller.http.post("/v1/targets", content=body, headers=JSON)
 
-    assert_problem(answer, 422, "request.invalid")
+    assert_problem(response, 422, "request.invalid")
 
 
 async def test_validation_errors_are_limited_to_fifty(caller: Caller) -> None:
     definition = {"name": "test", "jobs": {}} | {f"k{number}": 1 for number in range(2_000)}
     body = {"definition": definition, "targets": ["01890000-0000-7000-8000-000000000000"]}
 
-    answer = await caller.http.post("/v1/runs", json=body)
+    response = await caller.http.post("/v1/runs", json=body)
 
-    fields = assert_problem(answer, 422, "definition.invalid")["fields"]
+    fields = assert_problem(response, 422, "definition.invalid")["fields"]
     assert isinstance(fields, dict)
     assert len(fields) == 50
 
 
 @pytest.mark.parametrize("moment", ["0001-01-01T00:00:00+14:00", "9999-12-31T23:59:59-23:59"])
-async def test_out_of_range_timestamps_are_rejected(api: ApiWorld, caller: Caller, moment: str) -> None:
+async def test_out_of_range_timestamps_are_rejected(api: ApiHarness, caller: Caller, moment: str) -> None:
     paths = api.app.openapi()["paths"]
     parameters = [
         (path, parameter["name"])
@@ -59,16 +59,16 @@ async def test_out_of_range_timestamps_are_rejected(api: ApiWorld, caller: Calle
         if "date-time" in str(parameter) and "/platform/" not in path
     ]
 
-    answers = [
+    responses = [
         await caller.http.get(path.replace("{integration_id}", str(uuid4())), params={name: moment})
         for path, name in parameters
     ]
-    answers += [
+    responses += [
         await caller.http.post("/v1/blackouts", json={"policy": "finish", "starts_at": moment}),
         await caller.http.post(f"/v1/integrations/{uuid4()}/replay", json={"since": moment}),
     ]
 
     assert {path for path, _ in parameters} >= {"/v1/events", "/v1/dead-letters", "/v1/runs"}
-    for answer in answers:
-        fields = assert_problem(answer, 422, "request.invalid")["fields"]
+    for response in responses:
+        fields = assert_problem(response, 422, "request.invalid")["fields"]
         assert "The year must be between 1970 and 8999" in str(fields)

@@ -13,7 +13,7 @@ from runlane.core import names
 from runlane.db.connection import Pool
 from runlane.registry.policies import rate_limits
 from runlane.workspaces.api_keys import NewKey, Scope, create_key
-from tests.support.api_harness import ApiWorld, Caller, assert_problem
+from tests.support.api_harness import ApiHarness, Caller, assert_problem
 from tests.support.waiting import until
 
 pytestmark = pytest.mark.integration
@@ -82,9 +82,9 @@ async def while_deleted(
 def filled(value: object, ids: dict[str, str]) -> object:
     """Replace `{name}` placeholders with ids."""
     if isinstance(value, dict):
-        return {key: filled(each, ids) for key, each in value.items()}
+        return {key: filled(entry, ids) for key, entry in value.items()}
     if isinstance(value, list):
-        return [filled(each, ids) for each in value]
+        return [filled(entry, ids) for entry in value]
     return value.format(**ids) if isinstance(value, str) else value
 
 
@@ -96,10 +96,10 @@ async def counts(pool: Pool) -> dict[str, int]:
 
 @pytest.mark.parametrize("case", IN_NETWORK)
 async def test_reference_to_a_concurrently_deleted_network_is_rejected(
-    api: ApiWorld, caller: Caller, pool: Pool, case: str
+    api: ApiHarness, caller: Caller, pool: Pool, case: str
 ) -> None:
-    made = await caller.http.post("/v1/networks", json={"name": "site", "cidrs": ["10.1.0.0/16"]})
-    ids = {"site": made.json()["id"], "target": await api.add_target(caller, "db.corp.test")}
+    created = await caller.http.post("/v1/networks", json={"name": "site", "cidrs": ["10.1.0.0/16"]})
+    ids = {"site": created.json()["id"], "target": await api.add_target(caller, "db.corp.test")}
     key = NewKey("edge", caller.workspace_id, [Scope.WORKER_JOIN], network_id=UUID(ids["site"]))
     async with pool.acquire() as conn, conn.transaction():
         enrolment = (await create_key(conn, key, api.app.state.resources.pepper)).plaintext
@@ -108,7 +108,7 @@ async def test_reference_to_a_concurrently_deleted_network_is_rejected(
     method, path, body = IN_NETWORK[case]
     secret = enrolment if case == "worker" else caller.key
 
-    answer = await while_deleted(
+    response = await while_deleted(
         pool,
         lambda: caller.http.request(
             method,
@@ -120,27 +120,27 @@ async def test_reference_to_a_concurrently_deleted_network_is_rejected(
         "DELETE FROM internal_networks",
     )
 
-    assert_problem(answer, 404, "network.not_found")
+    assert_problem(response, 404, "network.not_found")
     assert await counts(pool) == before
 
 
 @pytest.mark.parametrize("case", ABOUT_GROUP)
 async def test_reference_to_a_concurrently_deleted_group_is_rejected(
-    api: ApiWorld, caller: Caller, pool: Pool, case: str
+    api: ApiHarness, caller: Caller, pool: Pool, case: str
 ) -> None:
-    made = await caller.http.post("/v1/target-groups", json={"name": "team"})
-    ids = {"group": made.json()["id"], "target": await api.add_target(caller)}
+    created = await caller.http.post("/v1/target-groups", json={"name": "team"})
+    ids = {"group": created.json()["id"], "target": await api.add_target(caller)}
     before = await counts(pool)
     method, path, body = ABOUT_GROUP[case]
 
-    answer = await while_deleted(
+    response = await while_deleted(
         pool,
         lambda: caller.http.request(method, path.format(**ids), json=filled(body, ids)),
         "DELETE FROM target_groups",
     )
 
-    problem = answer.json()
-    assert answer.status_code in {404, 422}, answer.text
+    problem = response.json()
+    assert response.status_code in {404, 422}, response.text
     assert re.search(r"Group(s| '[^']+') not found", str(problem))
     assert await counts(pool) == before
 
@@ -155,7 +155,7 @@ async def test_foreign_key_violation_is_a_conflict(
     monkeypatch.setattr(rate_limits, "pin_network_by_id", holds_nothing)
     before = await counts(pool)
 
-    answer = await caller.http.put("/v1/rate-limits", json={"per_second": 5, "network_id": str(uuid4())})
+    response = await caller.http.put("/v1/rate-limits", json={"per_second": 5, "network_id": str(uuid4())})
 
-    assert_problem(answer, 409, "reference.gone")
+    assert_problem(response, 409, "reference.gone")
     assert await counts(pool) == before

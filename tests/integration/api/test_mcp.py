@@ -18,7 +18,7 @@ from mcp.client.streamable_http import streamable_http_client
 from runlane.core import names
 from runlane.db.connection import Pool, encode_json
 from runlane.settings import Settings
-from tests.support.api_harness import ApiWorld, Caller, open_api, served
+from tests.support.api_harness import ApiHarness, Caller, open_api, served
 from tests.support.waiting import WAIT_S
 from tests.support.work.work_queue_harness import QueueHarness, item
 
@@ -46,7 +46,7 @@ class Replicas(httpx2.AsyncHTTPTransport):
 
 
 @pytest_asyncio.fixture
-async def url(api: ApiWorld) -> AsyncIterator[str]:
+async def url(api: ApiHarness) -> AsyncIterator[str]:
     async with served(api.app) as url:
         yield url
 
@@ -102,9 +102,9 @@ async def test_failed_item_can_be_listed_inspected_and_retried(
         done = await call_tool(client, "retry_work_item", id=f"work_item:{failed}", reason="disk is fixed")
         after = await call_tool(client, "get_work_item", id=f"work_item:{failed}")
 
-    assert [(each["id"], each["last_error"]) for each in page["items"]] == [(failed, "disk is full")]
+    assert [(entry["id"], entry["last_error"]) for entry in page["items"]] == [(failed, "disk is full")]
     assert (shown["id"], shown["last_error"], shown["partial"]) == (failed, "disk is full", [])
-    assert [each["outcome"] for each in shown["attempts"]] == ["failed"]
+    assert [entry["outcome"] for entry in shown["attempts"]] == ["failed"]
     assert (done["id"], done["status"], done["changed"]) == (failed, "runnable", True)
     assert "queued, not done" in done["note"]
     assert (after["status"], after["last_error"], after["failures"]) == ("runnable", None, 0)
@@ -129,14 +129,14 @@ async def test_retry_is_audited_like_the_rest_route(
 
 
 async def test_list_supports_filters_and_pagination(url: str, caller: Caller, queue: QueueHarness) -> None:
-    added = [str(each) for each in await queue.add(*(item(source="doc/1") for _ in range(3)), item())]
+    added = [str(entry) for entry in await queue.add(*(item(source="doc/1") for _ in range(3)), item())]
 
     async with agent(caller.key, url) as client:
         first = await call_tool(client, "list_work_items", source="doc/1", limit=2)
         rest = await call_tool(client, "list_work_items", source="doc/1", limit=2, after=first["next"])
         none = await call_tool(client, "list_work_items", kind="extract_assertions")
 
-    assert [each["id"] for each in first["items"] + rest["items"]] == added[2::-1]
+    assert [entry["id"] for entry in first["items"] + rest["items"]] == added[2::-1]
     assert (rest["next"], none["items"]) == (None, [])
 
 
@@ -155,17 +155,17 @@ async def test_large_item_history_is_truncated(url: str, caller: Caller, queue: 
 
     assert set(shown["partial"]) == {"payload", "attempts", "dead_letters", "dependents"}
     assert (shown["payload"], shown["last_error"]) == ({}, error)
-    assert [each["attempt"] for each in shown["attempts"]] == list(range(4, 14))
+    assert [entry["attempt"] for entry in shown["attempts"]] == list(range(4, 14))
     assert len(json.dumps(shown)) < 30_000
     assert page["items"][0]["last_error"] == error[:500] + "…"
 
 
 async def test_errors_have_the_same_codes_as_rest_routes(
-    api: ApiWorld, url: str, caller: Caller, queue: QueueHarness
+    api: ApiHarness, url: str, caller: Caller, queue: QueueHarness
 ) -> None:
     (waits,) = await queue.add(item())
-    async with api.caller("others") as stranger:
-        foreign = await failed_item(QueueHarness(queue.pool, stranger.workspace_id), priority=9)
+    async with api.caller("others") as outsider:
+        foreign = await failed_item(QueueHarness(queue.pool, outsider.workspace_id), priority=9)
 
     async with agent(caller.key, url) as client:
         refused = [
@@ -184,14 +184,14 @@ async def test_errors_have_the_same_codes_as_rest_routes(
         ]
         listed = await call_tool(client, "list_work_items")
 
-    assert [each["code"] for each in refused] == [
+    assert [entry["code"] for entry in refused] == [
         "work.not_failed",
         *["work_item.not_found"] * 3,
         *["request.invalid"] * 4,
         "cursor.invalid",
     ]
-    assert [set(each["fields"]) for each in refused[4:8]] == [{"id"}, {"id"}, {"colour"}, {"limit"}]
-    assert [each["id"] for each in listed["items"]] == [str(waits)]
+    assert [set(entry["fields"]) for entry in refused[4:8]] == [{"id"}, {"id"}, {"colour"}, {"limit"}]
+    assert [entry["id"] for entry in listed["items"]] == [str(waits)]
     assert await queue.status(waits) == ["runnable"]
 
 
@@ -214,12 +214,12 @@ async def test_tools_declare_schemas_and_read_only_hints(url: str, caller: Calle
 
 
 async def test_each_tool_takes_the_scope_of_its_route(
-    api: ApiWorld, url: str, caller: Caller, queue: QueueHarness
+    api: ApiHarness, url: str, caller: Caller, queue: QueueHarness
 ) -> None:
     failed = await failed_item(queue)
     async with (
-        api.caller_of(caller.workspace_id, ["work_items:read"]) as reader,
-        api.caller_of(caller.workspace_id, ["work_items:write"]) as writer,
+        api.caller_in(caller.workspace_id, ["work_items:read"]) as reader,
+        api.caller_in(caller.workspace_id, ["work_items:write"]) as writer,
         agent(reader.key, url) as reading,
         agent(writer.key, url) as writing,
     ):
@@ -231,7 +231,7 @@ async def test_each_tool_takes_the_scope_of_its_route(
         before = await queue.status(UUID(failed))
         done = await call_tool(writing, "retry_work_item", id=failed)
 
-    assert [each["code"] for each in may_not] == ["key.scope"] * 3
+    assert [entry["code"] for entry in may_not] == ["key.scope"] * 3
     assert "work_items:write" in may_not[0]["detail"]
     assert (before, done["status"]) == (["failed"], "runnable")
 
@@ -251,21 +251,21 @@ async def test_revoked_key_is_rejected_on_the_next_call(url: str, caller: Caller
             await client.call_tool("list_work_items", {})
 
 
-async def test_http_errors_use_the_json_rpc_format(api: ApiWorld, caller: Caller) -> None:
+async def test_http_errors_use_the_json_rpc_format(api: ApiHarness, caller: Caller) -> None:
     async with (
-        api.anybody() as nobody,
-        api.caller_of(caller.workspace_id, ["jobs:read"]) as stranger,
+        api.client() as nobody,
+        api.caller_in(caller.workspace_id, ["jobs:read"]) as outsider,
     ):
-        answers = [
+        responses = [
             await nobody.post(names.MCP_PATH, json=LIST),
-            await stranger.http.post(names.MCP_PATH, json=LIST),
+            await outsider.http.post(names.MCP_PATH, json=LIST),
             await caller.http.post(names.MCP_PATH, json=LIST, headers={"Origin": "http://evil.test"}),
             await caller.http.get(names.MCP_PATH, headers={"Accept": "text/event-stream"}),
             await caller.http.post(names.MCP_PATH, content=b" " * (api.settings.body_limit_bytes + 1)),
         ]
 
-    errors = [answer.json()["error"] for answer in answers]
-    assert [answer.status_code for answer in answers] == [401, 403, 403, 405, 413]
+    errors = [response.json()["error"] for response in responses]
+    assert [response.status_code for response in responses] == [401, 403, 403, 405, 413]
     assert [error["data"]["code"] for error in errors] == [
         "key.invalid",
         "key.scope",
@@ -273,7 +273,7 @@ async def test_http_errors_use_the_json_rpc_format(api: ApiWorld, caller: Caller
         "method_not_allowed",
         "body.too_large",
     ]
-    assert answers[0].headers["www-authenticate"] == "Bearer"
+    assert responses[0].headers["www-authenticate"] == "Bearer"
     assert all(error["message"].startswith(error["data"]["code"]) for error in errors)
 
 
@@ -329,4 +329,4 @@ async def test_requests_need_no_session_affinity(
         await call_tool(client, "retry_work_item", id=failed)
         after = [await call_tool(client, "get_work_item", id=failed) for _ in range(2)]
 
-    assert [each["status"] for each in shown + after] == ["failed"] * 4 + ["runnable"] * 2
+    assert [entry["status"] for entry in shown + after] == ["failed"] * 4 + ["runnable"] * 2

@@ -12,7 +12,7 @@ from uuid import uuid4
 import pytest
 
 from runlane.workspaces.api_keys import Scope
-from tests.support.api_harness import ApiWorld, Caller
+from tests.support.api_harness import ApiHarness, Caller
 from tests.support.paths import ROOT
 
 pytestmark = pytest.mark.integration
@@ -31,7 +31,7 @@ print(type(problem).__name__, problem.code, *problem.fields.additional_keys)
 """
 
 
-def operations(api: ApiWorld) -> list[tuple[str, str, dict[str, Any]]]:
+def operations(api: ApiHarness) -> list[tuple[str, str, dict[str, Any]]]:
     return [
         (method, re.sub(r"\{\w+\}", str(uuid4()), path), operation)
         for path, methods in api.app.openapi()["paths"].items()
@@ -40,7 +40,7 @@ def operations(api: ApiWorld) -> list[tuple[str, str, dict[str, Any]]]:
     ]
 
 
-def test_document_has_readable_names(api: ApiWorld) -> None:
+def test_document_has_readable_names(api: ApiHarness) -> None:
     document = api.app.openapi()
     ids = [operation["operationId"] for _, _, operation in operations(api)]
     tags = {tag for _, _, operation in operations(api) for tag in operation["tags"]}
@@ -51,7 +51,7 @@ def test_document_has_readable_names(api: ApiWorld) -> None:
     assert tags == {tag["name"] for tag in document["tags"]}
 
 
-def test_public_operations_share_their_error_responses(api: ApiWorld) -> None:
+def test_public_operations_share_their_error_responses(api: ApiHarness) -> None:
     for _, path, operation in operations(api):
         errors = {status: entry for status, entry in operation["responses"].items() if status >= "400"}
         assert not path.startswith("/v1/worker/")
@@ -62,7 +62,7 @@ def test_public_operations_share_their_error_responses(api: ApiWorld) -> None:
         assert list(entry["content"]) == ["application/problem+json"]
 
 
-async def test_documented_scope_is_required(api: ApiWorld, caller: Caller) -> None:
+async def test_documented_scope_is_required(api: ApiHarness, caller: Caller) -> None:
     by_scope: dict[str, list[tuple[str, str]]] = {}
     for method, path, operation in operations(api):
         (scope,) = operation["security"][0]["ApiKey"]
@@ -71,17 +71,17 @@ async def test_documented_scope_is_required(api: ApiWorld, caller: Caller) -> No
 
     for scope, requests in by_scope.items():
         others = sorted(by_scope.keys() - {scope, Scope.PLATFORM_ADMIN})
-        async with api.caller_of(caller.workspace_id, others) as limited:
+        async with api.caller_in(caller.workspace_id, others) as limited:
             for method, path in requests:
                 assert (await limited.http.request(method, path)).status_code == 403, (method, path)
 
 
-async def test_unknown_ids_get_a_documented_status(api: ApiWorld, caller: Caller) -> None:
+async def test_unknown_ids_get_a_documented_status(api: ApiHarness, caller: Caller) -> None:
     undocumented = []
     for method, path, operation in operations(api):
         if path.endswith("/stream"):
             continue
-        filters = [each["name"] for each in operation.get("parameters", ()) if each["in"] == "query"]
+        filters = [entry["name"] for entry in operation.get("parameters", ()) if entry["in"] == "query"]
         for query in ({}, *({name: str(uuid4())} for name in filters)):
             response = await caller.http.request(method, path, params=query)
             if str(response.status_code) not in operation["responses"]:
@@ -90,14 +90,14 @@ async def test_unknown_ids_get_a_documented_status(api: ApiWorld, caller: Caller
     assert not undocumented
 
 
-async def test_every_operation_rejects_unknown_query_parameters(api: ApiWorld, caller: Caller) -> None:
+async def test_every_operation_rejects_unknown_query_parameters(api: ApiHarness, caller: Caller) -> None:
     for method, path, _ in operations(api):
         response = await caller.http.request(method, path, params={"typo": "1"})
         assert (response.status_code, list(response.json()["fields"])) == (422, ["typo"]), (method, path)
 
 
-async def test_root_leads_to_docs_with_local_assets(api: ApiWorld) -> None:
-    async with api.anybody() as http:
+async def test_root_leads_to_docs_with_local_assets(api: ApiHarness) -> None:
+    async with api.client() as http:
         page = await http.get("/", follow_redirects=True)
         assets = re.findall(r'(?:src|href)="([^"]+)"', page.text)
 
@@ -119,7 +119,7 @@ def run_with_generator(directory: Path, *command: str, stdin: str = "") -> str:
 
 @pytest.mark.slow
 async def test_generated_client_parses_a_validation_error(
-    api: ApiWorld, caller: Caller, tmp_path: Path
+    api: ApiHarness, caller: Caller, tmp_path: Path
 ) -> None:
     (tmp_path / "openapi.json").write_text(json.dumps(api.app.openapi()))
     (tmp_path / "config.json").write_text('{"post_hooks": []}')  # skip formatting

@@ -27,7 +27,7 @@ from runlane.events.payloads.administration import AssetGroupPayload
 from runlane.events.payloads.scanning import WorkerRejected
 from runlane.events.sizes import MAX_DATA_BYTES
 from runlane.registry.runs.service import RunOwner, adopt_run
-from tests.support.api_harness import ApiWorld, Caller
+from tests.support.api_harness import ApiHarness, Caller
 from tests.support.databases import Database
 from tests.support.metrics import metric_value
 
@@ -51,22 +51,22 @@ def rejected(workspace_id: UUID) -> Envelope:
 
 
 async def test_event_contains_request_and_response_fields(caller: Caller, pool: Pool) -> None:
-    made = await caller.http.post("/v1/target-groups", json={"name": "shops", "tags": ["prod"]})
-    path = f"/v1/target-groups/{made.json()['id']}"
+    created = await caller.http.post("/v1/target-groups", json={"name": "shops", "tags": ["prod"]})
+    path = f"/v1/target-groups/{created.json()['id']}"
     edited = await caller.http.patch(path, json={"name": "stores"}, headers={"If-Match": '"1"'})
     body = {"tags": ["eu"], "reason": "there is none yet"}
     nothing = await caller.http.post(f"{path}/members", json=body)
     deleted = await caller.http.delete(path, params={"reason": "sold"})
 
-    assert [each.status_code for each in (made, edited, nothing, deleted)] == [201, 200, 200, 200]
+    assert [entry.status_code for entry in (created, edited, nothing, deleted)] == [201, 200, 200, 200]
     rows = await pool.fetch(
         "SELECT type, subject, data, attributes FROM outbox WHERE type LIKE 'asset_group.%' ORDER BY id"
     )
     assert [row["type"].rpartition(".")[2] for row in rows] == ["created", "updated", "deleted"]
-    assert {row["subject"] for row in rows} == {f"group/{made.json()['id']}"}
+    assert {row["subject"] for row in rows} == {f"group/{created.json()['id']}"}
     assert {row["attributes"]["actortype"] for row in rows} == {"api_key"}
     assert rows[0]["data"] == {
-        "resource_id": made.json()["id"],
+        "resource_id": created.json()["id"],
         "reason": None,
         "changes": {"name": "shops", "tags": ["prod"]},
         "metadata": {"name": "shops", "members": 0, "targets": 0},
@@ -76,16 +76,16 @@ async def test_event_contains_request_and_response_fields(caller: Caller, pool: 
     assert (rows[2]["data"]["changes"], rows[2]["data"]["reason"]) == ({}, "sold")
 
 
-async def test_long_list_is_replaced_by_its_length(api: ApiWorld, caller: Caller, pool: Pool) -> None:
+async def test_long_list_is_replaced_by_its_length(api: ApiHarness, caller: Caller, pool: Pool) -> None:
     await api.add_target(caller, "a.test")
     group = (await caller.http.post("/v1/target-groups", json={"name": "shops"})).json()["id"]
     retag = {"targets": [(await caller.http.get("/v1/targets")).json()["items"][0]["id"]], "add": ["prod"]}
     await caller.http.post("/v1/targets/tags", json=retag)
     tags = ["prod", *(f"t{number}" for number in range(19))]
     members = {"tags": tags, "values": ["a.test"] * 21}
-    answer = await caller.http.post(f"/v1/target-groups/{group}/members", json=members)
+    response = await caller.http.post(f"/v1/target-groups/{group}/members", json=members)
 
-    assert answer.json()["changed"] == 1, answer.text
+    assert response.json()["changed"] == 1, response.text
     data = await pool.fetchval("SELECT data FROM outbox WHERE type = 'asset_group.updated'")
     assert data["changes"] == {"tags": tags, "values": {"count": 21}}
     assert data["metadata"] == {"name": "shops", "members": 1, "targets": 1, "changed": 1}
@@ -94,10 +94,10 @@ async def test_long_list_is_replaced_by_its_length(api: ApiWorld, caller: Caller
 async def test_events_of_a_request_carry_its_trace_context(caller: Caller, pool: Pool) -> None:
     trace = "00-0af7651916cd43dd8448eb211c80319c-b7ad6b7169203331-01"
     for number, given in enumerate((trace, "00-evil\t", "ff" + trace[2:])):
-        answer = await caller.http.post(
+        response = await caller.http.post(
             "/v1/target-groups", json={"name": f"g{number}"}, headers={"traceparent": given}
         )
-        assert answer.status_code == 201
+        assert response.status_code == 201
 
     rows = await pool.fetch(
         """SELECT attributes ->> 'traceparent' AS trace FROM outbox
@@ -106,7 +106,7 @@ async def test_events_of_a_request_carry_its_trace_context(caller: Caller, pool:
     assert [row["trace"] for row in rows] == [trace, None, None]
 
 
-async def test_triggered_run_events_carry_the_hop_count(api: ApiWorld, caller: Caller, pool: Pool) -> None:
+async def test_triggered_run_events_carry_the_hop_count(api: ApiHarness, caller: Caller, pool: Pool) -> None:
     runs = [UUID(await api.start_run(caller, await api.add_target(caller, f"{n}.test"))) for n in "ab"]
     await pool.execute("UPDATE job_histories SET hops = 2 WHERE id = $1", runs[1])
     async with pool.acquire() as conn, conn.transaction():
@@ -123,9 +123,9 @@ async def test_a_request_whose_event_cannot_be_written_changes_nothing(
     database: Database, caller: Caller, pool: Pool
 ) -> None:
     async with refusing(database, "runlane_api"):
-        answer = await caller.http.post("/v1/target-groups", json={"name": "shops"})
+        response = await caller.http.post("/v1/target-groups", json={"name": "shops"})
 
-    assert answer.status_code == 500
+    assert response.status_code == 500
     assert await pool.fetchval("SELECT count(*) FROM target_groups") == 0
     assert (await caller.http.post("/v1/target-groups", json={"name": "shops"})).status_code == 201
 
@@ -174,9 +174,9 @@ async def test_oversized_request_event_is_truncated(
     monkeypatch.setattr(sizes, "MAX_DATA_BYTES", sizes._RESERVED_BYTES + 400)
     tags = [f"{number:02}-{'shop-' * 5}end" for number in range(20)]
 
-    made = await caller.http.post("/v1/target-groups", json={"name": "shops", "tags": tags})
+    created = await caller.http.post("/v1/target-groups", json={"name": "shops", "tags": tags})
 
-    assert made.status_code == 201, made.text
+    assert created.status_code == 201, created.text
     data = await pool.fetchval("SELECT data FROM outbox WHERE type = 'asset_group.created'")
     size = len(json.dumps(tags, separators=(",", ":")))
     assert data["changes"] == {"name": "shops", "tags": {"bytes": size}}

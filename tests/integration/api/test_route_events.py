@@ -12,8 +12,8 @@ import pytest
 
 from runlane.db.connection import Pool
 from runlane.workspaces.api_keys import NewKey, Scope, check_pepper, create_key
-from tests.support.api_harness import ApiWorld, Caller
-from tests.support.api_resources import DEFINITION, MANIFEST, operations, things_of
+from tests.support.api_harness import ApiHarness, Caller
+from tests.support.api_resources import DEFINITION, MANIFEST, create_resources, operations
 from tests.support.paths import ROOT
 
 pytestmark = pytest.mark.integration
@@ -137,17 +137,17 @@ CALLS: tuple[tuple[str, dict[str, object] | None], ...] = (
 
 
 @asynccontextmanager
-async def operator(api: ApiWorld, pool: Pool) -> AsyncIterator[httpx2.AsyncClient]:
+async def operator(api: ApiHarness, pool: Pool) -> AsyncIterator[httpx2.AsyncClient]:
     pepper = check_pepper(api.settings.key_pepper.get_secret_value())
     async with pool.acquire() as conn, conn.transaction():
         key = await create_key(conn, NewKey("ops", None, [Scope.PLATFORM_ADMIN]), pepper)
-    async with api.anybody(key.plaintext) as http:
+    async with api.client(key.plaintext) as http:
         yield http
 
 
-async def create_fixtures(api: ApiWorld, caller: Caller, pool: Pool) -> dict[str, str]:
+async def create_fixtures(api: ApiHarness, caller: Caller, pool: Pool) -> dict[str, str]:
     """Create one resource of each type, two finished deliveries and a lane."""
-    things = await things_of(api, caller)
+    ids = await create_resources(api, caller)
     await pool.execute("INSERT INTO lane_checkpoints (lane) VALUES ('audit')")
     delivered = """
     INSERT INTO deliveries (workspace_id, integration_id, event_id, type, subject, sequence, body, state,
@@ -155,16 +155,16 @@ async def create_fixtures(api: ApiWorld, caller: Caller, pool: Pool) -> dict[str
     VALUES ($1, $2, gen_random_uuid(), 'job.failed', 'job/x', 1, '{}', 'delivered', now()) RETURNING id
     """
     for _ in range(2):
-        made = await pool.fetchval(delivered, caller.workspace_id, things["integration_id"])
-    return things | {"delivered_id": str(made)}
+        created = await pool.fetchval(delivered, caller.workspace_id, ids["integration_id"])
+    return ids | {"delivered_id": str(created)}
 
 
-def filled(value: object, things: Mapping[str, str]) -> object:
+def filled(value: object, ids: Mapping[str, str]) -> object:
     if isinstance(value, str):
-        return value.format_map(things) if value.startswith("{") else value
+        return value.format_map(ids) if value.startswith("{") else value
     if isinstance(value, list):
-        return [filled(each, things) for each in value]
-    return {name: filled(each, things) for name, each in value.items()} if isinstance(value, dict) else value
+        return [filled(entry, ids) for entry in value]
+    return {name: filled(entry, ids) for name, entry in value.items()} if isinstance(value, dict) else value
 
 
 def to_openapi_route(route: str) -> str:
@@ -184,8 +184,8 @@ def to_openapi_route(route: str) -> str:
     return f"{method} {'/'.join(named)}"
 
 
-async def test_every_mutating_request_publishes_an_event(api: ApiWorld, caller: Caller, pool: Pool) -> None:
-    things = await create_fixtures(api, caller, pool)
+async def test_every_mutating_request_publishes_an_event(api: ApiHarness, caller: Caller, pool: Pool) -> None:
+    ids = await create_fixtures(api, caller, pool)
     silent, refused = [], {}
     async with operator(api, pool) as ops:
         for route, body in CALLS:
@@ -193,13 +193,13 @@ async def test_every_mutating_request_publishes_an_event(api: ApiWorld, caller: 
             client = ops if path.startswith("/v1/platform/") else caller.http
             headers = {"If-Match": '"1"'} if method == "PATCH" else {}
             before = await pool.fetchval("SELECT count(*) FROM outbox")
-            answer = await client.request(
-                method, path.format_map(things), json=filled(body, things), headers=headers
+            response = await client.request(
+                method, path.format_map(ids), json=filled(body, ids), headers=headers
             )
-            if not answer.is_success:
-                refused[route] = answer.text
+            if not response.is_success:
+                refused[route] = response.text
                 continue
-            things["made"] = str(answer.json().get("id"))
+            ids["made"] = str(response.json().get("id"))
             if await pool.fetchval("SELECT count(*) FROM outbox") == before:
                 silent.append(route)
 
@@ -207,7 +207,7 @@ async def test_every_mutating_request_publishes_an_event(api: ApiWorld, caller: 
     assert not silent
 
 
-def test_every_mutating_operation_is_covered(api: ApiWorld) -> None:
+def test_every_mutating_operation_is_covered(api: ApiHarness) -> None:
     changing = {f"{method} {path}" for method, path in operations(api) if method != "GET"}
     called = {to_openapi_route(route) for route, _ in CALLS}
     # Read the sources, because pytest may have collected only this file.

@@ -19,7 +19,7 @@ from runlane.maintenance import retention
 from runlane.maintenance.model import Retention
 from runlane.settings import Settings
 from runlane.workspaces.api_keys import revoke_key
-from tests.support.api_harness import ApiWorld, assert_problem, open_api, served
+from tests.support.api_harness import ApiHarness, assert_problem, open_api, served
 from tests.support.bus.inboxes import add_key, failed, notify, sequence_events
 from tests.support.factories import insert_workspace
 from tests.support.waiting import until
@@ -120,14 +120,14 @@ async def idling(url: str, key: str) -> AsyncIterator[asyncio.StreamReader]:
 
 
 async def test_reconnect_to_another_replica_has_no_gaps_or_duplicates(
-    api: ApiWorld, settings: Settings, pool: Pool, workspace_id: UUID
+    api: ApiHarness, settings: Settings, pool: Pool, workspace_id: UUID
 ) -> None:
     key = await add_key(pool, settings, workspace_id, "ann")
-    away = settings.model_copy(update={"temporal_address": "127.0.0.1:1"})
+    offline = settings.model_copy(update={"temporal_address": "127.0.0.1:1"})
     sent = [failed(workspace_id) for _ in range(1_000)]
     async with (
         served(api.app) as one,
-        open_api(away, pool) as other_api,
+        open_api(offline, pool) as other_api,
         served(other_api.app) as other,
     ):
         reader = Reader(f"{one}{EVENTS}?type=job", key)
@@ -148,10 +148,10 @@ async def test_reconnect_to_another_replica_has_no_gaps_or_duplicates(
 
 @pytest.mark.parametrize("stream", [EVENTS, NOTIFICATIONS])
 async def test_reconnect_to_a_lagging_replica_does_not_resync(
-    api: ApiWorld, settings: Settings, pool: Pool, workspace_id: UUID, stream: str
+    api: ApiHarness, settings: Settings, pool: Pool, workspace_id: UUID, stream: str
 ) -> None:
     key = await add_key(pool, settings, workspace_id, "ann")
-    away = settings.model_copy(update={"temporal_address": "127.0.0.1:1"})
+    offline = settings.model_copy(update={"temporal_address": "127.0.0.1:1"})
     sent = [failed(workspace_id, uuid4()) for _ in range(9)]
 
     async def publish(start: int, end: int) -> None:
@@ -160,7 +160,7 @@ async def test_reconnect_to_a_lagging_replica_does_not_resync(
 
     async with (
         served(api.app) as one,
-        open_api(away, pool) as other_api,
+        open_api(offline, pool) as other_api,
         served(other_api.app) as other,
     ):
         reader, slow = Reader(f"{one}{stream}?type=job", key), Reader(f"{other}{stream}?type=job", key)
@@ -184,7 +184,7 @@ async def test_reconnect_to_a_lagging_replica_does_not_resync(
 
 
 async def test_updated_digest_does_not_cause_a_resync(
-    api: ApiWorld, settings: Settings, pool: Pool, workspace_id: UUID
+    api: ApiHarness, settings: Settings, pool: Pool, workspace_id: UUID
 ) -> None:
     """The oldest remaining row is newer than the client's position, although nothing was pruned."""
     key = await add_key(pool, settings, workspace_id, "ann")
@@ -208,14 +208,16 @@ async def test_updated_digest_does_not_cause_a_resync(
 
 
 async def test_only_clients_that_missed_pruned_items_resync(
-    api: ApiWorld, settings: Settings, pool: Pool, workspace_id: UUID
+    api: ApiHarness, settings: Settings, pool: Pool, workspace_id: UUID
 ) -> None:
     key = await add_key(pool, settings, workspace_id, "ann")
     await notify(pool, [failed(workspace_id, uuid4()) for _ in range(6)])
     newest = await pool.fetchval("SELECT max(seq) FROM notifications")
     await pool.execute("UPDATE notifications SET updated_at = updated_at - interval '31 days'")
     async with pool.acquire() as conn:
-        (rule,) = (each for each in retention.build_prune_rules(Retention()) if each.table == "notifications")
+        (rule,) = (
+            entry for entry in retention.build_prune_rules(Retention()) if entry.table == "notifications"
+        )
         assert await retention.prune_rows(conn, rule, 4) == 4
         assert await retention.prune_rows(conn, rule, 4) == 2
 
@@ -231,7 +233,7 @@ async def test_only_clients_that_missed_pruned_items_resync(
 
 
 async def test_notifications_reach_their_recipient_and_nobody_else(
-    api: ApiWorld, settings: Settings, pool: Pool, workspace_id: UUID
+    api: ApiHarness, settings: Settings, pool: Pool, workspace_id: UUID
 ) -> None:
     theirs = await insert_workspace(pool, "theirs")
     keys = [await add_key(pool, settings, workspace_id, name) for name in ("ann", "ben")]
@@ -260,7 +262,7 @@ async def test_notifications_reach_their_recipient_and_nobody_else(
 
 @pytest.mark.slow
 async def test_stalled_client_is_disconnected_without_delaying_others(
-    api: ApiWorld, settings: Settings, pool: Pool, workspace_id: UUID, monkeypatch: pytest.MonkeyPatch
+    api: ApiHarness, settings: Settings, pool: Pool, workspace_id: UUID, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     monkeypatch.setattr(feed_hub, "MAX_BACKLOG", 300)
     monkeypatch.setattr(sse, "SEND_TIMEOUT_S", 0.5)
@@ -284,7 +286,7 @@ async def test_stalled_client_is_disconnected_without_delaying_others(
 
 
 async def test_stream_ends_when_its_key_is_revoked(
-    api: ApiWorld, settings: Settings, pool: Pool, workspace_id: UUID, monkeypatch: pytest.MonkeyPatch
+    api: ApiHarness, settings: Settings, pool: Pool, workspace_id: UUID, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     monkeypatch.setattr(feed_stream, "KEY_CHECK_INTERVAL_S", 0.05)
     key = await add_key(pool, settings, workspace_id, "ann")
@@ -301,7 +303,7 @@ async def test_stream_ends_when_its_key_is_revoked(
 
 @pytest.mark.parametrize("last_id", ["nonsense", "-1", "999999", "1"])
 async def test_invalid_or_expired_id_resyncs_and_continues(
-    api: ApiWorld, settings: Settings, pool: Pool, workspace_id: UUID, last_id: str
+    api: ApiHarness, settings: Settings, pool: Pool, workspace_id: UUID, last_id: str
 ) -> None:
     key = await add_key(pool, settings, workspace_id, "ann")
     await sequence_events(pool, [failed(workspace_id) for _ in range(20)])
@@ -319,7 +321,7 @@ async def test_invalid_or_expired_id_resyncs_and_continues(
 
 
 async def test_keep_alive_advances_the_last_event_id(
-    api: ApiWorld, settings: Settings, pool: Pool, workspace_id: UUID, monkeypatch: pytest.MonkeyPatch
+    api: ApiHarness, settings: Settings, pool: Pool, workspace_id: UUID, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     monkeypatch.setattr(feed_stream, "PING_INTERVAL_S", 0.05)
     theirs = await insert_workspace(pool, "theirs")
@@ -336,18 +338,18 @@ async def test_keep_alive_advances_the_last_event_id(
 
 
 async def test_stream_limit_and_scopes_are_enforced(
-    api: ApiWorld, settings: Settings, pool: Pool, workspace_id: UUID, monkeypatch: pytest.MonkeyPatch
+    api: ApiHarness, settings: Settings, pool: Pool, workspace_id: UUID, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     monkeypatch.setattr(feed_hub, "MAX_PER_WORKSPACE", 1)
     key = await add_key(pool, settings, workspace_id, "ann")
     jobs = await add_key(pool, settings, workspace_id, "jobs", ["jobs:read"])
-    async with served(api.app) as url, api.anybody(key) as http, api.anybody(jobs) as stranger:
+    async with served(api.app) as url, api.client(key) as http, api.client(jobs) as outsider:
         reader = Reader(f"{url}{EVENTS}", key)
         async with reading(reader):
             await until(lambda: reader.seen)
             assert_problem(await http.get(EVENTS), 409, "stream.too_many")
             for path in (EVENTS, NOTIFICATIONS):
-                assert_problem(await stranger.get(path), 403, "key.scope")
+                assert_problem(await outsider.get(path), 403, "key.scope")
         hub = api.app.state.resources.events
         await until(lambda: not hub._subscribers)
         assert hub._poller is None

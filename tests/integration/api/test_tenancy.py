@@ -12,7 +12,7 @@ import pytest_asyncio
 from runlane.db import query
 from runlane.db.connection import Pool, open_pool, workspace_transaction
 from runlane.settings import Settings
-from tests.support.api_harness import ApiWorld, Caller, assert_problem
+from tests.support.api_harness import ApiHarness, Caller, assert_problem
 
 pytestmark = pytest.mark.integration
 
@@ -55,7 +55,7 @@ class Tenant:
     job: str
 
 
-async def _populate(api: ApiWorld, caller: Caller) -> Tenant:
+async def _populate(api: ApiHarness, caller: Caller) -> Tenant:
     target = await api.add_target(caller)
     run = await api.start_run(caller, target)
     job = (await caller.http.get("/v1/jobs")).json()["items"][0]["id"]
@@ -64,13 +64,13 @@ async def _populate(api: ApiWorld, caller: Caller) -> Tenant:
 
 
 @pytest_asyncio.fixture
-async def ours(api: ApiWorld) -> AsyncIterator[Tenant]:
+async def ours(api: ApiHarness) -> AsyncIterator[Tenant]:
     async with api.caller("ours") as caller:
         yield await _populate(api, caller)
 
 
 @pytest_asyncio.fixture
-async def theirs(api: ApiWorld) -> AsyncIterator[Tenant]:
+async def theirs(api: ApiHarness) -> AsyncIterator[Tenant]:
     async with api.caller("theirs") as caller:
         yield await _populate(api, caller)
 
@@ -182,7 +182,7 @@ async def test_transaction_without_a_workspace_sees_no_row_of_any_tenant_table(
         await api_pool.close()
 
 
-async def test_row_security_scopes_an_unfiltered_query(api: ApiWorld, ours: Tenant, theirs: Tenant) -> None:
+async def test_row_security_scopes_an_unfiltered_query(api: ApiHarness, ours: Tenant, theirs: Tenant) -> None:
     api_pool = api.app.state.resources.api_pool
     async with workspace_transaction(api_pool, ours.caller.workspace_id) as conn:
         seen = await query.fetch_values(conn, "SELECT DISTINCT workspace_id FROM jobs")
@@ -198,7 +198,7 @@ async def test_row_security_scopes_an_unfiltered_query(api: ApiWorld, ours: Tena
     assert changed == "UPDATE 1"
 
 
-async def test_workspace_setting_ends_with_the_transaction(api: ApiWorld, ours: Tenant) -> None:
+async def test_workspace_setting_ends_with_the_transaction(api: ApiHarness, ours: Tenant) -> None:
     api_pool = api.app.state.resources.api_pool
     async with workspace_transaction(api_pool, ours.caller.workspace_id) as conn:
         assert await conn.fetchval("SELECT count(*) FROM jobs") == 1
@@ -224,9 +224,9 @@ async def test_forged_cursor_is_rejected(ours: Tenant) -> None:
         raw = orjson.dumps([sort, *values])
         query = {"sort": sort, "after": base64.urlsafe_b64encode(raw).decode().rstrip("=")}
 
-        answer = await ours.caller.http.get(path, params=query)
+        response = await ours.caller.http.get(path, params=query)
 
-        assert_problem(answer, 422, "cursor.invalid")
+        assert_problem(response, 422, "cursor.invalid")
 
 
 async def test_every_order_pages_through_every_row_once(ours: Tenant) -> None:

@@ -8,10 +8,10 @@ from collections.abc import Mapping
 import httpx2
 import pytest
 
-from tests.support.api_harness import ApiWorld, Caller
+from tests.support.api_harness import ApiHarness, Caller
 from tests.support.api_resources import (
+    create_resources,
     operations,
-    things_of,
 )
 
 pytestmark = pytest.mark.integration
@@ -46,43 +46,43 @@ ENDLESS = {"/v1/events/stream", "/v1/notifications/stream"}
 """Covered by `test_streams`."""
 
 
-async def call(caller: Caller, method: str, path: str, things: Mapping[str, str]) -> httpx2.Response:
+async def call(caller: Caller, method: str, path: str, ids: Mapping[str, str]) -> httpx2.Response:
     """Call an operation with the given resource ids."""
     headers = {"If-Match": '"1"'} if method == "PATCH" else {}
     body = BODIES.get(path, {}) if method not in {"GET", "DELETE"} else None
-    return await caller.http.request(method, path.format_map(things), json=body, headers=headers)
+    return await caller.http.request(method, path.format_map(ids), json=body, headers=headers)
 
 
-async def test_operations_reject_ids_of_another_workspace(api: ApiWorld) -> None:
+async def test_operations_reject_ids_of_another_workspace(api: ApiHarness) -> None:
     async with api.caller("ours") as ours, api.caller("theirs") as theirs:
-        things = await things_of(api, theirs)
-        named = [each for each in operations(api) if "{" in each[1] and each not in MAKES_ITS_OWN]
-        answers = {(method, path): await call(ours, method, path, things) for method, path in named}
+        ids = await create_resources(api, theirs)
+        named = [entry for entry in operations(api) if "{" in entry[1] and entry not in MAKES_ITS_OWN]
+        responses = {(method, path): await call(ours, method, path, ids) for method, path in named}
         owned = {
-            path: (await call(theirs, "GET", path, things)).status_code
+            path: (await call(theirs, "GET", path, ids)).status_code
             for method, path in named
             if method == "GET" and path not in NOT_A_DOCUMENT
         }
 
     wrong = {
-        each: answer.text
-        for each, answer in answers.items()
-        if answer.status_code != (403 if each[1].startswith("/v1/platform/") else 404)
+        entry: response.text
+        for entry, response in responses.items()
+        if response.status_code != (403 if entry[1].startswith("/v1/platform/") else 404)
     }
     assert not wrong
     assert len(named) > 40
     assert set(owned.values()) == {200}, owned
 
 
-async def test_lists_hide_resources_of_another_workspace(api: ApiWorld) -> None:
+async def test_lists_hide_resources_of_another_workspace(api: ApiHarness) -> None:
     async with api.caller("ours") as ours, api.caller("theirs") as theirs:
-        things = await things_of(api, theirs)
+        ids = await create_resources(api, theirs)
         listed_by = {path for method, path in operations(api) if method == "GET" and "{" not in path}
         paths = sorted(listed_by - ENDLESS)
         hidden = {path: (await ours.http.get(path)).text for path in paths}
         shown = "".join([(await theirs.http.get(path)).text for path in paths])
 
     unlisted = ("screenshot_id", "step_id", "delivery_id", "lane")
-    listed = set(things.values()) - {things[name] for name in unlisted}
+    listed = set(ids.values()) - {ids[name] for name in unlisted}
     assert not [thing for thing in listed if thing not in shown]
     assert not [(path, thing) for path, text in hidden.items() for thing in listed if thing in text]

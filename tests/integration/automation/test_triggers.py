@@ -21,7 +21,7 @@ from runlane.registry.definitions.service import save_definition
 from runlane.registry.definitions.trigger_queue import MAX_HOPS, DiscoverySource
 from runlane.settings import Settings
 from runlane.storage import Storage
-from tests.support.api_harness import ApiWorld, Caller, assert_problem
+from tests.support.api_harness import ApiHarness, Caller, assert_problem
 from tests.support.registry.dispatched_run import RunShape, dispatched_run
 from tests.support.registry.triggers import STEP, end_runs, list_run_hops, relay, save
 from tests.support.scanner.scan_host import FakeResult, enroll
@@ -30,13 +30,13 @@ pytestmark = pytest.mark.integration
 
 
 @pytest_asyncio.fixture
-async def caller(api: ApiWorld) -> AsyncIterator[Caller]:
+async def caller(api: ApiHarness) -> AsyncIterator[Caller]:
     async with api.caller("ours") as own:
         yield own
 
 
 async def test_new_targets_start_one_run_per_matching_definition(
-    api: ApiWorld, caller: Caller, settings: Settings
+    api: ApiHarness, caller: Caller, settings: Settings
 ) -> None:
     first, second = (
         await save(caller, "first", on="target.created"),
@@ -63,7 +63,7 @@ async def test_new_targets_start_one_run_per_matching_definition(
 
 
 async def test_import_starts_one_run_on_the_new_targets(
-    api: ApiWorld, caller: Caller, settings: Settings
+    api: ApiHarness, caller: Caller, settings: Settings
 ) -> None:
     await api.add_target(caller, "known.lab.test")
     await save(caller, "scan", on="target.created")
@@ -77,7 +77,7 @@ async def test_import_starts_one_run_on_the_new_targets(
     assert await api.pool.fetchval("SELECT count(*) FROM run_targets") == 50
 
 
-async def test_later_event_starts_another_run(api: ApiWorld, caller: Caller, settings: Settings) -> None:
+async def test_later_event_starts_another_run(api: ApiHarness, caller: Caller, settings: Settings) -> None:
     await save(caller, "scan", on="target.created")
     await api.add_target(caller, "a.lab.test")
     await relay(api, settings)
@@ -89,7 +89,7 @@ async def test_later_event_starts_another_run(api: ApiWorld, caller: Caller, set
 
 
 async def test_removing_triggers_discards_queued_events(
-    api: ApiWorld, caller: Caller, settings: Settings
+    api: ApiHarness, caller: Caller, settings: Settings
 ) -> None:
     await save(caller, "watch", on=["target.created"])
     await api.add_target(caller, "before.test")
@@ -105,7 +105,7 @@ async def test_removing_triggers_discards_queued_events(
 
 
 async def test_triggered_run_waits_at_the_open_run_limit(
-    api: ApiWorld, caller: Caller, settings: Settings
+    api: ApiHarness, caller: Caller, settings: Settings
 ) -> None:
     await save(caller, "scan", on="target.created")
     run = await api.start_run(caller, await api.add_target(caller))
@@ -123,7 +123,7 @@ async def test_triggered_run_waits_at_the_open_run_limit(
 
 
 async def test_event_beyond_the_hop_limit_emits_trigger_stopped(
-    api: ApiWorld, caller: Caller, settings: Settings
+    api: ApiHarness, caller: Caller, settings: Settings
 ) -> None:
     await save(caller, "scan", on="target.created")
     target = UUID(await api.add_target(caller))
@@ -144,7 +144,7 @@ async def test_event_beyond_the_hop_limit_emits_trigger_stopped(
 
 
 async def test_self_triggering_definition_stops_at_the_hop_limit(
-    api: ApiWorld, caller: Caller, settings: Settings
+    api: ApiHarness, caller: Caller, settings: Settings
 ) -> None:
     await save(caller, "again", on=[{"event": "workflow.run.completed", "definitions": "again"}])
     await save(caller, "other", on=[{"event": "workflow.run.completed", "definitions": ["unknown"]}])
@@ -162,7 +162,7 @@ async def test_self_triggering_definition_stops_at_the_hop_limit(
 
 
 async def test_finding_triggers_only_definitions_with_matching_filters(
-    api: ApiWorld, caller: Caller, settings: Settings
+    api: ApiHarness, caller: Caller, settings: Settings
 ) -> None:
     event = "vulnerability.detected"
     matching = {
@@ -228,7 +228,7 @@ async def test_merge_queues_triggers_with_its_run_and_tool(
 
 
 async def test_permanently_rejected_trigger_is_reported_and_discarded(
-    api: ApiWorld, caller: Caller, settings: Settings
+    api: ApiHarness, caller: Caller, settings: Settings
 ) -> None:
     await save(caller, "scan", on="target.created")
     await api.add_target(caller)
@@ -242,7 +242,7 @@ async def test_permanently_rejected_trigger_is_reported_and_discarded(
 
 
 async def test_crashing_trigger_is_parked_without_blocking_others(
-    api: ApiWorld, caller: Caller, settings: Settings
+    api: ApiHarness, caller: Caller, settings: Settings
 ) -> None:
     poisonous = await save(caller, "poisonous", on="target.created")
     await save(caller, "good", on="target.created")
@@ -278,7 +278,7 @@ def _finding(caller: Caller, asset_id: UUID) -> Envelope:
     )
 
 
-async def test_definitions_are_private_to_their_workspace(api: ApiWorld, caller: Caller) -> None:
+async def test_definitions_are_private_to_their_workspace(api: ApiHarness, caller: Caller) -> None:
     definition = await save(caller, "scan")
 
     async with api.caller("theirs") as other:

@@ -18,21 +18,21 @@ from runlane.bus import queries as bus_queries
 from runlane.db.connection import Pool
 from runlane.settings import Settings
 from runlane.workspaces.api_keys import NewKey, Scope, check_pepper, create_key
-from tests.support.api_harness import ApiWorld, Caller, assert_problem, served
+from tests.support.api_harness import ApiHarness, Caller, assert_problem, served
 from tests.support.bus.event_bus import cancelled, created, produce
 from tests.support.cli import Terminal
-from tests.support.factories import LETTER
+from tests.support.factories import INSERT_DEAD_LETTERS
 from tests.support.waiting import until
 
 pytestmark = pytest.mark.integration
 
 
 @asynccontextmanager
-async def platform(api: ApiWorld) -> AsyncIterator[httpx2.AsyncClient]:
+async def platform(api: ApiHarness) -> AsyncIterator[httpx2.AsyncClient]:
     pepper = check_pepper(api.settings.key_pepper.get_secret_value())
     async with api.pool.acquire() as conn, conn.transaction():
         key = await create_key(conn, NewKey("ops", None, [Scope.PLATFORM_ADMIN]), pepper)
-    async with api.anybody(key.plaintext) as http:
+    async with api.client(key.plaintext) as http:
         yield http
 
 
@@ -52,10 +52,10 @@ async def publish(pool: Pool) -> int:
 
 
 async def test_dead_letter_operations_are_scoped_to_the_workspace(
-    api: ApiWorld, caller: Caller, pool: Pool
+    api: ApiHarness, caller: Caller, pool: Pool
 ) -> None:
-    await pool.execute(LETTER, caller.workspace_id, "audit", "job.failed", 3)
-    await pool.execute(LETTER, caller.workspace_id, "projection", "job.created", 2)
+    await pool.execute(INSERT_DEAD_LETTERS, caller.workspace_id, "audit", "job.failed", 3)
+    await pool.execute(INSERT_DEAD_LETTERS, caller.workspace_id, "projection", "job.created", 2)
 
     page = (await caller.http.get("/v1/dead-letters", params={"limit": 2, "lane": "audit"})).json()
     rest = (await caller.http.get("/v1/dead-letters", params={"lane": "audit", "after": page["next"]})).json()
@@ -80,7 +80,7 @@ async def test_dead_letter_operations_are_scoped_to_the_workspace(
     assert [row["action"] for row in actions] == ["dead_letters.redrive", "dead_letters.purge"]
 
 
-async def test_event_filters_are_scoped_to_the_workspace(api: ApiWorld, caller: Caller, pool: Pool) -> None:
+async def test_event_filters_are_scoped_to_the_workspace(api: ApiHarness, caller: Caller, pool: Pool) -> None:
     events = [created(caller.workspace_id) for _ in range(3)] + [cancelled(caller.workspace_id)]
     await produce(pool, events)
     await publish(pool)
@@ -177,7 +177,7 @@ def max_rows_read(plan: dict[str, object]) -> int:
 
 
 async def test_lane_health_is_exposed_in_status_and_metrics(
-    api: ApiWorld, caller: Caller, pool: Pool, redis: Redis, settings: Settings, tmp_path: Path
+    api: ApiHarness, caller: Caller, pool: Pool, redis: Redis, settings: Settings, tmp_path: Path
 ) -> None:
     with socket.create_server(("127.0.0.1", 0)) as probe:
         port = probe.getsockname()[1]
@@ -224,9 +224,9 @@ async def test_lane_health_is_exposed_in_status_and_metrics(
 
 
 async def test_cli_shows_events_and_dead_letters(
-    api: ApiWorld, caller: Caller, pool: Pool, tmp_path: Path
+    api: ApiHarness, caller: Caller, pool: Pool, tmp_path: Path
 ) -> None:
-    await pool.execute(LETTER, caller.workspace_id, "audit", "job.failed", 2)
+    await pool.execute(INSERT_DEAD_LETTERS, caller.workspace_id, "audit", "job.failed", 2)
     newest = await publish(pool)
 
     async with served(api.app) as url:

@@ -21,7 +21,7 @@ async def test_target_and_run_from_start_to_cancel(terminal: Terminal) -> None:
     )
     watched = await terminal.run("run", "watch", "@last", "--json")
 
-    assert [each.code for each in (added, started, shown, cancelled)] == [0, 0, 0, 0], cancelled.err
+    assert [entry.code for entry in (added, started, shown, cancelled)] == [0, 0, 0, 0], cancelled.err
     assert shown.json["id"] == started.json["run_id"]
     assert shown.json["targets"] == [added.json["id"]]
     assert cancelled.json["status"] == "cancelled"
@@ -51,7 +51,7 @@ async def test_run_step_and_job_control_commands(terminal: Terminal, caller: Cal
 
     assert (unsure.code, both.code) == (ExitCode.USAGE, ExitCode.USAGE)
     assert "Confirm with --yes" in unsure.err
-    assert [each.code for each in (higher, step, paused, tools, lifted, resumed, many, again)] == [0] * 8
+    assert [entry.code for entry in (higher, step, paused, tools, lifted, resumed, many, again)] == [0] * 8
     assert (higher.json["moved"], paused.json["reason"]) == (1, "lunch")
     scopes = [line.split("\t")[1] for line in listed.out.splitlines()]
     assert scopes == ["SCOPE", "run", "toolset"]
@@ -91,7 +91,7 @@ async def test_truncated_list_reports_its_limit(terminal: Terminal) -> None:
 
 async def test_failures_print_a_reason_and_set_the_exit_code(terminal: Terminal) -> None:
     await terminal.run("target", "create", "lab.test")
-    for arguments, code, said in [
+    for arguments, code, expected in [
         (["target", "create", "169.254.169.254"], ExitCode.REFUSED, "code: target.address_refused"),
         (["target", "create", "lab.test"], ExitCode.REFUSED, "code: target.duplicate"),
         (["run", "show", "@last"], ExitCode.NOT_FOUND, "Run '@last' not found."),
@@ -104,13 +104,13 @@ async def test_failures_print_a_reason_and_set_the_exit_code(terminal: Terminal)
         done = await terminal.run(*arguments)
 
         assert (done.code, done.out) == (code, ""), done
-        assert said in done.err, done.err
+        assert expected in done.err, done.err
 
 
 async def test_wrong_key_is_code_4(terminal: Terminal) -> None:
-    stranger = Terminal(terminal.url, "rl_wrong", terminal.cwd, terminal.settings)
+    outsider = Terminal(terminal.url, "rl_wrong", terminal.cwd, terminal.settings)
 
-    assert (await stranger.run("run", "list")).code == ExitCode.UNAUTHENTICATED
+    assert (await outsider.run("run", "list")).code == ExitCode.UNAUTHENTICATED
 
 
 async def test_watch_timeout_exits_with_124(terminal: Terminal) -> None:

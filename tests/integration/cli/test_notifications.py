@@ -10,7 +10,7 @@ import pytest
 
 from runlane.cli.errors import ExitCode
 from runlane.db.connection import Pool
-from tests.support.api_harness import ApiWorld, Caller, served
+from tests.support.api_harness import ApiHarness, Caller, served
 from tests.support.bus.inboxes import failed, notify, sequence_events
 from tests.support.cli import Terminal
 from tests.support.paths import ROOT
@@ -20,7 +20,7 @@ pytestmark = pytest.mark.integration
 
 
 async def test_notification_rule_list_read_and_mute_commands(
-    api: ApiWorld, caller: Caller, pool: Pool, tmp_path: Path
+    api: ApiHarness, caller: Caller, pool: Pool, tmp_path: Path
 ) -> None:
     async with served(api.app) as url:
         terminal = Terminal(url, caller.key, tmp_path, api.settings)
@@ -46,7 +46,7 @@ def _restore_sigint() -> None:
 
 
 async def test_event_tail_resumes_after_an_id_until_interrupted(
-    api: ApiWorld, caller: Caller, pool: Pool, tmp_path: Path
+    api: ApiHarness, caller: Caller, pool: Pool, tmp_path: Path
 ) -> None:
     await sequence_events(pool)
     newest = await pool.fetchval("SELECT last_seq FROM bus_state")

@@ -26,8 +26,12 @@ def make_process(incarnation: UUID) -> WorkerProcess:
 
 @pytest_asyncio.fixture
 async def probed_api(settings: Settings, pool: Pool) -> AsyncIterator[tuple[Caller, ApiProbe]]:
-    away = settings.model_copy(update={"temporal_address": "127.0.0.1:1"})
-    async with open_api(away, pool) as world, world.caller("ours") as caller, served(world.app) as url:
+    offline = settings.model_copy(update={"temporal_address": "127.0.0.1:1"})
+    async with (
+        open_api(offline, pool) as harness,
+        harness.caller("ours") as caller,
+        served(harness.app) as url,
+    ):
         yield caller, ApiProbe(Profile(url, caller.key))
 
 

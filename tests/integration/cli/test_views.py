@@ -6,7 +6,7 @@ import pytest
 
 from runlane.cli.errors import ExitCode
 from runlane.db.connection import Pool
-from tests.support.api_harness import ApiWorld, served
+from tests.support.api_harness import ApiHarness, served
 from tests.support.cli import Terminal
 from tests.support.registry.dispatched_run import dispatched_run
 from tests.support.scanner.scan_host import FakeResult, enroll
@@ -15,7 +15,7 @@ pytestmark = [pytest.mark.integration, pytest.mark.breaks_invariants]  # rows ar
 
 
 async def test_operator_watches_a_run_from_plan_to_raw_result(
-    api: ApiWorld, pool: Pool, tmp_path: Path
+    api: ApiHarness, pool: Pool, tmp_path: Path
 ) -> None:
     async with api.caller("ours") as caller, served(api.app) as url:
         terminal = Terminal(url, caller.key, tmp_path, api.settings)

@@ -10,7 +10,7 @@ import pytest_asyncio
 from runlane.cli.errors import ExitCode
 from runlane.db.connection import Pool
 from runlane.settings import Settings
-from tests.support.api_harness import ApiWorld, Caller, open_api
+from tests.support.api_harness import ApiHarness, Caller, open_api
 from tests.support.cli import Terminal
 from tests.support.work.kind_packages import Install, install_example, package_installer
 from tests.support.work.work_queue_harness import QueueHarness, item
@@ -23,11 +23,11 @@ install = pytest.fixture(package_installer)
 
 
 @pytest_asyncio.fixture
-async def api(settings: Settings, pool: Pool, install: Install) -> AsyncIterator[ApiWorld]:
+async def api(settings: Settings, pool: Pool, install: Install) -> AsyncIterator[ApiHarness]:
     """The API of an installation with the example's kinds."""
     install_example(install)
-    away = settings.model_copy(update={"temporal_address": "127.0.0.1:1"})
-    async with open_api(away, pool) as opened:
+    offline = settings.model_copy(update={"temporal_address": "127.0.0.1:1"})
+    async with open_api(offline, pool) as opened:
         yield opened
 
 
@@ -88,7 +88,7 @@ async def test_items_of_a_file_are_enqueued_with_their_edges(terminal: Terminal)
 
 
 @pytest.mark.parametrize(
-    ("arguments", "code", "said"),
+    ("arguments", "code", "expected"),
     [
         (("seal_folder", "--payload", "{"), ExitCode.USAGE, "--payload is not valid JSON"),
         (("seal_folder", "--payload", '{"folder": NaN}'), ExitCode.USAGE, "NaN is not a valid number"),
@@ -100,12 +100,12 @@ async def test_items_of_a_file_are_enqueued_with_their_edges(terminal: Terminal)
     ],
 )
 async def test_invalid_enqueue_reports_the_reason(
-    terminal: Terminal, arguments: tuple[str, ...], code: ExitCode, said: str
+    terminal: Terminal, arguments: tuple[str, ...], code: ExitCode, expected: str
 ) -> None:
     done = await terminal.run("work", "enqueue", *arguments)
 
     assert (done.code, done.out) == (code, "")
-    assert said in done.err
+    assert expected in done.err
 
 
 async def test_failed_items_are_found_and_retried(terminal: Terminal, queue: QueueHarness) -> None:
@@ -119,12 +119,12 @@ async def test_failed_items_are_found_and_retried(terminal: Terminal, queue: Que
     letters = await terminal.run("work", "dead-letters", "--closed", "--json")
 
     found = json.loads(failed.out)["items"]
-    assert [(each["id"], each["last_error"]) for each in found] == [(other, "it broke"), (one, "it broke")]
+    assert [(entry["id"], entry["last_error"]) for entry in found] == [(other, "it broke"), (one, "it broke")]
     assert of_one.json == {"id": one, "status": "runnable", "changed": True}
     assert (again.code, "code: work.not_failed" in again.err) == (ExitCode.REFUSED, True)
     assert "Requeued 1 item." in by_filter.err
     assert await queue.status(UUID(one), UUID(other)) == ["runnable", "runnable"]
-    assert [each["item_id"] for each in json.loads(letters.out)["items"]] == [other, one]
+    assert [entry["item_id"] for entry in json.loads(letters.out)["items"]] == [other, one]
 
 
 async def test_only_bulk_cancel_requires_confirmation(terminal: Terminal, queue: QueueHarness) -> None:
@@ -156,7 +156,7 @@ async def test_counts_and_kinds_are_tables(terminal: Terminal, queue: QueueHarne
     ]
     done_here = {line.split("\t")[0]: line.split("\t")[-1] for line in kinds.out.splitlines()}
     assert (done_here["seal_folder"], done_here["render_doc"]) == ("True", "False")
-    payloads = {each["name"]: each["payload"] for each in json.loads(as_json.out)["items"]}
+    payloads = {entry["name"]: entry["payload"] for entry in json.loads(as_json.out)["items"]}
     assert set(payloads["seal_folder"]["properties"]) == {"folder"}
 
 

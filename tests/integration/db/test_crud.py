@@ -26,7 +26,7 @@ async def test_concurrent_writers_cannot_exceed_a_quota(pool: Pool, workspace_id
 
     results = await asyncio.gather(*map(create, "abcdef"), return_exceptions=True)
 
-    assert [each.code for each in results if isinstance(each, Conflict)] == ["config_profile.too_many"] * 4
+    assert [entry.code for entry in results if isinstance(entry, Conflict)] == ["config_profile.too_many"] * 4
     async with pool.acquire() as conn, conn.transaction():
         await quota.reserve(conn, uuid4())
         await quota.reserve(conn, workspace_id, config_profiles.c.tool_id != "noop")

@@ -126,7 +126,7 @@ async def test_lists_of_any_length_match(conn: Connection) -> None:
         for condition in (
             samples.c.id.in_(ids),
             query.any_of(samples.c.id, ids),
-            tuple_(samples.c.id, samples.c.id).in_([(each, each) for each in ids]),
+            tuple_(samples.c.id, samples.c.id).in_([(entry, entry) for entry in ids]),
         ):
             assert await query.fetch_values(conn, IDS.where(condition).limit(5)) == ids
             assert await query.count(conn, samples, ~condition) == 3 - len(ids)

@@ -34,11 +34,11 @@ async def old_database(stack: Stack) -> AsyncIterator[Database]:
     name = f"t_{uuid4().hex[:12]}"
     await _administer(stack.database_admin, f"CREATE DATABASE {name} OWNER runlane")
     urls = (stack.urls.database_owner, stack.urls.database_api, stack.urls.database_system)
-    made = Database(*(urlsplit(url)._replace(path=f"/{name}").geturl() for url in urls))
-    await asyncio.to_thread(command.upgrade, _config(made.owner), OLDER)
+    created = Database(*(urlsplit(url)._replace(path=f"/{name}").geturl() for url in urls))
+    await asyncio.to_thread(command.upgrade, _config(created.owner), OLDER)
     # the grants come with the last migration; a real older schema has them
-    await _administer(made.owner, "GRANT SELECT ON alembic_version TO runlane_system")
-    yield made
+    await _administer(created.owner, "GRANT SELECT ON alembic_version TO runlane_system")
+    yield created
     await _administer(stack.database_admin, f"DROP DATABASE {name} WITH (FORCE)")
 
 
@@ -78,27 +78,27 @@ async def forwarded(port: int, url: str) -> AsyncIterator[None]:
 async def status(settings: Settings, path: str) -> tuple[int, object]:
     """Return the HTTP status and error code of a request."""
     async with httpx2.AsyncClient(base_url=settings.api_url, trust_env=False) as http:
-        answer = await http.get(path, headers={"Authorization": "Bearer nobody"})
-    return answer.status_code, answer.json().get("code")
+        response = await http.get(path, headers={"Authorization": "Bearer nobody"})
+    return response.status_code, response.json().get("code")
 
 
 async def test_api_returns_503_until_the_database_is_reachable(
     settings: Settings,
 ) -> None:
     port = free_port()
-    away = served(
+    offline = served(
         settings,
         database_api_url=via_port(port, settings.database_api_url),
         database_system_url=via_port(port, settings.database_system_url),
     )
-    async with serve_api(away):
-        assert await status(away, "/healthz") == (200, None)
-        assert await status(away, "/readyz") == (503, None)
-        assert await status(away, "/v1/targets") == (503, "unavailable")
+    async with serve_api(offline):
+        assert await status(offline, "/healthz") == (200, None)
+        assert await status(offline, "/readyz") == (503, None)
+        assert await status(offline, "/v1/targets") == (503, "unavailable")
 
         async with forwarded(port, settings.database_system_url):
-            assert await status(away, "/readyz") == (200, None)
-            assert await status(away, "/v1/targets") == (401, "key.invalid")
+            assert await status(offline, "/readyz") == (200, None)
+            assert await status(offline, "/v1/targets") == (401, "key.invalid")
 
 
 async def test_api_on_an_older_schema_refuses_until_it_is_migrated(

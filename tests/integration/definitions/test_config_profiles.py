@@ -5,7 +5,7 @@ from pathlib import Path
 import pytest
 
 from runlane.db.connection import Pool
-from tests.support.api_harness import ApiWorld, Caller, assert_problem, served
+from tests.support.api_harness import ApiHarness, Caller, assert_problem, served
 from tests.support.cli import Terminal
 
 pytestmark = pytest.mark.integration
@@ -20,7 +20,7 @@ def run_with(profile: str, target: str, **config: object) -> dict[str, object]:
 
 
 async def test_run_stores_profile_options_merged_with_step_options(
-    api: ApiWorld, caller: Caller, pool: Pool
+    api: ApiHarness, caller: Caller, pool: Pool
 ) -> None:
     target = await api.add_target(caller)
     await caller.http.put(PATH, json=PROFILE)
@@ -42,7 +42,7 @@ async def test_run_stores_profile_options_merged_with_step_options(
 
 
 async def test_definition_with_an_unknown_profile_cannot_be_saved_or_started(
-    api: ApiWorld, caller: Caller
+    api: ApiHarness, caller: Caller
 ) -> None:
     target = await api.add_target(caller)
     saved = (await caller.http.put(PATH, json=PROFILE)).json()
@@ -87,7 +87,7 @@ async def test_profile_options_are_validated_like_step_options(caller: Caller, p
     assert [row["action"] for row in actions] == ["config_profile.save"]
 
 
-async def test_cli_manages_profiles(api: ApiWorld, caller: Caller, tmp_path: Path) -> None:
+async def test_cli_manages_profiles(api: ApiHarness, caller: Caller, tmp_path: Path) -> None:
     async with served(api.app) as url:
         terminal = Terminal(url, caller.key, tmp_path, api.settings)
         saved = await terminal.run("config-profile", "save", "nuclei", "gentle", "--set", "rate=5", "--json")

@@ -27,7 +27,7 @@ from runlane.registry.lifecycle.pending_reason import PendingReason
 from runlane.registry.runs.explain import explain_job, explain_run
 from runlane.tools.connectors import Manifest, read_manifest
 from runlane.workspaces.api_keys import NewKey, Scope, check_pepper, create_key
-from tests.support.api_harness import ApiWorld, assert_problem, served
+from tests.support.api_harness import ApiHarness, assert_problem, served
 from tests.support.cli import Terminal
 from tests.support.factories import insert_workspace
 from tests.support.registry.dispatched_run import DispatchedRun, RunShape, dispatched_run
@@ -268,7 +268,7 @@ async def test_manifest_validates_step_profile_and_run_options(pool: Pool, works
     assert graph.as_json()["jobs"]["a"]["run"] == "echo"  # type: ignore[index]  # an object
 
 
-async def test_api_and_cli_manage_connectors(api: ApiWorld, pool: Pool, tmp_path: Path) -> None:
+async def test_api_and_cli_manage_connectors(api: ApiHarness, pool: Pool, tmp_path: Path) -> None:
     (tmp_path / "manifest.yaml").write_text(yaml.safe_dump({**ECHO, "digest": "to be built"}))
     digest = str(ECHO["digest"])
     async with api.caller("ours") as own, api.caller("theirs") as other_tenant, served(api.app) as url:
@@ -317,12 +317,12 @@ async def test_api_and_cli_manage_connectors(api: ApiWorld, pool: Pool, tmp_path
     assert await audited_actions(pool) == ["connector.add", "connector.disable", "connector.enable"]
 
 
-async def test_platform_connector_is_read_only_for_workspaces(api: ApiWorld, pool: Pool) -> None:
+async def test_platform_connector_is_read_only_for_workspaces(api: ApiHarness, pool: Pool) -> None:
     pepper = check_pepper(api.settings.key_pepper.get_secret_value())
     async with api.caller("ours") as ours:
         async with pool.acquire() as conn, conn.transaction():
             key = await create_key(conn, NewKey("ops", None, [Scope.PLATFORM_ADMIN]), pepper)
-        async with api.anybody(key.plaintext) as ops:
+        async with api.client(key.plaintext) as ops:
             created = await ops.post("/v1/platform/connectors", json={"manifest": yaml.safe_dump(ECHO)})
             off = await ops.post("/v1/platform/connectors/echo/disable", json={"reason": "broken"})
         seen = await ours.http.get("/v1/connectors/echo")

@@ -7,7 +7,7 @@ from uuid import UUID
 import pytest
 
 from runlane.db.connection import Pool
-from tests.support.api_harness import ApiWorld, Caller, assert_problem, served
+from tests.support.api_harness import ApiHarness, Caller, assert_problem, served
 from tests.support.cli import Terminal
 
 pytestmark = pytest.mark.integration
@@ -21,7 +21,9 @@ async def save(caller: Caller, name: str = "look", tool: str = "dnsprobe") -> st
     return str(response.json()["id"])
 
 
-async def test_run_keeps_the_version_that_it_started_with(api: ApiWorld, caller: Caller, pool: Pool) -> None:
+async def test_run_keeps_the_version_that_it_started_with(
+    api: ApiHarness, caller: Caller, pool: Pool
+) -> None:
     definition = await save(caller)
     target = await api.add_target(caller)
     body = {"definition": "look", "targets": [target]}
@@ -58,7 +60,7 @@ async def test_versions_are_listed_with_their_author(caller: Caller) -> None:
     assert {item["saved_by"] for item in versions} == {"test"}
 
 
-async def test_deleted_or_cross_workspace_definition_is_unknown(api: ApiWorld, caller: Caller) -> None:
+async def test_deleted_or_cross_workspace_definition_is_unknown(api: ApiHarness, caller: Caller) -> None:
     definition = await save(caller)
     async with api.caller("theirs") as other:
         body = {"definition": "look", "targets": [await api.add_target(other)]}
@@ -75,7 +77,7 @@ async def test_deleted_or_cross_workspace_definition_is_unknown(api: ApiWorld, c
         assert_problem(response, 422, "definition.unknown")
 
 
-async def test_cli_accepts_definition_names(api: ApiWorld, caller: Caller, tmp_path: Path) -> None:
+async def test_cli_accepts_definition_names(api: ApiHarness, caller: Caller, tmp_path: Path) -> None:
     await save(caller, "deep look")
     await api.add_target(caller)
 

@@ -18,7 +18,7 @@ from runlane.core.errors import Forbidden
 from runlane.lab.server import Lab
 from runlane.scanner.worker import run_scan_worker
 from runlane.workspaces.api_keys import rotate_key
-from tests.support.api_keys import key_of, operator
+from tests.support.api_keys import create_test_key, operator
 from tests.support.scanner.gateway_host import raises_status, raw_host
 from tests.support.scanner.worker_harness import WorkerHarness, run_core_services
 from tests.support.scanner.worker_host import claimed_host, dispatch, joined_host, post
@@ -58,7 +58,7 @@ async def bound_worker(deployment: WorkerHarness, key: str, name: str = "bound")
 @pytest.mark.slow
 async def test_network_targets_are_scanned_only_by_bound_workers(deployment: WorkerHarness) -> None:
     site = await create_network(deployment)
-    key = await key_of(deployment, site)
+    key = await create_test_key(deployment, site)
     async with (
         Lab.open(BASE, "small") as lab,
         run_core_services(deployment.settings),
@@ -101,7 +101,7 @@ async def test_network_targets_are_scanned_only_by_bound_workers(deployment: Wor
 
 async def test_enrollment_key_binds_worker_and_publishes_one_event(deployment: WorkerHarness) -> None:
     site = await create_network(deployment)
-    key = await key_of(deployment, site)
+    key = await create_test_key(deployment, site)
 
     async with joined_host(deployment, key) as first:
         token = first.joined.token
@@ -136,7 +136,11 @@ async def test_claims_across_networks_are_forbidden(
 ) -> None:
     here, there = await create_network(deployment, "here"), await create_network(deployment, "there")
     run_id = await deployment.start_run(1)
-    hosts = [await key_of(deployment, here), await key_of(deployment, there), deployment.enrollment_key]
+    hosts = [
+        await create_test_key(deployment, here),
+        await create_test_key(deployment, there),
+        deployment.enrollment_key,
+    ]
 
     refusals = 0
     for network_id in (here, there, None):
@@ -158,7 +162,7 @@ async def test_claims_across_networks_are_forbidden(
 
 async def test_gateway_rejects_bound_worker_polling_other_queues(deployment: WorkerHarness) -> None:
     here, there = await create_network(deployment, "here"), await create_network(deployment, "there")
-    deployment.enrollment_key = await key_of(deployment, here)
+    deployment.enrollment_key = await create_test_key(deployment, here)
 
     async with raw_host(deployment) as raw:
         for queue in (
@@ -183,7 +187,7 @@ async def test_claim_options_restrict_bound_worker_to_its_network(deployment: Wo
     await deployment.pool.execute(
         "UPDATE targets t SET network_id = j.network_id FROM jobs j WHERE j.target_id = t.id"
     )
-    async with joined_host(deployment, await key_of(deployment, site)) as host:
+    async with joined_host(deployment, await create_test_key(deployment, site)) as host:
         dispatch_id = await dispatch(
             deployment, run_id, names.scan_queue(deployment.workspace_id, "probe", site)
         )
@@ -196,7 +200,7 @@ async def test_claim_options_restrict_bound_worker_to_its_network(deployment: Wo
 async def test_rotated_enrollment_key_keeps_its_network(deployment: WorkerHarness) -> None:
     site = await create_network(deployment)
     pepper = deployment.settings.key_pepper.get_secret_value().encode()
-    await key_of(deployment, site)
+    await create_test_key(deployment, site)
     key_id = await deployment.pool.fetchval("SELECT id FROM api_keys WHERE network_id = $1", site)
 
     async with deployment.pool.acquire() as conn, conn.transaction():

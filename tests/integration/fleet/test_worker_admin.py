@@ -11,7 +11,7 @@ from runlane.core import names
 from runlane.db.connection import Pool
 from runlane.settings import Settings
 from runlane.workspaces.api_keys import Scope
-from tests.support.api_harness import ApiWorld, Caller, assert_problem, served
+from tests.support.api_harness import ApiHarness, Caller, assert_problem, served
 from tests.support.api_keys import operator
 from tests.support.cli import Terminal
 from tests.support.scanner.scan_host import enroll
@@ -97,7 +97,7 @@ async def test_restarted_worker_stays_drained(live: WorkerHarness) -> None:
 
 
 async def test_actions_are_idempotent_and_check_worker_state(
-    api: ApiWorld, caller: Caller, pool: Pool
+    api: ApiHarness, caller: Caller, pool: Pool
 ) -> None:
     host = await enroll(pool, caller.workspace_id)
     path = f"/v1/workers/{host.worker_id}"
@@ -125,7 +125,7 @@ async def test_actions_are_idempotent_and_check_worker_state(
     assert [row["action"] for row in await pool.fetch(AUDIT_ACTIONS)] == [
         "worker.drain", "worker.undrain", "worker.revoke", "worker.delete",
     ]  # fmt: skip
-    async with api.caller_of(caller.workspace_id, [Scope.WORKERS_READ]) as reader:
+    async with api.caller_in(caller.workspace_id, [Scope.WORKERS_READ]) as reader:
         assert_problem(await reader.http.post(f"{path}/drain"), 403, "key.scope")
     assert_problem(await caller.http.post(f"/v1/workers/{uuid4()}/drain"), 404, "worker.not_found")
 
@@ -146,13 +146,13 @@ async def test_attempts_refer_to_a_worker_that_was_deleted(live: WorkerHarness) 
 
 
 async def test_workers_are_managed_from_the_command_line(
-    api: ApiWorld, caller: Caller, pool: Pool, tmp_path: Path
+    api: ApiHarness, caller: Caller, pool: Pool, tmp_path: Path
 ) -> None:
     own = str((await enroll(pool, caller.workspace_id)).worker_id)
     shared = str((await enroll(pool, caller.workspace_id, is_shared=True)).worker_id)
     # These workers have no control stream, so the API would soon mark them offline.
     await pool.execute("UPDATE workers SET stream_seen_at = clock_timestamp() + interval '1 hour'")
-    async with served(api.app) as url, api.caller_of(caller.workspace_id) as other:
+    async with served(api.app) as url, api.caller_in(caller.workspace_id) as other:
         terminal = Terminal(url, other.key, tmp_path, api.settings)
         drained = await terminal.run("worker", "drain", own[-8:], "--reason", "patches")
         shown = await terminal.run("worker", "show", own, "--json")

@@ -24,7 +24,7 @@ from runlane.integrations.replay import BackfillFilter, backfill
 from runlane.integrations.secrets import MAX_RETIRED_KEYS, IntegrationRef, decrypt_secrets
 from runlane.settings import Settings
 from runlane.worker import RUNNER, run_deliveries
-from tests.support.api_harness import ApiWorld, Caller, assert_problem, open_api, served
+from tests.support.api_harness import ApiHarness, Caller, assert_problem, open_api, served
 from tests.support.bus.delivery_harness import (
     UNREACHABLE_URL,
     DeliveryHarness,
@@ -62,7 +62,7 @@ async def create_webhook(caller: Caller, **changes: object) -> dict[str, object]
 
 
 @asynccontextmanager
-async def open_deliveries(api: ApiWorld, caller: Caller) -> AsyncIterator[DeliveryHarness]:
+async def open_deliveries(api: ApiHarness, caller: Caller) -> AsyncIterator[DeliveryHarness]:
     """Open a delivery harness for the caller's workspace."""
     async with open_delivery_harness(api.settings, api.pool, caller.workspace_id) as opened:
         yield opened
@@ -109,7 +109,7 @@ async def test_every_change_to_an_integration_emits_an_event(caller: Caller, poo
 
 
 async def test_secrets_cannot_be_read_or_redirected_to_another_url(
-    api: ApiWorld, caller: Caller, pool: Pool
+    api: ApiHarness, caller: Caller, pool: Pool
 ) -> None:
     created = await create_webhook(caller)
     path = f"{PATH}/{created['id']}"
@@ -155,7 +155,7 @@ async def test_invalid_integration_is_rejected(caller: Caller, changes: dict[str
 
 
 async def test_retired_signing_keys_stay_valid_until_they_expire(
-    api: ApiWorld, caller: Caller, pool: Pool
+    api: ApiHarness, caller: Caller, pool: Pool
 ) -> None:
     created = await create_webhook(caller)
     ref, keyring = _ref(caller, created), Keyring.from_passphrases(api.settings.secret_key_texts)
@@ -177,7 +177,9 @@ async def test_retired_signing_keys_stay_valid_until_they_expire(
     assert_problem(more[-1], 409, "integration.too_many_keys")
 
 
-async def test_key_rotation_reencrypts_integration_secrets(api: ApiWorld, caller: Caller, pool: Pool) -> None:
+async def test_key_rotation_reencrypts_integration_secrets(
+    api: ApiHarness, caller: Caller, pool: Pool
+) -> None:
     created = await create_webhook(caller)
     newer = Keyring.from_passphrases(["newer " * 8, *api.settings.secret_key_texts])
     async with pool.acquire() as conn, conn.transaction():
@@ -188,7 +190,7 @@ async def test_key_rotation_reencrypts_integration_secrets(api: ApiWorld, caller
     assert opened.secrets == {"header.X-Token": SECRET}
 
 
-async def test_deliveries_can_be_inspected_and_replayed(api: ApiWorld, caller: Caller) -> None:
+async def test_deliveries_can_be_inspected_and_replayed(api: ApiHarness, caller: Caller) -> None:
     async with open_deliveries(api, caller) as harness, receiver(ok) as target:
         hook = await harness.add_webhook(target.url)
         await harness.enqueue(*(cancelled(caller.workspace_id) for _ in range(3)))
@@ -200,7 +202,7 @@ async def test_deliveries_can_be_inspected_and_replayed(api: ApiWorld, caller: C
         bulk = [(await caller.http.post(f"{PATH}/{hook}/replay", json=since)).json() for _ in range(2)]
         await harness.deliver(hook)
         shown = (await caller.http.get(path)).json()
-        async with api.caller_of(caller.workspace_id, ["integrations:read"]) as reader:
+        async with api.caller_in(caller.workspace_id, ["integrations:read"]) as reader:
             seen = (await reader.http.get(path)).json()
             refused = await reader.http.post(f"{path}/replay", json={})
 
@@ -217,11 +219,11 @@ async def test_deliveries_can_be_inspected_and_replayed(api: ApiWorld, caller: C
     assert len(audited) == 2
 
 
-async def test_read_only_key_sees_masked_urls(api: ApiWorld, caller: Caller) -> None:
+async def test_read_only_key_sees_masked_urls(api: ApiHarness, caller: Caller) -> None:
     token = "XQ4f9sYc7hQ2LmZ8wpB3"
     url = f"https://hooks.example.com:8443/in/{token}"
     created = await create_webhook(caller, config={"url": url}, events=[])
-    async with api.caller_of(caller.workspace_id, ["integrations:read", "events:read"]) as reader:
+    async with api.caller_in(caller.workspace_id, ["integrations:read", "events:read"]) as reader:
         seen = [await reader.http.get(f"{PATH}/{created['id']}"), await reader.http.get(PATH)]
         events = await reader.http.get("/v1/events")
     full = await caller.http.get(f"{PATH}/{created['id']}")
@@ -233,7 +235,7 @@ async def test_read_only_key_sees_masked_urls(api: ApiWorld, caller: Caller) -> 
 
 
 async def test_replay_includes_a_delivery_whose_id_predates_its_creation_time(
-    api: ApiWorld, caller: Caller, pool: Pool
+    api: ApiHarness, caller: Caller, pool: Pool
 ) -> None:
     async with open_deliveries(api, caller) as harness, receiver(ok) as target:
         hook = await harness.add_webhook(target.url)
@@ -249,7 +251,7 @@ async def test_replay_includes_a_delivery_whose_id_predates_its_creation_time(
 
 
 @pytest.mark.checks_route_event("POST /v1/integrations/{integration_id}/backfill")
-async def test_backfill_delivers_each_past_event_once(api: ApiWorld, caller: Caller, pool: Pool) -> None:
+async def test_backfill_delivers_each_past_event_once(api: ApiHarness, caller: Caller, pool: Pool) -> None:
     other_tenant = await insert_workspace(pool, "theirs")
     old = [cancelled(caller.workspace_id) for _ in range(3)]
     findings = [detected(caller.workspace_id, None, severity) for severity in ("low", "critical")]
@@ -273,7 +275,7 @@ async def test_backfill_delivers_each_past_event_once(api: ApiWorld, caller: Cal
             await caller.http.post(f"{PATH}/{hook}/backfill", json=body)
             for body in ({"since": "2999-01-01T00:00:00Z"}, since | {"events": ["notification.*"]})
         ]
-        async with api.caller_of(caller.workspace_id, ["integrations:read"]) as reader:
+        async with api.caller_in(caller.workspace_id, ["integrations:read"]) as reader:
             forbidden = await reader.http.post(f"{PATH}/{hook}/backfill", json=since)
 
     assert [response.json() for response in responses] == [
@@ -290,7 +292,7 @@ async def test_backfill_delivers_each_past_event_once(api: ApiWorld, caller: Cal
     assert len(await harness.list_events("operator.")) == 3
 
 
-async def test_large_backfill_continues_across_calls(api: ApiWorld, caller: Caller, pool: Pool) -> None:
+async def test_large_backfill_continues_across_calls(api: ApiHarness, caller: Caller, pool: Pool) -> None:
     old = [cancelled(caller.workspace_id) for _ in range(25)]
     await sequence_events(pool, old)
     past = BackfillFilter(await pool.fetchval("SELECT now() - interval '1 hour'"), limit=10)
@@ -308,7 +310,7 @@ async def test_large_backfill_continues_across_calls(api: ApiWorld, caller: Call
     assert [row["event_id"] for row in rows] == [item.id for item in old]
 
 
-async def test_test_delivery_is_attempted_once_and_emits_no_event(api: ApiWorld, caller: Caller) -> None:
+async def test_test_delivery_is_attempted_once_and_emits_no_event(api: ApiHarness, caller: Caller) -> None:
     async with open_deliveries(api, caller) as harness, receiver(server_error) as target:
         hook = await harness.add_webhook(target.url)
         sent = await caller.http.post(f"{PATH}/{hook}/test")

@@ -25,7 +25,7 @@ from runlane.integrations.model import MAX_BREAKER_DELAY, MAX_LOSSES, RETRY_DELA
 from runlane.integrations.transports.transport import Endpoint, OutboundMessage, SendResult
 from runlane.settings import Settings
 from runlane.worker import RUNNER
-from tests.support.api_harness import ApiWorld, Caller
+from tests.support.api_harness import ApiHarness, Caller
 from tests.support.bus.delivery_harness import DeliveryHarness, cancelled, detected, open_delivery_harness
 from tests.support.bus.receivers import Received, Reply, receiver, reply, sender
 from tests.support.bus.trackers import FakeJira
@@ -116,7 +116,7 @@ async def test_success_does_not_cancel_retry_after_from_the_same_batch(
     assert (await delivery_harness.get_integration(hook))["failures"] == 0
 
 
-async def test_only_test_deliveries_bypass_retry_after(api: ApiWorld, caller: Caller) -> None:
+async def test_only_test_deliveries_bypass_retry_after(api: ApiHarness, caller: Caller) -> None:
     responses = [Reply(429, b"", {"Retry-After": "3600"})]
     async with (
         open_delivery_harness(api.settings, api.pool, caller.workspace_id) as ways,

@@ -5,7 +5,7 @@ from uuid import uuid4
 import pytest
 
 from runlane.tools import Category
-from tests.support.api_harness import ApiWorld
+from tests.support.api_harness import ApiHarness
 from tests.support.registry.merge_harness import MergeHarness
 from tests.support.scanner.scan_records import ORIGIN, finding
 
@@ -28,13 +28,13 @@ RECORDS = {
     ],
 )
 async def test_list_returns_only_entries_that_match_the_filters(
-    api: ApiWorld, merge_harness: MergeHarness, path: str, expected: dict[str, object]
+    api: ApiHarness, merge_harness: MergeHarness, path: str, expected: dict[str, object]
 ) -> None:
     for category, record in RECORDS.items():
         await merge_harness.merge(category, merge_harness.job(category, record))
     matching = {"target": str(merge_harness.target_id), "asset": str(merge_harness.asset_id)}
 
-    async with api.caller_of(merge_harness.workspace_id) as owner:
+    async with api.caller_in(merge_harness.workspace_id) as owner:
         (item,) = (await owner.http.get(path, params=matching)).json()["items"]
         assert {name: item[name] for name in expected} == expected
         for name in ("target", "asset", "run"):

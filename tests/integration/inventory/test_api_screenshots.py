@@ -13,7 +13,7 @@ from runlane.db.connection import Pool
 from runlane.settings import Settings
 from runlane.storage import Storage
 from runlane.tools import Category
-from tests.support.api_harness import ApiWorld, assert_problem, served
+from tests.support.api_harness import ApiHarness, assert_problem, served
 from tests.support.cli import Terminal
 from tests.support.registry.merge_harness import MergeHarness, png
 
@@ -35,12 +35,12 @@ async def take_screenshot(inventory: MergeHarness, settings: Settings) -> Storag
 
 
 async def test_screenshots_are_visible_only_to_their_workspace(
-    api: ApiWorld, pool: Pool, settings: Settings
+    api: ApiHarness, pool: Pool, settings: Settings
 ) -> None:
     inventory = await MergeHarness.create(pool)
     await take_screenshot(inventory, settings)
 
-    async with api.caller_of(inventory.workspace_id) as owner, api.caller("others") as other_tenant:
+    async with api.caller_in(inventory.workspace_id) as owner, api.caller("others") as other_tenant:
         (row,) = (await owner.http.get("/v1/screenshots")).json()["items"]
         image = await owner.http.get(f"/v1/screenshots/{row['id']}/image")
         filtered = [
@@ -68,11 +68,11 @@ async def test_screenshots_are_visible_only_to_their_workspace(
 
 
 async def test_cli_download_does_not_overwrite_a_file(
-    api: ApiWorld, pool: Pool, settings: Settings, tmp_path: Path
+    api: ApiHarness, pool: Pool, settings: Settings, tmp_path: Path
 ) -> None:
     inventory = await MergeHarness.create(pool)
     await take_screenshot(inventory, settings)
-    async with api.caller_of(inventory.workspace_id) as owner, served(api.app) as url:
+    async with api.caller_in(inventory.workspace_id) as owner, served(api.app) as url:
         terminal = Terminal(url, owner.key, tmp_path, settings)
         listed = await terminal.run("screenshot", "list", "--json")
         (row,) = json.loads(listed.out)["items"]
@@ -84,13 +84,13 @@ async def test_cli_download_does_not_overwrite_a_file(
     assert (tmp_path / "page.png").read_bytes() == png()
 
 
-async def test_corrupt_screenshot_returns_409(api: ApiWorld, pool: Pool, settings: Settings) -> None:
+async def test_corrupt_screenshot_returns_409(api: ApiHarness, pool: Pool, settings: Settings) -> None:
     inventory = await MergeHarness.create(pool)
     screenshots = await take_screenshot(inventory, settings)
     row = await inventory.row("SELECT id, object_key FROM screenshots WHERE workspace_id = $1")
     await screenshots.put(row["object_key"], png(b"else"))
 
-    async with api.caller_of(inventory.workspace_id) as owner:
+    async with api.caller_in(inventory.workspace_id) as owner:
         response = await owner.http.get(f"/v1/screenshots/{row['id']}/image")
 
     assert_problem(response, 409, "screenshot.unreadable")

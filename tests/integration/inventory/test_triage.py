@@ -11,7 +11,7 @@ from lanes.tasks import summaries
 from runlane.db.connection import Pool
 from runlane.events import Envelope
 from runlane.tools import Category
-from tests.support.api_harness import ApiWorld, Caller, assert_problem, served
+from tests.support.api_harness import ApiHarness, Caller, assert_problem, served
 from tests.support.bus.projections import project_events, refresh_summaries
 from tests.support.cli import Terminal
 from tests.support.registry.merge_harness import START, MergeHarness
@@ -162,14 +162,14 @@ async def test_triage_refreshes_the_target_summary(harness: MergeHarness, caller
 
 
 async def test_unauthorized_or_invalid_triage_is_rejected(
-    api: ApiWorld, harness: MergeHarness, caller: Caller, pool: Pool
+    api: ApiHarness, harness: MergeHarness, caller: Caller, pool: Pool
 ) -> None:
     one, _ = await list_finding_ids(caller)
     path, body = f"/v1/findings/{one}/status", {"status": "accepted", "reason": "mine"}
 
     async with api.caller("other_tenant") as other_tenant:
         assert_problem(await other_tenant.http.post(path, json=body), 404, "finding.not_found")
-    async with api.caller_of(caller.workspace_id, ["inventory:read"]) as reader:
+    async with api.caller_in(caller.workspace_id, ["inventory:read"]) as reader:
         assert_problem(await reader.http.post(path, json=body), 403, "key.scope")
     for bad in ({"status": "fixed"}, {"reason": ""}, {"reason": None}, {"reason": "x" * 1001}, {"x": 1}):
         assert_problem(await caller.http.post(path, json={**body, **bad}), 422, "request.invalid")
@@ -195,7 +195,7 @@ async def test_credential_in_a_reason_is_masked_in_row_and_event(
 
 
 async def test_cli_triages_findings(
-    api: ApiWorld, harness: MergeHarness, caller: Caller, tmp_path: Path
+    api: ApiHarness, harness: MergeHarness, caller: Caller, tmp_path: Path
 ) -> None:
     one, other = await list_finding_ids(caller)
     async with served(api.app) as url:

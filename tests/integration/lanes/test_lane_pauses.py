@@ -17,7 +17,7 @@ from runlane.db.connection import Connection, Pool
 from runlane.events import EVENT_POLICY, BusEvent
 from runlane.settings import Settings
 from runlane.workspaces.api_keys import NewKey, Scope, check_pepper, create_key
-from tests.support.api_harness import ApiWorld, Caller, assert_problem, served
+from tests.support.api_harness import ApiHarness, Caller, assert_problem, served
 from tests.support.bus.event_bus import (
     are_published,
     audited,
@@ -31,7 +31,7 @@ from tests.support.bus.event_bus import (
     running,
 )
 from tests.support.cli import Terminal
-from tests.support.factories import LETTER
+from tests.support.factories import INSERT_DEAD_LETTERS
 from tests.support.waiting import until
 
 pytestmark = pytest.mark.integration
@@ -44,11 +44,11 @@ def _quick_lane(monkeypatch: pytest.MonkeyPatch) -> Iterator[None]:
 
 
 @asynccontextmanager
-async def operator(api: ApiWorld) -> AsyncIterator[tuple[httpx2.AsyncClient, str]]:
+async def operator(api: ApiHarness) -> AsyncIterator[tuple[httpx2.AsyncClient, str]]:
     pepper = check_pepper(api.settings.key_pepper.get_secret_value())
     async with api.pool.acquire() as conn, conn.transaction():
         key = await create_key(conn, NewKey("ops", None, [Scope.PLATFORM_ADMIN]), pepper)
-    async with api.anybody(key.plaintext) as http:
+    async with api.client(key.plaintext) as http:
         yield http, key.plaintext
 
 
@@ -62,7 +62,7 @@ async def last_seq(pool: Pool) -> int:
 
 
 async def test_paused_lane_catches_up_in_order_after_resuming(
-    api: ApiWorld, caller: Caller, pool: Pool, settings: Settings
+    api: ApiHarness, caller: Caller, pool: Pool, settings: Settings
 ) -> None:
     path = "/v1/platform/lanes/audit"
     async with (
@@ -119,7 +119,7 @@ async def _audit_has_all(pool: Pool) -> bool:
 
 @pytest.mark.slow
 async def test_paused_lane_does_not_stop_the_bus_when_the_stream_is_full(
-    api: ApiWorld, caller: Caller, pool: Pool, settings: Settings
+    api: ApiHarness, caller: Caller, pool: Pool, settings: Settings
 ) -> None:
     """Waiting for it would block every other lane. It reads the trimmed events from the outbox instead."""
     path = "/v1/platform/lanes/audit"
@@ -166,14 +166,14 @@ class RecordingSink(AuditSink):
 
 
 async def test_redrive_waits_while_the_lane_is_paused(
-    api: ApiWorld, caller: Caller, pool: Pool, settings: Settings
+    api: ApiHarness, caller: Caller, pool: Pool, settings: Settings
 ) -> None:
     sink = RecordingSink()
     async with operator(api) as (ops, _), running(relay(settings)), running(lane(settings, sink)):
         await produce(pool, [cancelled(caller.workspace_id)])
         await until(lambda: _is_at(pool, 1))
         await ops.post("/v1/platform/lanes/audit/pause")
-        await pool.execute(LETTER, caller.workspace_id, "audit", "job.cancelled", 1)
+        await pool.execute(INSERT_DEAD_LETTERS, caller.workspace_id, "audit", "job.cancelled", 1)
         await caller.http.post("/v1/dead-letters/redrive", json={"lane": "audit"})
         handled = len(sink.types)
         await asyncio.wait_for(_wait_for_polls(pool), 60)
@@ -199,7 +199,7 @@ async def _is_redrive_finished(pool: Pool) -> bool:
     return bool(await pool.fetchval("SELECT status FROM dead_letters") != DeadLetterStatus.REDRIVE_REQUESTED)
 
 
-async def test_pause_requires_a_known_lane_and_a_platform_key(api: ApiWorld, caller: Caller) -> None:
+async def test_pause_requires_a_known_lane_and_a_platform_key(api: ApiHarness, caller: Caller) -> None:
     async with operator(api) as (ops, _):
         for verb in ("pause", "resume"):
             assert_problem(await ops.post(f"/v1/platform/lanes/mail/{verb}"), 404, "lane.not_found")
@@ -208,7 +208,7 @@ async def test_pause_requires_a_known_lane_and_a_platform_key(api: ApiWorld, cal
 
 
 async def test_cli_pauses_lanes_and_purges_unroutable_entries(
-    api: ApiWorld, caller: Caller, pool: Pool, redis: Redis, settings: Settings, tmp_path: Path
+    api: ApiHarness, caller: Caller, pool: Pool, redis: Redis, settings: Settings, tmp_path: Path
 ) -> None:
     await redis.xadd("oasm:events", {"type": "job.abolished", "authorization": "Bearer x"})
     async with running(lane(settings)), operator(api) as (_, key), served(api.app) as url:

@@ -107,7 +107,7 @@ async def test_old_jobs_are_deleted_and_emptied_runs_are_unlisted(
     assert await pool.fetchval("SELECT count(*) FROM job_attempts") == 0
     assert await pool.fetchval("SELECT count(*) FROM job_error_logs") == 0
     assert await pool.fetchval("SELECT count(*) FROM job_histories") == 3
-    async with open_api(settings, pool) as api, api.caller_of(workspace_id) as caller:
+    async with open_api(settings, pool) as api, api.caller_in(workspace_id) as caller:
         listed = (await caller.http.get("/v1/runs")).json()["items"]
         page = await caller.http.get(f"/v1/runs/{gone}")
     assert {run["name"] for run in listed} == {"mixed", "live"}

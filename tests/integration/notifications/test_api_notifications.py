@@ -6,7 +6,7 @@ import pytest
 
 from runlane.db.connection import Pool
 from runlane.settings import Settings
-from tests.support.api_harness import ApiWorld, Caller, assert_problem
+from tests.support.api_harness import ApiHarness, Caller, assert_problem
 from tests.support.bus.inboxes import add_key, failed, notify
 
 pytestmark = pytest.mark.integration
@@ -15,11 +15,11 @@ ROOT = "/v1/notifications"
 
 
 async def test_recipient_lists_counts_and_marks_only_its_own_inbox(
-    api: ApiWorld, caller: Caller, settings: Settings, pool: Pool
+    api: ApiHarness, caller: Caller, settings: Settings, pool: Pool
 ) -> None:
     key = await add_key(pool, settings, caller.workspace_id, "ann")
     await notify(pool, [failed(caller.workspace_id) for _ in range(5)])
-    async with api.anybody(key) as ann:
+    async with api.client(key) as ann:
         page = (await ann.get(ROOT, params={"limit": 3})).json()
         rest = (await ann.get(ROOT, params={"limit": 3, "after": page["next"]})).json()
         rows = page["items"] + rest["items"]
@@ -45,7 +45,7 @@ async def test_recipient_lists_counts_and_marks_only_its_own_inbox(
 
 
 async def test_notifications_are_isolated_between_workspaces(
-    api: ApiWorld, caller: Caller, pool: Pool
+    api: ApiHarness, caller: Caller, pool: Pool
 ) -> None:
     await notify(pool, [failed(caller.workspace_id)])
     (mine,) = (await caller.http.get(ROOT)).json()["items"]
@@ -129,9 +129,9 @@ async def test_group_used_by_a_rule_cannot_be_deleted(caller: Caller) -> None:
     assert_problem(await caller.http.delete(f"/v1/target-groups/{group['id']}"), 409, "group.in_use")
 
 
-async def test_inbox_and_rules_need_their_scopes(api: ApiWorld, caller: Caller) -> None:
-    async with api.caller_of(caller.workspace_id, ["notifications:read"]) as reader:
+async def test_inbox_and_rules_need_their_scopes(api: ApiHarness, caller: Caller) -> None:
+    async with api.caller_in(caller.workspace_id, ["notifications:read"]) as reader:
         assert (await reader.http.get(f"{ROOT}/rules")).status_code == 200
         assert_problem(await reader.http.put(f"{ROOT}/rules", json={"name": "x"}), 403, "key.scope")
-    async with api.caller_of(caller.workspace_id, ["jobs:read"]) as other:
+    async with api.caller_in(caller.workspace_id, ["jobs:read"]) as other:
         assert_problem(await other.http.get(ROOT), 403, "key.scope")

@@ -11,7 +11,7 @@ from runlane.registry.definitions.model import parse_definition
 from runlane.registry.jobs.claims import ClaimRequest, claim_jobs
 from runlane.registry.runs.start import StartRun, start_run
 from runlane.workspaces.api_keys import NewKey, Scope, check_pepper, create_key
-from tests.support.api_harness import ApiWorld, Caller, assert_problem, served
+from tests.support.api_harness import ApiHarness, Caller, assert_problem, served
 from tests.support.cli import Terminal
 from tests.support.factories import insert_target
 from tests.support.registry.dispatched_run import RunShape, dispatched_run
@@ -53,7 +53,7 @@ async def test_limit_changes_are_audited_once_and_listed_with_usage(caller: Call
 
 
 async def test_invalid_or_unauthorized_limit_changes_are_rejected(
-    api: ApiWorld, caller: Caller, pool: Pool
+    api: ApiHarness, caller: Caller, pool: Pool
 ) -> None:
     own_limit = (await caller.http.put("/v1/job-limits", json={"per_minute": 5})).json()
     everywhere = await pool.fetchval(
@@ -77,7 +77,7 @@ async def test_invalid_or_unauthorized_limit_changes_are_rejected(
     assert [row["id"] for row in seen] == [str(everywhere)]
 
 
-async def test_platform_limit_applies_to_all_workspaces(api: ApiWorld, caller: Caller, pool: Pool) -> None:
+async def test_platform_limit_applies_to_all_workspaces(api: ApiHarness, caller: Caller, pool: Pool) -> None:
     async with pool.acquire() as conn, conn.transaction():
         pepper = check_pepper(api.settings.key_pepper.get_secret_value())
         key = await create_key(conn, NewKey("ops", None, [Scope.PLATFORM_ADMIN]), pepper)
@@ -93,7 +93,9 @@ async def test_platform_limit_applies_to_all_workspaces(api: ApiWorld, caller: C
     assert [(row["in_progress"], row["max_in_progress"]) for row in listed] == [(2, 2)]
 
 
-async def test_open_run_quota_rejects_runs_until_one_ends(api: ApiWorld, caller: Caller, pool: Pool) -> None:
+async def test_open_run_quota_rejects_runs_until_one_ends(
+    api: ApiHarness, caller: Caller, pool: Pool
+) -> None:
     await pool.execute("UPDATE workspaces SET max_open_runs = 2 WHERE id = $1", caller.workspace_id)
     body = RUN | {"targets": [await api.add_target(caller)]}
 
@@ -124,7 +126,7 @@ async def test_open_runs_of_other_workspaces_do_not_count(pool: Pool, workspace_
 
 
 async def test_limits_and_shares_are_set_on_the_command_line(
-    api: ApiWorld, caller: Caller, tmp_path: Path
+    api: ApiHarness, caller: Caller, tmp_path: Path
 ) -> None:
     async with served(api.app) as url:
         terminal = Terminal(url, caller.key, tmp_path, api.settings)

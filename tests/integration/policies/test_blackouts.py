@@ -16,7 +16,7 @@ from runlane.registry.policies.blackout_windows import BlackoutPolicy, OneOffPer
 from runlane.registry.policies.blackouts import NewWindow, create_window, defer_dispatched_jobs, delete_window
 from runlane.registry.runs.explain import explain_job
 from runlane.registry.targets.groups import MemberSelection, add_members, create_group, remove_members
-from tests.support.api_harness import ApiWorld, assert_problem
+from tests.support.api_harness import ApiHarness, assert_problem
 from tests.support.registry.dispatched_run import OWNER, DispatchedRun, RunShape, dispatched_run
 from tests.support.scanner.scan_host import FakeResult, enroll
 from tests.support.waiting import until
@@ -266,7 +266,7 @@ async def test_only_open_cancel_window_preempts(
     assert await pool.fetchval("SELECT status FROM jobs") == "in_progress"
 
 
-async def test_windows_are_managed_through_the_api(api: ApiWorld, pool: Pool) -> None:
+async def test_windows_are_managed_through_the_api(api: ApiHarness, pool: Pool) -> None:
     weekly = {"weekdays": [1, 5], "begins": "22:00", "ends": "06:00", "time_zone": "Europe/Berlin"}
     async with api.caller("ours") as owner, api.caller("theirs") as other_tenant:
         created = await owner.http.post("/v1/blackouts", json={"weekly": weekly, "reason": "night"})

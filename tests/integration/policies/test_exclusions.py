@@ -14,7 +14,7 @@ from runlane.registry.policies import exclusions as policy_exclusions
 from runlane.registry.runs.exclusions import MAX_EXCLUSIONS, NewExclusion, create_exclusion
 from runlane.tools.exclusions import ExclusionKind, parse_denied, parse_exclusion
 from runlane.workspaces.api_keys import NewKey, Scope, check_pepper, create_key
-from tests.support.api_harness import ApiWorld, assert_problem, served
+from tests.support.api_harness import ApiHarness, assert_problem, served
 from tests.support.cli import Terminal
 from tests.support.registry.dispatched_run import RunShape, dispatched_run
 from tests.support.scanner.scan_host import enroll
@@ -169,7 +169,7 @@ FROM (SELECT $1::uuid AS workspace_id, NULL::uuid AS target_id, NULL::uuid AS ne
 
 
 async def test_exclusions_over_http_and_on_the_command_line(
-    api: ApiWorld, pool: Pool, tmp_path: Path
+    api: ApiHarness, pool: Pool, tmp_path: Path
 ) -> None:
     async with api.caller("ours") as owner, api.caller("theirs") as other_tenant, served(api.app) as url:
         terminal = Terminal(url, owner.key, tmp_path, api.settings)
@@ -208,7 +208,7 @@ async def test_exclusions_over_http_and_on_the_command_line(
     assert sorted(item["action"] for item in actions) == ["exclusion.remove", "exclusion.set"]
 
 
-async def test_workspace_cannot_delete_or_bypass_platform_exclusion(api: ApiWorld, pool: Pool) -> None:
+async def test_workspace_cannot_delete_or_bypass_platform_exclusion(api: ApiHarness, pool: Pool) -> None:
     async with pool.acquire() as conn, conn.transaction():
         pepper = check_pepper(api.settings.key_pepper.get_secret_value())
         key = await create_key(conn, NewKey("ops", None, [Scope.PLATFORM_ADMIN]), pepper)

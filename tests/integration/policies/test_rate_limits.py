@@ -16,7 +16,7 @@ from runlane.registry.policies import rate_limits
 from runlane.registry.runs.explain import explain_run
 from runlane.registry.runs.start import StartRun, start_run
 from runlane.workspaces.api_keys import NewKey, Scope, check_pepper, create_key
-from tests.support.api_harness import ApiWorld, Caller, assert_problem, served
+from tests.support.api_harness import ApiHarness, Caller, assert_problem, served
 from tests.support.cli import Terminal
 from tests.support.factories import insert_workspace
 from tests.support.registry.rate_limits import claim_shares, create_batches, request_batches, set_rate
@@ -218,7 +218,7 @@ async def test_passive_tools_and_unlimited_workspaces_get_no_shares(pool: Pool, 
 
 
 async def test_rate_limit_api_is_idempotent_audited_and_tenant_scoped(
-    api: ApiWorld, caller: Caller, pool: Pool, tmp_path: Path
+    api: ApiHarness, caller: Caller, pool: Pool, tmp_path: Path
 ) -> None:
     target = await api.add_target(caller)
     body = {"per_second": 5, "target_id": target}
@@ -258,7 +258,7 @@ async def test_rate_limit_api_is_idempotent_audited_and_tenant_scoped(
 
 
 async def test_existing_rate_limit_can_be_updated_at_quota(
-    api: ApiWorld, caller: Caller, monkeypatch: pytest.MonkeyPatch
+    api: ApiHarness, caller: Caller, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     monkeypatch.setattr(rate_limits, "MAX_RATES", 1)
     of_target = {"target_id": await api.add_target(caller)}

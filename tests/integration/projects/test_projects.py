@@ -17,7 +17,7 @@ from runlane.registry.definitions import trigger_queue
 from runlane.registry.definitions.trigger_queue import DiscoverySource
 from runlane.registry.runs.cancel import cancel_run
 from runlane.settings import Settings
-from tests.support.api_harness import ApiWorld, Caller, assert_problem, served
+from tests.support.api_harness import ApiHarness, Caller, assert_problem, served
 from tests.support.cli import Terminal
 from tests.support.registry.merge_harness import START
 from tests.support.registry.triggers import end_runs, list_run_hops, relay, save
@@ -82,7 +82,7 @@ async def insert_finding(pool: Pool, caller: Caller, asset_id: UUID, severity: s
 
 
 @pytest_asyncio.fixture
-async def tag_project(api: ApiWorld, caller: Caller, pool: Pool, monkeypatch: pytest.MonkeyPatch) -> str:
+async def tag_project(api: ApiHarness, caller: Caller, pool: Pool, monkeypatch: pytest.MonkeyPatch) -> str:
     """Return the path of a project whose tag rule matches none of five assets. Chunks have two assets."""
     monkeypatch.setattr(membership, "CHUNK_SIZE", 2)
     await insert_assets(
@@ -93,7 +93,7 @@ async def tag_project(api: ApiWorld, caller: Caller, pool: Pool, monkeypatch: py
 
 
 async def test_project_lifecycle_is_versioned_and_emits_events(
-    api: ApiWorld, caller: Caller, pool: Pool
+    api: ApiHarness, caller: Caller, pool: Pool
 ) -> None:
     target = await api.add_target(caller, "shop.test")
     await insert_assets(pool, target, "shop.test", "www.shop.test", "shop.test.evil.test", "myshop.test")
@@ -149,7 +149,7 @@ async def test_invalid_project_reports_all_errors(caller: Caller) -> None:
 
 
 async def test_group_rule_follows_group_members_and_blocks_group_deletion(
-    api: ApiWorld, caller: Caller, pool: Pool
+    api: ApiHarness, caller: Caller, pool: Pool
 ) -> None:
     await insert_assets(pool, await api.add_target(caller, "shop.test"), "a.shop.test")
     await insert_assets(pool, await api.add_target(caller, "other.test"), "a.other.test")
@@ -197,7 +197,7 @@ async def test_change_behind_the_cursor_is_picked_up_by_the_next_pass(
 
 
 async def test_new_assets_start_one_run_per_project_and_definition(
-    api: ApiWorld, caller: Caller, pool: Pool, settings: Settings
+    api: ApiHarness, caller: Caller, pool: Pool, settings: Settings
 ) -> None:
     await save(caller, "any", on="project.assets.added")
     await save(caller, "named", on=[{"event": "project.assets.added", "projects": "shop"}])
@@ -235,7 +235,7 @@ async def test_new_assets_start_one_run_per_project_and_definition(
 
 
 async def test_self_triggering_run_stops_at_the_hop_limit(
-    api: ApiWorld, caller: Caller, pool: Pool, settings: Settings
+    api: ApiHarness, caller: Caller, pool: Pool, settings: Settings
 ) -> None:
     await save(caller, "again", on="project.assets.added")
     await create_project(caller)
@@ -255,7 +255,7 @@ async def test_self_triggering_run_stops_at_the_hop_limit(
 
 
 async def test_rule_change_resets_the_hop_count_only_for_existing_assets(
-    api: ApiWorld, caller: Caller, pool: Pool, settings: Settings
+    api: ApiHarness, caller: Caller, pool: Pool, settings: Settings
 ) -> None:
     await save(caller, "scan", on="project.assets.added")
     target = await api.add_target(caller, "shop.test")
@@ -274,7 +274,7 @@ async def test_rule_change_resets_the_hop_count_only_for_existing_assets(
 
 
 async def test_finding_triggers_only_definitions_whose_filters_match(
-    api: ApiWorld, caller: Caller, pool: Pool, settings: Settings
+    api: ApiHarness, caller: Caller, pool: Pool, settings: Settings
 ) -> None:
     event = "vulnerability.detected"
     await save(caller, "inside", on=[{"event": event, "projects": ["shop"], "severity": ["high"]}])
@@ -316,7 +316,7 @@ async def test_finding_triggers_only_definitions_whose_filters_match(
 
 
 async def test_deleted_project_triggers_no_runs(
-    api: ApiWorld, caller: Caller, pool: Pool, settings: Settings
+    api: ApiHarness, caller: Caller, pool: Pool, settings: Settings
 ) -> None:
     await save(caller, "scan", on="project.assets.added")
     created = await create_project(caller)
@@ -331,7 +331,7 @@ async def test_deleted_project_triggers_no_runs(
     assert await pool.fetchval("SELECT count(*) FROM pending_triggers") == 0
 
 
-async def test_cli_manages_projects(api: ApiWorld, caller: Caller, tmp_path: Path) -> None:
+async def test_cli_manages_projects(api: ApiHarness, caller: Caller, tmp_path: Path) -> None:
     async with served(api.app) as url:
         await _run_cli_commands(Terminal(url, caller.key, tmp_path, api.settings))
 

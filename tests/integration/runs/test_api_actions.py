@@ -7,7 +7,7 @@ import pytest
 
 from runlane.db.connection import Pool
 from runlane.workspaces.api_keys import NewKey, Scope, create_key
-from tests.support.api_harness import ApiWorld, Caller, assert_problem
+from tests.support.api_harness import ApiHarness, Caller, assert_problem
 
 pytestmark = pytest.mark.integration
 
@@ -30,7 +30,7 @@ class IdleRun:
     job: str
 
 
-async def start(api: ApiWorld, caller: Caller) -> IdleRun:
+async def start(api: ApiHarness, caller: Caller) -> IdleRun:
     target = await api.add_target(caller)
     response = await caller.http.post("/v1/runs", json={"definition": GRAPH, "targets": [target]})
     run = str(response.json()["run_id"])
@@ -58,7 +58,7 @@ async def end_jobs(pool: Pool, run: str, step: str) -> None:
     )
 
 
-async def test_actions_on_another_workspace_return_404(api: ApiWorld, caller: Caller, pool: Pool) -> None:
+async def test_actions_on_another_workspace_return_404(api: ApiHarness, caller: Caller, pool: Pool) -> None:
     async with api.caller("theirs") as other_tenant:
         other = await start(api, other_tenant)
         paused = await other_tenant.http.post(f"/v1/runs/{other.run}/pause")
@@ -89,7 +89,7 @@ async def test_actions_on_another_workspace_return_404(api: ApiWorld, caller: Ca
     assert await audited_actions(pool) == before
 
 
-async def test_job_cancellation_is_idempotent_and_final(api: ApiWorld, caller: Caller, pool: Pool) -> None:
+async def test_job_cancellation_is_idempotent_and_final(api: ApiHarness, caller: Caller, pool: Pool) -> None:
     started = await start(api, caller)
     path = f"/v1/jobs/{started.job}/cancel"
 
@@ -109,7 +109,7 @@ async def test_job_cancellation_is_idempotent_and_final(api: ApiWorld, caller: C
 
 
 @pytest.mark.breaks_invariants  # jobs end without their events
-async def test_invalid_actions_return_stable_error_codes(api: ApiWorld, caller: Caller, pool: Pool) -> None:
+async def test_invalid_actions_return_stable_error_codes(api: ApiHarness, caller: Caller, pool: Pool) -> None:
     started = await start(api, caller)
     step = f"/v1/runs/{started.run}/steps"
     assert_problem(await caller.http.post(f"/v1/jobs/{started.job}/rerun"), 409, "job.not_final")
@@ -143,7 +143,7 @@ async def test_invalid_actions_return_stable_error_codes(api: ApiWorld, caller: 
         assert_problem(await caller.http.post(path, json=body), 409, "run.closed")
 
 
-async def test_priority_change_requeues_pending_jobs(api: ApiWorld, caller: Caller, pool: Pool) -> None:
+async def test_priority_change_requeues_pending_jobs(api: ApiHarness, caller: Caller, pool: Pool) -> None:
     started = await start(api, caller)
     dispatched = "UPDATE jobs SET dispatch_id = gen_random_uuid() WHERE completed_at IS NULL"
     await pool.execute(dispatched)
@@ -163,7 +163,7 @@ async def test_priority_change_requeues_pending_jobs(api: ApiWorld, caller: Call
     assert await pool.fetchval("SELECT priority FROM job_histories") == 1
 
 
-async def test_cancelling_a_step_affects_only_its_jobs(api: ApiWorld, caller: Caller, pool: Pool) -> None:
+async def test_cancelling_a_step_affects_only_its_jobs(api: ApiHarness, caller: Caller, pool: Pool) -> None:
     started = await start(api, caller)
     path = f"/v1/runs/{started.run}/steps/a/cancel"
 
@@ -180,7 +180,7 @@ async def test_cancelling_a_step_affects_only_its_jobs(api: ApiWorld, caller: Ca
     assert await pool.fetchval("SELECT count(*) FROM outbox WHERE type = 'workflow.step.cancelled'") == 1
 
 
-async def test_bulk_cancel_honors_the_idempotency_key(api: ApiWorld, caller: Caller, pool: Pool) -> None:
+async def test_bulk_cancel_honors_the_idempotency_key(api: ApiHarness, caller: Caller, pool: Pool) -> None:
     await start(api, caller)
     headers = {"Idempotency-Key": "k1"}
 
@@ -199,7 +199,7 @@ async def test_bulk_cancel_honors_the_idempotency_key(api: ApiWorld, caller: Cal
 
 @pytest.mark.breaks_invariants  # jobs end without their events
 async def test_job_rerun_needs_a_new_run_only_if_its_step_ended(
-    api: ApiWorld, caller: Caller, pool: Pool
+    api: ApiHarness, caller: Caller, pool: Pool
 ) -> None:
     started = await start(api, caller)
     path = f"/v1/jobs/{started.job}/rerun"
@@ -235,7 +235,7 @@ async def test_job_rerun_needs_a_new_run_only_if_its_step_ended(
     assert await audited_actions(pool) == ["job.rerun", "job.rerun"]
 
 
-async def test_rerun_from_a_step_keeps_its_scope(api: ApiWorld, caller: Caller, pool: Pool) -> None:
+async def test_rerun_from_a_step_keeps_its_scope(api: ApiHarness, caller: Caller, pool: Pool) -> None:
     started = await start(api, caller)
     await caller.http.post(f"/v1/runs/{started.run}/cancel")
     scope = await pool.fetchval("SELECT scope_as_of FROM run_steps WHERE step_id = 'a'")
@@ -256,7 +256,7 @@ async def test_rerun_from_a_step_keeps_its_scope(api: ApiWorld, caller: Caller, 
 
 
 async def test_active_pauses_are_listed_with_author_and_reason(
-    api: ApiWorld, caller: Caller, pool: Pool
+    api: ApiHarness, caller: Caller, pool: Pool
 ) -> None:
     started = await start(api, caller)
     pepper = api.settings.key_pepper.get_secret_value().encode()
@@ -268,7 +268,7 @@ async def test_active_pauses_are_listed_with_author_and_reason(
     again = (await caller.http.post(f"/v1/runs/{started.run}/pause", json={"reason": "other"})).json()
     tools = (await caller.http.post("/v1/pauses", json={"toolset": "probe"})).json()
     whole = (await caller.http.post("/v1/pauses")).json()
-    async with api.anybody(key.plaintext) as operator:
+    async with api.client(key.plaintext) as operator:
         everything = (await operator.post("/v1/platform/pauses", json={"reason": "upgrade"})).json()
         listed = (await caller.http.get("/v1/pauses")).json()["items"]
         assert_problem(await caller.http.post("/v1/platform/pauses"), 403, "key.scope")

@@ -10,7 +10,7 @@ from runlane.registry.jobs.staging import JobOutcome, ResultSubmission
 from runlane.registry.lifecycle.states import Outcome
 from runlane.settings import Settings
 from runlane.storage import Storage
-from tests.support.api_harness import ApiWorld, Caller, assert_problem
+from tests.support.api_harness import ApiHarness, Caller, assert_problem
 from tests.support.registry.dispatched_run import RunShape, dispatched_run
 from tests.support.scanner.scan_host import FakeResult, FakeScanWorker, enroll
 
@@ -28,7 +28,7 @@ async def _staged(host: FakeScanWorker, pool: Pool) -> list[UUID]:
 
 @pytest.mark.parametrize("in_bucket", [False, True])
 async def test_download_contains_only_the_requested_job(
-    api: ApiWorld, caller: Caller, pool: Pool, settings: Settings, in_bucket: bool
+    api: ApiHarness, caller: Caller, pool: Pool, settings: Settings, in_bucket: bool
 ) -> None:
     storage = Storage(settings.storage)
     await storage.ensure_bucket()
@@ -49,7 +49,7 @@ async def test_download_contains_only_the_requested_job(
 
 
 async def test_result_with_a_wrong_checksum_is_not_served(
-    api: ApiWorld, caller: Caller, pool: Pool, settings: Settings
+    api: ApiHarness, caller: Caller, pool: Pool, settings: Settings
 ) -> None:
     storage = Storage(settings.storage)
     await storage.ensure_bucket()
@@ -60,7 +60,9 @@ async def test_result_with_a_wrong_checksum_is_not_served(
     assert_problem(await caller.http.get(f"/v1/jobs/{job_id}/result"), 409, "result.unreadable")
 
 
-async def test_attempt_shows_worker_and_redacted_arguments(api: ApiWorld, caller: Caller, pool: Pool) -> None:
+async def test_attempt_shows_worker_and_redacted_arguments(
+    api: ApiHarness, caller: Caller, pool: Pool
+) -> None:
     host = await enroll(pool, caller.workspace_id)
     run = await dispatched_run(pool, caller.workspace_id)
     response = await host.claim(run.dispatches[0], "key", 10)
@@ -107,7 +109,7 @@ async def test_each_job_of_a_batch_keeps_its_own_arguments(caller: Caller, pool:
     }
 
 
-async def test_errors_include_partial_output(api: ApiWorld, caller: Caller, pool: Pool) -> None:
+async def test_errors_include_partial_output(api: ApiHarness, caller: Caller, pool: Pool) -> None:
     await dispatched_run(pool, caller.workspace_id)
     job_id = await pool.fetchval("SELECT id FROM jobs")
     await pool.executemany(
@@ -127,7 +129,7 @@ async def test_errors_include_partial_output(api: ApiWorld, caller: Caller, pool
     ]
 
 
-async def test_job_of_another_workspace_returns_404(api: ApiWorld, caller: Caller, pool: Pool) -> None:
+async def test_job_of_another_workspace_returns_404(api: ApiHarness, caller: Caller, pool: Pool) -> None:
     job_id = (await _staged(await enroll(pool, caller.workspace_id), pool))[0]
 
     async with api.caller("theirs") as other:

@@ -9,7 +9,7 @@ from runlane.core import names
 from runlane.db.connection import Pool
 from runlane.registry.runs import explain
 from runlane.settings import Settings
-from tests.support.api_harness import ApiWorld, Caller, assert_problem
+from tests.support.api_harness import ApiHarness, Caller, assert_problem
 from tests.support.registry.dispatched_run import RunShape, dispatched_run
 from tests.support.scanner.scan_host import enroll
 
@@ -30,7 +30,7 @@ async def _explain(caller: Caller, job_id: object) -> tuple[str | None, str]:
     return (explanation["reason"] if explanation else None), found["text"]
 
 
-async def test_pending_reason_tracks_state_changes(api: ApiWorld, caller: Caller, pool: Pool) -> None:
+async def test_pending_reason_tracks_state_changes(api: ApiHarness, caller: Caller, pool: Pool) -> None:
     workspace_id = caller.workspace_id
     run = await dispatched_run(pool, workspace_id, RunShape(batches=1, jobs_each=2))
     job_id = await pool.fetchval("SELECT id FROM jobs ORDER BY created_at, id LIMIT 1")
@@ -95,7 +95,9 @@ async def test_reached_concurrency_limit_is_reported(caller: Caller, pool: Pool)
     assert (await _explain(caller, job_id))[0] == "queued"
 
 
-async def test_job_that_is_not_pending_reports_its_status(api: ApiWorld, caller: Caller, pool: Pool) -> None:
+async def test_job_that_is_not_pending_reports_its_status(
+    api: ApiHarness, caller: Caller, pool: Pool
+) -> None:
     await dispatched_run(pool, caller.workspace_id)
     await pool.execute(WORKER, caller.workspace_id, b"d" * 32, "online")
     job_id = await pool.fetchval(
@@ -113,7 +115,7 @@ async def test_job_that_is_not_pending_reports_its_status(api: ApiWorld, caller:
     assert (await _explain(caller, job_id))[1].endswith("UTC: budget")
 
 
-async def test_run_groups_its_jobs_by_pending_reason(api: ApiWorld, caller: Caller, pool: Pool) -> None:
+async def test_run_groups_its_jobs_by_pending_reason(api: ApiHarness, caller: Caller, pool: Pool) -> None:
     target = await api.add_target(caller)
     run_id = await api.start_run(caller, target)
     accepted = (await caller.http.get(f"/v1/runs/{run_id}/pending-reasons")).json()
@@ -134,7 +136,7 @@ async def test_run_groups_its_jobs_by_pending_reason(api: ApiWorld, caller: Call
     assert [step["groups"][0]["explanation"]["text"] for step in one["steps"]] == ["waiting for subdomains"]
 
 
-async def test_job_or_run_of_another_workspace_returns_404(api: ApiWorld, caller: Caller) -> None:
+async def test_job_or_run_of_another_workspace_returns_404(api: ApiHarness, caller: Caller) -> None:
     run_id = await api.start_run(caller, await api.add_target(caller))
     job_id = (await caller.http.get("/v1/jobs")).json()["items"][0]["id"]
 
@@ -178,7 +180,7 @@ async def test_diagnosis_queries_use_indexes(caller: Caller, pool: Pool, setting
     assert "jobs_dispatchable" in plans[2]
 
 
-async def test_backlog_shows_the_oldest_job_per_priority(api: ApiWorld, caller: Caller, pool: Pool) -> None:
+async def test_backlog_shows_the_oldest_job_per_priority(api: ApiHarness, caller: Caller, pool: Pool) -> None:
     run = await dispatched_run(pool, caller.workspace_id, RunShape(batches=1, jobs_each=4))
     ids = [
         row["id"] for row in await pool.fetch("SELECT id FROM jobs WHERE run_id = $1 ORDER BY id", run.run_id)

@@ -6,7 +6,7 @@ import pytest
 
 from runlane.core import names
 from runlane.db.connection import Pool
-from tests.support.api_harness import ApiWorld, Caller, assert_problem
+from tests.support.api_harness import ApiHarness, Caller, assert_problem
 from tests.support.scanner.scan_host import enroll
 
 pytestmark = pytest.mark.integration
@@ -23,7 +23,7 @@ async def _rows(pool: Pool) -> dict[str, int]:
 
 
 async def test_plan_reports_jobs_and_workers_without_writing(
-    api: ApiWorld, caller: Caller, pool: Pool
+    api: ApiHarness, caller: Caller, pool: Pool
 ) -> None:
     targets = [await api.add_target(caller, f"h{number}.lab.test") for number in range(3)]
     body = {"definition": "domain_discovery", "targets": targets, "config": {"*": {"timeout_s": 5}}}
@@ -52,7 +52,7 @@ async def test_plan_reports_jobs_and_workers_without_writing(
     assert (second["step_id"], second["jobs"], second["is_exact"]) == ("ports", 3, False)
 
 
-async def test_plan_is_validated_like_a_start(api: ApiWorld, caller: Caller) -> None:
+async def test_plan_is_validated_like_a_start(api: ApiHarness, caller: Caller) -> None:
     target = await api.add_target(caller)
     for body, query, status, code in (
         ({"definition": "domain_discovery", "targets": [str(uuid4())]}, "plan=true", 404, "target.not_found"),

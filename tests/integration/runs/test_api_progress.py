@@ -14,7 +14,7 @@ from runlane.registry.runs import progress
 from runlane.registry.runs.progress import JobCountCache
 from runlane.registry.runs.queries import RunFilter, select_runs
 from runlane.settings import Settings
-from tests.support.api_harness import ApiWorld, Caller, assert_problem
+from tests.support.api_harness import ApiHarness, Caller, assert_problem
 
 pytestmark = [pytest.mark.integration, pytest.mark.breaks_invariants]  # rows are written without their events
 
@@ -34,7 +34,7 @@ async def _add_jobs(pool: Pool, run_id: str, count: int, ended_s_ago: float) -> 
     )
 
 
-async def test_progress_reports_counts_and_estimates(api: ApiWorld, caller: Caller, pool: Pool) -> None:
+async def test_progress_reports_counts_and_estimates(api: ApiHarness, caller: Caller, pool: Pool) -> None:
     run_id = await api.start_run(caller, await api.add_target(caller))
     await pool.execute("UPDATE run_steps SET opened_at = opened_at - interval '10 min' WHERE position = 0")
 
@@ -55,7 +55,7 @@ async def test_progress_reports_counts_and_estimates(api: ApiWorld, caller: Call
         assert_problem(await other.http.get(f"/v1/runs/{run_id}/progress"), 404, "run.not_found")
 
 
-async def test_cached_counts_avoid_reading_old_jobs(api: ApiWorld, caller: Caller, pool: Pool) -> None:
+async def test_cached_counts_avoid_reading_old_jobs(api: ApiHarness, caller: Caller, pool: Pool) -> None:
     run_id = await api.start_run(caller, await api.add_target(caller))
     run = (caller.workspace_id, UUID(run_id))
     cache = JobCountCache()
@@ -84,7 +84,7 @@ async def test_cached_counts_avoid_reading_old_jobs(api: ApiWorld, caller: Calle
     assert "Seq Scan" not in plan
 
 
-async def test_runs_can_be_filtered_and_sorted(api: ApiWorld, caller: Caller, pool: Pool) -> None:
+async def test_runs_can_be_filtered_and_sorted(api: ApiHarness, caller: Caller, pool: Pool) -> None:
     target = await api.add_target(caller)
     ids = [await api.start_run(caller, target) for _ in range(3)]
     for run_id, name, kind, by, days in (

@@ -7,7 +7,7 @@ import pytest
 
 from runlane.db import idempotency
 from runlane.db.connection import Pool
-from tests.support.api_harness import ApiWorld, Caller, assert_problem
+from tests.support.api_harness import ApiHarness, Caller, assert_problem
 
 pytestmark = pytest.mark.integration
 
@@ -35,7 +35,9 @@ def _discovery(target: str, **more: object) -> dict[str, object]:
     return {"definition": "domain_discovery", "targets": [target], **more}
 
 
-async def test_run_is_stored_while_temporal_is_unavailable(api: ApiWorld, caller: Caller, pool: Pool) -> None:
+async def test_run_is_stored_while_temporal_is_unavailable(
+    api: ApiHarness, caller: Caller, pool: Pool
+) -> None:
     target = await api.add_target(caller)
 
     response = await caller.http.post("/v1/runs", json=_discovery(target, name="weekly", priority="high"))
@@ -58,7 +60,7 @@ async def test_run_is_stored_while_temporal_is_unavailable(api: ApiWorld, caller
     assert run["steps"][1]["needs"] == ["subdomains"]
 
 
-async def test_merged_options_are_stored_with_each_step(api: ApiWorld, caller: Caller, pool: Pool) -> None:
+async def test_merged_options_are_stored_with_each_step(api: ApiHarness, caller: Caller, pool: Pool) -> None:
     target = await api.add_target(caller)
     config = {"*": {"resolver": "127.7.0.1:5300"}, "subdomains": {"wordlist": ["a"]}}
 
@@ -70,7 +72,7 @@ async def test_merged_options_are_stored_with_each_step(api: ApiWorld, caller: C
     assert all(row["config"] == {"resolver": "127.7.0.1:5300"} for row in rows[1:])
 
 
-async def test_invalid_run_is_rejected_without_writing(api: ApiWorld, caller: Caller, pool: Pool) -> None:
+async def test_invalid_run_is_rejected_without_writing(api: ApiHarness, caller: Caller, pool: Pool) -> None:
     target = await api.add_target(caller)
     unknown_tool = {"name": "x", "jobs": {"a": {"run": "nmap5000"}}}
     before = await _rows(pool)
@@ -98,7 +100,7 @@ async def test_invalid_run_is_rejected_without_writing(api: ApiWorld, caller: Ca
     assert await _rows(pool) == before
 
 
-async def test_all_definition_errors_are_reported_at_once(api: ApiWorld, caller: Caller) -> None:
+async def test_all_definition_errors_are_reported_at_once(api: ApiHarness, caller: Caller) -> None:
     target = await api.add_target(caller)
     definition = {
         "name": "",
@@ -123,7 +125,7 @@ async def test_unknown_target_returns_404_without_writing(caller: Caller, pool: 
 
 
 async def test_repeated_request_with_idempotency_key_creates_one_run(
-    api: ApiWorld, caller: Caller, pool: Pool
+    api: ApiHarness, caller: Caller, pool: Pool
 ) -> None:
     target = await api.add_target(caller)
     headers = {"Idempotency-Key": "monday"}
@@ -138,7 +140,7 @@ async def test_repeated_request_with_idempotency_key_creates_one_run(
     assert await pool.fetchval("SELECT count(*) FROM job_histories") == 1
 
 
-async def test_same_idempotency_key_with_another_body_is_422(api: ApiWorld, caller: Caller) -> None:
+async def test_same_idempotency_key_with_another_body_is_422(api: ApiHarness, caller: Caller) -> None:
     target = await api.add_target(caller)
     headers = {"Idempotency-Key": "monday"}
     await caller.http.post("/v1/runs", json=_discovery(target), headers=headers)
@@ -148,7 +150,7 @@ async def test_same_idempotency_key_with_another_body_is_422(api: ApiWorld, call
     assert_problem(response, 422, "idempotency.body_mismatch")
 
 
-async def test_refused_request_does_not_use_up_its_idempotency_key(api: ApiWorld, caller: Caller) -> None:
+async def test_refused_request_does_not_use_up_its_idempotency_key(api: ApiHarness, caller: Caller) -> None:
     target = await api.add_target(caller)
     headers = {"Idempotency-Key": "monday"}
     rejected = await caller.http.post("/v1/runs", json=_discovery(str(uuid4())), headers=headers)
@@ -158,7 +160,7 @@ async def test_refused_request_does_not_use_up_its_idempotency_key(api: ApiWorld
 
 
 async def test_idempotency_key_is_scoped_to_one_day_and_workspace(
-    api: ApiWorld, caller: Caller, pool: Pool
+    api: ApiHarness, caller: Caller, pool: Pool
 ) -> None:
     target = await api.add_target(caller)
     headers = {"Idempotency-Key": "monday"}
@@ -175,7 +177,7 @@ async def test_idempotency_key_is_scoped_to_one_day_and_workspace(
 
 
 async def test_request_in_flight_returns_409_with_retry_after(
-    api: ApiWorld, caller: Caller, pool: Pool
+    api: ApiHarness, caller: Caller, pool: Pool
 ) -> None:
     target = await api.add_target(caller)
     request = idempotency.IdempotentRequest(caller.workspace_id, "POST /v1/runs", "monday", b"x" * 32)
@@ -190,7 +192,7 @@ async def test_request_in_flight_returns_409_with_retry_after(
 
 
 async def test_concurrent_identical_requests_create_one_run(
-    api: ApiWorld, caller: Caller, pool: Pool
+    api: ApiHarness, caller: Caller, pool: Pool
 ) -> None:
     target = await api.add_target(caller)
     headers = {"Idempotency-Key": "monday"}
@@ -216,7 +218,7 @@ async def test_malformed_idempotency_key_is_rejected(caller: Caller, key: str) -
 
 
 async def test_run_cancellation_is_immediate_and_idempotent(
-    api: ApiWorld, caller: Caller, pool: Pool
+    api: ApiHarness, caller: Caller, pool: Pool
 ) -> None:
     run_id = await api.start_run(caller, await api.add_target(caller))
 
@@ -231,7 +233,7 @@ async def test_run_cancellation_is_immediate_and_idempotent(
 
 
 async def test_resume_queues_a_workflow_start_only_for_an_open_run(
-    api: ApiWorld, caller: Caller, pool: Pool
+    api: ApiHarness, caller: Caller, pool: Pool
 ) -> None:
     run_id = await api.start_run(caller, await api.add_target(caller))
 
@@ -244,7 +246,7 @@ async def test_resume_queues_a_workflow_start_only_for_an_open_run(
     assert_problem(rejected, 409, "run.closed")
 
 
-async def test_lists_filter_by_status_run_step_and_tool(api: ApiWorld, caller: Caller) -> None:
+async def test_lists_filter_by_status_run_step_and_tool(api: ApiHarness, caller: Caller) -> None:
     target = await api.add_target(caller)
     first, second = await api.start_run(caller, target), await api.start_run(caller, target)
     await caller.http.post(f"/v1/runs/{first}/cancel")
@@ -262,7 +264,7 @@ async def test_lists_filter_by_status_run_step_and_tool(api: ApiWorld, caller: C
     assert await ids("/v1/jobs?tool=portprobe") == []
 
 
-async def test_job_shows_attempts_and_errors(api: ApiWorld, caller: Caller, pool: Pool) -> None:
+async def test_job_shows_attempts_and_errors(api: ApiHarness, caller: Caller, pool: Pool) -> None:
     run_id = await api.start_run(caller, await api.add_target(caller))
     job_id = (await caller.http.get("/v1/jobs")).json()["items"][0]["id"]
     await pool.execute("UPDATE jobs SET attempt = 1, failures = 1")

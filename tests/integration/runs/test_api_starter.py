@@ -6,7 +6,7 @@ from temporalio.client import Client
 from runlane.core import names
 from runlane.db.connection import Pool
 from runlane.settings import Settings
-from tests.support.api_harness import ApiWorld, Caller
+from tests.support.api_harness import ApiHarness, Caller
 from tests.support.waiting import until
 
 pytestmark = [pytest.mark.integration, pytest.mark.api_with_temporal]
@@ -22,7 +22,7 @@ async def _wait_until_started(pool: Pool) -> None:
 
 
 async def test_api_starts_the_workflow_and_completes_the_command(
-    api: ApiWorld, caller: Caller, pool: Pool, settings: Settings
+    api: ApiHarness, caller: Caller, pool: Pool, settings: Settings
 ) -> None:
     run_id = await api.start_run(caller, await api.add_target(caller))
 
@@ -40,7 +40,7 @@ async def test_api_starts_the_workflow_and_completes_the_command(
 
 
 async def test_repeated_request_does_not_start_the_workflow_again(
-    api: ApiWorld, caller: Caller, pool: Pool, settings: Settings
+    api: ApiHarness, caller: Caller, pool: Pool, settings: Settings
 ) -> None:
     target = await api.add_target(caller)
     body = {"definition": "domain_discovery", "targets": [target]}

@@ -23,7 +23,7 @@ from runlane.registry.runs.bulk import CancelFilter, abort, advance, begin_cance
 from runlane.registry.runs.cancel import cancel_job
 from runlane.settings import Settings
 from tests.support.databases import Database
-from tests.support.factories import add_jobs, insert_workspace, run_of
+from tests.support.factories import add_jobs, insert_pending_run, insert_workspace
 from tests.support.query_plans import plan
 from tests.support.registry.dispatched_run import dispatched_run
 from tests.support.scanner.scan_host import enroll
@@ -75,7 +75,7 @@ async def begin(pool: Pool, workspace_id: UUID, filters: CancelFilter) -> cancel
 async def test_100000_jobs_are_each_cancelled_exactly_once(
     pool: Pool, workspace_id: UUID, database: Database
 ) -> None:
-    run_id = await run_of(pool, workspace_id, JOB_COUNT)
+    run_id = await insert_pending_run(pool, workspace_id, JOB_COUNT)
     await pool.execute("ANALYZE jobs")
     await as_owner(database, _COUNT_TOUCHES)
 
@@ -111,7 +111,7 @@ async def test_background_task_picks_up_a_new_operation(
     stop = asyncio.Event()
     lane = asyncio.create_task(run_operations(pool, stop))
     await until(lambda: pool.fetchval(_IS_LISTENING))
-    run_id = await run_of(pool, workspace_id, 7)
+    run_id = await insert_pending_run(pool, workspace_id, 7)
 
     operation = await begin(pool, workspace_id, CancelFilter(run_id=run_id))
 
@@ -149,7 +149,7 @@ async def test_cancel_is_rejected_after_waiting_for_a_concurrent_finalization(
 
 
 async def test_small_operation_cancels_matching_jobs_immediately(pool: Pool, workspace_id: UUID) -> None:
-    mine, other = [await run_of(pool, workspace_id, 5) for _ in range(2)]
+    mine, other = [await insert_pending_run(pool, workspace_id, 5) for _ in range(2)]
 
     done = await begin(pool, workspace_id, CancelFilter(run_id=mine, tool_id="noop", status="pending"))
 
@@ -164,7 +164,7 @@ async def test_small_operation_cancels_matching_jobs_immediately(pool: Pool, wor
 
 async def test_empty_or_cross_workspace_filter_is_rejected(pool: Pool, workspace_id: UUID) -> None:
     other_tenant = await insert_workspace(pool, "other")
-    run_id = await run_of(pool, workspace_id, 1)
+    run_id = await insert_pending_run(pool, workspace_id, 1)
 
     with pytest.raises(Invalid) as empty:
         await begin(pool, workspace_id, CancelFilter())
@@ -180,7 +180,7 @@ async def test_aborted_operation_leaves_remaining_jobs_pending(
     pool: Pool, workspace_id: UUID, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     monkeypatch.setattr(cancel, "CHUNK_SIZE", 2)
-    run_id = await run_of(pool, workspace_id, 5)
+    run_id = await insert_pending_run(pool, workspace_id, 5)
     operation = await begin(pool, workspace_id, CancelFilter(run_id=run_id))
     operation_id = operation.id
 
@@ -203,7 +203,7 @@ async def test_aborted_operation_leaves_remaining_jobs_pending(
 
 @pytest.mark.breaks_invariants  # rows are written without their events
 async def test_cancel_and_priority_queries_do_not_read_finished_jobs(pool: Pool, workspace_id: UUID) -> None:
-    run_id = await run_of(pool, workspace_id, 100)
+    run_id = await insert_pending_run(pool, workspace_id, 100)
     await pool.execute(
         """INSERT INTO jobs (workspace_id, run_id, step_id, tool_id, toolset, category, subject_id, spec,
                              status, completed_at)

@@ -24,7 +24,7 @@ from runlane.registry.runs import cancel as run_cancel
 from runlane.registry.runs.bulk import abort, advance
 from runlane.registry.runs.cancel import CancelResult, cancel_run, cancel_step
 from runlane.registry.runs.explain import explain_job
-from tests.support.factories import run_of
+from tests.support.factories import insert_pending_run
 from tests.support.registry.dispatched_run import OWNER, RunShape, dispatched_run
 from tests.support.registry.run_harness import RunHarness, graph
 from tests.support.scanner.scan_host import enroll
@@ -74,7 +74,7 @@ async def dispatch(pool: Pool, workspace_id: UUID, run_id: UUID) -> DispatchResu
 async def test_large_cancellation_emits_one_event_per_job_despite_a_crash(
     pool: Pool, workspace_id: UUID
 ) -> None:
-    run_id = await run_of(pool, workspace_id, 7)
+    run_id = await insert_pending_run(pool, workspace_id, 7)
 
     first = await cancel(pool, workspace_id, run_id)
     again = await cancel(pool, workspace_id, run_id)
@@ -98,7 +98,7 @@ async def test_large_cancellation_emits_one_event_per_job_despite_a_crash(
 
 
 async def test_run_of_few_jobs_is_cancelled_in_one_transaction(pool: Pool, workspace_id: UUID) -> None:
-    run_id = await run_of(pool, workspace_id, CHUNK)
+    run_id = await insert_pending_run(pool, workspace_id, CHUNK)
 
     done = await cancel(pool, workspace_id, run_id)
 
@@ -195,7 +195,7 @@ async def test_large_cancellation_skips_jobs_that_a_merge_has_locked(pool: Pool,
 
 
 async def test_cancel_of_a_run_cannot_be_aborted(pool: Pool, workspace_id: UUID) -> None:
-    run_id = await run_of(pool, workspace_id, 5)
+    run_id = await insert_pending_run(pool, workspace_id, 5)
     await cancel(pool, workspace_id, run_id)
     operation_id = await pool.fetchval("SELECT id FROM operations")
 

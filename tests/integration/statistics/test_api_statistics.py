@@ -8,7 +8,7 @@ from lanes.tasks import summaries
 from runlane.db.connection import Pool
 from runlane.settings import Settings
 from runlane.workspaces.api_keys import NewKey, Scope, check_pepper, create_key
-from tests.support.api_harness import ApiWorld, Caller, assert_problem, served
+from tests.support.api_harness import ApiHarness, Caller, assert_problem, served
 from tests.support.bus.inboxes import failed
 from tests.support.bus.projections import project_events
 from tests.support.cli import Terminal
@@ -17,7 +17,7 @@ pytestmark = pytest.mark.integration
 
 
 async def test_statistics_and_summaries_are_scoped_to_the_workspace(
-    api: ApiWorld, caller: Caller, pool: Pool
+    api: ApiHarness, caller: Caller, pool: Pool
 ) -> None:
     target = await api.add_target(caller)
     run = await api.start_run(caller, target)
@@ -53,7 +53,7 @@ async def test_statistics_and_summaries_are_scoped_to_the_workspace(
         }
         assert (await other_tenant.http.get("/v1/workspace/summary")).json()["targets"] == 0
         assert_problem(await other_tenant.http.get(f"/v1/targets/{target}/summary"), 404, "target.not_found")
-    async with api.caller_of(caller.workspace_id, ["jobs:read"]) as other:
+    async with api.caller_in(caller.workspace_id, ["jobs:read"]) as other:
         assert (await other.http.get("/v1/statistics")).status_code == 403
 
 
@@ -65,7 +65,7 @@ async def test_invalid_range_or_metric_is_rejected(caller: Caller) -> None:
 
 
 async def test_summary_rebuild_requires_a_platform_key(
-    api: ApiWorld, caller: Caller, pool: Pool, settings: Settings
+    api: ApiHarness, caller: Caller, pool: Pool, settings: Settings
 ) -> None:
     target = await api.add_target(caller)
     path = "/v1/platform/summaries/rebuild"
@@ -74,7 +74,7 @@ async def test_summary_rebuild_requires_a_platform_key(
         key = await create_key(conn, NewKey("ops", None, [Scope.PLATFORM_ADMIN]), pepper)
 
     assert (await caller.http.post(path)).status_code == 403
-    async with api.anybody(key.plaintext) as ops:
+    async with api.client(key.plaintext) as ops:
         for _ in range(2):
             assert (await ops.post(path)).json() == {"marked": 1}
     await summaries.refresh_stale(pool)
@@ -84,7 +84,7 @@ async def test_summary_rebuild_requires_a_platform_key(
 
 
 async def test_cli_shows_statistics_and_summaries(
-    api: ApiWorld, caller: Caller, pool: Pool, tmp_path: Path
+    api: ApiHarness, caller: Caller, pool: Pool, tmp_path: Path
 ) -> None:
     target = await api.add_target(caller)
     await project_events(pool, [failed(caller.workspace_id)])

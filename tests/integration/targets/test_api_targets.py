@@ -6,13 +6,13 @@ import pytest
 import pytest_asyncio
 
 from runlane.db.connection import Pool
-from tests.support.api_harness import ApiWorld, Caller, assert_problem
+from tests.support.api_harness import ApiHarness, Caller, assert_problem
 
 pytestmark = [pytest.mark.integration, pytest.mark.api_with_temporal]
 
 
 @pytest_asyncio.fixture
-async def caller(api: ApiWorld) -> AsyncIterator[Caller]:
+async def caller(api: ApiHarness) -> AsyncIterator[Caller]:
     async with api.caller("ours", networks=["127.7.0.0/24"]) as opened:
         yield opened
 
@@ -67,7 +67,7 @@ async def test_network_that_the_workspace_allows_is_accepted(caller: Caller) -> 
     assert (await caller.http.post("/v1/targets", json={"value": "127.7.0.0/28"})).status_code == 201
 
 
-async def test_duplicate_is_detected_after_normalization(api: ApiWorld, caller: Caller, pool: Pool) -> None:
+async def test_duplicate_is_detected_after_normalization(api: ApiHarness, caller: Caller, pool: Pool) -> None:
     await api.add_target(caller, "example.com")
 
     response = await caller.http.post("/v1/targets", json={"value": "EXAMPLE.com."})
@@ -107,7 +107,7 @@ async def test_unparsable_body_is_rejected_without_a_traceback(caller: Caller) -
         assert "Traceback" not in response.text
 
 
-async def test_list_pages_through_every_target_once_in_order(api: ApiWorld, caller: Caller) -> None:
+async def test_list_pages_through_every_target_once_in_order(api: ApiHarness, caller: Caller) -> None:
     for number in range(5):
         await api.add_target(caller, f"n{number}.example.com")
 
@@ -123,7 +123,7 @@ async def test_list_pages_through_every_target_once_in_order(api: ApiWorld, call
     assert seen == [f"n{number}.example.com" for number in range(5)]
 
 
-async def test_list_filters_by_value(api: ApiWorld, caller: Caller) -> None:
+async def test_list_filters_by_value(api: ApiHarness, caller: Caller) -> None:
     await api.add_target(caller, "one.example.com")
     await api.add_target(caller, "two.example.com")
 
@@ -153,7 +153,7 @@ async def test_invalid_list_query_is_rejected(caller: Caller) -> None:
         assert_problem(await caller.http.get(f"/v1/targets?{query}"), 422, code)
 
 
-async def test_cursor_from_another_sort_order_is_rejected(api: ApiWorld, caller: Caller) -> None:
+async def test_cursor_from_another_sort_order_is_rejected(api: ApiHarness, caller: Caller) -> None:
     await api.add_target(caller, "one.example.com")
     await api.add_target(caller, "two.example.com")
     page = (await caller.http.get("/v1/targets", params={"limit": 1})).json()

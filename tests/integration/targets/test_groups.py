@@ -16,7 +16,7 @@ from runlane.registry.jobs.admission import admit_chunk
 from runlane.registry.runs.start import MAX_INLINE_JOBS
 from runlane.registry.targets.groups import delete_group
 from runlane.workspaces.service import create_workspace
-from tests.support.api_harness import ApiWorld, Caller, assert_problem, served
+from tests.support.api_harness import ApiHarness, Caller, assert_problem, served
 from tests.support.cli import Terminal
 from tests.support.waiting import until
 
@@ -80,7 +80,7 @@ async def is_done_or(task: asyncio.Task[httpx2.Response], pool: Pool, condition:
 
 
 async def test_group_contains_explicit_members_and_tag_matches(
-    api: ApiWorld, caller: Caller, pool: Pool
+    api: ApiHarness, caller: Caller, pool: Pool
 ) -> None:
     await import_targets(caller, "a.test,prod eu", "b.test,prod", "c.test,prod eu", "d.test,lab")
     shops = await create_group(caller, tags=["prod", "eu"])
@@ -102,7 +102,7 @@ async def test_group_contains_explicit_members_and_tag_matches(
 
 
 async def test_run_selects_the_union_of_targets_groups_and_tags(
-    api: ApiWorld, caller: Caller, pool: Pool
+    api: ApiHarness, caller: Caller, pool: Pool
 ) -> None:
     await import_targets(caller, "a.test,prod", "b.test,lab", "c.test,eu", "d.test,lab")
     single = await api.add_target(caller, "single.test")
@@ -133,7 +133,7 @@ async def test_run_without_targets_is_rejected(caller: Caller) -> None:
         assert_problem(response, status, code)
 
 
-async def test_tag_update_applies_to_the_whole_selection(api: ApiWorld, caller: Caller, pool: Pool) -> None:
+async def test_tag_update_applies_to_the_whole_selection(api: ApiHarness, caller: Caller, pool: Pool) -> None:
     await import_targets(caller, "a.test,prod", "b.test,lab", "c.test,other", "d.test,eu lab")
     shops = await create_group(caller)
     await change_members(caller, shops, values=["b.test", "d.test"])
@@ -159,7 +159,7 @@ async def test_tag_update_applies_to_the_whole_selection(api: ApiWorld, caller: 
     ]
 
 
-async def test_groups_are_isolated_between_workspaces(api: ApiWorld, caller: Caller, pool: Pool) -> None:
+async def test_groups_are_isolated_between_workspaces(api: ApiHarness, caller: Caller, pool: Pool) -> None:
     target_id = await api.add_target(caller, "ours.test")
     shops = await create_group(caller)
     async with api.caller("theirs") as other_tenant:
@@ -191,7 +191,7 @@ async def test_groups_are_isolated_between_workspaces(api: ApiWorld, caller: Cal
 
 
 async def test_update_requires_the_current_version_and_keeps_references(
-    api: ApiWorld, caller: Caller, pool: Pool
+    api: ApiHarness, caller: Caller, pool: Pool
 ) -> None:
     await import_targets(caller, "a.test,prod")
     shops = await create_group(caller)
@@ -274,7 +274,7 @@ async def test_group_deletion_is_serialized_with_new_references(caller: Caller, 
 
 @pytest.mark.slow
 async def test_run_with_100000_targets_is_prepared_in_chunks(
-    api: ApiWorld, caller: Caller, pool: Pool
+    api: ApiHarness, caller: Caller, pool: Pool
 ) -> None:
     await pool.execute(
         """INSERT INTO targets (workspace_id, kind, value, tags)
@@ -311,7 +311,7 @@ async def test_run_with_100000_targets_is_prepared_in_chunks(
 
 
 async def test_cli_manages_groups_schedules_and_blackouts(
-    api: ApiWorld, caller: Caller, tmp_path: Path
+    api: ApiHarness, caller: Caller, tmp_path: Path
 ) -> None:
     await import_targets(caller, "a.test,prod", "b.test,lab", "c.test,lab")
     (tmp_path / "members.txt").write_text("b.test\n\n")

@@ -12,7 +12,7 @@ from runlane.core.errors import NotFound
 from runlane.db.connection import Pool
 from runlane.registry.jobs.admission import admit_chunk
 from runlane.workspaces.api_keys import NewKey, Scope, create_key
-from tests.support.api_harness import ApiWorld, Caller, assert_problem, served
+from tests.support.api_harness import ApiHarness, Caller, assert_problem, served
 from tests.support.cli import Terminal
 from tests.support.scanner.scan_host import enroll
 from tests.support.waiting import until
@@ -76,7 +76,7 @@ async def test_network_lifecycle_is_versioned_and_audited(caller: Caller, pool: 
     ]
 
 
-async def test_invalid_network_is_rejected(api: ApiWorld, caller: Caller) -> None:
+async def test_invalid_network_is_rejected(api: ApiHarness, caller: Caller) -> None:
     await create_network(caller)
     same_range = await caller.http.post("/v1/networks", json={"name": "other site", "cidrs": [SITE]})
 
@@ -88,7 +88,7 @@ async def test_invalid_network_is_rejected(api: ApiWorld, caller: Caller) -> Non
         ({"name": "none", "cidrs": []}, 422, "request.invalid"),
         ({"name": str(uuid4()), "cidrs": [SITE]}, 422, "name.ambiguous"),
     ]
-    async with api.caller_of(caller.workspace_id, [Scope.TARGETS_READ, Scope.TARGETS_WRITE]) as reader:
+    async with api.caller_in(caller.workspace_id, [Scope.TARGETS_READ, Scope.TARGETS_WRITE]) as reader:
         forbidden = await reader.http.post("/v1/networks", json={"name": "mine", "cidrs": [SITE]})
         seen = await reader.http.get("/v1/networks")
 
@@ -99,7 +99,7 @@ async def test_invalid_network_is_rejected(api: ApiWorld, caller: Caller) -> Non
     assert len(seen.json()["items"]) == 2
 
 
-async def test_referenced_network_cannot_be_deleted(api: ApiWorld, caller: Caller, pool: Pool) -> None:
+async def test_referenced_network_cannot_be_deleted(api: ApiHarness, caller: Caller, pool: Pool) -> None:
     site = await create_network(caller)
     path = f"/v1/networks/{site}"
     pepper = api.app.state.resources.pepper
@@ -166,7 +166,7 @@ async def test_same_address_in_two_networks_is_two_targets(caller: Caller, pool:
     )
 
 
-async def test_network_of_another_workspace_is_not_found(api: ApiWorld, caller: Caller, pool: Pool) -> None:
+async def test_network_of_another_workspace_is_not_found(api: ApiHarness, caller: Caller, pool: Pool) -> None:
     async with api.caller("theirs") as other_tenant:
         foreign = await create_network(other_tenant, "theirs")
     target_id = await api.add_target(caller, "ours.test")
@@ -313,7 +313,7 @@ async def _waits(pool: Pool) -> bool:
     return bool(await pool.fetchval("SELECT EXISTS (SELECT FROM pg_locks WHERE NOT granted)"))
 
 
-async def test_cli_manages_networks(api: ApiWorld, caller: Caller, tmp_path: Path) -> None:
+async def test_cli_manages_networks(api: ApiHarness, caller: Caller, tmp_path: Path) -> None:
     async with served(api.app) as url:
         terminal = Terminal(url, caller.key, tmp_path, api.settings)
         created = await terminal.run("network", "create", "site", SITE, "--json")

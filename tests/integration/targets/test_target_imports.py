@@ -5,7 +5,7 @@ from pathlib import Path
 import pytest
 
 from runlane.db.connection import Pool
-from tests.support.api_harness import ApiWorld, assert_problem, served
+from tests.support.api_harness import ApiHarness, assert_problem, served
 from tests.support.cli import Terminal
 
 pytestmark = pytest.mark.integration
@@ -13,7 +13,7 @@ pytestmark = pytest.mark.integration
 ROWS = "SELECT value, tags FROM targets ORDER BY value"
 
 
-async def test_invalid_lines_are_all_reported_and_nothing_is_imported(api: ApiWorld, pool: Pool) -> None:
+async def test_invalid_lines_are_all_reported_and_nothing_is_imported(api: ApiHarness, pool: Pool) -> None:
     text = 'value,tags\nexample.com,shop\n10.0.0.1\n\n-x\nb.example.com,"BAD"\na,b,c\n"open'
 
     async with api.caller("ours") as caller:
@@ -32,7 +32,7 @@ async def test_invalid_lines_are_all_reported_and_nothing_is_imported(api: ApiWo
     assert await pool.fetch(ROWS) == []
 
 
-async def test_reimport_only_adds_missing_targets_and_tags(api: ApiWorld, pool: Pool) -> None:
+async def test_reimport_only_adds_missing_targets_and_tags(api: ApiHarness, pool: Pool) -> None:
     text = "\n".join(
         (
             '{"value": "EXAMPLE.com.", "tags": ["b"]}',
@@ -64,7 +64,7 @@ async def test_reimport_only_adds_missing_targets_and_tags(api: ApiWorld, pool: 
 
 
 @pytest.mark.slow
-async def test_cli_imports_ten_thousand_lines(api: ApiWorld, pool: Pool, tmp_path: Path) -> None:
+async def test_cli_imports_ten_thousand_lines(api: ApiHarness, pool: Pool, tmp_path: Path) -> None:
     file = tmp_path / "targets.csv"
     file.write_text("\n".join(f"host-{n}.example.com,big" for n in range(10_000)), encoding="utf-8")
     wrong = tmp_path / "wrong.ndjson"

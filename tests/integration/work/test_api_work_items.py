@@ -12,7 +12,7 @@ from runlane.core.errors import Invalid
 from runlane.db.connection import Pool
 from runlane.settings import Settings
 from runlane.work import queries as work_queries
-from tests.support.api_harness import ApiWorld, Caller, assert_problem, open_api
+from tests.support.api_harness import ApiHarness, Caller, assert_problem, open_api
 from tests.support.work.kind_packages import Install, install_example, package_installer
 from tests.support.work.work_queue_harness import OTHER_KIND, QueueHarness, item
 
@@ -24,7 +24,7 @@ FOLDER = {"kind": "seal_folder", "payload": {"folder": "mail"}}
 
 
 @pytest_asyncio.fixture
-async def api(settings: Settings, pool: Pool, install: Install) -> AsyncIterator[ApiWorld]:
+async def api(settings: Settings, pool: Pool, install: Install) -> AsyncIterator[ApiHarness]:
     """Start the API with the example's kinds and without Temporal."""
     install_example(install)
     offline = settings.model_copy(update={"temporal_address": "127.0.0.1:1"})
@@ -418,13 +418,13 @@ async def test_retry_closes_the_dead_letter_but_keeps_it(caller: Caller, queue: 
 
 
 async def test_work_item_routes_require_their_scopes(
-    api: ApiWorld, caller: Caller, queue: QueueHarness
+    api: ApiHarness, caller: Caller, queue: QueueHarness
 ) -> None:
     failed = await failed_item(queue)
     async with (
-        api.caller_of(caller.workspace_id, ["work_items:read"]) as reader,
-        api.caller_of(caller.workspace_id, ["work_items:write"]) as writer,
-        api.caller_of(caller.workspace_id, ["jobs:read", "jobs:write"]) as unrelated,
+        api.caller_in(caller.workspace_id, ["work_items:read"]) as reader,
+        api.caller_in(caller.workspace_id, ["work_items:write"]) as writer,
+        api.caller_in(caller.workspace_id, ["jobs:read", "jobs:write"]) as unrelated,
     ):
         assert await list_ids(reader) == [failed]
         assert_problem(await reader.http.post(f"{PATH}/{failed}/retry"), 403, "key.scope")

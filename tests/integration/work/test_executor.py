@@ -9,7 +9,7 @@ from datetime import timedelta
 import pytest
 
 from runlane.work.runner.executor import WorkExecutor
-from tests.support.waiting import lives, until
+from tests.support.waiting import is_process_alive, until
 from tests.support.work.work_runner_harness import RunnerHarness
 
 pytestmark = pytest.mark.integration
@@ -85,7 +85,7 @@ async def test_timeout_fails_the_item_and_kills_its_process(work_runner: RunnerH
         await executor.claim("general")
         row = await work_runner.wait_for_status(item, "failed")
         (entry,) = work_runner.log_entries("begin")
-        assert not lives(int(entry.split()[1]))
+        assert not is_process_alive(int(entry.split()[1]))
     assert row["reason"] == "timeout"
     assert "work.timed_out" in (await work_runner.details(item))["last_error"]
 
@@ -99,7 +99,7 @@ async def test_cancelled_item_stops_its_handler_without_waiting_for_a_renewal(
         (entry,) = await work_runner.wait_for_log("begin")
         await work_runner.queue.cancel(item)
         await until(lambda: executor.capacity("general"))
-        assert lives(int(entry.split()[1])), "a cooperative handler must not be killed"
+        assert is_process_alive(int(entry.split()[1])), "a cooperative handler must not be killed"
     assert work_runner.log_entries("end") == []
     assert await work_runner.queue.status(item) == ["cancelled"]
 
@@ -111,7 +111,7 @@ async def test_handler_that_ignores_a_stop_request_is_killed(work_runner: Runner
         (entry,) = await work_runner.wait_for_log("begin")
         await work_runner.queue.cancel(item)
         await until(lambda: executor.capacity("general"))
-        assert not lives(int(entry.split()[1]))
+        assert not is_process_alive(int(entry.split()[1]))
 
 
 async def test_only_a_transient_failure_is_retried_with_backoff(work_runner: RunnerHarness) -> None:
@@ -259,5 +259,5 @@ async def test_closing_the_executor_kills_handlers_and_their_children(work_runne
         await executor.claim("general")
         (child,) = await work_runner.wait_for_log("child")
         pids = [int(part) for part in child.split()]
-        assert all(map(lives, pids))
-    await until(lambda: not any(map(lives, pids)))
+        assert all(map(is_process_alive, pids))
+    await until(lambda: not any(map(is_process_alive, pids)))

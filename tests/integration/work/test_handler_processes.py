@@ -13,7 +13,7 @@ from structlog.testing import capture_logs
 
 from runlane.core.errors import Unavailable
 from runlane.db.connection import Pool
-from tests.support.waiting import lives, until
+from tests.support.waiting import is_process_alive, until
 from tests.support.work.faulty_handlers import GARBAGE
 from tests.support.work.work_runner_harness import MODULE, RunnerHarness, installed_kinds
 
@@ -111,8 +111,8 @@ async def test_orphan_process_is_killed_when_the_attempt_ends(
         await work_runner.wait_for_status(item, "done")
 
         orphan = await first_pid(work_runner, "orphan")
-        await until(lambda: not lives(orphan))
-        assert lives(await first_pid(work_runner, "begin"))
+        await until(lambda: not is_process_alive(orphan))
+        assert is_process_alive(await first_pid(work_runner, "begin"))
 
 
 async def test_orphan_process_is_killed_with_its_handler_process(work_runner: RunnerHarness) -> None:
@@ -120,13 +120,13 @@ async def test_orphan_process_is_killed_with_its_handler_process(work_runner: Ru
     async with work_runner.executor() as executor:
         await executor.claim("general")
         orphan = await first_pid(work_runner, "orphan")
-        assert lives(orphan)
+        assert is_process_alive(orphan)
 
         os.kill(await first_pid(work_runner, "begin"), signal.SIGKILL)
         await work_runner.wait_for_status(item, "failed")
         await until(lambda: executor.capacity("general"))
 
-        await until(lambda: not lives(orphan))
+        await until(lambda: not is_process_alive(orphan))
 
 
 async def test_handler_output_goes_to_stderr(

@@ -16,7 +16,7 @@ from runlane.core import names
 from runlane.queue_worker import run_queue_worker
 from runlane.settings import Settings
 from runlane.worker import connect_temporal, run_core
-from tests.support.waiting import WAIT_S, lives, until
+from tests.support.waiting import WAIT_S, is_process_alive, until
 from tests.support.work.work_runner_harness import RunnerHarness
 
 pytestmark = pytest.mark.integration
@@ -135,7 +135,7 @@ async def test_items_of_a_killed_worker_are_completed_by_another(
         (begun,) = await work_runner.wait_for_log("begin")
         process.kill()
         await process.wait()
-    await until(lambda: not lives(int(begun.split()[1])))
+    await until(lambda: not is_process_alive(int(begun.split()[1])))
     work_runner.gate.touch()
     await work_runner.queue.expire_leases()
     async with queue_worker(settings):

@@ -11,7 +11,7 @@ from runlane.core.errors import Forbidden, Invalid, NotFound, Unauthenticated
 from runlane.db.connection import Pool
 from runlane.workspaces import api_keys
 from runlane.workspaces.api_keys import NewKey
-from tests.support.api_harness import ApiWorld, Caller, assert_problem
+from tests.support.api_harness import ApiHarness, Caller, assert_problem
 
 pytestmark = [pytest.mark.integration, pytest.mark.api_with_temporal]
 
@@ -47,8 +47,8 @@ NO_KEYS: list[dict[str, str]] = [
 ]
 
 
-async def test_request_without_a_valid_key_is_401(api: ApiWorld) -> None:
-    async with api.anybody() as http:
+async def test_request_without_a_valid_key_is_401(api: ApiHarness) -> None:
+    async with api.client() as http:
         for headers, route in itertools.product(NO_KEYS, ROUTES):
             method, _, path = route.partition(" ")
             response = await http.request(method, path, headers=headers, json=BODIES.get(route))
@@ -56,15 +56,15 @@ async def test_request_without_a_valid_key_is_401(api: ApiWorld) -> None:
             assert response.headers["www-authenticate"] == "Bearer"
 
 
-async def test_key_with_one_changed_letter_is_401(api: ApiWorld, caller: Caller) -> None:
+async def test_key_with_one_changed_letter_is_401(api: ApiHarness, caller: Caller) -> None:
     for index in (4, 20, -1):
         letters = list(caller.key)
         letters[index] = "b" if letters[index] != "b" else "c"
-        async with api.anybody("".join(letters)) as http:
+        async with api.client("".join(letters)) as http:
             assert_problem(await http.get("/v1/targets"), 401, "key.invalid")
 
 
-async def test_expired_revoked_or_orphaned_key_is_401(api: ApiWorld, caller: Caller, pool: Pool) -> None:
+async def test_expired_revoked_or_orphaned_key_is_401(api: ApiHarness, caller: Caller, pool: Pool) -> None:
     for statement in (
         "UPDATE api_keys SET expires_at = clock_timestamp() - interval '1 second'",
         "UPDATE api_keys SET revoked_at = clock_timestamp(), expires_at = NULL",
@@ -77,28 +77,28 @@ async def test_expired_revoked_or_orphaned_key_is_401(api: ApiWorld, caller: Cal
     assert_problem(await caller.http.get("/v1/targets"), 401, "key.invalid")
 
 
-async def test_each_route_requires_exactly_its_scope(api: ApiWorld, caller: Caller) -> None:
+async def test_each_route_requires_exactly_its_scope(api: ApiHarness, caller: Caller) -> None:
     for route, scope in ROUTES.items():
         method, _, path = route.partition(" ")
         others = [other for other in api_keys.Scope if other is not scope]
 
-        async with api.caller_of(caller.workspace_id, others) as other:
+        async with api.caller_in(caller.workspace_id, others) as other:
             refused = await other.http.request(method, path, json=BODIES.get(route))
-        async with api.caller_of(caller.workspace_id, [scope]) as right:
+        async with api.caller_in(caller.workspace_id, [scope]) as right:
             allowed = await right.http.request(method, path, json=BODIES.get(route))
 
         assert_problem(refused, 403, "key.scope")
         assert allowed.status_code in (200, 201, 404)
 
 
-async def test_platform_key_cannot_use_workspace_routes(api: ApiWorld, pool: Pool) -> None:
+async def test_platform_key_cannot_use_workspace_routes(api: ApiHarness, pool: Pool) -> None:
     pepper = api_keys.check_pepper(api.settings.key_pepper.get_secret_value())
     async with pool.acquire() as conn, conn.transaction():
         key = await api_keys.create_key(
             conn, api_keys.NewKey("platform", None, ["*", "platform:admin"]), pepper
         )
 
-    async with api.anybody(key.plaintext) as http:
+    async with api.client(key.plaintext) as http:
         assert_problem(await http.get("/v1/targets"), 403, "key.scope")
 
 

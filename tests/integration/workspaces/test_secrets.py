@@ -19,7 +19,7 @@ from runlane.registry.jobs.claims import ClaimRequest, attach_secrets, claim_job
 from runlane.registry.runs.start import StartRun, start_run
 from runlane.settings import Settings
 from runlane.workspaces import secrets
-from tests.support.api_harness import ApiWorld, Caller, assert_problem, open_api, served
+from tests.support.api_harness import ApiHarness, Caller, assert_problem, open_api, served
 from tests.support.cli import Terminal
 from tests.support.factories import insert_target, insert_workspace
 from tests.support.scanner.probe_servers import Reply, Request, page, serve_http
@@ -55,7 +55,7 @@ async def dump_database(pool: Pool) -> str:
     return "\n".join([*rows, *(row["body"].decode() for row in bodies)])
 
 
-async def test_secret_lifecycle_never_reveals_the_value(caller: Caller, pool: Pool, api: ApiWorld) -> None:
+async def test_secret_lifecycle_never_reveals_the_value(caller: Caller, pool: Pool, api: ApiHarness) -> None:
     first = await caller.http.put("/v1/secrets/site", json={"value": VALUE, "reason": "for the shop"})
     again = await caller.http.put("/v1/secrets/site", json={"value": f"{VALUE}2"})
     listed = await caller.http.get("/v1/secrets")
@@ -80,13 +80,13 @@ async def test_secret_lifecycle_never_reveals_the_value(caller: Caller, pool: Po
 
 
 async def test_secret_is_protected_by_workspace_scope_and_database_role(
-    api: ApiWorld, caller: Caller, settings: Settings
+    api: ApiHarness, caller: Caller, settings: Settings
 ) -> None:
     await caller.http.put("/v1/secrets/site", json={"value": VALUE})
 
     async with (
         api.caller("theirs") as other_tenant,
-        api.caller_of(caller.workspace_id, ["runs:write"]) as runs,
+        api.caller_in(caller.workspace_id, ["runs:write"]) as runs,
     ):
         seen = (await other_tenant.http.get("/v1/secrets")).json()["items"]
         refused = await runs.http.put("/v1/secrets/site", json={"value": VALUE})
@@ -239,7 +239,7 @@ async def test_reencryption_covers_all_workspaces_and_is_idempotent(
 
 
 async def test_cli_reads_a_secret_from_a_file_and_never_prints_it(
-    api: ApiWorld, caller: Caller, tmp_path: Path
+    api: ApiHarness, caller: Caller, tmp_path: Path
 ) -> None:
     (tmp_path / "value").write_text(f"{VALUE}\n")
     async with served(api.app) as url:

@@ -18,7 +18,7 @@ from runlane.db.connection import Pool
 from runlane.registry.automation import firings
 from runlane.settings import Settings
 from runlane.worker import RUNNER
-from tests.support.api_harness import ApiWorld, Caller, open_api
+from tests.support.api_harness import ApiHarness, Caller, open_api
 from workflows.schedule_firing import ScheduleFiringWorkflow
 
 YEARLY = {"cron": "0 0 1 1 *", "jitter_s": 0}
@@ -29,7 +29,7 @@ YEARLY = {"cron": "0 0 1 1 *", "jitter_s": 0}
 class ScheduleHarness:
     """An API caller with a target, and a Temporal client."""
 
-    api: ApiWorld
+    api: ApiHarness
     caller: Caller
     client: Client
     target: str

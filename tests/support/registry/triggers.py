@@ -10,7 +10,7 @@ from runlane.core.config import DispatchLimits
 from runlane.registry.lifecycle.states import RunVerb
 from runlane.registry.runs.service import RunOwner, adopt_run, close_run
 from runlane.settings import Settings
-from tests.support.api_harness import ApiWorld, Caller
+from tests.support.api_harness import ApiHarness, Caller
 
 STEP = {"look": {"run": "dnsprobe"}}
 
@@ -23,7 +23,7 @@ async def save(caller: Caller, name: str, **keys: object) -> str:
     return str(response.json()["id"])
 
 
-async def relay(harness: ApiWorld, settings: Settings) -> None:
+async def relay(harness: ApiHarness, settings: Settings) -> None:
     """Make all pending triggers due, then run the trigger and command relays once."""
     await harness.pool.execute("UPDATE pending_triggers SET queued_at = queued_at - interval '1 hour'")
     await harness.pool.execute("UPDATE commands SET due_at = clock_timestamp() WHERE kind = 'trigger'")
@@ -32,12 +32,12 @@ async def relay(harness: ApiWorld, settings: Settings) -> None:
     await relay_once(harness.pool, client, DispatchLimits())
 
 
-async def list_run_hops(harness: ApiWorld) -> list[int]:
+async def list_run_hops(harness: ApiHarness) -> list[int]:
     """Return each run's depth in its chain of triggers."""
     return [row["hops"] for row in await harness.pool.fetch("SELECT hops FROM job_histories")]
 
 
-async def end_runs(harness: ApiWorld) -> int:
+async def end_runs(harness: ApiHarness) -> int:
     """Complete all open runs without executing their jobs, and return their count."""
     rows = await harness.pool.fetch("SELECT id FROM job_histories WHERE closed_at IS NULL")
     for row in rows:

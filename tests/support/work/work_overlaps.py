@@ -142,7 +142,7 @@ async def overlap(
     async with pool.acquire() as one, pool.acquire() as other:
         early = await _begin(one, first)
         late = asyncio.create_task(_begin(other, second))
-        await until(lambda: late.done() or one.fetchval(_IS_BLOCKED, other.get_server_pid()), look_s=0.001)
+        await until(lambda: late.done() or one.fetchval(_IS_BLOCKED, other.get_server_pid()), poll_s=0.001)
         await one.execute("ROLLBACK" if roll_back else "COMMIT")
         results = [await late] if roll_back else [early, await late]
         await other.execute("COMMIT")

@@ -37,15 +37,15 @@ def test_escaped_text_is_printable(text: str) -> None:
 
 
 @pytest.mark.parametrize(
-    ("moment", "said"),
+    ("moment", "expected"),
     [
         ("2026-11-30T09:59:48Z", "12 s ago"),
         ("2026-11-30T09:57:00.5+00:00", "2 min ago"),
         ("2026-11-30T07:00:00+00:00", "3 h ago"),
     ],
 )
-def test_recent_time_is_shown_as_an_age(moment: str, said: str) -> None:
-    assert format_age(moment, datetime(2026, 11, 30, 10, tzinfo=UTC)) == said
+def test_recent_time_is_shown_as_an_age(moment: str, expected: str) -> None:
+    assert format_age(moment, datetime(2026, 11, 30, 10, tzinfo=UTC)) == expected
 
 
 def test_old_or_future_time_is_shown_as_a_date() -> None:

@@ -7,7 +7,7 @@ from typing import Final
 
 import pytest
 
-from tests.support.migration_rules import faults_of
+from tests.support.migration_rules import find_violations
 from tests.support.paths import ROOT
 
 MIGRATIONS: Final = ROOT / "migrations"
@@ -46,7 +46,7 @@ def test_migration_after_the_first_release_only_adds(path: Path) -> None:
     if not released or path.name in released:
         return
 
-    assert faults_of(extract_sql(path.read_text())) == []
+    assert find_violations(extract_sql(path.read_text())) == []
 
 
 @pytest.mark.parametrize(
@@ -73,7 +73,7 @@ def test_migration_after_the_first_release_only_adds(path: Path) -> None:
     ],
 )
 def test_incompatible_or_blocking_statement_is_rejected(sql: str) -> None:
-    assert len(faults_of(f"SELECT 1; {sql};")) == 1
+    assert len(find_violations(f"SELECT 1; {sql};")) == 1
 
 
 @pytest.mark.parametrize(
@@ -95,13 +95,13 @@ def test_incompatible_or_blocking_statement_is_rejected(sql: str) -> None:
     ],
 )
 def test_statement_that_only_adds_passes(sql: str) -> None:
-    assert faults_of(sql) == []
+    assert find_violations(sql) == []
 
 
 def test_sql_is_extracted_from_constants_but_not_docstrings() -> None:
     source = '"""DROP TABLE a"""\nSQL = "DROP TABLE b"\ndef upgrade():\n    """DROP TABLE c."""\n'
 
-    assert len(faults_of(extract_sql(source))) == 1
+    assert len(find_violations(extract_sql(source))) == 1
 
 
 def test_revision_chain_follows_file_order() -> None:
@@ -116,4 +116,4 @@ def test_revision_chain_follows_file_order() -> None:
         for path in FILES
     ]
 
-    assert [each["down_revision"] for each in found] == [None, *(each["revision"] for each in found[:-1])]
+    assert [entry["down_revision"] for entry in found] == [None, *(entry["revision"] for entry in found[:-1])]
