@@ -1,5 +1,5 @@
-# One image for every process of Runlane; the command says which: `api`, `lanes`, `worker core`, …
-# Built from the locked dependencies, runs as an ordinary user, holds no server of its own.
+# One image for all Runlane processes, selected by the command: `api`, `lanes`, `worker core`, …
+# It uses the locked dependencies, runs as a non-root user and contains no backing servers.
 
 FROM python:3.12-slim-bookworm AS build
 ENV PIP_DISABLE_PIP_VERSION_CHECK=1 PIP_NO_CACHE_DIR=1 PYTHONDONTWRITEBYTECODE=1

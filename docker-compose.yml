@@ -1,11 +1,11 @@
-# Runlane with servers of its own, on one machine, by containers.
+# Runlane and its backing servers on one machine.
 #
 #   deploy/make-secrets.sh && docker compose up --build --detach
 #
-# The API answers on 127.0.0.1:8300, Temporal's Web UI on 127.0.0.1:8233 (it knows no workspaces: for operators
-# only). Nothing else is published. Every password is a file below deploy/secrets.
+# Only the API (127.0.0.1:8300) and the Temporal Web UI (127.0.0.1:8233) are published. The UI shows all
+# workspaces, so it is for operators only. Passwords are files in deploy/secrets.
 #
-# A first scan worker, once the API is up: make a key with the scope worker:join (`runlane key create`), put it
+# To add a scan worker once the API is up, create a key with the scope worker:join (`runlane key create`), put it
 # into deploy/secrets/runlane_worker_enrolment_key, then `docker compose --profile scan up --detach`.
 
 x-product: &product
@@ -48,7 +48,7 @@ services:
     restart: unless-stopped
     networks: [servers]
     healthcheck:
-      # By TCP: while the volume is initialised the server only has a socket.
+      # Check over TCP, because the server listens only on a socket during initialization.
       test: [CMD, pg_isready, --host, 127.0.0.1, --username, runlane, --dbname, runlane]
       interval: 5s
       timeout: 3s
@@ -205,7 +205,7 @@ services:
       RUNLANE_API_HOST: 0.0.0.0
       RUNLANE_API_URL: http://api:8300
       RUNLANE_OUTBOUND_ALLOWED_NETWORKS: ${RUNLANE_OUTBOUND_ALLOWED_NETWORKS:-}
-      # As scan hosts reach them. The address of S3 is part of what is signed.
+      # The addresses that scan workers use. The S3 address is part of each upload signature.
       RUNLANE_S3_PUBLIC_URL: ${RUNLANE_S3_PUBLIC_URL:-http://s3-proxy:8333}
       RUNLANE_GATEWAY_PUBLIC_ADDRESS: ${RUNLANE_GATEWAY_PUBLIC_ADDRESS:-gateway:7243}
     secrets:
@@ -235,7 +235,7 @@ services:
       retries: 12
       start_period: 15s
 
-  # The one way from scan workers to Temporal: it lets through the calls of their own work.
+  # Scan workers reach Temporal only through the gateway, which limits them to their own tasks.
   gateway:
     <<: *product
     command: [gateway]
@@ -289,7 +289,7 @@ services:
       RUNLANE_WORK_AGING_INTERVAL_S: ${RUNLANE_WORK_AGING_INTERVAL_S:-0}
       RUNLANE_WORK_AGING_MAX_PRIORITY: ${RUNLANE_WORK_AGING_MAX_PRIORITY:-10}
     secrets: [runlane_database_system_url, runlane_secret_keys, runlane_s3_access_key, runlane_s3_secret_key]
-    # It sends to integrations as well, which are outside.
+    # Needs outbound access to deliver to integrations.
     networks: [servers, outside]
     depends_on:
       migrate:
@@ -307,9 +307,9 @@ services:
       RUNLANE_WORK_SLOTS: ${RUNLANE_WORK_SLOTS:-8}
       RUNLANE_WORK_EXTRACTION_SLOTS: ${RUNLANE_WORK_EXTRACTION_SLOTS:-}
     secrets: [runlane_database_system_url]
-    # Handlers call services outside.
+    # Handlers may call external services.
     networks: [servers, outside]
-    # Longer than handlers are given to end.
+    # Longer than the drain timeout.
     stop_grace_period: 60s
     depends_on:
       migrate:
@@ -325,7 +325,7 @@ services:
       RUNLANE_API_URL: http://api:8300
     secrets: [runlane_worker_enrolment_key]
     volumes: ["scan-state:/var/lib/runlane"]
-    # Not among the servers: it runs what it is told against hosts that nobody vouches for.
+    # Isolated from the backing servers, because it contacts untrusted hosts.
     networks: [scan]
     depends_on:
       api:

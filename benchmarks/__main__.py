@@ -1,11 +1,7 @@
-"""`make bench`: throughput and latency of the whole path, in multiples of bare Temporal on the same server.
+"""`make bench`: end-to-end throughput and latency, relative to bare Temporal on the same server.
 
-With `--large` instead what a run of 100,000 jobs and merges of 300,000 records cost: that takes many minutes.
-With `--only` one part of it that needs none of the others.
-
-Everything is measured in one run on one machine: the ratios are what to compare, the rates move by machine.
-Bare activities are measured before and after each load, so that a machine which others use too moves both.
-Exits non-zero when a bound does not hold.
+Compare ratios, since absolute rates depend on the machine. The baseline is measured before and after each
+load so that background activity affects both. Exits non-zero if a bound is missed.
 """
 
 import argparse
@@ -47,12 +43,12 @@ BARE_ACTIVITIES = 1_000
 LATENCY_RUNS = 60
 RESULTS = Path("bench-results.json")
 SCAN_BATCHES = 128
-"""Batches that the scan worker runs at once: so many that 500 jobs go out one by one."""
+"""Enough concurrent batches for 500 jobs to be dispatched individually."""
 
 
 @contextmanager
 def _bare_workers(address: str) -> Iterator[list[int]]:
-    """The two worker processes of the bare measurement, by pid."""
+    """Run the two baseline workers and yield their pids."""
     processes = [
         subprocess.Popen([sys.executable, "-m", "benchmarks.bare", kind, address], start_new_session=True)
         for kind in ("workflow", "activity")
@@ -67,7 +63,7 @@ def _bare_workers(address: str) -> Iterator[list[int]]:
 
 
 async def _bare(platform: Platform, client: Client) -> Bare:
-    """One bare measurement on workers that have warmed up."""
+    """Warm up the workers and measure the baseline."""
     with _bare_workers(platform.settings.temporal_address) as pids:
         await bare.measure(client, 100)
         before = cpu.spent(platform.stack)["temporal"] + cpu.spent_by(pids)
@@ -122,7 +118,7 @@ async def _bus(platform: Platform) -> list[Bound]:
     return (await bus.measure(platform.stack)).bounds()
 
 
-async def _delivering(platform: Platform) -> list[Bound]:
+async def _deliveries(platform: Platform) -> list[Bound]:
     async with await open_pool(platform.settings.database_system_url, size=4, name="bench") as pool:
         delivered = await deliveries.measure(platform, pool)
     print(delivered.line())
@@ -143,7 +139,7 @@ async def _work(platform: Platform) -> list[Bound]:
 
 PARTS: Mapping[str, Callable[[Platform], Awaitable[list[Bound]]]] = {
     "bus": _bus,
-    "delivering": _delivering,
+    "deliveries": _deliveries,
     "growth": _growth,
     "work": _work,
 }
@@ -161,22 +157,21 @@ async def _measure_large(platform: Platform, sizes: large.Sizes) -> int:
 
 
 def _options() -> argparse.Namespace:
-    parser = argparse.ArgumentParser(prog="bench", description="Measures a platform of its own.")
+    parser = argparse.ArgumentParser(prog="bench", description="Benchmark a temporary installation.")
     parser.add_argument(
         "--large", action="store_true", help="a run of 100,000 jobs and merges of 300,000 records"
     )
-    parser.add_argument("--only", choices=sorted(PARTS), help="one part alone")
+    parser.add_argument("--only", choices=sorted(PARTS), help="run only this benchmark")
     parser.add_argument("--jobs", type=int, default=large.JOBS, help="jobs of the large run")
     parser.add_argument("--records", type=int, default=merge_memory.RECORDS, help="records of each merge")
     return parser.parse_args()
 
 
 async def main() -> int:
-    """Runs the bench on a platform of its own."""
     options = _options()
     environment = {**os.environ, "RUNLANE_LOG_LEVEL": "warning"}
-    environment["RUNLANE_OUTBOUND_ALLOWED_NETWORKS"] = "127.0.0.0/8"  # where the receivers of the bench are
-    if not options.large:  # the large run has the settings that everybody has
+    environment["RUNLANE_OUTBOUND_ALLOWED_NETWORKS"] = "127.0.0.0/8"  # the webhook receivers
+    if not options.large:  # The large run uses default settings.
         environment["RUNLANE_WORKER_TOOLSETS"] = f"probe={SCAN_BATCHES}"
     with tempfile.TemporaryDirectory(prefix="runlane-bench-", ignore_cleanup_errors=True) as folder:
         where = PlatformOptions(Path(folder) / "state", ("127.0.0.0/8",), guarded=True)

@@ -20,7 +20,6 @@ WINDOW = 64
 
 @activity.defn
 async def noop(number: int) -> int:
-    """Does nothing."""
     return number
 
 
@@ -30,7 +29,6 @@ class BareActivities:
 
     @workflow.run
     async def run(self, count: int) -> int:
-        """Runs them all; answers how many it ran."""
         window = asyncio.Semaphore(WINDOW)
 
         async def one(number: int) -> None:

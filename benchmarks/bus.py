@@ -1,8 +1,6 @@
-"""What the bus costs: a publish in bare XADDs, batches in single publishes, a lane in bare reads.
+"""Event bus overhead relative to plain Redis commands, and recovery time after Redis loses data.
 
-Each pair is measured in turns, seven times; what counts is the median of the ratios. The first is client CPU,
-the others are events a second. On databases of their own, beside those of the platform.
-Last, how long an event takes to the audit trail after a loss of the group, the stream or all that Redis held.
+Each ratio is the median of seven alternating measurements, taken on dedicated databases.
 """
 
 import asyncio
@@ -41,37 +39,36 @@ SINGLES: Final = 300
 EVENTS: Final = 3_000
 """Events of a round that are published or read in batches."""
 BATCH: Final = 100
-"""Events of one publish; a lane and a bare loop read as many as a turn has."""
+"""Events per batched publish."""
 CAP: Final = 100_000
 REDIS_DB: Final = 14
 LANE: Final = cast("Lane", "bench")  # a lane that exists while it is measured
 
-MOST_CPU: Final = 1.5
-LEAST_BATCHED: Final = 3.0
-LEAST_LANE: Final = 0.3
-MOST_RECOVERY_S: Final = 5.0
+MAX_CPU: Final = 1.5
+MIN_BATCHED: Final = 3.0
+MIN_LANE: Final = 0.3
+MAX_RECOVERY_S: Final = 5.0
 GIVE_UP_S: Final = 30.0
-LOOK_S: Final = 0.01
+POLL_S: Final = 0.01
 
 Numbered = list[tuple[int, dict[str, str]]]
 
 
 class NoSink:
-    """Takes every event and does nothing."""
+    """A sink that discards every event."""
 
     lane = LANE
     is_ordered = True
     from_oldest = False
 
     def accepts(self, event_type: str) -> bool:
-        """Everything."""
         return bool(event_type)
 
     async def get_batch_limit(self, _conn: Connection, events: Sequence[BusEvent]) -> int:
         return len(events)
 
     async def handle(self, conn: Connection, events: Sequence[BusEvent]) -> None:
-        """Nothing."""
+        pass
 
 
 @dataclass(frozen=True, slots=True)
@@ -84,17 +81,15 @@ class BusCost:
     recovery_s: float
 
     def bounds(self) -> list[Bound]:
-        """Each with its limit."""
         return [
-            Bound("publish ÷ bare XADD, client CPU", self.publish_cpu, MOST_CPU, False, "×"),
-            Bound("events/s in batches ÷ one by one", self.batched, LEAST_BATCHED, True, "×"),
-            Bound("lane without sink ÷ bare read and ack", self.lane, LEAST_LANE, True, "×"),
-            Bound("lane goes on after a loss in Redis", self.recovery_s, MOST_RECOVERY_S, False, "s"),
+            Bound("publish ÷ bare XADD, client CPU", self.publish_cpu, MAX_CPU, False, "×"),
+            Bound("events/s in batches ÷ one by one", self.batched, MIN_BATCHED, True, "×"),
+            Bound("lane without sink ÷ bare read and ack", self.lane, MIN_LANE, True, "×"),
+            Bound("lane goes on after a loss in Redis", self.recovery_s, MAX_RECOVERY_S, False, "s"),
         ]
 
 
 async def measure(stack: Stack) -> BusCost:
-    """Measures all four on these servers."""
     url = urlunsplit(urlsplit(stack.urls.redis)._replace(path=f"/{REDIS_DB}"))
     redis = stream.connect(url, block_s=1)
     try:
@@ -116,7 +111,7 @@ async def measure(stack: Stack) -> BusCost:
 
 
 async def _recovery_s(stack: Stack, redis: Redis, redis_url: str) -> float:
-    """The longest that the first event after a loss takes, with the real pauses of relay and lane."""
+    """Return the worst event latency after losing the group, the stream or the whole database."""
     database_url = urlunsplit(urlsplit(stack.urls.database_system)._replace(path="/bus_losses"))
     relay, lane = RelayConfig(database_url, redis_url, CAP), LaneConfig(database_url, redis_url)
     stop = asyncio.Event()
@@ -136,26 +131,24 @@ async def _recovery_s(stack: Stack, redis: Redis, redis_url: str) -> float:
 
 
 async def _audited_s(pool: Pool, workspace_id: UUID) -> float:
-    """Seconds from writing an event until the audit trail has it."""
+    """Return the seconds from writing an event until it is in the audit log."""
     event = replace(_event(workspace_id, 1).envelope, type="job.cancelled")
     query = "SELECT 1 FROM audit_events WHERE event_id = $1"
     began = time.perf_counter()
     async with pool.acquire() as conn, asyncio.timeout(GIVE_UP_S):
         await outbox.insert(conn, [event])
-        while not await conn.fetchval(query, event.id):  # noqa: ASYNC110  # nothing announces it
-            await asyncio.sleep(LOOK_S)
+        while not await conn.fetchval(query, event.id):  # noqa: ASYNC110  # polling
+            await asyncio.sleep(POLL_S)
     return time.perf_counter() - began
 
 
 class Bench:
-    """One Redis database."""
-
     def __init__(self, redis: Redis) -> None:
         self._redis = redis
         self._publisher = stream.StreamPublisher(redis, cap=CAP)
 
     async def publishing(self) -> tuple[float, float]:
-        """CPU of single publishes in multiples of XADDs; speed of batches in multiples of single ones."""
+        """Return the CPU ratio of a publish to an XADD, and the speedup from batching."""
         events = _events(1, EVENTS)
         bare_cpu, _ = await self._timed(lambda: self._bare(events[:SINGLES]))
         single_cpu, single_s = await self._timed(lambda: self._publish(events[:SINGLES], 1))
@@ -163,7 +156,7 @@ class Bench:
         return single_cpu / bare_cpu, (len(events) / batched_s) / (SINGLES / single_s)
 
     async def reading(self, conn: Connection) -> float:
-        """Events a second of a lane without sink in multiples of a bare loop that reads and acknowledges."""
+        """Return a no-op lane's throughput relative to a plain read-and-acknowledge loop."""
         async with _lane(conn) as first:
             events = _events(first, EVENTS)
             await self._redis.flushdb()
@@ -173,7 +166,7 @@ class Bench:
             _, bare_s = await self._timed(lambda: _read_bare(reader), flush=False)
             await stream.LaneReader(self._redis, LANE).ensure_group()
             loop = OrderedConsumer(NoSink(), conn, self._redis, LaneCounters())
-            _, lane_s = await self._timed(lambda: _turn_until(loop, conn, first + EVENTS - 1), flush=False)
+            _, lane_s = await self._timed(lambda: _consume_until(loop, conn, first + EVENTS - 1), flush=False)
         return bare_s / lane_s
 
     async def _timed(self, work: Callable[[], Awaitable[None]], *, flush: bool = True) -> tuple[float, float]:
@@ -215,7 +208,7 @@ def _event(workspace_id: UUID, number: int) -> BusEvent:
 
 @asynccontextmanager
 async def _lane(conn: Connection) -> AsyncIterator[int]:
-    """A lane of its own on the database; the first of the numbers that the bus gives to what it takes."""
+    """Create a temporary lane and yield the first sequence number that it will consume."""
     subscriptions = cast("dict[Lane, frozenset[str] | None]", SUBSCRIPTIONS)
     subscriptions[LANE] = None
     try:
@@ -232,7 +225,7 @@ async def _read_bare(reader: stream.LaneReader) -> None:
         await reader.acknowledge([entry.id for entry in entries])
 
 
-async def _turn_until(loop: OrderedConsumer, conn: Connection, last: int) -> None:
+async def _consume_until(loop: OrderedConsumer, conn: Connection, last: int) -> None:
     for _ in range(0, EVENTS, ordered.BATCH_SIZE):
         await loop.run_once()
     reached = await _checkpoint(conn)

@@ -1,4 +1,4 @@
-"""CPU seconds by part of the platform, children that have ended included."""
+"""CPU time per platform process, including exited children."""
 
 from collections.abc import Iterable, Mapping
 
@@ -27,7 +27,7 @@ def _tree(pid: int) -> float:
 
 
 def _own(process: psutil.Process) -> float:
-    """A live process and those of its children that were waited for: nothing is counted twice."""
+    """Return the CPU time of a process and its reaped children."""
     try:
         times = process.cpu_times()
     except psutil.NoSuchProcess:

@@ -1,7 +1,6 @@
-"""What an endpoint that does not answer costs the others: rounds with one dead and with none, in turn.
+"""The effect of an unresponsive endpoint on deliveries to other endpoints.
 
-A delivery is measured from the insert of its event to its arrival, both in this process: outbox, relay, lane,
-command, workflow and transport lie between.
+Latency is measured from the outbox insert to the webhook's arrival.
 """
 
 import asyncio
@@ -34,22 +33,21 @@ from runlane.integrations.transports.webhook_signing import generate_signing_key
 
 ENDPOINTS: Final = 50
 EVENTS: Final = 12
-"""Of one round, so that it has more than 500 deliveries."""
+"""Per round, which gives more than 500 deliveries."""
 
 SPACING_S: Final = 2.0
 ROUNDS: Final = 3
-"""Of each kind."""
 
 LIMIT_S: Final = 120.0
-MOST_SLOWER: Final = 0.2
-MOST_LATER_MS: Final = 50.0
+MAX_SLOWER: Final = 0.2
+MAX_LATER_MS: Final = 50.0
 
 
 @dataclass(frozen=True, slots=True)
-class Delivering:
-    """95th percentiles of the endpoints that answer, by round (ms).
+class DeliveryLatency:
+    """The p95 latency of healthy endpoints per round, in ms.
 
-    `behind`: deliveries beside the one that does not which took as long as an attempt at it.
+    `behind` counts healthy deliveries that took as long as the dead endpoint's timeout.
     """
 
     all_well: list[float]
@@ -57,45 +55,43 @@ class Delivering:
     behind: int
 
     def bounds(self) -> list[Bound]:
-        """How much later a delivery is while another endpoint is dead."""
         well, dead = statistics.median(self.all_well), statistics.median(self.one_dead)
-        limit = max(MOST_SLOWER * well, MOST_LATER_MS)
+        limit = max(MAX_SLOWER * well, MAX_LATER_MS)
         return [
             Bound("deliveries beside a dead endpoint, later at p95", dead - well, limit, False, "ms"),
             Bound("deliveries behind a dead endpoint", self.behind, 0, False, ""),
         ]
 
     def line(self) -> str:
-        """Both for people."""
         well, dead = (", ".join(f"{each:.0f}" for each in kind) for kind in (self.all_well, self.one_dead))
         return f"deliveries at p95 in ms: {well} with all endpoints well, {dead} with one of {ENDPOINTS} dead"
 
 
 @dataclass(slots=True)
 class _Receivers:
-    """All endpoints, as paths of one server. `dead`: the path that never answers."""
+    """Endpoints as paths of one server. The path `dead` never responds."""
 
     port: int = 0
     dead: str = ""
     arrived: dict[str, dict[UUID, float]] = field(default_factory=lambda: defaultdict(dict))
 
 
-async def measure(platform: Platform, pool: Pool) -> Delivering:
-    """Plays the rounds in turn; needs loopback among the allowed networks."""
+async def measure(platform: Platform, pool: Pool) -> DeliveryLatency:
+    """Alternate rounds with and without a dead endpoint. Loopback must be an allowed network."""
     found: dict[bool, list[float]] = {False: [], True: []}
     behind = 0
     async with _receivers() as receivers:
-        await _round(platform, pool, receivers, has_dead=False)  # connections and caches, not counted
+        await _round(platform, pool, receivers, has_dead=False)  # warm-up
         for _ in range(ROUNDS):
             for has_dead in (False, True):
                 late = await _round(platform, pool, receivers, has_dead=has_dead)
                 found[has_dead].append(statistics.quantiles(late, n=20, method="inclusive")[18])
                 behind += has_dead and sum(each >= 1000 * ATTEMPT_TIMEOUT_S for each in late)
-    return Delivering(found[False], found[True], behind)
+    return DeliveryLatency(found[False], found[True], behind)
 
 
 async def _round(platform: Platform, pool: Pool, receivers: _Receivers, *, has_dead: bool) -> list[float]:
-    """How late each delivery to an endpoint that answers was (ms)."""
+    """Return the latencies of deliveries to healthy endpoints, in ms."""
     keyring, workspace_id = (
         Keyring.from_passphrases(platform.settings.secret_key_texts),
         platform.workspace_id,
@@ -105,12 +101,12 @@ async def _round(platform: Platform, pool: Pool, receivers: _Receivers, *, has_d
     receivers.dead = paths[0] if has_dead else ""
     places: list[IntegrationRef] = []
     for path in paths:
-        wanted = NewIntegration(
+        request = NewIntegration(
             workspace_id, IntegrationKind.WEBHOOK, path, {"url": f"http://127.0.0.1:{receivers.port}{path}"},
             events=["job.*"], signing_key=generate_signing_key(),
         )  # fmt: skip
         async with pool.acquire() as conn, conn.transaction():
-            row = await integration_service.create_integration(conn, wanted, keyring, AuditContext())
+            row = await integration_service.create_integration(conn, request, keyring, AuditContext())
         places.append(IntegrationRef(workspace_id, row.id))
     sent: dict[UUID, float] = {}
     for _ in range(EVENTS):
@@ -119,7 +115,7 @@ async def _round(platform: Platform, pool: Pool, receivers: _Receivers, *, has_d
         sent[await _publish(pool, workspace_id)] = began
     well = paths[1:]
     async with asyncio.timeout(LIMIT_S):
-        while any(len(receivers.arrived[path]) < EVENTS for path in well):  # noqa: ASYNC110  # nothing tells
+        while any(len(receivers.arrived[path]) < EVENTS for path in well):  # noqa: ASYNC110  # polling
             await asyncio.sleep(0.05)
     for place in places:
         async with pool.acquire() as conn, conn.transaction():

@@ -1,4 +1,4 @@
-"""What the gateway costs: the same call to Temporal straight and through it, in turn, on idle connections."""
+"""Gateway overhead: the same Temporal call made directly and through the gateway."""
 
 import statistics
 import time
@@ -22,18 +22,18 @@ Metadata = Sequence[tuple[str, str]]
 
 
 @dataclass(frozen=True, slots=True)
-class Hop:
-    """Milliseconds of one call, straight and through the gateway."""
+class GatewayLatency:
+    """Call latencies in milliseconds."""
 
     calls: int
-    straight_p50: float
-    straight_p99: float
+    direct_p50: float
+    direct_p99: float
     through_p50: float
     through_p99: float
 
 
-async def measure(platform: Platform) -> Hop:
-    """Makes the calls as a scan worker of its own, which takes no work and leaves."""
+async def measure(platform: Platform) -> GatewayLatency:
+    """Make the calls as a temporary scan worker that takes no jobs."""
     incarnation = str(uuid4())
     request = JoinRequest("bench", ("probe",), {"probe": 1}, "0", names.WORKER_PROTOCOL, incarnation)
     async with WorkerApi(platform.profile.api_url) as api:
@@ -46,12 +46,12 @@ async def measure(platform: Platform) -> Hop:
             aio.insecure_channel(platform.settings.temporal_address) as temporal,
             aio.insecure_channel(joined.temporal_address) as gateway,
         ):
-            for _ in range(CALLS // 10):  # connections and caches, not counted
+            for _ in range(CALLS // 10):  # warm-up
                 await _call(temporal, ())
                 await _call(gateway, credential)
             pairs = [(await _call(temporal, ()), await _call(gateway, credential)) for _ in range(CALLS)]
         await api.leave()
-    return Hop(CALLS, *_percentiles([p[0] for p in pairs]), *_percentiles([p[1] for p in pairs]))
+    return GatewayLatency(CALLS, *_percentiles([p[0] for p in pairs]), *_percentiles([p[1] for p in pairs]))
 
 
 async def _call(channel: aio.Channel, metadata: Metadata) -> float:

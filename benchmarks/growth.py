@@ -1,7 +1,6 @@
-"""What finished rows cost: buffers that a claim and the sweeps of every minute touch, without and with them.
+"""The effect of finished jobs on the buffers that claims and frequent sweeps access.
 
-The server counts what each backend touches; the calls are those of the product, in transactions that are
-rolled back.
+The real functions run in transactions that are rolled back.
 """
 
 from collections.abc import AsyncIterator, Awaitable, Callable, Mapping
@@ -22,8 +21,8 @@ from runlane.registry.definitions.model import parse_definition
 from runlane.registry.jobs import finalization
 from runlane.registry.jobs.claims import ClaimRequest, claim_jobs
 
-MOST: Final = 1.2
-"""Buffers with finished rows in multiples of those without."""
+MAX_RATIO: Final = 1.2
+"""The limit for the ratio of buffers with and without finished jobs."""
 
 FINISHED: Final = 1_000_000
 
@@ -32,7 +31,7 @@ LIVE: Final = 10_000
 
 BATCH: Final = 25
 ROUNDS: Final = 3
-"""Each measurement is the least of so many: the first one fills caches."""
+"""The minimum of the rounds is used, because the first one fills caches."""
 
 CLAIM: Final = "claim"
 
@@ -110,12 +109,12 @@ class Growth:
 
     @property
     def claim(self) -> float:
-        """The claim with finished rows in multiples of that without."""
+        """The buffer ratio of a claim."""
         return self.with_them[CLAIM] / self.without[CLAIM]
 
     @property
     def sweeps(self) -> float:
-        """All sweeps of every minute together, likewise."""
+        """The buffer ratio of all sweeps together."""
         return _sweeps(self.with_them) / _sweeps(self.without)
 
 
@@ -124,16 +123,14 @@ def _sweeps(touched: Mapping[str, int]) -> int:
 
 
 def bounds(growth: Growth) -> list[Bound]:
-    """Every bound with its figure."""
     name = f"with {growth.finished:,} finished jobs: buffers of"
     return [
-        Bound(f"{name} a claim", growth.claim, MOST, False, "×"),
-        Bound(f"{name} sweeps", growth.sweeps, MOST, False, "×"),
+        Bound(f"{name} a claim", growth.claim, MAX_RATIO, False, "×"),
+        Bound(f"{name} sweeps", growth.sweeps, MAX_RATIO, False, "×"),
     ]
 
 
 def table(growth: Growth) -> str:
-    """The figures for people."""
     lines = [
         f"buffers touched beside {LIVE:,} live jobs: without, and with {growth.finished:,} finished ones"
     ]
@@ -144,18 +141,18 @@ def table(growth: Growth) -> str:
 
 
 async def measure(stack: Stack, finished: int = FINISHED) -> Growth:
-    """Measures on a database of its own beside that of the platform, whose processes leave it alone."""
+    """Measure on a separate database that no platform process uses."""
     async with own_database(stack, "growth") as (owner_url, pool):
         workspace_id = await pool.fetchval("INSERT INTO workspaces (name) VALUES ('growth') RETURNING id")
-        scene = await make_scene(pool, owner_url, workspace_id)
-        without = await buffers(pool, scene)
-        await add_finished(pool, scene, finished)
-        return Growth(finished, without, await buffers(pool, scene))
+        dataset = await create_dataset(pool, owner_url, workspace_id)
+        without = await buffers(pool, dataset)
+        await add_finished(pool, dataset, finished)
+        return Growth(finished, without, await buffers(pool, dataset))
 
 
 @asynccontextmanager
 async def own_database(stack: Stack, name: str) -> AsyncIterator[tuple[str, Pool]]:
-    """A migrated database of this name, by its owner's URL, for the length of the block."""
+    """Create a temporary migrated database, and yield its owner URL and a pool."""
     if stack.database_admin is None:
         raise RuntimeError("the bench needs a PostgreSQL of its own")
     admin = await asyncpg.connect(stack.database_admin)
@@ -177,7 +174,7 @@ def _named(url: str, name: str) -> str:
 
 
 @dataclass(frozen=True, slots=True)
-class Scene:
+class Dataset:
     """Live rows of one workspace: a third waits, a third is dispatched, a third is in progress."""
 
     owner_url: str
@@ -188,8 +185,8 @@ class Scene:
     """A batch that can be claimed."""
 
 
-async def make_scene(pool: Pool, owner_url: str, workspace_id: UUID, live: int = LIVE) -> Scene:
-    """Writes the live rows; the owner of the tables gathers their statistics."""
+async def create_dataset(pool: Pool, owner_url: str, workspace_id: UUID, live: int = LIVE) -> Dataset:
+    """Insert the live rows and update the planner statistics."""
     incarnation = uuid4()
     await pool.execute(_TARGET, workspace_id)
     worker_id = await pool.fetchval(_WORKER, workspace_id, uuid4().bytes * 2, incarnation)
@@ -201,28 +198,36 @@ async def make_scene(pool: Pool, owner_url: str, workspace_id: UUID, live: int =
     for status, dispatches in (("pending", []), ("pending", taken), ("in_progress", running)):
         await pool.execute(_JOBS, workspace_id, run_ids, third, status, dispatches, BATCH, worker_id)
     await pool.execute(_ATTEMPTS, worker_id, incarnation, run_ids)
-    await _settle_down(owner_url)
-    return Scene(owner_url, workspace_id, worker_id, incarnation, taken[0])
+    await _vacuum(owner_url)
+    return Dataset(owner_url, workspace_id, worker_id, incarnation, taken[0])
 
 
-async def add_finished(pool: Pool, scene: Scene, count: int, runs_count: int = 100) -> None:
-    """Writes so many completed jobs with an attempt each, of closed runs."""
-    run_ids = await _runs(pool, scene.workspace_id, runs_count, is_closed=True)
+async def add_finished(pool: Pool, dataset: Dataset, count: int, runs_count: int = 100) -> None:
+    """Insert `count` completed jobs in closed runs, each with one attempt."""
+    run_ids = await _runs(pool, dataset.workspace_id, runs_count, is_closed=True)
     async with pool.acquire() as conn:
         await conn.execute(
-            _JOBS, scene.workspace_id, run_ids, count, "completed", [], BATCH, scene.worker_id, timeout=900
+            _JOBS,
+            dataset.workspace_id,
+            run_ids,
+            count,
+            "completed",
+            [],
+            BATCH,
+            dataset.worker_id,
+            timeout=900,
         )
-        await conn.execute(_ATTEMPTS, scene.worker_id, scene.incarnation, run_ids, timeout=900)
-    await _settle_down(scene.owner_url)
+        await conn.execute(_ATTEMPTS, dataset.worker_id, dataset.incarnation, run_ids, timeout=900)
+    await _vacuum(dataset.owner_url)
 
 
-async def buffers(pool: Pool, scene: Scene) -> Mapping[str, int]:
+async def buffers(pool: Pool, dataset: Dataset) -> Mapping[str, int]:
     """Buffers that each call touches, by its name."""
-    return {name: await touched_by(pool, call) for name, call in _calls(scene).items()}
+    return {name: await touched_by(pool, call) for name, call in _calls(dataset).items()}
 
 
-def _calls(scene: Scene) -> Mapping[str, Call]:
-    request = ClaimRequest(scene.dispatch_id, str(uuid4()), scene.worker_id, scene.incarnation, BATCH)
+def _calls(dataset: Dataset) -> Mapping[str, Call]:
+    request = ClaimRequest(dataset.dispatch_id, str(uuid4()), dataset.worker_id, dataset.incarnation, BATCH)
     return {
         CLAIM: lambda conn: claim_jobs(conn, request),
         "sweep silent_workers": lambda conn: workers.find_silent(conn, _START, _PAGE),
@@ -242,7 +247,7 @@ async def _orphans(conn: Connection) -> None:
 
 
 async def touched_by(pool: Pool, call: Call) -> int:
-    """Buffers that a call touches in a transaction that is rolled back, the least of some rounds."""
+    """Return the fewest buffers that a call accesses over several rolled-back rounds."""
     async with pool.acquire() as conn:
         return min([await _touched_by(conn, call) for _ in range(ROUNDS)])
 
@@ -273,7 +278,7 @@ async def _runs(pool: Pool, workspace_id: UUID, count: int, *, is_closed: bool) 
     return run_ids
 
 
-async def _settle_down(owner_url: str) -> None:
+async def _vacuum(owner_url: str) -> None:
     """Statistics and visibility as autovacuum leaves them."""
     owner = await asyncpg.connect(owner_url)
     for table in ("jobs", "job_attempts", "job_histories", "run_steps", "dispatches"):

@@ -1,4 +1,4 @@
-"""How long the histories of a run's workflows are, as Temporal says."""
+"""The sizes of a run's workflow histories."""
 
 from dataclasses import dataclass
 from uuid import UUID
@@ -18,7 +18,7 @@ class History:
     size_bytes: int
 
 
-async def histories_of(client: Client, pool: Pool, run_id: UUID) -> list[History]:
+async def fetch_histories(client: Client, pool: Pool, run_id: UUID) -> list[History]:
     """The run's own workflow first, then its shards in the order in which they were opened."""
     rows = await pool.fetch("SELECT workflow_id FROM run_shards WHERE run_id = $1 ORDER BY number", run_id)
     ids = [names.run_workflow_id(run_id), *(row["workflow_id"] for row in rows)]

@@ -1,8 +1,7 @@
-"""`make bench ARGS=--large`: a run of 100,000 jobs, a second one that is cancelled half-way, large merges.
+"""`make bench ARGS=--large`: a 100,000-job run, a run cancelled halfway, and large merges.
 
-Default settings, everything real. One job of the first run lasts until the bench lets go of it: every other
-one has to complete before it. Counts (events of histories, memory, buffers) are what to compare; times move
-with the machine.
+One job of the first run is held until all others have completed. Compare counts (history events, memory,
+buffers), since times depend on the machine.
 """
 
 import asyncio
@@ -19,9 +18,9 @@ from redis.asyncio import Redis
 from temporalio.client import Client
 
 from benchmarks import cpu, growth, large_bus, memory, merge_memory, registry
-from benchmarks.histories import History, histories_of
-from benchmarks.large_bus import LargeBus, Neighbour
-from benchmarks.merge_memory import Merging
+from benchmarks.histories import History, fetch_histories
+from benchmarks.large_bus import LargeBus, Neighbor
+from benchmarks.merge_memory import MergeCost
 from runlane.bus.queries import count_unpublished
 from runlane.cli.platform import Platform
 from runlane.core import names
@@ -33,10 +32,10 @@ from runlane.registry.runs.start import StartRun, start_run
 from runlane.scanner.confinement import marked_processes
 
 JOBS: Final = 100_000
-LONGEST_S: Final = 3_600
+TIMEOUT_S: Final = 3_600
 POLL_S: Final = 2.0
 EDGE: Final = 5
-"""The first and the last so many-th part of a run are compared."""
+"""The first and last 1/EDGE of the run are compared."""
 
 _DONE: Final = "SELECT count(*)::int FROM jobs WHERE run_id = $1 AND completed_at IS NOT NULL"
 
@@ -53,7 +52,7 @@ JOIN job_histories h ON h.id = j.run_id
 
 _CANCELLED: Final = "SELECT count(*)::int FROM jobs WHERE run_id = $1 AND status = 'cancelled'"
 
-_TOLD: Final = """
+_CANCEL_EVENTS: Final = """
 SELECT count(*)::int FROM outbox WHERE type = 'job.cancelled' AND data ->> 'run_id' = $1::text
 """
 
@@ -82,25 +81,21 @@ ORDER BY d.id DESC LIMIT 1
 
 @dataclass(frozen=True, slots=True)
 class Sizes:
-    """How large; smaller than by default only to try the bench itself."""
-
     jobs: int
     records: int
 
 
 @dataclass(frozen=True, slots=True)
 class Large:
-    """Everything that `--large` measures."""
-
     run: "LargeRun"
     cancelled: "Cancelled"
     bus: LargeBus
-    merges: list[Merging]
+    merges: list[MergeCost]
 
 
 @dataclass(frozen=True, slots=True)
 class LargeRun:
-    """What a run of so many jobs, one of them endless, has cost."""
+    """Measurements of the run with one held job."""
 
     jobs: int
     seconds: float
@@ -113,13 +108,13 @@ class LargeRun:
     """CPU seconds for 1,000 jobs, likewise."""
     claim_first: int
     claim_last: int
-    """Buffers of a claim at a tenth of the way, or when all is admitted, and at nine tenths."""
+    """Buffers per claim near 10% and 90% of the run."""
     first_claim_s: float
-    """From when the run was written, which is when a request for it is answered."""
+    """Measured from the commit of the run."""
     held: str
     """State of the endless job when all others had completed."""
     attempts: int
-    """Of the job that needed the most."""
+    """The maximum over all jobs."""
     histories: list[History]
     peaks: dict[str, float]
     drain_s: float
@@ -129,11 +124,11 @@ class LargeRun:
 
 @dataclass(frozen=True, slots=True)
 class Cancelled:
-    """What the cancel of such a run half-way has cost."""
+    """Measurements of the run that is cancelled halfway."""
 
     run_id: UUID
     jobs: int
-    answer_s: float
+    response_s: float
     rest_s: float
     """From the request until workflows, events and lanes were at rest."""
     events: int
@@ -143,40 +138,40 @@ class Cancelled:
 
 
 async def measure(platform: Platform, pool: Pool, client: Client, sizes: Sizes) -> Large:
-    """Runs one after another, then the merges, on an otherwise idle platform."""
+    """Measure both runs and then the merges, on an otherwise idle platform."""
     targets = await registry.make_targets(pool, platform.workspace_id, sizes.jobs)
-    neighbour = await Neighbour.make(platform, pool)
-    run = await measure_run(platform, pool, client, targets, neighbour)
+    neighbor = await Neighbor.make(platform, pool)
+    run = await measure_run(platform, pool, client, targets, neighbor)
     cancelled = await measure_cancel(platform, pool, client, targets)
-    audited_s, told_s, unheard = await neighbour.waits()
+    audited_s, notified_s, unnotified = await neighbor.waits()
     bridge = LargeBus(
         lags=run.lags,
-        lost=await large_bus.lost_of_lanes(pool),
-        healed=large_bus.healed(platform),
+        lost=await large_bus.count_lost_events(pool),
+        backfilled=large_bus.backfilled(platform),
         audited_s=audited_s,
-        told_s=told_s,
-        unheard=unheard,
-        told=await large_bus.told_of_jobs(pool, cancelled.run_id),
+        notified_s=notified_s,
+        unnotified=unnotified,
+        notified=await large_bus.count_notifications(pool, cancelled.run_id),
         cancelled=cancelled.jobs,
     )
     return Large(run, cancelled, bridge, await merge_memory.measure(platform, pool, sizes.records))
 
 
 async def measure_run(
-    platform: Platform, pool: Pool, client: Client, targets: list[UUID], neighbour: Neighbour
+    platform: Platform, pool: Pool, client: Client, targets: list[UUID], neighbor: Neighbor
 ) -> LargeRun:
-    """Runs one step over all targets to its end, while somebody else has events of their own."""
+    """Run one step over all targets while another workspace publishes events."""
     held = await pool.fetchval("SELECT value FROM targets WHERE id = $1", targets[len(targets) // 2])
     memory.reset_peaks(platform.stack)
     run_id, began = await _start(platform, pool, targets, {"hold": held}), time.monotonic()
     written_at = await pool.fetchval("SELECT clock_timestamp()")
     watch = _Watch(platform, pool, run_id, len(targets))
-    async with neighbour.publishing():
-        await asyncio.wait_for(watch.until(len(targets) - 1), LONGEST_S)
+    async with neighbor.publishing():
+        await asyncio.wait_for(watch.until(len(targets) - 1), TIMEOUT_S)
         seconds = time.monotonic() - began
         lags = await large_bus.catch_up(pool)
     (row,) = await pool.fetch(_HELD, run_id, held)
-    _let_go(row["worker_id"], row["dispatch_id"])
+    _release_held_job(row["worker_id"], row["dispatch_id"])
     drain_s = await _at_rest(pool, client, run_id)
     (ends,) = await pool.fetch(_ENDS, run_id, len(targets) // EDGE, _nearly(len(targets)), written_at)
     return LargeRun(
@@ -191,7 +186,7 @@ async def measure_run(
         first_claim_s=ends["claim_s"],
         held=row["status"],
         attempts=ends["attempts"],
-        histories=await histories_of(client, pool, run_id),
+        histories=await fetch_histories(client, pool, run_id),
         peaks=memory.peaks(platform.stack),
         drain_s=drain_s,
         lags=lags,
@@ -200,25 +195,25 @@ async def measure_run(
 
 
 async def measure_cancel(platform: Platform, pool: Pool, client: Client, targets: list[UUID]) -> Cancelled:
-    """Cancels one step over all targets when half its jobs have ended."""
+    """Cancel a run when half of its jobs have finished."""
     run_id = await _start(platform, pool, targets, {})
-    await asyncio.wait_for(_Watch(platform, pool, run_id, len(targets)).until(len(targets) // 2), LONGEST_S)
+    await asyncio.wait_for(_Watch(platform, pool, run_id, len(targets)).until(len(targets) // 2), TIMEOUT_S)
     headers = {"Authorization": f"Bearer {platform.profile.api_key}"}
     async with httpx2.AsyncClient(
         base_url=platform.profile.api_url, headers=headers, trust_env=False, timeout=120
     ) as http:
         began = time.monotonic()
-        answer = await http.post(f"/v1/runs/{run_id}/cancel", json={"reason": "half is enough"})
-        answer_s = time.monotonic() - began
-        answer.raise_for_status()
+        response = await http.post(f"/v1/runs/{run_id}/cancel", json={"reason": "half is enough"})
+        response_s = time.monotonic() - began
+        response.raise_for_status()
     await _at_rest(pool, client, run_id)
     return Cancelled(
         run_id=run_id,
         jobs=await pool.fetchval(_CANCELLED, run_id),
-        answer_s=answer_s,
+        response_s=response_s,
         rest_s=time.monotonic() - began,
-        events=await pool.fetchval(_TOLD, str(run_id)),
-        histories=await histories_of(client, pool, run_id),
+        events=await pool.fetchval(_CANCEL_EVENTS, str(run_id)),
+        histories=await fetch_histories(client, pool, run_id),
         violations=await _violations(platform, pool),
     )
 
@@ -231,7 +226,7 @@ async def _start(platform: Platform, pool: Pool, targets: list[UUID], config: di
 
 
 class _Watch:
-    """Looks how far a run is, and reads at every part of the way what it has cost by then."""
+    """A progress monitor that samples CPU time and claim cost."""
 
     def __init__(self, platform: Platform, pool: Pool, run_id: UUID, jobs: int) -> None:
         self._platform, self._pool, self._run_id, self._jobs = platform, pool, run_id, jobs
@@ -247,7 +242,6 @@ class _Watch:
         return 1000 * (after - before) / max(1, then - done)
 
     async def until(self, jobs: int) -> None:
-        """Returns when so many jobs have ended."""
         while True:
             done = await self._pool.fetchval(_DONE, self._run_id)
             print(f"\r{done:,} of {self._jobs:,} jobs", end="", file=sys.stderr, flush=True)
@@ -260,7 +254,7 @@ class _Watch:
             await asyncio.sleep(POLL_S)
 
     async def _is_begun(self, done: int) -> bool:
-        """Whether a tenth is done, of all jobs: claims of a table that still grows would be no measure."""
+        """Return whether 10% are done and all jobs are admitted, so that the table has stopped growing."""
         return done >= self._jobs // 10 and await self._pool.fetchval(_IS_ADMITTED, self._run_id)
 
     async def _claim(self) -> None:
@@ -276,27 +270,27 @@ class _Watch:
             claimed.append(len((await claim_jobs(conn, request)).jobs))
 
         touched = await growth.touched_by(self._pool, call)
-        # a worker of the run may have been first: what is not there costs little
+        # Discard the sample if a worker claimed some of the jobs first.
         if set(claimed) == {row["size"]}:
             self.claims.append(round(touched * 100 / row["size"]))
 
 
 def _nearly(jobs: int) -> int:
-    """Nearly all: the neighbours of the endless job wait for a sweep to have them merged."""
+    """Exclude the last 1%, because the held job's batch is merged only by a sweep."""
     return jobs * 99 // 100
 
 
-def _let_go(worker_id: UUID, dispatch_id: UUID) -> None:
+def _release_held_job(worker_id: UUID, dispatch_id: UUID) -> None:
     for pid, mark in marked_processes():
         if mark == f"{worker_id}/{dispatch_id}":
             os.kill(pid, signal.SIGUSR1)
 
 
 async def _at_rest(pool: Pool, client: Client, run_id: UUID) -> float:
-    """Waits for the end of the run, then of its cancel and of all that is told; answers how long it took."""
-    await asyncio.wait_for(client.get_workflow_handle(names.run_workflow_id(run_id)).result(), LONGEST_S)
+    """Wait for the run to end, then return the seconds until operations and lanes have drained."""
+    await asyncio.wait_for(client.get_workflow_handle(names.run_workflow_id(run_id)).result(), TIMEOUT_S)
     ended = time.monotonic()
-    async with asyncio.timeout(LONGEST_S), pool.acquire() as conn:
+    async with asyncio.timeout(TIMEOUT_S), pool.acquire() as conn:
         while await conn.fetchval(_GOES_ON):  # noqa: ASYNC110  # the lanes do it
             await asyncio.sleep(0.1)
         while await count_unpublished(conn) or await conn.fetchval(_BEHIND):  # noqa: ASYNC110  # lanes do it

@@ -1,7 +1,6 @@
-"""What a large run means for the bus: lanes that fall behind, neighbours that wait, people who are told.
+"""The effect of a large run on lane lag, notifications and another workspace's event latency.
 
-Somebody of another workspace publishes one event after another meanwhile, each a notification and a row of
-the audit trail. Times are by the database's clock, from when the event was written.
+Latencies use the database clock and start when the event is written.
 """
 
 import asyncio
@@ -30,22 +29,22 @@ from runlane.workspaces import service as workspace_service
 
 READERS: Final = ("ann", "ben")
 EVERY_S: Final = 0.5
-LOOK_S: Final = 0.1
-LONGEST_S: Final = 600.0
+POLL_S: Final = 0.1
+TIMEOUT_S: Final = 600.0
 
-MOST_WAIT_S: Final = 5.0
-"""95 of 100 events of another workspace are in the trail, and told, within this time."""
+MAX_WAIT_S: Final = 5.0
+"""The p95 limit for auditing and notifying the other workspace's events."""
 
-MOST_LAG_S: Final = 30.0
-"""Within this time after the last job every lane has handled what the run has told."""
+MAX_LAG_S: Final = 30.0
+"""The time allowed for lanes to catch up after the last job."""
 
-_TOLD_ALL: Final = """
+_ALL_AUDITED: Final = """
 SELECT count(*) = $2 FROM audit_events WHERE workspace_id = $1 AND type = 'job.cancelled'
 """
 
 _WAITS: Final = """
 SELECT extract(epoch FROM a.recorded_at - o.created_at)::float8 AS audited_s,
-       extract(epoch FROM n.created_at - o.created_at)::float8 AS told_s
+       extract(epoch FROM n.created_at - o.created_at)::float8 AS notified_s
 FROM outbox o
 LEFT JOIN audit_events a ON a.event_id = o.event_id
 LEFT JOIN notifications n ON n.workspace_id = o.workspace_id AND n.event_ids[1] = o.event_id
@@ -59,13 +58,13 @@ WHERE run_id = $1 AND type LIKE 'job.%' GROUP BY recipient, type
 
 _LOST: Final = "SELECT lane, lost FROM lane_checkpoints ORDER BY lane"
 
-_HEALS: Final = re.compile(rb"lane_backfilling.*")
+_BACKFILLS: Final = re.compile(rb"lane_backfilling.*")
 _WORD: Final = re.compile(rb"(lane|first|last)\W+(\w+)")
 
 
 @dataclass(frozen=True, slots=True)
 class Lag:
-    """How far a lane was behind when the last job had ended, and how long it took to come to that point."""
+    """A lane's backlog when the last job finished, and the time to clear it."""
 
     lane: str
     events: int
@@ -73,8 +72,8 @@ class Lag:
 
 
 @dataclass(frozen=True, slots=True)
-class Told:
-    """What one person was told of the jobs of a cancelled run: rows of one type, and the events in them."""
+class NotificationCount:
+    """One recipient's notifications of one type, and the number of events that they cover."""
 
     recipient: str
     type: str
@@ -84,47 +83,42 @@ class Told:
 
 @dataclass(frozen=True, slots=True)
 class LargeBus:
-    """Everything that a large run has meant for the bus."""
-
     lags: list[Lag]
     lost: dict[str, int]
-    healed: int
+    backfilled: int
     """Events that lanes had to read from the outbox."""
     audited_s: list[float]
-    told_s: list[float]
-    """Waits of the neighbour's events."""
-    unheard: int
-    """Events of the neighbour that were not told at all."""
-    told: list[Told]
+    notified_s: list[float]
+    unnotified: int
+    """Missing notifications in the other workspace."""
+    notified: list[NotificationCount]
     cancelled: int
 
     def bounds(self) -> list[Bound]:
-        """Each figure with its limit."""
-        most = max((each.rows for each in self.told), default=0)
-        counted = [each.events for each in self.told if each.type == "job.cancelled"]
-        untold = sum(abs(self.cancelled - events) for events in counted)
-        untold += (len(READERS) - len(counted)) * self.cancelled
+        most = max((each.rows for each in self.notified), default=0)
+        counted = [each.events for each in self.notified if each.type == "job.cancelled"]
+        missing = sum(abs(self.cancelled - events) for events in counted)
+        missing += (len(READERS) - len(counted)) * self.cancelled
         return [
             *(Bound(f"events that {lane} lost", lost, 0, False, "") for lane, lost in self.lost.items()),
-            Bound("slowest lane at the end of the run after", self._slowest_s, MOST_LAG_S, False, "s"),
-            Bound("neighbour's event in the trail, p95", _p95(self.audited_s), MOST_WAIT_S, False, "s"),
-            Bound("neighbour's event told, p95", _p95(self.told_s), MOST_WAIT_S, False, "s"),
-            Bound("neighbour's events that were not told", self.unheard, 0, False, ""),
+            Bound("slowest lane at the end of the run after", self._slowest_s, MAX_LAG_S, False, "s"),
+            Bound("neighbor's event audited, p95", _p95(self.audited_s), MAX_WAIT_S, False, "s"),
+            Bound("neighbor's event notified, p95", _p95(self.notified_s), MAX_WAIT_S, False, "s"),
+            Bound("neighbor's events that were not notified", self.unnotified, 0, False, ""),
             Bound("notifications of a cancel, per person and type", most, 1, False, ""),
-            Bound("cancelled jobs that a digest lacks", untold, 0, False, ""),
+            Bound("cancelled jobs that a digest lacks", missing, 0, False, ""),
         ]
 
     def lines(self) -> list[str]:
-        """The figures for people."""
         lags = ", ".join(f"{each.lane} {each.events:,} ({each.seconds:.1f} s)" for each in self.lags)
-        told = ", ".join(
-            f"{each.recipient} {each.rows} × {each.type} of {each.events:,}" for each in self.told
+        notified = ", ".join(
+            f"{each.recipient} {each.rows} × {each.type} of {each.events:,}" for each in self.notified
         )
-        waits = f"{len(self.told_s)} events, in the trail after {_p95(self.audited_s):.2f} s"
+        waits = f"{len(self.notified_s)} events, audited after {_p95(self.audited_s):.2f} s"
         return [
-            f"lanes behind when the last job ended: {lags}; {self.healed:,} events healed from the outbox",
-            f"another workspace meanwhile: {waits}, told after {_p95(self.told_s):.2f} s (p95)",
-            f"told of the cancel: {told}",
+            f"lanes behind when the last job ended: {lags}; {self.backfilled:,} events backfilled",
+            f"another workspace meanwhile: {waits}, notified after {_p95(self.notified_s):.2f} s (p95)",
+            f"cancel notifications: {notified}",
         ]
 
     @property
@@ -132,8 +126,8 @@ class LargeBus:
         return max(each.seconds for each in self.lags)
 
 
-class Neighbour:
-    """Somebody else's workspace, beside the one of the runs; both tell their people everything."""
+class Neighbor:
+    """A second workspace that publishes events during the run."""
 
     def __init__(self, pool: Pool, workspace_id: UUID) -> None:
         self._pool = pool
@@ -141,17 +135,17 @@ class Neighbour:
         self._sent = 0
 
     @classmethod
-    async def make(cls, platform: Platform, pool: Pool) -> "Neighbour":
-        """Makes the workspace, and people in both."""
+    async def make(cls, platform: Platform, pool: Pool) -> "Neighbor":
+        """Create the workspace, and recipients in both workspaces."""
         async with pool.acquire() as conn, conn.transaction():
-            workspace_id = await workspace_service.create_workspace(conn, "neighbour")
+            workspace_id = await workspace_service.create_workspace(conn, "neighbor")
             for each in (workspace_id, platform.workspace_id):
-                await _add_people(conn, platform, each)
+                await _add_recipients(conn, platform, each)
         return cls(pool, workspace_id)
 
     @asynccontextmanager
     async def publishing(self) -> AsyncIterator[None]:
-        """Publishes for the length of the block, and waits until all of it has come."""
+        """Publish in the background. On exit, wait until all events are audited."""
         task = asyncio.create_task(self._publish())
         try:
             yield
@@ -159,9 +153,9 @@ class Neighbour:
             task.cancel()
             with suppress(asyncio.CancelledError):
                 await task
-        async with asyncio.timeout(LONGEST_S):
-            while not await self._pool.fetchval(_TOLD_ALL, self._workspace_id, self._sent):  # noqa: ASYNC110  # lanes do it
-                await asyncio.sleep(LOOK_S)
+        async with asyncio.timeout(TIMEOUT_S):
+            while not await self._pool.fetchval(_ALL_AUDITED, self._workspace_id, self._sent):  # noqa: ASYNC110  # lanes do it
+                await asyncio.sleep(POLL_S)
 
     async def _publish(self) -> None:
         leaf = EVENT_CATALOG.job.cancelled
@@ -181,16 +175,16 @@ class Neighbour:
         self._sent += len(events)
 
     async def waits(self) -> tuple[list[float], list[float], int]:
-        """How long each event took to the trail and to its people, and how many were not told."""
+        """Return audit latencies, notification latencies and the number of missing notifications."""
         rows = await self._pool.fetch(_WAITS, self._workspace_id)
-        told = [row["told_s"] for row in rows if row["told_s"] is not None]
-        return [row["audited_s"] for row in rows], told, len(READERS) * self._sent - len(told)
+        notified = [row["notified_s"] for row in rows if row["notified_s"] is not None]
+        return [row["audited_s"] for row in rows], notified, len(READERS) * self._sent - len(notified)
 
 
 async def catch_up(pool: Pool) -> list[Lag]:
-    """Waits until every lane has come to where the bus ends now; answers how far that was, and how long."""
+    """Wait for every lane to reach the current end of the bus, and return their lags."""
     began = time.monotonic()
-    async with asyncio.timeout(LONGEST_S), pool.acquire() as conn:
+    async with asyncio.timeout(TIMEOUT_S), pool.acquire() as conn:
         unnumbered: int = await conn.fetchval("SELECT count(*) FROM outbox WHERE bus_seq IS NULL")
         bus = await get_bus_status(conn)
         end = bus.last_seq + unnumbered
@@ -200,35 +194,36 @@ async def catch_up(pool: Pool) -> list[Lag]:
             for each in (await get_bus_status(conn)).lanes:
                 if each.last_seq >= end:
                     came.setdefault(each.lane, time.monotonic() - began)
-            await asyncio.sleep(LOOK_S)
+            await asyncio.sleep(POLL_S)
     return [Lag(lane, events, came[lane]) for lane, events in behind.items()]
 
 
-async def lost_of_lanes(pool: Pool) -> dict[str, int]:
+async def count_lost_events(pool: Pool) -> dict[str, int]:
     """Events that each lane has counted as lost."""
     return {row["lane"]: row["lost"] for row in await pool.fetch(_LOST)}
 
 
-def healed(platform: Platform) -> int:
-    """Events that lanes have read from the outbox as the stream had them no more, as their process says."""
+def backfilled(platform: Platform) -> int:
+    """Count the events that lanes backfilled from the outbox, according to their log."""
     spans: dict[bytes, set[int]] = {}
-    for line in _HEALS.findall(platform.stack.log_path("lanes").read_bytes()):
-        said = dict(_WORD.findall(line))
-        if said.keys() >= {b"lane", b"first", b"last"}:
-            spans.setdefault(said[b"lane"], set()).update(range(int(said[b"first"]), int(said[b"last"]) + 1))
+    for line in _BACKFILLS.findall(platform.stack.log_path("lanes").read_bytes()):
+        reported = dict(_WORD.findall(line))
+        if reported.keys() >= {b"lane", b"first", b"last"}:
+            spans.setdefault(reported[b"lane"], set()).update(
+                range(int(reported[b"first"]), int(reported[b"last"]) + 1)
+            )
     return sum(len(span) for span in spans.values())
 
 
-async def told_of_jobs(pool: Pool, run_id: UUID) -> list[Told]:
-    """What people were told of the jobs of a run."""
-    return [Told(*row.values()) for row in await pool.fetch(_PER_TYPE, run_id)]
+async def count_notifications(pool: Pool, run_id: UUID) -> list[NotificationCount]:
+    return [NotificationCount(*row.values()) for row in await pool.fetch(_PER_TYPE, run_id)]
 
 
-async def _add_people(conn: Connection, platform: Platform, workspace_id: UUID) -> None:
+async def _add_recipients(conn: Connection, platform: Platform, workspace_id: UUID) -> None:
     pepper = api_keys.check_pepper(platform.settings.key_pepper.get_secret_value())
     for name in READERS:
-        wanted = api_keys.NewKey(name, workspace_id, [api_keys.Scope.NOTIFICATIONS_READ])
-        await api_keys.create_key(conn, wanted, pepper)
+        request = api_keys.NewKey(name, workspace_id, [api_keys.Scope.NOTIFICATIONS_READ])
+        await api_keys.create_key(conn, request, pepper)
     rule = NewRule(workspace_id, "all", [], Severity.INFO, recipients=READERS)
     await rules.save_rule(conn, rule, AuditContext())
 

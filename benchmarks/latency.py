@@ -34,15 +34,15 @@ class Latency:
 
 
 async def measure(platform: Platform, pool: Pool, target_id: UUID, runs: int) -> Latency:
-    """Starts `runs` one-job runs, each after the one before; then half as many, to cancel their job."""
+    """Time `runs` sequential one-job runs, then half as many job cancellations."""
     posts: list[float] = []
     rows: list[float] = []
     async with open_client(platform) as http:
         for _ in range(runs):
             sent = datetime.now(UTC)
-            answer = await http.post("/v1/runs", json={**BODY, "targets": [str(target_id)]})
-            answer.raise_for_status()
-            job = await _claimed(pool, UUID(answer.json()["run_id"]))
+            response = await http.post("/v1/runs", json={**BODY, "targets": [str(target_id)]})
+            response.raise_for_status()
+            job = await _claimed(pool, UUID(response.json()["run_id"]))
             posts.append(1000 * (job[1] - sent).total_seconds())
             rows.append(1000 * (job[1] - job[0]).total_seconds())
         cancels = [await _cancel(http, pool, target_id) for _ in range(runs // 2)]
@@ -57,14 +57,14 @@ def open_client(platform: Platform) -> httpx2.AsyncClient:
 
 async def _cancel(http: httpx2.AsyncClient, pool: Pool, target_id: UUID) -> float:
     """Milliseconds from the request to cancel a job at work until its process is dead."""
-    answer = await http.post("/v1/runs", json={**BODY, "targets": [str(target_id)], "config": ENDLESS})
-    answer.raise_for_status()
-    job = await _in_progress(pool, UUID(answer.json()["run_id"]))
-    while not _has_tool(job["worker_id"]):  # noqa: ASYNC110  # nothing announces a process
+    response = await http.post("/v1/runs", json={**BODY, "targets": [str(target_id)], "config": ENDLESS})
+    response.raise_for_status()
+    job = await _in_progress(pool, UUID(response.json()["run_id"]))
+    while not _has_tool(job["worker_id"]):  # noqa: ASYNC110  # polling
         await asyncio.sleep(POLL_S)
     sent = time.monotonic()
     (await http.post(f"/v1/jobs/{job['id']}/cancel")).raise_for_status()
-    while _has_tool(job["worker_id"]):  # noqa: ASYNC110  # nor its end
+    while _has_tool(job["worker_id"]):  # noqa: ASYNC110  # polling
         await asyncio.sleep(POLL_S)
     return 1000 * (time.monotonic() - sent)
 
@@ -98,6 +98,6 @@ async def _claimed(pool: Pool, run_id: UUID) -> tuple[datetime, datetime]:
 
 
 def percentiles(values: list[float]) -> tuple[float, float]:
-    """The 50th and the 99th."""
+    """Return p50 and p99."""
     cuts = statistics.quantiles(values, n=100, method="inclusive")
     return statistics.median(values), cuts[98]

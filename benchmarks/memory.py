@@ -1,4 +1,4 @@
-"""Peak memory of the platform's processes, as the kernel keeps it."""
+"""Peak memory of the platform's processes, from /proc."""
 
 import re
 from collections.abc import Mapping
@@ -11,17 +11,16 @@ MEBIBYTE: Final = 1024 * 1024
 
 _PEAK: Final = re.compile(r"^VmHWM:\s+(\d+) kB$", re.MULTILINE)
 _RESET: Final = "5"
-"""What makes the kernel take the peak from now on. Source: proc(5), clear_refs."""
+"""Resets the peak resident set size. Source: proc(5), clear_refs."""
 
 
 def reset_peaks(stack: Stack) -> None:
-    """Forgets the peaks so far of every process of the stack."""
     for pid in _pids(stack).values():
         Path(f"/proc/{pid}/clear_refs").write_text(_RESET)
 
 
 def peaks(stack: Stack) -> dict[str, float]:
-    """Peak resident memory of every process of the stack since then, in MiB, children left out."""
+    """Return each process's peak resident MiB since the last reset, excluding children."""
     found = {
         name: _PEAK.search(Path(f"/proc/{pid}/status").read_text()) for name, pid in _pids(stack).items()
     }

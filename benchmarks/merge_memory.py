@@ -1,8 +1,4 @@
-"""Memory of the result worker while it merges one result of 300,000 records, category by category.
-
-The result lies in the bucket as a scan worker leaves it, staged for a job in progress; the run's workflow
-adopts it and has it merged.
-"""
+"""The result worker's memory use while merging one large staged result of each category."""
 
 import asyncio
 import hashlib
@@ -31,7 +27,7 @@ from runlane.storage import Storage, object_key
 from runlane.tools import Category
 
 RECORDS: Final = 300_000
-LONGEST_S: Final = 3_600
+TIMEOUT_S: Final = 3_600
 PROCESS: Final = "results"
 HOST: Final = "big.lab.test"
 
@@ -74,7 +70,7 @@ def _name(number: int) -> dict[str, object]:
     return {"name": f"host-{number}.{HOST}", "records": {"A": [f"192.0.2.{number % 250}"]}}
 
 
-def _answer(number: int) -> dict[str, object]:
+def _http_response(number: int) -> dict[str, object]:
     technologies = [{"name": "nginx", "version": "1.26"}, {"name": f"module-{number % 9}", "version": None}]
     url = f"http://{HOST}:{1 + number % _PORTS}/"
     return {
@@ -106,7 +102,7 @@ _KINDS: Final[Mapping[Category, _Kind]] = MappingProxyType(
     {
         Category.SUBDOMAINS: _Kind("dnsprobe", _name),
         Category.PORTS_SCANNER: _Kind("portprobe", _port),
-        Category.HTTP_PROBE: _Kind("webprobe", _answer),
+        Category.HTTP_PROBE: _Kind("webprobe", _http_response),
         Category.URL_DISCOVERY: _Kind("webcrawl", _url),
         Category.VULNERABILITIES: _Kind("webcheck", _finding),
     }
@@ -114,9 +110,7 @@ _KINDS: Final[Mapping[Category, _Kind]] = MappingProxyType(
 
 
 @dataclass(frozen=True, slots=True)
-class Merging:
-    """One merge."""
-
+class MergeCost:
     category: Category
     records: int
     body_mib: float
@@ -124,8 +118,7 @@ class Merging:
     seconds: float
 
 
-async def measure(platform: Platform, pool: Pool, records: int = RECORDS) -> list[Merging]:
-    """Merges one result of so many records of each category."""
+async def measure(platform: Platform, pool: Pool, records: int = RECORDS) -> list[MergeCost]:
     worker = await pool.fetchval(_WORKER, platform.workspace_id, uuid4().bytes * 2, incarnation := uuid4())
     host = _Host(platform, pool, worker, incarnation)
     return [await host.merge(category, records) for category in _KINDS]
@@ -133,29 +126,29 @@ async def measure(platform: Platform, pool: Pool, records: int = RECORDS) -> lis
 
 @dataclass(frozen=True, slots=True)
 class _Host:
-    """Stands for a scan worker that has found much."""
+    """A simulated scan worker that stages large results."""
 
     platform: Platform
     pool: Pool
     worker_id: UUID
     incarnation: UUID
 
-    async def merge(self, category: Category, records: int) -> Merging:
+    async def merge(self, category: Category, records: int) -> MergeCost:
         memory.reset_peaks(self.platform.stack)
         idle = memory.peaks(self.platform.stack)[PROCESS]
         async with self.pool.acquire() as conn, conn.transaction():
             run_id, size = await self._stage(conn, category, records)
         clock = asyncio.get_running_loop().time
         began = clock()
-        async with asyncio.timeout(LONGEST_S):
+        async with asyncio.timeout(TIMEOUT_S):
             while await self._is_open(run_id):  # noqa: ASYNC110  # other processes close it
                 await asyncio.sleep(0.5)
         await self._check(run_id, records)
         grown = memory.peaks(self.platform.stack)[PROCESS] - idle
-        return Merging(category, records, size / memory.MEBIBYTE, grown, clock() - began)
+        return MergeCost(category, records, size / memory.MEBIBYTE, grown, clock() - began)
 
     async def _stage(self, conn: Connection, category: Category, records: int) -> tuple[UUID, int]:
-        """Writes a run of one job with its result staged, in one transaction: nobody else meets it before."""
+        """Create a one-job run and stage its result in one transaction, so that no real worker claims it."""
         workspace_id, kind = self.platform.workspace_id, _KINDS[category]
         await conn.execute(_FORGET, workspace_id, HOST)
         target_id = await conn.fetchval(_TARGET, workspace_id, HOST)
@@ -198,13 +191,13 @@ class _Host:
         return bool(await self.pool.fetchval(_OPEN, run_id))
 
     async def _check(self, run_id: UUID, records: int) -> None:
-        said = await self.pool.fetchval(
+        reported = await self.pool.fetchval(
             """SELECT (a.summary ->> 'records')::int - coalesce((a.summary ->> 'outside')::int, 0)
                FROM jobs j JOIN job_attempts a ON a.job_id = j.id WHERE j.run_id = $1""",
             run_id,
         )
-        if said != records:
-            raise RuntimeError(f"{said} of {records} records were merged")
+        if reported != records:
+            raise RuntimeError(f"{reported} of {records} records were merged")
 
 
 def _lines(kind: _Kind, records: int) -> Iterator[bytes]:

@@ -1,7 +1,6 @@
-"""What the redaction of one event costs, in multiples of the document's literal rule in two patterns.
+"""The CPU cost of redacting an event, relative to the specification's two-pattern rule.
 
-Both are measured in turns in one process, by its own CPU time; what counts is the median of their ratios.
-`python -m benchmarks.redaction` measures this alone.
+Run it alone with `python -m benchmarks.redaction`.
 """
 
 import gc
@@ -20,7 +19,6 @@ from runlane.events.redaction.literal import CREDENTIAL_WORDS
 
 ROUNDS: Final = 7
 CALLS: Final = 400
-"""Of each rule in a round."""
 
 LIMIT: Final = 1.5
 
@@ -62,7 +60,7 @@ PAYLOAD: Final[dict[str, object]] = {
     "metadata": {"source": "httpprobe", "attempt": 1, "worker_id": _ID.format(4), "cursor": None},
     "references": [f"https://docs.example.test/checks/{number}" for number in range(4)],
 }
-"""About two kilobytes without a credential, as nearly all are."""
+"""A typical payload: about 2 KB, without credentials."""
 
 
 @dataclass(frozen=True, slots=True)
@@ -74,17 +72,15 @@ class Cost:
     ratio: float
 
     def bound(self) -> Bound:
-        """The ratio with its limit."""
         return Bound("redaction ÷ literal rule, 2 KB payload", self.ratio, LIMIT, False, "×")
 
     def line(self) -> str:
-        """The figures for people."""
         size = len(orjson.dumps(PAYLOAD))
         return f"redaction of {size} bytes: {self.own_us:.0f} µs; the literal rule: {self.literal_us:.0f} µs"
 
 
 def literal(value: object) -> object:
-    """The document's rule, nothing else."""
+    """Apply the specification's rule exactly as written."""
     if isinstance(value, str):
         return "***" if _VALUE.match(value) else value
     if isinstance(value, dict):
@@ -95,7 +91,7 @@ def literal(value: object) -> object:
 
 
 def measure() -> Cost:
-    """Measures both rules in turns."""
+    """Measure both rules alternately and return the medians."""
     literal(PAYLOAD)
     scrub(PAYLOAD)
     pairs = [(_cost(literal), _cost(scrub)) for _ in range(ROUNDS)]

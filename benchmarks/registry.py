@@ -18,7 +18,7 @@ from runlane.registry.runs.start import StartRun, start_run
 from workflows.run import RunWorkflow
 from workflows.starters import RunToStart, start_run_workflow
 
-LONGEST_S = 900
+TIMEOUT_S = 900
 DRAIN_POLL_S = 0.02
 
 
@@ -32,14 +32,11 @@ class Load:
 
     @property
     def jobs(self) -> int:
-        """Jobs in all."""
         return self.jobs_per_step * self.steps
 
 
 @dataclass(frozen=True, slots=True)
 class Throughput:
-    """What one load measured."""
-
     load: Load
     jobs_per_s: float
     """Start of the run to its end."""
@@ -50,7 +47,7 @@ class Throughput:
 
 
 async def make_targets(pool: Pool, workspace_id: UUID, count: int) -> list[UUID]:
-    """Targets named after numbers with their primary assets, made once: loads find nothing new in them."""
+    """Create numbered targets with their primary assets, so that runs discover nothing new."""
     rows = await pool.fetch(
         """INSERT INTO targets (workspace_id, kind, value)
            SELECT $1, 'domain', 'bench-' || n || '.lab.test' FROM generate_series(1, $2) n
@@ -67,7 +64,7 @@ async def make_targets(pool: Pool, workspace_id: UUID, count: int) -> list[UUID]
 async def measure(
     platform: Platform, pool: Pool, client: Client, load: Load, targets: list[UUID]
 ) -> Throughput:
-    """Runs one load to its end and until the outbox is drained."""
+    """Run one load and wait for the outbox to drain."""
     jobs = {f"s{n}": {"run": "noop"} for n in range(load.steps)}
     definition = parse_definition({"name": "bench", "jobs": jobs})
     request = StartRun(
@@ -83,7 +80,7 @@ async def measure(
     run = RunToStart(started.run_id, platform.workspace_id, "bench", "bench")
     await start_run_workflow(client, run, limits)
     handle = client.get_workflow_handle_for(RunWorkflow.run, names.run_workflow_id(started.run_id))
-    await asyncio.wait_for(handle.result(), LONGEST_S)
+    await asyncio.wait_for(handle.result(), TIMEOUT_S)
     ended = time.perf_counter()
     await _drained(pool)
     drained = time.perf_counter()

@@ -1,4 +1,4 @@
-"""The result as a table and as JSON, with every figure beside its bound."""
+"""Benchmark results and their bounds, as a table and as JSON."""
 
 import json
 import os
@@ -6,7 +6,7 @@ import platform as host
 from collections.abc import Sequence
 from dataclasses import asdict, dataclass
 
-from benchmarks.gateway import Hop
+from benchmarks.gateway import GatewayLatency
 from benchmarks.latency import Latency
 from benchmarks.registry import Throughput
 
@@ -29,7 +29,7 @@ class Result:
 
     @property
     def bare_per_s(self) -> float:
-        """Mean of the two neighbours."""
+        """The mean of the baselines before and after the load."""
         return (self.before.per_s + self.after.per_s) / 2
 
     @property
@@ -46,7 +46,7 @@ class Result:
 
 @dataclass(frozen=True, slots=True)
 class Bound:
-    """One figure that must hold."""
+    """A measured value and its lower or upper limit."""
 
     name: str
     value: float
@@ -56,22 +56,19 @@ class Bound:
 
     @property
     def holds(self) -> bool:
-        """Whether the figure is on the right side of its limit."""
         return self.value >= self.limit if self.is_floor else self.value <= self.limit
 
     def line(self) -> str:
-        """One line of the table."""
         sign = "≥" if self.is_floor else "≤"
         mark = "ok  " if self.holds else "MISS"
         return f"{mark} {self.name:<44} {self.value:10.2f} {self.unit:<3} {sign} {self.limit:g}"
 
 
 FLOORS = {1: 0.3, 25: 4.0, 100: 7.0}
-"""Least jobs per second in multiples of the bare activity rate of the same run, by batch size."""
+"""The minimum throughput relative to bare activities, by batch size."""
 
 
 def bounds(results: Sequence[Result], latency: Latency) -> list[Bound]:
-    """Every bound with its figure."""
     ratios = [
         Bound(f"batch {r.load.load.batch}, drained ÷ bare", r.ratio, FLOORS[r.load.load.batch], True, "×")
         for r in results
@@ -85,8 +82,7 @@ def bounds(results: Sequence[Result], latency: Latency) -> list[Bound]:
     ]
 
 
-def table(results: Sequence[Result], latency: Latency, hop: Hop) -> str:
-    """The figures for people."""
+def table(results: Sequence[Result], latency: Latency, gateway: GatewayLatency) -> str:
     lines = [
         f"{os.cpu_count()} cores, {host.machine()}, Python {host.python_version()}",
         "",
@@ -106,22 +102,24 @@ def table(results: Sequence[Result], latency: Latency, hop: Hop) -> str:
         f"p99 {latency.post_to_claim_p99:.0f} ms; row → claim p50 {latency.row_to_claim_p50:.0f} ms, "
         f"p99 {latency.row_to_claim_p99:.0f} ms; cancel of a job → its process dead "
         f"p50 {latency.cancel_to_dead_p50:.0f} ms, p99 {latency.cancel_to_dead_p99:.0f} ms",
-        f"gateway, {hop.calls} calls: straight p50 {hop.straight_p50:.2f} ms, p99 {hop.straight_p99:.1f} ms; "
-        f"through it p50 {hop.through_p50:.2f} ms, p99 {hop.through_p99:.1f} ms",
+        f"gateway, {gateway.calls} calls: direct p50 {gateway.direct_p50:.2f} ms, "
+        f"p99 {gateway.direct_p99:.1f} ms; "
+        f"through it p50 {gateway.through_p50:.2f} ms, p99 {gateway.through_p99:.1f} ms",
         "",
     ]
     return "\n".join(lines)
 
 
-def as_json(results: Sequence[Result], latency: Latency, hop: Hop, checks: Sequence[Bound]) -> str:
-    """The figures for programs."""
+def as_json(
+    results: Sequence[Result], latency: Latency, gateway: GatewayLatency, checks: Sequence[Bound]
+) -> str:
     document = {
         "cores": os.cpu_count(),
         "machine": host.machine(),
         "python": host.python_version(),
         "loads": [asdict(r) | {"ratio": r.ratio, "cpu_ratio": r.cpu_ratio} for r in results],
         "latency_ms": asdict(latency),
-        "gateway_ms": asdict(hop),
+        "gateway_ms": asdict(gateway),
         "bounds": [asdict(check) | {"holds": check.holds} for check in checks],
     }
     return json.dumps(document, indent=2)

@@ -1,6 +1,6 @@
-"""The work queue: how fast items are enqueued and done, how soon they begin, and what an archive costs.
+"""Work queue throughput, start latency and the effect of a large archive.
 
-Two platforms take turns, one of them with a million archived items, so that a busy machine slows both.
+Rounds alternate between an empty platform and one with a million archived items, so that noise affects both.
 """
 
 import statistics
@@ -32,12 +32,12 @@ class Work:
     wait_p50: float
     wait_p99: float
     first_wait_p99: float
-    """Of the pass that warms up: until then the API has had one request at a time."""
+    """From the warm-up pass, in which the API first handles concurrent requests."""
     search_ms: float
     counts_ms: float
 
     def line(self) -> str:
-        """What has no bound."""
+        """Format the results that have no bound."""
         return (
             f"work: under load beside {ARCHIVED:,} items, a list by source takes {self.search_ms:.0f} ms, "
             f"exact counts of all {self.counts_ms:.0f} ms; "
@@ -45,14 +45,13 @@ class Work:
         )
 
     def bounds(self) -> list[Bound]:
-        """Every bound with its figure."""
         fresh, grown = self.fresh, self.grown
         return [
             Bound("work: enqueued in bulk over HTTP", fresh.enqueued, 5_000, True, "/s"),
-            Bound("work: no-op items through pumps", fresh.pumped, 500, True, "/s"),
+            Bound("work: no-op items processed", fresh.processed, 500, True, "/s"),
             Bound(
-                f"work: pumps ÷ bare SQL loop of {fresh.bare:.0f}/s",
-                fresh.pumped / fresh.bare,
+                f"work: worker ÷ bare SQL loop of {fresh.bare:.0f}/s",
+                fresh.processed / fresh.bare,
                 0.4,
                 True,
                 "×",
@@ -64,14 +63,19 @@ class Work:
                 True,
                 "×",
             ),
-            Bound(f"work: pumped beside {ARCHIVED:,} archived", grown.pumped / fresh.pumped, 0.8, True, "×"),
+            Bound(
+                f"work: processed beside {ARCHIVED:,} archived",
+                grown.processed / fresh.processed,
+                0.8,
+                True,
+                "×",
+            ),
             Bound(f"work: enqueue → start p50 at {PACE_PER_S}/s", self.wait_p50, 100, False, "ms"),
             Bound(f"work: enqueue → start p99 at {PACE_PER_S}/s", self.wait_p99, 300, False, "ms"),
         ]
 
 
 async def measure(folder: Path, environment: Mapping[str, str]) -> Work:
-    """Measures on platforms of its own below a folder."""
     site = install_module(folder, Path(work_kinds.__file__))
     env = {**environment, "PYTHONPATH": str(site)}
     async with _open(folder / "fresh", env, 0) as fresh, _open(folder / "grown", env, ARCHIVED) as grown:
@@ -85,7 +89,7 @@ async def measure(folder: Path, environment: Mapping[str, str]) -> Work:
 
 @asynccontextmanager
 async def _open(folder: Path, env: Mapping[str, str], archived: int) -> AsyncIterator[Loads]:
-    """A platform that has warmed up, and whose database has tidied up as it would have long ago."""
+    """Open a platform, warm it up, fill its archive and vacuum it."""
     async with (
         open_platform(PlatformOptions(folder, processes=PROCESSES, guarded=True), env) as platform,
         await open_pool(platform.settings.database_system_url, size=1, name="bench") as pool,

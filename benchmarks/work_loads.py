@@ -1,4 +1,4 @@
-"""Loads of the work queue on one platform: asked for over HTTP, done by a worker with default settings."""
+"""Work queue loads, enqueued over HTTP and processed by a worker with default settings."""
 
 import asyncio
 import statistics
@@ -22,11 +22,11 @@ PACE_PER_S: Final = 50
 PACED_ITEMS: Final = 1_000
 
 _HEAD_START_S: Final = 1.5
-"""Delay of items that are enqueued in bulk: enqueueing and working are measured one after the other."""
+"""Bulk items are delayed so that enqueueing and processing are measured separately."""
 
 _READS: Final = 5
-_LOOK_S: Final = 0.25
-_LONGEST_S: Final = 900.0
+_POLL_S: Final = 0.25
+_TIMEOUT_S: Final = 900.0
 
 _IS_BUSY: Final = f"""
 SELECT EXISTS (SELECT FROM work_items w WHERE {RUNNABLE_WORK})
@@ -79,10 +79,10 @@ FROM made
 
 @dataclass(frozen=True, slots=True)
 class Round:
-    """Items a second: enqueued in bulk, done by the worker, done by a bare loop of SQL."""
+    """Items per second: enqueued in bulk, processed by the worker, and processed by a plain SQL loop."""
 
     enqueued: float
-    pumped: float
+    processed: float
     bare: float
 
 
@@ -95,18 +95,18 @@ class Loads:
     workspace_id: UUID
 
     async def round(self) -> Round:
-        """Enqueues `ITEMS`, has them done, and then runs the bare loop."""
+        """Enqueue and process `ITEMS` items, then measure the baseline."""
         items = [{"kind": NOOP.name, "delay_s": _HEAD_START_S}] * MAX_ITEMS_PER_REQUEST
         began = time.perf_counter()
         ids = [each for _ in range(ITEMS // MAX_ITEMS_PER_REQUEST) for each in await self._enqueue(items)]
         enqueued = ITEMS / (time.perf_counter() - began)
         await self._rest()
-        pumped = await self.pool.fetchval(_DONE_PER_S, ids)
-        assert pumped, "not every item was done"
-        return Round(enqueued, pumped, await self._bare())
+        processed = await self.pool.fetchval(_DONE_PER_S, ids)
+        assert processed, "not every item was done"
+        return Round(enqueued, processed, await self._bare())
 
     async def waits_ms(self) -> list[float]:
-        """From before each request to the first line of its handler, at a pace that waits for no answer."""
+        """Return request-to-handler latencies under an open-loop load."""
 
         async def ask(place: int) -> UUID:
             await asyncio.sleep(place / PACE_PER_S)
@@ -119,36 +119,36 @@ class Loads:
         return waits
 
     async def reads_ms(self, *paths: str) -> list[float]:
-        """Median time of a read of each path, while the worker has all that it can do."""
+        """Return each path's median response time while the worker is saturated."""
         for _ in range(ITEMS // MAX_ITEMS_PER_REQUEST):
             await self._enqueue([{"kind": NOOP.name}] * MAX_ITEMS_PER_REQUEST)
         return [statistics.median([await self._read_ms(path) for _ in range(_READS)]) for path in paths]
 
     async def fill_archive(self, items: int) -> None:
-        """Adds archived items with keys and sources, each as wide as one that was really done."""
-        await self.pool.execute(_FILL_ARCHIVE, self.workspace_id, NOOP.name, items, timeout=_LONGEST_S)
+        """Insert archived items of realistic size."""
+        await self.pool.execute(_FILL_ARCHIVE, self.workspace_id, NOOP.name, items, timeout=_TIMEOUT_S)
 
     async def _enqueue(self, items: list[dict[str, object]]) -> list[UUID]:
-        answer = await self.http.post("/v1/work-items", json={"items": items})
-        return [UUID(each["id"]) for each in answer.raise_for_status().json()["items"]]
+        response = await self.http.post("/v1/work-items", json={"items": items})
+        return [UUID(each["id"]) for each in response.raise_for_status().json()["items"]]
 
     async def _read_ms(self, path: str) -> float:
         return 1000 * (await self.http.get(path)).raise_for_status().elapsed.total_seconds()
 
     async def _rest(self) -> None:
-        """Until all is done, and every event of it is on the bus."""
+        """Wait until all items are done and their events are published."""
 
         async def is_idle() -> bool:
             async with self.pool.acquire() as conn:
                 return not await conn.fetchval(_IS_BUSY) and not await count_unpublished(conn)
 
-        await until(is_idle, _LONGEST_S, _LOOK_S)
+        await until(is_idle, _TIMEOUT_S, _POLL_S)
 
     async def _bare(self) -> float:
-        """One item after the other, by two commits on the same table: no history, event or handler."""
+        """Measure the baseline: two commits per item, without history, events or a handler."""
         async with self.pool.acquire() as conn:
             await conn.execute(_BARE_FILL, self.workspace_id, BARE_ITEMS)
-            # Stale statistics must not make the yardstick slow.
+            # Stale statistics must not make the baseline slow.
             await conn.execute("SET enable_seqscan = off; SET enable_sort = off")
             began = time.perf_counter()
             while item_id := await conn.fetchval(_BARE_CLAIM, self.workspace_id):

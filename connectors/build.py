@@ -1,7 +1,7 @@
-"""Makes the image of a connector out of files of this machine: nothing is fetched, and nothing else gets in.
+"""Build connector images from local files only.
 
-`python connectors/build.py connectors/ports_scanner/nmap` prints the id of the image, which is what a host
-allows and what the manifest is given as its digest. `root.txt` beside the manifest lists what goes in:
+`python connectors/build.py connectors/ports_scanner/nmap` prints the image id, which goes into the host's
+allowlist and the manifest's digest. `root.txt` beside the manifest lists what goes in:
 
     program /usr/bin/busybox /bin/busybox  a program, here under another name, and the libraries that it needs
     file    ./echo.sh /bin/echo-job        a file; one that begins with ./ is beside the manifest
@@ -27,19 +27,15 @@ _FOLDERS: Final = ("tmp", "proc", "dev", "sys", "etc")
 
 
 def build(folder: Path, engine_url: str) -> str:
-    """Builds the image of one connector; answers its id.
-
-    Raises:
-        FileNotFoundError: something that `root.txt` lists is not on this machine.
-    """
+    """Build a connector's image and return its id. Raise `FileNotFoundError` if a listed file is missing."""
     client = docker.APIClient(base_url=engine_url, timeout=600)
     try:
         context = _archive({"Dockerfile": (folder / "Dockerfile").read_bytes(), "root.tar": _root(folder)})
         tag = f"runlane-connector/{folder.name}:built"
-        said = client.build(
+        output = client.build(
             fileobj=io.BytesIO(context), custom_context=True, tag=tag, rm=True, forcerm=True, decode=True
         )
-        for line in said:
+        for line in output:
             if "error" in line:
                 raise RuntimeError(line["error"])
         image_id: str = client.inspect_image(tag)["Id"]
@@ -66,7 +62,7 @@ def _root(folder: Path) -> bytes:
 
 
 def _entries(folder: Path, words: list[str]) -> Iterator[tuple[Path | str, str]]:
-    """What a line stands for: a file of this machine, or the text of a link, and its name in the image."""
+    """Expand a line of `root.txt` into (local file or link target, path in the image) pairs."""
     match words:
         case ["file", source]:
             yield Path(source), source
@@ -85,9 +81,9 @@ def _entries(folder: Path, words: list[str]) -> Iterator[tuple[Path | str, str]]
 
 def _libraries(program: str) -> list[str]:
     ldd = shutil.which("ldd") or "/usr/bin/ldd"
-    # it answers with an error about a static program, which needs none
-    said = subprocess.run([ldd, program], check=False, capture_output=True, text=True).stdout
-    return [word for line in said.splitlines() for word in line.split() if word.startswith("/")]
+    # ldd fails for static programs, which need no libraries.
+    output = subprocess.run([ldd, program], check=False, capture_output=True, text=True).stdout
+    return [word for line in output.splitlines() for word in line.split() if word.startswith("/")]
 
 
 def _add(archive: tarfile.TarFile, source: Path | str, name: str) -> None:
@@ -96,7 +92,7 @@ def _add(archive: tarfile.TarFile, source: Path | str, name: str) -> None:
         entry.type, entry.linkname = tarfile.SYMTYPE, source
         archive.addfile(entry)
         return
-    content = source.read_bytes()  # a link of this machine becomes the file that it leads to
+    content = source.read_bytes()  # follows symbolic links
     entry.size = len(content)
     entry.mode = 0o755 if os.access(source, os.X_OK) else 0o644
     archive.addfile(entry, io.BytesIO(content))
@@ -113,8 +109,7 @@ def _archive(files: dict[str, bytes]) -> bytes:
 
 
 def main() -> None:
-    """Builds the connectors that are named and prints an id for each."""
-    parser = argparse.ArgumentParser(description="Build images of connectors out of files of this machine.")
+    parser = argparse.ArgumentParser(description="Build connector images from local files.")
     parser.add_argument("folders", nargs="+", type=Path)
     parser.add_argument("--engine", default=os.environ.get("DOCKER_HOST", DEFAULT_ENGINE))
     arguments = parser.parse_args()

@@ -1,6 +1,6 @@
 #!/bin/sh
-# Draws the passwords of docker-compose.yml into a folder of files (default: deploy/secrets). Keeps those there.
-# The folder is closed to others; the files are readable because each container reads them as its own user.
+# Generate the missing password files for docker-compose.yml (default directory: deploy/secrets).
+# The directory is private. The files are world-readable because each container runs as a different user.
 set -eu
 
 folder=${1:-"$(dirname "$0")/secrets"}
@@ -41,6 +41,6 @@ keep valkey.conf "requirepass $redis
 keep s3.json "{\"identities\": [{\"name\": \"runlane\", \"credentials\": [{\"accessKey\": \"$access_key\", \
 \"secretKey\": \"$secret_key\"}], \"actions\": [\"Admin\", \"Read\", \"List\", \"Tagging\", \"Write\"]}]}
 "
-# The first scan worker joins with a key that the running API makes: see the comment in docker-compose.yml.
+# The enrollment key is created once the API is running; see docker-compose.yml.
 [ -e "$folder/runlane_worker_enrolment_key" ] || : >"$folder/runlane_worker_enrolment_key"
 printf 'secrets are in %s\n' "$folder"

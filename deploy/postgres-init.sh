@@ -1,6 +1,6 @@
 #!/bin/sh
-# Makes Runlane's database and roles, and Temporal's, in a fresh PostgreSQL. May be run again at any time.
-# The image of PostgreSQL runs it once, on an empty volume, as the superuser.
+# Create the databases and roles for Runlane and Temporal. Idempotent.
+# The PostgreSQL image runs this as the superuser when its volume is empty.
 set -eu
 
 secrets=${RUNLANE_SECRETS_DIR:-/run/secrets}

@@ -1,4 +1,4 @@
-# Settings of the Temporal server that Runlane counts on; `runlane doctor` says what each lack costs.
+# Temporal settings that Runlane relies on. `runlane doctor` reports missing ones.
 
 # Without it fairness keys are accepted and ignored: one busy workspace starves the others.
 matching.enableFairness:

@@ -1,5 +1,5 @@
 #!/bin/sh
-# Makes the namespace and the search attributes that runs are found by. May be run again at any time.
+# Create the Temporal namespace and search attributes. Idempotent.
 # The address is in TEMPORAL_ADDRESS.
 set -eu
 
@@ -10,7 +10,7 @@ if ! temporal operator namespace describe --namespace "$namespace" >/dev/null 2>
     temporal operator namespace create --namespace "$namespace" --retention "$retention"
 fi
 
-# Every part of the server learns of a new namespace in its own time.
+# A new namespace takes a while to reach every Temporal service.
 tries=0
 until present=$(temporal operator search-attribute list --namespace "$namespace"); do
     tries=$((tries + 1))

@@ -193,25 +193,25 @@ def _to_command(row: Record) -> Command:
     return Command(row["id"], kind, workflow_id, run, schedule_id, row["payload"], workspace_id)
 
 
-_OPEN_RUNS = f"""
+_RUNS = f"""
 job_histories
 WHERE '{names.RUN_PREFIX}' || id = ANY($1::text[]) AND id = ANY($2::uuid[]) AND closed_at IS NULL
 """
 
-_OPEN_SHARDS = "run_shards WHERE workflow_id = ANY($1::text[]) AND closed_at IS NULL"
+_SHARDS = "run_shards WHERE workflow_id = ANY($1::text[]) AND closed_at IS NULL"
 
 
 def _build_nudge_sql(lock: str, skipped_rows: str = "") -> str:
     return f"""
 WITH held AS (
-  SELECT id, nudged_at FROM {_OPEN_RUNS} ORDER BY id {lock}
+  SELECT id, nudged_at FROM {_RUNS} ORDER BY id {lock}
 ), flipped AS (
   UPDATE job_histories h SET nudged_at = clock_timestamp()
   FROM held
   WHERE h.id = held.id AND held.nudged_at IS NULL
   RETURNING h.workspace_id, '{names.RUN_PREFIX}' || h.id AS workflow_id
 ), held_shards AS (
-  SELECT workflow_id, nudged_at FROM {_OPEN_SHARDS} ORDER BY workflow_id {lock}
+  SELECT workflow_id, nudged_at FROM {_SHARDS} ORDER BY workflow_id {lock}
 ), flipped_shards AS (
   UPDATE run_shards s SET nudged_at = clock_timestamp()
   FROM held_shards
@@ -232,8 +232,8 @@ _NUDGE = _build_nudge_sql("FOR NO KEY UPDATE")
 _NUDGE_NOWAIT = _build_nudge_sql(
     "FOR NO KEY UPDATE SKIP LOCKED",
     f"""
-    UNION ALL SELECT workspace_id, '{names.RUN_PREFIX}' || id FROM {_OPEN_RUNS} AND id NOT IN (SELECT id FROM held)
-    UNION ALL SELECT workspace_id, workflow_id FROM {_OPEN_SHARDS}
+    UNION ALL SELECT workspace_id, '{names.RUN_PREFIX}' || id FROM {_RUNS} AND id NOT IN (SELECT id FROM held)
+    UNION ALL SELECT workspace_id, workflow_id FROM {_SHARDS}
       AND workflow_id NOT IN (SELECT workflow_id FROM held_shards)""",
 )
 

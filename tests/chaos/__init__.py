@@ -1,1 +1,1 @@
-"""Random kills of every process under load, until nothing is left to be believed on trust."""
+"""Chaos tests: random fault injection under load."""

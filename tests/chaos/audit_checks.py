@@ -1,7 +1,7 @@
-"""What people do through the API during a storm, at random, and what the audit trail must say of it.
+"""Operator requests and the audit events that they must produce.
 
-Each request has a reason of its own, by which its event is found: an act that was accepted has one event, one
-that was refused none, and one whose answer was lost at most one.
+Each request has a unique reason that identifies its event. An accepted request has one event, a rejected one
+has none, and one whose response was lost has at most one.
 """
 
 import asyncio
@@ -25,7 +25,7 @@ log = structlog.get_logger(__name__)
 
 RETRY_S: Final = 0.3
 
-# one request may be two acts: who resumes a run lifts its pause as well
+# One request can cause two actions: resuming a run also removes its pause.
 _AUDITED: Final = """
 SELECT reason, max(events) AS events
 FROM (SELECT data ->> 'reason' AS reason, coalesce(data ->> 'action', type) AS action, count(*)::int AS events
@@ -34,77 +34,72 @@ WHERE reason IS NOT NULL GROUP BY 1
 """
 
 
-class Tells(Enum):
-    """How an accepted answer tells whether this very request has changed anything."""
+class ChangeSignal(Enum):
+    """How a successful response shows whether the request changed anything."""
 
     ALWAYS = auto()
     CHANGED = auto()  # it has `changed` or `is_changed`
-    REASON = auto()  # it has the reason of whoever did it first
+    REASON = auto()  # it has the reason of the request that made the change
     NOT = auto()  # it does not
 
 
 @dataclass(frozen=True, slots=True)
 class Request:
-    """An act of a person."""
-
     path: str
     body: Mapping[str, object] = field(default_factory=dict)
     method: str = "POST"
-    tells: Tells = Tells.ALWAYS
+    change_signal: ChangeSignal = ChangeSignal.ALWAYS
     is_keyed: bool = False
-    """Asked again under the same key until there is an answer."""
+    """Whether to retry with the same idempotency key until there is a response."""
 
 
 @dataclass(frozen=True, slots=True)
-class Said:
-    """A request and what was answered; without a status the answer was lost."""
+class Exchange:
+    """A request and its response. `status` is None if the response was lost."""
 
     request: Request
     reason: str
     status: int | None = None
-    answer: Json = field(default_factory=dict)
+    result: Json = field(default_factory=dict)
 
     @property
     def is_accepted(self) -> bool:
-        """Whether it was done, now or before."""
         return self.status is not None and self.status < HTTPStatus.BAD_REQUEST
 
     @property
     def is_answered(self) -> bool:
-        """Whether it is known what became of it."""
         return self.status is not None and self.status < HTTPStatus.INTERNAL_SERVER_ERROR
 
     @property
     def events(self) -> Sequence[int]:
-        """How many events in the trail would be right."""
+        """The acceptable numbers of audit events."""
         if not self.is_answered:
             return (0, 1)
         if not self.is_accepted:
             return (0,)
-        match self.request.tells:
-            case Tells.ALWAYS:
+        match self.request.change_signal:
+            case ChangeSignal.ALWAYS:
                 return (1,)
-            case Tells.CHANGED:
-                return (int(bool(self.answer.get("changed", self.answer.get("is_changed")))),)
-            case Tells.REASON:
-                return (int(self.answer["reason"] == self.reason),)
-            case Tells.NOT:
+            case ChangeSignal.CHANGED:
+                return (int(bool(self.result.get("changed", self.result.get("is_changed")))),)
+            case ChangeSignal.REASON:
+                return (int(self.result["reason"] == self.reason),)
+            case ChangeSignal.NOT:
                 return (0, 1)
 
 
 class Operator:
-    """Somebody with the workspace's key, and a memory of all that he was answered."""
+    """An API client that records every request and response."""
 
     def __init__(self, installation: Installation, http: httpx2.AsyncClient) -> None:
         self.installation = installation
         self._http = http
-        self.said: list[Said] = []
-        self._asked = 0
+        self.reply: list[Exchange] = []
+        self._sent = 0
 
     @classmethod
     @asynccontextmanager
     async def open(cls, installation: Installation) -> AsyncIterator["Operator"]:
-        """Connections are made anew whenever the API was killed."""
         profile = installation.platform.profile
         headers = {"Authorization": f"Bearer {profile.api_key}"}
         async with httpx2.AsyncClient(
@@ -114,38 +109,38 @@ class Operator:
 
     @property
     def accepted(self) -> Counter[str]:
-        """Accepted acts by the last words of their paths."""
-        return Counter(_word(said.request) for said in self.said if said.is_accepted)
+        """Counts of accepted requests by operation."""
+        return Counter(_operation_name(reply.request) for reply in self.reply if reply.is_accepted)
 
-    async def act(self, request: Request) -> Said:
-        """Asks once, or under its key until there is an answer."""
-        self._asked += 1
-        reason = f"chaos {self._asked}"
+    async def act(self, request: Request) -> Exchange:
+        """Send a request. Only requests with an idempotency key are retried."""
+        self._sent += 1
+        reason = f"chaos {self._sent}"
         key = {"Idempotency-Key": uuid4().hex} if request.is_keyed else {}
         while True:
-            said = await self._ask(request, reason, key)
-            if said.is_answered or not request.is_keyed:
+            reply = await self._send(request, reason, key)
+            if reply.is_answered or not request.is_keyed:
                 break
             await asyncio.sleep(RETRY_S)
-        self.said.append(said)
-        return said
+        self.reply.append(reply)
+        return reply
 
-    async def insist(self, request: Request) -> Said:
-        """Asks, each time anew, until it is done or refused."""
+    async def retry(self, request: Request) -> Exchange:
+        """Send new requests until one is accepted or rejected."""
         while True:
-            said = await self.act(request)
-            if said.is_answered:
-                return said
+            reply = await self.act(request)
+            if reply.is_answered:
+                return reply
             await asyncio.sleep(RETRY_S)
 
     async def make(self, path: str, body: Json) -> Json:
-        """Makes something that says no reason; before anything is struck."""
+        """Create a resource during setup, without recording the request."""
         response = await self._http.post(path, json=body)
         response.raise_for_status()
         return as_object(response.json())
 
     async def items(self, path: str) -> list[Json]:
-        """The rows of a list, however long the API is away."""
+        """List resources, retrying while the API is down."""
         while True:
             try:
                 response = await self._http.get(path)
@@ -155,19 +150,19 @@ class Operator:
                 return get_field(as_object(response.json()), "items", list[Json])
             await asyncio.sleep(RETRY_S)
 
-    async def faults(self) -> list[str]:
-        """What the trail says otherwise than the answers did; to be asked once every event is in it."""
+    async def problems(self) -> list[str]:
+        """Compare the audit log with the responses. Call it after the audit lane has caught up."""
         rows = await self.installation.pool.fetch(_AUDITED)
         events = {row["reason"]: row["events"] for row in rows}
         return [
-            f"{said.request.method} {said.request.path} was answered {said.status},"
-            f" and has {events.get(said.reason, 0)} events"
-            for said in self.said
-            if events.get(said.reason, 0) not in said.events
-            or said.status == HTTPStatus.UNPROCESSABLE_ENTITY  # nobody asks for nonsense here
+            f"{reply.request.method} {reply.request.path} was answered {reply.status},"
+            f" and has {events.get(reply.reason, 0)} events"
+            for reply in self.reply
+            if events.get(reply.reason, 0) not in reply.events
+            or reply.status == HTTPStatus.UNPROCESSABLE_ENTITY  # All requests should be valid.
         ]
 
-    async def _ask(self, request: Request, reason: str, key: Mapping[str, str]) -> Said:
+    async def _send(self, request: Request, reason: str, key: Mapping[str, str]) -> Exchange:
         is_delete = request.method == "DELETE"
         query = {"reason": reason} if is_delete else None
         body = None if is_delete else {**request.body, "reason": reason}
@@ -176,17 +171,17 @@ class Operator:
                 request.method, request.path, params=query, json=body, headers=dict(key)
             )
         except httpx2.TransportError:
-            return Said(request, reason)
+            return Exchange(request, reason)
         found = as_object(response.json()) if response.content else {}
         if found.get("code") == names.IN_FLIGHT_CODE:
-            return Said(request, reason)
+            return Exchange(request, reason)
         if not response.is_success:
-            log.info("chaos_deed_refused", path=request.path, status=response.status_code, answer=found)
-        return Said(request, reason, response.status_code, found)
+            log.info("chaos_request_rejected", path=request.path, status=response.status_code, result=found)
+        return Exchange(request, reason, response.status_code, found)
 
 
-def _word(request: Request) -> str:
-    """What is done, without ids: `runs/pause`."""
+def _operation_name(request: Request) -> str:
+    """Return the path without ids, such as `runs/pause`."""
     words = [word for word in request.path.removeprefix("/v1/").split("/") if not _is_id(word)]
     return "/".join([*words, "delete"] if request.method == "DELETE" else words)
 

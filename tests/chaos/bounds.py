@@ -1,4 +1,4 @@
-"""Times that were measured, and what they may be at most. Pure."""
+"""Timing samples and their bounds."""
 
 import math
 from collections.abc import Sequence
@@ -6,11 +6,11 @@ from dataclasses import dataclass, field
 from typing import Final
 
 NEVER_S: Final = math.inf
-"""The time of what has not come at all."""
+"""The duration recorded when the expected event never happened."""
 
 
 def percentile(values: Sequence[float], share: float) -> float:
-    """The least value that so large a share of all does not exceed; of none it is `NEVER_S`."""
+    """Return the nearest-rank percentile, or `NEVER_S` if there are no values."""
     if not values:
         return NEVER_S
     return sorted(values)[max(0, math.ceil(share * len(values)) - 1)]
@@ -18,33 +18,29 @@ def percentile(values: Sequence[float], share: float) -> float:
 
 @dataclass(frozen=True, slots=True)
 class Times:
-    """Samples of one time in seconds. `share` of them must keep to the bound: 1.0 means each."""
+    """Durations in seconds, of which the fraction `share` must be within the bound."""
 
     name: str
     bound_s: float
     share: float
-    least: int
-    """Samples that are needed to say so."""
+    min_samples: int
     values: list[float] = field(default_factory=list)
-    faults: list[str] = field(default_factory=list)
-    """What was wrong besides the time."""
+    problems: list[str] = field(default_factory=list)
 
     @property
-    def figure_s(self) -> float:
-        """What is compared with the bound."""
+    def value_s(self) -> float:
         return percentile(self.values, self.share)
 
     @property
     def holds(self) -> bool:
-        """Whether it was measured often enough, within the bound, and nothing else was wrong."""
-        return len(self.values) >= self.least and self.figure_s <= self.bound_s and not self.faults
+        """Whether there are enough samples, the bound is met and no other check failed."""
+        return len(self.values) >= self.min_samples and self.value_s <= self.bound_s and not self.problems
 
     def line(self) -> str:
-        """One line of the table."""
         mark = "ok  " if self.holds else "MISS"
-        what = "most" if self.share == 1.0 else f"p{100 * self.share:g}"
-        spread = f"p50 {percentile(self.values, 0.5):.2f}, most {percentile(self.values, 1.0):.2f}"
+        what = "max" if self.share == 1.0 else f"p{100 * self.share:g}"
+        spread = f"p50 {percentile(self.values, 0.5):.2f}, max {percentile(self.values, 1.0):.2f}"
         return (
-            f"{mark} {self.name:<52} {what:<4} {self.figure_s:6.2f} ≤ {self.bound_s:g} s"
-            f"  ({spread}, {len(self.values)} samples, {len(self.faults)} faults)"
+            f"{mark} {self.name:<52} {what:<4} {self.value_s:6.2f} ≤ {self.bound_s:g} s"
+            f"  ({spread}, {len(self.values)} samples, {len(self.problems)} problems)"
         )

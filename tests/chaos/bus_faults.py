@@ -1,7 +1,7 @@
-"""What happens to the data of the stream's server: flushed, its last writes lost, an older copy in its place.
+"""Valkey data loss: a flush, a truncated log or a restored backup.
 
-Files are touched only while the server stands still, and it is killed before it goes on, so that what it
-begins with is what a failed disk, a fail-over or a restored backup would leave.
+Files are changed while the server is suspended. It is then killed, so that it restarts from the changed
+files.
 """
 
 import asyncio
@@ -20,36 +20,36 @@ from redis.exceptions import RedisError
 
 from runlane.embedded.errors import StackError
 from runlane.embedded.supervisor import Stack
-from tests.chaos.fault_injector import Striker
-from tests.chaos.plan import CUT, FLUSHED, OLDER, Blow
+from tests.chaos.fault_injector import FaultInjector
+from tests.chaos.plan import CUT, FLUSHED, OLDER, Injection
 
 VALKEY: Final = "valkey"
-MOST_CUT_BYTES: Final = 512 * 1024
-"""The most that a server loses of its log: some hundred events of a stream and what lanes acknowledged."""
+MAX_CUT_BYTES: Final = 512 * 1024
+"""Enough to lose a few hundred events and their acknowledgments."""
 
 _STILL_S: Final = 5.0
-_LOOK_S: Final = 0.005
+_POLL_S: Final = 0.005
 
 
-class Mischief:
-    """Does it to the server of one stack. The same seed loses the same share."""
+class DataLossInjector:
+    """A seeded injector of data loss into one stack's Valkey server."""
 
-    def __init__(self, stack: Stack, redis_url: str, striker: Striker, seed: int) -> None:
+    def __init__(self, stack: Stack, redis_url: str, injector: FaultInjector, seed: int) -> None:
         self._stack = stack
         self._redis_url = redis_url
-        self._striker = striker
-        self._dice = random.Random(seed)
+        self._injector = injector
+        self._rng = random.Random(seed)
         self._log = stack.folder / VALKEY / "appendonlydir"
         self._copy = stack.folder / "valkey-copy"
 
-    async def do(self, blow: Blow) -> None:
-        """Falls out if the server does not run at the moment."""
-        await self._striker.reach(VALKEY)
-        what = Blow(blow.gap_s, VALKEY, signal.SIGKILL)
-        if blow.process == FLUSHED:
+    async def do(self, injection: Injection) -> None:
+        """Inject the data loss, or skip it if the server is not running."""
+        await self._injector.wait_for(VALKEY)
+        what = Injection(injection.gap_s, VALKEY, signal.SIGKILL)
+        if injection.process == FLUSHED:
             if await self._flush():
-                self._striker.note(what, FLUSHED, name=FLUSHED)
-        elif blow.process == OLDER and self._copy.exists():
+                self._injector.note(what, FLUSHED, name=FLUSHED)
+        elif injection.process == OLDER and self._copy.exists():
             await self._kill_with(what, OLDER, self._put_older)
         else:
             await self._kill_with(what, CUT, self._cut)
@@ -63,24 +63,24 @@ class Mischief:
         finally:
             await redis.aclose()
 
-    async def _kill_with(self, what: Blow, name: str, change: Callable[[], None]) -> None:
+    async def _kill_with(self, what: Injection, name: str, change: Callable[[], None]) -> None:
         try:
             pid = self._stack.pid(VALKEY)
         except StackError:
             return
         with suppress(ProcessLookupError, psutil.NoSuchProcess):
             os.kill(pid, signal.SIGSTOP)
-            await _stands_still(pid)
+            await _wait_until_stopped(pid)
             await asyncio.to_thread(change)
             os.kill(pid, signal.SIGKILL)
-        self._striker.note(what, name, self._striker.returned(what, pid), name)
+        self._injector.note(what, name, self._injector.returned(what, pid), name)
 
     def _cut(self) -> None:
         self._keep_copy()
         newest = max(self._log.glob("*.incr.aof"), key=_number, default=None)
         if newest is not None:
             size = newest.stat().st_size
-            os.truncate(newest, max(0, size - self._dice.randint(1, MOST_CUT_BYTES)))
+            os.truncate(newest, max(0, size - self._rng.randint(1, MAX_CUT_BYTES)))
 
     def _put_older(self) -> None:
         shutil.rmtree(self._log)
@@ -95,7 +95,7 @@ def _number(path: Path) -> int:
     return int(path.name.split(".")[-3])
 
 
-async def _stands_still(pid: int) -> None:
+async def _wait_until_stopped(pid: int) -> None:
     async with asyncio.timeout(_STILL_S):
-        while psutil.Process(pid).status() != psutil.STATUS_STOPPED:  # noqa: ASYNC110  # nothing tells
-            await asyncio.sleep(_LOOK_S)
+        while psutil.Process(pid).status() != psutil.STATUS_STOPPED:  # noqa: ASYNC110  # polling is required
+            await asyncio.sleep(_POLL_S)

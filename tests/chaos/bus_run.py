@@ -1,8 +1,7 @@
-"""A storm of the bus: events of several workspaces are published while what carries them is struck.
+"""A chaos run of the event bus.
 
-Two processes drive relay and lanes, two deliver what lanes have written. PostgreSQL and the stream's server
-die with them, and the latter loses what it holds. At rest everything that was committed has come to everyone,
-once.
+Several workspaces publish while lanes, senders, PostgreSQL and Valkey are killed and Valkey loses data.
+Afterwards every committed event must have reached each consumer once.
 """
 
 import asyncio
@@ -26,34 +25,34 @@ from runlane.embedded.processes import ProcessSpec
 from runlane.events import Lane
 from runlane.maintenance.invariants import check
 from runlane.registry.runs.cancel import cancel_run
-from tests.chaos.bus_checks import Books, bus_faults
-from tests.chaos.bus_faults import Mischief
+from tests.chaos.bus_checks import RunRecords, bus_faults
+from tests.chaos.bus_faults import DataLossInjector
 from tests.chaos.bus_publishers import PUBLISHERS, Ledger, Publisher
-from tests.chaos.bus_tenants import NETWORKS, Post, Tenant, make_tenants, open_post
-from tests.chaos.fault_injector import Striker
-from tests.chaos.plan import BUS_WEIGHTS, MISCHIEFS, Blow, plan
-from tests.e2e.installation import AWAY, lasting, until
+from tests.chaos.bus_tenants import NETWORKS, Tenant, WebhookLog, make_tenants, open_webhook_log
+from tests.chaos.fault_injector import FaultInjector
+from tests.chaos.plan import BUS_WEIGHTS, DATA_LOSSES, Injection, plan
+from tests.e2e.installation import DATABASE_ERRORS, remaining_problems, until
 
 REPLICAS: Final = ("lanes", "lanes-2")
 SENDERS: Final = ("results", "core", "postgres")
-"""Processes whose blow may leave a delivery that was sent and not noted, so that it is sent again."""
+"""Interrupting these can leave a delivery sent but unrecorded, so that it is sent again."""
 
 FROZEN_S: Final = 35.0
-"""A replica that stands still for so long loses the turn that it is in."""
+"""Long enough for a suspended replica to lose its current transaction."""
 
 FROZEN_EVERY: Final = 4
-"""One in so many stops of a replica lasts so long, in a patient storm."""
+"""In a full run, every nth suspension of a replica lasts `FROZEN_S`."""
 
 MEAN_GAP_S: Final = 2.0
 SMALL_CAP: Final = 20_000
-"""Entries that the stream keeps in a storm with an odd seed: lanes fall out of it, and the relay brakes."""
+"""The stream length for odd seeds, short enough to cause backfills and relay backpressure."""
 
 CHECK_EVERY_S: Final = 5.0
-CALM_LIMIT_S: Final = 600.0
-"""Longest time from the last blow and event until everything is at rest."""
+IDLE_LIMIT_S: Final = 600.0
+"""The time allowed to become idle after the last injection."""
 
-JUDGE_LIMIT_S: Final = 60.0
-"""How long what is wrong at rest may take to become right, because an event came meanwhile."""
+VERIFY_LIMIT_S: Final = 60.0
+"""How long the final checks are retried, because a new event can arrive during them."""
 
 _BEHIND: Final = """
 SELECT (SELECT count(*) FROM lane_checkpoints c, bus_state b WHERE c.last_seq < b.last_seq)
@@ -68,84 +67,82 @@ SELECT (SELECT count(*) FROM lane_checkpoints c, bus_state b WHERE c.last_seq < 
 
 @dataclass(frozen=True, slots=True)
 class BusPlan:
-    """What a storm is made from.
+    """The parameters of a run.
 
-    A patient one waits for digests, for runs that a project starts, and for deliveries whose sender died.
-    Any other strikes no sender, so that each delivery has to come exactly once.
+    A full run waits for digests, triggered runs and interrupted deliveries. A short run leaves the senders
+    alone, so each delivery must arrive exactly once.
     """
 
     seed: int
     events: int
-    blows: int
+    injections: int
     gap_s: float = MEAN_GAP_S
-    is_patient: bool = True
+    is_full: bool = True
 
     @property
     def settings(self) -> dict[str, str]:
-        """With an odd seed the stream is a small window."""
         cap = {"RUNLANE_STREAM_MAX_LENGTH": str(SMALL_CAP)} if self.seed % 2 else {}
         return {"RUNLANE_OUTBOUND_ALLOWED_NETWORKS": NETWORKS, **cap}
 
     @property
     def rate(self) -> float:
-        """Events a second of all publishers, so that they are at it for as long as blows come."""
-        return self.events / (self.blows * self.gap_s)
+        """The events per second that keep the publishers busy until the last injection."""
+        return self.events / (self.injections * self.gap_s)
 
-    def planned(self) -> list[Blow]:
-        """The blows in their order; the same seed gives the same."""
+    def planned(self) -> list[Injection]:
+        """Return the injections, which the seed determines."""
         weights = {
-            name: weight for name, weight in BUS_WEIGHTS.items() if self.is_patient or name not in SENDERS
+            name: weight for name, weight in BUS_WEIGHTS.items() if self.is_full or name not in SENDERS
         }
-        made = plan(self.seed, self.blows, self.gap_s, weights)
-        stops = [blow for blow in made if blow.process in REPLICAS and blow.signal is signal.SIGSTOP]
-        long = stops[::FROZEN_EVERY] if self.is_patient else []
-        return [replace(blow, held_s=FROZEN_S) if blow in long else blow for blow in made]
+        made = plan(self.seed, self.injections, self.gap_s, weights)
+        stops = [
+            injection
+            for injection in made
+            if injection.process in REPLICAS and injection.signal is signal.SIGSTOP
+        ]
+        long = stops[::FROZEN_EVERY] if self.is_full else []
+        return [replace(injection, held_s=FROZEN_S) if injection in long else injection for injection in made]
 
 
 @dataclass
 class BusOutcome:
-    """What a storm came to. `faults` empty: everything held."""
-
-    blows: Counter[str] = field(default_factory=Counter)
+    injections: Counter[str] = field(default_factory=Counter)
     events: int = 0
-    """Of the publishers, committed."""
+    """Events that the publishers committed."""
     undone: int = 0
-    """Of the publishers, rolled back."""
+    """Events that the publishers rolled back."""
     outbox: int = 0
     notifications: int = 0
     deliveries: int = 0
     repeats: int = 0
-    """Deliveries that came once more than they had to."""
+    """Duplicate deliveries."""
     runs: int = 0
     epochs: int = 0
     checks: int = 0
     seconds: float = 0.0
-    faults: list[str] = field(default_factory=list)
+    problems: list[str] = field(default_factory=list)
 
 
-class BusStorm:
-    """Runs one storm on a platform of its own."""
-
-    def __init__(self, platform: Platform, pool: Pool, post: Post, planned: BusPlan) -> None:
+class BusChaosRun:
+    def __init__(self, platform: Platform, pool: Pool, post: WebhookLog, planned: BusPlan) -> None:
         self._platform = platform
         self._pool = pool
         self._post = post
         self._plan = planned
         self._outcome = BusOutcome()
-        self._striker = Striker(platform.stack, self._outcome.faults)
+        self._injector = FaultInjector(platform.stack, self._outcome.problems)
         redis_url = platform.settings.redis_url
-        self._mischief = Mischief(platform.stack, redis_url, self._striker, planned.seed)
+        self._data_loss = DataLossInjector(platform.stack, redis_url, self._injector, planned.seed)
         self._ledger = Ledger()
 
     async def run(self) -> BusOutcome:
-        """Returns when all is at rest and was compared."""
         began = time.monotonic()
         await self._start_second_replica()
-        await until(self._have_begun, CALM_LIMIT_S)
-        tenants = await make_tenants(self._platform, self._pool, self._post, has_runs=self._plan.is_patient)
-        await self._rage(tenants)
-        if not self._outcome.faults:
-            await self._judge(tenants)
+        await until(self._have_begun, IDLE_LIMIT_S)
+        tenants = await make_tenants(self._platform, self._pool, self._post, has_runs=self._plan.is_full)
+        await self._inject_under_load(tenants)
+        if not self._outcome.problems:
+            await self._verify(tenants)
         await self._count()
         self._outcome.seconds = time.monotonic() - began
         return self._outcome
@@ -156,24 +153,24 @@ class BusStorm:
         await self._platform.stack.start_process(ProcessSpec(REPLICAS[1], argv, env))
 
     async def _have_begun(self) -> bool:
-        """Whether every lane has its row: those that tell people begin with the next event."""
+        """Return whether every lane has a checkpoint. Some lanes skip events older than their first one."""
         return bool(await self._pool.fetchval("SELECT count(*) = $1 FROM lane_checkpoints", len(Lane)))
 
-    async def _rage(self, tenants: Sequence[Tenant]) -> None:
+    async def _inject_under_load(self, tenants: Sequence[Tenant]) -> None:
         watching = asyncio.create_task(self._watch())
         publishing = asyncio.gather(*(each.run() for each in self._publishers(tenants)))
         try:
-            for blow in self._plan.planned():
-                await asyncio.sleep(blow.gap_s)
-                await self._strike(blow)
-            await self._striker.settle()
-            async with asyncio.timeout(CALM_LIMIT_S):
+            for injection in self._plan.planned():
+                await asyncio.sleep(injection.gap_s)
+                await self._inject(injection)
+            await self._injector.wait_for_all()
+            async with asyncio.timeout(IDLE_LIMIT_S):
                 await publishing
-                await until(self._is_calm, None)
+                await until(self._is_idle, None)
                 await self._end_runs()
-                await until(self._is_calm, None)
+                await until(self._is_idle, None)
         except TimeoutError:
-            self._outcome.faults.append(f"not at rest within {CALM_LIMIT_S:.0f} s: {await self._open()}")
+            self._outcome.problems.append(f"not at rest within {IDLE_LIMIT_S:.0f} s: {await self._open()}")
         finally:
             for task in (watching, publishing):
                 task.cancel()
@@ -188,12 +185,12 @@ class BusStorm:
             for number in range(PUBLISHERS)
         ]
 
-    async def _strike(self, blow: Blow) -> None:
-        if blow.process in MISCHIEFS:
-            await self._mischief.do(blow)
+    async def _inject(self, injection: Injection) -> None:
+        if injection.process in DATA_LOSSES:
+            await self._data_loss.do(injection)
             return
-        await self._striker.reach(blow.process)
-        self._striker.strike(blow)
+        await self._injector.wait_for(injection.process)
+        self._injector.inject(injection)
 
     async def _watch(self) -> None:
         while True:
@@ -201,14 +198,14 @@ class BusStorm:
             try:
                 async with self._pool.acquire() as conn:
                     broken = await check(conn, None, at_rest=False)
-            except AWAY:
+            except DATABASE_ERRORS:
                 continue
             self._outcome.checks += 1
-            self._outcome.faults += [f"during: {each}" for each in broken]
+            self._outcome.problems += [f"during: {each}" for each in broken]
 
-    async def _is_calm(self) -> bool:
-        """Whether nothing is under way, and the invariants at rest hold: lanes may yet have to read again."""
-        if await self._pool.fetchval(_BEHIND, self._plan.is_patient):
+    async def _is_idle(self) -> bool:
+        """Return whether all backlogs are empty and the at-rest invariants hold."""
+        if await self._pool.fetchval(_BEHIND, self._plan.is_full):
             return False
         return not await self._violations()
 
@@ -221,60 +218,58 @@ class BusStorm:
             return [error]
         finally:
             await redis.aclose()
-        return [each for each in found if each.name != "I5.runs_close"]  # nobody is there to do their jobs
+        return [each for each in found if each.name != "I5.runs_close"]  # There is no scan worker.
 
     async def _end_runs(self) -> None:
-        """Cancels what projects have started: no worker takes part."""
+        """Cancel the triggered runs, which no scan worker would finish."""
         rows = await self._pool.fetch("SELECT workspace_id, id FROM job_histories WHERE closed_at IS NULL")
         for row in rows:
             async with self._pool.acquire() as conn, conn.transaction():
-                await cancel_run(
-                    conn, row["workspace_id"], row["id"], AuditContext(reason="the storm is over")
-                )
+                await cancel_run(conn, row["workspace_id"], row["id"], AuditContext(reason="test finished"))
 
     async def _open(self) -> object:
         try:
-            behind = await self._pool.fetchval(_BEHIND, self._plan.is_patient)
+            behind = await self._pool.fetchval(_BEHIND, self._plan.is_full)
             lanes = await self._pool.fetch("SELECT lane, last_seq, read_seq FROM lane_checkpoints")
             bus = await self._pool.fetchrow("SELECT * FROM bus_state")
             return behind, [tuple(each) for each in lanes], bus, await self._violations()
-        except AWAY as error:
+        except DATABASE_ERRORS as error:
             return repr(error)
 
-    async def _judge(self, tenants: Sequence[Tenant]) -> None:
-        strikes = sum(times for name, times in self._striker.counts.items() if name.split()[0] in SENDERS)
+    async def _verify(self, tenants: Sequence[Tenant]) -> None:
+        injections = sum(times for name, times in self._injector.counts.items() if name.split()[0] in SENDERS)
         cap = self._platform.settings.stream_max_length
-        books = Books(self._ledger, tenants, self._post, strikes, self._plan.is_patient, cap)
-        self._outcome.faults += await lasting(lambda: self._faults(books), JUDGE_LIMIT_S)
+        records = RunRecords(self._ledger, tenants, self._post, injections, self._plan.is_full, cap)
+        self._outcome.problems += await remaining_problems(lambda: self._problems(records), VERIFY_LIMIT_S)
 
-    async def _faults(self, books: Books) -> list[str]:
-        """At rest means between two events: a sweep may publish one at any time."""
+    async def _problems(self, records: RunRecords) -> list[str]:
+        """Run the final checks. A sweep's event can make them fail briefly."""
         broken = [f"at rest: {each}" for each in await self._violations()]
         async with self._pool.acquire() as conn:
-            return broken + await bus_faults(conn, books)
+            return broken + await bus_faults(conn, records)
 
     async def _count(self) -> None:
         outcome, pool = self._outcome, self._pool
-        outcome.blows = self._striker.counts
+        outcome.injections = self._injector.counts
         outcome.events, outcome.undone = len(self._ledger.committed), len(self._ledger.undone)
         outcome.outbox = await pool.fetchval("SELECT count(*) FROM outbox")
         outcome.notifications = await pool.fetchval("SELECT count(*) FROM notifications")
         outcome.deliveries = await pool.fetchval("SELECT count(*) FROM deliveries")
-        outcome.repeats = self._post.came.total() - len(self._post.came)
+        outcome.repeats = self._post.arrived.total() - len(self._post.arrived)
         outcome.runs = await pool.fetchval("SELECT count(*) FROM job_histories")
         outcome.epochs = await pool.fetchval("SELECT epoch FROM bus_state")
 
 
 @asynccontextmanager
-async def open_storm(folder: Path, planned: BusPlan, env: dict[str, str]) -> AsyncIterator[BusStorm]:
-    """Starts servers and the processes that take part."""
+async def open_bus_run(folder: Path, planned: BusPlan, env: dict[str, str]) -> AsyncIterator[BusChaosRun]:
+    """Start the servers and processes for a run."""
     options = PlatformOptions(folder, processes=("core", "results", "lanes"), guarded=True)
     environment = {**env, "RUNLANE_LOG_LEVEL": "info", **planned.settings}
-    async with open_post() as post, open_platform(options, environment) as platform:
+    async with open_webhook_log() as post, open_platform(options, environment) as platform:
         pool = await open_pool(
-            platform.settings.database_system_url, size=PUBLISHERS + 3, name="storm", min_size=0
+            platform.settings.database_system_url, size=PUBLISHERS + 3, name="chaos", min_size=0
         )
         try:
-            yield BusStorm(platform, pool, post, planned)
+            yield BusChaosRun(platform, pool, post, planned)
         finally:
             await pool.close()

@@ -1,4 +1,4 @@
-"""The workspaces of a storm of the bus: people who are told, an endpoint, a project, and a definition."""
+"""Workspaces for a bus chaos run, each with recipients, a webhook, a project and a definition."""
 
 from collections import Counter
 from collections.abc import AsyncIterator
@@ -28,18 +28,18 @@ from tests.support.bus.receivers import Received, Receiver, Reply, receiver
 
 TENANTS: Final = 4
 READERS: Final = ("ann", "ben")
-PROJECT: Final = "storm"
+PROJECT: Final = "chaos"
 LISTENS_TO: Final = ("target.*", "vulnerability.*")
-"""What an endpoint asks for; that of the first workspace also for what happens to jobs."""
+"""The event types that every webhook subscribes to."""
 
-CURIOUS: Final = 0
-"""The workspace that wants to know everything."""
+VERBOSE_TENANT: Final = 0
+"""The index of the workspace that also subscribes to job events and all notifications."""
 
 NETWORKS: Final = "127.0.0.0/8"
-"""Where endpoints may be, as a setting of the processes."""
+"""The networks that webhooks may be sent to."""
 
 _SCAN: Final = {
-    "name": "storm",
+    "name": "chaos",
     "on": [{"event": "project.assets.added", "projects": [PROJECT]}],
     "jobs": {"only": {"run": "noop"}},
 }
@@ -47,7 +47,7 @@ _SCAN: Final = {
 
 @dataclass(frozen=True, slots=True)
 class Tenant:
-    """A workspace, and the domain below which its assets are, which is that of its project."""
+    """A workspace whose project contains all assets under `domain`."""
 
     id: UUID
     integration_id: UUID
@@ -56,65 +56,65 @@ class Tenant:
 
 
 @dataclass
-class Post:
-    """What has reached the endpoints: how often each delivery came, by its id."""
+class WebhookLog:
+    """A webhook receiver that counts deliveries by id."""
 
     server: Receiver
-    came: Counter[str] = field(default_factory=Counter)
+    arrived: Counter[str] = field(default_factory=Counter)
 
 
 @asynccontextmanager
-async def open_post() -> AsyncIterator[Post]:
-    """Receives until the end of the block; every delivery is accepted at once."""
-    came: Counter[str] = Counter()
+async def open_webhook_log() -> AsyncIterator[WebhookLog]:
+    """Run a receiver that accepts every delivery."""
+    arrived: Counter[str] = Counter()
 
     def accept(received: Received) -> Reply:
-        came[received.headers["webhook-id"]] += 1
+        arrived[received.headers["webhook-id"]] += 1
         server.received.clear()
         return Reply(204)
 
     async with receiver(accept) as server:
-        yield Post(server, came)
+        yield WebhookLog(server, arrived)
 
 
-async def make_tenants(platform: Platform, pool: Pool, post: Post, *, has_runs: bool) -> list[Tenant]:
-    """Makes them, people first: whoever is told of an event must not depend on when it came."""
+async def make_tenants(platform: Platform, pool: Pool, post: WebhookLog, *, has_runs: bool) -> list[Tenant]:
+    """Create the workspaces. Recipients come first, so that all events have the same audience."""
     made = []
     for number in range(TENANTS):
         async with pool.acquire() as conn, conn.transaction():
-            workspace_id = await workspace_service.create_workspace(conn, f"storm-{number}")
-            await _add_people(conn, platform, workspace_id, number)
+            workspace_id = await workspace_service.create_workspace(conn, f"chaos-{number}")
+            await _add_recipients(conn, platform, workspace_id, number)
         async with pool.acquire() as conn, conn.transaction():
-            made.append(await _furnish(conn, platform, post, workspace_id, number))
+            made.append(await _populate(conn, platform, post, workspace_id, number))
             if has_runs:
                 await save_definition(conn, workspace_id, parse_definition(_SCAN), AuditContext())
     return made
 
 
-async def _add_people(conn: Connection, platform: Platform, workspace_id: UUID, number: int) -> None:
+async def _add_recipients(conn: Connection, platform: Platform, workspace_id: UUID, number: int) -> None:
     pepper = api_keys.check_pepper(platform.settings.key_pepper.get_secret_value())
     for name in READERS:
-        wanted = api_keys.NewKey(name, workspace_id, [api_keys.Scope.NOTIFICATIONS_READ])
-        await api_keys.create_key(conn, wanted, pepper)
-    if number == CURIOUS:
+        desired = api_keys.NewKey(name, workspace_id, [api_keys.Scope.NOTIFICATIONS_READ])
+        await api_keys.create_key(conn, desired, pepper)
+    if number == VERBOSE_TENANT:
         await rules.save_rule(conn, NewRule(workspace_id, "all", [], Severity.INFO), AuditContext())
 
 
-async def _furnish(
-    conn: Connection, platform: Platform, post: Post, workspace_id: UUID, number: int
+async def _populate(
+    conn: Connection, platform: Platform, post: WebhookLog, workspace_id: UUID, number: int
 ) -> Tenant:
-    domain = f"storm{number}.test"
-    listens_to = (*LISTENS_TO, "job.*") if number == CURIOUS else LISTENS_TO
-    wanted = NewIntegration(
+    domain = f"chaos{number}.test"
+    listens_to = (*LISTENS_TO, "job.*") if number == VERBOSE_TENANT else LISTENS_TO
+    desired = NewIntegration(
         workspace_id,
         IntegrationKind.WEBHOOK,
-        "storm",
+        "chaos",
         {"url": f"http://127.0.0.1:{post.server.port}/{number}"},
         events=listens_to,
         signing_key=generate_signing_key(),
     )
     keyring = Keyring.from_passphrases(platform.settings.secret_key_texts)
-    connected = await integration_service.create_integration(conn, wanted, keyring, AuditContext())
+    connected = await integration_service.create_integration(conn, desired, keyring, AuditContext())
     await project_service.create_project(
         conn, workspace_id, PROJECT, [MembershipRule(RuleKind.DOMAIN, domain)], AuditContext()
     )

@@ -1,4 +1,4 @@
-"""How soon a cancel of one job takes effect, by the shape of its tool, while its siblings go on."""
+"""The latency of cancelling one job of a batch, for each process mode."""
 
 import asyncio
 import time
@@ -19,7 +19,7 @@ from tests.e2e.installation import Installation
 
 BOUND_S: Final = 1.0
 SAMPLE_LIMIT_S: Final = 30.0
-LOOK_S: Final = 0.01
+POLL_S: Final = 0.01
 
 _AT_WORK: Final = """
 SELECT j.id, j.dispatch_id, j.worker_id FROM jobs j
@@ -34,12 +34,12 @@ WHERE run_id = $1 AND status <> 'cancelled' AND (attempt > 1 OR status <> 'in_pr
 
 @dataclass(frozen=True, slots=True)
 class Shape:
-    """A tool of each shape, and by what one knows that it has let go of a job."""
+    """A tool, and how to detect that it has stopped working on a job."""
 
     tool: str
     name: str
     sign: str | None
-    """What the worker writes into its log; None: the job's own process is gone."""
+    """The log event to wait for, or None to wait for the job's process to exit."""
 
 
 SHAPES: Final = (
@@ -51,14 +51,12 @@ SHAPES: Final = (
 
 @dataclass(frozen=True, slots=True)
 class Cancels:
-    """Where it is measured."""
-
     installation: Installation
     fleet: Fleet
     targets: list[UUID]
 
     async def measure(self, shape: Shape, count: int) -> Times:
-        """One sample for each cancelled job, one after another; the last of a batch is left alone."""
+        """Cancel jobs one at a time, leaving the last of each batch running."""
         times = Times(shape.name, BOUND_S, 0.99, count)
         profile = self.installation.platform.profile
         headers = {"Authorization": f"Bearer {profile.api_key}"}
@@ -74,26 +72,26 @@ class Cancels:
         workers = {worker.id: worker for worker in self.fleet.workers}
         rows = await self.installation.pool.fetch(_AT_WORK, run_id, list(workers))
         for row, following in pairwise(rows):
-            if row["dispatch_id"] == following["dispatch_id"] and len(times.values) < times.least:
+            if row["dispatch_id"] == following["dispatch_id"] and len(times.values) < times.min_samples:
                 times.values.append(await _sample(http, shape, row, workers[row["worker_id"]]))
         if disturbed := await self.installation.pool.fetchval(_DISTURBED, run_id):
-            times.faults.append(f"{shape.name}: {disturbed} siblings did not go on in their first attempt")
+            times.problems.append(f"{shape.name}: {disturbed} siblings did not go on in their first attempt")
 
 
 async def _sample(http: httpx2.AsyncClient, shape: Shape, job: Record, worker: ScanWorker) -> float:
-    """Seconds from the request until the worker has let go."""
+    """Return the seconds from the cancel request until the worker drops the job."""
     has_let_go = await _watch(shape, job, worker)
     began = time.monotonic()
     (await http.post(f"/v1/jobs/{job['id']}/cancel")).raise_for_status()
     while not has_let_go():
         if time.monotonic() - began > SAMPLE_LIMIT_S:
             return NEVER_S
-        await asyncio.sleep(LOOK_S)
+        await asyncio.sleep(POLL_S)
     return time.monotonic() - began
 
 
 async def _watch(shape: Shape, job: Record, worker: ScanWorker) -> Callable[[], bool]:
-    """Something to ask whether the worker has let go of a job that it has now."""
+    """Return a predicate that becomes true when the worker drops the job."""
     if shape.sign is None:
         return await _watch_process(str(job["id"]))
     return _watch_log(worker, shape.sign, str(job["id"]))
@@ -104,8 +102,8 @@ async def _watch_process(job_id: str) -> Callable[[], bool]:
         return not any(job_id in mark for _, mark in marked_processes())
 
     async with asyncio.timeout(SAMPLE_LIMIT_S):
-        while is_dead():  # noqa: ASYNC110  # nothing announces a process
-            await asyncio.sleep(LOOK_S)
+        while is_dead():  # noqa: ASYNC110  # polling is required
+            await asyncio.sleep(POLL_S)
     return is_dead
 
 

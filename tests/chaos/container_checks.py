@@ -1,11 +1,11 @@
-"""What must be true of containers after a storm: each was for one attempt, none stays, results count once."""
+"""Checks that each container served one attempt, was removed, and had its result merged once."""
 
 from collections import Counter
 from collections.abc import Sequence
 from typing import Final
 from uuid import UUID
 
-from tests.chaos.containers import Containers, Made, homes
+from tests.chaos.containers import Containers, JobContainer, homes
 from tests.e2e.installation import DYING_LIMIT_S, Installation, until
 from tests.integration.containers.engines import OPEN_PORTS
 
@@ -21,36 +21,38 @@ WHERE j.run_id = ANY ($1) GROUP BY j.id
 """
 
 
-async def container_faults(
+async def check_containers(
     installation: Installation, containers: Containers, nmaps: Sequence[UUID]
 ) -> list[str]:
-    """Everything that is wrong, to be asked at rest. `nmaps`: runs over the lab host."""
+    """Return all discrepancies once the platform is idle. `nmaps` are the runs against the lab host."""
     known = homes(installation.platform.stack.folder)
-    made = containers.account.of(known)
+    made = containers.history.of(known)
 
     async def are_gone() -> bool:
-        return all(each.id in containers.account.gone for each in made)
+        return all(each.id in containers.history.gone for each in made)
 
     try:
         await until(are_gone, DYING_LIMIT_S)
     except TimeoutError:
-        return [f"left: {each}" for each in made if each.id not in containers.account.gone]
+        return [f"left: {each}" for each in made if each.id not in containers.history.gone]
     return await _unaccounted(installation, made) + await _merged_otherwise(installation, nmaps)
 
 
-async def _unaccounted(installation: Installation, made: Sequence[Made]) -> list[str]:
+async def _unaccounted(installation: Installation, made: Sequence[JobContainer]) -> list[str]:
     rows = await installation.pool.fetch(_ATTEMPTS)
     outcomes = {(row["job_id"], row["attempt"]): row["outcome"] for row in rows}
     counts = Counter((each.job_id, each.attempt) for each in made)
-    faults = [f"{count} containers for attempt {key}" for key, count in counts.items() if count > 1]
-    faults += [f"a container for an attempt {key} that nobody made" for key in counts if key not in outcomes]
-    faults += [f"attempt {key} is open" for key, outcome in outcomes.items() if outcome is None]
-    faults += [
+    problems = [f"{count} containers for attempt {key}" for key, count in counts.items() if count > 1]
+    problems += [
+        f"a container for an attempt {key} that nobody made" for key in counts if key not in outcomes
+    ]
+    problems += [f"attempt {key} is open" for key, outcome in outcomes.items() if outcome is None]
+    problems += [
         f"attempt {key} was completed without a container"
         for key, outcome in outcomes.items()
         if outcome == "completed" and key not in counts
     ]
-    return faults
+    return problems
 
 
 async def _merged_otherwise(installation: Installation, nmaps: Sequence[UUID]) -> list[str]:

@@ -1,7 +1,4 @@
-"""The container side of a storm: connectors for the load, blows from outside, an account of all containers.
-
-Without an engine, or without what the images are made of, a storm does without and says why.
-"""
+"""Connectors, container fault injection and container tracking. These are skipped without an engine."""
 
 import asyncio
 import threading
@@ -18,7 +15,7 @@ from docker.errors import DockerException
 from connectors.build import build
 from runlane.core import names
 from runlane.tools.connectors import load_manifest
-from tests.chaos.plan import Blow
+from tests.chaos.plan import Injection
 from tests.integration.containers.container_jobs import BUSYBOX, CONNECTORS, LabHost
 from tests.integration.containers.engines import default_engine_url, is_reachable, serving_host
 
@@ -28,8 +25,8 @@ _LIFE: Final = {"type": ["container"], "event": ["create", "destroy"]}
 
 
 @dataclass(frozen=True, slots=True)
-class Made:
-    """A container that was made: for which attempt of which job, by a worker of which state folder."""
+class JobContainer:
+    """A job attempt's container. `home` identifies the worker's state directory."""
 
     id: str
     home: str
@@ -38,14 +35,13 @@ class Made:
 
 
 @dataclass(slots=True)
-class Account:
-    """Every container that was made or removed since the engine was listened to, whoever did it."""
+class ContainerLog:
+    """The containers created and removed, according to the engine's event stream."""
 
-    made: list[Made] = field(default_factory=list)
+    made: list[JobContainer] = field(default_factory=list)
     gone: set[str] = field(default_factory=set)
 
     def listen(self, stream: Iterator[Mapping[str, object]]) -> None:
-        """Goes on until the stream ends."""
         for event in stream:
             actor = event["Actor"]
             assert isinstance(actor, dict)
@@ -54,7 +50,7 @@ class Account:
                 self.gone.add(actor["ID"])
             elif names.CONTAINER_HOME in labels and names.CONTAINER_JOB in labels:
                 self.made.append(
-                    Made(
+                    JobContainer(
                         actor["ID"],
                         labels[names.CONTAINER_HOME],
                         labels[names.CONTAINER_JOB],
@@ -62,8 +58,7 @@ class Account:
                     )
                 )
 
-    def of(self, homes: Sequence[str]) -> list[Made]:
-        """Those of these state folders."""
+    def of(self, homes: Sequence[str]) -> list[JobContainer]:
         return [each for each in self.made if each.home in homes]
 
 
@@ -76,11 +71,11 @@ class Containers:
     images: Mapping[str, str]
     """Id of the image of each connector, by its folder."""
     lab: LabHost
-    account: Account
+    history: ContainerLog
 
     @property
     def settings(self) -> dict[str, str]:
-        """What brings the scan workers of an installation into container mode."""
+        """The settings that enable container mode."""
         return {
             "RUNLANE_CONTAINER_ENGINE_URL": self.url,
             "RUNLANE_CONTAINER_ALLOWED_IMAGES": ",".join(self.images.values()),
@@ -88,7 +83,6 @@ class Containers:
         }
 
     def manifests(self) -> list[dict[str, object]]:
-        """The connectors as they are added."""
         found = []
         for folder, image in self.images.items():
             raw = load_manifest((CONNECTORS / folder / "manifest.yaml").read_bytes())
@@ -97,7 +91,7 @@ class Containers:
         return found
 
     def running(self, homes: Sequence[str]) -> list[str]:
-        """Ids of the containers of these state folders that run now, paused ones included; oldest first."""
+        """Return the ids of these workers' running and paused containers, oldest first."""
         found = [
             each
             for home in homes
@@ -105,40 +99,38 @@ class Containers:
         ]
         return [str(each["Id"]) for each in sorted(found, key=lambda each: int(each["Created"]))]
 
-    async def strike(self, container_id: str, blow: Blow) -> None:
-        """Kills, stops or pauses a container past its worker; one that ended meanwhile is let be."""
+    async def inject(self, container_id: str, injection: Injection) -> None:
+        """Kill, stop or pause a container through the engine, unless it has already exited."""
         with suppress(DockerException):
-            match blow.signal.name:
+            match injection.signal.name:
                 case "SIGKILL":
                     await asyncio.to_thread(self.client.kill, container_id)
                 case "SIGTERM":
                     await asyncio.to_thread(self.client.stop, container_id, 1)
                 case _:
                     await asyncio.to_thread(self.client.pause, container_id)
-                    await asyncio.sleep(blow.held_s)
+                    await asyncio.sleep(injection.held_s)
                     await asyncio.to_thread(self.client.unpause, container_id)
 
 
 @dataclass(frozen=True, slots=True)
 class Engine:
-    """What a storm has of an engine."""
-
-    says: str
-    """Its version, or why there is none."""
+    description: str
+    """The engine's version, or the reason why it is not used."""
     containers: Containers | None = None
 
 
 def homes(folder: Path) -> list[str]:
-    """Names by which the containers of scan workers of a state folder are known."""
+    """Return the container labels of the scan workers under a state directory."""
     return [file.read_text(encoding="ascii") for file in folder.glob("**/worker/home")]
 
 
 @contextmanager
-def engine_at_hand() -> Iterator[Engine]:
-    """Looks for an engine, makes the images, and has a host served for the length of the block."""
+def open_engine() -> Iterator[Engine]:
+    """Find an engine, build the images and run a host to scan."""
     url = default_engine_url()
     if not is_reachable(url):
-        yield Engine("none answers")
+        yield Engine("unreachable")
         return
     if not BUSYBOX.exists():
         yield Engine("not used, busybox-static is not installed")
@@ -150,19 +142,19 @@ def engine_at_hand() -> Iterator[Engine]:
         with suppress(FileNotFoundError):  # nmap is not installed
             images["ports_scanner/nmap"] = build(CONNECTORS / "ports_scanner" / "nmap", url)
         lab = opened.enter_context(serving_host(client, echo))
-        account = opened.enter_context(_listened_to(url))
-        yield Engine(client.version()["Version"], Containers(url, client, images, lab, account))
+        history = opened.enter_context(_listened_to(url))
+        yield Engine(client.version()["Version"], Containers(url, client, images, lab, history))
 
 
 @contextmanager
-def _listened_to(url: str) -> Iterator[Account]:
-    account = Account()
+def _listened_to(url: str) -> Iterator[ContainerLog]:
+    history = ContainerLog()
     with closing(docker.APIClient(base_url=url, timeout=None)) as client:
         stream = client.events(since=int(time.time()), filters=_LIFE, decode=True)
-        listening = threading.Thread(target=account.listen, args=(stream,), daemon=True)
+        listening = threading.Thread(target=history.listen, args=(stream,), daemon=True)
         listening.start()
         try:
-            yield account
+            yield history
         finally:
             stream.close()
             listening.join(timeout=5)

@@ -1,4 +1,4 @@
-"""Runs of jobs that end only when they are cancelled: something to be in the middle of."""
+"""Runs whose jobs stay in progress until they are cancelled."""
 
 from collections.abc import AsyncIterator, Mapping
 from contextlib import asynccontextmanager
@@ -14,7 +14,7 @@ from tests.e2e.installation import Installation, until
 
 NETWORK: Final = "127.250.0.0/24"
 ADDRESSES: Final = tuple(f"127.250.0.{number}" for number in range(1, 17))
-"""Nothing listens there. One job for each."""
+"""One unused address per job."""
 
 BEGIN_LIMIT_S: Final = 90.0
 
@@ -23,11 +23,10 @@ _OPTIONS: Final[Mapping[str, Mapping[str, object]]] = {
     "nmap": {"ports": "80"},
     "naabu": {"ports": "80"},
 }
-"""By tool. The programs of the last two are those of `tests.chaos.programs`."""
+"""Options by tool. `tests.chaos.programs` provides the fake nmap and naabu."""
 
 
 async def make_targets(installation: Installation) -> list[UUID]:
-    """The targets of all endless runs of an installation."""
     workspace_id = installation.platform.workspace_id
     async with installation.pool.acquire() as conn, conn.transaction():
         await allow_networks(conn, workspace_id, (NETWORK,))
@@ -42,7 +41,7 @@ async def make_targets(installation: Installation) -> list[UUID]:
 
 @asynccontextmanager
 async def endless_run(installation: Installation, tool: str, targets: list[UUID]) -> AsyncIterator[UUID]:
-    """A run whose jobs are all in progress; it is cancelled at the end of the block."""
+    """Start a run, wait until all its jobs are in progress, and cancel it on exit."""
     workspace_id = installation.platform.workspace_id
     definition = parse_definition(
         {"name": "endless", "jobs": {"only": {"run": tool, "config": dict(_OPTIONS[tool])}}}

@@ -1,7 +1,4 @@
-"""Scan workers that a measurement may kill, stop and cut off, each behind wires of its own.
-
-Nobody starts them again: what is measured is how soon they are missed, not how soon they are back.
-"""
+"""Extra scan workers that can be killed, suspended or partitioned. They are not restarted automatically."""
 
 import asyncio
 import os
@@ -32,7 +29,7 @@ _IS_SEEN: Final = (
 
 @dataclass(slots=True)
 class ScanWorker:
-    """A scan worker process and its two wires."""
+    """A scan worker process and its links to the API and the gateway."""
 
     name: str
     api: Link
@@ -43,24 +40,19 @@ class ScanWorker:
     process: asyncio.subprocess.Process | None = None
 
     def send(self, sign: signal.Signals) -> None:
-        """Signals the process."""
         assert self.process is not None
         os.kill(self.process.pid, sign)
 
     def cut(self) -> None:
-        """Cuts the worker off from the API and the gateway."""
         self.api.cut()
         self.gateway.cut()
 
-    def mend(self) -> None:
-        """Puts it back on the network."""
-        self.api.mend()
-        self.gateway.mend()
+    def restore(self) -> None:
+        self.api.restore()
+        self.gateway.restore()
 
 
 class Fleet:
-    """Workers of an installation besides its own."""
-
     def __init__(self, installation: Installation, workers: Sequence[ScanWorker]) -> None:
         self._installation = installation
         self.workers = workers
@@ -70,7 +62,7 @@ class Fleet:
     async def open(
         cls, installation: Installation, names: Sequence[str], environment: Mapping[str, str]
     ) -> AsyncIterator["Fleet"]:
-        """Starts them; they are killed at the end of the block. `environment` is added to theirs."""
+        """Start the workers with extra environment variables, and kill them on exit."""
         async with AsyncExitStack() as wires:
             workers = [await _wired(installation, name, environment, wires) for name in names]
             fleet = cls(installation, workers)
@@ -83,7 +75,7 @@ class Fleet:
                     await fleet.end(worker)
 
     async def start(self, worker: ScanWorker) -> None:
-        """Starts a new life of a worker; returns when it is there to work."""
+        """Start a new incarnation and wait until it is online."""
         pool = self._installation.pool
         now = await pool.fetchval("SELECT clock_timestamp()")
         with worker.log_path.open("ab") as sink:
@@ -104,7 +96,7 @@ class Fleet:
         await until(is_there, JOIN_LIMIT_S)
 
     async def is_back(self, worker: ScanWorker) -> None:
-        """Waits until a worker that was frozen or cut off is in touch again."""
+        """Wait for a new heartbeat and control stream activity."""
         pool = self._installation.pool
         now = await pool.fetchval("SELECT clock_timestamp()")
 
@@ -114,7 +106,6 @@ class Fleet:
         await until(is_seen, JOIN_LIMIT_S)
 
     async def end(self, worker: ScanWorker) -> None:
-        """Kills a worker, if it lives."""
         if worker.process is not None and worker.process.returncode is None:
             worker.process.kill()
             await worker.process.wait()

@@ -1,4 +1,4 @@
-"""The ledgers of storms: a line of JSON for each that ran to its end, whatever it found."""
+"""The history of chaos runs: one JSON line per finished run, passed or failed."""
 
 import time
 from collections.abc import Mapping
@@ -12,18 +12,17 @@ BUS: Final = Path("benchmarks/bus-ledger.ndjson")
 
 
 def note(ledger: Path, found: Mapping[str, object]) -> None:
-    """Adds a line."""
     line = {"at": time.strftime("%Y-%m-%dT%H:%M:%SZ", time.gmtime()), **found}
     with ledger.open("ab") as file:
         file.write(orjson.dumps(line) + b"\n")
 
 
 def survived(ledger: Path) -> str:
-    """What all storms without a fault came to."""
+    """Summarize the runs that passed."""
     lines = ledger.read_bytes().splitlines() if ledger.exists() else []
-    entries = [entry for line in lines if not (entry := orjson.loads(line))["faults"]]
-    blows = sum(entry["blows"] for entry in entries)
-    contained = sum(entry["blows"] for entry in entries if entry.get("containers"))
+    entries = [entry for line in lines if not (entry := orjson.loads(line))["problems"]]
+    injections = sum(entry["injections"] for entry in entries)
+    contained = sum(entry["injections"] for entry in entries if entry.get("containers"))
     events = sum(entry.get("events", 0) for entry in entries)
     beside = f"{events} events" if events else f"{contained} of them with containers in the load"
-    return f"{ledger}: {blows} blows survived, {beside}"
+    return f"{ledger}: {injections} injections survived, {beside}"

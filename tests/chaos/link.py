@@ -1,4 +1,4 @@
-"""A wire that can be cut: a TCP relay on the loopback between a process and a server that it talks to."""
+"""A loopback TCP relay that simulates network partitions."""
 
 import asyncio
 from collections.abc import AsyncIterator, Iterator
@@ -9,7 +9,7 @@ _CHUNK: Final = 65_536
 
 
 class Link:
-    """While it is cut nothing passes either way, and nobody is told: connections stay open."""
+    """A relay that, while cut, passes no data but keeps its connections open."""
 
     def __init__(self, host: str, port: int) -> None:
         self._server = (host, port)
@@ -22,7 +22,7 @@ class Link:
     @classmethod
     @asynccontextmanager
     async def to(cls, host: str, port: int) -> AsyncIterator[Self]:
-        """A wire to a server; its near end is `port` of the loopback."""
+        """Open a relay to a server. Clients connect to the relay's `port`."""
         link = cls(host, port)
         near = await asyncio.start_server(link._connect, "127.0.0.1", 0)
         link.port = near.sockets[0].getsockname()[1]
@@ -30,16 +30,15 @@ class Link:
             yield link
         finally:
             near.close()
-            link.mend()
+            link.restore()
             if link._relays:
                 await asyncio.wait(link._relays)
 
     def cut(self) -> None:
-        """Lets nothing pass from now on."""
         self._passing.clear()
 
-    def mend(self) -> None:
-        """Lets new connections pass; those of before break now, at both ends."""
+    def restore(self) -> None:
+        """Accept new connections again and abort the existing ones."""
         for writer in self._writers:
             writer.transport.abort()
         self._passing.set()
@@ -50,11 +49,11 @@ class Link:
         relay.add_done_callback(self._relays.discard)
 
     async def _relay(self, reader: asyncio.StreamReader, writer: asyncio.StreamWriter) -> None:
-        with self._held(writer), suppress(OSError):  # the server may be away
+        with self._held(writer), suppress(OSError):  # The server may be down.
             await self._passing.wait()
             far_reader, far_writer = await asyncio.open_connection(*self._server)
             with self._held(far_writer):
-                await asyncio.gather(self._pump(reader, far_writer), self._pump(far_reader, writer))
+                await asyncio.gather(self._copy(reader, far_writer), self._copy(far_reader, writer))
 
     @contextmanager
     def _held(self, writer: asyncio.StreamWriter) -> Iterator[None]:
@@ -65,7 +64,7 @@ class Link:
             self._writers.discard(writer)
             writer.close()
 
-    async def _pump(self, reader: asyncio.StreamReader, writer: asyncio.StreamWriter) -> None:
+    async def _copy(self, reader: asyncio.StreamReader, writer: asyncio.StreamWriter) -> None:
         with suppress(OSError):
             while data := await reader.read(_CHUNK):
                 await self._passing.wait()

@@ -1,4 +1,4 @@
-"""Work that goes on while processes die: scans of the lab, runs of no-op jobs, and jobs in containers."""
+"""The background load: lab scans, no-op runs and container jobs."""
 
 import asyncio
 from collections.abc import Awaitable, Callable, Mapping, Sequence
@@ -15,7 +15,7 @@ from runlane.core.errors import Refused
 from runlane.registry.definitions.service import read_definition
 from runlane.registry.runs.start import StartRun, start_run
 from tests.chaos.containers import Containers
-from tests.e2e.installation import AWAY, Installation
+from tests.e2e.installation import DATABASE_ERRORS, Installation
 
 log = structlog.get_logger(__name__)
 
@@ -23,10 +23,10 @@ NOOP: Final = "noop"
 """Tag of the targets of no-op runs."""
 
 ACTED: Final = "acted"
-"""Kind of the runs that people cancel and do again; tag of their targets."""
+"""The kind and target tag of runs that operators cancel and rerun."""
 
 TARGETS: Final[Mapping[str, int]] = {NOOP: 120, ACTED: 24, "echo": 4}
-"""How many there are, by tag."""
+"""Target counts by tag."""
 
 SECRET: Final = "chaos"
 """Sent to the lab's web services with each probe."""
@@ -40,7 +40,7 @@ WITH there AS (
   SELECT id, value FROM targets WHERE workspace_id = $1 AND value = ANY ($3) AND deleted_at IS NULL
 ), added AS (
   INSERT INTO targets (workspace_id, kind, value, tags)
-  SELECT $1, $2, value, $4 FROM unnest($3::text[]) AS wanted (value)
+  SELECT $1, $2, value, $4 FROM unnest($3::text[]) AS desired (value)
   WHERE value NOT IN (SELECT value FROM there)
   RETURNING id
 )
@@ -61,7 +61,7 @@ _ACTED: Final = {
         "second": {"run": "noop", "needs": ["first"], "config": {"sleep_ms": 1000}},
     },
 }
-"""Slow enough for people to be in the middle of it."""
+"""Slow enough for operators to act while it runs."""
 
 _ECHO: Final = {"name": "echo", "jobs": {"only": {"run": "echo", "config": {"linger_s": 1}}}}
 _NMAP: Final = {"name": "nmap", "jobs": {"only": {"run": "nmap-container", "config": {"ports": PORTS}}}}
@@ -69,7 +69,7 @@ _NMAP: Final = {"name": "nmap", "jobs": {"only": {"run": "nmap-container", "conf
 
 @dataclass
 class Load:
-    """Keeps one run of each sort going until `stop` is set."""
+    """A load that keeps one run of each type open until `stop` is set."""
 
     installation: Installation
     containers: Containers | None = None
@@ -80,13 +80,12 @@ class Load:
 
     @property
     def runs(self) -> list[UUID]:
-        """Every run that was started here."""
         return self.scans + self.others + self.nmaps
 
     async def run(self) -> None:
-        """Returns when `stop` is set and every run that was started has closed.
+        """Run until `stop` is set and all runs have closed.
 
-        Connectors and the secret of the scans are there already.
+        The connectors and the secret must already exist.
         """
         async with asyncio.TaskGroup() as group:
             group.create_task(self._one_after_another(self.scans, self._start_scan))
@@ -98,7 +97,6 @@ class Load:
                     group.create_task(self._run_nmaps(self.containers.lab.address))
 
     async def run_noops(self) -> None:
-        """The no-op runs alone."""
         targets = await self._targets("domain", target_names(NOOP), [NOOP])
         await self._one_after_another(self.others, lambda: self._start(_NOOP, targets))
 
@@ -118,12 +116,12 @@ class Load:
         while not self.stop.is_set():
             try:
                 run_id = await start()
-            except (*AWAY, CommandError, Refused) as error:
+            except (*DATABASE_ERRORS, CommandError, Refused) as error:
                 log.info("chaos_start_failed", error=type(error).__name__)
                 await asyncio.sleep(RETRY_S)
                 continue
             started.append(run_id)
-            await self.installation.wait_closed(run_id, limit_s=None)  # the storm bounds it
+            await self.installation.wait_closed(run_id, limit_s=None)  # The caller has a timeout.
 
     async def _start_scan(self) -> UUID:
         return UUID(await asyncio.to_thread(self._post_scan))
@@ -152,12 +150,11 @@ class Load:
         while True:
             try:
                 rows = await self.installation.pool.fetch(_ADD_TARGETS, *arguments)
-            except AWAY:
+            except DATABASE_ERRORS:
                 await asyncio.sleep(RETRY_S)
                 continue
             return [row["id"] for row in rows]
 
 
 def target_names(tag: str) -> list[str]:
-    """The targets that have a tag, as they are spelt."""
     return [f"{tag}-{number}.test" for number in range(1, TARGETS[tag] + 1)]

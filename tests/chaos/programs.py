@@ -1,14 +1,10 @@
-"""Programs under the names of foreign tools, of which one process never ends by itself.
-
-They stand in for what cannot be installed everywhere. How soon they die does not depend on what they do.
-"""
+"""Fake third-party scanners that run until they are killed."""
 
 import os
 from pathlib import Path
 from typing import Final
 
 TOOLSETS: Final = "naabu=4,nmap=4"
-"""Tool sets that they make up."""
 
 _NAMES: Final = ("subfinder", "dnsx", "naabu", "httpx", "nuclei", "katana")
 
@@ -25,7 +21,7 @@ while sleep 2; do echo; done
 
 
 def write_programs(folder: Path) -> str:
-    """Writes them into a folder; answers a PATH on which they come first."""
+    """Write the programs to a new directory and return a PATH that starts with it."""
     folder.mkdir()
     for name in (*_NAMES, "nmap"):
         path = folder / name

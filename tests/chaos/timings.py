@@ -20,7 +20,6 @@ from tests.e2e.installation import Installation, open_installation
 
 HEARTBEAT_S: Final = 3.0
 SAMPLES: Final = 20
-"""Least samples of each time."""
 
 NAP_S: Final = 0.01
 
@@ -29,20 +28,19 @@ _SETTINGS: Final = {
     "RUNLANE_WORKER_TOOLSETS": "probe=16",
     "RUNLANE_DISPATCH_MIN_BATCH_SIZE": "4",
 }
-"""Room for every job at any two workers; batches of several, so that a cancelled job has siblings."""
+"""Any two workers can hold all jobs, and every cancelled job has others in its batch."""
 
 
 @dataclass(frozen=True, slots=True)
 class Machine:
-    """What the machine itself cost meanwhile, once a second."""
+    """The machine's own latency, sampled every second."""
 
     late_s: list[float] = field(default_factory=list)
-    """How much too long a nap was."""
+    """How much a short sleep overran."""
     written_s: list[float] = field(default_factory=list)
-    """How long a small write took to reach the disk."""
+    """The duration of a small synced write."""
 
     async def watch(self, file: Path) -> None:
-        """Goes on until it is cancelled."""
         loop = asyncio.get_running_loop()
         while True:
             began = loop.time()
@@ -62,24 +60,22 @@ def _write(file: Path) -> None:
 
 @dataclass(frozen=True, slots=True)
 class Measured:
-    """All times, and how late the machine was meanwhile."""
+    """The measured timings and the machine's latency during the measurement."""
 
     times: list[Times]
     machine: Machine
 
     def lateness(self) -> str:
-        """One line under the table."""
         late, written = _spread(self.machine.late_s), _spread(self.machine.written_s)
-        return f"this machine woke up late by {late}; a write reached its disk after {written}"
+        return f"Machine latency: timer {late}; fsync {written}"
 
 
 def _spread(values: Sequence[float]) -> str:
     p50, p95, most = (1000 * percentile(values, share) for share in (0.5, 0.95, 1.0))
-    return f"p50 {p50:.0f} ms, p95 {p95:.0f} ms, most {most:.0f} ms"
+    return f"p50 {p50:.0f} ms, p95 {p95:.0f} ms, max {most:.0f} ms"
 
 
 async def measure_times(samples: int) -> Measured:
-    """Measures all of them in an installation of its own."""
     machine = Machine()
     with tempfile.TemporaryDirectory(prefix="runlane-times-", ignore_cleanup_errors=True) as folder:
         async with open_installation(Path(folder) / "state", _SETTINGS) as installation:
@@ -105,7 +101,7 @@ async def _measure(installation: Installation, folder: Path, samples: int) -> li
 
 @asynccontextmanager
 async def _loaded(installation: Installation) -> AsyncIterator[None]:
-    """Other runs go on, one after another, for the length of the block."""
+    """Run a background load of no-op runs."""
     load = Load(installation)
     loading = asyncio.create_task(load.run_noops())
     try:

@@ -1,4 +1,4 @@
-"""The kind of work of a storm. Its handler keeps a diary of its own, apart from what the queue says."""
+"""A work kind whose handler writes an execution log that is independent of the queue."""
 
 import asyncio
 import fcntl
@@ -10,14 +10,14 @@ from typing import Final
 
 from runlane.work import HandlerContext, KindRegistry, Payload, WorkKind, handler
 
-DIARY: Final = "diary"
-"""File with a line for each `begin`, `end` and `twice`: the word, item, attempt, and pid of the worker."""
+EXECUTION_LOG: Final = "executions"
+"""Each line has `begin`, `end` or `twice`, then the item id, attempt and worker pid."""
 
 HOLD: Final = "hold"
-"""While this file is there no handler ends: however slow a machine is, there is work left for each kill."""
+"""Handlers do not finish while this file exists, so every kill interrupts some work."""
 
 
-class Stint(Payload):
+class SleepPayload(Payload):
     """How long the handler takes, whether it blocks its loop meanwhile, and where it writes."""
 
     folder: str
@@ -25,12 +25,12 @@ class Stint(Payload):
     is_blocking: bool
 
 
-STINT: Final = WorkKind(name="stint", payload=Stint, lease=timedelta(seconds=30))
+SLEEP: Final = WorkKind(name="sleep", payload=SleepPayload, lease=timedelta(seconds=30))
 
 
-@handler(STINT)
-async def stint(context: HandlerContext[Stint]) -> None:
-    """Holds a lock of its item while it works: the kernel tells if another process is at the same one."""
+@handler(SLEEP)
+async def sleep(context: HandlerContext[SleepPayload]) -> None:
+    """Sleep while holding a file lock, which detects concurrent execution of the item."""
     payload = context.item.payload
     with Path(payload.folder, str(context.item.id)).open("w") as lock:  # noqa: ASYNC230  # a local file
         try:
@@ -39,21 +39,20 @@ async def stint(context: HandlerContext[Stint]) -> None:
             _note("twice", context)
         _note("begin", context)
         if payload.is_blocking:
-            time.sleep(payload.seconds)  # noqa: ASYNC251  # the very thing that must cost no lease
+            time.sleep(payload.seconds)  # noqa: ASYNC251  # Blocking must not cost the lease.
         else:
             await asyncio.sleep(payload.seconds)
-        while Path(payload.folder, HOLD).exists():  # noqa: ASYNC110, ASYNC240  # nothing announces it
+        while Path(payload.folder, HOLD).exists():  # noqa: ASYNC110, ASYNC240  # polling
             await asyncio.sleep(0.05)
         _note("end", context)
 
 
-def _note(word: str, context: HandlerContext[Stint]) -> None:
+def _note(word: str, context: HandlerContext[SleepPayload]) -> None:
     item = context.item
-    with Path(item.payload.folder, DIARY).open("a") as diary:
-        diary.write(f"{word} {item.id} {item.attempt} {os.getppid()}\n")
+    with Path(item.payload.folder, EXECUTION_LOG).open("a") as executions:
+        executions.write(f"{word} {item.id} {item.attempt} {os.getppid()}\n")
 
 
 def register(registry: KindRegistry) -> None:
-    """Tells Runlane of the kind and its handler."""
-    registry.declare(STINT)
-    registry.add(stint)
+    registry.declare(SLEEP)
+    registry.add(sleep)

@@ -1,4 +1,4 @@
-"""A graph of work items, done by workers that are killed meanwhile, as is the core worker."""
+"""A chaos run that kills queue workers and the core worker while they process a dependency graph."""
 
 import asyncio
 import os
@@ -19,9 +19,9 @@ from runlane.maintenance import invariants
 from runlane.work.model import NewItem
 from runlane.work.states import GRACE, MAX_LOSSES
 from tests.chaos import work_kinds
-from tests.chaos.work_checks import Note, read_diary, work_faults
-from tests.chaos.work_kinds import DIARY, HOLD, STINT, Stint
-from tests.e2e.installation import REST_LIMIT_S, lasting
+from tests.chaos.work_checks import LogEntry, check_work, read_execution_log
+from tests.chaos.work_kinds import EXECUTION_LOG, HOLD, SLEEP, SleepPayload
+from tests.e2e.installation import REST_LIMIT_S, remaining_problems
 from tests.support.waiting import is_process_alive, until
 from tests.support.work.kind_packages import install_module
 from tests.support.work.work_queue_harness import QueueHarness
@@ -31,11 +31,11 @@ KILLS: Final = 21
 WORKERS: Final = ("work-1", "work-2")
 SETTINGS: Final = {"RUNLANE_WORK_EXTRACTION_SLOTS": "0", "RUNLANE_LOG_LEVEL": "info"}
 
-LONG: Final = max(3 * STINT.lease, STINT.lease + GRACE) + timedelta(seconds=10)
-"""Of the first two items, one of which blocks its loop: without renewals they would be taken back."""
+LONG: Final = max(3 * SLEEP.lease, SLEEP.lease + GRACE) + timedelta(seconds=10)
+"""The duration of the first two items, which would be reclaimed without lease renewal."""
 
 _GROUP: Final = 10
-_LOOK_S: Final = 0.25
+_POLL_S: Final = 0.25
 _LIMIT_S: Final = 900.0
 
 _WORKER_OF: Final = "SELECT worker FROM work_attempts WHERE item_id = $1 AND attempt = $2"
@@ -50,15 +50,17 @@ WHERE status = 'running' AND worker = ANY($1::text[])
 
 @dataclass(frozen=True, slots=True)
 class WorkPlan:
-    """A storm. One that is not patient has no long items, and does not wait for the leases of the dead."""
+    """The parameters of a run. A short run has no long items and expires dead workers' leases early."""
 
     seed: int
     items: int = ITEMS
     kills: int = KILLS
-    is_patient: bool = True
+    is_full: bool = True
 
     def graph(self, folder: Path) -> list[NewItem]:
-        """Groups whose items wait for up to two others of the group, and a few for one of any other."""
+        """Build groups of items with up to two dependencies within the group and occasionally one outside
+        it.
+        """
         choose = random.Random(self.seed)
         items = []
         for place in range(self.items):
@@ -67,12 +69,12 @@ class WorkPlan:
             if place and choose.random() < 0.05:
                 after.add(choose.randrange(place))
             seconds = choose.uniform(0, 0.5)
-            if self.is_patient and place < 2:
+            if self.is_full and place < 2:
                 after, seconds = set(), LONG.total_seconds()
-            payload = Stint(folder=str(folder), seconds=seconds, is_blocking=place % 2 == 0)
+            payload = SleepPayload(folder=str(folder), seconds=seconds, is_blocking=place % 2 == 0)
             items.append(
                 NewItem(
-                    STINT.name, STINT.lane, -place // _GROUP, payload.model_dump_json(), after=tuple(after)
+                    SLEEP.name, SLEEP.lane, -place // _GROUP, payload.model_dump_json(), after=tuple(after)
                 )
             )
         return items
@@ -80,27 +82,26 @@ class WorkPlan:
 
 @dataclass(slots=True)
 class WorkOutcome:
-    """Kills by process, attempts by outcome, and what did not hold."""
+    """Kills by process, attempts by outcome, and failed checks."""
 
     kills: Counter[str] = field(default_factory=Counter)
     attempts: Counter[str] = field(default_factory=Counter)
-    faults: list[str] = field(default_factory=list)
+    problems: list[str] = field(default_factory=list)
 
 
-async def run_work_storm(folder: Path, plan: WorkPlan) -> WorkOutcome:
-    """Runs a storm on a platform of its own below a folder."""
+async def run_work_chaos(folder: Path, plan: WorkPlan) -> WorkOutcome:
     site = install_module(folder, Path(work_kinds.__file__))
     options = PlatformOptions(folder / "state", processes=("core", "lanes"), guarded=True)
     async with (
         open_platform(options, {**os.environ, **SETTINGS, "PYTHONPATH": str(site)}) as platform,
-        await open_pool(platform.settings.database_system_url, size=2, name="storm") as pool,
+        await open_pool(platform.settings.database_system_url, size=2, name="chaos") as pool,
     ):
         argv = (sys.executable, "-m", "runlane.cli", *PROCESSES["work"])
         await asyncio.gather(*(platform.stack.start_process(ProcessSpec(name, argv)) for name in WORKERS))
-        return await _Storm(platform, pool, folder / "notes").run(plan)
+        return await _WorkChaosRun(platform, pool, folder / "notes").run(plan)
 
 
-class _Storm:
+class _WorkChaosRun:
     def __init__(self, platform: Platform, pool: Pool, folder: Path) -> None:
         self._stack = platform.stack
         self._pool = pool
@@ -109,7 +110,7 @@ class _Storm:
         self._killed: list[str] = []
         self._outcome = WorkOutcome()
         folder.mkdir()
-        (folder / DIARY).touch()
+        (folder / EXECUTION_LOG).touch()
 
     async def run(self, plan: WorkPlan) -> WorkOutcome:
         outcome, pool = self._outcome, self._pool
@@ -118,27 +119,27 @@ class _Storm:
         for place in range(plan.kills):
             await self._until_done(plan.items * (place + 1) // (2 * plan.kills))
             if await pool.fetchval(_HAS_SUSPECT, MAX_LOSSES):
-                break  # on a slow machine: one more loss would quarantine an item, and rightly so
+                break  # One more loss would correctly quarantine an item.
             await self._kill(victims[place % len(victims)])
-            outcome.faults += await self._violations(at_rest=False)
-        if not plan.is_patient:
+            outcome.problems += await self._violations(at_rest=False)
+        if not plan.is_full:
             await pool.execute(_SKIP_LEASES, self._killed, GRACE)
-        await until(lambda: pool.fetchval(_IS_OVER), _LIMIT_S, _LOOK_S)
-        outcome.faults += await lasting(lambda: self._violations(at_rest=True), REST_LIMIT_S)
-        outcome.faults += await work_faults(pool, read_diary(self._folder), self._killed)
+        await until(lambda: pool.fetchval(_IS_OVER), _LIMIT_S, _POLL_S)
+        outcome.problems += await remaining_problems(lambda: self._violations(at_rest=True), REST_LIMIT_S)
+        outcome.problems += await check_work(pool, read_execution_log(self._folder), self._killed)
         outcome.attempts.update(row[0] for row in await pool.fetch("SELECT outcome FROM work_attempts"))
         return outcome
 
     async def _until_done(self, items: int) -> None:
         question = "SELECT count(*) >= $1 FROM work_items WHERE status = 'done'"
-        await until(lambda: self._pool.fetchval(question, items), _LIMIT_S, _LOOK_S)
+        await until(lambda: self._pool.fetchval(question, items), _LIMIT_S, _POLL_S)
 
     async def _kill(self, name: str) -> None:
-        """Kills a process, a worker once it is at work, and sees that its handlers die with it."""
+        """Kill a process and wait for its children to die. A queue worker is killed only once it is busy."""
         pid = self._stack.pid(name)
         (self._folder / HOLD).touch()
         if name in WORKERS:
-            await until(lambda: self._is_at_work(pid), _LIMIT_S, _LOOK_S)
+            await until(lambda: self._is_at_work(pid), _LIMIT_S, _POLL_S)
             note = self._notes_of(pid)[0]
             self._killed.append(await self._pool.fetchval(_WORKER_OF, note.item_id, note.attempt))
         children = [child.pid for child in psutil.Process(pid).children()]
@@ -152,8 +153,8 @@ class _Storm:
         words = Counter(note.word for note in self._notes_of(pid))
         return words["begin"] > words["end"]
 
-    def _notes_of(self, pid: int) -> list[Note]:
-        return [note for note in read_diary(self._folder) if note.worker_pid == pid]
+    def _notes_of(self, pid: int) -> list[LogEntry]:
+        return [note for note in read_execution_log(self._folder) if note.worker_pid == pid]
 
     async def _violations(self, *, at_rest: bool) -> list[str]:
         async with self._pool.acquire() as conn:

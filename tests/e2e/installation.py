@@ -1,4 +1,4 @@
-"""A complete installation for tests that break parts of it, and what must be true of it afterwards."""
+"""A complete installation for failure tests, with consistency checks."""
 
 import asyncio
 import os
@@ -40,40 +40,35 @@ RUN_LIMIT_S = 120.0
 REST_LIMIT_S = 120.0
 DYING_LIMIT_S = 60.0
 SLOW_MS = 150
-"""Latency of the lab's services: a run takes long enough to have a middle."""
+"""The lab's response delay, which makes a run long enough to interrupt."""
 
 _POLL_S = 0.05
-AWAY = (asyncpg.PostgresError, asyncpg.InterfaceError, asyncpg.InternalClientError, OSError)
-"""What a question to a database that is away fails with."""
+DATABASE_ERRORS = (asyncpg.PostgresError, asyncpg.InterfaceError, asyncpg.InternalClientError, OSError)
 
-_VERDICTS = frozenset(f"job.{status}" for status in JOBS.terminal)
+_TERMINAL_EVENTS = frozenset(f"job.{status}" for status in JOBS.terminal)
 
 Condition = Callable[[], Awaitable[bool]]
-FaultT = TypeVar("FaultT")
+ProblemT = TypeVar("ProblemT")
 
 
 async def until(condition: Condition, limit_s: float | None) -> None:
-    """Waits for a condition that other processes bring about; a database that is away has not fulfilled it.
-
-    Raises:
-        TimeoutError: not within `limit_s`, if there is a limit.
-    """
+    """Poll a condition, treating database errors as false. Raise `TimeoutError` after `limit_s`."""
     async with asyncio.timeout(limit_s):
         while True:
             try:
                 if await condition():
                     return
-            except AWAY as error:
+            except DATABASE_ERRORS as error:
                 log.debug("condition_unknown", error=type(error).__name__)
             await asyncio.sleep(_POLL_S)
 
 
-async def lasting(look: Callable[[], Awaitable[list[FaultT]]], limit_s: float) -> list[FaultT]:
-    """What is still wrong after `limit_s`; empty as soon as nothing is.
+async def remaining_problems(look: Callable[[], Awaitable[list[ProblemT]]], limit_s: float) -> list[ProblemT]:
+    """Repeat a check until it finds no problems, or return those that remain after `limit_s`.
 
-    For all that others may yet mend: a worker that joins or a sweep publishes another event at any time.
+    A check can fail briefly at any time, because sweeps and joining workers publish events.
     """
-    found: list[FaultT] = []
+    found: list[ProblemT] = []
 
     async def is_right() -> bool:
         nonlocal found
@@ -89,7 +84,7 @@ async def lasting(look: Callable[[], Awaitable[list[FaultT]]], limit_s: float) -
 
 @dataclass(frozen=True, slots=True)
 class Installation:
-    """A running platform, a lab for it to scan, and the means to look at both."""
+    """A running platform, a lab to scan, and clients for both."""
 
     platform: Platform
     lab: Lab
@@ -99,13 +94,13 @@ class Installation:
     storage: Storage
 
     async def begin_scan(self, name: str) -> UUID:
-        """Starts a discovery of the lab as of a target that nothing is known of yet."""
+        """Start a discovery of the lab with a fresh target."""
         await self.pool.execute("UPDATE targets SET deleted_at = clock_timestamp() WHERE deleted_at IS NULL")
         lab = self.lab
         return UUID(await asyncio.to_thread(start_scan, self.api, lab.manifest, lab.resolver, name=name))
 
     async def begin_and_reach_middle(self, name: str) -> UUID:
-        """Starts a discovery and returns when some of its jobs are done and some are being done."""
+        """Start a discovery and wait until some jobs are completed and others are in progress."""
         run_id = await self.begin_scan(name)
         await until(lambda: self.is_in_the_middle(run_id), RUN_LIMIT_S)
         return run_id
@@ -145,11 +140,10 @@ class Installation:
         return Counter(row["outcome"] for row in rows)
 
     async def run_status(self, run_id: UUID) -> str:
-        """Status of a run."""
         return str(await self.pool.fetchval("SELECT status FROM job_histories WHERE id = $1", run_id))
 
     async def wait_closed(self, run_id: UUID, limit_s: float | None = RUN_LIMIT_S) -> str:
-        """Waits until the run's row is closed; answers its status."""
+        """Wait for a run to close and return its status."""
 
         async def is_closed() -> bool:
             return await self.run_status(run_id) in RUNS.terminal
@@ -158,7 +152,7 @@ class Installation:
         return await self.run_status(run_id)
 
     async def kill(self, *killed: str) -> None:
-        """Kills processes at once as `kill -9` does, and waits until their successors are ready."""
+        """Send SIGKILL to processes and wait for them to restart."""
         stack = self.platform.stack
         old = {name: stack.kill(name) for name in killed}
         async with asyncio.timeout(RUN_LIMIT_S):
@@ -166,7 +160,7 @@ class Installation:
 
     @asynccontextmanager
     async def stuck(self, program: str, locked: str, *arguments: object) -> AsyncIterator[None]:
-        """Holds the row locks of `locked`, a SELECT … FOR UPDATE; `program` waits for one in the block."""
+        """Lock rows with the statement `locked`, and enter the block once `program` is waiting for them."""
         async with self.pool.acquire() as conn, conn.transaction():
             await conn.execute(locked, *arguments)
             await until(lambda: self._waits_for_lock(program), RUN_LIMIT_S)
@@ -181,30 +175,23 @@ class Installation:
         )
 
     async def tools(self) -> list[str]:
-        """Marks of the tool processes of this installation's workers, wherever they are."""
+        """Return the markers of this installation's tool processes."""
         workers = [str(row["id"]) for row in await self.pool.fetch("SELECT id FROM workers")]
         marks = await asyncio.to_thread(lambda: [mark for _, mark in marked_processes()])
         return [mark for mark in marks if mark.split("/")[0] in workers]
 
     async def has_tools(self) -> bool:
-        """Whether a tool runs."""
         return bool(await self.tools())
 
     async def has_no_tools(self) -> bool:
-        """Whether no tool runs."""
         return not await self.tools()
 
     async def wait_workflow_ended(self, run_id: UUID) -> None:
-        """Waits until the run's workflow has come to its end, which is soon after its row's."""
         handle = self.temporal.get_workflow_handle_for(RunWorkflow.run, names.run_workflow_id(run_id))
         await asyncio.wait_for(handle.result(), RUN_LIMIT_S)
 
     async def command(self, *arguments: str) -> str:
-        """Runs the command line tool in a process of its own; answers what it said.
-
-        Raises:
-            AssertionError: it failed.
-        """
+        """Run a CLI command that must succeed, and return its output."""
         process = await asyncio.create_subprocess_exec(
             sys.executable,
             "-m",
@@ -218,8 +205,8 @@ class Installation:
         assert process.returncode == 0, output.decode()
         return output.decode()
 
-    async def assert_found_the_truth(self, run_id: UUID) -> None:
-        """The run completed, every job of it did, and the inventory is the lab's manifest."""
+    async def assert_matches_lab(self, run_id: UUID) -> None:
+        """Assert that the run and all its jobs completed and that the inventory matches the lab."""
         assert await self.wait_closed(run_id) == "completed"
         assert set(await self.jobs(run_id)) == {"completed"}
         found = await asyncio.to_thread(read_inventory, self.api, self.lab.manifest)
@@ -227,31 +214,32 @@ class Installation:
         assert not difference.missing
         assert not difference.unexpected
 
-    def _strays(self) -> list[str]:
-        """Processes of this installation that it neither keeps nor has below one that it keeps."""
+    def _orphan_processes(self) -> list[str]:
         stack = self.platform.stack
         kept = [status.pid for status in stack.status() if status.pid is not None]
-        return leftovers.strays(stack.folder, kept)
+        return leftovers.orphan_processes(stack.folder, kept)
 
     async def assert_at_rest(self, *run_ids: UUID, after_sweep: bool = False) -> None:
-        """Every promise holds once the lanes have drained, and nothing of the runs' work is left anywhere.
+        """Assert that the invariants hold and that the runs left nothing behind.
 
-        `after_sweep`: uploads or deletions were cut off in the middle; what they left is the orphan sweep's.
+        Set `after_sweep` if uploads or deletions were interrupted, to run the orphan sweeps first.
         """
         redis: Redis = Redis.from_url(self.platform.settings.redis_url, protocol=2)
         try:
-            broken = await lasting(lambda: self._violations(redis), REST_LIMIT_S)
+            broken = await remaining_problems(lambda: self._violations(redis), REST_LIMIT_S)
             assert not broken, broken
             for run_id in run_ids:
-                await self._assert_one_verdict_each(redis, run_id)
+                await self._assert_one_terminal_event(redis, run_id)
         finally:
             await redis.aclose()
-        assert not (left := await lasting(self._processes, DYING_LIMIT_S)), left
-        assert not (left := await lasting(self._unfinished, REST_LIMIT_S)), left
+        assert not (left := await remaining_problems(self._processes, DYING_LIMIT_S)), left
+        assert not (left := await remaining_problems(self._unfinished, REST_LIMIT_S)), left
         if after_sweep:
             await until(self._has_delivered, REST_LIMIT_S)
             await leftovers.sweep_orphans(self.pool, self.temporal, self.storage)
-        left = await lasting(lambda: leftovers.unreferred_objects(self.pool, self.storage), REST_LIMIT_S)
+        left = await remaining_problems(
+            lambda: leftovers.unreferred_objects(self.pool, self.storage), REST_LIMIT_S
+        )
         assert not left, left
         assert not (found := await leftovers.missing_objects(self.pool, self.storage)), found
 
@@ -260,13 +248,13 @@ class Installation:
             return await check(conn, redis, at_rest=True)
 
     async def _processes(self) -> list[str]:
-        """Tools, strays and containers."""
+        """List tool processes, orphan processes and containers."""
         engine_url, folder = self.platform.settings.engine_url, self.platform.stack.folder
-        strays = await asyncio.to_thread(self._strays)
-        return [*await self.tools(), *strays, *await leftovers.containers(folder, engine_url)]
+        orphan_processes = await asyncio.to_thread(self._orphan_processes)
+        return [*await self.tools(), *orphan_processes, *await leftovers.containers(folder, engine_url)]
 
     async def _unfinished(self) -> list[str]:
-        """What is on its way to Temporal, to the bus or into the inventory."""
+        """Describe pending commands, events and results."""
         async with self.pool.acquire() as conn:
             counts = {
                 "commands": await conn.fetchval("SELECT count(*) FROM commands WHERE done_at IS NULL"),
@@ -278,26 +266,26 @@ class Installation:
     async def _has_delivered(self) -> bool:
         return not await asyncio.to_thread(leftovers.spooled, self.platform.stack.folder)
 
-    async def _assert_one_verdict_each(self, redis: Redis, run_id: UUID) -> None:
-        """The stream as a reader sees it: steps of one, and one verdict for every job of the run."""
-        # the client's types cover all protocols; this is the shape of ours
+    async def _assert_one_terminal_event(self, redis: Redis, run_id: UUID) -> None:
+        """Assert that the stream has no gaps and one terminal event per job."""
+        # The client's return type covers both RESP versions.
         reply = cast("list[tuple[bytes, dict[bytes, bytes]]]", await redis.xrange(names.EVENT_STREAM))
         entries = [fields for _, fields in reply]
         numbers = [int(fields[b"sequence"]) for fields in entries]
         assert numbers == list(range(numbers[0], numbers[0] + len(numbers)))
-        verdicts = Counter(
-            fields[b"subject"].decode() for fields in entries if fields[b"type"].decode() in _VERDICTS
+        terminal_events = Counter(
+            fields[b"subject"].decode() for fields in entries if fields[b"type"].decode() in _TERMINAL_EVENTS
         )
         rows = await self.pool.fetch("SELECT id FROM jobs WHERE run_id = $1", run_id)
         subjects = [names.job_subject(row["id"]) for row in rows]
-        assert {subject: verdicts[subject] for subject in subjects} == dict.fromkeys(subjects, 1)
+        assert {subject: terminal_events[subject] for subject in subjects} == dict.fromkeys(subjects, 1)
 
 
 @asynccontextmanager
 async def open_installation(
     folder: Path, settings: Mapping[str, str], *, slow_ms: int = SLOW_MS
 ) -> AsyncIterator[Installation]:
-    """Starts servers, all processes and a lab; `settings` are added to the environment of every process."""
+    """Start the servers, processes and lab, with `settings` in every process's environment."""
     base = f"127.{192 + os.getpid() % 60}.{os.getpid() // 60 % 256}.0/24"
     options = PlatformOptions(folder, parse_base(base).networks, guarded=True)
     env = {**os.environ, "RUNLANE_LOG_LEVEL": "info", **settings}

@@ -1,4 +1,4 @@
-"""What killed processes may leave behind: other processes, containers, objects of the buckets, the spool."""
+"""Detection of processes, containers, objects and spool files left by killed processes."""
 
 import asyncio
 from collections.abc import Collection, Mapping
@@ -25,8 +25,8 @@ _REFERRED: Final[Mapping[str, str]] = {
 }
 
 
-def strays(folder: Path, known: Collection[int]) -> list[str]:
-    """Processes that were started for this state folder, but that are none of the known ones or below one."""
+def orphan_processes(folder: Path, known: Collection[int]) -> list[str]:
+    """List this state directory's processes that do not descend from a known process."""
     found = []
     for process in psutil.process_iter():
         try:
@@ -34,7 +34,7 @@ def strays(folder: Path, known: Collection[int]) -> list[str]:
             if Path(state_dir).is_relative_to(folder) and not _family(process) & set(known):
                 found.append(f"{process.pid} {process.cmdline()}")
         except psutil.Error:
-            continue  # gone, or somebody else's
+            continue  # It has exited or belongs to another user.
     return found
 
 
@@ -43,7 +43,7 @@ def _family(process: psutil.Process) -> set[int]:
 
 
 async def containers(folder: Path, engine_url: str) -> list[str]:
-    """Containers of scan workers of this state folder; the engine is not asked where none can have any."""
+    """List the containers of this state directory's workers."""
     homes = await asyncio.to_thread(_homes, folder)
     if not homes:
         return []
@@ -64,17 +64,17 @@ def spooled(folder: Path) -> list[Path]:
 
 
 async def sweep_orphans(pool: Pool, temporal: Client, storage: Storage) -> None:
-    """One run of the sweeps that remove staged results and objects, as if all had been there for long."""
+    """Run the result and object sweeps with zero retention."""
     sweeps = SweepActivities(pool, temporal, SweepBuckets(storage, storage), SweepConfig(_AT_ONCE))
     for part in _PARTS:
         cursor: str | None = ""
         while cursor is not None:
-            answer = await ActivityEnvironment().run(sweeps.sweep, SweepPartInput(part, cursor))
-            cursor = answer.cursor or None
+            result = await ActivityEnvironment().run(sweeps.sweep, SweepPartInput(part, cursor))
+            cursor = result.cursor or None
 
 
 async def missing_objects(pool: Pool, storage: Storage) -> list[str]:
-    """Objects that rows refer to, and that are not there. Right at any time: a row goes before its object."""
+    """List referenced objects that are missing. There should never be any, because rows are deleted first."""
     missing = {}
     for name, bucket in _buckets(storage).items():
         before = await _referred(pool, name)

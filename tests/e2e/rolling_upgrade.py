@@ -1,4 +1,4 @@
-"""Replacing processes one after another, and what callers of the API see meanwhile."""
+"""Rolling replacement of processes, and API clients that run during it."""
 
 import asyncio
 import sys
@@ -16,19 +16,19 @@ from tests.e2e.installation import Installation, until
 from tests.support.tcp_proxy import forward
 
 RETRYABLE = frozenset({409, 429, 503})
-"""409: the same request is being answered elsewhere."""
+"""409 means that another replica is handling the same request."""
 
 TRY_S = 60.0
-"""Longest that a caller tries the same request again."""
+"""The retry limit for one request."""
 
 PAUSE_S = 0.05
 UP_S = 90.0
-"""Longest that a process takes to serve."""
+"""The startup time limit."""
 
 
 @asynccontextmanager
 async def balanced(port: int, backends: Sequence[int]) -> AsyncIterator[None]:
-    """One address for several processes: a connection goes to the next of them that listens."""
+    """Run a round-robin TCP load balancer that skips unreachable backends."""
     turn = 0
 
     async def serve(reader: asyncio.StreamReader, writer: asyncio.StreamWriter) -> None:
@@ -49,61 +49,60 @@ async def balanced(port: int, backends: Sequence[int]) -> AsyncIterator[None]:
 
 @dataclass
 class Callers:
-    """Somebody who reads, and somebody who starts runs, one request after another until `stop` is set."""
+    """Two clients that list and start runs until `stop` is set."""
 
     url: str
     key: str
     target: str
     stop: asyncio.Event = field(default_factory=asyncio.Event)
-    answers: Counter[int] = field(default_factory=Counter)
+    statuses: Counter[int] = field(default_factory=Counter)
     refused: list[str] = field(default_factory=list)
-    """Answers that no retry would mend."""
+    """Non-retryable error responses."""
     runs: set[str] = field(default_factory=set)
     started: int = 0
 
     async def run(self) -> None:
-        """Returns when `stop` is set and the last request was answered."""
         async with asyncio.TaskGroup() as group:
             group.create_task(self._read())
             group.create_task(self._start())
 
     async def _read(self) -> None:
         while not self.stop.is_set():
-            await self._ask("GET", "/v1/runs?limit=5", None, {})
+            await self._send("GET", "/v1/runs?limit=5", None, {})
             await asyncio.sleep(PAUSE_S)
 
     async def _start(self) -> None:
         definition = {"name": "upgrade", "jobs": {"only": {"run": "noop", "config": {"sleep_ms": 300}}}}
         body = {"definition": definition, "targets": [self.target]}
         while not self.stop.is_set():
-            answer = await self._ask("POST", "/v1/runs", body, {"Idempotency-Key": uuid4().hex})
+            result = await self._send("POST", "/v1/runs", body, {"Idempotency-Key": uuid4().hex})
             self.started += 1
-            if answer is not None:
-                self.runs.add(str(answer["run_id"]))
+            if result is not None:
+                self.runs.add(str(result["run_id"]))
             await asyncio.sleep(PAUSE_S * 4)
 
-    async def _ask(
+    async def _send(
         self, method: str, path: str, body: object, headers: dict[str, str]
     ) -> dict[str, object] | None:
-        """The same request until it is answered: both kinds may be sent again."""
+        """Send an idempotent request, retrying transient failures."""
         headers = {"Authorization": f"Bearer {self.key}", **headers}
         async with asyncio.timeout(TRY_S):
             while True:
                 try:
                     async with httpx2.AsyncClient(base_url=self.url, trust_env=False, timeout=10) as http:
-                        answer = await http.request(method, path, json=body, headers=headers)
+                        result = await http.request(method, path, json=body, headers=headers)
                 except httpx2.TransportError:
-                    self.answers[0] += 1
+                    self.statuses[0] += 1
                 else:
-                    self.answers[answer.status_code] += 1
-                    if answer.is_success:
-                        found: dict[str, object] = answer.json()
+                    self.statuses[result.status_code] += 1
+                    if result.is_success:
+                        found: dict[str, object] = result.json()
                         return found
                     if (
-                        answer.status_code not in RETRYABLE
-                        and answer.json().get("code") != "idempotency.in_flight"
+                        result.status_code not in RETRYABLE
+                        and result.json().get("code") != "idempotency.in_flight"
                     ):
-                        self.refused.append(f"{method} {path}: {answer.status_code} {answer.text[:200]}")
+                        self.refused.append(f"{method} {path}: {result.status_code} {result.text[:200]}")
                         return None
                 await asyncio.sleep(PAUSE_S)
 
@@ -115,7 +114,7 @@ class Upgrade:
     installation: Installation
 
     async def beside(self, name: str, **env: str) -> None:
-        """A new process starts, the old one is told to stop and replaced, and then the helper goes."""
+        """Start a temporary replica, restart the process, then stop the replica."""
         stack = self.installation.platform.stack
         helper = f"{name}-next"
         argv = (sys.executable, "-m", "runlane.cli", *PROCESSES[name])
@@ -127,7 +126,7 @@ class Upgrade:
         await stack.stop_process(helper)
 
     async def _serves(self, name: str, times: int, alone: int) -> bool:
-        """Whether the log of a process says so often that it serves; one that stands by is connected."""
+        """Return whether a process has logged `times` startups or, for lanes, has connected."""
         kind = name.removesuffix("-next")
         if kind == "lanes":
             return await self._relays() > alone
@@ -136,7 +135,7 @@ class Upgrade:
         return sum(all(word in line for word in STARTED[kind]) for line in text.splitlines()) >= times
 
     async def _relays(self) -> int:
-        """Connections to the database of those who tell Temporal of commands: parts of `runlane lanes`."""
+        """Count the database connections of command relays."""
         relays: int = await self.installation.pool.fetchval(
             "SELECT count(*) FROM pg_stat_activity WHERE application_name = 'runlane-commands'"
         )
@@ -149,4 +148,4 @@ STARTED = {
     "api": ("Application startup complete",),
     "gateway": ("gateway_started",),
 }
-"""Words of the line that a process writes into its log when it serves."""
+"""Fragments of each process's startup log line."""

@@ -1,36 +1,36 @@
-"""A short storm of the bus; `make chaos ARGS=--bus` makes longer ones, from new seeds."""
+"""A short bus chaos run. `make chaos ARGS=--bus` runs a full one with a new seed."""
 
 import os
 from pathlib import Path
 
 import pytest
 
-from tests.chaos.bus_run import BusPlan, open_storm
+from tests.chaos.bus_run import BusPlan, open_bus_run
 
 pytestmark = [pytest.mark.e2e, pytest.mark.slow]
 
 SEED = 2_028
 EVENTS = 3_000
-BLOWS = 9
+INJECTIONS = 9
 
 
-def test_seed_gives_the_same_blows_again() -> None:
-    blows = BusPlan(SEED, EVENTS, BLOWS).planned()
+def test_plan_is_deterministic() -> None:
+    injections = BusPlan(SEED, EVENTS, INJECTIONS).planned()
 
-    assert blows == BusPlan(SEED, EVENTS, BLOWS).planned()
-    assert blows != BusPlan(SEED + 1, EVENTS, BLOWS).planned()
+    assert injections == BusPlan(SEED, EVENTS, INJECTIONS).planned()
+    assert injections != BusPlan(SEED + 1, EVENTS, INJECTIONS).planned()
 
 
-async def test_events_under_blows_are_neither_lost_nor_doubled_nor_made_of_what_was_rolled_back(
+async def test_only_committed_events_arrive_and_exactly_once(
     tmp_path: Path,
 ) -> None:
-    planned = BusPlan(SEED, EVENTS, BLOWS, gap_s=0.8, is_patient=False)
+    planned = BusPlan(SEED, EVENTS, INJECTIONS, gap_s=0.8, is_full=False)
 
-    async with open_storm(tmp_path / "state", planned, dict(os.environ)) as storm:
-        outcome = await storm.run()
+    async with open_bus_run(tmp_path / "state", planned, dict(os.environ)) as chaos:
+        outcome = await chaos.run()
 
-    assert outcome.faults == []
+    assert outcome.problems == []
     assert outcome.checks > 0
     assert outcome.events >= EVENTS - 3
     assert min(outcome.undone, outcome.notifications, outcome.deliveries) > 0
-    assert outcome.blows.total() >= BLOWS - 2  # one may find its process between two lives
+    assert outcome.injections.total() >= INJECTIONS - 2  # Restarting processes are skipped.

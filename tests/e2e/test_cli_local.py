@@ -1,4 +1,4 @@
-"""`up`, `down`, `doctor` and `demo` as a person runs them: what they start, they stop."""
+"""The `up`, `down`, `doctor` and `demo` commands, which must leave no processes behind."""
 
 import asyncio
 import json
@@ -27,8 +27,6 @@ DEMO_KEYS = [
 
 @dataclass(frozen=True, slots=True)
 class Done:
-    """An ended command."""
-
     code: int
     out: str
     err: str
@@ -70,7 +68,7 @@ async def _wait_for(process: asyncio.subprocess.Process, text: str) -> None:
     pytest.fail(f"The command exited without printing {text!r}. Its output was:\n{output}")
 
 
-def _processes_of(folder: Path) -> list[str]:
+def _find_processes(folder: Path) -> list[str]:
     """Processes that carry the folder in their command line or environment."""
     found: list[str] = []
     for process in psutil.process_iter():
@@ -83,7 +81,7 @@ def _processes_of(folder: Path) -> list[str]:
     return found
 
 
-async def test_up_serves_until_it_is_told_to_end_and_goes_on_from_its_state(tmp_path: Path) -> None:
+async def test_up_stops_cleanly_and_keeps_its_state(tmp_path: Path) -> None:
     async with _command(tmp_path, "up", "--allow", BASE) as process:
         await _wait_for(process, "scan: ready")
         added = await _run(tmp_path, "target", "create", "127.21.0.3")
@@ -96,7 +94,7 @@ async def test_up_serves_until_it_is_told_to_end_and_goes_on_from_its_state(tmp_
     assert (twin.code, "stack.busy" in twin.err) == (ExitCode.REFUSED, True)
     assert doctor.code == 0, doctor.out
     assert {check["level"] for check in json.loads(doctor.out)} <= {"ok", "warn"}
-    assert _processes_of(tmp_path) == []
+    assert _find_processes(tmp_path) == []
 
     detached = await _run(tmp_path, "up", "--detach")
     listed = await _run(tmp_path, "target", "list", "--json")
@@ -109,10 +107,10 @@ async def test_up_serves_until_it_is_told_to_end_and_goes_on_from_its_state(tmp_
     assert [row["status"] for row in json.loads(workers.out)["items"]] == ["online"]
     assert "scan" in stopped.err
     assert again.err == "Nothing was running.\n"
-    assert _processes_of(tmp_path) == []
+    assert _find_processes(tmp_path) == []
 
 
-async def test_demo_finds_the_truth_and_leaves_nothing_running(tmp_path: Path) -> None:
+async def test_demo_matches_the_lab_and_leaves_nothing_running(tmp_path: Path) -> None:
     folder = tmp_path / "demo"
 
     done = await _run(tmp_path, "demo", "--json", "--base", BASE)
@@ -125,7 +123,7 @@ async def test_demo_finds_the_truth_and_leaves_nothing_running(tmp_path: Path) -
     assert result["events"]["job.completed"] == sum(result["jobs"].values())
     assert "Temporal Web UI: http://127.0.0.1:" in done.err
     assert folder.is_dir()
-    assert _processes_of(tmp_path) == []
+    assert _find_processes(tmp_path) == []
 
 
 @pytest.mark.parametrize("moment", ["Starting the lab", "subdomains"])
@@ -137,10 +135,10 @@ async def test_interrupted_demo_stops_what_it_started(tmp_path: Path, moment: st
         await process.communicate()
 
     assert process.returncode == ExitCode.INTERRUPTED
-    assert _processes_of(tmp_path) == []
+    assert _find_processes(tmp_path) == []
 
 
-async def test_demo_refuses_to_empty_a_folder_of_something_else(tmp_path: Path) -> None:
+async def test_demo_does_not_delete_an_unrelated_directory(tmp_path: Path) -> None:
     (tmp_path / "thesis.tex").write_text("years of work")
 
     done = await _run(tmp_path, "demo", "--state-dir", str(tmp_path))

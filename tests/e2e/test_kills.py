@@ -16,7 +16,7 @@ LISTENERS = {"runlane-api-system", "runlane-commands", "runlane-gateway"}
 
 @pytest_asyncio.fixture(scope="module")
 async def installation(tmp_path_factory: pytest.TempPathFactory) -> AsyncIterator[Installation]:
-    """One for all tests here: an installation that was killed before must take it as well as a fresh one."""
+    """Shared by all tests, so that they also cover repeated kills."""
     settings = {"RUNLANE_WORKER_HEARTBEAT_TIMEOUT_S": "5"}
     async with open_installation(tmp_path_factory.mktemp("kills"), settings) as opened:
         yield opened
@@ -28,7 +28,7 @@ async def test_scan_survives_the_kill_of(process: str, installation: Installatio
 
     await installation.kill(process)
 
-    await installation.assert_found_the_truth(run_id)
+    await installation.assert_matches_lab(run_id)
     await installation.assert_at_rest(run_id)
 
 
@@ -37,18 +37,18 @@ async def test_scan_survives_the_kill_of_everything_at_once(installation: Instal
 
     await installation.kill(*EVERY)
 
-    await installation.assert_found_the_truth(run_id)
+    await installation.assert_matches_lab(run_id)
     await installation.assert_at_rest(run_id)
 
 
-async def test_merge_is_done_by_another_when_its_worker_is_killed_in_it(installation: Installation) -> None:
+async def test_merge_is_retried_after_its_worker_is_killed(installation: Installation) -> None:
     run_id = await installation.begin_and_reach_middle("merge")
     every_job = "SELECT 1 FROM jobs WHERE run_id = $1 AND status = 'in_progress' FOR UPDATE"
 
     async with installation.stuck("runlane-results", every_job, run_id):
         await installation.kill("results")
 
-    await installation.assert_found_the_truth(run_id)
+    await installation.assert_matches_lab(run_id)
     await installation.assert_at_rest(run_id)
 
 
@@ -61,11 +61,11 @@ async def test_core_that_is_killed_in_a_transaction_leaves_nothing_half_done(
     async with installation.stuck("runlane-core", every_step, run_id):
         await installation.kill("core")
 
-    await installation.assert_found_the_truth(run_id)
+    await installation.assert_matches_lab(run_id)
     await installation.assert_at_rest(run_id)
 
 
-async def test_batches_are_started_anew_when_the_launcher_of_tools_is_killed(
+async def test_batches_restart_when_the_launcher_is_killed(
     installation: Installation,
 ) -> None:
     run_id = await installation.begin_and_reach_middle("launcher")
@@ -74,7 +74,7 @@ async def test_batches_are_started_anew_when_the_launcher_of_tools_is_killed(
 
     launcher.kill()
 
-    await installation.assert_found_the_truth(run_id)
+    await installation.assert_matches_lab(run_id)
     await installation.assert_at_rest(run_id)
     assert scan_worker.is_running()
     assert await installation.outcomes(run_id) == {
@@ -82,24 +82,24 @@ async def test_batches_are_started_anew_when_the_launcher_of_tools_is_killed(
     }
 
 
-async def test_database_restart_leaves_nobody_deaf(installation: Installation) -> None:
-    async def hear() -> bool:
-        return await hearing(installation) >= LISTENERS
+async def test_listeners_reconnect_after_a_database_restart(installation: Installation) -> None:
+    async def are_listening() -> bool:
+        return await get_listeners(installation) >= LISTENERS
 
-    await until(hear, 60)  # one that was killed before may not be back yet
-    listeners = await hearing(installation)
+    await until(are_listening, 60)  # one that was killed before may not be back yet
+    listeners = await get_listeners(installation)
 
     await installation.kill("postgres")
 
-    async def hear_again() -> bool:
-        return await hearing(installation) >= listeners
+    async def have_reconnected() -> bool:
+        return await get_listeners(installation) >= listeners
 
-    await until(hear_again, 60)
+    await until(have_reconnected, 60)
 
 
-async def hearing(installation: Installation) -> set[str]:
+async def get_listeners(installation: Installation) -> set[str]:
     """Programs with a connection that only listens."""
     rows = await installation.pool.fetch(
         "SELECT application_name FROM pg_stat_activity WHERE state = 'idle' AND query LIKE 'LISTEN %'"
     )
-    return {row["application_name"] for row in rows} - {"runlane-relay"}  # which works on the same connection
+    return {row["application_name"] for row in rows} - {"runlane-relay"}  # The relay also runs queries.

@@ -1,6 +1,6 @@
-"""A scan worker that dies is missed through its control stream, long before its heartbeats are.
+"""A dead scan worker is detected through its control stream, long before its heartbeats time out.
 
-A batch here may be silent for five minutes. Results go through the bucket, whatever their size.
+The heartbeat timeout here is five minutes, and all results are staged in S3.
 """
 
 from collections.abc import AsyncIterator
@@ -16,7 +16,7 @@ pytestmark = [pytest.mark.e2e, pytest.mark.slow]
 
 HEARTBEAT_S = 300
 MISSED_WITHIN_S = 45.0
-"""The grace of the control stream is 2 s, and neither heartbeats nor a sweep tell before a minute is over."""
+"""Longer than the 2 s reconnect grace, but too short for detection by heartbeat or sweep."""
 
 
 @pytest_asyncio.fixture(scope="module")
@@ -29,8 +29,8 @@ async def installation(tmp_path_factory: pytest.TempPathFactory) -> AsyncIterato
         yield opened
 
 
-async def in_hand(installation: Installation, run_id: UUID) -> list[Record]:
-    """Open attempts of a run about which nothing was staged."""
+async def open_attempts(installation: Installation, run_id: UUID) -> list[Record]:
+    """Return a run's open attempts that have no staged result."""
     rows: list[Record] = await installation.pool.fetch(
         """SELECT a.job_id, a.attempt FROM job_attempts a JOIN jobs j ON j.id = a.job_id
            WHERE j.run_id = $1 AND a.ended_at IS NULL AND a.staged_at IS NULL""",
@@ -39,7 +39,7 @@ async def in_hand(installation: Installation, run_id: UUID) -> list[Record]:
     return rows
 
 
-async def ends_of(installation: Installation, attempts: list[Record]) -> list[str | None]:
+async def get_outcomes(installation: Installation, attempts: list[Record]) -> list[str | None]:
     """Outcomes of these attempts; None for one that is still open."""
     rows = await installation.pool.fetch(
         """SELECT a.outcome FROM job_attempts a
@@ -56,24 +56,24 @@ async def test_killed_worker_loses_its_jobs_at_once_and_no_tool_outlives_it(
     run_id = await installation.begin_and_reach_middle("worker")
 
     installation.platform.stack.kill("scan")
-    lost = await in_hand(installation, run_id)
+    lost = await open_attempts(installation, run_id)
 
     async def are_released() -> bool:
-        return None not in await ends_of(installation, lost)
+        return None not in await get_outcomes(installation, lost)
 
     await until(are_released, MISSED_WITHIN_S)
-    ends = set(await ends_of(installation, lost))
+    ends = set(await get_outcomes(installation, lost))
     assert "lost" in ends
-    assert ends <= {"lost", "completed"}  # a result that was on its way when the worker died is taken
-    await installation.assert_found_the_truth(run_id)
+    assert ends <= {"lost", "completed"}  # A result that was already in flight is accepted.
+    await installation.assert_matches_lab(run_id)
     await installation.assert_at_rest(run_id, after_sweep=True)
     assert not await installation.pool.fetchval("SELECT bool_or(charged) FROM job_attempts")
 
 
-async def test_results_wait_for_a_bucket_that_is_away(installation: Installation) -> None:
+async def test_results_survive_an_object_storage_outage(installation: Installation) -> None:
     run_id = await installation.begin_and_reach_middle("bucket")
 
     await installation.kill("s3")
 
-    await installation.assert_found_the_truth(run_id)
+    await installation.assert_matches_lab(run_id)
     await installation.assert_at_rest(run_id, after_sweep=True)

@@ -1,4 +1,4 @@
-"""Runs whose workflow is gone go on from their rows; runs that are cancelled end at once and for good."""
+"""Resuming runs whose workflow was lost, and cancelling runs."""
 
 from collections.abc import AsyncIterator
 from uuid import UUID
@@ -13,7 +13,7 @@ from tests.e2e.installation import RUN_LIMIT_S, Installation, open_installation,
 pytestmark = [pytest.mark.e2e, pytest.mark.slow]
 
 DEAD_WITHIN_S = 60.0
-"""How soon it is on a quiet machine is measured by `./dev chaos --times`."""
+"""A generous timeout. `./dev chaos --times` measures the actual latency."""
 
 
 @pytest_asyncio.fixture(scope="module")
@@ -27,14 +27,14 @@ async def test_run_whose_workflow_was_terminated_is_resumed_by_command(installat
     workflow = installation.temporal.get_workflow_handle(names.run_workflow_id(run_id))
 
     await workflow.terminate("somebody pressed the button")
-    said = await installation.command("run", "resume", str(run_id))
+    reply = await installation.command("run", "resume", str(run_id))
 
-    assert str(run_id) in said
-    await installation.assert_found_the_truth(run_id)
+    assert str(run_id) in reply
+    await installation.assert_matches_lab(run_id)
     await installation.assert_at_rest(run_id)
 
 
-async def test_job_that_somebody_has_locked_is_taken_once_the_lock_is_gone(
+async def test_locked_job_is_claimed_after_the_lock_is_released(
     installation: Installation,
 ) -> None:
     core = installation.platform.stack
@@ -60,7 +60,7 @@ async def test_cancelled_run_kills_its_tools_at_once(installation: Installation)
     await assert_ended_by_cancel(installation, run_id)
 
 
-async def test_what_a_frozen_worker_delivers_after_the_cancel_is_discarded(
+async def test_results_delivered_after_a_cancel_are_discarded(
     installation: Installation,
 ) -> None:
     run_id = await installation.begin_and_reach_middle("frozen")
@@ -77,7 +77,7 @@ async def test_what_a_frozen_worker_delivers_after_the_cancel_is_discarded(
 
 
 async def freeze_in_the_middle(installation: Installation, run_id: UUID) -> psutil.Process:
-    """Suspends the scan worker while it has jobs: it may end the last of a step before it is struck."""
+    """Suspend the scan worker, retrying until it is caught with jobs in progress."""
     worker = psutil.Process(installation.platform.stack.pid("scan"))
     while True:
         worker.suspend()
@@ -88,7 +88,7 @@ async def freeze_in_the_middle(installation: Installation, run_id: UUID) -> psut
 
 
 async def assert_ended_by_cancel(installation: Installation, run_id: UUID) -> None:
-    """The run is cancelled with all that had not ended, and nothing of it is left."""
+    """Assert that the run and its unfinished jobs are cancelled and left nothing behind."""
     assert await installation.run_status(run_id) == "cancelled"
     assert set(await installation.jobs(run_id)) <= {"completed", "cancelled"}
     await installation.wait_workflow_ended(run_id)

@@ -1,7 +1,6 @@
-"""An upgrade under load: every process is replaced, one after another, and nobody has to stop for it.
+"""A rolling restart of every process under load.
 
-The new processes are of the same version as the old ones; what changes between versions is tested by replays,
-payloads, protocol and migrations.
+The version stays the same. Replay, payload, protocol and migration tests cover version differences.
 """
 
 import asyncio
@@ -22,15 +21,15 @@ from tests.support.scanner.worker_harness import free_port
 pytestmark = [pytest.mark.e2e, pytest.mark.slow]
 
 HOST = "host"
-"""The scan worker, which reaches the API and the gateway by the addresses that stay."""
+"""The scan worker that connects through the load balancers."""
 
 _TAKEN = "SELECT count(*) FROM job_attempts"
 _MORE = "SELECT count(*) >= $1 + 12 FROM job_attempts WHERE ended_at IS NOT NULL"
-"""Jobs end that were taken after the replacement: twice as many as are worked on at once."""
+"""Twelve is twice the worker's concurrency."""
 
 
 async def start_host(installation: Installation, api_url: str) -> None:
-    """Starts a scan worker in place of the one that knows the API by its own port."""
+    """Replace the default scan worker with one that uses the load balancer."""
     platform = installation.platform
     env = {
         "RUNLANE_API_URL": api_url,
@@ -65,7 +64,7 @@ async def replace_everything(installation: Installation, api_port: int, gateway_
 
 
 async def work_goes_on(installation: Installation) -> None:
-    """Returns when jobs have ended that were taken after the call: the next replacement meets all states."""
+    """Wait for newly claimed jobs to finish, so that the next restart meets jobs in every state."""
     taken = await installation.pool.fetchval(_TAKEN)
 
     async def is_done() -> bool:
@@ -99,13 +98,13 @@ async def test_every_process_is_replaced_under_load_and_nothing_is_lost_or_charg
                 await replace_everything(installation, next_api, next_gateway)
                 callers.stop.set()
                 load.stop.set()
-            await judge(installation, load, callers)
+            await verify(installation, load, callers)
 
 
-async def judge(installation: Installation, load: Load, callers: Callers) -> None:
-    """What the callers were told is true, and all that was begun is done."""
+async def verify(installation: Installation, load: Load, callers: Callers) -> None:
+    """Assert that every accepted run was created once and completed without charged attempts."""
     assert callers.refused == []
-    assert callers.answers[200] > 10
+    assert callers.statuses[200] > 10
     assert len(callers.runs) == callers.started > 10
     for run_id in load.runs + [UUID(run_id) for run_id in sorted(callers.runs)]:
         assert await installation.wait_closed(run_id) == "completed"
@@ -114,7 +113,7 @@ async def judge(installation: Installation, load: Load, callers: Callers) -> Non
            JOIN jobs j ON j.id = a.job_id GROUP BY 1, 2"""
     )
     outcomes = {(row["outcome"], row["charged"]): row["count"] for row in rows}
-    # an attempt may be lost where a machine is so busy that a stream is silent for seconds; it costs nothing
+    # On a busy machine a control stream can time out, which loses an attempt without charging it.
     assert set(outcomes) <= {("completed", False), ("released", False), ("lost", False)}, outcomes
     started = await installation.pool.fetchval("SELECT count(*) FROM job_histories WHERE name = 'upgrade'")
     assert started == callers.started

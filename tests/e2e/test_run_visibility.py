@@ -1,4 +1,4 @@
-"""A finished run in Temporal: everything that it did says what it was, and it can be found."""
+"""Summaries and search attributes of a finished run in Temporal."""
 
 from collections.abc import AsyncIterator
 from uuid import UUID
@@ -13,7 +13,7 @@ from tests.e2e.installation import Installation, open_installation, until
 
 pytestmark = pytest.mark.e2e
 
-SUMMARISED = {
+SUMMARIZED = {
     EventType.EVENT_TYPE_WORKFLOW_EXECUTION_STARTED,
     EventType.EVENT_TYPE_ACTIVITY_TASK_SCHEDULED,
     EventType.EVENT_TYPE_MARKER_RECORDED,
@@ -24,7 +24,7 @@ SUMMARISED = {
 
 @pytest_asyncio.fixture(scope="module")
 async def installation(tmp_path_factory: pytest.TempPathFactory) -> AsyncIterator[Installation]:
-    """With so small a budget that large steps are handed to children."""
+    """An installation whose dispatch budget is small enough to require child workflows."""
     settings = {"RUNLANE_DISPATCH_MAX_PER_WORKFLOW": "8"}
     async with open_installation(tmp_path_factory.mktemp("visible"), settings, slow_ms=0) as opened:
         yield opened
@@ -34,29 +34,29 @@ async def installation(tmp_path_factory: pytest.TempPathFactory) -> AsyncIterato
 async def run_id(installation: Installation) -> UUID:
     """A run that has completed."""
     run_id = await installation.begin_scan("visible")
-    await installation.assert_found_the_truth(run_id)
+    await installation.assert_matches_lab(run_id)
     await installation.wait_workflow_ended(run_id)
     return run_id
 
 
-async def events_of(installation: Installation, workflow_id: str) -> list[HistoryEvent]:
+async def fetch_events(installation: Installation, workflow_id: str) -> list[HistoryEvent]:
     handle = installation.temporal.get_workflow_handle(workflow_id)
     return [event async for event in handle.fetch_history_events()]
 
 
 async def test_everything_in_the_histories_has_a_summary(installation: Installation, run_id: UUID) -> None:
-    events = await events_of(installation, names.run_workflow_id(run_id))
+    events = await fetch_events(installation, names.run_workflow_id(run_id))
     children = [
         event.start_child_workflow_execution_initiated_event_attributes.workflow_id
         for event in events
         if event.event_type is EventType.EVENT_TYPE_START_CHILD_WORKFLOW_EXECUTION_INITIATED
     ]
     for child in children:
-        events += await events_of(installation, child)
-    named = [event for event in events if event.event_type in SUMMARISED]
+        events += await fetch_events(installation, child)
+    named = [event for event in events if event.event_type in SUMMARIZED]
 
     assert children
-    assert {event.event_type for event in named} >= SUMMARISED - {EventType.EVENT_TYPE_TIMER_STARTED}
+    assert {event.event_type for event in named} >= SUMMARIZED - {EventType.EVENT_TYPE_TIMER_STARTED}
     assert [event for event in named if not event.user_metadata.summary.data] == []
 
 

@@ -1,18 +1,18 @@
-"""A short storm over the work queue; `make chaos ARGS=--work` makes a long one, and waits for leases."""
+"""A short work queue chaos run. `make chaos ARGS=--work` runs a full one."""
 
 from pathlib import Path
 
 import pytest
 
-from tests.chaos.work_run import WorkPlan, run_work_storm
+from tests.chaos.work_run import WorkPlan, run_work_chaos
 
 pytestmark = [pytest.mark.e2e, pytest.mark.slow]
 
 
 async def test_graph_is_done_once_and_in_order_though_every_worker_is_killed(tmp_path: Path) -> None:
-    outcome = await run_work_storm(tmp_path, WorkPlan(seed=1, items=500, kills=3, is_patient=False))
+    outcome = await run_work_chaos(tmp_path, WorkPlan(seed=1, items=500, kills=3, is_full=False))
 
-    assert outcome.faults == []
+    assert outcome.problems == []
     assert outcome.kills == {"work-1": 1, "work-2": 1, "core": 1}
     assert outcome.attempts["done"] == 500
     assert outcome.attempts["expired"] > 0

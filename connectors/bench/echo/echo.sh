@@ -1,5 +1,5 @@
 #!/bin/sh
-# Reads its job, waits so many seconds, and says that it is done.
+# Read the job, sleep for the given seconds and report completion.
 read -r job || exit 1
 sleep "${1:-0}"
 echo '{"done":{"outcome":"completed","complete":true,"reachable":true}}'

@@ -1,4 +1,4 @@
-# The smallest connector: it reads its job and says that it is done. For trying out a host, and for tests.
+# A minimal connector that reads its job and reports completion. Use it to test a host.
 slug: echo
 name: echo
 version: "1"

@@ -13,7 +13,7 @@ from redis.asyncio import Redis
 
 from activities.job_events import build_job_events
 from benchmarks import growth
-from benchmarks.growth import Scene
+from benchmarks.growth import Dataset
 from lanes.consumer import base
 from lanes.relays.outbox import PLANNER_SETTINGS
 from runlane.bus import outbox
@@ -52,7 +52,7 @@ class PipelineRunner:
     """Runs a few hundred jobs per iteration through the pipeline, counting the buffers of each stage."""
 
     conn: Connection
-    dataset: Scene
+    dataset: Dataset
     run_id: UUID
     bound: outbox.Watermark = field(default_factory=outbox.Watermark)
     touched: list[Counter[str]] = field(default_factory=list)
@@ -113,7 +113,7 @@ class PipelineRunner:
 async def test_pipeline_cost_stays_bounded_with_an_open_snapshot(
     database: Database, pool: Pool, workspace_id: UUID
 ) -> None:
-    dataset = await growth.make_scene(pool, database.owner, workspace_id, live=3 * JOBS)
+    dataset = await growth.create_dataset(pool, database.owner, workspace_id, live=3 * JOBS)
     run_id = await pool.fetchval("UPDATE job_histories SET owner = 'me' RETURNING id")
     async with pool.acquire() as reader, pool.acquire() as conn:
         pipeline = PipelineRunner(conn, dataset, run_id)
@@ -126,14 +126,14 @@ async def test_pipeline_cost_stays_bounded_with_an_open_snapshot(
     dead = BATCHES * BATCH * (len(pipeline.touched) - 3)
     assert late["dispatch"] - early["dispatch"] <= BUFFERS_PER_DEAD_ROW * dead, pipeline.touched
     for name in ("claim", "stage", "finalize", "relay", "relay poll"):
-        assert late[name] <= growth.MOST * early[name], (name, pipeline.touched)
+        assert late[name] <= growth.MAX_RATIO * early[name], (name, pipeline.touched)
 
 
 @pytest.mark.breaks_invariants  # Jobs are inserted without events.
 async def test_staging_and_finalization_use_hot_updates_for_attempts(
     database: Database, pool: Pool, workspace_id: UUID
 ) -> None:
-    dataset = await growth.make_scene(pool, database.owner, workspace_id, live=3 * BATCHES * BATCH)
+    dataset = await growth.create_dataset(pool, database.owner, workspace_id, live=3 * BATCHES * BATCH)
     run_id = await pool.fetchval("UPDATE job_histories SET owner = 'me' RETURNING id")
     async with pool.acquire() as conn:
         await PipelineRunner(conn, dataset, run_id).run_iteration()

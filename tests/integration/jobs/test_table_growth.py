@@ -22,20 +22,20 @@ pytestmark = [
 async def test_claim_and_sweep_cost_stays_bounded_with_100_000_finished_jobs(
     database: Database, pool: Pool, workspace_id: UUID
 ) -> None:
-    dataset = await growth.make_scene(pool, database.owner, workspace_id, live=6_000)
+    dataset = await growth.create_dataset(pool, database.owner, workspace_id, live=6_000)
     without = await growth.buffers(pool, dataset)
 
     await growth.add_finished(pool, dataset, 100_000)
 
     grown = growth.Growth(100_000, without, await growth.buffers(pool, dataset))
-    assert grown.claim <= growth.MOST, grown
-    assert grown.sweeps <= growth.MOST, grown
+    assert grown.claim <= growth.MAX_RATIO, grown
+    assert grown.sweeps <= growth.MAX_RATIO, grown
 
 
 async def test_claim_evaluates_batch_wide_conditions_once(
     database: Database, pool: Pool, workspace_id: UUID
 ) -> None:
-    dataset = await growth.make_scene(pool, database.owner, workspace_id, live=300)
+    dataset = await growth.create_dataset(pool, database.owner, workspace_id, live=300)
     claimant = (dataset.dispatch_id, dataset.worker_id, dataset.incarnation)
     async with pool.acquire() as conn:
         transaction = conn.transaction()

@@ -12,8 +12,8 @@ from uuid import UUID
 import pytest
 import pytest_asyncio
 
-from benchmarks.histories import histories_of
-from benchmarks.large_report import MOST_EVENTS, MOST_PARENT_EVENTS
+from benchmarks.histories import fetch_histories
+from benchmarks.large_report import MAX_EVENTS, MAX_PARENT_EVENTS
 from runlane.core.config import DispatchLimits
 from runlane.db.connection import Pool
 from runlane.registry.jobs import dispatch
@@ -67,12 +67,12 @@ async def test_large_run_keeps_short_histories_while_one_job_is_slow(
         ended.set()
         status = await run_harness.wait_for_result(run_id)
 
-    histories = await histories_of(run_harness.temporal, run_harness.pool, run_id)
+    histories = await fetch_histories(run_harness.temporal, run_harness.pool, run_id)
     assert (slow_status, status) == ("in_progress", "completed")
     assert await run_harness.row("SELECT count(*), max(attempt) FROM jobs") == (JOBS, 1)
     assert len(histories) >= 5
-    assert histories[0].events <= MOST_PARENT_EVENTS / SCALE, histories
-    assert max(item.events for item in histories) <= MOST_EVENTS / SCALE, histories
+    assert histories[0].events <= MAX_PARENT_EVENTS / SCALE, histories
+    assert max(item.events for item in histories) <= MAX_EVENTS / SCALE, histories
 
 
 async def test_cancelling_a_large_run_closes_all_dispatches_and_shards(run_harness: RunHarness) -> None:
@@ -85,7 +85,7 @@ async def test_cancelling_a_large_run_closes_all_dispatches_and_shards(run_harne
         cancelled = await run_harness.cancel(run_id)
         status = await run_harness.wait_for_result(run_id)
 
-    histories = await histories_of(run_harness.temporal, run_harness.pool, run_id)
+    histories = await fetch_histories(run_harness.temporal, run_harness.pool, run_id)
     assert status == "cancelled"
     assert cancelled.jobs == await run_harness.value("SELECT count(*) FROM jobs WHERE status = 'cancelled'")
     assert cancelled.jobs == await run_harness.value(
@@ -93,7 +93,7 @@ async def test_cancelling_a_large_run_closes_all_dispatches_and_shards(run_harne
     )
     assert await run_harness.row("SELECT count(*) FROM dispatches WHERE closed_at IS NULL") == (0,)
     assert await run_harness.row("SELECT count(*) FROM run_shards WHERE closed_at IS NULL") == (0,)
-    assert max(item.events for item in histories) <= MOST_EVENTS / SCALE, histories
+    assert max(item.events for item in histories) <= MAX_EVENTS / SCALE, histories
 
 
 async def test_batches_are_full_while_due_jobs_exceed_the_counting_limit(

@@ -10,13 +10,13 @@ from runlane.core.errors import Conflict, Unavailable
 
 
 async def test_slow_subscriber_loses_the_oldest_lines() -> None:
-    onlooker = TailSubscriber(uuid4())
+    subscriber = TailSubscriber(uuid4())
     for number in range(1_000):
-        onlooker.push(OutputChunk(1, number, ("x",)))
+        subscriber.push(OutputChunk(1, number, ("x",)))
 
-    first = onlooker.chunks.get_nowait()
+    first = subscriber.chunks.get_nowait()
     assert first is not None
-    assert first.first == 1_000 - onlooker.chunks.qsize() - 1
+    assert first.first == 1_000 - subscriber.chunks.qsize() - 1
 
 
 def make_hub(share: int) -> TailHub:

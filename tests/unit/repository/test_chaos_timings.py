@@ -23,7 +23,7 @@ def test_percentile_of_no_samples_is_infinite() -> None:
 
 
 @pytest.mark.parametrize(
-    ("values", "faults", "holds"),
+    ("values", "problems", "holds"),
     [
         ([0.5, 1.0], [], True),
         ([0.5, 1.1], [], False),
@@ -31,12 +31,12 @@ def test_percentile_of_no_samples_is_infinite() -> None:
         ([0.5, inf], [], False),
         ([0.5, 0.5], ["charged"], False),
     ],
-    ids=["within", "beyond", "too few", "never", "fault"],
+    ids=["within", "beyond", "too few", "never", "problem"],
 )
 def test_late_missing_or_faulty_sample_misses_the_bound(
-    values: list[float], faults: list[str], *, holds: bool
+    values: list[float], problems: list[str], *, holds: bool
 ) -> None:
-    times = Times("release", bound_s=1.0, share=1.0, least=2, values=values, faults=faults)
+    times = Times("release", bound_s=1.0, share=1.0, min_samples=2, values=values, problems=problems)
 
     assert times.holds is holds
     assert times.line().startswith("ok" if holds else "MISS")
@@ -82,7 +82,7 @@ async def test_cut_link_drops_data_silently_until_restored() -> None:
         done, _ = await asyncio.wait([reading], timeout=0.2)
         assert not done
 
-        link.mend()
+        link.restore()
         assert await is_ended(reading)
         await closed(writer)
 
