@@ -17,6 +17,15 @@ def execute(sql: str) -> None:
         op.execute(sql)
 
 
+def execute_across_tenants(sql: str, *tables: str) -> None:
+    """Run a data migration on tables whose forced row-level security would hide all rows from the owner."""
+    for table in tables:
+        execute(f"ALTER TABLE {table} NO FORCE ROW LEVEL SECURITY")
+    execute(sql)
+    for table in tables:
+        execute(f"ALTER TABLE {table} FORCE ROW LEVEL SECURITY")
+
+
 def secure_tenant(table: str) -> str:
     """Return SQL that restricts the API role to the rows of its current workspace."""
     own = f"workspace_id = {_CURRENT}"
