@@ -150,7 +150,7 @@ class _StepDocument(StrictModel):
     run: str
     needs: list[str] = Field([])
     config: dict[str, object] = Field({})
-    config_profile: str = ""
+    config_profile: str = Field("", max_length=100)
     tolerance: str | None = None
 
     @field_validator("tolerance", mode="before")
@@ -221,7 +221,9 @@ class Definition:
         if secrets := dict.fromkeys(_inline_secrets(config, "config"), INLINE_CREDENTIAL_ERROR):
             raise _inline_secret(secrets)
         known = {step.step_id for step in self.steps}
-        unknown = {f"config.{name}": "Unknown step" for name in config if name != "*" and name not in known}
+        unknown = {
+            f"config.{name[:64]}": "Unknown step" for name in config if name != "*" and name not in known
+        }
         if unknown:
             raise Invalid("The config names unknown steps.", code="definition.invalid", fields=unknown)
         steps = [replace(step, config=_merged_config(step, config)) for step in self.steps]

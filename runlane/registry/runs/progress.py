@@ -102,7 +102,7 @@ _RECOUNT_AFTER: Final = timedelta(minutes=10)
 _EPOCH: Final = datetime(1970, 1, 1, tzinfo=UTC)
 
 _COUNT_JOBS: Final = f"""
-SELECT step_id, status, count(*) AS jobs, 0 AS settled, 0 AS recent, statement_timestamp() AS as_of
+SELECT step_id, status, count(*) AS jobs, 0 AS stable, 0 AS recent, statement_timestamp() AS as_of
 FROM jobs WHERE workspace_id = $1 AND run_id = $2 AND {LIVE_JOB}
 GROUP BY step_id, status
 UNION ALL
@@ -158,15 +158,15 @@ class JobCountCache:
         """Count the jobs of an existing run. Indexes: `jobs_live`, `jobs_ended`."""
         run = (workspace_id, run_id)
         entry = self._entries.get(run) or _CacheEntry()
-        since = entry.until
+        # Read both before the query, during which a concurrent poll may advance the entry.
+        since, jobs = entry.until, entry.ended.copy()
         rows = await conn.fetch(_COUNT_JOBS, workspace_id, run_id, since, RECENT_S)
-        jobs: Counter[_StepAndStatus] = Counter(entry.ended)
         stable: Counter[_StepAndStatus] = Counter()
         recent: Counter[str] = Counter()
         for row in rows:
             key = (row["step_id"], JobStatus(row["status"]))
             jobs[key] += row["jobs"]
-            stable[key] += row["settled"]
+            stable[key] += row["stable"]
             recent[row["step_id"]] += row["recent"]
         if rows and entry.until == since:  # Otherwise a concurrent poll has already cached these jobs.
             entry.advance(stable, rows[0]["as_of"])

@@ -151,7 +151,6 @@ async def adopt_run(conn: Connection, run_id: UUID, owner: RunOwner) -> RunState
         await _get_run(conn, run_id)
         raise Conflict(f"A later workflow execution has adopted run '{run_id}'.", code="run.superseded")
     if await mark_running(conn, run_id):
-        await run_events.emit_project_run_event(conn, run_id, RunVerb.START)
         return await _read_state(conn, run_id, orphans=[], slow=[])
     await conn.execute(_CLEAR_NUDGE, names.run_workflow_id(run_id), run_id)
     is_live = _is_live_job(run_id)
@@ -165,7 +164,7 @@ async def adopt_run(conn: Connection, run_id: UUID, owner: RunOwner) -> RunState
 
 
 async def mark_running(conn: Connection, run_id: UUID) -> bool:
-    """Start an accepted run and emit `workflow.run.started`. Return False for a run in any other status."""
+    """Start an accepted run and emit its `started` events. Return False for a run in any other status."""
     statement = (
         update(job_histories)
         .where(job_histories.c.id == run_id, status_allows(job_histories, RunVerb.START))
@@ -173,6 +172,7 @@ async def mark_running(conn: Connection, run_id: UUID) -> bool:
     )
     if run := await query.fetch_optional(conn, statement.returning(*_RUN_COLUMNS), _RunRow):
         await outbox.insert(conn, [_run_event(EVENT_CATALOG.workflow.run.started, run)])
+        await run_events.emit_project_run_event(conn, run_id, RunVerb.START)
     return run is not None
 
 

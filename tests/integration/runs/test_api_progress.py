@@ -1,5 +1,6 @@
 """Run progress, and filtering and sorting of the run list."""
 
+import asyncio
 from datetime import UTC, datetime, timedelta
 from uuid import UUID
 
@@ -146,3 +147,20 @@ async def test_run_list_uses_its_index_without_sorting(
 
         assert "job_histories_list" in plan
         assert "Sort" not in plan
+
+
+async def test_concurrent_polls_count_each_job_once(
+    api: ApiHarness, caller: Caller, pool: Pool, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    run_id = await api.start_run(caller, await api.add_target(caller))
+    run = (caller.workspace_id, UUID(run_id))
+    cache = JobCountCache()
+    async with pool.acquire() as first, pool.acquire() as second:
+        await cache.count_jobs(first, *run)
+        await _add_jobs(pool, run_id, 3, 1.0)
+        monkeypatch.setattr(progress, "RECENT_S", 0.0)  # The next poll caches the new jobs.
+
+        polls = await asyncio.gather(cache.count_jobs(first, *run), cache.count_jobs(second, *run))
+        later = await cache.count_jobs(first, *run)
+
+    assert [counts.by_status()[JobStatus.COMPLETED] for counts in (*polls, later)] == [3, 3, 3]

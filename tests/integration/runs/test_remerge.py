@@ -166,3 +166,19 @@ async def test_remerge_is_rejected_for_a_completed_job_or_another_workspace(run_
         await remerge(run_harness, job_id, other)
 
     assert rejected.value.code == "job.not_mergeable"
+
+
+async def test_remerge_in_a_new_project_run_emits_its_start(run_harness: RunHarness) -> None:
+    async with run_harness.broken_merge(), run_harness.host(unmergeable_result):
+        await run_harness.wait_for_result(await run_harness.start(graph("dnsprobe", a=[])))
+    await run_harness.pool.execute(
+        """WITH project AS (INSERT INTO projects (workspace_id, name) VALUES ($1, 'shop') RETURNING id)
+           UPDATE job_histories SET project_id = project.id FROM project""",
+        run_harness.workspace_id,
+    )
+
+    created = await remerge(run_harness, await run_harness.pool.fetchval(FAILED))
+    await run_harness.wait_for_result(created.run_id)
+
+    events = "SELECT array_agg(type ORDER BY id) FROM outbox WHERE type LIKE 'project.run.%'"
+    assert await run_harness.pool.fetchval(events) == ["project.run.started", "project.run.completed"]

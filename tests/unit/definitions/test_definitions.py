@@ -216,3 +216,16 @@ def test_step_field_of_the_wrong_type_is_reported_at_its_path(key: str, value: o
 
     assert path.startswith(f"jobs.a.{key}")
     assert not connector_slugs(document)
+
+
+def test_errors_do_not_repeat_oversized_names() -> None:
+    name = "x" * 10_000
+
+    with pytest.raises(Invalid) as profile:
+        parse_definition({"name": "scan", "jobs": {"a": {"run": "dnsprobe", "config_profile": name}}})
+    with pytest.raises(Invalid) as step:
+        BUILTIN["domain_discovery"].with_config({name: {}})
+
+    assert list(profile.value.fields) == ["jobs.a.config_profile"]
+    assert len(str(profile.value.fields)) < 300
+    assert len(str(step.value.fields)) < 300
