@@ -16,7 +16,7 @@ from sqlalchemy.dialects.postgresql import insert
 from runlane.bus import outbox
 from runlane.bus.audit import AuditContext
 from runlane.core import names
-from runlane.core.errors import Conflict, Invalid, NotFound
+from runlane.core.errors import Invalid, NotFound
 from runlane.core.names import validate_resource_name
 from runlane.db import locks, query
 from runlane.db.commands import enqueue_schedule_sync
@@ -112,7 +112,7 @@ async def create_schedule(conn: Connection, request: NewSchedule, audit: AuditCo
     """
     values = await _validate(conn, request, await query.fetch_value(conn, select(query.clock_timestamp())))
     await QUOTA.reserve(conn, request.workspace_id, _IS_LIVE)
-    await _require_unused_name(conn, request)
+    await QUOTA.reserve_name(conn, request.workspace_id, request.name, _IS_LIVE)
     statement = insert(schedules).values(workspace_id=request.workspace_id, created_by=audit.name, **values)
     schedule = await query.fetch_one(conn, statement.returning(*_COLUMNS), ScheduleRow)
     await set_expected_firing(conn, schedule.id, schedule.timing.next_firing(schedule.as_of))
@@ -139,8 +139,7 @@ async def update_schedule(
     request = NewSchedule(workspace_id, changes.name or current.name, run, spec)
     values = await _validate(conn, request, current.as_of)
     if request.name != current.name:
-        await QUOTA.lock(conn, workspace_id)
-        await _require_unused_name(conn, request)
+        await QUOTA.reserve_name(conn, request.workspace_id, request.name, _IS_LIVE)
     if spec != current.spec and current.paused_at is None:
         values["expected_at"] = parse_timing(spec, schedule_id).next_firing(current.as_of)
     schedule = await _apply(conn, schedule_id, audit, "edited", **values)
@@ -239,14 +238,6 @@ async def _validate(conn: Connection, request: NewSchedule, now: datetime) -> di
         detail = "The schedule is not valid. Correct the listed fields."
         raise Invalid(detail, code="schedule.invalid", fields=errors)
     return {"name": request.name, "run": run, "spec": dict(request.spec)}
-
-
-async def _require_unused_name(conn: Connection, request: NewSchedule) -> None:
-    """Reject a duplicate name. The caller holds the quota lock."""
-    in_workspace = schedules.c.workspace_id == request.workspace_id
-    if await query.exists(conn, schedules, in_workspace, schedules.c.name == request.name, _IS_LIVE):
-        detail = f"A schedule named '{request.name}' already exists. Choose another name."
-        raise Conflict(detail, code="schedule.duplicate", fields={"name": detail})
 
 
 async def _update(conn: Connection, schedule_id: UUID, **values: object) -> ScheduleRow:

@@ -86,11 +86,11 @@ RETURNING target_id, event, rule, run_id, project_id, workspace_id
 
 # Uses the definition's current triggers, so events queued for a trigger that was since removed do not match.
 _MATCHING_TARGETS: Final = f"""
-SELECT DISTINCT t.id AS target_id FROM taken
-JOIN targets t ON t.id = taken.target_id AND t.deleted_at IS NULL
+SELECT DISTINCT t.id AS target_id FROM dequeued
+JOIN targets t ON t.id = dequeued.target_id AND t.deleted_at IS NULL
 JOIN workflow_definitions d ON d.id = $3
-CROSS JOIN LATERAL (SELECT d.body -> 'on' -> (taken.rule - 1) AS entry) o
-WHERE {TRIGGER_EVENT_SQL} = taken.event
+CROSS JOIN LATERAL (SELECT d.body -> 'on' -> (dequeued.rule - 1) AS entry) o
+WHERE {TRIGGER_EVENT_SQL} = dequeued.event
   AND (NOT o.entry ? 'tags' OR t.tags && ARRAY(SELECT jsonb_array_elements_text(o.entry -> 'tags')))
   AND (NOT o.entry ? 'groups' OR EXISTS (
     SELECT FROM target_groups named
@@ -98,7 +98,7 @@ WHERE {TRIGGER_EVENT_SQL} = taken.event
       AND {in_group_sql("t", "named.id")}))
   AND (NOT o.entry ? 'projects' OR EXISTS (
     SELECT FROM projects p
-    WHERE p.id = taken.project_id AND p.deleted_at IS NULL AND o.entry -> 'projects' ? p.name))
+    WHERE p.id = dequeued.project_id AND p.deleted_at IS NULL AND o.entry -> 'projects' ? p.name))
 """
 
 

@@ -74,7 +74,7 @@ WITH loss AS (
   JOIN jobs j ON j.id = a.job_id
   WHERE a.job_id = ANY($1::uuid[]) AND (a.outcome = '{Outcome.LOST}' OR a.ended_at IS NULL)
 )
-SELECT loss.job_id, count(DISTINCT loss.incarnation)::int AS lives
+SELECT loss.job_id, count(DISTINCT loss.incarnation)::int AS incarnations
 FROM loss
 JOIN workers w ON w.id = loss.worker_id
 WHERE NOT EXISTS (
@@ -140,7 +140,7 @@ async def count_lost_incarnations(conn: Connection, job_ids: Sequence[UUID]) -> 
     if not job_ids:
         return {}
     rows = await conn.fetch(_COUNT_LOST_INCARNATIONS, list(job_ids))
-    return {row["job_id"]: row["lives"] for row in rows}
+    return {row["job_id"]: row["incarnations"] for row in rows}
 
 
 async def begin_outage(conn: Connection, server: str, since_s: float) -> None:

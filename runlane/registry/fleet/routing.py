@@ -125,11 +125,11 @@ WHERE (id, workspace_id) IN (
 """
 
 _UNSERVED_ZONES = f"""
-SELECT place, n.name
-FROM (SELECT DISTINCT {ZONE_SQL} AS place FROM jobs
+SELECT zone_id, n.name
+FROM (SELECT DISTINCT {ZONE_SQL} AS zone_id FROM jobs
       WHERE run_id = $1 AND step_id = $2 AND {LIVE_JOB} AND status = {PENDING}) AS waiting
-LEFT JOIN internal_networks n ON n.id = place
-WHERE place <> ALL($3::uuid[])
+LEFT JOIN internal_networks n ON n.id = zone_id
+WHERE zone_id <> ALL($3::uuid[])
 """
 
 
@@ -174,8 +174,8 @@ class Routes:
 
     def describe_unserved(self, zone: UUID, network: str | None) -> str:
         """Describe a zone without a live worker. `network` is the name of its internal network, if any."""
-        is_own_only = zone == WORKSPACE_ONLY and NO_NETWORK in self.live_zones
-        return describe_no_worker(self.toolset, network, is_own_only=is_own_only)
+        workspace_only = zone == WORKSPACE_ONLY and NO_NETWORK in self.live_zones
+        return describe_no_worker(self.toolset, network, workspace_only=workspace_only)
 
 
 async def load_routes(conn: Connection, workspace_id: UUID, toolset: str, *, allow_shared: bool) -> Routes:
@@ -203,4 +203,4 @@ async def recall_stranded_jobs(
 async def describe_unserved_zones(conn: Connection, run_id: UUID, step_id: str, routes: Routes) -> list[str]:
     """Describe each zone that has pending jobs of the step but no live worker."""
     rows = await conn.fetch(_UNSERVED_ZONES, run_id, step_id, routes.live_zones)
-    return sorted({routes.describe_unserved(row["place"], row["name"]) for row in rows})
+    return sorted({routes.describe_unserved(row["zone_id"], row["name"]) for row in rows})

@@ -89,18 +89,18 @@ def _close_sql(table: str, address_match: str) -> str:
     `address_match` is the condition under which the scanned address covers row `o`.
     """
     return f"""
-WITH looked AS MATERIALIZED (
+WITH scanned AS MATERIALIZED (
   SELECT workspace_id, asset_id, address::inet AS address, protocol, ports::int4multirange AS ports,
          observed_at
   FROM unnest($1::uuid[], $2::uuid[], $3::text[], $4::text[], $5::text[], $6::timestamptz[])
     AS job (workspace_id, asset_id, address, protocol, ports, observed_at)
 ), missing AS (
-  SELECT o.id, count(*)::int AS misses, max(looked.observed_at) AS observed_at
-  FROM looked
-  JOIN assets a ON a.workspace_id = looked.workspace_id AND a.id = looked.asset_id
+  SELECT o.id, count(*)::int AS misses, max(scanned.observed_at) AS observed_at
+  FROM scanned
+  JOIN assets a ON a.workspace_id = scanned.workspace_id AND a.id = scanned.asset_id
   JOIN {table} o ON o.workspace_id = a.workspace_id AND o.asset_id = a.id
-  WHERE o.closed_at IS NULL AND o.protocol = looked.protocol AND looked.ports @> o.port
-    AND o.last_seen < looked.observed_at
+  WHERE o.closed_at IS NULL AND o.protocol = scanned.protocol AND scanned.ports @> o.port
+    AND o.last_seen < scanned.observed_at
     AND ({address_match})
   GROUP BY o.id
 ), counted AS (
@@ -117,7 +117,7 @@ WHERE c.at IS NOT NULL
 
 
 # An asset's former addresses are never scanned again, so a scan of a current address also covers them.
-_AT_ADDRESS: Final = "o.address = looked.address OR a.addresses <> '{}' AND o.address <> ALL (a.addresses)"
+_AT_ADDRESS: Final = "o.address = scanned.address OR a.addresses <> '{}' AND o.address <> ALL (a.addresses)"
 
 _CLOSE_PORTS: Final = _close_sql("ports", _AT_ADDRESS)
 

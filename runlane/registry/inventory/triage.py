@@ -41,7 +41,7 @@ IS_OPEN: Final = f"status IN ('{FindingStatus.OPEN}', '{FindingStatus.CONFIRMED}
 
 # Locks rows in the same order as a merge, to avoid deadlocks.
 _SET_STATUS: Final = f"""
-WITH wanted AS MATERIALIZED (
+WITH selected AS MATERIALIZED (
   SELECT id, status FROM vulnerabilities WHERE workspace_id = $1 AND id = ANY($2::uuid[])
   ORDER BY workspace_id, fingerprint FOR NO KEY UPDATE
 ), changed AS (
@@ -49,12 +49,12 @@ WITH wanted AS MATERIALIZED (
     resolved_at = CASE WHEN $3 = '{FindingStatus.RESOLVED}'
                        THEN coalesce(v.resolved_at, clock_timestamp()) END,
     triage = jsonb_build_object('by', $4::text, 'reason', $5::text, 'at', clock_timestamp())
-  FROM wanted w
+  FROM selected w
   WHERE v.workspace_id = $1 AND v.id = w.id
     AND (v.status <> $3 OR v.triage ->> 'reason' IS DISTINCT FROM $5)
   RETURNING v.id, v.asset_id, v.check_id, v.severity, w.status AS before, v.triage ->> 'at' AS triaged_at
 )
-SELECT (SELECT count(*) FROM wanted) AS found, c.* FROM (VALUES (true)) AS once LEFT JOIN changed c ON true
+SELECT (SELECT count(*) FROM selected) AS found, c.* FROM (VALUES (true)) AS once LEFT JOIN changed c ON true
 """
 
 

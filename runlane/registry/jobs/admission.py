@@ -93,7 +93,7 @@ HAS_SECRETS: Final = "jsonb_path_exists(s.config, '$.**.secret_ref')"
 
 _STEP = f"""
 SELECT s.workspace_id, s.run_id, s.step_id, s.tool_id, s.scope_as_of, s.admit_cursor, s.admitted_at, s.status,
-       t.fans_out, t.toolset, t.category, t.workspace_id IS NOT NULL OR {HAS_SECRETS} AS is_own_only,
+       t.fans_out, t.toolset, t.category, t.workspace_id IS NOT NULL OR {HAS_SECRETS} AS workspace_only,
        coalesce(s.priority, h.priority) AS priority, w.allowed_networks::text[] AS allowed_networks,
        {exclusions.exists_sql("s.workspace_id")} AS has_exclusions,
        {is_unprepared_sql("s.run_id")} AS is_unprepared
@@ -231,7 +231,7 @@ async def _insert(conn: Connection, step: Record, subjects: list[Record]) -> lis
         step["category"],
         step["priority"],
         *([subject[column] for subject in subjects] for column in columns),
-        [step["is_own_only"] or _needs_own_worker(subject["spec"], allowed) for subject in subjects],
+        [step["workspace_only"] or _needs_own_worker(subject["spec"], allowed) for subject in subjects],
     )
 
 

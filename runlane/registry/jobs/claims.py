@@ -12,7 +12,7 @@ from dataclasses import dataclass, field, replace
 from datetime import timedelta
 from uuid import UUID
 
-from sqlalchemy import select
+from sqlalchemy import bindparam, select
 
 from runlane.bus import outbox
 from runlane.core import names
@@ -137,7 +137,7 @@ WITH batch AS MATERIALIZED (
   WHERE jobs.id = eligible.id
   RETURNING jobs.id, jobs.workspace_id, jobs.run_id, jobs.step_id, jobs.tool_id, jobs.category, jobs.attempt,
             jobs.spec, jobs.target_id, jobs.priority, jobs.created_at
-), remembered AS (
+), attempts AS (
   INSERT INTO job_attempts (job_id, attempt, workspace_id, dispatch_id, worker_id, incarnation, claim_key)
   SELECT id, attempt, workspace_id, $1, $2, $3, $5 FROM claimed
 )
@@ -164,6 +164,8 @@ WHERE (id, workspace_id) IN (
   FOR UPDATE SKIP LOCKED
 )
 """
+
+_DISPATCH_WORKSPACE = select(dispatches.c.workspace_id).where(dispatches.c.id == bindparam("dispatch_id"))
 
 
 async def claim_jobs(conn: Connection, request: ClaimRequest) -> ClaimResult:
@@ -279,8 +281,8 @@ async def attach_secrets(
     secret_names = find_secret_names(result.options)
     if not (secret_names and result.jobs):
         return result
-    statement = select(dispatches.c.workspace_id).where(dispatches.c.id == request.dispatch_id)
-    workspace_id = require_found(await query.fetch_value(conn, statement), "dispatch", request.dispatch_id)
+    owner = await query.fetch_value(conn, _DISPATCH_WORKSPACE, dispatch_id=request.dispatch_id)
+    workspace_id = require_found(owner, "dispatch", request.dispatch_id)
     revealed = await decrypt_secrets(conn, keyring, workspace_id, secret_names)
     if not revealed.missing:
         return replace(result, secrets=revealed.values)

@@ -58,7 +58,7 @@ SELECT count(*) FROM (
 """
 
 _SELECT_DUE = f"""
-SELECT id, priority, {ZONE_SQL} AS place, isolated, target_id, network_id FROM jobs
+SELECT id, priority, {ZONE_SQL} AS zone_id, isolated, target_id, network_id FROM jobs
 WHERE {_ELIGIBLE} AND NOT ({SUSPECT}) AND due_at <= clock_timestamp()
 ORDER BY priority, created_at, id
 LIMIT $6
@@ -84,7 +84,7 @@ SELECT EXISTS (SELECT 1 FROM jobs o
 """
 
 _SELECT_SUSPECT = f"""
-SELECT id, priority, {ZONE_SQL} AS place, isolated FROM jobs
+SELECT id, priority, {ZONE_SQL} AS zone_id, isolated FROM jobs
 WHERE {_ELIGIBLE} AND {SUSPECT} AND due_at <= clock_timestamp()
 ORDER BY priority, created_at, id
 LIMIT 1
@@ -302,7 +302,7 @@ class BatchSelector:
     def _route(self, batches: Sequence[Sequence[Record]], shared_capacity: int | None) -> list[RoutedBatch]:
         routed: list[RoutedBatch] = []
         for rows in batches:
-            queue = self._routes.get_route(rows[0]["place"])[0]
+            queue = self._routes.get_route(rows[0]["zone_id"])[0]
             if shared_capacity is not None and queue == names.shared_scan_queue(self._toolset):
                 if shared_capacity == 0:
                     continue
@@ -337,8 +337,10 @@ class BatchSelector:
     @property
     def _has_other_zones(self) -> bool:
         """Whether some jobs may need a different worker class than public targets do."""
-        has_own_only = self._step["has_own_only"] and WORKSPACE_ONLY not in self._routes.live_zones
-        return bool(has_own_only or self._step["has_networks"])
+        has_workspace_only = (
+            self._step["has_workspace_only"] and WORKSPACE_ONLY not in self._routes.live_zones
+        )
+        return bool(has_workspace_only or self._step["has_networks"])
 
 
 def _group_jobs(rows: Iterable[Record], size: int) -> Iterable[list[Record]]:
@@ -351,7 +353,7 @@ def _group_jobs(rows: Iterable[Record], size: int) -> Iterable[list[Record]]:
             and not batch[0]["isolated"]
             and len(batch) < size
             and batch[0]["priority"] == row["priority"]
-            and batch[0]["place"] == row["place"]
+            and batch[0]["zone_id"] == row["zone_id"]
         )
         if batch and not fits:
             yield batch
@@ -382,7 +384,7 @@ SELECT s.tool_id, s.jobs_total, t.toolset, t.enabled, t.timeout_s, t.parallelism
        {rate_limits.applies_sql("s.workspace_id", "s.tool_id")} AS has_rates,
        EXISTS (SELECT FROM internal_networks n WHERE n.workspace_id = s.workspace_id) AS has_networks,
        EXISTS (SELECT FROM jobs j WHERE j.run_id = s.run_id AND j.step_id = s.step_id
-                 AND j.completed_at IS NULL AND j.workspace_workers_only) AS has_own_only,
+                 AND j.completed_at IS NULL AND j.workspace_workers_only) AS has_workspace_only,
        EXISTS (SELECT FROM jobs j WHERE j.workspace_id = s.workspace_id AND j.toolset = t.toolset
                  AND j.completed_at IS NULL AND j.{SUSPECT}) AS has_suspects,
        EXISTS (SELECT FROM blackout_windows b WHERE b.workspace_id = s.workspace_id) AS has_windows,

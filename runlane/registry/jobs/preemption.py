@@ -39,7 +39,7 @@ CHUNK_SIZE: Final = 1_000
 
 # Starts from open runs and dispatches, so the cost depends only on the work in flight.
 _RUNNING: Final = f"""
-SELECT j.id, j.run_id, CASE WHEN t.shape = '{ProcessMode.PER_BATCH}' THEN d.id END AS together
+SELECT j.id, j.run_id, CASE WHEN t.shape = '{ProcessMode.PER_BATCH}' THEN d.id END AS shared_batch_id
 FROM job_histories h
 JOIN dispatches d ON d.run_id = h.id AND d.closed_at IS NULL
 JOIN jobs j ON j.dispatch_id = d.id AND j.completed_at IS NULL AND {job_may(JobVerb.RELEASE, "j")}
@@ -109,7 +109,7 @@ async def _preempt_window(conn: Connection, workspace_id: UUID, window: OpenWind
     if not rows:
         return 0
     due: dict[UUID, datetime | None] = {row["id"]: window.until for row in rows}
-    if dispatch_ids := sorted({row["together"] for row in rows if row["together"]}):
+    if dispatch_ids := sorted({row["shared_batch_id"] for row in rows if row["shared_batch_id"]}):
         for row in await conn.fetch(_JOBS_IN_BATCHES, dispatch_ids):
             due.setdefault(row["id"], None)
     await commands.nudge_runs(conn, sorted({row["run_id"] for row in rows}))

@@ -167,9 +167,9 @@ def explain(state: PendingState) -> PendingExplanation:
     return PendingExplanation(first.reason, first.text, checks)
 
 
-def describe_no_worker(toolset: str, network: str | None = None, *, is_own_only: bool = False) -> str:
-    """Describe a lack of workers. With `is_own_only`, shared workers are online but not eligible."""
-    owner = " workspace-owned" if is_own_only else ""
+def describe_no_worker(toolset: str, network: str | None = None, *, workspace_only: bool = False) -> str:
+    """Describe a lack of workers. With `workspace_only`, shared workers are online but not eligible."""
+    owner = " workspace-owned" if workspace_only else ""
     location = f" in the network {network}" if network else ""
     return f"no live{owner} worker for the toolset {toolset}{location}"
 
@@ -250,7 +250,7 @@ def _check_workers(fleet: WorkerAvailability) -> PendingCheck:
         "shared, which the workspace does not allow": fleet.forbidden_shared,
         "shared, which may not scan this address": fleet.barred_shared,
     }
-    text = describe_no_worker(fleet.toolset, fleet.network, is_own_only=fleet.barred_shared > 0)
+    text = describe_no_worker(fleet.toolset, fleet.network, workspace_only=fleet.barred_shared > 0)
     if counts := ", ".join(f"{count} {label}" for label, count in ineligible.items() if count):
         text += f" ({counts})"
     return _check(PendingReason.NO_WORKER, not fleet.slots, text, f"{fleet.slots} slots on live workers")

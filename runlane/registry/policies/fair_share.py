@@ -12,7 +12,7 @@ from typing import Final
 from uuid import UUID
 
 from runlane.core import names
-from runlane.db import locks
+from runlane.db import locks, query
 from runlane.db.connection import Connection
 from runlane.registry.lifecycle.guards import IN_PROGRESS, LIVE_JOB, PENDING
 
@@ -24,7 +24,7 @@ SELECT (SELECT coalesce(sum(coalesce((w.slots ->> $3)::int, 1)), 0)::int FROM wo
         WHERE w.scope = 'shared' AND w.status = 'online' AND w.deleted_at IS NULL
           AND $3 = ANY(w.toolsets)) AS slots,
        (SELECT shared_slot_share FROM workspaces WHERE id = $2)::float8 AS share,
-       count(*) FILTER (WHERE d.workspace_id = $2)::int AS out,
+       count(*) FILTER (WHERE d.workspace_id = $2)::int AS dispatched,
        count(*) FILTER (WHERE d.workspace_id = $2 AND EXISTS (
          SELECT FROM jobs j WHERE j.dispatch_id = d.id AND j.{LIVE_JOB} AND j.status = {IN_PROGRESS}))::int
          AS running,
@@ -75,8 +75,9 @@ class ShareKey:
 async def get_shared_usage(conn: Connection, key: ShareKey, *, exclude: Collection[UUID] = ()) -> SharedUsage:
     """Return the usage of a shared queue, ignoring the batches in `exclude`. Uses `dispatches_queued`."""
     queue = names.shared_scan_queue(key.toolset)
-    (row,) = await conn.fetch(_USAGE, queue, key.workspace_id, key.toolset, list(exclude))
-    return SharedUsage(*row)
+    return await query.fetch_one(
+        conn, _USAGE, SharedUsage, queue, key.workspace_id, key.toolset, list(exclude)
+    )
 
 
 async def lock_shared_usage(conn: Connection, key: ShareKey, dispatch_id: UUID) -> SharedUsage:

@@ -9,11 +9,16 @@ from dataclasses import dataclass, field
 from typing import Final
 from uuid import UUID
 
-from runlane.db.connection import Connection, Record
+from sqlalchemy import select
+
+from runlane.db import query
+from runlane.db.connection import Connection
+from runlane.db.tables import run_steps, tools, workspaces
 from runlane.registry.fleet.routing import ZONE_SQL, Routes
 from runlane.registry.jobs import admission
 from runlane.registry.lifecycle.pending_reason import describe_disabled_tool, describe_no_worker
 from runlane.registry.lifecycle.states import JobStatus
+from runlane.registry.runs.lookups import STEP_NEEDS
 from runlane.registry.runs.start import RunRequest, resolve_request, start_run
 
 MAX_ADMITTED: Final = 5_000
@@ -65,23 +70,42 @@ class RunPlan:
     missing: Sequence[str]
 
 
-_STEPS: Final = """
-SELECT s.step_id, s.name, s.tool_id, s.config, t.toolset, t.enabled, s.admitted_at IS NOT NULL AS is_admitted,
-       w.allow_shared,
-       ARRAY(SELECT n.needs FROM run_needs n WHERE n.run_id = s.run_id AND n.step_id = s.step_id
-             ORDER BY n.needs) AS needs
-FROM run_steps s
-JOIN tools t ON t.id = s.tool_id
-JOIN workspaces w ON w.id = s.workspace_id
-WHERE s.workspace_id = $1 AND s.run_id = $2
-ORDER BY s.position
-"""
+@dataclass(frozen=True, slots=True)
+class _StepRow:
+    step_id: str
+    name: str
+    tool_id: str
+    config: dict[str, object]
+    toolset: str
+    enabled: bool
+    is_admitted: bool
+    allow_shared: bool
+    needs: list[str]
+
+
+@dataclass(frozen=True, slots=True)
+class _JobGroup:
+    step_id: str
+    zone_id: UUID
+    network: str | None
+    status: str
+    reason: str | None
+    jobs: int
+
+
+_STEPS: Final = (
+    select(run_steps, tools.c.toolset, tools.c.enabled, workspaces.c.allow_shared)
+    .add_columns(run_steps.c.admitted_at.is_not(None).label("is_admitted"), STEP_NEEDS.label("needs"))
+    .join_from(run_steps, tools, tools.c.id == run_steps.c.tool_id)
+    .join(workspaces, workspaces.c.id == run_steps.c.workspace_id)
+    .order_by(run_steps.c.position)
+)
 
 _JOBS: Final = f"""
-SELECT j.step_id, j.place, n.name AS network, j.status, j.reason, count(*) AS jobs
-FROM (SELECT step_id, {ZONE_SQL} AS place, status, reason FROM jobs
+SELECT j.step_id, j.zone_id, n.name AS network, j.status, j.reason, count(*) AS jobs
+FROM (SELECT step_id, {ZONE_SQL} AS zone_id, status, reason FROM jobs
       WHERE workspace_id = $1 AND run_id = $2) AS j
-LEFT JOIN internal_networks n ON n.id = j.place
+LEFT JOIN internal_networks n ON n.id = j.zone_id
 GROUP BY 1, 2, 3, 4, 5
 ORDER BY 1, 3
 """
@@ -93,12 +117,12 @@ class RunDraft:
 
     name: str
     allow_shared: bool
-    steps: Sequence[Record]
-    jobs: Sequence[Record]
+    steps: Sequence[_StepRow]
+    jobs: Sequence[_JobGroup]
 
     @property
     def toolsets(self) -> list[str]:
-        return sorted({step["toolset"] for step in self.steps})
+        return sorted({step.toolset for step in self.steps})
 
 
 async def draft_run(conn: Connection, request: RunRequest) -> RunDraft:
@@ -110,11 +134,12 @@ async def draft_run(conn: Connection, request: RunRequest) -> RunDraft:
         run_id = (await start_run(conn, start)).run_id
         for step in start.definition.steps:
             await _admit(conn, run_id, step.step_id)
-        steps = await conn.fetch(_STEPS, request.workspace_id, run_id)
-        jobs = await conn.fetch(_JOBS, request.workspace_id, run_id)
+        in_run = (run_steps.c.workspace_id == request.workspace_id, run_steps.c.run_id == run_id)
+        steps = await query.fetch_all(conn, _STEPS.where(*in_run), _StepRow)
+        jobs = await query.fetch_all(conn, _JOBS, _JobGroup, request.workspace_id, run_id)
     finally:
         await savepoint.rollback()
-    return RunDraft(start.name, steps[0]["allow_shared"], steps, jobs)
+    return RunDraft(start.name, steps[0].allow_shared, steps, jobs)
 
 
 async def _admit(conn: Connection, run_id: UUID, step_id: str) -> None:
@@ -130,47 +155,45 @@ async def _admit(conn: Connection, run_id: UUID, step_id: str) -> None:
 def build_plan(draft: RunDraft, routes: Sequence[Routes]) -> RunPlan:
     """Assign a draft's jobs to task queues. `routes` must have one entry per toolset of the draft."""
     by_toolset = {entry.toolset: entry for entry in routes}
-    steps = [_step_plan(step, draft.jobs, by_toolset[step["toolset"]]) for step in draft.steps]
+    steps = [_step_plan(step, draft.jobs, by_toolset[step.toolset]) for step in draft.steps]
     missing = sorted({text for step in steps for text in step.missing})
     return RunPlan(draft.name, sum(step.jobs for step in steps), steps, missing)
 
 
-def _step_plan(step: Record, jobs: Sequence[Record], routes: Routes) -> StepPlan:
-    groups = [row for row in jobs if row["step_id"] == step["step_id"]]
-    live = [row for row in groups if row["status"] == JobStatus.PENDING]
+def _step_plan(step: _StepRow, jobs: Sequence[_JobGroup], routes: Routes) -> StepPlan:
+    groups = [row for row in jobs if row.step_id == step.step_id]
+    live = [row for row in groups if row.status == JobStatus.PENDING]
     planned = _route_plans(live, routes)
     missing = [
-        routes.describe_unserved(row["place"], row["network"])
+        routes.describe_unserved(row.zone_id, row.network)
         for row in live
-        if not routes.get_route(row["place"])[1]
+        if not routes.get_route(row.zone_id)[1]
     ]
     if not planned and not routes.is_served:
         missing = [describe_no_worker(routes.toolset)]
-    if not step["enabled"]:
-        missing = [describe_disabled_tool(step["tool_id"]), *missing]
-    skipped = {
-        row["reason"] or row["status"]: row["jobs"] for row in groups if row["status"] != JobStatus.PENDING
-    }
+    if not step.enabled:
+        missing = [describe_disabled_tool(step.tool_id), *missing]
+    skipped = {row.reason or row.status: row.jobs for row in groups if row.status != JobStatus.PENDING}
     return StepPlan(
-        step_id=step["step_id"],
-        name=step["name"],
-        tool_id=step["tool_id"],
-        toolset=step["toolset"],
-        needs=step["needs"],
-        config=step["config"],
+        step_id=step.step_id,
+        name=step.name,
+        tool_id=step.tool_id,
+        toolset=step.toolset,
+        needs=step.needs,
+        config=step.config,
         jobs=sum(route.jobs for route in planned),
-        is_exact=step["is_admitted"] and not step["needs"],
+        is_exact=step.is_admitted and not step.needs,
         skipped=skipped,
         routes=planned,
         missing=missing,
     )
 
 
-def _route_plans(rows: Sequence[Record], routes: Routes) -> list[RoutePlan]:
+def _route_plans(rows: Sequence[_JobGroup], routes: Routes) -> list[RoutePlan]:
     """Sum job groups by task queue, since several groups may share one."""
     plans: dict[str, RoutePlan] = {}
     for row in rows:
-        queue, slots = routes.get_route(row["place"])
-        jobs = row["jobs"] + (plans[queue].jobs if queue in plans else 0)
-        plans[queue] = RoutePlan(queue, row["network"], jobs, slots)
+        queue, slots = routes.get_route(row.zone_id)
+        jobs = row.jobs + (plans[queue].jobs if queue in plans else 0)
+        plans[queue] = RoutePlan(queue, row.network, jobs, slots)
     return list(plans.values())

@@ -238,7 +238,7 @@ async def _write_targets(conn: Connection, run_id: UUID, request: StartRun) -> N
     if missing := await find_missing_targets(conn, request.workspace_id, request.target_ids):
         raise not_found("target", missing[0], "See `runlane target list`.")
     source = request.source or source_from_selection(TargetSelection(targets=request.target_ids))
-    cte = f"WITH taken AS ({source.cte})\n" if source.cte else ""
+    cte = f"WITH dequeued AS ({source.cte})\n" if source.cte else ""
     statement = _INSERT_TARGETS.format(cte=cte, query=source.query, limit=MAX_TARGETS)
     count = await query.execute(conn, statement, request.workspace_id, run_id, *source.values)
     if not count:

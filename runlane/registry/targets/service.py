@@ -188,13 +188,13 @@ async def import_targets(
 
 # `$2` holds the tags to add and to remove. A tag in both lists is removed.
 _UPDATE_TAGS: Final = """
-WITH wanted AS (SELECT $2::jsonb AS tags), chosen AS MATERIALIZED (
+WITH requested AS (SELECT $2::jsonb AS tags), chosen AS MATERIALIZED (
   SELECT t.id, ARRAY(SELECT tag FROM (
     SELECT unnest(t.tags) UNION SELECT jsonb_array_elements_text(w.tags -> 'add')
     EXCEPT SELECT jsonb_array_elements_text(w.tags -> 'remove')) AS kept (tag) ORDER BY tag) AS tags
   FROM ({source}) source
   JOIN targets t ON t.workspace_id = $1 AND t.id = source.target_id
-  CROSS JOIN wanted w
+  CROSS JOIN requested w
   ORDER BY t.id
   FOR NO KEY UPDATE OF t
 ), changed AS (
@@ -202,7 +202,7 @@ WITH wanted AS (SELECT $2::jsonb AS tags), chosen AS MATERIALIZED (
   WHERE targets.id = chosen.id AND targets.tags <> chosen.tags
   RETURNING cardinality(targets.tags) AS tags
 )
-SELECT count(*)::int AS changed, coalesce(max(tags), 0) AS most FROM changed
+SELECT count(*)::int AS changed, coalesce(max(tags), 0) AS max_tags FROM changed
 """
 
 
