@@ -23,7 +23,7 @@ from api.integrations.routes import router as integrations
 from api.inventory.routes import router as inventory
 from api.jobs.routes import router as jobs
 from api.limits.routes import router as limits
-from api.mcp.server import McpEndpoint
+from api.mcp.lazy_endpoint import LazyMcpEndpoint
 from api.middleware import BodyLimitMiddleware, RequestIdMiddleware
 from api.networks.routes import router as networks
 from api.notifications.routes import router as notifications
@@ -66,7 +66,7 @@ def create_app(settings: Settings) -> FastAPI:
     app.add_middleware(RequestIdMiddleware)
     app.include_router(health)
     app.include_router(_build_v1_router())
-    mcp = McpEndpoint(limit_bytes=settings.body_limit_bytes)
+    mcp = LazyMcpEndpoint(limit_bytes=settings.body_limit_bytes)
     app.router.routes.append(Route(names.MCP_PATH, mcp, methods=["POST"]))
     app.add_route("/", lambda _request: RedirectResponse("docs"), include_in_schema=False)
     openapi.install(app)

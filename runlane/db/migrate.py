@@ -11,12 +11,10 @@ from datetime import timedelta
 from functools import cache, partial
 from importlib import resources
 from pathlib import Path
-from typing import Final
+from typing import TYPE_CHECKING, Final
 
 import asyncpg
 import structlog
-from alembic import command
-from alembic.config import Config
 from sqlalchemy.dialects.postgresql import insert
 
 from runlane.core.backoff import Backoff, pause
@@ -26,6 +24,9 @@ from runlane.db.connection import Connection, Pool
 from runlane.db.errors import DRIVER_ERRORS
 from runlane.db.tables.definitions import tools
 from runlane.tools import TOOLS
+
+if TYPE_CHECKING:  # Every process checks the schema, but only migrations need Alembic.
+    from alembic.config import Config
 
 log = structlog.get_logger(__name__)
 
@@ -37,7 +38,9 @@ _REVISION: Final = re.compile(r'^revision = "(\w+)"', re.MULTILINE)
 _DOWN_REVISION: Final = re.compile(r'^down_revision = "(\w+)"', re.MULTILINE)
 
 
-def _config(url: str) -> Config:
+def _config(url: str) -> "Config":
+    from alembic.config import Config
+
     config = Config()
     config.set_main_option("script_location", str(resources.files("migrations")))
     config.attributes["url"] = url
@@ -46,6 +49,8 @@ def _config(url: str) -> Config:
 
 async def upgrade(url: str) -> None:
     """Apply missing migrations as the owner role. Uses a thread, because they start their own event loop."""
+    from alembic import command
+
     await asyncio.to_thread(command.upgrade, _config(url), "head")
 
 

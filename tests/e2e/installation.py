@@ -288,7 +288,12 @@ async def open_installation(
     """Start the servers, processes and lab, with `settings` in every process's environment."""
     base = f"127.{192 + os.getpid() % 60}.{os.getpid() // 60 % 256}.0/24"
     options = PlatformOptions(folder, parse_base(base).networks, guarded=True)
-    env = {**os.environ, "RUNLANE_LOG_LEVEL": "info", **settings}
+    env = {
+        **os.environ,
+        "RUNLANE_LOG_LEVEL": "info",
+        "RUNLANE_WORKER_TOOLSETS": "probe=8,container=2",
+        **settings,
+    }
     async with Lab.open(base, slow_ms=slow_ms) as lab, open_platform(options, env) as platform:
         pool = await open_pool(platform.settings.database_system_url, size=2, name="test")
         try:

@@ -41,4 +41,5 @@ FindingSeverity = Literal["info", "low", "medium", "high", "critical"]
 
 
 class Payload(BaseModel):
-    model_config = ConfigDict(frozen=True, extra="forbid")
+    # Validators are built on first use, because each process publishes only a few event types.
+    model_config = ConfigDict(frozen=True, extra="forbid", defer_build=True)
