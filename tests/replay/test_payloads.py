@@ -37,7 +37,9 @@ def test_unknown_payload_field_is_ignored(name: str) -> None:
 
 def test_no_required_field_was_added_since_the_baseline() -> None:
     baseline: dict[str, list[str]] = json.loads(BASELINE.read_text())
-    required = {name: set(required_fields(cls)) for name, cls in PAYLOAD_TYPES.items() if name in baseline}
+    missing = sorted(baseline.keys() - PAYLOAD_TYPES.keys())
+    assert not missing, f"{missing} were renamed, moved or removed. Update their keys in {BASELINE.name}."
+    required = {name: set(required_fields(PAYLOAD_TYPES[name])) for name in baseline}
 
     assert {name: fields - set(baseline[name]) for name, fields in required.items()} == {
         name: set() for name in required
