@@ -42,7 +42,7 @@ class BareActivities:
 
 
 async def measure(client: Client, count: int) -> float:
-    """Activities per second over one workflow of `count`."""
+    """Run `count` activities in one workflow and return the rate per second."""
     began = time.perf_counter()
     await client.execute_workflow(BareActivities.run, count, id=f"bare-{uuid4()}", task_queue=WORKFLOW_QUEUE)
     return count / (time.perf_counter() - began)

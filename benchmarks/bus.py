@@ -35,14 +35,14 @@ from runlane.events.wire import to_fields
 
 ROUNDS: Final = 7
 SINGLES: Final = 300
-"""Events of a round that are published one by one."""
+"""Events per round that are published individually."""
 EVENTS: Final = 3_000
-"""Events of a round that are published or read in batches."""
+"""Events per round that are published or read in batches."""
 BATCH: Final = 100
 """Events per batched publish."""
 CAP: Final = 100_000
 REDIS_DB: Final = 14
-LANE: Final = cast("Lane", "bench")  # a lane that exists while it is measured
+LANE: Final = cast("Lane", "bench")  # Registered only during the measurement.
 
 MAX_CPU: Final = 1.5
 MIN_BATCHED: Final = 3.0
@@ -83,9 +83,9 @@ class BusCost:
     def bounds(self) -> list[Bound]:
         return [
             Bound("publish ÷ bare XADD, client CPU", self.publish_cpu, MAX_CPU, False, "×"),
-            Bound("events/s in batches ÷ one by one", self.batched, MIN_BATCHED, True, "×"),
+            Bound("batched ÷ unbatched events/s", self.batched, MIN_BATCHED, True, "×"),
             Bound("lane without sink ÷ bare read and ack", self.lane, MIN_LANE, True, "×"),
-            Bound("lane goes on after a loss in Redis", self.recovery_s, MAX_RECOVERY_S, False, "s"),
+            Bound("lane recovery after Redis data loss", self.recovery_s, MAX_RECOVERY_S, False, "s"),
         ]
 
 
@@ -230,7 +230,7 @@ async def _consume_until(loop: OrderedConsumer, conn: Connection, last: int) -> 
         await loop.run_once()
     reached = await _checkpoint(conn)
     if reached != last:
-        raise RuntimeError(f"the lane is at {reached}, not {last}")
+        raise RuntimeError(f"The lane stopped at sequence {reached} instead of {last}.")
 
 
 async def _checkpoint(conn: Connection) -> int:

@@ -8,12 +8,12 @@ from runlane.embedded.supervisor import Stack
 
 
 def spent(stack: Stack) -> dict[str, float]:
-    """CPU seconds so far of every server and process of the stack, by name."""
+    """Return the cumulative CPU seconds of each process in the stack, by name."""
     return {status.name: _tree(status.pid) for status in stack.status() if status.pid is not None}
 
 
 def spent_by(pids: Iterable[int]) -> float:
-    """CPU seconds so far of these processes and their children."""
+    """Return the cumulative CPU seconds of these processes and their children."""
     return sum(_tree(pid) for pid in pids)
 
 

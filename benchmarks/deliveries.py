@@ -58,13 +58,13 @@ class DeliveryLatency:
         well, dead = statistics.median(self.all_well), statistics.median(self.one_dead)
         limit = max(MAX_SLOWER * well, MAX_LATER_MS)
         return [
-            Bound("deliveries beside a dead endpoint, later at p95", dead - well, limit, False, "ms"),
-            Bound("deliveries behind a dead endpoint", self.behind, 0, False, ""),
+            Bound("p95 delivery delay from a dead endpoint", dead - well, limit, False, "ms"),
+            Bound("deliveries blocked by a dead endpoint", self.behind, 0, False, ""),
         ]
 
     def line(self) -> str:
         well, dead = (", ".join(f"{each:.0f}" for each in kind) for kind in (self.all_well, self.one_dead))
-        return f"deliveries at p95 in ms: {well} with all endpoints well, {dead} with one of {ENDPOINTS} dead"
+        return f"p95 delivery latency in ms: {well} (all healthy); {dead} (1 of {ENDPOINTS} dead)"
 
 
 @dataclass(slots=True)

@@ -27,7 +27,7 @@ MAX_RATIO: Final = 1.2
 FINISHED: Final = 1_000_000
 
 LIVE: Final = 10_000
-"""Jobs that wait, are dispatched, or are in progress."""
+"""The number of unfinished jobs."""
 
 BATCH: Final = 25
 ROUNDS: Final = 3
@@ -101,7 +101,7 @@ FROM pg_stat_get_backend_io(pg_backend_pid()) WHERE object = 'relation'
 
 @dataclass(frozen=True, slots=True)
 class Growth:
-    """Buffers by call, without finished rows and with `finished` of them."""
+    """Buffer counts by operation, before and after adding `finished` jobs."""
 
     finished: int
     without: Mapping[str, int]
@@ -131,9 +131,7 @@ def bounds(growth: Growth) -> list[Bound]:
 
 
 def table(growth: Growth) -> str:
-    lines = [
-        f"buffers touched beside {LIVE:,} live jobs: without, and with {growth.finished:,} finished ones"
-    ]
+    lines = [f"buffers accessed with {LIVE:,} live jobs and 0 or {growth.finished:,} finished jobs"]
     lines += [
         f"  {name:<22} {number:>7} {growth.with_them[name]:>7}" for name, number in growth.without.items()
     ]
@@ -154,7 +152,7 @@ async def measure(stack: Stack, finished: int = FINISHED) -> Growth:
 async def own_database(stack: Stack, name: str) -> AsyncIterator[tuple[str, Pool]]:
     """Create a temporary migrated database, and yield its owner URL and a pool."""
     if stack.database_admin is None:
-        raise RuntimeError("the bench needs a PostgreSQL of its own")
+        raise RuntimeError("This benchmark requires the embedded PostgreSQL server.")
     admin = await asyncpg.connect(stack.database_admin)
     await admin.execute(f"CREATE DATABASE {name} OWNER runlane")
     try:
@@ -175,7 +173,7 @@ def _named(url: str, name: str) -> str:
 
 @dataclass(frozen=True, slots=True)
 class Dataset:
-    """Live rows of one workspace: a third waits, a third is dispatched, a third is in progress."""
+    """One workspace's unfinished jobs, split equally into pending, dispatched and in progress."""
 
     owner_url: str
     workspace_id: UUID
@@ -222,7 +220,7 @@ async def add_finished(pool: Pool, dataset: Dataset, count: int, runs_count: int
 
 
 async def buffers(pool: Pool, dataset: Dataset) -> Mapping[str, int]:
-    """Buffers that each call touches, by its name."""
+    """Return the number of buffers accessed, by operation name."""
     return {name: await touched_by(pool, call) for name, call in _calls(dataset).items()}
 
 
@@ -279,7 +277,7 @@ async def _runs(pool: Pool, workspace_id: UUID, count: int, *, is_closed: bool) 
 
 
 async def _vacuum(owner_url: str) -> None:
-    """Statistics and visibility as autovacuum leaves them."""
+    """Update planner statistics and visibility maps, as autovacuum would."""
     owner = await asyncpg.connect(owner_url)
     for table in ("jobs", "job_attempts", "job_histories", "run_steps", "dispatches"):
         await owner.execute(f"VACUUM ANALYZE {table}", timeout=900)

@@ -11,7 +11,7 @@ from runlane.db.connection import Pool
 
 @dataclass(frozen=True, slots=True)
 class History:
-    """One execution."""
+    """The history size of one workflow execution."""
 
     workflow_id: str
     events: int
@@ -19,7 +19,7 @@ class History:
 
 
 async def fetch_histories(client: Client, pool: Pool, run_id: UUID) -> list[History]:
-    """The run's own workflow first, then its shards in the order in which they were opened."""
+    """Return the history sizes of the run's workflow and then of its shards, oldest first."""
     rows = await pool.fetch("SELECT workflow_id FROM run_shards WHERE run_id = $1 ORDER BY number", run_id)
     ids = [names.run_workflow_id(run_id), *(row["workflow_id"] for row in rows)]
     return [await _history(client, workflow_id) for workflow_id in ids]

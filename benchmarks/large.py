@@ -99,20 +99,20 @@ class LargeRun:
 
     jobs: int
     seconds: float
-    """From its start until all but the endless job had completed."""
+    """The time to complete all jobs except the held one."""
     first_s: float
     last_s: float
     """Seconds for the first and for the last fifth of the jobs."""
     cpu_first: float
     cpu_last: float
-    """CPU seconds for 1,000 jobs, likewise."""
+    """CPU seconds per 1,000 jobs in the first and last fifth."""
     claim_first: int
     claim_last: int
     """Buffers per claim near 10% and 90% of the run."""
     first_claim_s: float
     """Measured from the commit of the run."""
     held: str
-    """State of the endless job when all others had completed."""
+    """Status of the held job when all others had completed."""
     attempts: int
     """The maximum over all jobs."""
     histories: list[History]
@@ -130,7 +130,7 @@ class Cancelled:
     jobs: int
     response_s: float
     rest_s: float
-    """From the request until workflows, events and lanes were at rest."""
+    """From the request until workflows, events and lanes were idle."""
     events: int
     """`job.cancelled` events of the run."""
     histories: list[History]
@@ -203,7 +203,7 @@ async def measure_cancel(platform: Platform, pool: Pool, client: Client, targets
         base_url=platform.profile.api_url, headers=headers, trust_env=False, timeout=120
     ) as http:
         began = time.monotonic()
-        response = await http.post(f"/v1/runs/{run_id}/cancel", json={"reason": "half is enough"})
+        response = await http.post(f"/v1/runs/{run_id}/cancel", json={"reason": "benchmark"})
         response_s = time.monotonic() - began
         response.raise_for_status()
     await _at_rest(pool, client, run_id)
@@ -237,7 +237,7 @@ class _Watch:
         return sum(cpu.spent(self._platform.stack).values())
 
     def cpu_between(self, first: int, last: int) -> float:
-        """CPU seconds for 1,000 jobs between two fifths of the way."""
+        """Return the CPU seconds per 1,000 jobs between two samples."""
         (done, before), (then, after) = self._spent[first], self._spent[last]
         return 1000 * (after - before) / max(1, then - done)
 
@@ -291,9 +291,9 @@ async def _at_rest(pool: Pool, client: Client, run_id: UUID) -> float:
     await asyncio.wait_for(client.get_workflow_handle(names.run_workflow_id(run_id)).result(), TIMEOUT_S)
     ended = time.monotonic()
     async with asyncio.timeout(TIMEOUT_S), pool.acquire() as conn:
-        while await conn.fetchval(_GOES_ON):  # noqa: ASYNC110  # the lanes do it
+        while await conn.fetchval(_GOES_ON):  # noqa: ASYNC110  # polling
             await asyncio.sleep(0.1)
-        while await count_unpublished(conn) or await conn.fetchval(_BEHIND):  # noqa: ASYNC110  # lanes do it
+        while await count_unpublished(conn) or await conn.fetchval(_BEHIND):  # noqa: ASYNC110  # polling
             await asyncio.sleep(0.1)
     return time.monotonic() - ended
 

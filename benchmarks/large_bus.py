@@ -101,12 +101,12 @@ class LargeBus:
         missing += (len(READERS) - len(counted)) * self.cancelled
         return [
             *(Bound(f"events that {lane} lost", lost, 0, False, "") for lane, lost in self.lost.items()),
-            Bound("slowest lane at the end of the run after", self._slowest_s, MAX_LAG_S, False, "s"),
+            Bound("catch-up time of the slowest lane", self._slowest_s, MAX_LAG_S, False, "s"),
             Bound("neighbor's event audited, p95", _p95(self.audited_s), MAX_WAIT_S, False, "s"),
             Bound("neighbor's event notified, p95", _p95(self.notified_s), MAX_WAIT_S, False, "s"),
-            Bound("neighbor's events that were not notified", self.unnotified, 0, False, ""),
-            Bound("notifications of a cancel, per person and type", most, 1, False, ""),
-            Bound("cancelled jobs that a digest lacks", missing, 0, False, ""),
+            Bound("neighbor's missing notifications", self.unnotified, 0, False, ""),
+            Bound("cancel notifications per recipient and type", most, 1, False, ""),
+            Bound("cancelled jobs missing from digests", missing, 0, False, ""),
         ]
 
     def lines(self) -> list[str]:
@@ -116,8 +116,8 @@ class LargeBus:
         )
         waits = f"{len(self.notified_s)} events, audited after {_p95(self.audited_s):.2f} s"
         return [
-            f"lanes behind when the last job ended: {lags}; {self.backfilled:,} events backfilled",
-            f"another workspace meanwhile: {waits}, notified after {_p95(self.notified_s):.2f} s (p95)",
+            f"lane lag when the last job ended: {lags}; {self.backfilled:,} events backfilled",
+            f"neighbor workspace: {waits}, notified after {_p95(self.notified_s):.2f} s (p95)",
             f"cancel notifications: {notified}",
         ]
 
@@ -154,7 +154,7 @@ class Neighbor:
             with suppress(asyncio.CancelledError):
                 await task
         async with asyncio.timeout(TIMEOUT_S):
-            while not await self._pool.fetchval(_ALL_AUDITED, self._workspace_id, self._sent):  # noqa: ASYNC110  # lanes do it
+            while not await self._pool.fetchval(_ALL_AUDITED, self._workspace_id, self._sent):  # noqa: ASYNC110  # polling
                 await asyncio.sleep(POLL_S)
 
     async def _publish(self) -> None:

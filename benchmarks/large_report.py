@@ -33,13 +33,13 @@ def bounds(large: Large) -> list[Bound]:
         Bound("events of the run's own workflow", run.histories[0].events, MAX_PARENT_EVENTS, False, ""),
         Bound("peak memory of the core worker", run.peaks["core"], MAX_CORE_MIB, False, "MiB"),
         Bound("first claim after the start", run.first_claim_s, MAX_FIRST_CLAIM_S, False, "s"),
-        Bound("cancel half-way answered after", cancelled.response_s, MAX_CANCEL_S, False, "s"),
-        Bound("others done while one job lasts", float(run.held == "in_progress"), 1, True, ""),
-        Bound("attempts of any job", run.attempts, 1, False, ""),
-        Bound("CPU of a job, last fifth ÷ first", run.cpu_last / run.cpu_first, SLOWER, False, "×"),
-        Bound("buffers of a claim, end ÷ start", run.claim_last / run.claim_first, SLOWER, False, "×"),
-        Bound("cancelled jobs without one event", missing, 0, False, ""),
-        Bound("broken invariants at rest", wrong, 0, False, ""),
+        Bound("cancel response time", cancelled.response_s, MAX_CANCEL_S, False, "s"),
+        Bound("held job outlasts all others", float(run.held == "in_progress"), 1, True, ""),
+        Bound("maximum attempts per job", run.attempts, 1, False, ""),
+        Bound("CPU per job, last fifth ÷ first", run.cpu_last / run.cpu_first, SLOWER, False, "×"),
+        Bound("buffers per claim, end ÷ start", run.claim_last / run.claim_first, SLOWER, False, "×"),
+        Bound("cancelled jobs without exactly one event", missing, 0, False, ""),
+        Bound("invariant violations at rest", wrong, 0, False, ""),
         *large.bus.bounds(),
         *(
             Bound(f"memory of {m.records:,} {m.category}", m.growth_mib, MAX_MERGE_MIB, False, "MiB")
@@ -52,14 +52,14 @@ def table(large: Large) -> str:
     run, cancelled = large.run, large.cancelled
     fifth = run.jobs / EDGE
     lines = [
-        f"{run.jobs:,} jobs, one of them endless: the others in {run.seconds:.0f} s, the first claim after "
+        f"{run.jobs:,} jobs, one of them held: the others in {run.seconds:.0f} s, the first claim after "
         f"{run.first_claim_s:.1f} s; the last event on the bus {run.drain_s:.1f} s later",
         f"  first fifth {fifth / run.first_s:.0f} jobs/s, last {fifth / run.last_s:.0f}; CPU s per 1,000 "
         f"jobs {run.cpu_first:.2f}, {run.cpu_last:.2f}; buffers of a claim of 100 {run.claim_first:,}, "
         f"{run.claim_last:,}",
         f"  peak MiB: {', '.join(f'{name} {value:.0f}' for name, value in run.peaks.items())}",
         *_histories(run.histories),
-        f"cancel half-way: {cancelled.jobs:,} jobs, response in {cancelled.response_s:.1f} s, at rest after "
+        f"cancel halfway: {cancelled.jobs:,} jobs, response in {cancelled.response_s:.1f} s, at rest after "
         f"{cancelled.rest_s:.1f} s",
         *_histories(cancelled.histories),
         *large.bus.lines(),

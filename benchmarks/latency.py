@@ -29,7 +29,7 @@ class Latency:
     row_to_claim_p50: float
     row_to_claim_p99: float
     cancel_to_dead_p50: float
-    """From the request to cancel a job until its process is dead."""
+    """From the cancel request until the job's process exits."""
     cancel_to_dead_p99: float
 
 
@@ -50,13 +50,13 @@ async def measure(platform: Platform, pool: Pool, target_id: UUID, runs: int) ->
 
 
 def open_client(platform: Platform) -> httpx2.AsyncClient:
-    """A client of the platform's API with the key of its workspace."""
+    """Create an API client with the workspace's key."""
     headers = {"Authorization": f"Bearer {platform.profile.api_key}"}
     return httpx2.AsyncClient(base_url=platform.profile.api_url, headers=headers, trust_env=False)
 
 
 async def _cancel(http: httpx2.AsyncClient, pool: Pool, target_id: UUID) -> float:
-    """Milliseconds from the request to cancel a job at work until its process is dead."""
+    """Cancel a running job and return the milliseconds until its process exits."""
     response = await http.post("/v1/runs", json={**BODY, "targets": [str(target_id)], "config": ENDLESS})
     response.raise_for_status()
     job = await _in_progress(pool, UUID(response.json()["run_id"]))
@@ -74,7 +74,7 @@ def _has_tool(worker_id: UUID) -> bool:
 
 
 async def _in_progress(pool: Pool, run_id: UUID) -> Record:
-    """The run's job, once a worker has it."""
+    """Wait until the run's job is claimed, and return it."""
     while True:
         job = await pool.fetchrow(
             "SELECT id, worker_id FROM jobs WHERE run_id = $1 AND status = 'in_progress'", run_id
@@ -85,7 +85,7 @@ async def _in_progress(pool: Pool, run_id: UUID) -> Record:
 
 
 async def _claimed(pool: Pool, run_id: UUID) -> tuple[datetime, datetime]:
-    """When the run's job was written and claimed, once the run has closed."""
+    """Wait for the run to close, and return its job's creation and claim times."""
     while True:
         row = await pool.fetchrow(
             """SELECT j.created_at, j.picked_at FROM jobs j JOIN job_histories h ON h.id = j.run_id

@@ -197,7 +197,7 @@ class _Host:
             run_id,
         )
         if reported != records:
-            raise RuntimeError(f"{reported} of {records} records were merged")
+            raise RuntimeError(f"Only {reported} of {records} records were merged.")
 
 
 def _lines(kind: _Kind, records: int) -> Iterator[bytes]:

@@ -1,4 +1,4 @@
-"""The registry path with a no-op tool: admit → dispatch → claim → stage → merge → relay, everything real."""
+"""No-op job throughput, from admission to event publication."""
 
 import asyncio
 import time
@@ -39,9 +39,9 @@ class Load:
 class Throughput:
     load: Load
     jobs_per_s: float
-    """Start of the run to its end."""
+    """Measured until the run ends."""
     drained_per_s: float
-    """Start of the run to the last event on the bus."""
+    """Measured until the last event is published."""
     cpu_per_thousand: dict[str, float]
     batches: int
 
@@ -105,4 +105,4 @@ async def _check(pool: Pool, run_id: UUID, load: Load) -> None:
     rows = await pool.fetch("SELECT status, count(*) FROM jobs WHERE run_id = $1 GROUP BY 1", run_id)
     found = {row[0]: row[1] for row in rows}
     if found != {"completed": load.jobs}:
-        raise RuntimeError(f"the bench run did not complete every job: {found}")
+        raise RuntimeError(f"The benchmark run did not complete every job: {found}.")

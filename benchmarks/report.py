@@ -13,7 +13,7 @@ from benchmarks.registry import Throughput
 
 @dataclass(frozen=True, slots=True)
 class Bare:
-    """Bare no-op activities on the same server: how many a second, and CPU seconds per 1,000."""
+    """The baseline: no-op activities per second, and CPU seconds per 1,000 activities."""
 
     per_s: float
     cpu_per_thousand: float
@@ -78,7 +78,7 @@ def bounds(results: Sequence[Result], latency: Latency) -> list[Bound]:
         Bound("row → claim p50, idle", latency.row_to_claim_p50, 100, False, "ms"),
         Bound("POST → claim p50, idle", latency.post_to_claim_p50, 150, False, "ms"),
         Bound("POST → claim p99, idle", latency.post_to_claim_p99, 400, False, "ms"),
-        Bound("cancel of a job → process dead p99, idle", latency.cancel_to_dead_p99, 1000, False, "ms"),
+        Bound("job cancel → process exit p99, idle", latency.cancel_to_dead_p99, 1000, False, "ms"),
     ]
 
 
@@ -100,11 +100,11 @@ def table(results: Sequence[Result], latency: Latency, gateway: GatewayLatency) 
         "",
         f"idle, {latency.runs} one-job runs: POST → claim p50 {latency.post_to_claim_p50:.0f} ms, "
         f"p99 {latency.post_to_claim_p99:.0f} ms; row → claim p50 {latency.row_to_claim_p50:.0f} ms, "
-        f"p99 {latency.row_to_claim_p99:.0f} ms; cancel of a job → its process dead "
+        f"p99 {latency.row_to_claim_p99:.0f} ms; job cancel → process exit "
         f"p50 {latency.cancel_to_dead_p50:.0f} ms, p99 {latency.cancel_to_dead_p99:.0f} ms",
         f"gateway, {gateway.calls} calls: direct p50 {gateway.direct_p50:.2f} ms, "
         f"p99 {gateway.direct_p99:.1f} ms; "
-        f"through it p50 {gateway.through_p50:.2f} ms, p99 {gateway.through_p99:.1f} ms",
+        f"proxied p50 {gateway.through_p50:.2f} ms, p99 {gateway.through_p99:.1f} ms",
         "",
     ]
     return "\n".join(lines)

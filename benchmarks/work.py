@@ -25,7 +25,7 @@ PROCESSES: Final = ("api", "core", "lanes", "work")
 
 @dataclass(frozen=True, slots=True)
 class Work:
-    """Medians of the rounds without and with the archive, and percentiles of the wait in milliseconds."""
+    """Median rates without and with the archive, and latencies in milliseconds."""
 
     fresh: Round
     grown: Round
@@ -39,8 +39,8 @@ class Work:
     def line(self) -> str:
         """Format the results that have no bound."""
         return (
-            f"work: under load beside {ARCHIVED:,} items, a list by source takes {self.search_ms:.0f} ms, "
-            f"exact counts of all {self.counts_ms:.0f} ms; "
+            f"work: under load with {ARCHIVED:,} items, a list by source takes {self.search_ms:.0f} ms, "
+            f"exact counts {self.counts_ms:.0f} ms; "
             f"enqueue → start p99 while warming up {self.first_wait_p99:.0f} ms"
         )
 
@@ -57,14 +57,14 @@ class Work:
                 "×",
             ),
             Bound(
-                f"work: enqueued beside {ARCHIVED:,} archived",
+                f"work: enqueued with {ARCHIVED:,} archived",
                 grown.enqueued / fresh.enqueued,
                 0.8,
                 True,
                 "×",
             ),
             Bound(
-                f"work: processed beside {ARCHIVED:,} archived",
+                f"work: processed with {ARCHIVED:,} archived",
                 grown.processed / fresh.processed,
                 0.8,
                 True,

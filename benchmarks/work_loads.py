@@ -31,7 +31,7 @@ _TIMEOUT_S: Final = 900.0
 _IS_BUSY: Final = f"""
 SELECT EXISTS (SELECT FROM work_items w WHERE {RUNNABLE_WORK})
   OR EXISTS (SELECT FROM work_items w WHERE {RUNNING_WORK})
-"""  # noqa: S608  # constants of ours
+"""  # noqa: S608  # Interpolates only constants.
 
 _DONE_PER_S: Final = """
 SELECT count(*) / extract(epoch FROM max(ended_at) - min(claimed_at))::float8 FROM work_attempts
@@ -42,7 +42,7 @@ _WAITS: Final = """
 SELECT array_agg((usage ->> 'waited_ms')::float8) FROM work_item_details WHERE item_id = ANY($1::uuid[])
 """
 
-# Of a kind that no worker takes.
+# No worker handles this kind.
 _BARE_FILL: Final = """
 INSERT INTO work_items (workspace_id, kind, lane, status, priority)
 SELECT $1, 'bare', 'bare', 'runnable', 0 FROM generate_series(1, $2::int)
@@ -55,7 +55,7 @@ WHERE workspace_id = $1 AND id = (
   SELECT id FROM work_items w WHERE {RUNNABLE_WORK} AND lane = 'bare' AND priority = 0 AND workspace_id = $1
   ORDER BY run_after, id LIMIT 1 FOR NO KEY UPDATE SKIP LOCKED)
 RETURNING id
-"""  # noqa: S608  # likewise
+"""  # noqa: S608  # Interpolates only constants.
 
 _BARE_COMPLETE: Final = """
 UPDATE work_items SET status = 'done', ended_at = clock_timestamp(), lease_expires_at = NULL
@@ -63,7 +63,7 @@ WHERE workspace_id = $1 AND id = $2
 """
 
 _FILL_ARCHIVE: Final = """
-WITH made AS (
+WITH inserted AS (
   INSERT INTO work_items (workspace_id, kind, lane, status, priority, key, body_hash, source, attempt,
                           ended_at, archived_at)
   SELECT $1, $2, 'general', 'done', 5, 'old/' || n, sha256(''), 'doc/' || n / 10, 1, now(), now()
@@ -73,7 +73,7 @@ WITH made AS (
 INSERT INTO work_item_archive (workspace_id, item_id, details, attempts)
 SELECT workspace_id, id, (SELECT to_jsonb(d) FROM work_item_details d LIMIT 1),
   (SELECT jsonb_build_array(a) FROM work_attempts a LIMIT 1)
-FROM made
+FROM inserted
 """
 
 
@@ -88,7 +88,7 @@ class Round:
 
 @dataclass(frozen=True, slots=True)
 class Loads:
-    """The API and the database of a platform."""
+    """A load generator for one platform."""
 
     http: httpx2.AsyncClient
     pool: Pool
@@ -102,7 +102,7 @@ class Loads:
         enqueued = ITEMS / (time.perf_counter() - began)
         await self._rest()
         processed = await self.pool.fetchval(_DONE_PER_S, ids)
-        assert processed, "not every item was done"
+        assert processed, "Some items did not complete."
         return Round(enqueued, processed, await self._bare())
 
     async def waits_ms(self) -> list[float]:

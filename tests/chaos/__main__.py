@@ -92,7 +92,7 @@ def _compare_work(seed: int, steps: int) -> int:
     command = [sys.executable, "-m", "pytest", "-qs", f"--hypothesis-seed={seed}", str(model)]
     done = subprocess.run(command, env={**os.environ, "WORK_MODEL_STEPS": str(steps)}, check=False)
     outcome = "ok  " if done.returncode == 0 else "MISS"
-    print(f"{outcome} seed {seed}: at least {steps} steps without a difference")
+    print(f"{outcome} seed {seed}: at least {steps} steps match the model")
     return done.returncode
 
 
@@ -109,15 +109,15 @@ def _run_work(planned: work_run.WorkPlan) -> int:
 
 def main() -> int:
     parser = argparse.ArgumentParser(prog="make chaos", description=__doc__)
-    parser.add_argument("--seed", type=int, default=int.from_bytes(os.urandom(3)), help="default: a new one")
+    parser.add_argument("--seed", type=int, default=int.from_bytes(os.urandom(3)), help="default: random")
     parser.add_argument("--kills", type=int, default=0, help="faults to inject per run")
     parser.add_argument("--runs", type=int, default=1, help="number of runs, with consecutive seeds")
     parser.add_argument("--bus", action="store_true", help="test the event bus instead of the registry")
     parser.add_argument("--events", type=int, default=bus_report.EVENTS, help="events per bus run")
-    parser.add_argument("--times", action="store_true", help="measure times of release and cancel instead")
-    parser.add_argument("--samples", type=int, default=SAMPLES, help="samples of each of these times")
+    parser.add_argument("--times", action="store_true", help="measure release and cancel latency instead")
+    parser.add_argument("--samples", type=int, default=SAMPLES, help="samples per case for --times")
     parser.add_argument("--work", action="store_true", help="kill workers during a graph of work items")
-    parser.add_argument("--model", action="store_true", help="compare the work queue with a plain model")
+    parser.add_argument("--model", action="store_true", help="compare the work queue with a reference model")
     parser.add_argument("--steps", type=int, default=MODEL_STEPS, help="steps for --model")
     arguments = parser.parse_args()
     if arguments.times:

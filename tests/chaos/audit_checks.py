@@ -38,9 +38,9 @@ class ChangeSignal(Enum):
     """How a successful response shows whether the request changed anything."""
 
     ALWAYS = auto()
-    CHANGED = auto()  # it has `changed` or `is_changed`
-    REASON = auto()  # it has the reason of the request that made the change
-    NOT = auto()  # it does not
+    CHANGED = auto()  # The response has `changed` or `is_changed`.
+    REASON = auto()  # The response has the reason of the request that made the change.
+    NOT = auto()  # The response does not show it.
 
 
 @dataclass(frozen=True, slots=True)
@@ -155,8 +155,8 @@ class Operator:
         rows = await self.installation.pool.fetch(_AUDITED)
         events = {row["reason"]: row["events"] for row in rows}
         return [
-            f"{reply.request.method} {reply.request.path} was answered {reply.status},"
-            f" and has {events.get(reply.reason, 0)} events"
+            f"{reply.request.method} {reply.request.path} returned {reply.status},"
+            f" and has {events.get(reply.reason, 0)} audit events"
             for reply in self.reply
             if events.get(reply.reason, 0) not in reply.events
             or reply.status == HTTPStatus.UNPROCESSABLE_ENTITY  # All requests should be valid.

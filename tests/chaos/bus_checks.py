@@ -112,9 +112,9 @@ async def bus_faults(conn: Connection, records: RunRecords) -> list[str]:
         ("audit events missing from the outbox", _UNKNOWN_AUDIT_EVENTS),
         ("unexpected dead letters", _DEAD_LETTERS),
         ("lost events", _LOST),
-        ("summaries that are not right", _SUMMARIES),
-        ("assets outside of their project", _OUTSIDE),
-        ("more than one delivery of an event", _DOUBLED),
+        ("incorrect target summaries", _SUMMARIES),
+        ("assets missing from their project", _OUTSIDE),
+        ("duplicate deliveries", _DOUBLED),
     ):
         problems += _named(sentence, [row["offender"] for row in await conn.fetch(statement)])
     problems += await _check_lanes(conn, effects, records.cap)
@@ -122,7 +122,7 @@ async def bus_faults(conn: Connection, records: RunRecords) -> list[str]:
     problems += await _check_deliveries(conn, records)
     if records.is_full:
         rows = await conn.fetch(_SCANNED)
-        problems += _named("targets that are not in one run", [row["offender"] for row in rows])
+        problems += _named("targets without exactly one run", [row["offender"] for row in rows])
     return problems
 
 
@@ -170,12 +170,12 @@ def _expected_notifications(event: BusEvent, audience: Audience) -> list[_Cell]:
 
 def _unaccounted(ledger: Ledger, ids: Mapping[UUID, int]) -> list[str]:
     problems = _named(
-        "events that were committed, and are not there", [i for i in ledger.committed if i not in ids]
+        "committed events missing from the outbox", [i for i in ledger.committed if i not in ids]
     )
-    problems += _named("events that were rolled back, and are there", [i for i in ledger.undone if i in ids])
-    problems += _named("events that are there twice", [i for i, times in ids.items() if times > 1])
+    problems += _named("rolled-back events in the outbox", [i for i in ledger.undone if i in ids])
+    problems += _named("duplicate events", [i for i, times in ids.items() if times > 1])
     torn = [group[0] for group in ledger.unknown if 0 < sum(i in ids for i in group) < len(group)]
-    return problems + _named("transactions of which a part is there", torn)
+    return problems + _named("partially stored transactions", torn)
 
 
 async def _check_lanes(conn: Connection, effects: ExpectedEffects, cap: int) -> list[str]:
@@ -185,14 +185,14 @@ async def _check_lanes(conn: Connection, effects: ExpectedEffects, cap: int) -> 
     ]
     slowest = min(each.last_seq for each in bus.lanes)
     if bus.published_seq - slowest >= BRAKE_RATIO * cap:
-        problems.append(f"the brake is on: {bus.published_seq} is published, a lane is at {slowest}")
+        problems.append(f"relay backpressure: published up to {bus.published_seq}, slowest lane at {slowest}")
     for sink in SINKS:
         if sink.is_ordered:
             continue  # Ordered lanes do not use the inbox.
         rows = await conn.fetch("SELECT event_id FROM lane_inbox WHERE lane = $1", sink.lane)
         have, desired = {row["event_id"] for row in rows}, effects.inbox.get(sink.lane, set())
         problems += _named(f"events that {sink.lane} never handled", desired - have)
-        problems += _named(f"events that are not for {sink.lane}", have - desired)
+        problems += _named(f"unexpected events in {sink.lane}", have - desired)
     return problems
 
 
@@ -232,7 +232,7 @@ def _different(what: str, expected: Mapping[_Cell, int], rows: Sequence[Record])
         for cell in expected.keys() | have.keys()
         if have.get(cell, 0) != expected.get(cell, 0)
     ]
-    return _named(f"{what} that are wrong", wrong)
+    return _named(f"incorrect {what}", wrong)
 
 
 def _named(sentence: str, offenders: Iterable[object]) -> list[str]:

@@ -35,13 +35,13 @@ def report(planned: BusPlan, outcome: BusOutcome) -> bool:
     """Print the results and return whether the run passed."""
     print(
         f"seed {planned.seed}: {outcome.injections.total()} injections, {outcome.events} events committed,"
-        f" {outcome.undone} rolled back, {outcome.outbox} on the bus with those that they caused"
+        f" {outcome.undone} rolled back, {outcome.outbox} on the bus including derived events"
     )
     for name, times in sorted(outcome.injections.items()):
         print(f"  {times:4d} × {name}")
     print(
         f"  {outcome.notifications} notifications, {outcome.deliveries} deliveries"
-        f" ({outcome.repeats} arrived again), {outcome.runs} runs of projects, {outcome.epochs} epochs"
+        f" ({outcome.repeats} duplicates), {outcome.runs} project runs, {outcome.epochs} epochs"
     )
     for problem in outcome.problems:
         print(f"  PROBLEM {problem}")

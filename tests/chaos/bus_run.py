@@ -170,7 +170,7 @@ class BusChaosRun:
                 await self._end_runs()
                 await until(self._is_idle, None)
         except TimeoutError:
-            self._outcome.problems.append(f"not at rest within {IDLE_LIMIT_S:.0f} s: {await self._open()}")
+            self._outcome.problems.append(f"not idle after {IDLE_LIMIT_S:.0f} s: {await self._open()}")
         finally:
             for task in (watching, publishing):
                 task.cancel()

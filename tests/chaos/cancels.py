@@ -43,9 +43,9 @@ class Shape:
 
 
 SHAPES: Final = (
-    Shape("nmap", "cancel of a job → its process is dead (each)", None),
-    Shape("noop", "cancel of a job → the tool has dropped it (stream)", "job_dropped"),
-    Shape("naabu", "cancel of a job → its output is discarded (many)", "job_cancelled"),
+    Shape("nmap", "job cancel → process exit (process per job)", None),
+    Shape("noop", "job cancel → dropped by the tool (streaming)", "job_dropped"),
+    Shape("naabu", "job cancel → output discarded (shared process)", "job_cancelled"),
 )
 
 
@@ -75,7 +75,7 @@ class Cancels:
             if row["dispatch_id"] == following["dispatch_id"] and len(times.values) < times.min_samples:
                 times.values.append(await _sample(http, shape, row, workers[row["worker_id"]]))
         if disturbed := await self.installation.pool.fetchval(_DISTURBED, run_id):
-            times.problems.append(f"{shape.name}: {disturbed} siblings did not go on in their first attempt")
+            times.problems.append(f"{shape.name}: {disturbed} other jobs were interrupted")
 
 
 async def _sample(http: httpx2.AsyncClient, shape: Shape, job: Record, worker: ScanWorker) -> float:

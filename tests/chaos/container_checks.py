@@ -34,7 +34,7 @@ async def check_containers(
     try:
         await until(are_gone, DYING_LIMIT_S)
     except TimeoutError:
-        return [f"left: {each}" for each in made if each.id not in containers.history.gone]
+        return [f"not removed: {each}" for each in made if each.id not in containers.history.gone]
     return await _unaccounted(installation, made) + await _merged_otherwise(installation, nmaps)
 
 
@@ -43,9 +43,7 @@ async def _unaccounted(installation: Installation, made: Sequence[JobContainer])
     outcomes = {(row["job_id"], row["attempt"]): row["outcome"] for row in rows}
     counts = Counter((each.job_id, each.attempt) for each in made)
     problems = [f"{count} containers for attempt {key}" for key, count in counts.items() if count > 1]
-    problems += [
-        f"a container for an attempt {key} that nobody made" for key in counts if key not in outcomes
-    ]
+    problems += [f"container for unknown attempt {key}" for key in counts if key not in outcomes]
     problems += [f"attempt {key} is open" for key, outcome in outcomes.items() if outcome is None]
     problems += [
         f"attempt {key} was completed without a container"

@@ -69,7 +69,7 @@ class Containers:
     url: str
     client: docker.APIClient
     images: Mapping[str, str]
-    """Id of the image of each connector, by its folder."""
+    """Image ids by connector directory."""
     lab: LabHost
     history: ContainerLog
 

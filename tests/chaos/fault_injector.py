@@ -73,7 +73,7 @@ class FaultInjector:
             await asyncio.wait([recovered], timeout=left_s)
         if not recovered.done():
             recovered.cancel()
-            self._problems.append(f"{injection.process} did not come back after {injection.signal.name}")
+            self._problems.append(f"{injection.process} did not restart after {injection.signal.name}")
 
     async def _recover(self, injection: Injection, pid: int) -> None:
         if injection.signal is not signal.SIGSTOP:

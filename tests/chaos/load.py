@@ -36,15 +36,15 @@ RETRY_S: Final = 0.2
 Start = Callable[[], Awaitable[UUID]]
 
 _ADD_TARGETS: Final = """
-WITH there AS (
+WITH existing AS (
   SELECT id, value FROM targets WHERE workspace_id = $1 AND value = ANY ($3) AND deleted_at IS NULL
 ), added AS (
   INSERT INTO targets (workspace_id, kind, value, tags)
   SELECT $1, $2, value, $4 FROM unnest($3::text[]) AS desired (value)
-  WHERE value NOT IN (SELECT value FROM there)
+  WHERE value NOT IN (SELECT value FROM existing)
   RETURNING id
 )
-SELECT id FROM there UNION ALL SELECT id FROM added
+SELECT id FROM existing UNION ALL SELECT id FROM added
 """
 
 _NOOP: Final = {

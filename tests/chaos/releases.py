@@ -55,7 +55,7 @@ class Rule:
 
     @property
     def name(self) -> str:
-        return f"{self.fault} → {'claimed by another' if self.is_to_be_claimed else 'released'}"
+        return f"{self.fault} → {'reclaimed' if self.is_to_be_claimed else 'released'}"
 
 
 def rules(heartbeat_s: float) -> list[Rule]:
@@ -149,7 +149,7 @@ def _problems(rule: Rule, row: Record) -> list[str]:
     if row["outcome"] != rule.outcome:
         problems.append(f"{rule.name}: ended as {row['outcome']}, not {rule.outcome}")
     if row["charged"]:
-        problems.append(f"{rule.name}: charged")
+        problems.append(f"{rule.name}: the attempt was charged")
     if row["is_same_incarnation"]:
         problems.append(f"{rule.name}: claimed again by the same incarnation")
     return problems

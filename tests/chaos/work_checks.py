@@ -45,13 +45,13 @@ async def check_work(pool: Pool, executions: Sequence[LogEntry], killed: Collect
     never = len(executions)
     losers = await pool.fetch("SELECT worker FROM work_attempts WHERE outcome = 'expired'")
     offenders: dict[str, Sequence[object]] = {
-        "not done once and uncharged": await pool.fetch(_NOT_DONE_ONCE),
+        "not completed exactly once without failures": await pool.fetch(_NOT_DONE_ONCE),
         "reclaimed from a live worker": await pool.fetch(_RECLAIMED_FROM_LIVE_WORKERS, list(killed)),
         "killed while idle": sorted(set(killed) - {row["worker"] for row in losers}),
-        "worked on by two at once": [note for note in executions if note.word == "twice"],
-        "begun twice under one lease": [each for each, times in begun.items() if times > 1],
-        "done without the end of a handler": [row for row in done if tuple(row) not in ended],
-        "begun before a dependency had ended": [
+        "executed concurrently": [note for note in executions if note.word == "twice"],
+        "started twice under one lease": [each for each, times in begun.items() if times > 1],
+        "done although the handler did not finish": [row for row in done if tuple(row) not in ended],
+        "started before a dependency finished": [
             item for item, dep in edges if first.get(item, never) < last.get(dep, never)
         ],
     }

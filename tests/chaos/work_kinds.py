@@ -18,7 +18,7 @@ HOLD: Final = "hold"
 
 
 class SleepPayload(Payload):
-    """How long the handler takes, whether it blocks its loop meanwhile, and where it writes."""
+    """The log directory, the sleep duration and whether the sleep blocks the event loop."""
 
     folder: str
     seconds: float

@@ -58,9 +58,7 @@ class WorkPlan:
     is_full: bool = True
 
     def graph(self, folder: Path) -> list[NewItem]:
-        """Build groups of items with up to two dependencies within the group and occasionally one outside
-        it.
-        """
+        """Build groups of items, each with up to two dependencies in its group and rarely one outside."""
         choose = random.Random(self.seed)
         items = []
         for place in range(self.items):
@@ -98,7 +96,7 @@ async def run_work_chaos(folder: Path, plan: WorkPlan) -> WorkOutcome:
     ):
         argv = (sys.executable, "-m", "runlane.cli", *PROCESSES["work"])
         await asyncio.gather(*(platform.stack.start_process(ProcessSpec(name, argv)) for name in WORKERS))
-        return await _WorkChaosRun(platform, pool, folder / "notes").run(plan)
+        return await _WorkChaosRun(platform, pool, folder / "executions").run(plan)
 
 
 class _WorkChaosRun:

@@ -111,7 +111,7 @@ class Installation:
         return jobs["completed"] >= 5 and jobs["in_progress"] >= 1
 
     async def jobs(self, run_id: UUID) -> Counter[str]:
-        """Jobs of a run by status."""
+        """Count a run's jobs by status."""
         rows = await self.pool.fetch("SELECT status FROM jobs WHERE run_id = $1", run_id)
         return Counter(row["status"] for row in rows)
 
@@ -131,7 +131,7 @@ class Installation:
         return bool(await self.pool.fetchval("SELECT max(attempt) > 0 FROM jobs WHERE run_id = $1", run_id))
 
     async def outcomes(self, run_id: UUID) -> Counter[str]:
-        """Attempts of a run by outcome."""
+        """Count a run's attempts by outcome."""
         rows = await self.pool.fetch(
             """SELECT coalesce(a.outcome, 'open') AS outcome FROM job_attempts a
                JOIN jobs j ON j.id = a.job_id WHERE j.run_id = $1""",

@@ -59,7 +59,7 @@ def _homes(folder: Path) -> list[str]:
 
 
 def spooled(folder: Path) -> list[Path]:
-    """Results that scan workers of this state folder have not delivered yet."""
+    """List the undelivered results of this state directory's scan workers."""
     return list(folder.glob("**/spool/*.result"))
 
 
@@ -84,7 +84,7 @@ async def missing_objects(pool: Pool, storage: Storage) -> list[str]:
 
 
 async def unreferred_objects(pool: Pool, storage: Storage) -> list[str]:
-    """Objects that no row refers to; at rest there are none."""
+    """List objects that no row references."""
     found = []
     for name, bucket in _buckets(storage).items():
         orphans = set(await bucket.keys()) - await _referred(pool, name)

@@ -109,7 +109,7 @@ class Callers:
 
 @dataclass(frozen=True, slots=True)
 class Upgrade:
-    """Replaces the processes of an installation as `docs/operations/upgrading.md` says."""
+    """A rolling restart that follows `docs/operations/upgrading.md`."""
 
     installation: Installation
 

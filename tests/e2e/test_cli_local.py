@@ -69,7 +69,7 @@ async def _wait_for(process: asyncio.subprocess.Process, text: str) -> None:
 
 
 def _find_processes(folder: Path) -> list[str]:
-    """Processes that carry the folder in their command line or environment."""
+    """List processes whose command line or environment contains the directory."""
     found: list[str] = []
     for process in psutil.process_iter():
         try:

@@ -16,10 +16,10 @@ pytestmark = [pytest.mark.e2e, pytest.mark.slow]
 install = pytest.fixture(package_installer)
 
 
-def test_readme_of_the_example_seals_a_folder_after_a_retry(install: Install, tmp_path: Path) -> None:
+def test_example_readme_commands_work(install: Install, tmp_path: Path) -> None:
     page = (EXAMPLE / "README.md").read_text()
     _, *steps, stop = re.findall(r"^```sh\n(.*?)^```$", page, re.DOTALL | re.MULTILINE)
-    install_example(install)  # in place of the first step, which needs a package index
+    install_example(install)  # Replaces the first step, which needs a package index.
     path = os.pathsep.join([str(Path(sys.executable).parent), os.environ["PATH"]])
 
     done = subprocess.run(

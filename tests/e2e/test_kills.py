@@ -1,4 +1,4 @@
-"""`kill -9` of every process in the middle of a scan: the scan completes as if nothing had happened."""
+"""Scans complete correctly when any process receives SIGKILL."""
 
 from collections.abc import AsyncIterator
 
@@ -23,7 +23,7 @@ async def installation(tmp_path_factory: pytest.TempPathFactory) -> AsyncIterato
 
 
 @pytest.mark.parametrize("process", EVERY)
-async def test_scan_survives_the_kill_of(process: str, installation: Installation) -> None:
+async def test_scan_survives_a_killed_process(process: str, installation: Installation) -> None:
     run_id = await installation.begin_and_reach_middle(process)
 
     await installation.kill(process)
@@ -32,7 +32,7 @@ async def test_scan_survives_the_kill_of(process: str, installation: Installatio
     await installation.assert_at_rest(run_id)
 
 
-async def test_scan_survives_the_kill_of_everything_at_once(installation: Installation) -> None:
+async def test_scan_survives_killing_all_processes(installation: Installation) -> None:
     run_id = await installation.begin_and_reach_middle("everything")
 
     await installation.kill(*EVERY)
@@ -52,7 +52,7 @@ async def test_merge_is_retried_after_its_worker_is_killed(installation: Install
     await installation.assert_at_rest(run_id)
 
 
-async def test_core_that_is_killed_in_a_transaction_leaves_nothing_half_done(
+async def test_scan_survives_core_worker_killed_mid_transaction(
     installation: Installation,
 ) -> None:
     run_id = await installation.begin_and_reach_middle("transaction")
@@ -86,7 +86,7 @@ async def test_listeners_reconnect_after_a_database_restart(installation: Instal
     async def are_listening() -> bool:
         return await get_listeners(installation) >= LISTENERS
 
-    await until(are_listening, 60)  # one that was killed before may not be back yet
+    await until(are_listening, 60)  # A process killed by an earlier test may still be starting.
     listeners = await get_listeners(installation)
 
     await installation.kill("postgres")
@@ -98,7 +98,7 @@ async def test_listeners_reconnect_after_a_database_restart(installation: Instal
 
 
 async def get_listeners(installation: Installation) -> set[str]:
-    """Programs with a connection that only listens."""
+    """Return the application names of dedicated LISTEN connections."""
     rows = await installation.pool.fetch(
         "SELECT application_name FROM pg_stat_activity WHERE state = 'idle' AND query LIKE 'LISTEN %'"
     )

@@ -40,7 +40,7 @@ async def open_attempts(installation: Installation, run_id: UUID) -> list[Record
 
 
 async def get_outcomes(installation: Installation, attempts: list[Record]) -> list[str | None]:
-    """Outcomes of these attempts; None for one that is still open."""
+    """Return the outcome of each attempt, or None if it is still open."""
     rows = await installation.pool.fetch(
         """SELECT a.outcome FROM job_attempts a
            JOIN unnest($1::uuid[], $2::int[]) AS m (job_id, attempt) USING (job_id, attempt)""",
@@ -50,7 +50,7 @@ async def get_outcomes(installation: Installation, attempts: list[Record]) -> li
     return [row["outcome"] for row in rows]
 
 
-async def test_killed_worker_loses_its_jobs_at_once_and_no_tool_outlives_it(
+async def test_killed_worker_loses_its_jobs_before_heartbeat_timeout(
     installation: Installation,
 ) -> None:
     run_id = await installation.begin_and_reach_middle("worker")

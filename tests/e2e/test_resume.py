@@ -22,11 +22,11 @@ async def installation(tmp_path_factory: pytest.TempPathFactory) -> AsyncIterato
         yield opened
 
 
-async def test_run_whose_workflow_was_terminated_is_resumed_by_command(installation: Installation) -> None:
+async def test_cli_resumes_run_with_terminated_workflow(installation: Installation) -> None:
     run_id = await installation.begin_and_reach_middle("resume")
     workflow = installation.temporal.get_workflow_handle(names.run_workflow_id(run_id))
 
-    await workflow.terminate("somebody pressed the button")
+    await workflow.terminate("terminated by the test")
     reply = await installation.command("run", "resume", str(run_id))
 
     assert str(run_id) in reply

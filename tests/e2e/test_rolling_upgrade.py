@@ -73,7 +73,7 @@ async def work_goes_on(installation: Installation) -> None:
     await until(is_done, UP_S)
 
 
-async def test_every_process_is_replaced_under_load_and_nothing_is_lost_or_charged(tmp_path: Path) -> None:
+async def test_rolling_restart_loses_no_runs_and_charges_no_attempts(tmp_path: Path) -> None:
     gateways, apis, next_gateway, next_api = (free_port() for _ in range(4))
     settings = {
         "RUNLANE_GATEWAY_PUBLIC_ADDRESS": f"127.0.0.1:{gateways}",
@@ -92,7 +92,7 @@ async def test_every_process_is_replaced_under_load_and_nothing_is_lost_or_charg
             )
             callers = Callers(f"http://127.0.0.1:{apis}", key, str(target))
             load = Load(installation)
-            async with asyncio.TaskGroup() as working:  # a load that fails ends the upgrade at once
+            async with asyncio.TaskGroup() as working:  # A failing load aborts the upgrade.
                 working.create_task(load.run_noops())
                 working.create_task(callers.run())
                 await replace_everything(installation, next_api, next_gateway)

@@ -44,7 +44,7 @@ async def fetch_events(installation: Installation, workflow_id: str) -> list[His
     return [event async for event in handle.fetch_history_events()]
 
 
-async def test_everything_in_the_histories_has_a_summary(installation: Installation, run_id: UUID) -> None:
+async def test_history_events_have_summaries(installation: Installation, run_id: UUID) -> None:
     events = await fetch_events(installation, names.run_workflow_id(run_id))
     children = [
         event.start_child_workflow_execution_initiated_event_attributes.workflow_id

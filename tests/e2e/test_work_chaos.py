@@ -9,7 +9,7 @@ from tests.chaos.work_run import WorkPlan, run_work_chaos
 pytestmark = [pytest.mark.e2e, pytest.mark.slow]
 
 
-async def test_graph_is_done_once_and_in_order_though_every_worker_is_killed(tmp_path: Path) -> None:
+async def test_graph_completes_once_and_in_order_despite_worker_kills(tmp_path: Path) -> None:
     outcome = await run_work_chaos(tmp_path, WorkPlan(seed=1, items=500, kills=3, is_full=False))
 
     assert outcome.problems == []

@@ -59,9 +59,7 @@ def uncovered_commands(histories: Mapping[str, str]) -> dict[str, Sequence[str]]
 
 
 @pytest.mark.parametrize("scenario", SCENARIOS, ids=lambda scenario: scenario.histories[0])
-async def test_current_code_takes_no_path_without_a_stored_history(
-    scenario: Scenario, recorder: Recorder
-) -> None:
+async def test_stored_histories_cover_current_workflow_paths(scenario: Scenario, recorder: Recorder) -> None:
     assert uncovered_commands(await recorder.play(scenario)) == {}, HINT
 
 

@@ -128,6 +128,6 @@ async def _insert_event_and_dead_letter(harness: ApiHarness, workspace_id: UUID)
 
 
 def operations(harness: ApiHarness) -> Iterator[tuple[str, str]]:
-    """Method and path of each operation."""
+    """Yield the method and path of each API operation."""
     for path, methods in harness.app.openapi()["paths"].items():
         yield from ((method.upper(), path) for method in methods)

@@ -37,7 +37,7 @@ async def test_readiness_is_503_during_a_database_outage(api: ApiHarness) -> Non
     assert alive.status_code == 200
 
 
-async def test_unknown_path_and_method_are_problems(caller: Caller) -> None:
+async def test_unknown_path_and_method_return_problem_documents(caller: Caller) -> None:
     assert_problem(await caller.http.get("/v1/nothing"), 404, "not_found")
     response = await caller.http.delete("/v1/targets")
     assert_problem(response, 405, "method_not_allowed")

@@ -12,7 +12,7 @@ from tests.support.cli import Terminal
 pytestmark = pytest.mark.integration
 
 
-async def test_target_and_run_from_start_to_cancel(terminal: Terminal) -> None:
+async def test_cli_creates_a_target_then_starts_and_cancels_a_run(terminal: Terminal) -> None:
     added = await terminal.run("target", "create", "lab.test", "--json")
     started = await terminal.run("run", "start", "--target", "lab.test", "--set", "*.timeout_s=5", "--json")
     shown = await terminal.run("run", "show", "@last", "--json")
@@ -62,7 +62,7 @@ async def test_run_step_and_job_control_commands(terminal: Terminal, caller: Cal
     assert "code: step.open" in early.err
 
 
-async def test_lists_are_tab_separated_in_a_pipe_with_controls_shown(
+async def test_piped_lists_use_tabs_and_escape_control_characters(
     terminal: Terminal, caller: Caller, pool: Pool
 ) -> None:
     await terminal.run("target", "create", "lab.test")
@@ -107,7 +107,7 @@ async def test_failures_print_a_reason_and_set_the_exit_code(terminal: Terminal)
         assert expected in done.err, done.err
 
 
-async def test_wrong_key_is_code_4(terminal: Terminal) -> None:
+async def test_wrong_key_exits_with_4(terminal: Terminal) -> None:
     outsider = Terminal(terminal.url, "rl_wrong", terminal.cwd, terminal.settings)
 
     assert (await outsider.run("run", "list")).code == ExitCode.UNAUTHENTICATED
@@ -123,7 +123,7 @@ async def test_watch_timeout_exits_with_124(terminal: Terminal) -> None:
     assert "subdomains: running 0/1" in done.err
 
 
-async def test_definition_from_a_yaml_file(terminal: Terminal) -> None:
+async def test_definition_is_read_from_a_yaml_file(terminal: Terminal) -> None:
     (terminal.cwd / "names.yaml").write_text("name: names\njobs:\n  only:\n    run: dnsprobe\n")
     await terminal.run("target", "create", "lab.test")
 

@@ -71,7 +71,7 @@ async def test_dependent_item_is_shown_with_its_blocker(terminal: Terminal) -> N
     assert as_json.json["payload"] == {"folder": "mail"}
 
 
-async def test_items_of_a_file_are_enqueued_with_their_edges(terminal: Terminal) -> None:
+async def test_items_are_enqueued_from_a_file_with_dependencies(terminal: Terminal) -> None:
     items = [
         {"kind": "digest_file", "payload": {"folder": "mail", "name": "a.txt"}},
         {"kind": "seal_folder", "payload": {"folder": "mail"}, "after": [0]},
@@ -142,7 +142,7 @@ async def test_only_bulk_cancel_requires_confirmation(terminal: Terminal, queue:
     assert await queue.status(one, two, three) == ["cancelled"] * 3
 
 
-async def test_counts_and_kinds_are_tables(terminal: Terminal, queue: QueueHarness) -> None:
+async def test_counts_and_kinds_are_printed_as_tables(terminal: Terminal, queue: QueueHarness) -> None:
     await queue.add(item(1), item(2, after=(0,)))
 
     counts = await terminal.run("work", "counts")
@@ -160,7 +160,7 @@ async def test_counts_and_kinds_are_tables(terminal: Terminal, queue: QueueHarne
     assert set(payloads["seal_folder"]["properties"]) == {"folder"}
 
 
-async def test_wait_ends_at_a_barrier_and_at_its_limit(terminal: Terminal, queue: QueueHarness) -> None:
+async def test_wait_stops_at_a_barrier_or_timeout(terminal: Terminal, queue: QueueHarness) -> None:
     first, second = await queue.add(item(), item(after=(0,)))
 
     early = await terminal.run("work", "wait", str(second), "--timeout", "0", "--json")

@@ -200,7 +200,9 @@ async def test_unrecorded_process_is_adopted_by_command_line(state: StackState, 
     await orphan.wait()
 
 
-async def test_a_leftover_with_another_command_line_is_stopped(state: StackState, tmp_path: Path) -> None:
+async def test_leftover_process_with_different_arguments_is_stopped(
+    state: StackState, tmp_path: Path
+) -> None:
     old = launch(ProcessSpec("sleeper", (*SLEEPER, "old")), tmp_path / "sleeper.log")
     state.record("sleeper", old.record)
     monitor = ProcessMonitor(

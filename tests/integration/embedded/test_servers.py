@@ -264,7 +264,7 @@ async def test_detached_stack_runs_until_down(folder: Path, clean_env: dict[str,
     assert await down(folder) == []
 
 
-async def test_down_ends_a_supervisor_in_another_process(folder: Path, clean_env: dict[str, str]) -> None:
+async def test_down_stops_a_supervisor_in_another_process(folder: Path, clean_env: dict[str, str]) -> None:
     async with _supervisor(folder, clean_env) as supervisor:
         pids = _recorded_pids(folder)
 

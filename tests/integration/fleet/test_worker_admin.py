@@ -130,7 +130,7 @@ async def test_actions_are_idempotent_and_check_worker_state(
     assert_problem(await caller.http.post(f"/v1/workers/{uuid4()}/drain"), 404, "worker.not_found")
 
 
-async def test_attempts_refer_to_a_worker_that_was_deleted(live: WorkerHarness) -> None:
+async def test_attempts_keep_their_reference_to_a_deleted_worker(live: WorkerHarness) -> None:
     async with run_core_services(live.settings), operator(live) as http:
         async with live.scan_worker():
             run_id = await live.start_run(1)

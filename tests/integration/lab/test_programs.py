@@ -193,7 +193,9 @@ async def test_browser_reaches_an_ipv6_service_by_name_and_by_address(browser: P
     }
 
 
-async def test_browser_does_not_follow_a_page_to_another_host(browser: ProgramHost, lab: Lab) -> None:
+async def test_same_host_redirect_completes_without_contacting_other_hosts(
+    browser: ProgramHost, lab: Lab
+) -> None:
     redirect = next(
         service
         for service in lab.manifest.web

@@ -181,7 +181,7 @@ async def test_the_relay_waits_for_the_slowest_live_lane(
         await wait_for_stream_end(redis, 300)
 
 
-async def test_a_dead_lane_is_not_waited_for(
+async def test_relay_does_not_wait_for_a_dead_lane(
     pool: Pool, redis: Redis, settings: Settings, workspace_id: UUID
 ) -> None:
     await set_checkpoint(pool, 0, seconds_ago=11 * 60)

@@ -168,9 +168,7 @@ FROM (SELECT $1::uuid AS workspace_id, NULL::uuid AS target_id, NULL::uuid AS ne
             assert found == parse_denied((item.text,)).covers(host), (host, item)
 
 
-async def test_exclusions_over_http_and_on_the_command_line(
-    api: ApiHarness, pool: Pool, tmp_path: Path
-) -> None:
+async def test_api_and_cli_manage_exclusions(api: ApiHarness, pool: Pool, tmp_path: Path) -> None:
     async with api.caller("ours") as owner, api.caller("theirs") as other_tenant, served(api.app) as url:
         terminal = Terminal(url, owner.key, tmp_path, api.settings)
         added = await terminal.run(

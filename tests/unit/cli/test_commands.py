@@ -78,7 +78,7 @@ def test_command_has_help(command: str, tmp_path: Path) -> None:
     assert f" {command} [OPTIONS]" in result.out
 
 
-def test_help_loads_nothing_heavy(tmp_path: Path) -> None:
+def test_help_imports_no_heavy_modules(tmp_path: Path) -> None:
     program = "import sys, runlane.cli; print('\\n'.join(sys.modules))"
     result = subprocess.run(
         [sys.executable, "-c", program],
@@ -107,7 +107,7 @@ def test_command_without_a_profile_says_how_to_get_one(tmp_path: Path) -> None:
     assert "try: runlane up" in result.err
 
 
-def test_unreachable_api_is_code_6(tmp_path: Path) -> None:
+def test_unreachable_api_exits_with_6(tmp_path: Path) -> None:
     (tmp_path / ".runlane").mkdir()
     write_profile(tmp_path / ".runlane" / "cli.json", Profile("http://127.0.0.1:1", "rl_x_y"))
 
@@ -145,7 +145,7 @@ def test_profile_is_private_and_round_trips(tmp_path: Path) -> None:
 
 
 @pytest.mark.parametrize("text", ["", "{", "[]", "null", '{"api_url": "x"}', '{"strange": 1}'])
-def test_broken_profile_is_none(tmp_path: Path, text: str) -> None:
+def test_corrupt_profile_loads_as_none(tmp_path: Path, text: str) -> None:
     path = tmp_path / "cli.json"
     path.write_text(text)
 

@@ -41,7 +41,7 @@ def test_released_migrations_are_unchanged() -> None:
 
 
 @pytest.mark.parametrize("path", FILES, ids=lambda path: path.stem)
-def test_migration_after_the_first_release_only_adds(path: Path) -> None:
+def test_post_release_migrations_are_additive(path: Path) -> None:
     released = {file for _, file in RELEASED}
     if not released or path.name in released:
         return
@@ -94,7 +94,7 @@ def test_incompatible_or_blocking_statement_is_rejected(sql: str) -> None:
         "DROP TABLE jobs -- expand-only: nothing has used it since 0.3",
     ],
 )
-def test_statement_that_only_adds_passes(sql: str) -> None:
+def test_additive_statement_is_accepted(sql: str) -> None:
     assert find_violations(sql) == []
 
 

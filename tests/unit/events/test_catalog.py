@@ -39,7 +39,7 @@ DELIVERY_PREFIXES = ("integration.delivery.", "integration.endpoint.", "notifica
 """Events about deliveries, which would cause a feedback loop if they were delivered."""
 
 
-def test_the_path_of_a_leaf_is_its_name() -> None:
+def test_event_name_matches_its_catalog_path() -> None:
     assert EVENT_CATALOG.job.created.name == "job.created"
     assert EVENT_CATALOG.asset.service.discovered.name == "asset.service.discovered"
     assert find_leaf("job.created") is EVENT_CATALOG.job.created
@@ -78,7 +78,7 @@ def test_outbound_events_have_a_severity_and_cannot_loop() -> None:
     assert [name for name in outbound if name.startswith(DELIVERY_PREFIXES)] == []
 
 
-def test_the_tree_cannot_be_changed() -> None:
+def test_catalog_is_immutable() -> None:
     with pytest.raises(AttributeError):
         EVENT_CATALOG.job.created = None  # type: ignore[misc, assignment]
     with pytest.raises(AttributeError):

@@ -43,5 +43,5 @@ def test_own_ids_and_ordinary_text_survive(value: str) -> None:
     assert scrub_text(value) == value
 
 
-def test_the_precise_rule_holds_as_well() -> None:
+def test_strict_mode_also_applies_the_default_rules() -> None:
     assert scrub({"v": "postgres://bob:pw@db/x", "Set-Cookie": "a"}) == {"v": "postgres://bob:***@db/x"}

@@ -101,7 +101,7 @@ def test_lines_below_the_level_are_not_shown(capsys: pytest.CaptureFixture[str])
     assert capsys.readouterr().err == ""
 
 
-def test_a_console_line_carries_no_terminal_controls(capsys: pytest.CaptureFixture[str]) -> None:
+def test_console_log_has_no_control_characters(capsys: pytest.CaptureFixture[str]) -> None:
     configure("console", "info")
 
     structlog.get_logger("x").info("seen", title="\x1b[2J\x07gone", note=TOKEN)

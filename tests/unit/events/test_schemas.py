@@ -133,7 +133,7 @@ def test_removing_an_event_is_breaking_but_adding_one_is_not() -> None:
     assert breaking_changes(fewer, everything) == []
 
 
-def test_a_reserved_event_has_no_consumer_to_break() -> None:
+def test_reserved_event_changes_are_not_breaking() -> None:
     assert get_shapes([replace(LEAVES["job.created"], producer=RESERVED)]) == {}
 
 

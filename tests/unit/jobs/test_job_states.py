@@ -29,7 +29,7 @@ MACHINES: list[StateMachine[Any, Any]] = [JOBS, STEPS, RUNS, WORK_ITEMS]
 
 
 @pytest.mark.parametrize("machine", MACHINES, ids=lambda machine: machine.name)
-def test_each_verb_leads_to_one_state(machine: StateMachine[StrEnum, StrEnum]) -> None:
+def test_each_transition_has_one_target_state(machine: StateMachine[StrEnum, StrEnum]) -> None:
     targets: dict[StrEnum, set[StrEnum]] = {}
     for (_, verb), target in machine.transitions.items():
         targets.setdefault(verb, set()).add(target)
@@ -38,7 +38,7 @@ def test_each_verb_leads_to_one_state(machine: StateMachine[StrEnum, StrEnum]) -
 
 
 @pytest.mark.parametrize("machine", MACHINES, ids=lambda machine: machine.name)
-def test_a_terminal_state_is_never_left(machine: StateMachine[StrEnum, StrEnum]) -> None:
+def test_terminal_states_have_no_transitions(machine: StateMachine[StrEnum, StrEnum]) -> None:
     left = {status for status, _ in machine.transitions}
 
     assert not left & machine.terminal
@@ -132,5 +132,5 @@ def test_release_back_off_grows_from_zero_to_one_minute() -> None:
     assert delays == [0, 1, 2, 4, 8, 16, 32, 60, 60]
 
 
-def test_priorities_rank_lower_first() -> None:
+def test_higher_priority_has_a_lower_rank() -> None:
     assert [priority.rank for priority in Priority] == [0, 1, 2, 3, 4]

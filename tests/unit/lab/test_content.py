@@ -37,7 +37,7 @@ def test_redirect_uses_the_requested_host() -> None:
     assert render_response(web, ORIGIN, "/").headers["Location"] == "https://a.test:8443/"
 
 
-def test_host_selects_the_site() -> None:
+def test_host_header_selects_the_site() -> None:
     web = WebConfig(Site("default", ()), {"a.test": Site("named", (Page("/"),), SECURITY_HEADERS)})
 
     named, other = (

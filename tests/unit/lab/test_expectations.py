@@ -126,7 +126,7 @@ def test_wildcard_is_not_an_asset(full: LabManifest) -> None:
     assert [asset.name for asset in full.assets if asset.name.endswith(".dev.lab.test")] == []
 
 
-def test_crawl_stops_three_links_away(full: LabManifest) -> None:
+def test_crawl_stops_at_depth_three(full: LabManifest) -> None:
     months = {page.url.partition("month=")[2]: page.depth for page in full.urls if "month=" in page.url}
 
     assert months == {"1": 1, "2": 2, "3": 3}

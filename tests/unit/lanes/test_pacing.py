@@ -77,7 +77,7 @@ def test_very_slow_lane_is_soon_left_behind(per_s: float) -> None:
 
 
 @pytest.mark.parametrize("per_s", [0, 100, 3_000])
-def test_brake_times_out_for_a_lane_near_the_stream_cap(per_s: float) -> None:
+def test_backpressure_times_out_for_a_lane_near_the_stream_cap(per_s: float) -> None:
     simulation = Simulation(per_s, behind=CAP * 0.79)
 
     with structlog.testing.capture_logs() as logs:

@@ -55,7 +55,7 @@ def test_container_faults_require_an_engine() -> None:
     assert with_engine - without == {GUARD, CONTAINER}
 
 
-def test_guard_is_only_ever_killed() -> None:
+def test_watchdog_receives_only_sigkill() -> None:
     signals = {injection.signal.name for injection in plan(7, 500, weights={GUARD: 1})}
 
     assert signals == {"SIGKILL"}

@@ -14,7 +14,7 @@ from tests.chaos.link import Link
 @pytest.mark.parametrize(
     ("share", "expected"), [(0.0, 1.0), (0.5, 10.0), (0.95, 19.0), (0.99, 20.0), (1.0, 20.0)]
 )
-def test_percentile_is_a_value_that_was_measured(share: float, expected: float) -> None:
+def test_percentile_uses_nearest_rank(share: float, expected: float) -> None:
     assert percentile([float(number) for number in range(20, 0, -1)], share) == expected
 
 

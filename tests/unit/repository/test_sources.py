@@ -30,7 +30,7 @@ def _lines(*folders: str) -> Iterator[tuple[str, str]]:
     ],
     ids=["archives", "shells", "transaction_time"],
 )
-def test_product_does_not_use(pattern: str) -> None:
+def test_source_has_no_forbidden_pattern(pattern: str) -> None:
     assert [place for place, line in _lines(*PRODUCT) if re.search(pattern, line)] == []
 
 

@@ -139,7 +139,7 @@ async def test_death_by_signal_is_a_negative_code(launcher: Launcher) -> None:
     assert info == ExitInfo(-signal.SIGSEGV)
 
 
-async def test_programs_see_a_minimal_environment_and_the_mark(
+async def test_programs_get_a_minimal_environment_with_the_marker(
     launcher: Launcher, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     monkeypatch.setenv("RUNLANE_TOKEN", "secret")
@@ -151,7 +151,7 @@ async def test_programs_see_a_minimal_environment_and_the_mark(
     assert b"RUNLANE_ATTEMPT=attempt-1" in lines
 
 
-async def test_a_forked_probe_shows_its_mark_and_no_secret(
+async def test_forked_probe_exposes_its_marker_but_no_secrets(
     launcher: Launcher, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     monkeypatch.setenv("RUNLANE_TOKEN", "secret")
@@ -293,7 +293,7 @@ async def test_crashed_launcher_is_replaced_and_its_children_killed(launcher: La
     assert launcher.pid != before
 
 
-async def test_nothing_survives_a_killed_worker() -> None:
+async def test_child_processes_exit_when_the_worker_is_killed() -> None:
     worker = await asyncio.create_subprocess_exec(
         sys.executable, "-c", WORKER, stdout=asyncio.subprocess.PIPE, start_new_session=True
     )

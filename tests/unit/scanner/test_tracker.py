@@ -73,7 +73,7 @@ def test_cancelled_job_has_no_result() -> None:
     assert [job.job_id for job in tracker.open_jobs()] == ["j1"]
 
 
-def test_cancel_is_for_one_attempt_only() -> None:
+def test_cancel_affects_only_its_attempt() -> None:
     tracker = make_tracker(1)
 
     assert tracker.has_open_attempt("j0", 1)
