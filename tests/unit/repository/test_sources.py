@@ -46,6 +46,15 @@ def test_every_module_is_in_a_layer() -> None:
     assert modules | {"api", "lanes", "workflows", "activities"} == set().union(*layers)
 
 
+def test_layers_below_the_database_are_declared_pure() -> None:
+    contracts = tomllib.loads((ROOT / "pyproject.toml").read_text())["tool"]["importlinter"]["contracts"]
+    layers = [set(layer.split(" | ")) for layer in contracts[0]["layers"]]
+    database = next(index for index, layer in enumerate(layers) if "runlane.db" in layer)
+    pure = next(contract for contract in contracts if contract["name"].startswith("Pure modules"))
+
+    assert set(pure["source_modules"]) >= set().union(*layers[database + 1 :])
+
+
 @pytest.mark.parametrize(
     ("pattern", "module"),
     [
