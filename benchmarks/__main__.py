@@ -33,7 +33,7 @@ from benchmarks import (
 )
 from benchmarks import gateway as benchmark_gateway
 from benchmarks.registry import Load
-from benchmarks.report import Bare, Bound, Result
+from benchmarks.report import Baseline, Bound, Result
 from runlane.cli.platform import Platform, PlatformOptions, open_platform
 from runlane.db.connection import open_pool
 
@@ -62,14 +62,14 @@ def _bare_workers(address: str) -> Iterator[list[int]]:
             process.wait()
 
 
-async def _bare(platform: Platform, client: Client) -> Bare:
+async def _bare(platform: Platform, client: Client) -> Baseline:
     """Warm up the workers and measure the baseline."""
     with _bare_workers(platform.settings.temporal_address) as pids:
         await bare.measure(client, 100)
         before = cpu.spent(platform.stack)["temporal"] + cpu.spent_by(pids)
         rate = await bare.measure(client, BARE_ACTIVITIES)
         spent = cpu.spent(platform.stack)["temporal"] + cpu.spent_by(pids) - before
-    return Bare(rate, 1000 * spent / BARE_ACTIVITIES)
+    return Baseline(rate, 1000 * spent / BARE_ACTIVITIES)
 
 
 async def _measure(platform: Platform) -> int:
@@ -88,21 +88,21 @@ async def _measure(platform: Platform) -> int:
         before = after
     delivered = await deliveries.measure(platform, pool)
     await pool.close()
-    grown = await growth.measure(platform.stack)
-    scrubbing = redaction.measure()
+    table_growth = await growth.measure(platform.stack)
+    redaction_cost = redaction.measure()
     bridge = await bus.measure(platform.stack)
     checks = [
         *report.bounds(results, idle),
-        *growth.bounds(grown),
+        *growth.bounds(table_growth),
         *delivered.bounds(),
-        scrubbing.bound(),
+        redaction_cost.bound(),
         *bridge.bounds(),
         *await _work(platform),
     ]
     print(report.table(results, idle, gateway))
-    print(growth.table(grown))
+    print(growth.table(table_growth))
     print(delivered.line())
-    print(scrubbing.line())
+    print(redaction_cost.line())
     print("\n".join(check.line() for check in checks))
     RESULTS.write_text(report.as_json(results, idle, gateway, checks))  # noqa: ASYNC240  # nothing else runs now
     return 0 if all(check.holds for check in checks) else 1
@@ -126,9 +126,9 @@ async def _deliveries(platform: Platform) -> list[Bound]:
 
 
 async def _growth(platform: Platform) -> list[Bound]:
-    grown = await growth.measure(platform.stack)
-    print(growth.table(grown))
-    return growth.bounds(grown)
+    table_growth = await growth.measure(platform.stack)
+    print(growth.table(table_growth))
+    return growth.bounds(table_growth)
 
 
 async def _work(platform: Platform) -> list[Bound]:
@@ -174,8 +174,8 @@ async def main() -> int:
     if not options.large:  # The large run uses default settings.
         environment["RUNLANE_WORKER_TOOLSETS"] = f"probe={SCAN_BATCHES}"
     with tempfile.TemporaryDirectory(prefix="runlane-bench-", ignore_cleanup_errors=True) as folder:
-        where = PlatformOptions(Path(folder) / "state", ("127.0.0.0/8",), guarded=True)
-        async with open_platform(where, environment) as platform:
+        platform_options = PlatformOptions(Path(folder) / "state", ("127.0.0.0/8",), guarded=True)
+        async with open_platform(platform_options, environment) as platform:
             if options.only:
                 return await _measure_part(platform, options.only)
             if options.large:

@@ -17,7 +17,7 @@ from uuid import UUID, uuid4
 
 from redis.asyncio import Redis
 
-from benchmarks.growth import own_database
+from benchmarks.growth import temporary_database
 from benchmarks.report import Bound
 from lanes.consumer import ordered
 from lanes.consumer.counters import LaneCounters
@@ -48,13 +48,13 @@ MAX_CPU: Final = 1.5
 MIN_BATCHED: Final = 3.0
 MIN_LANE: Final = 0.3
 MAX_RECOVERY_S: Final = 5.0
-GIVE_UP_S: Final = 30.0
+TIMEOUT_S: Final = 30.0
 POLL_S: Final = 0.01
 
-Numbered = list[tuple[int, dict[str, str]]]
+SequencedEvents = list[tuple[int, dict[str, str]]]
 
 
-class NoSink:
+class NullSink:
     """A sink that discards every event."""
 
     lane = LANE
@@ -95,7 +95,7 @@ async def measure(stack: Stack) -> BusCost:
     try:
         bench = Bench(redis)
         publishing = [await bench.publishing() for _ in range(ROUNDS)]
-        async with own_database(stack, "bus") as (_, pool), pool.acquire() as conn:
+        async with temporary_database(stack, "bus") as (_, pool), pool.acquire() as conn:
             reading = [await bench.reading(conn) for _ in range(ROUNDS)]
         await redis.flushdb()
         recovery_s = await _recovery_s(stack, redis, url)
@@ -115,7 +115,7 @@ async def _recovery_s(stack: Stack, redis: Redis, redis_url: str) -> float:
     database_url = urlunsplit(urlsplit(stack.urls.database_system)._replace(path="/bus_losses"))
     relay, lane = RelayConfig(database_url, redis_url, CAP), LaneConfig(database_url, redis_url)
     stop = asyncio.Event()
-    async with own_database(stack, "bus_losses") as (_, pool), asyncio.TaskGroup() as group:
+    async with temporary_database(stack, "bus_losses") as (_, pool), asyncio.TaskGroup() as group:
         group.create_task(supervise("relay", lambda event: run_relay(relay, event), stop))
         group.create_task(supervise("lane", lambda event: run_lane(AuditSink(), lane, event), stop))
         workspace_id = await pool.fetchval("INSERT INTO workspaces (name) VALUES ('bench') RETURNING id")
@@ -135,7 +135,7 @@ async def _audited_s(pool: Pool, workspace_id: UUID) -> float:
     event = replace(_event(workspace_id, 1).envelope, type="job.cancelled")
     query = "SELECT 1 FROM audit_events WHERE event_id = $1"
     began = time.perf_counter()
-    async with pool.acquire() as conn, asyncio.timeout(GIVE_UP_S):
+    async with pool.acquire() as conn, asyncio.timeout(TIMEOUT_S):
         await outbox.insert(conn, [event])
         while not await conn.fetchval(query, event.id):  # noqa: ASYNC110  # polling
             await asyncio.sleep(POLL_S)
@@ -165,7 +165,7 @@ class Bench:
             await reader.ensure_group()
             _, bare_s = await self._timed(lambda: _read_bare(reader), flush=False)
             await stream.LaneReader(self._redis, LANE).ensure_group()
-            loop = OrderedConsumer(NoSink(), conn, self._redis, LaneCounters())
+            loop = OrderedConsumer(NullSink(), conn, self._redis, LaneCounters())
             _, lane_s = await self._timed(lambda: _consume_until(loop, conn, first + EVENTS - 1), flush=False)
         return bare_s / lane_s
 
@@ -181,16 +181,18 @@ class Bench:
         finally:
             gc.enable()
 
-    async def _bare(self, events: Numbered) -> None:
+    async def _bare(self, events: SequencedEvents) -> None:
         for _, fields in events:
             await self._redis.xadd(names.EVENT_STREAM, dict(fields), maxlen=CAP)  # type: ignore[arg-type]
 
-    async def _publish(self, events: Numbered, batch: int) -> None:
-        for at in range(0, len(events), batch):
-            await self._publisher.publish(events[at : at + batch], events[0][0] if at == 0 else None)
+    async def _publish(self, events: SequencedEvents, batch: int) -> None:
+        for offset in range(0, len(events), batch):
+            await self._publisher.publish(
+                events[offset : offset + batch], events[0][0] if offset == 0 else None
+            )
 
 
-def _events(first: int, count: int) -> Numbered:
+def _events(first: int, count: int) -> SequencedEvents:
     workspace_id = uuid4()
     return [(number, to_fields(_event(workspace_id, number))) for number in range(first, first + count)]
 
@@ -202,8 +204,8 @@ def _event(workspace_id: UUID, number: int) -> BusEvent:
         "step_id": "ports",
         "attempt": 1,
     }
-    sent = Envelope(uuid4(), "job.completed", workspace_id, f"job/{number}", data)
-    return BusEvent(sent, number, datetime.now(UTC))
+    envelope = Envelope(uuid4(), "job.completed", workspace_id, f"job/{number}", data)
+    return BusEvent(envelope, number, datetime.now(UTC))
 
 
 @asynccontextmanager

@@ -39,32 +39,32 @@ SPACING_S: Final = 2.0
 ROUNDS: Final = 3
 
 LIMIT_S: Final = 120.0
-MAX_SLOWER: Final = 0.2
-MAX_LATER_MS: Final = 50.0
+MAX_SLOWDOWN: Final = 0.2
+MAX_DELAY_MS: Final = 50.0
 
 
 @dataclass(frozen=True, slots=True)
 class DeliveryLatency:
     """The p95 latency of healthy endpoints per round, in ms.
 
-    `behind` counts healthy deliveries that took as long as the dead endpoint's timeout.
+    `blocked` counts healthy deliveries that took as long as the dead endpoint's timeout.
     """
 
-    all_well: list[float]
+    all_healthy: list[float]
     one_dead: list[float]
-    behind: int
+    blocked: int
 
     def bounds(self) -> list[Bound]:
-        well, dead = statistics.median(self.all_well), statistics.median(self.one_dead)
-        limit = max(MAX_SLOWER * well, MAX_LATER_MS)
+        healthy, dead = statistics.median(self.all_healthy), statistics.median(self.one_dead)
+        limit = max(MAX_SLOWDOWN * healthy, MAX_DELAY_MS)
         return [
-            Bound("p95 delivery delay from a dead endpoint", dead - well, limit, False, "ms"),
-            Bound("deliveries blocked by a dead endpoint", self.behind, 0, False, ""),
+            Bound("p95 delivery delay from a dead endpoint", dead - healthy, limit, False, "ms"),
+            Bound("deliveries blocked by a dead endpoint", self.blocked, 0, False, ""),
         ]
 
     def line(self) -> str:
-        well, dead = (", ".join(f"{each:.0f}" for each in kind) for kind in (self.all_well, self.one_dead))
-        return f"p95 delivery latency in ms: {well} (all healthy); {dead} (1 of {ENDPOINTS} dead)"
+        healthy, dead = (", ".join(f"{ms:.0f}" for ms in kind) for kind in (self.all_healthy, self.one_dead))
+        return f"p95 delivery latency in ms: {healthy} (all healthy); {dead} (1 of {ENDPOINTS} dead)"
 
 
 @dataclass(slots=True)
@@ -78,16 +78,16 @@ class _Receivers:
 
 async def measure(platform: Platform, pool: Pool) -> DeliveryLatency:
     """Alternate rounds with and without a dead endpoint. Loopback must be an allowed network."""
-    found: dict[bool, list[float]] = {False: [], True: []}
-    behind = 0
+    p95s: dict[bool, list[float]] = {False: [], True: []}
+    blocked = 0
     async with _receivers() as receivers:
         await _round(platform, pool, receivers, has_dead=False)  # warm-up
         for _ in range(ROUNDS):
             for has_dead in (False, True):
-                late = await _round(platform, pool, receivers, has_dead=has_dead)
-                found[has_dead].append(statistics.quantiles(late, n=20, method="inclusive")[18])
-                behind += has_dead and sum(each >= 1000 * ATTEMPT_TIMEOUT_S for each in late)
-    return DeliveryLatency(found[False], found[True], behind)
+                latencies = await _round(platform, pool, receivers, has_dead=has_dead)
+                p95s[has_dead].append(statistics.quantiles(latencies, n=20, method="inclusive")[18])
+                blocked += has_dead and sum(ms >= 1000 * ATTEMPT_TIMEOUT_S for ms in latencies)
+    return DeliveryLatency(p95s[False], p95s[True], blocked)
 
 
 async def _round(platform: Platform, pool: Pool, receivers: _Receivers, *, has_dead: bool) -> list[float]:
@@ -99,7 +99,7 @@ async def _round(platform: Platform, pool: Pool, receivers: _Receivers, *, has_d
     receivers.arrived.clear()
     paths = [f"/{uuid4()}" for _ in range(ENDPOINTS)]
     receivers.dead = paths[0] if has_dead else ""
-    places: list[IntegrationRef] = []
+    integrations: list[IntegrationRef] = []
     for path in paths:
         request = NewIntegration(
             workspace_id, IntegrationKind.WEBHOOK, path, {"url": f"http://127.0.0.1:{receivers.port}{path}"},
@@ -107,20 +107,22 @@ async def _round(platform: Platform, pool: Pool, receivers: _Receivers, *, has_d
         )  # fmt: skip
         async with pool.acquire() as conn, conn.transaction():
             row = await integration_service.create_integration(conn, request, keyring, AuditContext())
-        places.append(IntegrationRef(workspace_id, row.id))
+        integrations.append(IntegrationRef(workspace_id, row.id))
     sent: dict[UUID, float] = {}
     for _ in range(EVENTS):
         await asyncio.sleep(SPACING_S)
         began = time.perf_counter()
         sent[await _publish(pool, workspace_id)] = began
-    well = paths[1:]
+    healthy = paths[1:]
     async with asyncio.timeout(LIMIT_S):
-        while any(len(receivers.arrived[path]) < EVENTS for path in well):  # noqa: ASYNC110  # polling
+        while any(len(receivers.arrived[path]) < EVENTS for path in healthy):  # noqa: ASYNC110  # polling
             await asyncio.sleep(0.05)
-    for place in places:
+    for integration in integrations:
         async with pool.acquire() as conn, conn.transaction():
-            await integration_service.delete_integration(conn, place, AuditContext())
-    return [1000 * (at - sent[event_id]) for path in well for event_id, at in receivers.arrived[path].items()]
+            await integration_service.delete_integration(conn, integration, AuditContext())
+    return [
+        1000 * (at - sent[event_id]) for path in healthy for event_id, at in receivers.arrived[path].items()
+    ]
 
 
 async def _publish(pool: Pool, workspace_id: UUID) -> UUID:
@@ -139,12 +141,12 @@ async def _publish(pool: Pool, workspace_id: UUID) -> UUID:
 @asynccontextmanager
 async def _receivers() -> AsyncIterator[_Receivers]:
     receivers = _Receivers()
-    conversations: set[asyncio.Task[object]] = set()
+    handlers: set[asyncio.Task[object]] = set()
 
-    async def converse(reader: asyncio.StreamReader, writer: asyncio.StreamWriter) -> None:
+    async def handle(reader: asyncio.StreamReader, writer: asyncio.StreamWriter) -> None:
         task = asyncio.current_task()
         if task is not None:
-            conversations.add(task)
+            handlers.add(task)
         try:
             while True:
                 head = (await reader.readuntil(b"\r\n\r\n")).decode().split("\r\n")
@@ -159,12 +161,12 @@ async def _receivers() -> AsyncIterator[_Receivers]:
         except (EOFError, OSError, asyncio.CancelledError):
             writer.close()
 
-    server = await asyncio.start_server(converse, "127.0.0.1", 0)
+    server = await asyncio.start_server(handle, "127.0.0.1", 0)
     receivers.port = server.sockets[0].getsockname()[1]
     try:
         yield receivers
     finally:
         server.close()
-        for task in conversations:
+        for task in handlers:
             task.cancel()
-        await asyncio.gather(*conversations, return_exceptions=True)
+        await asyncio.gather(*handlers, return_exceptions=True)

@@ -104,18 +104,18 @@ class Growth:
     """Buffer counts by operation, before and after adding `finished` jobs."""
 
     finished: int
-    without: Mapping[str, int]
-    with_them: Mapping[str, int]
+    before: Mapping[str, int]
+    after: Mapping[str, int]
 
     @property
     def claim(self) -> float:
         """The buffer ratio of a claim."""
-        return self.with_them[CLAIM] / self.without[CLAIM]
+        return self.after[CLAIM] / self.before[CLAIM]
 
     @property
     def sweeps(self) -> float:
         """The buffer ratio of all sweeps together."""
-        return _sweeps(self.with_them) / _sweeps(self.without)
+        return _sweeps(self.after) / _sweeps(self.before)
 
 
 def _sweeps(touched: Mapping[str, int]) -> int:
@@ -132,15 +132,13 @@ def bounds(growth: Growth) -> list[Bound]:
 
 def table(growth: Growth) -> str:
     lines = [f"buffers accessed with {LIVE:,} live jobs and 0 or {growth.finished:,} finished jobs"]
-    lines += [
-        f"  {name:<22} {number:>7} {growth.with_them[name]:>7}" for name, number in growth.without.items()
-    ]
+    lines += [f"  {name:<22} {number:>7} {growth.after[name]:>7}" for name, number in growth.before.items()]
     return "\n".join([*lines, ""])
 
 
 async def measure(stack: Stack, finished: int = FINISHED) -> Growth:
     """Measure on a separate database that no platform process uses."""
-    async with own_database(stack, "growth") as (owner_url, pool):
+    async with temporary_database(stack, "growth") as (owner_url, pool):
         workspace_id = await pool.fetchval("INSERT INTO workspaces (name) VALUES ('growth') RETURNING id")
         dataset = await create_dataset(pool, owner_url, workspace_id)
         without = await buffers(pool, dataset)
@@ -149,16 +147,16 @@ async def measure(stack: Stack, finished: int = FINISHED) -> Growth:
 
 
 @asynccontextmanager
-async def own_database(stack: Stack, name: str) -> AsyncIterator[tuple[str, Pool]]:
+async def temporary_database(stack: Stack, name: str) -> AsyncIterator[tuple[str, Pool]]:
     """Create a temporary migrated database, and yield its owner URL and a pool."""
     if stack.database_admin is None:
         raise RuntimeError("This benchmark requires the embedded PostgreSQL server.")
     admin = await asyncpg.connect(stack.database_admin)
     await admin.execute(f"CREATE DATABASE {name} OWNER runlane")
     try:
-        owner_url = _named(stack.urls.database_owner, name)
+        owner_url = _database_url(stack.urls.database_owner, name)
         await upgrade(owner_url)
-        pool = await open_pool(_named(stack.urls.database_system, name), size=2, name="bench")
+        pool = await open_pool(_database_url(stack.urls.database_system, name), size=2, name="bench")
         await seed_tools(pool)
         yield owner_url, pool
         await pool.close()
@@ -167,7 +165,7 @@ async def own_database(stack: Stack, name: str) -> AsyncIterator[tuple[str, Pool
         await admin.close()
 
 
-def _named(url: str, name: str) -> str:
+def _database_url(url: str, name: str) -> str:
     return urlunsplit(urlsplit(url)._replace(path=f"/{name}"))
 
 
@@ -191,13 +189,15 @@ async def create_dataset(pool: Pool, owner_url: str, workspace_id: UUID, live: i
     run_ids = await _runs(pool, workspace_id, 1, is_closed=False)
     third = live // 3
     batches = third // BATCH + 1
-    out = [await pool.fetch(_DISPATCHES, workspace_id, run_ids[0], batches, BATCH) for _ in range(2)]
-    taken, running = [[row["id"] for row in rows] for rows in out]
-    for status, dispatches in (("pending", []), ("pending", taken), ("in_progress", running)):
+    dispatch_rows = [
+        await pool.fetch(_DISPATCHES, workspace_id, run_ids[0], batches, BATCH) for _ in range(2)
+    ]
+    dispatched, running = [[row["id"] for row in rows] for rows in dispatch_rows]
+    for status, dispatches in (("pending", []), ("pending", dispatched), ("in_progress", running)):
         await pool.execute(_JOBS, workspace_id, run_ids, third, status, dispatches, BATCH, worker_id)
     await pool.execute(_ATTEMPTS, worker_id, incarnation, run_ids)
     await _vacuum(owner_url)
-    return Dataset(owner_url, workspace_id, worker_id, incarnation, taken[0])
+    return Dataset(owner_url, workspace_id, worker_id, incarnation, dispatched[0])
 
 
 async def add_finished(pool: Pool, dataset: Dataset, count: int, runs_count: int = 100) -> None:
@@ -221,7 +221,7 @@ async def add_finished(pool: Pool, dataset: Dataset, count: int, runs_count: int
 
 async def buffers(pool: Pool, dataset: Dataset) -> Mapping[str, int]:
     """Return the number of buffers accessed, by operation name."""
-    return {name: await touched_by(pool, call) for name, call in _calls(dataset).items()}
+    return {name: await count_buffers(pool, call) for name, call in _calls(dataset).items()}
 
 
 def _calls(dataset: Dataset) -> Mapping[str, Call]:
@@ -244,13 +244,13 @@ async def _orphans(conn: Connection) -> None:
     await recovery.find_orphaned(conn, _START, _PAGE)
 
 
-async def touched_by(pool: Pool, call: Call) -> int:
+async def count_buffers(pool: Pool, call: Call) -> int:
     """Return the fewest buffers that a call accesses over several rolled-back rounds."""
     async with pool.acquire() as conn:
-        return min([await _touched_by(conn, call) for _ in range(ROUNDS)])
+        return min([await _count_buffers_once(conn, call) for _ in range(ROUNDS)])
 
 
-async def _touched_by(conn: Connection, call: Call) -> int:
+async def _count_buffers_once(conn: Connection, call: Call) -> int:
     before = await _touched(conn)
     idle = await _touched(conn) - before
     transaction = conn.transaction()

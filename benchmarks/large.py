@@ -39,7 +39,7 @@ EDGE: Final = 5
 
 _DONE: Final = "SELECT count(*)::int FROM jobs WHERE run_id = $1 AND completed_at IS NOT NULL"
 
-_ENDS: Final = """
+_TIMINGS: Final = """
 SELECT extract(epoch FROM max(j.completed_at) FILTER (WHERE n = $2) - min(h.created_at))::float8 AS first_s,
        extract(epoch FROM max(j.completed_at) FILTER (WHERE n = $3)
                           - max(j.completed_at) FILTER (WHERE n = $3 - $2))::float8 AS last_s,
@@ -56,11 +56,11 @@ _CANCEL_EVENTS: Final = """
 SELECT count(*)::int FROM outbox WHERE type = 'job.cancelled' AND data ->> 'run_id' = $1::text
 """
 
-_BEHIND: Final = "SELECT min(last_seq) < (SELECT last_seq FROM bus_state) FROM lane_checkpoints"
+_HAS_LANE_LAG: Final = "SELECT min(last_seq) < (SELECT last_seq FROM bus_state) FROM lane_checkpoints"
 
 _IS_ADMITTED: Final = "SELECT bool_and(admitted_at IS NOT NULL) FROM run_steps WHERE run_id = $1"
 
-_GOES_ON: Final = """
+_HAS_BACKGROUND_WORK: Final = """
 SELECT EXISTS (SELECT FROM operations WHERE finished_at IS NULL) OR EXISTS (SELECT FROM pending_scan_events)
 """
 
@@ -86,9 +86,9 @@ class Sizes:
 
 
 @dataclass(frozen=True, slots=True)
-class Large:
+class LargeResults:
     run: "LargeRun"
-    cancelled: "Cancelled"
+    cancelled: "CancelledRun"
     bus: LargeBus
     merges: list[MergeCost]
 
@@ -123,7 +123,7 @@ class LargeRun:
 
 
 @dataclass(frozen=True, slots=True)
-class Cancelled:
+class CancelledRun:
     """Measurements of the run that is cancelled halfway."""
 
     run_id: UUID
@@ -137,13 +137,13 @@ class Cancelled:
     violations: list[str]
 
 
-async def measure(platform: Platform, pool: Pool, client: Client, sizes: Sizes) -> Large:
+async def measure(platform: Platform, pool: Pool, client: Client, sizes: Sizes) -> LargeResults:
     """Measure both runs and then the merges, on an otherwise idle platform."""
     targets = await registry.make_targets(pool, platform.workspace_id, sizes.jobs)
     neighbor = await Neighbor.make(platform, pool)
     run = await measure_run(platform, pool, client, targets, neighbor)
     cancelled = await measure_cancel(platform, pool, client, targets)
-    audited_s, notified_s, unnotified = await neighbor.waits()
+    audited_s, notified_s, unnotified = await neighbor.latencies()
     bridge = LargeBus(
         lags=run.lags,
         lost=await large_bus.count_lost_events(pool),
@@ -154,7 +154,7 @@ async def measure(platform: Platform, pool: Pool, client: Client, sizes: Sizes) 
         notified=await large_bus.count_notifications(pool, cancelled.run_id),
         cancelled=cancelled.jobs,
     )
-    return Large(run, cancelled, bridge, await merge_memory.measure(platform, pool, sizes.records))
+    return LargeResults(run, cancelled, bridge, await merge_memory.measure(platform, pool, sizes.records))
 
 
 async def measure_run(
@@ -165,27 +165,29 @@ async def measure_run(
     memory.reset_peaks(platform.stack)
     run_id, began = await _start(platform, pool, targets, {"hold": held}), time.monotonic()
     written_at = await pool.fetchval("SELECT clock_timestamp()")
-    watch = _Watch(platform, pool, run_id, len(targets))
+    watch = _ProgressMonitor(platform, pool, run_id, len(targets))
     async with neighbor.publishing():
         await asyncio.wait_for(watch.until(len(targets) - 1), TIMEOUT_S)
         seconds = time.monotonic() - began
         lags = await large_bus.catch_up(pool)
     (row,) = await pool.fetch(_HELD, run_id, held)
     _release_held_job(row["worker_id"], row["dispatch_id"])
-    drain_s = await _at_rest(pool, client, run_id)
-    (ends,) = await pool.fetch(_ENDS, run_id, len(targets) // EDGE, _nearly(len(targets)), written_at)
+    drain_s = await _wait_until_idle(pool, client, run_id)
+    (timings,) = await pool.fetch(
+        _TIMINGS, run_id, len(targets) // EDGE, _without_tail(len(targets)), written_at
+    )
     return LargeRun(
         jobs=len(targets),
         seconds=seconds,
-        first_s=ends["first_s"],
-        last_s=ends["last_s"],
+        first_s=timings["first_s"],
+        last_s=timings["last_s"],
         cpu_first=watch.cpu_between(0, 1),
         cpu_last=watch.cpu_between(EDGE - 1, EDGE),
         claim_first=watch.claims[0],
         claim_last=watch.claims[-1],
-        first_claim_s=ends["claim_s"],
+        first_claim_s=timings["claim_s"],
         held=row["status"],
-        attempts=ends["attempts"],
+        attempts=timings["attempts"],
         histories=await fetch_histories(client, pool, run_id),
         peaks=memory.peaks(platform.stack),
         drain_s=drain_s,
@@ -194,10 +196,12 @@ async def measure_run(
     )
 
 
-async def measure_cancel(platform: Platform, pool: Pool, client: Client, targets: list[UUID]) -> Cancelled:
+async def measure_cancel(platform: Platform, pool: Pool, client: Client, targets: list[UUID]) -> CancelledRun:
     """Cancel a run when half of its jobs have finished."""
     run_id = await _start(platform, pool, targets, {})
-    await asyncio.wait_for(_Watch(platform, pool, run_id, len(targets)).until(len(targets) // 2), TIMEOUT_S)
+    await asyncio.wait_for(
+        _ProgressMonitor(platform, pool, run_id, len(targets)).until(len(targets) // 2), TIMEOUT_S
+    )
     headers = {"Authorization": f"Bearer {platform.profile.api_key}"}
     async with httpx2.AsyncClient(
         base_url=platform.profile.api_url, headers=headers, trust_env=False, timeout=120
@@ -206,8 +210,8 @@ async def measure_cancel(platform: Platform, pool: Pool, client: Client, targets
         response = await http.post(f"/v1/runs/{run_id}/cancel", json={"reason": "benchmark"})
         response_s = time.monotonic() - began
         response.raise_for_status()
-    await _at_rest(pool, client, run_id)
-    return Cancelled(
+    await _wait_until_idle(pool, client, run_id)
+    return CancelledRun(
         run_id=run_id,
         jobs=await pool.fetchval(_CANCELLED, run_id),
         response_s=response_s,
@@ -225,7 +229,7 @@ async def _start(platform: Platform, pool: Pool, targets: list[UUID], config: di
         return (await start_run(conn, request)).run_id
 
 
-class _Watch:
+class _ProgressMonitor:
     """A progress monitor that samples CPU time and claim cost."""
 
     def __init__(self, platform: Platform, pool: Pool, run_id: UUID, jobs: int) -> None:
@@ -245,15 +249,15 @@ class _Watch:
         while True:
             done = await self._pool.fetchval(_DONE, self._run_id)
             print(f"\r{done:,} of {self._jobs:,} jobs", end="", file=sys.stderr, flush=True)
-            if done >= min(len(self._spent) * self._jobs // EDGE, _nearly(self._jobs)):
+            if done >= min(len(self._spent) * self._jobs // EDGE, _without_tail(self._jobs)):
                 self._spent.append((done, self._cpu()))
             if done >= jobs:
                 return
-            if (not self.claims and await self._is_begun(done)) or done >= 0.9 * self._jobs:
+            if (not self.claims and await self._is_steady(done)) or done >= 0.9 * self._jobs:
                 await self._claim()
             await asyncio.sleep(POLL_S)
 
-    async def _is_begun(self, done: int) -> bool:
+    async def _is_steady(self, done: int) -> bool:
         """Return whether 10% are done and all jobs are admitted, so that the table has stopped growing."""
         return done >= self._jobs // 10 and await self._pool.fetchval(_IS_ADMITTED, self._run_id)
 
@@ -269,13 +273,13 @@ class _Watch:
         async def call(conn: Connection) -> None:
             claimed.append(len((await claim_jobs(conn, request)).jobs))
 
-        touched = await growth.touched_by(self._pool, call)
+        touched = await growth.count_buffers(self._pool, call)
         # Discard the sample if a worker claimed some of the jobs first.
         if set(claimed) == {row["size"]}:
             self.claims.append(round(touched * 100 / row["size"]))
 
 
-def _nearly(jobs: int) -> int:
+def _without_tail(jobs: int) -> int:
     """Exclude the last 1%, because the held job's batch is merged only by a sweep."""
     return jobs * 99 // 100
 
@@ -286,14 +290,14 @@ def _release_held_job(worker_id: UUID, dispatch_id: UUID) -> None:
             os.kill(pid, signal.SIGUSR1)
 
 
-async def _at_rest(pool: Pool, client: Client, run_id: UUID) -> float:
+async def _wait_until_idle(pool: Pool, client: Client, run_id: UUID) -> float:
     """Wait for the run to end, then return the seconds until operations and lanes have drained."""
     await asyncio.wait_for(client.get_workflow_handle(names.run_workflow_id(run_id)).result(), TIMEOUT_S)
     ended = time.monotonic()
     async with asyncio.timeout(TIMEOUT_S), pool.acquire() as conn:
-        while await conn.fetchval(_GOES_ON):  # noqa: ASYNC110  # polling
+        while await conn.fetchval(_HAS_BACKGROUND_WORK):  # noqa: ASYNC110  # polling
             await asyncio.sleep(0.1)
-        while await count_unpublished(conn) or await conn.fetchval(_BEHIND):  # noqa: ASYNC110  # polling
+        while await count_unpublished(conn) or await conn.fetchval(_HAS_LANE_LAG):  # noqa: ASYNC110  # polling
             await asyncio.sleep(0.1)
     return time.monotonic() - ended
 
@@ -301,6 +305,6 @@ async def _at_rest(pool: Pool, client: Client, run_id: UUID) -> float:
 async def _violations(platform: Platform, pool: Pool) -> list[str]:
     redis = Redis.from_url(platform.settings.redis_url)
     async with pool.acquire() as conn:
-        found = await check(conn, redis, at_rest=True)
+        violations = await check(conn, redis, at_rest=True)
     await redis.aclose()
-    return [f"{each.name}: {each.count}, {', '.join(each.sample)}" for each in found]
+    return [f"{violation.name}: {violation.count}, {', '.join(violation.sample)}" for violation in violations]

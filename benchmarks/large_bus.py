@@ -27,8 +27,8 @@ from runlane.notifications.rules import NewRule
 from runlane.workspaces import api_keys
 from runlane.workspaces import service as workspace_service
 
-READERS: Final = ("ann", "ben")
-EVERY_S: Final = 0.5
+RECIPIENTS: Final = ("ann", "ben")
+PUBLISH_INTERVAL_S: Final = 0.5
 POLL_S: Final = 0.1
 TIMEOUT_S: Final = 600.0
 
@@ -95,24 +95,24 @@ class LargeBus:
     cancelled: int
 
     def bounds(self) -> list[Bound]:
-        most = max((each.rows for each in self.notified), default=0)
-        counted = [each.events for each in self.notified if each.type == "job.cancelled"]
+        max_rows = max((count.rows for count in self.notified), default=0)
+        counted = [count.events for count in self.notified if count.type == "job.cancelled"]
         missing = sum(abs(self.cancelled - events) for events in counted)
-        missing += (len(READERS) - len(counted)) * self.cancelled
+        missing += (len(RECIPIENTS) - len(counted)) * self.cancelled
         return [
             *(Bound(f"events that {lane} lost", lost, 0, False, "") for lane, lost in self.lost.items()),
             Bound("catch-up time of the slowest lane", self._slowest_s, MAX_LAG_S, False, "s"),
             Bound("neighbor's event audited, p95", _p95(self.audited_s), MAX_WAIT_S, False, "s"),
             Bound("neighbor's event notified, p95", _p95(self.notified_s), MAX_WAIT_S, False, "s"),
             Bound("neighbor's missing notifications", self.unnotified, 0, False, ""),
-            Bound("cancel notifications per recipient and type", most, 1, False, ""),
+            Bound("cancel notifications per recipient and type", max_rows, 1, False, ""),
             Bound("cancelled jobs missing from digests", missing, 0, False, ""),
         ]
 
     def lines(self) -> list[str]:
-        lags = ", ".join(f"{each.lane} {each.events:,} ({each.seconds:.1f} s)" for each in self.lags)
+        lags = ", ".join(f"{row.lane} {row.events:,} ({row.seconds:.1f} s)" for row in self.lags)
         notified = ", ".join(
-            f"{each.recipient} {each.rows} × {each.type} of {each.events:,}" for each in self.notified
+            f"{row.recipient} {row.rows} × {row.type} of {row.events:,}" for row in self.notified
         )
         waits = f"{len(self.notified_s)} events, audited after {_p95(self.audited_s):.2f} s"
         return [
@@ -123,7 +123,7 @@ class LargeBus:
 
     @property
     def _slowest_s(self) -> float:
-        return max(each.seconds for each in self.lags)
+        return max(lag.seconds for lag in self.lags)
 
 
 class Neighbor:
@@ -139,8 +139,8 @@ class Neighbor:
         """Create the workspace, and recipients in both workspaces."""
         async with pool.acquire() as conn, conn.transaction():
             workspace_id = await workspace_service.create_workspace(conn, "neighbor")
-            for each in (workspace_id, platform.workspace_id):
-                await _add_recipients(conn, platform, each)
+            for tenant_id in (workspace_id, platform.workspace_id):
+                await _add_recipients(conn, platform, tenant_id)
         return cls(pool, workspace_id)
 
     @asynccontextmanager
@@ -167,18 +167,18 @@ class Neighbor:
             subject = names.job_subject(job_id)
             event = envelope(leaf, payload, workspace_id=self._workspace_id, subject=subject)
             await asyncio.shield(self._insert([event]))
-            await asyncio.sleep(EVERY_S)
+            await asyncio.sleep(PUBLISH_INTERVAL_S)
 
     async def _insert(self, events: Sequence[Envelope]) -> None:
         async with self._pool.acquire() as conn, conn.transaction():
             await outbox.insert(conn, events)
         self._sent += len(events)
 
-    async def waits(self) -> tuple[list[float], list[float], int]:
+    async def latencies(self) -> tuple[list[float], list[float], int]:
         """Return audit latencies, notification latencies and the number of missing notifications."""
         rows = await self._pool.fetch(_WAITS, self._workspace_id)
         notified = [row["notified_s"] for row in rows if row["notified_s"] is not None]
-        return [row["audited_s"] for row in rows], notified, len(READERS) * self._sent - len(notified)
+        return [row["audited_s"] for row in rows], notified, len(RECIPIENTS) * self._sent - len(notified)
 
 
 async def catch_up(pool: Pool) -> list[Lag]:
@@ -188,14 +188,14 @@ async def catch_up(pool: Pool) -> list[Lag]:
         unnumbered: int = await conn.fetchval("SELECT count(*) FROM outbox WHERE bus_seq IS NULL")
         bus = await get_bus_status(conn)
         end = bus.last_seq + unnumbered
-        behind = {each.lane: end - each.last_seq for each in bus.lanes}
-        came: dict[str, float] = {}
-        while len(came) < len(behind):
-            for each in (await get_bus_status(conn)).lanes:
-                if each.last_seq >= end:
-                    came.setdefault(each.lane, time.monotonic() - began)
+        behind = {status.lane: end - status.last_seq for status in bus.lanes}
+        caught_up_s: dict[str, float] = {}
+        while len(caught_up_s) < len(behind):
+            for status in (await get_bus_status(conn)).lanes:
+                if status.last_seq >= end:
+                    caught_up_s.setdefault(status.lane, time.monotonic() - began)
             await asyncio.sleep(POLL_S)
-    return [Lag(lane, events, came[lane]) for lane, events in behind.items()]
+    return [Lag(lane, events, caught_up_s[lane]) for lane, events in behind.items()]
 
 
 async def count_lost_events(pool: Pool) -> dict[str, int]:
@@ -221,10 +221,10 @@ async def count_notifications(pool: Pool, run_id: UUID) -> list[NotificationCoun
 
 async def _add_recipients(conn: Connection, platform: Platform, workspace_id: UUID) -> None:
     pepper = api_keys.check_pepper(platform.settings.key_pepper.get_secret_value())
-    for name in READERS:
+    for name in RECIPIENTS:
         request = api_keys.NewKey(name, workspace_id, [api_keys.Scope.NOTIFICATIONS_READ])
         await api_keys.create_key(conn, request, pepper)
-    rule = NewRule(workspace_id, "all", [], Severity.INFO, recipients=READERS)
+    rule = NewRule(workspace_id, "all", [], Severity.INFO, recipients=RECIPIENTS)
     await rules.save_rule(conn, rule, AuditContext())
 
 

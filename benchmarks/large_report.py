@@ -4,7 +4,7 @@ from collections.abc import Sequence
 from typing import Final
 
 from benchmarks.histories import History
-from benchmarks.large import EDGE, Large
+from benchmarks.large import EDGE, LargeResults
 from benchmarks.merge_memory import MergeCost
 from benchmarks.report import Bound
 
@@ -19,14 +19,14 @@ MAX_FIRST_CLAIM_S: Final = 5.0
 MAX_CANCEL_S: Final = 2.0
 """A cancel responds after one chunk. Cancelling all 48,000 jobs first took 6 s."""
 
-SLOWER: Final = 1.3
+MAX_SLOWDOWN: Final = 1.3
 """The limit for a job's CPU and buffer cost at the end of a run, relative to the start."""
 
 
-def bounds(large: Large) -> list[Bound]:
+def bounds(large: LargeResults) -> list[Bound]:
     run, cancelled = large.run, large.cancelled
     longest = max(history.events for history in [*run.histories, *cancelled.histories])
-    wrong = len(run.violations) + len(cancelled.violations)
+    violations = len(run.violations) + len(cancelled.violations)
     missing = abs(cancelled.jobs - cancelled.events)
     return [
         Bound("events of the longest history", longest, MAX_EVENTS, False, ""),
@@ -36,10 +36,10 @@ def bounds(large: Large) -> list[Bound]:
         Bound("cancel response time", cancelled.response_s, MAX_CANCEL_S, False, "s"),
         Bound("held job outlasts all others", float(run.held == "in_progress"), 1, True, ""),
         Bound("maximum attempts per job", run.attempts, 1, False, ""),
-        Bound("CPU per job, last fifth ÷ first", run.cpu_last / run.cpu_first, SLOWER, False, "×"),
-        Bound("buffers per claim, end ÷ start", run.claim_last / run.claim_first, SLOWER, False, "×"),
+        Bound("CPU per job, last fifth ÷ first", run.cpu_last / run.cpu_first, MAX_SLOWDOWN, False, "×"),
+        Bound("buffers per claim, end ÷ start", run.claim_last / run.claim_first, MAX_SLOWDOWN, False, "×"),
         Bound("cancelled jobs without exactly one event", missing, 0, False, ""),
-        Bound("invariant violations at rest", wrong, 0, False, ""),
+        Bound("invariant violations at rest", violations, 0, False, ""),
         *large.bus.bounds(),
         *(
             Bound(f"memory of {m.records:,} {m.category}", m.growth_mib, MAX_MERGE_MIB, False, "MiB")
@@ -48,7 +48,7 @@ def bounds(large: Large) -> list[Bound]:
     ]
 
 
-def table(large: Large) -> str:
+def table(large: LargeResults) -> str:
     run, cancelled = large.run, large.cancelled
     fifth = run.jobs / EDGE
     lines = [
@@ -63,7 +63,7 @@ def table(large: Large) -> str:
         f"{cancelled.rest_s:.1f} s",
         *_histories(cancelled.histories),
         *large.bus.lines(),
-        *(_merge(merging) for merging in large.merges),
+        *(_merge(cost) for cost in large.merges),
         *run.violations,
         *cancelled.violations,
     ]
@@ -72,10 +72,11 @@ def table(large: Large) -> str:
 
 def _histories(histories: Sequence[History]) -> list[str]:
     return [
-        f"  {each.events:>6} events {each.size_bytes:>9,} bytes  {each.workflow_id}" for each in histories
+        f"  {history.events:>6} events {history.size_bytes:>9,} bytes  {history.workflow_id}"
+        for history in histories
     ]
 
 
-def _merge(merging: MergeCost) -> str:
-    what = f"merge of {merging.records:,} {merging.category}, {merging.body_mib:.0f} MiB"
-    return f"{what}: {merging.growth_mib:.0f} MiB more memory, {merging.seconds:.0f} s"
+def _merge(cost: MergeCost) -> str:
+    label = f"merge of {cost.records:,} {cost.category}, {cost.body_mib:.0f} MiB"
+    return f"{label}: {cost.growth_mib:.0f} MiB more memory, {cost.seconds:.0f} s"

@@ -21,10 +21,10 @@ def reset_peaks(stack: Stack) -> None:
 
 def peaks(stack: Stack) -> dict[str, float]:
     """Return each process's peak resident MiB since the last reset, excluding children."""
-    found = {
+    matches = {
         name: _PEAK.search(Path(f"/proc/{pid}/status").read_text()) for name, pid in _pids(stack).items()
     }
-    return {name: int(match.group(1)) / 1024 for name, match in found.items() if match is not None}
+    return {name: int(match.group(1)) / 1024 for name, match in matches.items() if match is not None}
 
 
 def _pids(stack: Stack) -> Mapping[str, int]:

@@ -43,9 +43,9 @@ RETURNING id
 
 _OPEN: Final = "SELECT closed_at IS NULL FROM job_histories WHERE id = $1"
 
-_BACK: Final = "UPDATE workers SET status = 'online' WHERE id = $1"
+_SET_ONLINE: Final = "UPDATE workers SET status = 'online' WHERE id = $1"
 
-_FORGET: Final = """
+_DELETE_TARGET: Final = """
 UPDATE targets SET deleted_at = clock_timestamp()
 WHERE workspace_id = $1 AND value = $2 AND deleted_at IS NULL
 """
@@ -120,12 +120,12 @@ class MergeCost:
 
 async def measure(platform: Platform, pool: Pool, records: int = RECORDS) -> list[MergeCost]:
     worker = await pool.fetchval(_WORKER, platform.workspace_id, uuid4().bytes * 2, incarnation := uuid4())
-    host = _Host(platform, pool, worker, incarnation)
+    host = _SimulatedWorker(platform, pool, worker, incarnation)
     return [await host.merge(category, records) for category in _KINDS]
 
 
 @dataclass(frozen=True, slots=True)
-class _Host:
+class _SimulatedWorker:
     """A simulated scan worker that stages large results."""
 
     platform: Platform
@@ -150,7 +150,7 @@ class _Host:
     async def _stage(self, conn: Connection, category: Category, records: int) -> tuple[UUID, int]:
         """Create a one-job run and stage its result in one transaction, so that no real worker claims it."""
         workspace_id, kind = self.platform.workspace_id, _KINDS[category]
-        await conn.execute(_FORGET, workspace_id, HOST)
+        await conn.execute(_DELETE_TARGET, workspace_id, HOST)
         target_id = await conn.fetchval(_TARGET, workspace_id, HOST)
         await ensure_primary_assets(conn, workspace_id, [target_id])
         await conn.execute(_SERVICE, target_id)
@@ -167,17 +167,17 @@ class _Host:
             max_batches={"only": 1},
         )
         (dispatch,) = (await next_batches(conn, call)).dispatches
-        await conn.execute(_BACK, self.worker_id)
+        await conn.execute(_SET_ONLINE, self.worker_id)
         request = ClaimRequest(dispatch.dispatch_id, "bench", self.worker_id, self.incarnation, 1)
         (job,) = (await claim_jobs(conn, request)).jobs
         ref = await self._upload(dispatch.dispatch_id, job, kind, records)
-        member = JobOutcome(
+        outcome = JobOutcome(
             job.job_id, job.attempt, Outcome.COMPLETED, None, complete=False, reachable=True, coverage={}
         )
-        delivery = ResultSubmission(
-            self.worker_id, self.incarnation, dispatch.dispatch_id, [member], object_ref=ref
+        submission = ResultSubmission(
+            self.worker_id, self.incarnation, dispatch.dispatch_id, [outcome], object_ref=ref
         )
-        await stage_results(conn, delivery)
+        await stage_results(conn, submission)
         return started.run_id, ref.size_bytes
 
     async def _upload(self, dispatch_id: UUID, job: ClaimedJob, kind: _Kind, records: int) -> ObjectRef:

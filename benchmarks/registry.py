@@ -103,6 +103,6 @@ async def _drained(pool: Pool) -> None:
 
 async def _check(pool: Pool, run_id: UUID, load: Load) -> None:
     rows = await pool.fetch("SELECT status, count(*) FROM jobs WHERE run_id = $1 GROUP BY 1", run_id)
-    found = {row[0]: row[1] for row in rows}
-    if found != {"completed": load.jobs}:
-        raise RuntimeError(f"The benchmark run did not complete every job: {found}.")
+    counts = {row[0]: row[1] for row in rows}
+    if counts != {"completed": load.jobs}:
+        raise RuntimeError(f"The benchmark run did not complete every job: {counts}.")

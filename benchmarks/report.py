@@ -12,7 +12,7 @@ from benchmarks.registry import Throughput
 
 
 @dataclass(frozen=True, slots=True)
-class Bare:
+class Baseline:
     """The baseline: no-op activities per second, and CPU seconds per 1,000 activities."""
 
     per_s: float
@@ -24,8 +24,8 @@ class Result:
     """One load between two bare measurements."""
 
     load: Throughput
-    before: Bare
-    after: Bare
+    before: Baseline
+    after: Baseline
 
     @property
     def bare_per_s(self) -> float:

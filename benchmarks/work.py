@@ -13,7 +13,7 @@ from typing import Final
 from benchmarks import work_kinds
 from benchmarks.latency import open_client, percentiles
 from benchmarks.report import Bound
-from benchmarks.work_loads import PACE_PER_S, Loads, Round
+from benchmarks.work_loads import PACE_PER_S, LoadGenerator, Round
 from runlane.cli.platform import PlatformOptions, open_platform
 from runlane.db.connection import open_pool
 from tests.support.work.kind_packages import install_module
@@ -24,7 +24,7 @@ PROCESSES: Final = ("api", "core", "lanes", "work")
 
 
 @dataclass(frozen=True, slots=True)
-class Work:
+class WorkResults:
     """Median rates without and with the archive, and latencies in milliseconds."""
 
     fresh: Round
@@ -75,7 +75,7 @@ class Work:
         ]
 
 
-async def measure(folder: Path, environment: Mapping[str, str]) -> Work:
+async def measure(folder: Path, environment: Mapping[str, str]) -> WorkResults:
     site = install_module(folder, Path(work_kinds.__file__))
     env = {**environment, "PYTHONPATH": str(site)}
     async with _open(folder / "fresh", env, 0) as fresh, _open(folder / "grown", env, ARCHIVED) as grown:
@@ -83,12 +83,12 @@ async def measure(folder: Path, environment: Mapping[str, str]) -> Work:
         _, first_p99 = percentiles(await grown.waits_ms())
         waits = await grown.waits_ms()
         reads = await grown.reads_ms("/v1/work-items?source=doc/17", "/v1/work-items/counts")
-    without, beside = map(_medians, zip(*pairs, strict=True))
-    return Work(without, beside, *percentiles(waits), first_p99, *reads)
+    without, with_archive = map(_medians, zip(*pairs, strict=True))
+    return WorkResults(without, with_archive, *percentiles(waits), first_p99, *reads)
 
 
 @asynccontextmanager
-async def _open(folder: Path, env: Mapping[str, str], archived: int) -> AsyncIterator[Loads]:
+async def _open(folder: Path, env: Mapping[str, str], archived: int) -> AsyncIterator[LoadGenerator]:
     """Open a platform, warm it up, fill its archive and vacuum it."""
     async with (
         open_platform(PlatformOptions(folder, processes=PROCESSES, guarded=True), env) as platform,
@@ -96,7 +96,7 @@ async def _open(folder: Path, env: Mapping[str, str], archived: int) -> AsyncIte
         await open_pool(platform.settings.database_url, size=1, name="bench") as owner,
         open_client(platform) as http,
     ):
-        loads = Loads(http, pool, platform.workspace_id)
+        loads = LoadGenerator(http, pool, platform.workspace_id)
         await loads.round()
         await loads.fill_archive(archived)
         await owner.execute("VACUUM ANALYZE work_items, work_item_archive")

@@ -87,7 +87,7 @@ class Round:
 
 
 @dataclass(frozen=True, slots=True)
-class Loads:
+class LoadGenerator:
     """A load generator for one platform."""
 
     http: httpx2.AsyncClient
@@ -98,9 +98,11 @@ class Loads:
         """Enqueue and process `ITEMS` items, then measure the baseline."""
         items = [{"kind": NOOP.name, "delay_s": _HEAD_START_S}] * MAX_ITEMS_PER_REQUEST
         began = time.perf_counter()
-        ids = [each for _ in range(ITEMS // MAX_ITEMS_PER_REQUEST) for each in await self._enqueue(items)]
+        ids = [
+            item_id for _ in range(ITEMS // MAX_ITEMS_PER_REQUEST) for item_id in await self._enqueue(items)
+        ]
         enqueued = ITEMS / (time.perf_counter() - began)
-        await self._rest()
+        await self._wait_until_idle()
         processed = await self.pool.fetchval(_DONE_PER_S, ids)
         assert processed, "Some items did not complete."
         return Round(enqueued, processed, await self._bare())
@@ -108,13 +110,13 @@ class Loads:
     async def waits_ms(self) -> list[float]:
         """Return request-to-handler latencies under an open-loop load."""
 
-        async def ask(place: int) -> UUID:
-            await asyncio.sleep(place / PACE_PER_S)
-            (made,) = await self._enqueue([{"kind": NOOP.name, "payload": {"requested_at": time.time()}}])
-            return made
+        async def enqueue_one(index: int) -> UUID:
+            await asyncio.sleep(index / PACE_PER_S)
+            (item_id,) = await self._enqueue([{"kind": NOOP.name, "payload": {"requested_at": time.time()}}])
+            return item_id
 
-        ids = await asyncio.gather(*map(ask, range(PACED_ITEMS)))
-        await self._rest()
+        ids = await asyncio.gather(*map(enqueue_one, range(PACED_ITEMS)))
+        await self._wait_until_idle()
         waits: list[float] = await self.pool.fetchval(_WAITS, ids)
         return waits
 
@@ -130,12 +132,12 @@ class Loads:
 
     async def _enqueue(self, items: list[dict[str, object]]) -> list[UUID]:
         response = await self.http.post("/v1/work-items", json={"items": items})
-        return [UUID(each["id"]) for each in response.raise_for_status().json()["items"]]
+        return [UUID(item["id"]) for item in response.raise_for_status().json()["items"]]
 
     async def _read_ms(self, path: str) -> float:
         return 1000 * (await self.http.get(path)).raise_for_status().elapsed.total_seconds()
 
-    async def _rest(self) -> None:
+    async def _wait_until_idle(self) -> None:
         """Wait until all items are done and their events are published."""
 
         async def is_idle() -> bool:

@@ -25,17 +25,17 @@ LIMIT_S: Final = 900.0
 
 
 async def _run_registry(seed: int, count: int) -> Outcome:
-    planned = Plan(seed, count)
+    plan = Plan(seed, count)
     with (
         tempfile.TemporaryDirectory(prefix="runlane-chaos-", ignore_cleanup_errors=True) as folder,
         open_engine() as engine,
     ):
-        async with open_installation(Path(folder) / "state", planned.settings(engine)) as installation:
-            return await RegistryChaosRun(installation, planned, engine).run()
+        async with open_installation(Path(folder) / "state", plan.settings(engine)) as installation:
+            return await RegistryChaosRun(installation, plan, engine).run()
 
 
-def _note(seed: int, outcome: Outcome) -> None:
-    found: dict[str, object] = {
+def _record(seed: int, outcome: Outcome) -> None:
+    entry: dict[str, object] = {
         "seed": seed,
         "injections": sum(outcome.injections.values()),
         "by": dict(sorted(outcome.injections.items())),
@@ -48,12 +48,12 @@ def _note(seed: int, outcome: Outcome) -> None:
         "seconds": round(outcome.seconds),
         "problems": len(outcome.problems),
     }
-    ledger.note(ledger.JOBS, found)
+    ledger.append(ledger.JOBS, entry)
 
 
-async def _run_bus(planned: BusPlan) -> BusOutcome:
+async def _run_bus(plan: BusPlan) -> BusOutcome:
     with tempfile.TemporaryDirectory(prefix="runlane-bus-", ignore_cleanup_errors=True) as folder:
-        async with open_bus_run(Path(folder) / "state", planned, dict(os.environ)) as chaos:
+        async with open_bus_run(Path(folder) / "state", plan, dict(os.environ)) as chaos:
             return await chaos.run()
 
 
@@ -83,23 +83,23 @@ def _print_times(samples: int) -> int:
         print(times.line())
         for problem in sorted(set(times.problems)):
             print(f"     {problem}")
-    print(measured.lateness())
+    print(measured.format_machine_latency())
     return 0 if all(times.holds for times in measured.times) else 1
 
 
 def _compare_work(seed: int, steps: int) -> int:
     model = ROOT / "tests/integration/work/test_model.py"
     command = [sys.executable, "-m", "pytest", "-qs", f"--hypothesis-seed={seed}", str(model)]
-    done = subprocess.run(command, env={**os.environ, "WORK_MODEL_STEPS": str(steps)}, check=False)
-    outcome = "ok  " if done.returncode == 0 else "MISS"
+    process = subprocess.run(command, env={**os.environ, "WORK_MODEL_STEPS": str(steps)}, check=False)
+    outcome = "ok  " if process.returncode == 0 else "MISS"
     print(f"{outcome} seed {seed}: at least {steps} steps match the model")
-    return done.returncode
+    return process.returncode
 
 
-def _run_work(planned: work_run.WorkPlan) -> int:
+def _run_work(plan: work_run.WorkPlan) -> int:
     with tempfile.TemporaryDirectory(prefix="runlane-work-", ignore_cleanup_errors=True) as folder:
-        outcome = asyncio.run(work_run.run_work_chaos(Path(folder), planned))
-    print(f"seed {planned.seed}: {planned.items} items, two of {work_run.LONG.total_seconds():g} s")
+        outcome = asyncio.run(work_run.run_work_chaos(Path(folder), plan))
+    print(f"seed {plan.seed}: {plan.items} items, two of {work_run.LONG.total_seconds():g} s")
     print(f"  kills: {dict(outcome.kills)}\n  attempts: {dict(outcome.attempts)}")
     for problem in outcome.problems:
         print(f"  PROBLEM {problem}")
@@ -127,27 +127,27 @@ def main() -> int:
     if arguments.model:
         return _compare_work(arguments.seed, arguments.steps)
     seeds = range(arguments.seed, arguments.seed + arguments.runs)
-    kept = ledger.BUS if arguments.bus else ledger.JOBS
-    good = [
+    ledger_path = ledger.BUS if arguments.bus else ledger.JOBS
+    passed = [
         _report_bus_run(seed, arguments) if arguments.bus else _report_registry_run(seed, arguments)
         for seed in seeds
     ]
-    print(ledger.survived(kept))
-    return 0 if all(good) else 1
+    print(ledger.summarize(ledger_path))
+    return 0 if all(passed) else 1
 
 
 def _report_registry_run(seed: int, arguments: argparse.Namespace) -> bool:
     kills = arguments.kills or INJECTIONS
     outcome = asyncio.run(_run_registry(seed, kills))
-    _note(seed, outcome)
+    _record(seed, outcome)
     return _report(seed, outcome, LIMIT_S * max(1.0, kills / INJECTIONS))
 
 
 def _report_bus_run(seed: int, arguments: argparse.Namespace) -> bool:
-    planned = BusPlan(seed, arguments.events, arguments.kills or bus_report.INJECTIONS)
-    outcome = asyncio.run(_run_bus(planned))
-    bus_report.note(planned, outcome)
-    return bus_report.report(planned, outcome)
+    plan = BusPlan(seed, arguments.events, arguments.kills or bus_report.INJECTIONS)
+    outcome = asyncio.run(_run_bus(plan))
+    bus_report.record(plan, outcome)
+    return bus_report.report(plan, outcome)
 
 
 if __name__ == "__main__":

@@ -40,7 +40,7 @@ class ChangeSignal(Enum):
     ALWAYS = auto()
     CHANGED = auto()  # The response has `changed` or `is_changed`.
     REASON = auto()  # The response has the reason of the request that made the change.
-    NOT = auto()  # The response does not show it.
+    NONE = auto()  # The response does not show it.
 
 
 @dataclass(frozen=True, slots=True)
@@ -67,13 +67,13 @@ class Exchange:
         return self.status is not None and self.status < HTTPStatus.BAD_REQUEST
 
     @property
-    def is_answered(self) -> bool:
+    def is_conclusive(self) -> bool:
         return self.status is not None and self.status < HTTPStatus.INTERNAL_SERVER_ERROR
 
     @property
-    def events(self) -> Sequence[int]:
+    def allowed_event_counts(self) -> Sequence[int]:
         """The acceptable numbers of audit events."""
-        if not self.is_answered:
+        if not self.is_conclusive:
             return (0, 1)
         if not self.is_accepted:
             return (0,)
@@ -84,7 +84,7 @@ class Exchange:
                 return (int(bool(self.result.get("changed", self.result.get("is_changed")))),)
             case ChangeSignal.REASON:
                 return (int(self.result["reason"] == self.reason),)
-            case ChangeSignal.NOT:
+            case ChangeSignal.NONE:
                 return (0, 1)
 
 
@@ -94,7 +94,7 @@ class Operator:
     def __init__(self, installation: Installation, http: httpx2.AsyncClient) -> None:
         self.installation = installation
         self._http = http
-        self.reply: list[Exchange] = []
+        self.exchanges: list[Exchange] = []
         self._sent = 0
 
     @classmethod
@@ -110,7 +110,9 @@ class Operator:
     @property
     def accepted(self) -> Counter[str]:
         """Counts of accepted requests by operation."""
-        return Counter(_operation_name(reply.request) for reply in self.reply if reply.is_accepted)
+        return Counter(
+            _operation_name(exchange.request) for exchange in self.exchanges if exchange.is_accepted
+        )
 
     async def act(self, request: Request) -> Exchange:
         """Send a request. Only requests with an idempotency key are retried."""
@@ -118,22 +120,22 @@ class Operator:
         reason = f"chaos {self._sent}"
         key = {"Idempotency-Key": uuid4().hex} if request.is_keyed else {}
         while True:
-            reply = await self._send(request, reason, key)
-            if reply.is_answered or not request.is_keyed:
+            exchange = await self._send(request, reason, key)
+            if exchange.is_conclusive or not request.is_keyed:
                 break
             await asyncio.sleep(RETRY_S)
-        self.reply.append(reply)
-        return reply
+        self.exchanges.append(exchange)
+        return exchange
 
     async def retry(self, request: Request) -> Exchange:
         """Send new requests until one is accepted or rejected."""
         while True:
-            reply = await self.act(request)
-            if reply.is_answered:
-                return reply
+            exchange = await self.act(request)
+            if exchange.is_conclusive:
+                return exchange
             await asyncio.sleep(RETRY_S)
 
-    async def make(self, path: str, body: Json) -> Json:
+    async def create(self, path: str, body: Json) -> Json:
         """Create a resource during setup, without recording the request."""
         response = await self._http.post(path, json=body)
         response.raise_for_status()
@@ -155,11 +157,11 @@ class Operator:
         rows = await self.installation.pool.fetch(_AUDITED)
         events = {row["reason"]: row["events"] for row in rows}
         return [
-            f"{reply.request.method} {reply.request.path} returned {reply.status},"
-            f" and has {events.get(reply.reason, 0)} audit events"
-            for reply in self.reply
-            if events.get(reply.reason, 0) not in reply.events
-            or reply.status == HTTPStatus.UNPROCESSABLE_ENTITY  # All requests should be valid.
+            f"{exchange.request.method} {exchange.request.path} returned {exchange.status},"
+            f" and has {events.get(exchange.reason, 0)} audit events"
+            for exchange in self.exchanges
+            if events.get(exchange.reason, 0) not in exchange.allowed_event_counts
+            or exchange.status == HTTPStatus.UNPROCESSABLE_ENTITY  # All requests should be valid.
         ]
 
     async def _send(self, request: Request, reason: str, key: Mapping[str, str]) -> Exchange:
@@ -172,12 +174,12 @@ class Operator:
             )
         except httpx2.TransportError:
             return Exchange(request, reason)
-        found = as_object(response.json()) if response.content else {}
-        if found.get("code") == names.IN_FLIGHT_CODE:
+        result = as_object(response.json()) if response.content else {}
+        if result.get("code") == names.IN_FLIGHT_CODE:
             return Exchange(request, reason)
         if not response.is_success:
-            log.info("chaos_request_rejected", path=request.path, status=response.status_code, result=found)
-        return Exchange(request, reason, response.status_code, found)
+            log.info("chaos_request_rejected", path=request.path, status=response.status_code, result=result)
+        return Exchange(request, reason, response.status_code, result)
 
 
 def _operation_name(request: Request) -> str:

@@ -17,7 +17,7 @@ def percentile(values: Sequence[float], share: float) -> float:
 
 
 @dataclass(frozen=True, slots=True)
-class Times:
+class Timings:
     """Durations in seconds, of which the fraction `share` must be within the bound."""
 
     name: str
@@ -38,9 +38,9 @@ class Times:
 
     def line(self) -> str:
         mark = "ok  " if self.holds else "MISS"
-        what = "max" if self.share == 1.0 else f"p{100 * self.share:g}"
+        statistic = "max" if self.share == 1.0 else f"p{100 * self.share:g}"
         spread = f"p50 {percentile(self.values, 0.5):.2f}, max {percentile(self.values, 1.0):.2f}"
         return (
-            f"{mark} {self.name:<52} {what:<4} {self.value_s:6.2f} ≤ {self.bound_s:g} s"
+            f"{mark} {self.name:<52} {statistic:<4} {self.value_s:6.2f} ≤ {self.bound_s:g} s"
             f"  ({spread}, {len(self.values)} samples, {len(self.problems)} problems)"
         )

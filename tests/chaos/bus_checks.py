@@ -31,7 +31,7 @@ from tests.chaos.bus_publishers import Ledger
 from tests.chaos.bus_tenants import Tenant, WebhookLog
 
 PAGE: Final = 5_000
-SHOWN: Final = 5
+MAX_EXAMPLES: Final = 5
 """The number of examples per reported problem."""
 
 _UNKNOWN_AUDIT_EVENTS: Final = """
@@ -56,12 +56,12 @@ WHERE s.target_id IS NULL OR s.stale_since IS NOT NULL OR s.assets <> known.numb
       <> found.number
 """
 
-_OUTSIDE: Final = """
+_ASSETS_WITHOUT_PROJECT: Final = """
 SELECT a.id::text AS offender FROM assets a
 WHERE NOT EXISTS (SELECT FROM project_assets m WHERE m.asset_id = a.id)
 """
 
-_SCANNED: Final = """
+_WRONG_RUN_COUNTS: Final = """
 SELECT t.value || ': ' || count(r.run_id) || ' runs' AS offender FROM targets t
 LEFT JOIN run_targets r ON r.target_id = t.id
 GROUP BY t.id HAVING count(r.run_id) <> 1
@@ -72,12 +72,12 @@ SELECT event_id || ' is ' || state || ' after ' || attempts || ': ' || coalesce(
 FROM deliveries WHERE state <> 'delivered' AND ($1 OR digest IS NULL)
 """
 
-_DOUBLED: Final = """
+_DUPLICATE_DELIVERIES: Final = """
 SELECT integration_id || ' ' || event_id AS offender FROM deliveries
 GROUP BY integration_id, event_id HAVING count(*) > 1
 """
 
-_Cell: TypeAlias = tuple[Hashable, ...]
+_Key: TypeAlias = tuple[Hashable, ...]
 
 
 @dataclass
@@ -86,9 +86,9 @@ class ExpectedEffects:
 
     ids: Counter[UUID] = field(default_factory=Counter)
     inbox: dict[Lane, set[UUID]] = field(default_factory=dict)
-    statistics: Counter[_Cell] = field(default_factory=Counter)
-    notified: Counter[_Cell] = field(default_factory=Counter)
-    delivered: Counter[_Cell] = field(default_factory=Counter)
+    statistics: Counter[_Key] = field(default_factory=Counter)
+    notified: Counter[_Key] = field(default_factory=Counter)
+    delivered: Counter[_Key] = field(default_factory=Counter)
 
 
 @dataclass(frozen=True, slots=True)
@@ -97,58 +97,58 @@ class RunRecords:
 
     ledger: Ledger
     tenants: Sequence[Tenant]
-    post: WebhookLog
+    webhooks: WebhookLog
     max_repeats: int
     """The allowed duplicates per delivery: one for each fault injected into a sender."""
     is_full: bool
     cap: int
 
 
-async def bus_faults(conn: Connection, records: RunRecords) -> list[str]:
+async def check_bus(conn: Connection, records: RunRecords) -> list[str]:
     """Return all discrepancies. The bus must be idle."""
     effects = await _compute_effects(conn, records.tenants)
-    problems = _unaccounted(records.ledger, effects.ids)
-    for sentence, statement in (
+    problems = _check_outbox(records.ledger, effects.ids)
+    for label, statement in (
         ("audit events missing from the outbox", _UNKNOWN_AUDIT_EVENTS),
         ("unexpected dead letters", _DEAD_LETTERS),
         ("lost events", _LOST),
         ("incorrect target summaries", _SUMMARIES),
-        ("assets missing from their project", _OUTSIDE),
-        ("duplicate deliveries", _DOUBLED),
+        ("assets missing from their project", _ASSETS_WITHOUT_PROJECT),
+        ("duplicate deliveries", _DUPLICATE_DELIVERIES),
     ):
-        problems += _named(sentence, [row["offender"] for row in await conn.fetch(statement)])
+        problems += _describe(label, [row["offender"] for row in await conn.fetch(statement)])
     problems += await _check_lanes(conn, effects, records.cap)
     problems += await _check_effects(conn, effects)
     problems += await _check_deliveries(conn, records)
     if records.is_full:
-        rows = await conn.fetch(_SCANNED)
-        problems += _named("targets without exactly one run", [row["offender"] for row in rows])
+        rows = await conn.fetch(_WRONG_RUN_COUNTS)
+        problems += _describe("targets without exactly one run", [row["offender"] for row in rows])
     return problems
 
 
 async def _compute_effects(conn: Connection, tenants: Sequence[Tenant]) -> ExpectedEffects:
     effects, by_id = ExpectedEffects(), {tenant.id: tenant for tenant in tenants}
     workspace_ids = [row["id"] for row in await conn.fetch("SELECT id FROM workspaces")]
-    found = await load_audiences(conn, workspace_ids)
+    audiences = await load_audiences(conn, workspace_ids)
     rows = await conn.fetch("SELECT lane, start_seq FROM lane_checkpoints")
-    begins = {row["lane"]: row["start_seq"] for row in rows}
+    start_seqs = {row["lane"]: row["start_seq"] for row in rows}
     async for event in _events(conn):
-        sent = event.envelope
-        effects.ids[sent.id] += 1
+        envelope = event.envelope
+        effects.ids[envelope.id] += 1
         for sink in SINKS:
-            is_its = is_subscribed(sink.lane, sent.type) and sink.accepts(sent.type)
-            if is_its and event.sequence > begins[sink.lane]:
-                effects.inbox.setdefault(sink.lane, set()).add(sent.id)
+            is_consumed = is_subscribed(sink.lane, envelope.type) and sink.accepts(envelope.type)
+            if is_consumed and event.sequence > start_seqs[sink.lane]:
+                effects.inbox.setdefault(sink.lane, set()).add(envelope.id)
         effects.statistics.update(count_events([event]))
-        if event.sequence > begins[Lane.NOTIFICATIONS]:
-            effects.notified.update(_expected_notifications(event, found[sent.workspace_id]))
-        tenant = by_id.get(sent.workspace_id)
+        if event.sequence > start_seqs[Lane.NOTIFICATIONS]:
+            effects.notified.update(_expected_notifications(event, audiences[envelope.workspace_id]))
+        tenant = by_id.get(envelope.workspace_id)
         if (
             tenant
-            and is_deliverable(sent.type)
-            and any(matches_filter(each, sent.type) for each in tenant.listens_to)
+            and is_deliverable(envelope.type)
+            and any(matches_filter(pattern, envelope.type) for pattern in tenant.listens_to)
         ):
-            effects.delivered[tenant.integration_id, sent.type] += 1
+            effects.delivered[tenant.integration_id, envelope.type] += 1
     return effects
 
 
@@ -160,39 +160,41 @@ async def _events(conn: Connection) -> AsyncIterator[BusEvent]:
         after = page[-1].sequence
 
 
-def _expected_notifications(event: BusEvent, audience: Audience) -> list[_Cell]:
-    sent = event.envelope
-    if not may_notify(sent.type) or is_own_dead_letter(event):
+def _expected_notifications(event: BusEvent, audience: Audience) -> list[_Key]:
+    envelope = event.envelope
+    if not may_notify(envelope.type) or is_own_dead_letter(event):
         return []
-    about = EventFacts(sent.type, get_severity(sent.type, sent.data))
-    return [(sent.workspace_id, name, sent.type) for name in select_recipients(about, audience)]
+    facts = EventFacts(envelope.type, get_severity(envelope.type, envelope.data))
+    return [(envelope.workspace_id, name, envelope.type) for name in select_recipients(facts, audience)]
 
 
-def _unaccounted(ledger: Ledger, ids: Mapping[UUID, int]) -> list[str]:
-    problems = _named(
+def _check_outbox(ledger: Ledger, ids: Mapping[UUID, int]) -> list[str]:
+    problems = _describe(
         "committed events missing from the outbox", [i for i in ledger.committed if i not in ids]
     )
-    problems += _named("rolled-back events in the outbox", [i for i in ledger.undone if i in ids])
-    problems += _named("duplicate events", [i for i, times in ids.items() if times > 1])
+    problems += _describe("rolled-back events in the outbox", [i for i in ledger.rolled_back if i in ids])
+    problems += _describe("duplicate events", [i for i, times in ids.items() if times > 1])
     torn = [group[0] for group in ledger.unknown if 0 < sum(i in ids for i in group) < len(group)]
-    return problems + _named("partially stored transactions", torn)
+    return problems + _describe("partially stored transactions", torn)
 
 
 async def _check_lanes(conn: Connection, effects: ExpectedEffects, cap: int) -> list[str]:
     bus = await get_bus_status(conn)
     problems = [
-        f"lane {each.lane} is {each.lag_events} events behind" for each in bus.lanes if each.lag_events
+        f"lane {status.lane} is {status.lag_events} events behind"
+        for status in bus.lanes
+        if status.lag_events
     ]
-    slowest = min(each.last_seq for each in bus.lanes)
+    slowest = min(status.last_seq for status in bus.lanes)
     if bus.published_seq - slowest >= BRAKE_RATIO * cap:
         problems.append(f"relay backpressure: published up to {bus.published_seq}, slowest lane at {slowest}")
     for sink in SINKS:
         if sink.is_ordered:
             continue  # Ordered lanes do not use the inbox.
         rows = await conn.fetch("SELECT event_id FROM lane_inbox WHERE lane = $1", sink.lane)
-        have, desired = {row["event_id"] for row in rows}, effects.inbox.get(sink.lane, set())
-        problems += _named(f"events that {sink.lane} never handled", desired - have)
-        problems += _named(f"unexpected events in {sink.lane}", have - desired)
+        actual, expected = {row["event_id"] for row in rows}, effects.inbox.get(sink.lane, set())
+        problems += _describe(f"events that {sink.lane} never handled", expected - actual)
+        problems += _describe(f"unexpected events in {sink.lane}", actual - expected)
     return problems
 
 
@@ -202,39 +204,41 @@ async def _check_effects(conn: Connection, effects: ExpectedEffects) -> list[str
         "SELECT workspace_id, day, metric, value FROM daily_statistics WHERE metric = ANY($1::text[])",
         counters,
     )
-    problems = _different("statistics", effects.statistics, rows)
+    problems = _compare_counts("statistics", effects.statistics, rows)
     rows = await conn.fetch(
         "SELECT workspace_id, recipient, type, sum(events)::int AS events FROM notifications GROUP BY 1, 2, 3"
     )
-    problems += _different("notifications", effects.notified, rows)
+    problems += _compare_counts("notifications", effects.notified, rows)
     rows = await conn.fetch(
         "SELECT integration_id, type, sum(events)::int AS events FROM deliveries GROUP BY 1, 2"
     )
-    return problems + _different("deliveries", effects.delivered, rows)
+    return problems + _compare_counts("deliveries", effects.delivered, rows)
 
 
 async def _check_deliveries(conn: Connection, records: RunRecords) -> list[str]:
     rows = await conn.fetch(_UNDELIVERED, records.is_full)
-    problems = _named("deliveries that were not accepted", [row["offender"] for row in rows])
+    problems = _describe("deliveries that were not accepted", [row["offender"] for row in rows])
     rows = await conn.fetch("SELECT event_id FROM deliveries WHERE state = 'delivered'")
-    sent, arrived = {str(row["event_id"]) for row in rows}, records.post.arrived
-    problems += _named("deliveries recorded but not received", sent - arrived.keys())
-    problems += _named("deliveries received but not recorded", arrived.keys() - sent)
-    often = [each for each, times in arrived.items() if times > 1 + records.max_repeats]
-    return problems + _named(f"deliveries that arrived more than {1 + records.max_repeats} times", often)
+    sent, arrived = {str(row["event_id"]) for row in rows}, records.webhooks.arrived
+    problems += _describe("deliveries recorded but not received", sent - arrived.keys())
+    problems += _describe("deliveries received but not recorded", arrived.keys() - sent)
+    repeated = [event_id for event_id, times in arrived.items() if times > 1 + records.max_repeats]
+    return problems + _describe(
+        f"deliveries that arrived more than {1 + records.max_repeats} times", repeated
+    )
 
 
-def _different(what: str, expected: Mapping[_Cell, int], rows: Sequence[Record]) -> list[str]:
+def _compare_counts(label: str, expected: Mapping[_Key, int], rows: Sequence[Record]) -> list[str]:
     """Compare counts with rows whose last column is the count and whose other columns are the key."""
-    have = {tuple(row)[:-1]: tuple(row)[-1] for row in rows}
+    actual = {tuple(row)[:-1]: tuple(row)[-1] for row in rows}
     wrong = [
-        f"{'/'.join(map(str, cell))}: {have.get(cell, 0)}, not {expected.get(cell, 0)}"
-        for cell in expected.keys() | have.keys()
-        if have.get(cell, 0) != expected.get(cell, 0)
+        f"{'/'.join(map(str, key))}: {actual.get(key, 0)}, not {expected.get(key, 0)}"
+        for key in expected.keys() | actual.keys()
+        if actual.get(key, 0) != expected.get(key, 0)
     ]
-    return _named(f"incorrect {what}", wrong)
+    return _describe(f"incorrect {label}", wrong)
 
 
-def _named(sentence: str, offenders: Iterable[object]) -> list[str]:
-    found = sorted(str(each) for each in offenders)
-    return [f"{len(found)} {sentence}: {', '.join(found[:SHOWN])}"] if found else []
+def _describe(label: str, offenders: Iterable[object]) -> list[str]:
+    examples = sorted(str(offender) for offender in offenders)
+    return [f"{len(examples)} {label}: {', '.join(examples[:MAX_EXAMPLES])}"] if examples else []

@@ -21,13 +21,13 @@ from redis.exceptions import RedisError
 from runlane.embedded.errors import StackError
 from runlane.embedded.supervisor import Stack
 from tests.chaos.fault_injector import FaultInjector
-from tests.chaos.plan import CUT, FLUSHED, OLDER, Injection
+from tests.chaos.plan import FLUSHED, RESTORED, TRUNCATED, Injection
 
 VALKEY: Final = "valkey"
 MAX_CUT_BYTES: Final = 512 * 1024
 """Enough to lose a few hundred events and their acknowledgments."""
 
-_STILL_S: Final = 5.0
+_SUSPEND_TIMEOUT_S: Final = 5.0
 _POLL_S: Final = 0.005
 
 
@@ -42,17 +42,17 @@ class DataLossInjector:
         self._log = stack.folder / VALKEY / "appendonlydir"
         self._copy = stack.folder / "valkey-copy"
 
-    async def do(self, injection: Injection) -> None:
+    async def inject(self, injection: Injection) -> None:
         """Inject the data loss, or skip it if the server is not running."""
         await self._injector.wait_for(VALKEY)
-        what = Injection(injection.gap_s, VALKEY, signal.SIGKILL)
+        kill = Injection(injection.gap_s, VALKEY, signal.SIGKILL)
         if injection.process == FLUSHED:
             if await self._flush():
-                self._injector.note(what, FLUSHED, name=FLUSHED)
-        elif injection.process == OLDER and self._copy.exists():
-            await self._kill_with(what, OLDER, self._put_older)
+                self._injector.record(kill, FLUSHED, name=FLUSHED)
+        elif injection.process == RESTORED and self._copy.exists():
+            await self._kill_with(kill, RESTORED, self._restore_backup)
         else:
-            await self._kill_with(what, CUT, self._cut)
+            await self._kill_with(kill, TRUNCATED, self._truncate_log)
 
     async def _flush(self) -> bool:
         redis: Redis = Redis.from_url(self._redis_url, protocol=2)
@@ -63,7 +63,7 @@ class DataLossInjector:
         finally:
             await redis.aclose()
 
-    async def _kill_with(self, what: Injection, name: str, change: Callable[[], None]) -> None:
+    async def _kill_with(self, kill: Injection, name: str, change: Callable[[], None]) -> None:
         try:
             pid = self._stack.pid(VALKEY)
         except StackError:
@@ -73,20 +73,20 @@ class DataLossInjector:
             await _wait_until_stopped(pid)
             await asyncio.to_thread(change)
             os.kill(pid, signal.SIGKILL)
-        self._injector.note(what, name, self._injector.returned(what, pid), name)
+        self._injector.record(kill, name, self._injector.wait_for_restart(kill, pid), name)
 
-    def _cut(self) -> None:
-        self._keep_copy()
+    def _truncate_log(self) -> None:
+        self._back_up()
         newest = max(self._log.glob("*.incr.aof"), key=_number, default=None)
         if newest is not None:
             size = newest.stat().st_size
             os.truncate(newest, max(0, size - self._rng.randint(1, MAX_CUT_BYTES)))
 
-    def _put_older(self) -> None:
+    def _restore_backup(self) -> None:
         shutil.rmtree(self._log)
         self._copy.rename(self._log)
 
-    def _keep_copy(self) -> None:
+    def _back_up(self) -> None:
         shutil.rmtree(self._copy, ignore_errors=True)
         shutil.copytree(self._log, self._copy, ignore=shutil.ignore_patterns("temp-*"))
 
@@ -96,6 +96,6 @@ def _number(path: Path) -> int:
 
 
 async def _wait_until_stopped(pid: int) -> None:
-    async with asyncio.timeout(_STILL_S):
+    async with asyncio.timeout(_SUSPEND_TIMEOUT_S):
         while psutil.Process(pid).status() != psutil.STATUS_STOPPED:  # noqa: ASYNC110  # polling is required
             await asyncio.sleep(_POLL_S)

@@ -29,18 +29,18 @@ MAX_TARGETS: Final = 5
 MAX_OPEN: Final = 50
 """The number of recent runs whose jobs may be cancelled later."""
 
-UNDONE: Final = 0.08
-CUT_OFF: Final = 0.02
+ROLLBACK_RATE: Final = 0.08
+DISCONNECT_RATE: Final = 0.02
 """The fractions of transactions that roll back and that lose their connection."""
 
-LATE: Final = 0.04
-LATE_S: Final = (0.2, 1.5)
+DELAY_RATE: Final = 0.04
+DELAY_S: Final = (0.2, 1.5)
 """The fraction of commits that are delayed, and the range of the delay."""
 
-QUIET: Final = 0.05
+BEST_EFFORT_RATE: Final = 0.05
 """The fraction of writes that use best-effort publishing."""
 
-_CAUSED: Final = 0.2
+_RUN_CANCEL_RATE: Final = 0.2
 """The fraction of job cancellations attributed to a cancelled run."""
 
 _ADD_TARGETS: Final = """
@@ -63,7 +63,7 @@ RETURNING id
 _Jobs: TypeAlias = tuple[Tenant, UUID, list[UUID]]
 
 
-class _UndoneError(Exception):
+class _RollbackError(Exception):
     """Raised to roll back the transaction."""
 
 
@@ -72,7 +72,7 @@ class Ledger:
     """Event ids by outcome. `unknown` holds transactions whose commit was not acknowledged."""
 
     committed: list[UUID] = field(default_factory=list)
-    undone: list[UUID] = field(default_factory=list)
+    rolled_back: list[UUID] = field(default_factory=list)
     unknown: list[list[UUID]] = field(default_factory=list)
 
 
@@ -81,7 +81,7 @@ class Action:
     """The events of one transaction, and a callback for after its commit."""
 
     events: list[Envelope] = field(default_factory=list)
-    remember: Callable[[], None] = lambda: None
+    on_commit: Callable[[], None] = lambda: None
 
 
 Writer: TypeAlias = Callable[[Connection, Action], Awaitable[None]]
@@ -115,12 +115,12 @@ class Publisher:
             return await self._commit(lambda conn, action: self._add_targets(conn, action, tenant))
         if chance < 0.3 and self._assets:
             asset = self._assets.popleft()
-            return await self._commit(lambda conn, action: self._find(conn, action, *asset))
+            return await self._commit(lambda conn, action: self._add_finding(conn, action, *asset))
         if chance < 0.6 and self._jobs:
             jobs = self._jobs.popleft()
             return await self._commit(lambda conn, action: self._cancel(conn, action, jobs))
-        if chance < 0.6 + QUIET:
-            return await self._create_quietly(tenant)
+        if chance < 0.6 + BEST_EFFORT_RATE:
+            return await self._create_best_effort(tenant)
         return await self._commit(lambda conn, action: self._create(conn, action, tenant))
 
     async def _commit(self, write: Writer) -> int:
@@ -129,29 +129,29 @@ class Publisher:
             async with self._pool.acquire() as conn, conn.transaction():
                 await write(conn, action)
                 await outbox.insert(conn, action.events)
-                await self._hesitate(conn)
+                await self._inject_fault(conn)
                 is_committing = True
-        except (_UndoneError, *DATABASE_ERRORS):
+        except (_RollbackError, *DATABASE_ERRORS):
             ids = [event.id for event in action.events]
             if is_committing:
                 self._ledger.unknown.append(ids)
             else:
-                self._ledger.undone += ids
+                self._ledger.rolled_back += ids
             return 0
-        self._note(action)
+        self._record_commit(action)
         return len(action.events)
 
-    async def _hesitate(self, conn: Connection) -> None:
-        fate = self._rng.random()
-        if fate < UNDONE:
-            raise _UndoneError
-        if fate < UNDONE + CUT_OFF:
+    async def _inject_fault(self, conn: Connection) -> None:
+        chance = self._rng.random()
+        if chance < ROLLBACK_RATE:
+            raise _RollbackError
+        if chance < ROLLBACK_RATE + DISCONNECT_RATE:
             conn.terminate()
-            raise _UndoneError
-        if fate < UNDONE + CUT_OFF + LATE:
-            await asyncio.sleep(self._rng.uniform(*LATE_S))
+            raise _RollbackError
+        if chance < ROLLBACK_RATE + DISCONNECT_RATE + DELAY_RATE:
+            await asyncio.sleep(self._rng.uniform(*DELAY_S))
 
-    async def _create_quietly(self, tenant: Tenant) -> int:
+    async def _create_best_effort(self, tenant: Tenant) -> int:
         action = Action()
         self._plan_jobs(action, tenant)
         try:
@@ -160,15 +160,15 @@ class Publisher:
         except DATABASE_ERRORS:
             is_published = False
         if is_published:
-            self._note(action)
+            self._record_commit(action)
             return len(action.events)
         # A reported failure may still have committed.
         self._ledger.unknown.append([event.id for event in action.events])
         return 0
 
-    def _note(self, action: Action) -> None:
+    def _record_commit(self, action: Action) -> None:
         self._ledger.committed += [event.id for event in action.events]
-        action.remember()
+        action.on_commit()
 
     async def _create(self, _conn: Connection, action: Action, tenant: Tenant) -> None:
         self._plan_jobs(action, tenant)
@@ -184,11 +184,11 @@ class Publisher:
             action.events.append(
                 envelope(EVENT_CATALOG.job.created, payload, workspace_id=tenant.id, subject=subject)
             )
-        action.remember = lambda: self._jobs.append((tenant, run_id, jobs))
+        action.on_commit = lambda: self._jobs.append((tenant, run_id, jobs))
 
     async def _cancel(self, _conn: Connection, action: Action, jobs: _Jobs) -> None:
         tenant, run_id, created = jobs
-        cause = "run" if self._rng.random() < _CAUSED else None
+        cause = "run" if self._rng.random() < _RUN_CANCEL_RATE else None
         for job_id in created[: self._rng.randint(1, MAX_CANCELLED)]:
             payload = JobCancelled(
                 job_id=job_id, run_id=run_id, step_id="only", tool_id="noop", attempt=0, reason=None
@@ -217,9 +217,9 @@ class Publisher:
             action.events.append(
                 envelope(EVENT_CATALOG.asset.discovered, asset, workspace_id=tenant.id, subject=subject)
             )
-        action.remember = lambda: self._assets.extend((tenant, row["id"]) for row in rows)
+        action.on_commit = lambda: self._assets.extend((tenant, row["id"]) for row in rows)
 
-    async def _find(self, conn: Connection, action: Action, tenant: Tenant, asset_id: UUID) -> None:
+    async def _add_finding(self, conn: Connection, action: Action, tenant: Tenant, asset_id: UUID) -> None:
         severity = self._rng.choice(list(Severity))
         finding_id: UUID = await conn.fetchval(_ADD_FINDING, tenant.id, asset_id, severity)
         payload = VulnerabilityDetected(

@@ -11,30 +11,30 @@ LIMIT_S: Final = 900.0
 """The time limit for a run of the default size."""
 
 
-def note(planned: BusPlan, outcome: BusOutcome) -> None:
+def record(plan: BusPlan, outcome: BusOutcome) -> None:
     counted = ("events", "undone", "outbox", "notifications", "deliveries", "repeats", "runs", "epochs")
-    found: dict[str, object] = {
-        "seed": planned.seed,
+    entry: dict[str, object] = {
+        "seed": plan.seed,
         "injections": outcome.injections.total(),
         "by": dict(sorted(outcome.injections.items())),
         **{name: getattr(outcome, name) for name in counted},
         "checks": outcome.checks,
         "seconds": round(outcome.seconds),
-        "bound_s": round(bound_s(planned)),
+        "bound_s": round(bound_s(plan)),
         "problems": len(outcome.problems),
     }
-    ledger.note(ledger.BUS, found)
+    ledger.append(ledger.BUS, entry)
 
 
-def bound_s(planned: BusPlan) -> float:
+def bound_s(plan: BusPlan) -> float:
     """Scale the time limit by the number of events or injections, whichever gives more."""
-    return LIMIT_S * max(1.0, planned.events / EVENTS, planned.injections / INJECTIONS)
+    return LIMIT_S * max(1.0, plan.events / EVENTS, plan.injections / INJECTIONS)
 
 
-def report(planned: BusPlan, outcome: BusOutcome) -> bool:
+def report(plan: BusPlan, outcome: BusOutcome) -> bool:
     """Print the results and return whether the run passed."""
     print(
-        f"seed {planned.seed}: {outcome.injections.total()} injections, {outcome.events} events committed,"
+        f"seed {plan.seed}: {outcome.injections.total()} injections, {outcome.events} events committed,"
         f" {outcome.undone} rolled back, {outcome.outbox} on the bus including derived events"
     )
     for name, times in sorted(outcome.injections.items()):
@@ -45,7 +45,7 @@ def report(planned: BusPlan, outcome: BusOutcome) -> bool:
     )
     for problem in outcome.problems:
         print(f"  PROBLEM {problem}")
-    bound = bound_s(planned)
+    bound = bound_s(plan)
     is_in_time = outcome.seconds <= bound
     print(f"{'ok  ' if is_in_time else 'MISS'} seconds {outcome.seconds:.0f} ≤ {bound:.0f}")
     mark = "MISS" if outcome.problems else "ok  "

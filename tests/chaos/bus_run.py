@@ -25,7 +25,7 @@ from runlane.embedded.processes import ProcessSpec
 from runlane.events import Lane
 from runlane.maintenance.invariants import check
 from runlane.registry.runs.cancel import cancel_run
-from tests.chaos.bus_checks import RunRecords, bus_faults
+from tests.chaos.bus_checks import RunRecords, check_bus
 from tests.chaos.bus_faults import DataLossInjector
 from tests.chaos.bus_publishers import PUBLISHERS, Ledger, Publisher
 from tests.chaos.bus_tenants import NETWORKS, Tenant, WebhookLog, make_tenants, open_webhook_log
@@ -54,7 +54,7 @@ IDLE_LIMIT_S: Final = 600.0
 VERIFY_LIMIT_S: Final = 60.0
 """How long the final checks are retried, because a new event can arrive during them."""
 
-_BEHIND: Final = """
+_BACKLOG: Final = """
 SELECT (SELECT count(*) FROM lane_checkpoints c, bus_state b WHERE c.last_seq < b.last_seq)
      + (SELECT last_seq - published_seq FROM bus_state)
      + (SELECT count(*) FROM outbox WHERE bus_seq IS NULL)
@@ -94,14 +94,17 @@ class BusPlan:
         weights = {
             name: weight for name, weight in BUS_WEIGHTS.items() if self.is_full or name not in SENDERS
         }
-        made = plan(self.seed, self.injections, self.gap_s, weights)
+        injections = plan(self.seed, self.injections, self.gap_s, weights)
         stops = [
             injection
-            for injection in made
+            for injection in injections
             if injection.process in REPLICAS and injection.signal is signal.SIGSTOP
         ]
         long = stops[::FROZEN_EVERY] if self.is_full else []
-        return [replace(injection, held_s=FROZEN_S) if injection in long else injection for injection in made]
+        return [
+            replace(injection, held_s=FROZEN_S) if injection in long else injection
+            for injection in injections
+        ]
 
 
 @dataclass
@@ -124,10 +127,10 @@ class BusOutcome:
 
 
 class BusChaosRun:
-    def __init__(self, platform: Platform, pool: Pool, post: WebhookLog, planned: BusPlan) -> None:
+    def __init__(self, platform: Platform, pool: Pool, webhooks: WebhookLog, planned: BusPlan) -> None:
         self._platform = platform
         self._pool = pool
-        self._post = post
+        self._webhooks = webhooks
         self._plan = planned
         self._outcome = BusOutcome()
         self._injector = FaultInjector(platform.stack, self._outcome.problems)
@@ -138,8 +141,8 @@ class BusChaosRun:
     async def run(self) -> BusOutcome:
         began = time.monotonic()
         await self._start_second_replica()
-        await until(self._have_begun, IDLE_LIMIT_S)
-        tenants = await make_tenants(self._platform, self._pool, self._post, has_runs=self._plan.is_full)
+        await until(self._lanes_started, IDLE_LIMIT_S)
+        tenants = await make_tenants(self._platform, self._pool, self._webhooks, has_runs=self._plan.is_full)
         await self._inject_under_load(tenants)
         if not self._outcome.problems:
             await self._verify(tenants)
@@ -152,13 +155,13 @@ class BusChaosRun:
         argv = (sys.executable, "-m", "runlane.cli", "lanes")
         await self._platform.stack.start_process(ProcessSpec(REPLICAS[1], argv, env))
 
-    async def _have_begun(self) -> bool:
+    async def _lanes_started(self) -> bool:
         """Return whether every lane has a checkpoint. Some lanes skip events older than their first one."""
         return bool(await self._pool.fetchval("SELECT count(*) = $1 FROM lane_checkpoints", len(Lane)))
 
     async def _inject_under_load(self, tenants: Sequence[Tenant]) -> None:
         watching = asyncio.create_task(self._watch())
-        publishing = asyncio.gather(*(each.run() for each in self._publishers(tenants)))
+        publishing = asyncio.gather(*(publisher.run() for publisher in self._publishers(tenants)))
         try:
             for injection in self._plan.planned():
                 await asyncio.sleep(injection.gap_s)
@@ -170,7 +173,9 @@ class BusChaosRun:
                 await self._end_runs()
                 await until(self._is_idle, None)
         except TimeoutError:
-            self._outcome.problems.append(f"not idle after {IDLE_LIMIT_S:.0f} s: {await self._open()}")
+            self._outcome.problems.append(
+                f"not idle after {IDLE_LIMIT_S:.0f} s: {await self._describe_backlog()}"
+            )
         finally:
             for task in (watching, publishing):
                 task.cancel()
@@ -187,7 +192,7 @@ class BusChaosRun:
 
     async def _inject(self, injection: Injection) -> None:
         if injection.process in DATA_LOSSES:
-            await self._data_loss.do(injection)
+            await self._data_loss.inject(injection)
             return
         await self._injector.wait_for(injection.process)
         self._injector.inject(injection)
@@ -197,15 +202,15 @@ class BusChaosRun:
             await asyncio.sleep(CHECK_EVERY_S)
             try:
                 async with self._pool.acquire() as conn:
-                    broken = await check(conn, None, at_rest=False)
+                    violations = await check(conn, None, at_rest=False)
             except DATABASE_ERRORS:
                 continue
             self._outcome.checks += 1
-            self._outcome.problems += [f"during: {each}" for each in broken]
+            self._outcome.problems += [f"during: {violation}" for violation in violations]
 
     async def _is_idle(self) -> bool:
         """Return whether all backlogs are empty and the at-rest invariants hold."""
-        if await self._pool.fetchval(_BEHIND, self._plan.is_full):
+        if await self._pool.fetchval(_BACKLOG, self._plan.is_full):
             return False
         return not await self._violations()
 
@@ -213,12 +218,14 @@ class BusChaosRun:
         redis: Redis = Redis.from_url(self._platform.settings.redis_url, protocol=2)
         try:
             async with self._pool.acquire() as conn:
-                found = await check(conn, redis, at_rest=True)
+                violations = await check(conn, redis, at_rest=True)
         except RedisError as error:
             return [error]
         finally:
             await redis.aclose()
-        return [each for each in found if each.name != "I5.runs_close"]  # There is no scan worker.
+        return [
+            violation for violation in violations if violation.name != "I5.runs_close"
+        ]  # There is no scan worker.
 
     async def _end_runs(self) -> None:
         """Cancel the triggered runs, which no scan worker would finish."""
@@ -227,35 +234,35 @@ class BusChaosRun:
             async with self._pool.acquire() as conn, conn.transaction():
                 await cancel_run(conn, row["workspace_id"], row["id"], AuditContext(reason="test finished"))
 
-    async def _open(self) -> object:
+    async def _describe_backlog(self) -> object:
         try:
-            behind = await self._pool.fetchval(_BEHIND, self._plan.is_full)
+            behind = await self._pool.fetchval(_BACKLOG, self._plan.is_full)
             lanes = await self._pool.fetch("SELECT lane, last_seq, read_seq FROM lane_checkpoints")
             bus = await self._pool.fetchrow("SELECT * FROM bus_state")
-            return behind, [tuple(each) for each in lanes], bus, await self._violations()
+            return behind, [tuple(lane) for lane in lanes], bus, await self._violations()
         except DATABASE_ERRORS as error:
             return repr(error)
 
     async def _verify(self, tenants: Sequence[Tenant]) -> None:
         injections = sum(times for name, times in self._injector.counts.items() if name.split()[0] in SENDERS)
         cap = self._platform.settings.stream_max_length
-        records = RunRecords(self._ledger, tenants, self._post, injections, self._plan.is_full, cap)
+        records = RunRecords(self._ledger, tenants, self._webhooks, injections, self._plan.is_full, cap)
         self._outcome.problems += await remaining_problems(lambda: self._problems(records), VERIFY_LIMIT_S)
 
     async def _problems(self, records: RunRecords) -> list[str]:
         """Run the final checks. A sweep's event can make them fail briefly."""
-        broken = [f"at rest: {each}" for each in await self._violations()]
+        violations = [f"at rest: {violation}" for violation in await self._violations()]
         async with self._pool.acquire() as conn:
-            return broken + await bus_faults(conn, records)
+            return violations + await check_bus(conn, records)
 
     async def _count(self) -> None:
         outcome, pool = self._outcome, self._pool
         outcome.injections = self._injector.counts
-        outcome.events, outcome.undone = len(self._ledger.committed), len(self._ledger.undone)
+        outcome.events, outcome.undone = len(self._ledger.committed), len(self._ledger.rolled_back)
         outcome.outbox = await pool.fetchval("SELECT count(*) FROM outbox")
         outcome.notifications = await pool.fetchval("SELECT count(*) FROM notifications")
         outcome.deliveries = await pool.fetchval("SELECT count(*) FROM deliveries")
-        outcome.repeats = self._post.arrived.total() - len(self._post.arrived)
+        outcome.repeats = self._webhooks.arrived.total() - len(self._webhooks.arrived)
         outcome.runs = await pool.fetchval("SELECT count(*) FROM job_histories")
         outcome.epochs = await pool.fetchval("SELECT epoch FROM bus_state")
 
@@ -265,11 +272,11 @@ async def open_bus_run(folder: Path, planned: BusPlan, env: dict[str, str]) -> A
     """Start the servers and processes for a run."""
     options = PlatformOptions(folder, processes=("core", "results", "lanes"), guarded=True)
     environment = {**env, "RUNLANE_LOG_LEVEL": "info", **planned.settings}
-    async with open_webhook_log() as post, open_platform(options, environment) as platform:
+    async with open_webhook_log() as webhooks, open_platform(options, environment) as platform:
         pool = await open_pool(
             platform.settings.database_system_url, size=PUBLISHERS + 3, name="chaos", min_size=0
         )
         try:
-            yield BusChaosRun(platform, pool, post, planned)
+            yield BusChaosRun(platform, pool, webhooks, planned)
         finally:
             await pool.close()

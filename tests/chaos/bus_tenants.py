@@ -27,7 +27,7 @@ from runlane.workspaces import service as workspace_service
 from tests.support.bus.receivers import Received, Receiver, Reply, receiver
 
 TENANTS: Final = 4
-READERS: Final = ("ann", "ben")
+RECIPIENTS: Final = ("ann", "ben")
 PROJECT: Final = "chaos"
 LISTENS_TO: Final = ("target.*", "vulnerability.*")
 """The event types that every webhook subscribes to."""
@@ -77,45 +77,47 @@ async def open_webhook_log() -> AsyncIterator[WebhookLog]:
         yield WebhookLog(server, arrived)
 
 
-async def make_tenants(platform: Platform, pool: Pool, post: WebhookLog, *, has_runs: bool) -> list[Tenant]:
+async def make_tenants(
+    platform: Platform, pool: Pool, webhooks: WebhookLog, *, has_runs: bool
+) -> list[Tenant]:
     """Create the workspaces. Recipients come first, so that all events have the same audience."""
-    made = []
+    tenants = []
     for number in range(TENANTS):
         async with pool.acquire() as conn, conn.transaction():
             workspace_id = await workspace_service.create_workspace(conn, f"chaos-{number}")
             await _add_recipients(conn, platform, workspace_id, number)
         async with pool.acquire() as conn, conn.transaction():
-            made.append(await _populate(conn, platform, post, workspace_id, number))
+            tenants.append(await _populate(conn, platform, webhooks, workspace_id, number))
             if has_runs:
                 await save_definition(conn, workspace_id, parse_definition(_SCAN), AuditContext())
-    return made
+    return tenants
 
 
 async def _add_recipients(conn: Connection, platform: Platform, workspace_id: UUID, number: int) -> None:
     pepper = api_keys.check_pepper(platform.settings.key_pepper.get_secret_value())
-    for name in READERS:
-        desired = api_keys.NewKey(name, workspace_id, [api_keys.Scope.NOTIFICATIONS_READ])
-        await api_keys.create_key(conn, desired, pepper)
+    for name in RECIPIENTS:
+        request = api_keys.NewKey(name, workspace_id, [api_keys.Scope.NOTIFICATIONS_READ])
+        await api_keys.create_key(conn, request, pepper)
     if number == VERBOSE_TENANT:
         await rules.save_rule(conn, NewRule(workspace_id, "all", [], Severity.INFO), AuditContext())
 
 
 async def _populate(
-    conn: Connection, platform: Platform, post: WebhookLog, workspace_id: UUID, number: int
+    conn: Connection, platform: Platform, webhooks: WebhookLog, workspace_id: UUID, number: int
 ) -> Tenant:
     domain = f"chaos{number}.test"
     listens_to = (*LISTENS_TO, "job.*") if number == VERBOSE_TENANT else LISTENS_TO
-    desired = NewIntegration(
+    request = NewIntegration(
         workspace_id,
         IntegrationKind.WEBHOOK,
         "chaos",
-        {"url": f"http://127.0.0.1:{post.server.port}/{number}"},
+        {"url": f"http://127.0.0.1:{webhooks.server.port}/{number}"},
         events=listens_to,
         signing_key=generate_signing_key(),
     )
     keyring = Keyring.from_passphrases(platform.settings.secret_key_texts)
-    connected = await integration_service.create_integration(conn, desired, keyring, AuditContext())
+    integration = await integration_service.create_integration(conn, request, keyring, AuditContext())
     await project_service.create_project(
         conn, workspace_id, PROJECT, [MembershipRule(RuleKind.DOMAIN, domain)], AuditContext()
     )
-    return Tenant(workspace_id, connected.id, domain, listens_to)
+    return Tenant(workspace_id, integration.id, domain, listens_to)

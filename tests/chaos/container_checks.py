@@ -6,7 +6,7 @@ from typing import Final
 from uuid import UUID
 
 from tests.chaos.containers import Containers, JobContainer, homes
-from tests.e2e.installation import DYING_LIMIT_S, Installation, until
+from tests.e2e.installation import EXIT_TIMEOUT_S, Installation, until
 from tests.integration.containers.engines import OPEN_PORTS
 
 _ATTEMPTS: Final = """
@@ -25,23 +25,27 @@ async def check_containers(
     installation: Installation, containers: Containers, nmaps: Sequence[UUID]
 ) -> list[str]:
     """Return all discrepancies once the platform is idle. `nmaps` are the runs against the lab host."""
-    known = homes(installation.platform.stack.folder)
-    made = containers.history.of(known)
+    worker_homes = homes(installation.platform.stack.folder)
+    created = containers.history.for_workers(worker_homes)
 
     async def are_gone() -> bool:
-        return all(each.id in containers.history.gone for each in made)
+        return all(container.id in containers.history.removed for container in created)
 
     try:
-        await until(are_gone, DYING_LIMIT_S)
+        await until(are_gone, EXIT_TIMEOUT_S)
     except TimeoutError:
-        return [f"not removed: {each}" for each in made if each.id not in containers.history.gone]
-    return await _unaccounted(installation, made) + await _merged_otherwise(installation, nmaps)
+        return [
+            f"not removed: {container}"
+            for container in created
+            if container.id not in containers.history.removed
+        ]
+    return await _check_attempts(installation, created) + await _check_merged_ports(installation, nmaps)
 
 
-async def _unaccounted(installation: Installation, made: Sequence[JobContainer]) -> list[str]:
+async def _check_attempts(installation: Installation, created: Sequence[JobContainer]) -> list[str]:
     rows = await installation.pool.fetch(_ATTEMPTS)
     outcomes = {(row["job_id"], row["attempt"]): row["outcome"] for row in rows}
-    counts = Counter((each.job_id, each.attempt) for each in made)
+    counts = Counter((container.job_id, container.attempt) for container in created)
     problems = [f"{count} containers for attempt {key}" for key, count in counts.items() if count > 1]
     problems += [f"container for unknown attempt {key}" for key in counts if key not in outcomes]
     problems += [f"attempt {key} is open" for key, outcome in outcomes.items() if outcome is None]
@@ -53,7 +57,7 @@ async def _unaccounted(installation: Installation, made: Sequence[JobContainer])
     return problems
 
 
-async def _merged_otherwise(installation: Installation, nmaps: Sequence[UUID]) -> list[str]:
+async def _check_merged_ports(installation: Installation, nmaps: Sequence[UUID]) -> list[str]:
     rows = await installation.pool.fetch(_OBSERVED, nmaps)
     expected = [sorted(OPEN_PORTS)]
     return [

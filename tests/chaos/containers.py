@@ -21,7 +21,7 @@ from tests.integration.containers.engines import default_engine_url, is_reachabl
 
 TOOLSET: Final = "container=2"
 
-_LIFE: Final = {"type": ["container"], "event": ["create", "destroy"]}
+_LIFECYCLE_EVENTS: Final = {"type": ["container"], "event": ["create", "destroy"]}
 
 
 @dataclass(frozen=True, slots=True)
@@ -38,8 +38,8 @@ class JobContainer:
 class ContainerLog:
     """The containers created and removed, according to the engine's event stream."""
 
-    made: list[JobContainer] = field(default_factory=list)
-    gone: set[str] = field(default_factory=set)
+    created: list[JobContainer] = field(default_factory=list)
+    removed: set[str] = field(default_factory=set)
 
     def listen(self, stream: Iterator[Mapping[str, object]]) -> None:
         for event in stream:
@@ -47,9 +47,9 @@ class ContainerLog:
             assert isinstance(actor, dict)
             labels = actor["Attributes"]
             if event["Action"] == "destroy":
-                self.gone.add(actor["ID"])
+                self.removed.add(actor["ID"])
             elif names.CONTAINER_HOME in labels and names.CONTAINER_JOB in labels:
-                self.made.append(
+                self.created.append(
                     JobContainer(
                         actor["ID"],
                         labels[names.CONTAINER_HOME],
@@ -58,8 +58,8 @@ class ContainerLog:
                     )
                 )
 
-    def of(self, homes: Sequence[str]) -> list[JobContainer]:
-        return [each for each in self.made if each.home in homes]
+    def for_workers(self, homes: Sequence[str]) -> list[JobContainer]:
+        return [container for container in self.created if container.home in homes]
 
 
 @dataclass(frozen=True, slots=True)
@@ -83,21 +83,24 @@ class Containers:
         }
 
     def manifests(self) -> list[dict[str, object]]:
-        found = []
+        manifests = []
         for folder, image in self.images.items():
             raw = load_manifest((CONNECTORS / folder / "manifest.yaml").read_bytes())
             assert isinstance(raw, dict)
-            found.append({**raw, "digest": image})
-        return found
+            manifests.append({**raw, "digest": image})
+        return manifests
 
     def running(self, homes: Sequence[str]) -> list[str]:
         """Return the ids of these workers' running and paused containers, oldest first."""
-        found = [
-            each
+        containers = [
+            container
             for home in homes
-            for each in self.client.containers(filters={"label": f"{names.CONTAINER_HOME}={home}"})
+            for container in self.client.containers(filters={"label": f"{names.CONTAINER_HOME}={home}"})
         ]
-        return [str(each["Id"]) for each in sorted(found, key=lambda each: int(each["Created"]))]
+        return [
+            str(container["Id"])
+            for container in sorted(containers, key=lambda container: int(container["Created"]))
+        ]
 
     async def inject(self, container_id: str, injection: Injection) -> None:
         """Kill, stop or pause a container through the engine, unless it has already exited."""
@@ -135,22 +138,22 @@ def open_engine() -> Iterator[Engine]:
     if not BUSYBOX.exists():
         yield Engine("not used, busybox-static is not installed")
         return
-    with ExitStack() as opened:
-        client = opened.enter_context(closing(docker.APIClient(base_url=url, timeout=60)))
+    with ExitStack() as stack:
+        client = stack.enter_context(closing(docker.APIClient(base_url=url, timeout=60)))
         echo = build(CONNECTORS / "bench" / "echo", url)
         images = {"bench/echo": echo}
         with suppress(FileNotFoundError):  # nmap is not installed
             images["ports_scanner/nmap"] = build(CONNECTORS / "ports_scanner" / "nmap", url)
-        lab = opened.enter_context(serving_host(client, echo))
-        history = opened.enter_context(_listened_to(url))
+        lab = stack.enter_context(serving_host(client, echo))
+        history = stack.enter_context(_record_events(url))
         yield Engine(client.version()["Version"], Containers(url, client, images, lab, history))
 
 
 @contextmanager
-def _listened_to(url: str) -> Iterator[ContainerLog]:
+def _record_events(url: str) -> Iterator[ContainerLog]:
     history = ContainerLog()
     with closing(docker.APIClient(base_url=url, timeout=None)) as client:
-        stream = client.events(since=int(time.time()), filters=_LIFE, decode=True)
+        stream = client.events(since=int(time.time()), filters=_LIFECYCLE_EVENTS, decode=True)
         listening = threading.Thread(target=history.listen, args=(stream,), daemon=True)
         listening.start()
         try:

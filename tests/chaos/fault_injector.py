@@ -45,17 +45,17 @@ class FaultInjector:
             return
         with suppress(ProcessLookupError):
             os.kill(pid, injection.signal)
-        self.note(injection, str(pid), self._recover(injection, pid))
+        self.record(injection, str(pid), self._recover(injection, pid))
 
-    def note(
+    def record(
         self,
         injection: Injection,
-        what: str,
+        target: str,
         recovery: Coroutine[None, None, None] | None = None,
         name: str = "",
     ) -> None:
         """Count an injection and track its recovery. `name` overrides the default label."""
-        log.info("chaos_injection", process=injection.process, signal=injection.signal.name, what=what)
+        log.info("chaos_injection", process=injection.process, signal=injection.signal.name, what=target)
         self.counts[name or f"{injection.process} {injection.signal.name}"] += 1
         self._injected_at[injection.process] = time.monotonic()
         if recovery is not None:
@@ -66,7 +66,7 @@ class FaultInjector:
         if self._recoveries:
             await asyncio.wait(self._recoveries.values())
 
-    async def returned(self, injection: Injection, pid: int) -> None:
+    async def wait_for_restart(self, injection: Injection, pid: int) -> None:
         """Wait for a killed process to restart."""
         recovered = asyncio.create_task(self._stack.wait_for_restart(injection.process, pid))
         while (left_s := self._remaining_s(injection.process)) > 0 and not recovered.done():
@@ -77,7 +77,7 @@ class FaultInjector:
 
     async def _recover(self, injection: Injection, pid: int) -> None:
         if injection.signal is not signal.SIGSTOP:
-            await self.returned(injection, pid)
+            await self.wait_for_restart(injection, pid)
             return
         await asyncio.sleep(injection.held_s)
         with suppress(ProcessLookupError):

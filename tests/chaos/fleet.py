@@ -17,7 +17,7 @@ from tests.e2e.installation import Installation, until
 
 JOIN_LIMIT_S: Final = 90.0
 
-_IS_THERE: Final = """
+_JOINED_WORKER: Final = """
 SELECT id FROM workers
 WHERE name = $1 AND status = 'online' AND stream_seen_at IS NOT NULL AND joined_at > $2
 """
@@ -39,9 +39,9 @@ class ScanWorker:
     id: UUID | None = None
     process: asyncio.subprocess.Process | None = None
 
-    def send(self, sign: signal.Signals) -> None:
+    def send(self, signum: signal.Signals) -> None:
         assert self.process is not None
-        os.kill(self.process.pid, sign)
+        os.kill(self.process.pid, signum)
 
     def cut(self) -> None:
         self.api.cut()
@@ -63,8 +63,8 @@ class Fleet:
         cls, installation: Installation, names: Sequence[str], environment: Mapping[str, str]
     ) -> AsyncIterator["Fleet"]:
         """Start the workers with extra environment variables, and kill them on exit."""
-        async with AsyncExitStack() as wires:
-            workers = [await _wired(installation, name, environment, wires) for name in names]
+        async with AsyncExitStack() as stack:
+            workers = [await _create_worker(installation, name, environment, stack) for name in names]
             fleet = cls(installation, workers)
             try:
                 for worker in workers:
@@ -72,7 +72,7 @@ class Fleet:
                 yield fleet
             finally:
                 for worker in workers:
-                    await fleet.end(worker)
+                    await fleet.kill(worker)
 
     async def start(self, worker: ScanWorker) -> None:
         """Start a new incarnation and wait until it is online."""
@@ -88,14 +88,14 @@ class Fleet:
                 start_new_session=True,
             )
 
-        async def is_there() -> bool:
-            worker_id = await pool.fetchval(_IS_THERE, worker.name, now)
+        async def has_joined() -> bool:
+            worker_id = await pool.fetchval(_JOINED_WORKER, worker.name, now)
             worker.id = worker_id or worker.id
             return worker_id is not None
 
-        await until(is_there, JOIN_LIMIT_S)
+        await until(has_joined, JOIN_LIMIT_S)
 
-    async def is_back(self, worker: ScanWorker) -> None:
+    async def wait_until_online(self, worker: ScanWorker) -> None:
         """Wait for a new heartbeat and control stream activity."""
         pool = self._installation.pool
         now = await pool.fetchval("SELECT clock_timestamp()")
@@ -105,19 +105,19 @@ class Fleet:
 
         await until(is_seen, JOIN_LIMIT_S)
 
-    async def end(self, worker: ScanWorker) -> None:
+    async def kill(self, worker: ScanWorker) -> None:
         if worker.process is not None and worker.process.returncode is None:
             worker.process.kill()
             await worker.process.wait()
 
 
-async def _wired(
-    installation: Installation, name: str, environment: Mapping[str, str], wires: AsyncExitStack
+async def _create_worker(
+    installation: Installation, name: str, environment: Mapping[str, str], stack: AsyncExitStack
 ) -> ScanWorker:
     platform = installation.platform
-    api = await wires.enter_async_context(_to(urlsplit(platform.settings.api_url).netloc))
-    gateway = await wires.enter_async_context(_to(platform.settings.gateway_address))
-    own = {
+    api = await stack.enter_async_context(_open_link(urlsplit(platform.settings.api_url).netloc))
+    gateway = await stack.enter_async_context(_open_link(platform.settings.gateway_address))
+    settings = {
         "RUNLANE_API_URL": f"http://127.0.0.1:{api.port}",
         "RUNLANE_GATEWAY_PUBLIC_ADDRESS": f"127.0.0.1:{gateway.port}",
         "RUNLANE_WORKER_NAME": name,
@@ -125,10 +125,10 @@ async def _wired(
         "RUNLANE_STATE_DIR": str(platform.settings.state_dir / name),
         "RUNLANE_LOG_LEVEL": "info",
     }
-    whole = {"PATH": os.environ["PATH"], "PYTHONUNBUFFERED": "1", **own, **environment}
-    return ScanWorker(name, api, gateway, whole, platform.stack.log_path(name))
+    env = {"PATH": os.environ["PATH"], "PYTHONUNBUFFERED": "1", **settings, **environment}
+    return ScanWorker(name, api, gateway, env, platform.stack.log_path(name))
 
 
-def _to(address: str) -> AbstractAsyncContextManager[Link]:
+def _open_link(address: str) -> AbstractAsyncContextManager[Link]:
     host, _, port = address.rpartition(":")
     return Link.to(host, int(port))

@@ -11,18 +11,18 @@ JOBS: Final = Path("benchmarks/chaos-ledger.ndjson")
 BUS: Final = Path("benchmarks/bus-ledger.ndjson")
 
 
-def note(ledger: Path, found: Mapping[str, object]) -> None:
-    line = {"at": time.strftime("%Y-%m-%dT%H:%M:%SZ", time.gmtime()), **found}
+def append(ledger: Path, entry: Mapping[str, object]) -> None:
+    line = {"at": time.strftime("%Y-%m-%dT%H:%M:%SZ", time.gmtime()), **entry}
     with ledger.open("ab") as file:
         file.write(orjson.dumps(line) + b"\n")
 
 
-def survived(ledger: Path) -> str:
+def summarize(ledger: Path) -> str:
     """Summarize the runs that passed."""
     lines = ledger.read_bytes().splitlines() if ledger.exists() else []
     entries = [entry for line in lines if not (entry := orjson.loads(line))["problems"]]
     injections = sum(entry["injections"] for entry in entries)
-    contained = sum(entry["injections"] for entry in entries if entry.get("containers"))
+    with_containers = sum(entry["injections"] for entry in entries if entry.get("containers"))
     events = sum(entry.get("events", 0) for entry in entries)
-    beside = f"{events} events" if events else f"{contained} of them with containers in the load"
-    return f"{ledger}: {injections} injections survived, {beside}"
+    detail = f"{events} events" if events else f"{with_containers} of them with containers in the load"
+    return f"{ledger}: {injections} injections survived, {detail}"

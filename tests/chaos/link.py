@@ -24,12 +24,12 @@ class Link:
     async def to(cls, host: str, port: int) -> AsyncIterator[Self]:
         """Open a relay to a server. Clients connect to the relay's `port`."""
         link = cls(host, port)
-        near = await asyncio.start_server(link._connect, "127.0.0.1", 0)
-        link.port = near.sockets[0].getsockname()[1]
+        listener = await asyncio.start_server(link._connect, "127.0.0.1", 0)
+        link.port = listener.sockets[0].getsockname()[1]
         try:
             yield link
         finally:
-            near.close()
+            listener.close()
             link.restore()
             if link._relays:
                 await asyncio.wait(link._relays)
@@ -49,14 +49,14 @@ class Link:
         relay.add_done_callback(self._relays.discard)
 
     async def _relay(self, reader: asyncio.StreamReader, writer: asyncio.StreamWriter) -> None:
-        with self._held(writer), suppress(OSError):  # The server may be down.
+        with self._track(writer), suppress(OSError):  # The server may be down.
             await self._passing.wait()
-            far_reader, far_writer = await asyncio.open_connection(*self._server)
-            with self._held(far_writer):
-                await asyncio.gather(self._copy(reader, far_writer), self._copy(far_reader, writer))
+            upstream_reader, upstream_writer = await asyncio.open_connection(*self._server)
+            with self._track(upstream_writer):
+                await asyncio.gather(self._copy(reader, upstream_writer), self._copy(upstream_reader, writer))
 
     @contextmanager
-    def _held(self, writer: asyncio.StreamWriter) -> Iterator[None]:
+    def _track(self, writer: asyncio.StreamWriter) -> Iterator[None]:
         self._writers.add(writer)
         try:
             yield

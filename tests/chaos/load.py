@@ -88,31 +88,31 @@ class Load:
         The connectors and the secret must already exist.
         """
         async with asyncio.TaskGroup() as group:
-            group.create_task(self._one_after_another(self.scans, self._start_scan))
+            group.create_task(self._run_repeatedly(self.scans, self._start_scan))
             group.create_task(self.run_noops())
             group.create_task(self._run_acted())
             if self.containers is not None:
                 group.create_task(self._run_echoes())
-                if "nmap-container" in {each["slug"] for each in self.containers.manifests()}:
+                if "nmap-container" in {manifest["slug"] for manifest in self.containers.manifests()}:
                     group.create_task(self._run_nmaps(self.containers.lab.address))
 
     async def run_noops(self) -> None:
         targets = await self._targets("domain", target_names(NOOP), [NOOP])
-        await self._one_after_another(self.others, lambda: self._start(_NOOP, targets))
+        await self._run_repeatedly(self.others, lambda: self._start(_NOOP, targets))
 
     async def _run_acted(self) -> None:
         targets = await self._targets("domain", target_names(ACTED), [ACTED])
-        await self._one_after_another(self.others, lambda: self._start(_ACTED, targets, ACTED))
+        await self._run_repeatedly(self.others, lambda: self._start(_ACTED, targets, ACTED))
 
     async def _run_echoes(self) -> None:
         targets = await self._targets("domain", target_names("echo"), [])
-        await self._one_after_another(self.others, lambda: self._start(_ECHO, targets))
+        await self._run_repeatedly(self.others, lambda: self._start(_ECHO, targets))
 
     async def _run_nmaps(self, address: str) -> None:
         targets = await self._targets("ip", [address], [])
-        await self._one_after_another(self.nmaps, lambda: self._start(_NMAP, targets))
+        await self._run_repeatedly(self.nmaps, lambda: self._start(_NMAP, targets))
 
-    async def _one_after_another(self, started: list[UUID], start: Start) -> None:
+    async def _run_repeatedly(self, started: list[UUID], start: Start) -> None:
         while not self.stop.is_set():
             try:
                 run_id = await start()

@@ -35,8 +35,8 @@ WHERE h.kind = $1 ORDER BY j.id DESC LIMIT 80
 _WORKER: Final = "SELECT id FROM workers ORDER BY id"
 
 # The collections that restrict dispatch, and how a deletion reports a change.
-_ENDED_BY: Final[Mapping[str, ChangeSignal]] = {
-    "/v1/pauses": ChangeSignal.NOT,
+_RESTRICTIONS: Final[Mapping[str, ChangeSignal]] = {
+    "/v1/pauses": ChangeSignal.NONE,
     "/v1/blackouts": ChangeSignal.ALWAYS,
     "/v1/job-limits": ChangeSignal.ALWAYS,
     "/v1/rate-limits": ChangeSignal.ALWAYS,
@@ -65,11 +65,13 @@ class RandomOperator:
                     Request("/v1/connectors", {"manifest": manifest}, change_signal=ChangeSignal.CHANGED)
                 )
         await self._set_secret()
-        target = await operator.make("/v1/targets", {"value": "fired.test"})
-        self._group = str((await operator.make("/v1/target-groups", {"name": "chaos", "tags": [NOOP]}))["id"])
+        target = await operator.create("/v1/targets", {"value": "fired.test"})
+        self._group = str(
+            (await operator.create("/v1/target-groups", {"name": "chaos", "tags": [NOOP]}))["id"]
+        )
         run = {"name": "fired", "jobs": {"only": {"run": "noop", "config": {"sleep_ms": 50}}}}
         schedule: Json = {"name": "chaos", "definition": run, "targets": [target["id"]], "cron": "0 0 1 1 *"}
-        self._schedule = str((await operator.make("/v1/schedules", schedule))["id"])
+        self._schedule = str((await operator.create("/v1/schedules", schedule))["id"])
         installation = self._installation
         self._lab_target = await asyncio.to_thread(target_id, installation.api, installation.lab.manifest)
 
@@ -80,8 +82,8 @@ class RandomOperator:
             while not stop.is_set():
                 await asyncio.sleep(self._rng.expovariate(1 / gap_s))
                 group.create_task(_try_action(self._rng.choices(actions, weights)[0]))
-        for path in _ENDED_BY:
-            await self._end_all(path)
+        for path in _RESTRICTIONS:
+            await self._delete_all(path)
         await self._enable_all()
 
     def _actions(self) -> dict[Action, int]:
@@ -91,7 +93,7 @@ class RandomOperator:
             self._pause_run: 2,
             self._pause_toolset: 2,
             self._pause_all: 1,
-            self._forbid: 3,
+            self._add_blackout: 3,
             self._limit: 2,
             self._rate: 2,
             self._exclude: 1,
@@ -112,13 +114,15 @@ class RandomOperator:
         if (run_id := await self._pick(_OPEN_RUN)) is not None:
             step = self._rng.choice(["", "/steps/first", "/steps/only"])
             await self._act(
-                Request(f"/v1/runs/{run_id}{step}/priority", self._priority(), change_signal=ChangeSignal.NOT)
+                Request(
+                    f"/v1/runs/{run_id}{step}/priority", self._priority(), change_signal=ChangeSignal.NONE
+                )
             )
 
     async def _prioritize_job(self) -> None:
         if (job_id := await self._pick(_JOB)) is not None:
             await self._act(
-                Request(f"/v1/jobs/{job_id}/priority", self._priority(), change_signal=ChangeSignal.NOT)
+                Request(f"/v1/jobs/{job_id}/priority", self._priority(), change_signal=ChangeSignal.NONE)
             )
 
     async def _pause_run(self) -> None:
@@ -130,66 +134,76 @@ class RandomOperator:
 
     async def _pause_toolset(self) -> None:
         toolset = self._rng.choice(self._toolsets)
-        await self._stop(
+        await self._restrict_temporarily(
             "/v1/pauses", Request("/v1/pauses", {"toolset": toolset}, change_signal=ChangeSignal.REASON)
         )
 
     async def _pause_all(self) -> None:
-        await self._stop("/v1/pauses", Request("/v1/pauses", change_signal=ChangeSignal.REASON))
+        await self._restrict_temporarily(
+            "/v1/pauses", Request("/v1/pauses", change_signal=ChangeSignal.REASON)
+        )
 
-    async def _forbid(self) -> None:
+    async def _add_blackout(self) -> None:
         """Create a temporary blackout window."""
         now = datetime.now(UTC)
-        about = self._rng.choice([{}, {"tag": NOOP}, {"group": "chaos"}, {"target_id": self._lab_target}])
+        scope = self._rng.choice([{}, {"tag": NOOP}, {"group": "chaos"}, {"target_id": self._lab_target}])
         window = {
-            **about,
+            **scope,
             "starts_at": (now - timedelta(minutes=1)).isoformat(),
             "ends_at": (now + timedelta(hours=1)).isoformat(),
             "policy": self._rng.choice(["cancel", "cancel", "finish"]),
         }
-        await self._stop("/v1/blackouts", Request("/v1/blackouts", window))
+        await self._restrict_temporarily("/v1/blackouts", Request("/v1/blackouts", window))
 
     async def _limit(self) -> None:
         toolset = self._rng.choice(self._toolsets)
-        limit = {"toolset": toolset, "max_in_progress": self._rng.randint(2, 6), "per_minute": self._new}
-        await self._stop("/v1/job-limits", Request("/v1/job-limits", limit, "PUT"))
+        limit = {
+            "toolset": toolset,
+            "max_in_progress": self._rng.randint(2, 6),
+            "per_minute": self._unique_number,
+        }
+        await self._restrict_temporarily("/v1/job-limits", Request("/v1/job-limits", limit, "PUT"))
 
     async def _rate(self) -> None:
-        rate = {"target_id": self._lab_target, "per_second": self._new}
-        await self._stop("/v1/rate-limits", Request("/v1/rate-limits", rate, "PUT"))
+        rate = {"target_id": self._lab_target, "per_second": self._unique_number}
+        await self._restrict_temporarily("/v1/rate-limits", Request("/v1/rate-limits", rate, "PUT"))
 
     async def _exclude(self) -> None:
         host = self._rng.choice(target_names(ACTED))
         excluded = Request(
             "/v1/exclusions", {"kind": "host", "value": host}, change_signal=ChangeSignal.REASON
         )
-        await self._stop("/v1/exclusions", excluded)
+        await self._restrict_temporarily("/v1/exclusions", excluded)
 
     async def _set_secret(self) -> None:
-        await self._act(Request(f"/v1/secrets/{SECRET}", {"value": f"value-{self._new}"}, "PUT"))
+        await self._act(Request(f"/v1/secrets/{SECRET}", {"value": f"value-{self._unique_number}"}, "PUT"))
 
     async def _regroup(self) -> None:
         members = {"values": self._rng.sample(target_names(ACTED), 5)}
-        way = self._rng.choice(["members", "members/remove"])
+        endpoint = self._rng.choice(["members", "members/remove"])
         await self._act(
-            Request(f"/v1/target-groups/{self._group}/{way}", members, change_signal=ChangeSignal.CHANGED)
+            Request(
+                f"/v1/target-groups/{self._group}/{endpoint}", members, change_signal=ChangeSignal.CHANGED
+            )
         )
 
     async def _rotate(self) -> None:
         if (worker_id := await self._pick(_WORKER)) is not None:
-            await self._act(Request(f"/v1/workers/{worker_id}/rotate", change_signal=ChangeSignal.NOT))
+            await self._act(Request(f"/v1/workers/{worker_id}/rotate", change_signal=ChangeSignal.NONE))
 
     async def _fire(self) -> None:
         await self._act(Request(f"/v1/schedules/{self._schedule}/run", is_keyed=True))
 
     async def _cancel_run(self) -> None:
         if (run_id := await self._pick(_ACTED_RUN, ACTED)) is not None:
-            await self._act(Request(f"/v1/runs/{run_id}/cancel", change_signal=ChangeSignal.NOT))
+            await self._act(Request(f"/v1/runs/{run_id}/cancel", change_signal=ChangeSignal.NONE))
 
     async def _cancel_step(self) -> None:
         if (run_id := await self._pick(_ACTED_RUN, ACTED)) is not None:
             step = self._rng.choice(["first", "second"])
-            await self._act(Request(f"/v1/runs/{run_id}/steps/{step}/cancel", change_signal=ChangeSignal.NOT))
+            await self._act(
+                Request(f"/v1/runs/{run_id}/steps/{step}/cancel", change_signal=ChangeSignal.NONE)
+            )
 
     async def _cancel_job(self) -> None:
         if (job_id := await self._pick(_ACTED_JOB, ACTED)) is not None:
@@ -214,19 +228,19 @@ class RandomOperator:
 
     async def _disable(self) -> None:
         assert self._containers is not None
-        slug = self._rng.choice([each["slug"] for each in self._containers.manifests()])
+        slug = self._rng.choice([manifest["slug"] for manifest in self._containers.manifests()])
         await self._act(Request(f"/v1/connectors/{slug}/disable", change_signal=ChangeSignal.CHANGED))
         await self._hold()
         await self._enable_all()
 
-    async def _stop(self, path: str, request: Request) -> None:
+    async def _restrict_temporarily(self, path: str, request: Request) -> None:
         await self._act(request)
         await self._hold()
-        await self._end_all(path)
+        await self._delete_all(path)
 
-    async def _end_all(self, path: str) -> None:
+    async def _delete_all(self, path: str) -> None:
         """Delete everything in a collection, including entries whose create response was lost."""
-        change_signal = _ENDED_BY[path]
+        change_signal = _RESTRICTIONS[path]
         for row in await self._operator.items(path):
             await self._retry(Request(f"{path}/{row['id']}", method="DELETE", change_signal=change_signal))
 
@@ -258,7 +272,7 @@ class RandomOperator:
         return {"priority": self._rng.choice(list(Priority))}
 
     @property
-    def _new(self) -> int:
+    def _unique_number(self) -> int:
         """A unique number that is high enough not to slow the load when used as a limit."""
         self._count += 1
         return 2_000 + self._count

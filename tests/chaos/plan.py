@@ -29,21 +29,21 @@ WEIGHTS: Final[Mapping[str, int]] = {
 }
 """Relative injection frequencies."""
 
-GUARD: Final = "guard"
+WATCHDOG: Final = "guard"
 """The container watchdog of a scan worker."""
 
 CONTAINER: Final = "container"
 """Any job container."""
 
-WITH_CONTAINERS: Final[Mapping[str, int]] = {**WEIGHTS, GUARD: 2, CONTAINER: 4}
+WITH_CONTAINERS: Final[Mapping[str, int]] = {**WEIGHTS, WATCHDOG: 2, CONTAINER: 4}
 
 FLUSHED: Final = "valkey flushed"
 
-CUT: Final = "valkey without its last writes"
+TRUNCATED: Final = "valkey without its last writes"
 
-OLDER: Final = "valkey from an older copy"
+RESTORED: Final = "valkey from an older copy"
 
-DATA_LOSSES: Final = frozenset({FLUSHED, CUT, OLDER})
+DATA_LOSSES: Final = frozenset({FLUSHED, TRUNCATED, RESTORED})
 
 BUS_WEIGHTS: Final[Mapping[str, int]] = {
     "lanes": 6,
@@ -53,8 +53,8 @@ BUS_WEIGHTS: Final[Mapping[str, int]] = {
     "postgres": 1,
     "valkey": 2,
     FLUSHED: 1,
-    CUT: 2,
-    OLDER: 1,
+    TRUNCATED: 2,
+    RESTORED: 1,
 }
 
 NEEDS: Final[Mapping[str, Sequence[str]]] = {
@@ -67,7 +67,11 @@ NEEDS: Final[Mapping[str, Sequence[str]]] = {
 _SERVERS: Final = frozenset({"temporal", "postgres", "valkey", "s3"})
 """These get no SIGTERM, because an orderly shutdown is not an unexpected failure."""
 
-_KINDS: Final[Mapping[signal.Signals, int]] = {signal.SIGKILL: 6, signal.SIGTERM: 3, signal.SIGSTOP: 2}
+_SIGNAL_WEIGHTS: Final[Mapping[signal.Signals, int]] = {
+    signal.SIGKILL: 6,
+    signal.SIGTERM: 3,
+    signal.SIGSTOP: 2,
+}
 
 
 @dataclass(frozen=True, slots=True)
@@ -91,14 +95,14 @@ def plan(
 
 def _draw_injection(rng: random.Random, gap_s: float, weights: Mapping[str, int]) -> Injection:
     process = _pick(rng, weights)
-    kinds = {kind: weight for kind, weight in _KINDS.items() if _fits(process, kind)}
+    kinds = {kind: weight for kind, weight in _SIGNAL_WEIGHTS.items() if _accepts_signal(process, kind)}
     kind = _pick(rng, kinds)
     held_s = rng.uniform(*STOPPED_S) if kind is signal.SIGSTOP else 0.0
     return Injection(rng.expovariate(1 / gap_s), process, kind, held_s)
 
 
-def _fits(process: str, kind: signal.Signals) -> bool:
-    if process == GUARD or process in DATA_LOSSES:
+def _accepts_signal(process: str, kind: signal.Signals) -> bool:
+    if process == WATCHDOG or process in DATA_LOSSES:
         return kind is signal.SIGKILL
     return not (process in _SERVERS and kind is signal.SIGTERM)
 

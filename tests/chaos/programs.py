@@ -8,12 +8,12 @@ TOOLSETS: Final = "naabu=4,nmap=4"
 
 _NAMES: Final = ("subfinder", "dnsx", "naabu", "httpx", "nuclei", "katana")
 
-_MANY: Final = """#!/bin/sh
+_BATCH_SCRIPT: Final = """#!/bin/sh
 case " $* " in *" -version "*) echo "[INF] Current Version: v9.8.7" >&2; exit 0;; esac
 while sleep 2; do :; done
 """
 
-_EACH: Final = """#!/bin/sh
+_NMAP_SCRIPT: Final = """#!/bin/sh
 case " $* " in *" --version "*) echo "Nmap version 9.8.7"; exit 0;; esac
 echo "<nmaprun>"
 while sleep 2; do echo; done
@@ -25,6 +25,6 @@ def write_programs(folder: Path) -> str:
     folder.mkdir()
     for name in (*_NAMES, "nmap"):
         path = folder / name
-        path.write_text(_EACH if name == "nmap" else _MANY)
+        path.write_text(_NMAP_SCRIPT if name == "nmap" else _BATCH_SCRIPT)
         path.chmod(0o755)
     return f"{folder}{os.pathsep}{os.environ['PATH']}"

@@ -24,7 +24,7 @@ from tests.chaos.containers import TOOLSET, Engine, homes
 from tests.chaos.fault_injector import RECOVERY_LIMIT_S, FaultInjector
 from tests.chaos.load import ACTED, Load
 from tests.chaos.operators import RandomOperator
-from tests.chaos.plan import CONTAINER, GUARD, MEAN_GAP_S, WEIGHTS, WITH_CONTAINERS, Injection, plan
+from tests.chaos.plan import CONTAINER, MEAN_GAP_S, WATCHDOG, WEIGHTS, WITH_CONTAINERS, Injection, plan
 from tests.e2e.installation import DATABASE_ERRORS, Installation, remaining_problems, until
 from tests.e2e.leftovers import missing_objects
 
@@ -36,10 +36,10 @@ CHECK_EVERY_S: Final = 3.0
 IDLE_LIMIT_S: Final = 240.0
 """The time allowed for all runs to close after the last injection."""
 
-FIND_S: Final = 30.0
+CONTAINER_WAIT_S: Final = 30.0
 """How long an injection waits for a running container."""
 
-FIND_EVERY_S: Final = 0.1
+CONTAINER_POLL_S: Final = 0.1
 
 # Jobs of runs that operators act on may be cancelled or skipped, but must never fail.
 _NEVER_COMPLETED: Final = """
@@ -118,16 +118,16 @@ class RegistryChaosRun:
         return self._outcome
 
     async def _inject_under_load(self, operators: RandomOperator) -> None:
-        over = asyncio.Event()
+        stop = asyncio.Event()
         watching = asyncio.create_task(self._watch())
         loading = asyncio.create_task(self._load.run())
-        acting = asyncio.create_task(operators.run(self._plan.gap_s, over))
+        acting = asyncio.create_task(operators.run(self._plan.gap_s, stop))
         try:
             for injection in self._plan.injections(self._engine):
                 await asyncio.sleep(injection.gap_s)
                 await self._inject(injection)
             await self._injector.wait_for_all()
-            over.set()
+            stop.set()
             self._load.stop.set()
             async with asyncio.timeout(IDLE_LIMIT_S):
                 await acting
@@ -172,7 +172,7 @@ class RegistryChaosRun:
         await self._injector.wait_for(injection.process)
         if injection.process == CONTAINER:
             await self._inject_into_container(injection)
-        elif injection.process == GUARD:
+        elif injection.process == WATCHDOG:
             await self._kill_watchdog(injection)
         else:
             self._injector.inject(injection)
@@ -181,31 +181,31 @@ class RegistryChaosRun:
         """Target the newest running container, or skip the injection if none appears."""
         containers = self._engine.containers
         assert containers is not None
-        known = homes(self._installation.platform.stack.folder)
-        deadline = time.monotonic() + FIND_S
-        while not (running := await asyncio.to_thread(containers.running, known)):
+        worker_homes = homes(self._installation.platform.stack.folder)
+        deadline = time.monotonic() + CONTAINER_WAIT_S
+        while not (running := await asyncio.to_thread(containers.running, worker_homes)):
             if time.monotonic() > deadline:
                 return
-            await asyncio.sleep(FIND_EVERY_S)
-        self._injector.note(injection, running[-1], containers.inject(running[-1], injection))
+            await asyncio.sleep(CONTAINER_POLL_S)
+        self._injector.record(injection, running[-1], containers.inject(running[-1], injection))
 
     async def _kill_watchdog(self, injection: Injection) -> None:
         """Kill the first remaining watchdog. A worker does not restart its watchdog."""
-        guards = await asyncio.to_thread(self._guards)
-        if guards:
+        watchdogs = await asyncio.to_thread(self._watchdogs)
+        if watchdogs:
             with suppress(psutil.Error):
-                guards[0].kill()
-            self._injector.note(injection, str(guards[0].pid))
+                watchdogs[0].kill()
+            self._injector.record(injection, str(watchdogs[0].pid))
 
-    def _guards(self) -> list[psutil.Process]:
-        found: list[psutil.Process] = []
+    def _watchdogs(self) -> list[psutil.Process]:
+        watchdogs: list[psutil.Process] = []
         for name in ("scan", "scan-2"):
             with suppress(StackError, psutil.Error):
                 children = psutil.Process(self._installation.platform.stack.pid(name)).children()
-                found += [
-                    each for each in children if "runlane.scanner.containers.watchdog" in each.cmdline()
+                watchdogs += [
+                    child for child in children if "runlane.scanner.containers.watchdog" in child.cmdline()
                 ]
-        return found
+        return watchdogs
 
     async def _watch(self) -> None:
         """Check the invariants periodically."""
@@ -213,12 +213,12 @@ class RegistryChaosRun:
             await asyncio.sleep(CHECK_EVERY_S)
             try:
                 async with self._installation.pool.acquire() as conn:
-                    broken: list[object] = [*await check(conn, None, at_rest=False)]
-                broken += await missing_objects(self._installation.pool, self._installation.storage)
+                    violations: list[object] = [*await check(conn, None, at_rest=False)]
+                violations += await missing_objects(self._installation.pool, self._installation.storage)
             except (*DATABASE_ERRORS, TimeoutError, Unavailable):
                 continue
             self._outcome.checks += 1
-            self._outcome.problems += [f"during: {each}" for each in broken]
+            self._outcome.problems += [f"during: {violation}" for violation in violations]
 
     async def _verify(self, operator: Operator) -> None:
         installation, outcome = self._installation, self._outcome
@@ -235,8 +235,8 @@ class RegistryChaosRun:
         await self._check_that(installation.assert_at_rest(*runs, after_sweep=True))
         outcome.problems += await operator.problems()
         if self._engine.containers is not None:
-            known = homes(installation.platform.stack.folder)
-            outcome.containers = len(self._engine.containers.history.of(known))
+            worker_homes = homes(installation.platform.stack.folder)
+            outcome.containers = len(self._engine.containers.history.for_workers(worker_homes))
             outcome.problems += await check_containers(
                 installation, self._engine.containers, self._load.nmaps
             )
@@ -246,8 +246,8 @@ class RegistryChaosRun:
         rows = await self._installation.pool.fetch(_NEVER_COMPLETED, ACTED)
         return [f"not completed: {dict(row)}" for row in rows]
 
-    async def _check_that(self, claim: Awaitable[None]) -> None:
+    async def _check_that(self, assertion: Awaitable[None]) -> None:
         try:
-            await claim
+            await assertion
         except (AssertionError, TimeoutError) as error:
             self._outcome.problems.append(f"at rest: {error!r}"[:2000])

@@ -11,7 +11,7 @@ from uuid import UUID
 import structlog
 
 from runlane.db.connection import Record
-from tests.chaos.bounds import NEVER_S, Times
+from tests.chaos.bounds import NEVER_S, Timings
 from tests.chaos.endless_runs import endless_run
 from tests.chaos.fleet import Fleet, ScanWorker
 from tests.e2e.installation import Installation, until
@@ -27,7 +27,7 @@ SELECT a.job_id, a.attempt FROM job_attempts a JOIN jobs j ON j.id = a.job_id
 WHERE j.run_id = $1 AND a.worker_id = $2 AND a.ended_at IS NULL
 """
 
-_AFTERWARDS: Final = """
+_ATTEMPT_OUTCOMES: Final = """
 SELECT a.ended_at, a.outcome, a.charged, n.claimed_at, n.incarnation = a.incarnation AS is_same_incarnation
 FROM unnest($1::uuid[], $2::int[]) AS m (job_id, attempt)
 JOIN job_attempts a USING (job_id, attempt)
@@ -50,18 +50,18 @@ class Rule:
     outcome: str
     bound_s: float
     share: float = 1.0
-    is_to_be_claimed: bool = False
+    until_reclaimed: bool = False
     """Whether to measure until another worker claims the job, instead of until its release."""
 
     @property
     def name(self) -> str:
-        return f"{self.fault} → {'reclaimed' if self.is_to_be_claimed else 'released'}"
+        return f"{self.fault} → {'reclaimed' if self.until_reclaimed else 'released'}"
 
 
 def rules(heartbeat_s: float) -> list[Rule]:
     """Return the recovery targets. Only missed heartbeats reveal a frozen or partitioned worker."""
     return [
-        Rule(WorkerFault.STOP, "released", 1.0, share=0.95, is_to_be_claimed=True),
+        Rule(WorkerFault.STOP, "released", 1.0, share=0.95, until_reclaimed=True),
         Rule(WorkerFault.KILL, "lost", 3.0),
         Rule(WorkerFault.FREEZE, "lost", heartbeat_s + 5),
         Rule(WorkerFault.CUT, "lost", heartbeat_s + 5),
@@ -69,37 +69,39 @@ def rules(heartbeat_s: float) -> list[Rule]:
 
 
 @dataclass(frozen=True, slots=True)
-class Releases:
+class ReleaseTimer:
     installation: Installation
     fleet: Fleet
     targets: list[UUID]
 
-    async def measure(self, rule: Rule, injections: int) -> Times:
+    async def measure(self, rule: Rule, injections: int) -> Timings:
         """Inject one fault per run and record the time of the slowest job."""
-        times = Times(rule.name, rule.bound_s, rule.share, injections)
+        times = Timings(rule.name, rule.bound_s, rule.share, injections)
         tries = 0
         while len(times.values) < injections and tries < MAX_TRIES:
             async with endless_run(self.installation, "noop", self.targets) as run_id:
-                worker, held = await self._busiest(run_id)
-                tries = 0 if held else tries + 1
-                if held:
-                    await self._sample(rule, worker, held, times)
+                worker, attempts = await self._busiest(run_id)
+                tries = 0 if attempts else tries + 1
+                if attempts:
+                    await self._sample(rule, worker, attempts, times)
             log.info("chaos_times", fault=rule.fault.value, samples=len(times.values))
         return times
 
     async def _busiest(self, run_id: UUID) -> tuple[ScanWorker, list[Record]]:
         """Return the worker with the most open attempts in a run, and those attempts."""
-        held = [
+        attempts = [
             (worker, await self.installation.pool.fetch(_OPEN_ATTEMPTS, run_id, worker.id))
             for worker in self.fleet.workers
         ]
-        return max(held, key=lambda each: len(each[1]))
+        return max(attempts, key=lambda pair: len(pair[1]))
 
-    async def _sample(self, rule: Rule, worker: ScanWorker, held: Sequence[Record], times: Times) -> None:
-        pairs = [row["job_id"] for row in held], [row["attempt"] for row in held]
+    async def _sample(
+        self, rule: Rule, worker: ScanWorker, attempts: Sequence[Record], times: Timings
+    ) -> None:
+        pairs = [row["job_id"] for row in attempts], [row["attempt"] for row in attempts]
 
         async def is_over() -> bool:
-            rows = await self.installation.pool.fetch(_AFTERWARDS, *pairs)
+            rows = await self.installation.pool.fetch(_ATTEMPT_OUTCOMES, *pairs)
             return all(_end(rule, row) is not None for row in rows)
 
         began = datetime.now(UTC)
@@ -109,7 +111,7 @@ class Releases:
         except TimeoutError:
             times.values.append(NEVER_S)
         else:
-            rows = await self.installation.pool.fetch(_AFTERWARDS, *pairs)
+            rows = await self.installation.pool.fetch(_ATTEMPT_OUTCOMES, *pairs)
             ends = [end for row in rows if (end := _end(rule, row)) is not None]
             times.values.append((max(ends) - began).total_seconds())
             times.problems.extend(problem for row in rows for problem in _problems(rule, row))
@@ -118,13 +120,13 @@ class Releases:
     async def _recover(self, fault: WorkerFault, worker: ScanWorker) -> None:
         match fault:
             case WorkerFault.STOP | WorkerFault.KILL:
-                await self.fleet.end(worker)
+                await self.fleet.kill(worker)
                 await self.fleet.start(worker)
             case WorkerFault.FREEZE:
                 worker.send(signal.SIGCONT)
             case WorkerFault.CUT:
                 worker.restore()
-        await self.fleet.is_back(worker)
+        await self.fleet.wait_until_online(worker)
 
 
 def _inject(fault: WorkerFault, worker: ScanWorker) -> None:
@@ -140,8 +142,8 @@ def _inject(fault: WorkerFault, worker: ScanWorker) -> None:
 
 
 def _end(rule: Rule, row: Record) -> datetime | None:
-    moment: datetime | None = row["claimed_at"] if rule.is_to_be_claimed else row["ended_at"]
-    return moment
+    ended_at: datetime | None = row["claimed_at"] if rule.until_reclaimed else row["ended_at"]
+    return ended_at
 
 
 def _problems(rule: Rule, row: Record) -> list[str]:

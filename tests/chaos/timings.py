@@ -9,19 +9,19 @@ from dataclasses import dataclass, field
 from pathlib import Path
 from typing import Final
 
-from tests.chaos.bounds import Times, percentile
-from tests.chaos.cancels import SHAPES, Cancels
+from tests.chaos.bounds import Timings, percentile
+from tests.chaos.cancels import CANCEL_CASES, CancelTimer
 from tests.chaos.endless_runs import make_targets
 from tests.chaos.fleet import Fleet
 from tests.chaos.load import Load
 from tests.chaos.programs import TOOLSETS, write_programs
-from tests.chaos.releases import Releases, rules
+from tests.chaos.releases import ReleaseTimer, rules
 from tests.e2e.installation import Installation, open_installation
 
 HEARTBEAT_S: Final = 3.0
 SAMPLES: Final = 20
 
-NAP_S: Final = 0.01
+SLEEP_S: Final = 0.01
 
 _SETTINGS: Final = {
     "RUNLANE_WORKER_HEARTBEAT_TIMEOUT_S": str(HEARTBEAT_S),
@@ -32,23 +32,23 @@ _SETTINGS: Final = {
 
 
 @dataclass(frozen=True, slots=True)
-class Machine:
+class MachineLatency:
     """The machine's own latency, sampled every second."""
 
-    late_s: list[float] = field(default_factory=list)
+    timer_delay_s: list[float] = field(default_factory=list)
     """How much a short sleep overran."""
-    written_s: list[float] = field(default_factory=list)
+    fsync_s: list[float] = field(default_factory=list)
     """The duration of a small synced write."""
 
     async def watch(self, file: Path) -> None:
         loop = asyncio.get_running_loop()
         while True:
             began = loop.time()
-            await asyncio.sleep(NAP_S)
-            self.late_s.append(loop.time() - began - NAP_S)
+            await asyncio.sleep(SLEEP_S)
+            self.timer_delay_s.append(loop.time() - began - SLEEP_S)
             began = loop.time()
             await asyncio.to_thread(_write, file)
-            self.written_s.append(loop.time() - began)
+            self.fsync_s.append(loop.time() - began)
             await asyncio.sleep(1)
 
 
@@ -59,48 +59,48 @@ def _write(file: Path) -> None:
 
 
 @dataclass(frozen=True, slots=True)
-class Measured:
+class TimingReport:
     """The measured timings and the machine's latency during the measurement."""
 
-    times: list[Times]
-    machine: Machine
+    times: list[Timings]
+    machine: MachineLatency
 
-    def lateness(self) -> str:
-        late, written = _spread(self.machine.late_s), _spread(self.machine.written_s)
+    def format_machine_latency(self) -> str:
+        late, written = _spread(self.machine.timer_delay_s), _spread(self.machine.fsync_s)
         return f"Machine latency: timer {late}; fsync {written}"
 
 
 def _spread(values: Sequence[float]) -> str:
-    p50, p95, most = (1000 * percentile(values, share) for share in (0.5, 0.95, 1.0))
-    return f"p50 {p50:.0f} ms, p95 {p95:.0f} ms, max {most:.0f} ms"
+    p50, p95, maximum = (1000 * percentile(values, share) for share in (0.5, 0.95, 1.0))
+    return f"p50 {p50:.0f} ms, p95 {p95:.0f} ms, max {maximum:.0f} ms"
 
 
-async def measure_times(samples: int) -> Measured:
-    machine = Machine()
+async def measure_times(samples: int) -> TimingReport:
+    machine = MachineLatency()
     with tempfile.TemporaryDirectory(prefix="runlane-times-", ignore_cleanup_errors=True) as folder:
         async with open_installation(Path(folder) / "state", _SETTINGS) as installation:
             watching = asyncio.create_task(machine.watch(Path(folder) / "written"))
             try:
-                return Measured(await _measure(installation, Path(folder), samples), machine)
+                return TimingReport(await _measure(installation, Path(folder), samples), machine)
             finally:
                 watching.cancel()
 
 
-async def _measure(installation: Installation, folder: Path, samples: int) -> list[Times]:
+async def _measure(installation: Installation, folder: Path, samples: int) -> list[Timings]:
     path = await asyncio.to_thread(write_programs, folder / "bin")
     environment = {"PATH": path, "RUNLANE_WORKER_TOOLSETS": f"probe=16,{TOOLSETS}"}
     targets = await make_targets(installation)
-    async with Fleet.open(installation, ("one", "two"), environment) as fleet, _loaded(installation):
-        cancels = Cancels(installation, fleet, targets)
-        releases = Releases(installation, fleet, targets)
+    async with Fleet.open(installation, ("one", "two"), environment) as fleet, _background_load(installation):
+        cancels = CancelTimer(installation, fleet, targets)
+        releases = ReleaseTimer(installation, fleet, targets)
         return [
-            *[await cancels.measure(shape, samples) for shape in SHAPES],
+            *[await cancels.measure(case, samples) for case in CANCEL_CASES],
             *[await releases.measure(rule, samples) for rule in rules(HEARTBEAT_S)],
         ]
 
 
 @asynccontextmanager
-async def _loaded(installation: Installation) -> AsyncIterator[None]:
+async def _background_load(installation: Installation) -> AsyncIterator[None]:
     """Run a background load of no-op runs."""
     load = Load(installation)
     loading = asyncio.create_task(load.run_noops())

@@ -23,7 +23,7 @@ SELECT item_id FROM work_attempts WHERE outcome <> 'done' AND worker <> ALL($1::
 
 @dataclass(frozen=True, slots=True)
 class LogEntry:
-    word: str
+    event: str
     item_id: UUID
     attempt: int
     worker_pid: int
@@ -31,28 +31,28 @@ class LogEntry:
 
 def read_execution_log(folder: Path) -> list[LogEntry]:
     lines = map(str.split, (folder / EXECUTION_LOG).read_text().split("\n")[:-1])
-    return [LogEntry(word, UUID(item), int(attempt), int(pid)) for word, item, attempt, pid in lines]
+    return [LogEntry(event, UUID(item), int(attempt), int(pid)) for event, item, attempt, pid in lines]
 
 
 async def check_work(pool: Pool, executions: Sequence[LogEntry], killed: Collection[str]) -> list[str]:
     """Describe each violated guarantee. `killed` holds the names of the killed workers."""
     edges = await pool.fetch("SELECT item_id, dep_id FROM work_item_edges")
     done = await pool.fetch("SELECT item_id, attempt FROM work_attempts WHERE outcome = 'done'")
-    begun = Counter((note.item_id, note.attempt) for note in executions if note.word == "begin")
-    ended = {(note.item_id, note.attempt) for note in executions if note.word == "end"}
-    first = {note.item_id: place for place, note in reversed(list(enumerate(executions)))}
-    last = {note.item_id: place for place, note in enumerate(executions)}
+    starts = Counter((entry.item_id, entry.attempt) for entry in executions if entry.event == "begin")
+    ended = {(entry.item_id, entry.attempt) for entry in executions if entry.event == "end"}
+    first = {entry.item_id: index for index, entry in reversed(list(enumerate(executions)))}
+    last = {entry.item_id: index for index, entry in enumerate(executions)}
     never = len(executions)
-    losers = await pool.fetch("SELECT worker FROM work_attempts WHERE outcome = 'expired'")
+    expired = await pool.fetch("SELECT worker FROM work_attempts WHERE outcome = 'expired'")
     offenders: dict[str, Sequence[object]] = {
         "not completed exactly once without failures": await pool.fetch(_NOT_DONE_ONCE),
         "reclaimed from a live worker": await pool.fetch(_RECLAIMED_FROM_LIVE_WORKERS, list(killed)),
-        "killed while idle": sorted(set(killed) - {row["worker"] for row in losers}),
-        "executed concurrently": [note for note in executions if note.word == "twice"],
-        "started twice under one lease": [each for each, times in begun.items() if times > 1],
+        "killed while idle": sorted(set(killed) - {row["worker"] for row in expired}),
+        "executed concurrently": [entry for entry in executions if entry.event == "twice"],
+        "started twice under one lease": [attempt for attempt, times in starts.items() if times > 1],
         "done although the handler did not finish": [row for row in done if tuple(row) not in ended],
         "started before a dependency finished": [
             item for item, dep in edges if first.get(item, never) < last.get(dep, never)
         ],
     }
-    return [f"{len(found)} {what}: {found[:3]}" for what, found in offenders.items() if found]
+    return [f"{len(examples)} {label}: {examples[:3]}" for label, examples in offenders.items() if examples]

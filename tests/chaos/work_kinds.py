@@ -36,21 +36,21 @@ async def sleep(context: HandlerContext[SleepPayload]) -> None:
         try:
             fcntl.flock(lock, fcntl.LOCK_EX | fcntl.LOCK_NB)
         except BlockingIOError:
-            _note("twice", context)
-        _note("begin", context)
+            _log_execution("twice", context)
+        _log_execution("begin", context)
         if payload.is_blocking:
             time.sleep(payload.seconds)  # noqa: ASYNC251  # Blocking must not cost the lease.
         else:
             await asyncio.sleep(payload.seconds)
         while Path(payload.folder, HOLD).exists():  # noqa: ASYNC110, ASYNC240  # polling
             await asyncio.sleep(0.05)
-        _note("end", context)
+        _log_execution("end", context)
 
 
-def _note(word: str, context: HandlerContext[SleepPayload]) -> None:
+def _log_execution(event: str, context: HandlerContext[SleepPayload]) -> None:
     item = context.item
     with Path(item.payload.folder, EXECUTION_LOG).open("a") as executions:
-        executions.write(f"{word} {item.id} {item.attempt} {os.getppid()}\n")
+        executions.write(f"{event} {item.id} {item.attempt} {os.getppid()}\n")
 
 
 def register(registry: KindRegistry) -> None:

@@ -21,7 +21,7 @@ from runlane.work.states import GRACE, MAX_LOSSES
 from tests.chaos import work_kinds
 from tests.chaos.work_checks import LogEntry, check_work, read_execution_log
 from tests.chaos.work_kinds import EXECUTION_LOG, HOLD, SLEEP, SleepPayload
-from tests.e2e.installation import REST_LIMIT_S, remaining_problems
+from tests.e2e.installation import IDLE_TIMEOUT_S, remaining_problems
 from tests.support.waiting import is_process_alive, until
 from tests.support.work.kind_packages import install_module
 from tests.support.work.work_queue_harness import QueueHarness
@@ -39,10 +39,10 @@ _POLL_S: Final = 0.25
 _LIMIT_S: Final = 900.0
 
 _WORKER_OF: Final = "SELECT worker FROM work_attempts WHERE item_id = $1 AND attempt = $2"
-_IS_OVER: Final = "SELECT count(*) = 0 FROM work_items WHERE status IN ('runnable', 'running')"
+_IS_DRAINED: Final = "SELECT count(*) = 0 FROM work_items WHERE status IN ('runnable', 'running')"
 _HAS_SUSPECT: Final = "SELECT count(*) > 0 FROM work_items WHERE ended_at IS NULL AND losses + 1 >= $1"
 
-_SKIP_LEASES: Final = """
+_EXPIRE_LEASES: Final = """
 UPDATE work_items SET lease_expires_at = clock_timestamp() - $2::interval
 WHERE status = 'running' AND worker = ANY($1::text[])
 """
@@ -59,20 +59,20 @@ class WorkPlan:
 
     def graph(self, folder: Path) -> list[NewItem]:
         """Build groups of items, each with up to two dependencies in its group and rarely one outside."""
-        choose = random.Random(self.seed)
+        rng = random.Random(self.seed)
         items = []
-        for place in range(self.items):
-            near = range(place - place % _GROUP, place)
-            after = set(choose.sample(near, min(len(near), choose.randrange(3))))
-            if place and choose.random() < 0.05:
-                after.add(choose.randrange(place))
-            seconds = choose.uniform(0, 0.5)
-            if self.is_full and place < 2:
+        for index in range(self.items):
+            group = range(index - index % _GROUP, index)
+            after = set(rng.sample(group, min(len(group), rng.randrange(3))))
+            if index and rng.random() < 0.05:
+                after.add(rng.randrange(index))
+            seconds = rng.uniform(0, 0.5)
+            if self.is_full and index < 2:
                 after, seconds = set(), LONG.total_seconds()
-            payload = SleepPayload(folder=str(folder), seconds=seconds, is_blocking=place % 2 == 0)
+            payload = SleepPayload(folder=str(folder), seconds=seconds, is_blocking=index % 2 == 0)
             items.append(
                 NewItem(
-                    SLEEP.name, SLEEP.lane, -place // _GROUP, payload.model_dump_json(), after=tuple(after)
+                    SLEEP.name, SLEEP.lane, -index // _GROUP, payload.model_dump_json(), after=tuple(after)
                 )
             )
         return items
@@ -114,32 +114,32 @@ class _WorkChaosRun:
         outcome, pool = self._outcome, self._pool
         await self._queue.add(*plan.graph(self._folder))
         victims = random.Random(plan.seed).sample([*WORKERS, "core"], len(WORKERS) + 1)
-        for place in range(plan.kills):
-            await self._until_done(plan.items * (place + 1) // (2 * plan.kills))
+        for index in range(plan.kills):
+            await self._until_done(plan.items * (index + 1) // (2 * plan.kills))
             if await pool.fetchval(_HAS_SUSPECT, MAX_LOSSES):
                 break  # One more loss would correctly quarantine an item.
-            await self._kill(victims[place % len(victims)])
+            await self._kill(victims[index % len(victims)])
             outcome.problems += await self._violations(at_rest=False)
         if not plan.is_full:
-            await pool.execute(_SKIP_LEASES, self._killed, GRACE)
-        await until(lambda: pool.fetchval(_IS_OVER), _LIMIT_S, _POLL_S)
-        outcome.problems += await remaining_problems(lambda: self._violations(at_rest=True), REST_LIMIT_S)
+            await pool.execute(_EXPIRE_LEASES, self._killed, GRACE)
+        await until(lambda: pool.fetchval(_IS_DRAINED), _LIMIT_S, _POLL_S)
+        outcome.problems += await remaining_problems(lambda: self._violations(at_rest=True), IDLE_TIMEOUT_S)
         outcome.problems += await check_work(pool, read_execution_log(self._folder), self._killed)
         outcome.attempts.update(row[0] for row in await pool.fetch("SELECT outcome FROM work_attempts"))
         return outcome
 
     async def _until_done(self, items: int) -> None:
-        question = "SELECT count(*) >= $1 FROM work_items WHERE status = 'done'"
-        await until(lambda: self._pool.fetchval(question, items), _LIMIT_S, _POLL_S)
+        query = "SELECT count(*) >= $1 FROM work_items WHERE status = 'done'"
+        await until(lambda: self._pool.fetchval(query, items), _LIMIT_S, _POLL_S)
 
     async def _kill(self, name: str) -> None:
         """Kill a process and wait for its children to die. A queue worker is killed only once it is busy."""
         pid = self._stack.pid(name)
         (self._folder / HOLD).touch()
         if name in WORKERS:
-            await until(lambda: self._is_at_work(pid), _LIMIT_S, _POLL_S)
-            note = self._notes_of(pid)[0]
-            self._killed.append(await self._pool.fetchval(_WORKER_OF, note.item_id, note.attempt))
+            await until(lambda: self._is_busy(pid), _LIMIT_S, _POLL_S)
+            entry = self._log_entries(pid)[0]
+            self._killed.append(await self._pool.fetchval(_WORKER_OF, entry.item_id, entry.attempt))
         children = [child.pid for child in psutil.Process(pid).children()]
         self._stack.kill(name)
         self._outcome.kills[name] += 1
@@ -147,13 +147,13 @@ class _WorkChaosRun:
         await self._stack.wait_for_restart(name, pid)
         (self._folder / HOLD).unlink()
 
-    def _is_at_work(self, pid: int) -> bool:
-        words = Counter(note.word for note in self._notes_of(pid))
-        return words["begin"] > words["end"]
+    def _is_busy(self, pid: int) -> bool:
+        events = Counter(entry.event for entry in self._log_entries(pid))
+        return events["begin"] > events["end"]
 
-    def _notes_of(self, pid: int) -> list[LogEntry]:
-        return [note for note in read_execution_log(self._folder) if note.worker_pid == pid]
+    def _log_entries(self, pid: int) -> list[LogEntry]:
+        return [entry for entry in read_execution_log(self._folder) if entry.worker_pid == pid]
 
     async def _violations(self, *, at_rest: bool) -> list[str]:
         async with self._pool.acquire() as conn:
-            return [str(each) for each in await invariants.check(conn, None, at_rest=at_rest)]
+            return [str(violation) for violation in await invariants.check(conn, None, at_rest=at_rest)]

@@ -37,8 +37,8 @@ from workflows.run import RunWorkflow
 log = structlog.get_logger(__name__)
 
 RUN_LIMIT_S = 120.0
-REST_LIMIT_S = 120.0
-DYING_LIMIT_S = 60.0
+IDLE_TIMEOUT_S = 120.0
+EXIT_TIMEOUT_S = 60.0
 SLOW_MS = 150
 """The lab's response delay, which makes a run long enough to interrupt."""
 
@@ -63,22 +63,24 @@ async def until(condition: Condition, limit_s: float | None) -> None:
             await asyncio.sleep(_POLL_S)
 
 
-async def remaining_problems(look: Callable[[], Awaitable[list[ProblemT]]], limit_s: float) -> list[ProblemT]:
+async def remaining_problems(
+    find_problems: Callable[[], Awaitable[list[ProblemT]]], limit_s: float
+) -> list[ProblemT]:
     """Repeat a check until it finds no problems, or return those that remain after `limit_s`.
 
     A check can fail briefly at any time, because sweeps and joining workers publish events.
     """
-    found: list[ProblemT] = []
+    problems: list[ProblemT] = []
 
-    async def is_right() -> bool:
-        nonlocal found
-        found = await look()
-        return not found
+    async def passes() -> bool:
+        nonlocal problems
+        problems = await find_problems()
+        return not problems
 
     try:
-        await until(is_right, limit_s)
+        await until(passes, limit_s)
     except TimeoutError:
-        return found or await look()
+        return problems or await find_problems()
     return []
 
 
@@ -99,13 +101,13 @@ class Installation:
         lab = self.lab
         return UUID(await asyncio.to_thread(start_scan, self.api, lab.manifest, lab.resolver, name=name))
 
-    async def begin_and_reach_middle(self, name: str) -> UUID:
+    async def start_scan_until_busy(self, name: str) -> UUID:
         """Start a discovery and wait until some jobs are completed and others are in progress."""
         run_id = await self.begin_scan(name)
-        await until(lambda: self.is_in_the_middle(run_id), RUN_LIMIT_S)
+        await until(lambda: self.is_busy(run_id), RUN_LIMIT_S)
         return run_id
 
-    async def is_in_the_middle(self, run_id: UUID) -> bool:
+    async def is_busy(self, run_id: UUID) -> bool:
         """Whether at least five jobs are completed and at least one is in progress."""
         jobs = await self.jobs(run_id)
         return jobs["completed"] >= 5 and jobs["in_progress"] >= 1
@@ -115,7 +117,7 @@ class Installation:
         rows = await self.pool.fetch("SELECT status FROM jobs WHERE run_id = $1", run_id)
         return Counter(row["status"] for row in rows)
 
-    async def has_looked_for_work(self, run_id: UUID) -> bool:
+    async def has_requested_batches(self, run_id: UUID) -> bool:
         """Whether the run's workflow has asked for batches."""
         handle = self.temporal.get_workflow_handle(names.run_workflow_id(run_id))
         try:
@@ -159,7 +161,7 @@ class Installation:
             await asyncio.gather(*(stack.wait_for_restart(name, pid) for name, pid in old.items()))
 
     @asynccontextmanager
-    async def stuck(self, program: str, locked: str, *arguments: object) -> AsyncIterator[None]:
+    async def block_on_lock(self, program: str, locked: str, *arguments: object) -> AsyncIterator[None]:
         """Lock rows with the statement `locked`, and enter the block once `program` is waiting for them."""
         async with self.pool.acquire() as conn, conn.transaction():
             await conn.execute(locked, *arguments)
@@ -209,15 +211,15 @@ class Installation:
         """Assert that the run and all its jobs completed and that the inventory matches the lab."""
         assert await self.wait_closed(run_id) == "completed"
         assert set(await self.jobs(run_id)) == {"completed"}
-        found = await asyncio.to_thread(read_inventory, self.api, self.lab.manifest)
-        difference = compare(self.lab.manifest, found)
+        inventory = await asyncio.to_thread(read_inventory, self.api, self.lab.manifest)
+        difference = compare(self.lab.manifest, inventory)
         assert not difference.missing
         assert not difference.unexpected
 
     def _orphan_processes(self) -> list[str]:
         stack = self.platform.stack
-        kept = [status.pid for status in stack.status() if status.pid is not None]
-        return leftovers.orphan_processes(stack.folder, kept)
+        supervised = [status.pid for status in stack.status() if status.pid is not None]
+        return leftovers.orphan_processes(stack.folder, supervised)
 
     async def assert_at_rest(self, *run_ids: UUID, after_sweep: bool = False) -> None:
         """Assert that the invariants hold and that the runs left nothing behind.
@@ -226,22 +228,22 @@ class Installation:
         """
         redis: Redis = Redis.from_url(self.platform.settings.redis_url, protocol=2)
         try:
-            broken = await remaining_problems(lambda: self._violations(redis), REST_LIMIT_S)
-            assert not broken, broken
+            violations = await remaining_problems(lambda: self._violations(redis), IDLE_TIMEOUT_S)
+            assert not violations, violations
             for run_id in run_ids:
                 await self._assert_one_terminal_event(redis, run_id)
         finally:
             await redis.aclose()
-        assert not (left := await remaining_problems(self._processes, DYING_LIMIT_S)), left
-        assert not (left := await remaining_problems(self._unfinished, REST_LIMIT_S)), left
+        assert not (remaining := await remaining_problems(self._processes, EXIT_TIMEOUT_S)), remaining
+        assert not (remaining := await remaining_problems(self._unfinished, IDLE_TIMEOUT_S)), remaining
         if after_sweep:
-            await until(self._has_delivered, REST_LIMIT_S)
+            await until(self._has_delivered, IDLE_TIMEOUT_S)
             await leftovers.sweep_orphans(self.pool, self.temporal, self.storage)
-        left = await remaining_problems(
-            lambda: leftovers.unreferred_objects(self.pool, self.storage), REST_LIMIT_S
+        remaining = await remaining_problems(
+            lambda: leftovers.unreferenced_objects(self.pool, self.storage), IDLE_TIMEOUT_S
         )
-        assert not left, left
-        assert not (found := await leftovers.missing_objects(self.pool, self.storage)), found
+        assert not remaining, remaining
+        assert not (missing := await leftovers.missing_objects(self.pool, self.storage)), missing
 
     async def _violations(self, redis: Redis) -> list[Violation]:
         async with self.pool.acquire() as conn:
@@ -261,7 +263,7 @@ class Installation:
                 "unpublished events": await count_unpublished(conn),
                 "staged results": await conn.fetchval("SELECT count(*) FROM job_results"),
             }
-        return [f"{count} {what}" for what, count in counts.items() if count]
+        return [f"{count} {label}" for label, count in counts.items() if count]
 
     async def _has_delivered(self) -> bool:
         return not await asyncio.to_thread(leftovers.spooled, self.platform.stack.folder)

@@ -16,10 +16,10 @@ from runlane.maintenance.model import Retention, SweepConfig, SweepPart
 from runlane.scanner.containers.engine import ContainerEngine
 from runlane.storage import Storage
 
-_AT_ONCE: Final = Retention(results_days=0)
+_NO_RETENTION: Final = Retention(results_days=0)
 _PARTS: Final = (SweepPart.STAGED_RESULTS, SweepPart.STAGED_OBJECTS, SweepPart.SCREENSHOTS)
 
-_REFERRED: Final[Mapping[str, str]] = {
+_REFERENCED_KEYS: Final[Mapping[str, str]] = {
     "results": "SELECT object_key FROM job_results WHERE object_key IS NOT NULL",
     "screenshots": "SELECT object_key FROM screenshots",
 }
@@ -27,18 +27,18 @@ _REFERRED: Final[Mapping[str, str]] = {
 
 def orphan_processes(folder: Path, known: Collection[int]) -> list[str]:
     """List this state directory's processes that do not descend from a known process."""
-    found = []
+    descriptions = []
     for process in psutil.process_iter():
         try:
             state_dir = process.environ().get("RUNLANE_STATE_DIR", "")
-            if Path(state_dir).is_relative_to(folder) and not _family(process) & set(known):
-                found.append(f"{process.pid} {process.cmdline()}")
+            if Path(state_dir).is_relative_to(folder) and not _lineage(process) & set(known):
+                descriptions.append(f"{process.pid} {process.cmdline()}")
         except psutil.Error:
             continue  # It has exited or belongs to another user.
-    return found
+    return descriptions
 
 
-def _family(process: psutil.Process) -> set[int]:
+def _lineage(process: psutil.Process) -> set[int]:
     return {process.pid, *(parent.pid for parent in process.parents())}
 
 
@@ -49,7 +49,11 @@ async def containers(folder: Path, engine_url: str) -> list[str]:
         return []
     engine = await ContainerEngine.open(engine_url, 1)
     try:
-        return [each for home in homes for each in await engine.list_by_labels({names.CONTAINER_HOME: home})]
+        return [
+            container
+            for home in homes
+            for container in await engine.list_by_labels({names.CONTAINER_HOME: home})
+        ]
     finally:
         engine.close()
 
@@ -65,7 +69,7 @@ def spooled(folder: Path) -> list[Path]:
 
 async def sweep_orphans(pool: Pool, temporal: Client, storage: Storage) -> None:
     """Run the result and object sweeps with zero retention."""
-    sweeps = SweepActivities(pool, temporal, SweepBuckets(storage, storage), SweepConfig(_AT_ONCE))
+    sweeps = SweepActivities(pool, temporal, SweepBuckets(storage, storage), SweepConfig(_NO_RETENTION))
     for part in _PARTS:
         cursor: str | None = ""
         while cursor is not None:
@@ -77,24 +81,24 @@ async def missing_objects(pool: Pool, storage: Storage) -> list[str]:
     """List referenced objects that are missing. There should never be any, because rows are deleted first."""
     missing = {}
     for name, bucket in _buckets(storage).items():
-        before = await _referred(pool, name)
+        before = await _referenced_keys(pool, name)
         gone = before - set(await bucket.keys())
-        missing[name] = gone & await _referred(pool, name)
+        missing[name] = gone & await _referenced_keys(pool, name)
     return [f"{name}: {key}" for name, keys in missing.items() for key in sorted(keys)]
 
 
-async def unreferred_objects(pool: Pool, storage: Storage) -> list[str]:
+async def unreferenced_objects(pool: Pool, storage: Storage) -> list[str]:
     """List objects that no row references."""
-    found = []
+    descriptions = []
     for name, bucket in _buckets(storage).items():
-        orphans = set(await bucket.keys()) - await _referred(pool, name)
-        found += [f"{name}: {key}" for key in sorted(orphans)]
-    return found
+        orphans = set(await bucket.keys()) - await _referenced_keys(pool, name)
+        descriptions += [f"{name}: {key}" for key in sorted(orphans)]
+    return descriptions
 
 
 def _buckets(storage: Storage) -> dict[str, Storage]:
     return {"results": storage, "screenshots": storage.screenshot_bucket()}
 
 
-async def _referred(pool: Pool, name: str) -> set[str]:
-    return {row["object_key"] for row in await pool.fetch(_REFERRED[name])}
+async def _referenced_keys(pool: Pool, name: str) -> set[str]:
+    return {row["object_key"] for row in await pool.fetch(_REFERENCED_KEYS[name])}

@@ -18,16 +18,16 @@ from tests.support.tcp_proxy import forward
 RETRYABLE = frozenset({409, 429, 503})
 """409 means that another replica is handling the same request."""
 
-TRY_S = 60.0
+RETRY_TIMEOUT_S = 60.0
 """The retry limit for one request."""
 
 PAUSE_S = 0.05
-UP_S = 90.0
+STARTUP_TIMEOUT_S = 90.0
 """The startup time limit."""
 
 
 @asynccontextmanager
-async def balanced(port: int, backends: Sequence[int]) -> AsyncIterator[None]:
+async def load_balancer(port: int, backends: Sequence[int]) -> AsyncIterator[None]:
     """Run a round-robin TCP load balancer that skips unreachable backends."""
     turn = 0
 
@@ -86,7 +86,7 @@ class Callers:
     ) -> dict[str, object] | None:
         """Send an idempotent request, retrying transient failures."""
         headers = {"Authorization": f"Bearer {self.key}", **headers}
-        async with asyncio.timeout(TRY_S):
+        async with asyncio.timeout(RETRY_TIMEOUT_S):
             while True:
                 try:
                     async with httpx2.AsyncClient(base_url=self.url, trust_env=False, timeout=10) as http:
@@ -96,8 +96,8 @@ class Callers:
                 else:
                     self.statuses[result.status_code] += 1
                     if result.is_success:
-                        found: dict[str, object] = result.json()
-                        return found
+                        document: dict[str, object] = result.json()
+                        return document
                     if (
                         result.status_code not in RETRYABLE
                         and result.json().get("code") != "idempotency.in_flight"
@@ -113,23 +113,23 @@ class Upgrade:
 
     installation: Installation
 
-    async def beside(self, name: str, **env: str) -> None:
+    async def restart_with_replica(self, name: str, **env: str) -> None:
         """Start a temporary replica, restart the process, then stop the replica."""
         stack = self.installation.platform.stack
-        helper = f"{name}-next"
+        replica = f"{name}-next"
         argv = (sys.executable, "-m", "runlane.cli", *PROCESSES[name])
-        alone = await self._relays()
-        await stack.start_process(ProcessSpec(helper, argv, env))
-        await until(lambda: self._serves(helper, 1, alone), UP_S)
+        initial_relays = await self._relays()
+        await stack.start_process(ProcessSpec(replica, argv, env))
+        await until(lambda: self._is_ready(replica, 1, initial_relays), STARTUP_TIMEOUT_S)
         await stack.restart(name)
-        await until(lambda: self._serves(name, 2, alone), UP_S)
-        await stack.stop_process(helper)
+        await until(lambda: self._is_ready(name, 2, initial_relays), STARTUP_TIMEOUT_S)
+        await stack.stop_process(replica)
 
-    async def _serves(self, name: str, times: int, alone: int) -> bool:
+    async def _is_ready(self, name: str, times: int, initial_relays: int) -> bool:
         """Return whether a process has logged `times` startups or, for lanes, has connected."""
         kind = name.removesuffix("-next")
         if kind == "lanes":
-            return await self._relays() > alone
+            return await self._relays() > initial_relays
         path = self.installation.platform.stack.log_path(name)
         text = await asyncio.to_thread(path.read_text, errors="replace")
         return sum(all(word in line for word in STARTED[kind]) for line in text.splitlines()) >= times

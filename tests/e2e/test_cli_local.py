@@ -26,7 +26,7 @@ DEMO_KEYS = [
 
 
 @dataclass(frozen=True, slots=True)
-class Done:
+class CommandResult:
     code: int
     out: str
     err: str
@@ -52,10 +52,10 @@ async def _command(folder: Path, *arguments: str) -> AsyncIterator[asyncio.subpr
             await process.communicate()
 
 
-async def _run(folder: Path, *arguments: str) -> Done:
+async def _run(folder: Path, *arguments: str) -> CommandResult:
     async with _command(folder, *arguments) as process:
         out, err = await process.communicate()
-    return Done(process.returncode or 0, out.decode(), err.decode())
+    return CommandResult(process.returncode or 0, out.decode(), err.decode())
 
 
 async def _wait_for(process: asyncio.subprocess.Process, text: str) -> None:
@@ -70,28 +70,28 @@ async def _wait_for(process: asyncio.subprocess.Process, text: str) -> None:
 
 def _find_processes(folder: Path) -> list[str]:
     """List processes whose command line or environment contains the directory."""
-    found: list[str] = []
+    processes: list[str] = []
     for process in psutil.process_iter():
         try:
-            places = [*process.cmdline(), *process.environ().values()]
+            values = [*process.cmdline(), *process.environ().values()]
         except psutil.Error:
             continue
-        if process.pid != os.getpid() and any(str(folder) in place for place in places):
-            found.append(f"{process.pid} {' '.join(process.cmdline())}")
-    return found
+        if process.pid != os.getpid() and any(str(folder) in value for value in values):
+            processes.append(f"{process.pid} {' '.join(process.cmdline())}")
+    return processes
 
 
 async def test_up_stops_cleanly_and_keeps_its_state(tmp_path: Path) -> None:
     async with _command(tmp_path, "up", "--allow", BASE) as process:
         await _wait_for(process, "scan: ready")
         added = await _run(tmp_path, "target", "create", "127.21.0.3")
-        twin = await _run(tmp_path, "up")
+        second_up = await _run(tmp_path, "up")
         doctor = await _run(tmp_path, "doctor", "--invariants", "--json")
         process.send_signal(signal.SIGTERM)
         _, err = await process.communicate()
     assert (process.returncode, err.decode().splitlines()[-1]) == (0, "Stopped.")
     assert added.code == 0, added.err
-    assert (twin.code, "stack.busy" in twin.err) == (ExitCode.REFUSED, True)
+    assert (second_up.code, "stack.busy" in second_up.err) == (ExitCode.REFUSED, True)
     assert doctor.code == 0, doctor.out
     assert {check["level"] for check in json.loads(doctor.out)} <= {"ok", "warn"}
     assert _find_processes(tmp_path) == []
@@ -113,15 +113,15 @@ async def test_up_stops_cleanly_and_keeps_its_state(tmp_path: Path) -> None:
 async def test_demo_matches_the_lab_and_leaves_nothing_running(tmp_path: Path) -> None:
     folder = tmp_path / "demo"
 
-    done = await _run(tmp_path, "demo", "--json", "--base", BASE)
+    demo = await _run(tmp_path, "demo", "--json", "--base", BASE)
 
-    assert done.code == 0, done.err
-    result = json.loads(done.out)
+    assert demo.code == 0, demo.err
+    result = json.loads(demo.out)
     assert list(result) == DEMO_KEYS
     assert (result["status"], result["missing"], result["unexpected"]) == ("completed", [], [])
     assert result["jobs"].keys() == {"completed"}
     assert result["events"]["job.completed"] == sum(result["jobs"].values())
-    assert "Temporal Web UI: http://127.0.0.1:" in done.err
+    assert "Temporal Web UI: http://127.0.0.1:" in demo.err
     assert folder.is_dir()
     assert _find_processes(tmp_path) == []
 
@@ -141,9 +141,9 @@ async def test_interrupted_demo_stops_what_it_started(tmp_path: Path, moment: st
 async def test_demo_does_not_delete_an_unrelated_directory(tmp_path: Path) -> None:
     (tmp_path / "thesis.tex").write_text("years of work")
 
-    done = await _run(tmp_path, "demo", "--state-dir", str(tmp_path))
+    demo = await _run(tmp_path, "demo", "--state-dir", str(tmp_path))
 
-    assert done.code == ExitCode.USAGE
+    assert demo.code == ExitCode.USAGE
     assert (tmp_path / "thesis.tex").read_text() == "years of work"
 
 
@@ -155,8 +155,8 @@ async def test_demo_skips_screenshots_if_browser_cannot_start(
         (tmp_path / name).chmod(0o755)
     monkeypatch.setenv("PATH", str(tmp_path), prepend=os.pathsep)
 
-    done = await _run(tmp_path, "demo", "--json", "--base", BASE)
+    demo = await _run(tmp_path, "demo", "--json", "--base", BASE)
 
-    assert done.code == 0, done.err
-    assert json.loads(done.out)["screenshots"] == 0
-    assert "No usable browser" in done.err
+    assert demo.code == 0, demo.err
+    assert json.loads(demo.out)["screenshots"] == 0
+    assert "No usable browser" in demo.err

@@ -22,15 +22,15 @@ def test_example_readme_commands_work(install: Install, tmp_path: Path) -> None:
     install_example(install)  # Replaces the first step, which needs a package index.
     path = os.pathsep.join([str(Path(sys.executable).parent), os.environ["PATH"]])
 
-    done = subprocess.run(
+    result = subprocess.run(
         ["sh", "-ec", f"trap '{stop}' EXIT\n{''.join(steps)}"],
         env={**os.environ, "PATH": path, "TRIAL": str(tmp_path)},
         capture_output=True,
         text=True,
     )
 
-    assert done.returncode == 0, done.stderr
-    assert "is blocked by digest_file" in done.stderr
-    assert "FileNotFoundError" in done.stdout
+    assert result.returncode == 0, result.stderr
+    assert "is blocked by digest_file" in result.stderr
+    assert "FileNotFoundError" in result.stdout
     digest = hashlib.sha256(b"hello\n").hexdigest()
-    assert hashlib.sha256(f"{digest}  a.txt\n".encode()).hexdigest() in done.stdout
+    assert hashlib.sha256(f"{digest}  a.txt\n".encode()).hexdigest() in result.stdout

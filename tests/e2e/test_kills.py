@@ -10,7 +10,7 @@ from tests.e2e.installation import Installation, open_installation, until
 
 pytestmark = [pytest.mark.e2e, pytest.mark.slow]
 
-EVERY = ["scan", "core", "temporal", "postgres", "results", "lanes", "valkey", "api", "gateway"]
+PROCESSES = ["scan", "core", "temporal", "postgres", "results", "lanes", "valkey", "api", "gateway"]
 LISTENERS = {"runlane-api-system", "runlane-commands", "runlane-gateway"}
 
 
@@ -22,9 +22,9 @@ async def installation(tmp_path_factory: pytest.TempPathFactory) -> AsyncIterato
         yield opened
 
 
-@pytest.mark.parametrize("process", EVERY)
+@pytest.mark.parametrize("process", PROCESSES)
 async def test_scan_survives_a_killed_process(process: str, installation: Installation) -> None:
-    run_id = await installation.begin_and_reach_middle(process)
+    run_id = await installation.start_scan_until_busy(process)
 
     await installation.kill(process)
 
@@ -33,19 +33,19 @@ async def test_scan_survives_a_killed_process(process: str, installation: Instal
 
 
 async def test_scan_survives_killing_all_processes(installation: Installation) -> None:
-    run_id = await installation.begin_and_reach_middle("everything")
+    run_id = await installation.start_scan_until_busy("everything")
 
-    await installation.kill(*EVERY)
+    await installation.kill(*PROCESSES)
 
     await installation.assert_matches_lab(run_id)
     await installation.assert_at_rest(run_id)
 
 
 async def test_merge_is_retried_after_its_worker_is_killed(installation: Installation) -> None:
-    run_id = await installation.begin_and_reach_middle("merge")
-    every_job = "SELECT 1 FROM jobs WHERE run_id = $1 AND status = 'in_progress' FOR UPDATE"
+    run_id = await installation.start_scan_until_busy("merge")
+    lock_jobs = "SELECT 1 FROM jobs WHERE run_id = $1 AND status = 'in_progress' FOR UPDATE"
 
-    async with installation.stuck("runlane-results", every_job, run_id):
+    async with installation.block_on_lock("runlane-results", lock_jobs, run_id):
         await installation.kill("results")
 
     await installation.assert_matches_lab(run_id)
@@ -55,10 +55,10 @@ async def test_merge_is_retried_after_its_worker_is_killed(installation: Install
 async def test_scan_survives_core_worker_killed_mid_transaction(
     installation: Installation,
 ) -> None:
-    run_id = await installation.begin_and_reach_middle("transaction")
-    every_step = "SELECT 1 FROM run_steps WHERE run_id = $1 FOR UPDATE"
+    run_id = await installation.start_scan_until_busy("transaction")
+    lock_steps = "SELECT 1 FROM run_steps WHERE run_id = $1 FOR UPDATE"
 
-    async with installation.stuck("runlane-core", every_step, run_id):
+    async with installation.block_on_lock("runlane-core", lock_steps, run_id):
         await installation.kill("core")
 
     await installation.assert_matches_lab(run_id)
@@ -68,7 +68,7 @@ async def test_scan_survives_core_worker_killed_mid_transaction(
 async def test_batches_restart_when_the_launcher_is_killed(
     installation: Installation,
 ) -> None:
-    run_id = await installation.begin_and_reach_middle("launcher")
+    run_id = await installation.start_scan_until_busy("launcher")
     scan_worker = psutil.Process(installation.platform.stack.pid("scan"))
     (launcher,) = scan_worker.children()
 

@@ -15,7 +15,7 @@ from tests.e2e.installation import Installation, open_installation, until
 pytestmark = [pytest.mark.e2e, pytest.mark.slow]
 
 HEARTBEAT_S = 300
-MISSED_WITHIN_S = 45.0
+DETECTION_TIMEOUT_S = 45.0
 """Longer than the 2 s reconnect grace, but too short for detection by heartbeat or sweep."""
 
 
@@ -53,7 +53,7 @@ async def get_outcomes(installation: Installation, attempts: list[Record]) -> li
 async def test_killed_worker_loses_its_jobs_before_heartbeat_timeout(
     installation: Installation,
 ) -> None:
-    run_id = await installation.begin_and_reach_middle("worker")
+    run_id = await installation.start_scan_until_busy("worker")
 
     installation.platform.stack.kill("scan")
     lost = await open_attempts(installation, run_id)
@@ -61,17 +61,17 @@ async def test_killed_worker_loses_its_jobs_before_heartbeat_timeout(
     async def are_released() -> bool:
         return None not in await get_outcomes(installation, lost)
 
-    await until(are_released, MISSED_WITHIN_S)
-    ends = set(await get_outcomes(installation, lost))
-    assert "lost" in ends
-    assert ends <= {"lost", "completed"}  # A result that was already in flight is accepted.
+    await until(are_released, DETECTION_TIMEOUT_S)
+    outcomes = set(await get_outcomes(installation, lost))
+    assert "lost" in outcomes
+    assert outcomes <= {"lost", "completed"}  # A result that was already in flight is accepted.
     await installation.assert_matches_lab(run_id)
     await installation.assert_at_rest(run_id, after_sweep=True)
     assert not await installation.pool.fetchval("SELECT bool_or(charged) FROM job_attempts")
 
 
 async def test_results_survive_an_object_storage_outage(installation: Installation) -> None:
-    run_id = await installation.begin_and_reach_middle("bucket")
+    run_id = await installation.start_scan_until_busy("bucket")
 
     await installation.kill("s3")
 

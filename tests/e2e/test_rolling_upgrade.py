@@ -14,7 +14,7 @@ from runlane.embedded.processes import ProcessSpec
 from runlane.maintenance.invariants import check
 from tests.chaos.load import Load
 from tests.e2e.installation import Installation, open_installation, until
-from tests.e2e.rolling_upgrade import UP_S, Callers, Upgrade, balanced
+from tests.e2e.rolling_upgrade import STARTUP_TIMEOUT_S, Callers, Upgrade, load_balancer
 from tests.support.factories import insert_target
 from tests.support.scanner.worker_harness import free_port
 
@@ -23,8 +23,8 @@ pytestmark = [pytest.mark.e2e, pytest.mark.slow]
 HOST = "host"
 """The scan worker that connects through the load balancers."""
 
-_TAKEN = "SELECT count(*) FROM job_attempts"
-_MORE = "SELECT count(*) >= $1 + 12 FROM job_attempts WHERE ended_at IS NOT NULL"
+_ATTEMPT_COUNT = "SELECT count(*) FROM job_attempts"
+_HAS_PROGRESSED = "SELECT count(*) >= $1 + 12 FROM job_attempts WHERE ended_at IS NOT NULL"
 """Twelve is twice the worker's concurrency."""
 
 
@@ -43,34 +43,34 @@ async def start_host(installation: Installation, api_url: str) -> None:
     await platform.stack.start_process(ProcessSpec(HOST, argv, env))
 
     async def is_online() -> bool:
-        found = "SELECT stream_seen_at IS NOT NULL FROM workers WHERE name = $1"
-        return bool(await installation.pool.fetchval(found, HOST))
+        query = "SELECT stream_seen_at IS NOT NULL FROM workers WHERE name = $1"
+        return bool(await installation.pool.fetchval(query, HOST))
 
-    await until(is_online, UP_S)
+    await until(is_online, STARTUP_TIMEOUT_S)
 
 
-async def replace_everything(installation: Installation, api_port: int, gateway_port: int) -> None:
+async def restart_all(installation: Installation, api_port: int, gateway_port: int) -> None:
     upgrade = Upgrade(installation)
-    for name, more in (
+    for name, env in (
         ("core", {}),
         ("results", {}),
         ("api", {"RUNLANE_API_PORT": str(api_port)}),
         ("lanes", {}),
         ("gateway", {"RUNLANE_GATEWAY_PORT": str(gateway_port)}),
     ):
-        await upgrade.beside(name, **more)
-        await work_goes_on(installation)
+        await upgrade.restart_with_replica(name, **env)
+        await wait_for_progress(installation)
     await installation.platform.stack.restart(HOST)
 
 
-async def work_goes_on(installation: Installation) -> None:
+async def wait_for_progress(installation: Installation) -> None:
     """Wait for newly claimed jobs to finish, so that the next restart meets jobs in every state."""
-    taken = await installation.pool.fetchval(_TAKEN)
+    attempts = await installation.pool.fetchval(_ATTEMPT_COUNT)
 
     async def is_done() -> bool:
-        return bool(await installation.pool.fetchval(_MORE, taken))
+        return bool(await installation.pool.fetchval(_HAS_PROGRESSED, attempts))
 
-    await until(is_done, UP_S)
+    await until(is_done, STARTUP_TIMEOUT_S)
 
 
 async def test_rolling_restart_loses_no_runs_and_charges_no_attempts(tmp_path: Path) -> None:
@@ -82,8 +82,8 @@ async def test_rolling_restart_loses_no_runs_and_charges_no_attempts(tmp_path: P
     async with open_installation(tmp_path / "state", settings) as installation:
         stack = installation.platform.stack
         async with (
-            balanced(gateways, [stack.port("gateway"), next_gateway]),
-            balanced(apis, [stack.port("api"), next_api]),
+            load_balancer(gateways, [stack.port("gateway"), next_gateway]),
+            load_balancer(apis, [stack.port("api"), next_api]),
         ):
             await start_host(installation, f"http://127.0.0.1:{apis}")
             key = installation.platform.profile.api_key
@@ -95,7 +95,7 @@ async def test_rolling_restart_loses_no_runs_and_charges_no_attempts(tmp_path: P
             async with asyncio.TaskGroup() as working:  # A failing load aborts the upgrade.
                 working.create_task(load.run_noops())
                 working.create_task(callers.run())
-                await replace_everything(installation, next_api, next_gateway)
+                await restart_all(installation, next_api, next_gateway)
                 callers.stop.set()
                 load.stop.set()
             await verify(installation, load, callers)
@@ -122,4 +122,4 @@ async def verify(installation: Installation, load: Load, callers: Callers) -> No
         async with installation.pool.acquire() as conn:
             return await check(conn, None, at_rest=True) == []
 
-    await until(is_at_rest, UP_S)
+    await until(is_at_rest, STARTUP_TIMEOUT_S)

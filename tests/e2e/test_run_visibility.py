@@ -53,11 +53,11 @@ async def test_history_events_have_summaries(installation: Installation, run_id:
     ]
     for child in children:
         events += await fetch_events(installation, child)
-    named = [event for event in events if event.event_type in SUMMARIZED]
+    summarized = [event for event in events if event.event_type in SUMMARIZED]
 
     assert children
-    assert {event.event_type for event in named} >= SUMMARIZED - {EventType.EVENT_TYPE_TIMER_STARTED}
-    assert [event for event in named if not event.user_metadata.summary.data] == []
+    assert {event.event_type for event in summarized} >= SUMMARIZED - {EventType.EVENT_TYPE_TIMER_STARTED}
+    assert [event for event in summarized if not event.user_metadata.summary.data] == []
 
 
 async def test_finished_run_is_found_by_workspace_and_status(
@@ -66,7 +66,7 @@ async def test_finished_run_is_found_by_workspace_and_status(
     query = f"WorkspaceId='{installation.platform.workspace_id}' AND RunStatus='completed'"
 
     async def is_found() -> bool:
-        found = [each.id async for each in installation.temporal.list_workflows(query)]
-        return names.run_workflow_id(run_id) in found
+        ids = [workflow.id async for workflow in installation.temporal.list_workflows(query)]
+        return names.run_workflow_id(run_id) in ids
 
     await until(is_found, 60)

@@ -79,10 +79,10 @@ async def _insert_internal_resources(harness: ApiHarness, workspace_id: UUID, ru
         workspace_id,
         uuid4().bytes * 2,
     )
-    seen = {"worker_id": str(worker), "screenshot_id": str(uuid4())}
-    seen |= await _insert_findings(harness, workspace_id)
-    seen |= await _failed_work(harness, workspace_id)
-    return seen | await _insert_event_and_dead_letter(harness, workspace_id)
+    ids = {"worker_id": str(worker), "screenshot_id": str(uuid4())}
+    ids |= await _insert_findings(harness, workspace_id)
+    ids |= await _insert_failed_items(harness, workspace_id)
+    return ids | await _insert_event_and_dead_letter(harness, workspace_id)
 
 
 async def _insert_findings(harness: ApiHarness, workspace_id: UUID) -> dict[str, str]:
@@ -102,7 +102,7 @@ async def _insert_findings(harness: ApiHarness, workspace_id: UUID) -> dict[str,
     return {"finding_id": one, "other_finding_id": other}
 
 
-async def _failed_work(harness: ApiHarness, workspace_id: UUID) -> dict[str, str]:
+async def _insert_failed_items(harness: ApiHarness, workspace_id: UUID) -> dict[str, str]:
     queue = QueueHarness(harness.pool, workspace_id)
     one, other = await queue.add(item(1), item(2))
     await queue.fail(*(entry.ref for entry in await queue.claim(2)))
@@ -110,12 +110,12 @@ async def _failed_work(harness: ApiHarness, workspace_id: UUID) -> dict[str, str
 
 
 async def _insert_event_and_dead_letter(harness: ApiHarness, workspace_id: UUID) -> dict[str, str]:
-    place = 987_654_321
+    sequence = 987_654_321
     await harness.pool.execute(
         """INSERT INTO outbox (workspace_id, event_id, type, subject, data, bus_seq)
            VALUES ($1, gen_random_uuid(), 'job.created', 'job/x', '{}', $2)""",
         workspace_id,
-        place,
+        sequence,
     )
     letter = await harness.pool.fetchval(
         """INSERT INTO dead_letters (workspace_id, lane, event_id, bus_seq, type, subject, fields, attempts,
@@ -124,7 +124,7 @@ async def _insert_event_and_dead_letter(harness: ApiHarness, workspace_id: UUID)
            RETURNING id""",
         workspace_id,
     )
-    return {"sequence": str(place), "letter_id": str(letter), "lane": "audit"}
+    return {"sequence": str(sequence), "letter_id": str(letter), "lane": "audit"}
 
 
 def operations(harness: ApiHarness) -> Iterator[tuple[str, str]]:

@@ -20,12 +20,12 @@ class Rule:
 
     pattern: re.Pattern[str]
     remedy: str
-    is_fine_on_new_tables: bool = True
+    is_allowed_on_new_tables: bool = True
     """No running process uses a table that the same migration creates."""
 
 
-def _rule(form: str, fault: str, *, on_new: bool = True) -> Rule:
-    return Rule(re.compile(form, re.IGNORECASE | re.DOTALL), fault, on_new)
+def _rule(pattern: str, remedy: str, *, on_new: bool = True) -> Rule:
+    return Rule(re.compile(pattern, re.IGNORECASE | re.DOTALL), remedy, on_new)
 
 
 _ON: Final = r"alter\s+table\s+(?:only\s+)?(?:if\s+exists\s+)?(?P<table>\w+)\b[^;]*?"
@@ -65,20 +65,22 @@ RULES: Final = (
 
 def find_violations(sql: str) -> list[str]:
     """Return the rule violations in a migration's SQL."""
-    new = {name.lower() for name in _NEW_TABLE.findall(_COMMENT.sub("", sql))}
-    return [fault for statement in _statements(sql) for fault in _faults(statement, new)]
+    new_tables = {name.lower() for name in _NEW_TABLE.findall(_COMMENT.sub("", sql))}
+    return [
+        violation for statement in _statements(sql) for violation in _check_statement(statement, new_tables)
+    ]
 
 
-def _faults(statement: str, new: set[str]) -> Iterator[str]:
+def _check_statement(statement: str, new_tables: set[str]) -> Iterator[str]:
     if EXEMPTION.search(statement):
         return
     text = _COMMENT.sub("", statement).strip()
     for rule in RULES:
-        found = rule.pattern.search(text)
-        if found is None:
+        match = rule.pattern.search(text)
+        if match is None:
             continue
-        table = found.groupdict().get("table")
-        if rule.is_fine_on_new_tables and table and table.lower() in new:
+        table = match.groupdict().get("table")
+        if rule.is_allowed_on_new_tables and table and table.lower() in new_tables:
             continue
         yield f"{rule.remedy}: {' '.join(text.split())[:120]}"
 

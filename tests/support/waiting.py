@@ -20,8 +20,8 @@ async def until(
 
 
 async def _evaluate(condition: Callable[[], object | Awaitable[object]]) -> object:
-    found = condition()
-    return await found if isawaitable(found) else found
+    result = condition()
+    return await result if isawaitable(result) else result
 
 
 def is_process_alive(pid: int) -> bool:

@@ -7,7 +7,7 @@ from math import inf
 
 import pytest
 
-from tests.chaos.bounds import Times, percentile
+from tests.chaos.bounds import Timings, percentile
 from tests.chaos.link import Link
 
 
@@ -36,7 +36,7 @@ def test_percentile_of_no_samples_is_infinite() -> None:
 def test_late_missing_or_faulty_sample_misses_the_bound(
     values: list[float], problems: list[str], *, holds: bool
 ) -> None:
-    times = Times("release", bound_s=1.0, share=1.0, min_samples=2, values=values, problems=problems)
+    times = Timings("release", bound_s=1.0, share=1.0, min_samples=2, values=values, problems=problems)
 
     assert times.holds is holds
     assert times.line().startswith("ok" if holds else "MISS")
