@@ -6,7 +6,7 @@
 # workspaces, so it is for operators only. Passwords are files in deploy/secrets.
 #
 # To add a scan worker once the API is up, create a key with the scope worker:join (`runlane key create`), put it
-# into deploy/secrets/runlane_worker_enrolment_key, then `docker compose --profile scan up --detach`.
+# into deploy/secrets/runlane_worker_enrollment_key, then `docker compose --profile scan up --detach`.
 
 x-product: &product
   image: runlane:${RUNLANE_TAG:-0.1.0}
@@ -323,7 +323,7 @@ services:
     command: [worker, scan]
     environment:
       RUNLANE_API_URL: http://api:8300
-    secrets: [runlane_worker_enrolment_key]
+    secrets: [runlane_worker_enrollment_key]
     volumes: ["scan-state:/var/lib/runlane"]
     # Isolated from the backing servers, because it contacts untrusted hosts.
     networks: [scan]
@@ -379,5 +379,5 @@ secrets:
     file: ./deploy/secrets/runlane_s3_access_key
   runlane_s3_secret_key:
     file: ./deploy/secrets/runlane_s3_secret_key
-  runlane_worker_enrolment_key:
-    file: ./deploy/secrets/runlane_worker_enrolment_key
+  runlane_worker_enrollment_key:
+    file: ./deploy/secrets/runlane_worker_enrollment_key

@@ -49,7 +49,7 @@ TIME_BUDGET_S: Final = 20.0
 """The activity claims no more deliveries after running for this long."""
 
 MAX_CONCURRENT_INTEGRATIONS: Final = 100
-"""The limit per process. It can be high because senders mostly wait for the network."""
+"""Integrations that one process sends to at once. High, because senders mostly wait for the network."""
 
 MAX_ERROR_LENGTH: Final = 500
 MAX_TICKET_LENGTH: Final = 500

@@ -7,7 +7,7 @@ from contextlib import asynccontextmanager
 
 
 class FairSemaphore:
-    """A semaphore that grants an owner a permit only while it holds fewer than are free.
+    """A semaphore under which no owner can take more than about half of the available permits.
 
     The first owner can take half of the permits, the next one half of the rest, and an owner without permits
     waits only if none is free. Waiters are served by fewest permits held, then in arrival order.

@@ -214,7 +214,7 @@ class RunActivities:
 
     @activity.defn
     async def next_batches(self, request: dispatch.DispatchRequest) -> NextBatchesResult:
-        """Dispatch due jobs. Repeating a call number returns the same batches."""
+        """Dispatch due jobs. Idempotent: a retry with the same `call_number` returns the same batches."""
         async with self._transaction() as conn:
             batches = await dispatch.next_batches(conn, request)
         return NextBatchesResult(

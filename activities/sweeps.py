@@ -76,7 +76,7 @@ class SweepPartResult:
 
 
 class SweepActivities:
-    """Sweep activities. They run in the merge worker, which has access to the buckets."""
+    """Sweep activities. They run in the result worker, which has access to the buckets."""
 
     def __init__(self, pool: Pool, temporal: Client, buckets: SweepBuckets, config: SweepConfig) -> None:
         self._pool = pool

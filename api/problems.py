@@ -96,7 +96,7 @@ def to_problem(error: Exception, path: str) -> Problem:
         return _from_runlane_error(Unavailable("The database is unavailable. Try again shortly."))
     if is_missing_reference(error):
         # Writers normally lock the rows that they refer to. The foreign key catches any that do not.
-        log.info("reference_gone", path=path)
+        log.info("referenced_row_deleted", path=path)
         return _from_runlane_error(
             Conflict("A resource that the request refers to was just deleted.", code="reference.gone")
         )

@@ -30,7 +30,7 @@ from runlane.workspaces.api_keys import check_pepper
 API_POOL_SIZE: Final = 10
 SYSTEM_POOL_SIZE: Final = 10
 MAX_CONCURRENT_DOWNLOADS: Final = 1
-"""Each download holds the result of a whole batch in memory."""
+"""Concurrent result downloads per process. Each holds the result of a whole batch in memory."""
 
 
 @dataclass(frozen=True, slots=True)

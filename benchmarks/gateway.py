@@ -37,7 +37,7 @@ async def measure(platform: Platform) -> GatewayLatency:
     incarnation = str(uuid4())
     request = JoinRequest("bench", ("probe",), {"probe": 1}, "0", names.WORKER_PROTOCOL, incarnation)
     async with WorkerApi(platform.profile.api_url) as api:
-        joined = await api.join(request, platform.profile.enrolment_key)
+        joined = await api.join(request, platform.profile.enrollment_key)
         credential = (
             ("authorization", f"Bearer {joined.token}"),
             (names.GATEWAY_INCARNATION_KEY, incarnation),

@@ -42,5 +42,5 @@ keep s3.json "{\"identities\": [{\"name\": \"runlane\", \"credentials\": [{\"acc
 \"secretKey\": \"$secret_key\"}], \"actions\": [\"Admin\", \"Read\", \"List\", \"Tagging\", \"Write\"]}]}
 "
 # The enrollment key is created once the API is running; see docker-compose.yml.
-[ -e "$folder/runlane_worker_enrolment_key" ] || : >"$folder/runlane_worker_enrolment_key"
+[ -e "$folder/runlane_worker_enrollment_key" ] || : >"$folder/runlane_worker_enrollment_key"
 printf 'secrets are in %s\n' "$folder"

@@ -28,7 +28,7 @@ log = structlog.get_logger(__name__)
 CALL_TIMEOUT_S: Final = 10.0
 
 MAX_CONCURRENT_POLLS: Final = 2 * len(ClaimLane)
-"""Per lane: the current poll, and one that Temporal has abandoned but that is still finishing."""
+"""Two polls per lane: the current one, and one that Temporal has abandoned but that is still finishing."""
 
 
 async def run_queue_worker(settings: Settings, stop: asyncio.Event) -> None:

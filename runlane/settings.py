@@ -105,7 +105,7 @@ class Settings(BaseSettings):
     )
 
     # Scan workers
-    worker_enrolment_key: SecretStr = Field(
+    worker_enrollment_key: SecretStr = Field(
         SecretStr(""), description="API key with the worker:join scope, used when a scan worker first starts."
     )
     worker_name: str = Field("", description="Name of this scan worker. Defaults to the host name.")

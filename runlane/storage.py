@@ -37,7 +37,7 @@ _MISSING: Final = ("NoSuchKey", "NoSuchBucket")
 
 UPLOAD_EXPIRY = timedelta(minutes=15)
 MAX_OBJECT_BYTES = 128 * 1024 * 1024
-"""Twice the output limit of one tool process. A merge holds the whole object in memory."""
+"""Maximum object size, twice a tool's output limit. A merge holds the whole object in memory."""
 
 ResultT = TypeVar("ResultT")
 

@@ -31,7 +31,7 @@ from workflows.sweeps import SweepInput, SweepResult, SweepWorkflow
 log = structlog.get_logger(__name__)
 
 JITTER: Final = timedelta(minutes=10)
-"""Applies to sweeps that run at most once a day."""
+"""Maximum random start delay of sweeps that run at most once a day."""
 
 EXECUTION_TIMEOUT: Final = timedelta(hours=2)
 """Work that remains after this time is left for the next sweep."""

@@ -21,7 +21,7 @@ MAX_ITERATIONS: Final = 500
 ACTIVITY_TIMEOUT: Final = timedelta(minutes=10)
 HEARTBEAT_TIMEOUT: Final = timedelta(seconds=30)
 RETRY: Final = RetryPolicy(initial_interval=timedelta(seconds=2), backoff_coefficient=2, maximum_attempts=3)
-"""After a longer outage, the next sweep catches up."""
+"""Retries cover only brief outages. After a longer one, the next sweep catches up."""
 
 
 @dataclass

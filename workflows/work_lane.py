@@ -21,7 +21,7 @@ MAX_POLLS: Final = 200
 """Polls per execution, which keeps the history small."""
 
 MIN_POLLS_PER_WORKER: Final = 4
-"""Raises that limit for large fleets, which would otherwise reach it immediately after continue-as-new."""
+"""Scales the poll limit with the fleet, so that a large fleet does not continue-as-new constantly."""
 
 START_TIMEOUT: Final = timedelta(seconds=10)
 """A worker that does not start its poll in time is presumed gone. A live one requests another."""

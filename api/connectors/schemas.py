@@ -25,7 +25,7 @@ class Connector(ResponseModel):
     id: UUID
     workspace_id: UUID | None = Field(description="Null for a platform connector.")
     slug: str = Field(description="The name that steps use in `run`.")
-    tool_id: str = Field(description="The tool id of its jobs. Equals the slug for platform connectors.")
+    tool_id: str = Field(description="The tool id that jobs use. Equals the slug for platform connectors.")
     version: str
     category: Category
     fans_out: FanOut

@@ -109,7 +109,7 @@ async def redrive_dead_letters(access: WriteEvents, body: DeadLetterSelection) -
     """Retry open dead letters in the lane where they failed. The outcome is recorded on each dead letter."""
     audit = access.audit_context(body.reason)
     count = await dead_letters.redrive(access.conn, access.workspace_id, body.filters, audit)
-    return DeadLetterCount(letters=count)
+    return DeadLetterCount(count=count)
 
 
 @router.post("/dead-letters/purge")
@@ -117,7 +117,7 @@ async def purge_dead_letters(access: WriteEvents, body: DeadLetterSelection) -> 
     """Delete dead letters and their copies in Redis."""
     audit = access.audit_context(body.reason)
     count = await dead_letters.purge(access.conn, access.workspace_id, body.filters, audit)
-    return DeadLetterCount(letters=count)
+    return DeadLetterCount(count=count)
 
 
 @router.get("/platform/dead-letters")
@@ -131,4 +131,4 @@ async def list_unroutable_entries(access: PlatformAdmin) -> Items[UnroutableEntr
 async def purge_unroutable_entries(access: PlatformAdmin, body: DeadLetterSelection) -> DeadLetterCount:
     """Delete unroutable entries and their copies in Redis. Requires a platform key."""
     audit = access.audit_context(body.reason)
-    return DeadLetterCount(letters=await dead_letters.purge(access.conn, None, body.filters, audit))
+    return DeadLetterCount(count=await dead_letters.purge(access.conn, None, body.filters, audit))

@@ -47,7 +47,7 @@ class DeadLetterSelection(ReasonRequest):
 class DeadLetterCount(ResponseModel):
     """The number of affected dead letters."""
 
-    letters: int
+    count: int
 
 
 class DeadLetterSummary(ResponseModel):

@@ -38,7 +38,7 @@ class Exclusion(ResponseModel):
     id: UUID
     workspace_id: UUID | None = Field(description="Null for a platform exclusion.")
     target_id: UUID | None
-    network_id: UUID | None = Field(description="The internal network that it is limited to, if any.")
+    network_id: UUID | None = Field(description="The internal network that the exclusion applies to, if any.")
     kind: ExclusionKind
     value: str
     reason: str | None

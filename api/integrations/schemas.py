@@ -85,7 +85,9 @@ class Integration(ResponseModel):
     min_severity: Severity
     is_ordered: bool
     status: str = Field(description="Either `active` or `disabled`.")
-    disabled_reason: str | None = Field(description="One of `person` (by a user), `gone` or `failing`.")
+    disabled_reason: str | None = Field(
+        description="`person`: disabled by a user. `gone`: the endpoint was removed. `failing`: repeated errors."
+    )
     version: int = Field(description="Increases with every change. Also returned as the `ETag`.")
     created_by: str | None
     created_at: datetime
@@ -94,7 +96,9 @@ class Integration(ResponseModel):
     delivered_at: datetime | None = Field(description="The time of the last successful delivery.")
     is_probing: bool = Field(description="True after re-enabling, until a delivery succeeds.")
     paused_until: datetime | None = Field(description="The end of the pause after repeated failures.")
-    held_until: datetime | None = Field(description="The end of a pause for `Retry-After` or bad secrets.")
+    held_until: datetime | None = Field(
+        description="No deliveries are sent before this time, due to `Retry-After` or unreadable secrets."
+    )
 
 
 class IntegrationWithKey(Integration):

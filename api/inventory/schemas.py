@@ -44,7 +44,9 @@ class TriageResponse(ResponseModel):
 
 class _Entry(ResponseModel):
     id: UUID
-    run_id: UUID | None = Field(description="The run that first found it. Null if that run was deleted.")
+    run_id: UUID | None = Field(
+        description="The run that first found the entry. Null if the run was deleted."
+    )
     first_seen: datetime
     last_seen: datetime
 

@@ -60,7 +60,7 @@ from runlane.tools.staged import TooManyBytes, filter_lines
 router = APIRouter(tags=["jobs"])
 
 MAX_DOWNLOAD_BYTES: Final = 32 * 1024 * 1024
-"""Twice the amount of output that a scan worker retains per job."""
+"""Maximum size of a downloaded result: twice the output that a scan worker retains per job."""
 
 JobId = Annotated[UUID, Path(description="The job's id.")]
 OperationId = Annotated[UUID, Path(description="The operation's id.")]

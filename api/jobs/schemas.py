@@ -49,7 +49,7 @@ class PendingGroup(ResponseModel):
 
 
 class StepDiagnosis(ResponseModel):
-    """The pending jobs of an open step, largest group first."""
+    """The pending jobs of an unfinished step, grouped by reason, with the largest group first."""
 
     step_id: str
     status: StepStatus
@@ -92,8 +92,8 @@ class Job(ResponseModel):
     host: str | None = Field(description="Host name, address or network that the job scans.")
     port: int | None = Field(description="Port, if the job scans a single service.")
     attempt: int
-    failures: int = Field(description="Attempts charged to the retry budget.")
-    free_attempts: int = Field(description="Uncharged attempts, such as those on a lost worker.")
+    failures: int = Field(description="Failed attempts that count against the retry limit.")
+    free_attempts: int = Field(description="Attempts exempt from the retry limit, as after a worker crash.")
     reason: str | None
     retry_of: UUID | None
     worker_id: UUID | None
@@ -112,7 +112,7 @@ class Attempt(ResponseModel):
     staged_at: datetime | None
     ended_at: datetime | None
     outcome: Outcome | None
-    charged: bool = Field(description="Whether the attempt counts against the retry budget.")
+    charged: bool = Field(description="Whether the attempt counts against the retry limit.")
     summary: dict[str, object] | None
     argv: list[str] | None = Field(description="The command line, with credentials removed.")
     tool_version: str | None
@@ -197,7 +197,7 @@ class JobQuery(PageQuery):
     step: StepName | None = Field(None, description="Only jobs of this step.")
     tool: ToolId | None = Field(None, description="Only jobs of this tool.")
     status: list[JobStatus] = Field(
-        default_factory=list, max_length=6, description="Repeat to match several."
+        default_factory=list, max_length=6, description="Filter by status. Repeatable."
     )
     retried: bool = Field(default=False, description="Only jobs with more than one attempt.")
 
@@ -209,7 +209,9 @@ class JobQuery(PageQuery):
 class ResultQuery(BaseModel):
     model_config = ConfigDict(extra="forbid", frozen=True)
 
-    attempt: int | None = Field(None, ge=1, lt=2**31, description="Defaults to the latest with a result.")
+    attempt: int | None = Field(
+        None, ge=1, lt=2**31, description="Defaults to the latest attempt that has a result."
+    )
 
 
 class StepQuery(BaseModel):

@@ -12,7 +12,11 @@ from runlane.tools.targets import MAX_CIDRS
 NetworkName = Annotated[Printable, StringConstraints(min_length=1, max_length=100, strip_whitespace=True)]
 Cidrs = Annotated[
     list[Annotated[Printable, StringConstraints(max_length=50)]],
-    Field(min_length=1, max_length=MAX_CIDRS, description="The address ranges that its workers may scan."),
+    Field(
+        min_length=1,
+        max_length=MAX_CIDRS,
+        description="The address ranges that the network's workers may scan.",
+    ),
 ]
 
 

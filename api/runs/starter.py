@@ -56,4 +56,4 @@ class RunStarter:
                     await commands.mark_started(conn, run.run_id)
         # A Temporal client that has never connected raises RuntimeError.
         except (RPCError, RuntimeError, *DRIVER_ERRORS) as error:
-            log.warning("start_left_to_relay", run_id=str(run.run_id), error=str(error)[:200])
+            log.warning("run_start_deferred", run_id=str(run.run_id), error=str(error)[:200])

@@ -55,7 +55,7 @@ CatchUpSeconds = Annotated[
     Field(
         ge=MIN_CATCH_UP_S,
         le=MAX_CATCH_UP_S,
-        description="After an outage, firings up to this many seconds old are caught up.",
+        description="Maximum delay, in seconds, for starting a run missed during an outage.",
     ),
 ]
 
@@ -71,7 +71,9 @@ class NewSchedule(NewRun):
     every_s: EverySeconds | None = None
     time_zone: ZoneName = "UTC"
     jitter_s: JitterSeconds = DEFAULT_JITTER_S
-    overlap: Overlap = Field(default=Overlap.SKIP, description="Applies while an earlier run is open.")
+    overlap: Overlap = Field(
+        default=Overlap.SKIP, description="What to do if the previous run is unfinished."
+    )
     catch_up_s: CatchUpSeconds = DEFAULT_CATCH_UP_S
     ends_at: Timestamp | None = Field(default=None, description="The schedule does not fire after this time.")
 

@@ -20,7 +20,7 @@ from runlane.notifications.feeds import Feed, FeedFilter, FeedItem
 log = structlog.get_logger(__name__)
 
 MAX_SUBSCRIBERS: Final = 200
-"""Per feed and process. Each subscriber holds an HTTP connection."""
+"""Maximum subscribers per feed and process. Each holds an HTTP connection."""
 MAX_PER_WORKSPACE: Final = 25
 MAX_BACKLOG: Final = 1_000
 """The number of unread items at which a subscriber is disconnected."""

@@ -42,7 +42,7 @@ class EventStreamResponse(EventSourceResponse):
             await super().stream_response(send_with_timeout)
         except TimeoutError:
             await self._events.aclose()
-            log.info("stream_client_is_slow")
+            log.info("stream_client_too_slow")
             await send({"type": "http.response.body", "body": self._on_timeout, "more_body": False})
         finally:
             await self._events.aclose()

@@ -20,7 +20,7 @@ from runlane.db.listener import listen_forever
 from runlane.registry.jobs import logs
 
 MAX_SUBSCRIBERS: Final = 100
-"""Per process. Each subscriber holds an HTTP connection."""
+"""Maximum subscribers per process. Each holds an HTTP connection."""
 
 _MAX_BACKLOG: Final = 256
 """Unread chunks per subscriber. A slower client loses lines and sees a gap in their numbers."""

@@ -98,11 +98,14 @@ class NewWorkItem(RequestModel):
     key: Text | None = Field(None, description="Idempotency key. It never expires.")
     source: Text | None = Field(None, description="A label for the item's subject, used for filtering.")
     priority: int | None = Field(
-        None, ge=PRIORITIES.start, lt=PRIORITIES.stop, description="Overrides the kind's; higher runs first."
+        None,
+        ge=PRIORITIES.start,
+        lt=PRIORITIES.stop,
+        description="Overrides the kind's priority. Higher values run first.",
     )
     run_after: Timestamp | None = Field(None, description="The earliest time at which the item may run.")
     delay_s: float = Field(
-        0, ge=0, le=MAX_START_DELAY.total_seconds(), description="Seconds until it may run."
+        0, ge=0, le=MAX_START_DELAY.total_seconds(), description="Seconds until the item may run."
     )
 
 

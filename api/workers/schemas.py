@@ -15,19 +15,19 @@ class Worker(ResponseModel):
     name: str
     status: str
     network_id: UUID | None = Field(description="The internal network that the worker is bound to.")
-    drained_at: datetime | None = Field(description="When an operator stopped it from claiming jobs.")
+    drained_at: datetime | None = Field(description="When an operator drained the worker.")
     toolsets: list[str]
     slots: dict[str, int]
     tools: dict[str, str] = Field(description="Versions of the third-party tools on the host.")
     version: str | None
     protocol: int | None = Field(description="The worker protocol version.")
-    token_issued_at: datetime = Field(description="When its current token was issued.")
+    token_issued_at: datetime = Field(description="When the worker's current token was issued.")
     rotation_requested_at: datetime | None = Field(description="When a pending rotation was requested.")
     heartbeat_at: datetime | None
     stream_seen_at: datetime | None
     joined_at: datetime
     left_at: datetime | None
-    not_polling: list[str] = Field(description="Toolsets that it is not polling although jobs are waiting.")
+    not_polling: list[str] = Field(description="Toolsets with waiting jobs that the worker is not polling.")
     not_polling_since: datetime | None
 
 
@@ -35,7 +35,7 @@ class WorkerDetail(Worker):
     """A scan worker and its current load."""
 
     jobs: int = Field(description="The number of jobs in progress.")
-    deleted_at: datetime | None = Field(description="When it was deleted. Past attempts still refer to it.")
+    deleted_at: datetime | None = Field(description="When the worker was deleted.")
 
 
 class WorkerActionResult(ResponseModel):

@@ -59,9 +59,7 @@ class UnorderedConsumer(LaneConsumer):
         return replace(position, last_seq=max(position.last_seq, min(position.read_seq, oldest.sequence - 1)))
 
     async def _read_retries(self) -> list[LaneMessage]:
-        """Read pending entries that are due: inherited ones that never failed, or those past the retry
-        delay.
-        """
+        """Read pending entries whose retry is due, or that a previous instance left without a failure."""
         limit = base.BATCH_SIZE // 2  # Retries fill at most half a batch, so they cannot starve new events.
         if self._pending_cursor is not None:
             page = await self._reader.read_pending(limit, after=self._pending_cursor)

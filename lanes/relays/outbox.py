@@ -192,7 +192,7 @@ class OutboxRelay:
             ):
                 log.warning("bus_epoch_changed", epoch=epoch, base=chunk[0].sequence)
             if result.accepted < len(chunk):
-                log.warning("stream_out_of_step", expected=chunk[0].sequence, last=result.last)
+                log.warning("stream_sequence_rejected", expected=chunk[0].sequence, last=result.last)
                 return None
             position = _Position(chunk[-1].sequence)
         if events:

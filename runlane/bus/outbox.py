@@ -167,7 +167,7 @@ class Watermark:
     _writers_ended: bool = False
 
     def observe_snapshot(self, bus: BusSnapshot) -> None:
-        """Check whether the transactions that could commit an id below the candidate have ended."""
+        """Pick the next candidate for the watermark, and check whether a lower id could still commit."""
         if self._required_xmin is None and self._sequenced_id > self.last_id:
             self._candidate_id, self._required_xmin = self._sequenced_id, bus.next_transaction
         self._writers_ended = self._required_xmin is not None and bus.oldest_running >= self._required_xmin

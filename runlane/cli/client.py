@@ -75,8 +75,8 @@ class Profile:
     workspace_id: str = ""
     temporal_ui_url: str = ""
     temporal_namespace: str = names.TEMPORAL_NAMESPACE
-    enrolment_key: str = ""
-    """The key that enrols the local scan worker. Set only by `runlane up`."""
+    enrollment_key: str = ""
+    """The key that enrolls the local scan worker. Set only by `runlane up`."""
 
 
 class ApiClient:

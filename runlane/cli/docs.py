@@ -30,7 +30,7 @@ def generated_documents() -> Mapping[Path, str]:
 def openapi_document() -> str:
     """Render the OpenAPI document with sorted keys."""
     schema = create_app(Settings.model_validate({})).openapi()
-    schema["x-generated"] = "from the package `api` by `runlane docs`; edit there"
+    schema["x-generated"] = "from the package `api` by `runlane docs`. Do not edit"
     return json.dumps(schema, indent=1, sort_keys=True, ensure_ascii=False) + "\n"
 
 

@@ -50,7 +50,7 @@ _NOT_FOR_SCAN_HOSTS: Final = (
     "RUNLANE_KEY_PEPPER",
     "RUNLANE_SECRET_KEYS",
 )
-"""Withheld from the local scan worker, just as from a remote one."""
+"""Server settings that the local scan worker must not inherit, since a remote one would not have them."""
 _TIMEOUT_S: Final = 3.0
 ResultT = TypeVar("ResultT")
 
@@ -134,7 +134,7 @@ async def _seed(options: PlatformOptions, settings: Settings) -> _Seeded:
         pepper = api_keys.check_pepper(settings.key_pepper.get_secret_value())
         seeder = _Seeder(pool, workspace_id, pepper)
         api_key = await seeder.key(known.api_key, "command line", [api_keys.ALL_SCOPES])
-        enrolment_key = await seeder.key(known.enrolment_key, "own scan worker", [api_keys.Scope.WORKER_JOIN])
+        enrollment_key = await seeder.key(known.enrollment_key, "own scan worker", [api_keys.Scope.WORKER_JOIN])
     finally:
         await pool.close()
     profile = replace(
@@ -144,7 +144,7 @@ async def _seed(options: PlatformOptions, settings: Settings) -> _Seeded:
         workspace_id=str(workspace_id),
         temporal_ui_url=settings.temporal_ui_url,
         temporal_namespace=settings.temporal_namespace,
-        enrolment_key=enrolment_key,
+        enrollment_key=enrollment_key,
     )
     write_profile(path, profile)
     return _Seeded(profile, last_join)
@@ -190,7 +190,7 @@ def _spec(name: str, stack: Stack, seeded: _Seeded) -> ProcessSpec:
     elif name == "scan":
         ready = WorkerProbe(ApiProbe(profile), seeded.last_join).ready
         env |= dict.fromkeys(_NOT_FOR_SCAN_HOSTS, "")
-        env["RUNLANE_WORKER_ENROLMENT_KEY"] = profile.enrolment_key
+        env["RUNLANE_WORKER_ENROLLMENT_KEY"] = profile.enrollment_key
     argv = python_argv("runlane.cli", *PROCESSES[name])
     return ProcessSpec(name=name, argv=argv, env=env, ready=ready)
 

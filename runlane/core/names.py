@@ -16,7 +16,7 @@ CORE_QUEUE: Final = "core"
 RESULT_QUEUE: Final = "job-result"
 """Task queue for merging results. Source: job registry specification, "Results"."""
 SWEEP_QUEUE: Final = "sweeps"
-"""Task queue for sweep activities. The merge worker serves it because it has access to the buckets."""
+"""Task queue for sweep activities. The result worker serves it because it has access to the buckets."""
 DELIVERY_QUEUE: Final = "deliveries"
 """Task queue for deliveries to external endpoints."""
 
@@ -57,7 +57,7 @@ SCREENSHOTS_BUCKET: Final = "screenshots"
 
 # Container labels
 CONTAINER_HOME: Final = "runlane.home"
-"""The worker's state directory. Containers with this value belong to its current owner or are orphans."""
+"""Label with the id of the worker's state directory, used to find containers left by a crash."""
 CONTAINER_INCARNATION: Final = "runlane.incarnation"
 CONTAINER_WORKER: Final = "runlane.worker"
 CONTAINER_RUN: Final = "runlane.run"
@@ -79,7 +79,7 @@ REQUEST_ID_HEADER: Final = "X-Request-Id"
 MCP_PATH: Final = "/mcp/full"
 """The MCP endpoint. Source: work queue specification, "Inspect and retry failed work"."""
 WORKER_PROTOCOL: Final = 1
-"""Version of the protocol between scan workers and the API. Other versions are rejected."""
+"""Version of the protocol between scan workers and the API. A worker may be one version behind."""
 
 # Error codes that Runlane's own clients handle
 IN_FLIGHT_CODE: Final = "idempotency.in_flight"

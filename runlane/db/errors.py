@@ -38,7 +38,7 @@ _DATA_ERRORS: Final = (
 def is_transient(error: BaseException) -> bool:
     """Return whether the server was down, full or busy, so that the same statement may succeed later."""
     if isinstance(error, asyncpg.InterfaceError):
-        return not isinstance(error, ValueError)  # those are bad arguments
+        return not isinstance(error, ValueError)  # A ValueError means an invalid argument.
     return isinstance(error, _TRANSIENT)
 
 

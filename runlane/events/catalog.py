@@ -44,7 +44,7 @@ class _Catalog(Branch):
 
 
 EVENT_CATALOG: Final = _Catalog()
-"""Producers refer to leaves instead of strings, which makes a misspelled event type a type error."""
+"""All event types. Producers use its attributes instead of strings, so a typo is a type error."""
 
 
 def _walk(node: object, path: tuple[str, ...]) -> Iterator[tuple[str, Leaf[Payload]]]:

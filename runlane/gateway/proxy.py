@@ -23,7 +23,7 @@ from runlane.registry.fleet.queries import WorkerState
 log = structlog.get_logger(__name__)
 
 POLL_TIMEOUT_S: Final = 75.0
-"""The SDK requests 70 s."""
+"""Time limit of a long poll, slightly above the 70 s that the Temporal SDK requests."""
 
 CALL_TIMEOUT_S: Final = 30.0
 DEADLINE_MARGIN_S: Final = 1.0

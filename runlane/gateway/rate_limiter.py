@@ -3,7 +3,7 @@
 from typing import Final
 
 CALLS_PER_S: Final = 300.0
-"""Enough for a host with 128 concurrent batches, and within one gateway process's capacity."""
+"""Sustained call rate per worker: enough for 128 concurrent batches, and within a gateway's capacity."""
 
 BURST: Final = 600.0
 

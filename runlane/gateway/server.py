@@ -22,10 +22,10 @@ from runlane.workspaces.api_keys import check_pepper
 log = structlog.get_logger(__name__)
 
 MAX_MESSAGE_BYTES: Final = 4 * 1024 * 1024
-"""Matches Temporal's own limit."""
+"""Maximum size of a gRPC message, the same as Temporal's own limit."""
 
 MAX_CONCURRENT_CALLS: Final = 4096
-"""Across all workers. A waiting poll uses about 50 kB."""
+"""Maximum concurrent calls across all workers. A waiting poll uses about 50 kB."""
 
 MAX_STREAMS: Final = 512
 """Concurrent calls per connection. Additional calls queue in the worker."""

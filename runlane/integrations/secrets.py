@@ -28,7 +28,7 @@ MAX_RETIRED_KEYS: Final = 4
 """Limited because each key adds a signature to the request header."""
 
 SIGNING_OVERLAP: Final = timedelta(hours=24)
-"""Source: Standard Webhooks, "Secret rotation"."""
+"""How long a retired key keeps signing. Source: Standard Webhooks, "Secret rotation"."""
 
 
 @dataclass(frozen=True, slots=True)

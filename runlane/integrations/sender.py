@@ -41,10 +41,10 @@ from runlane.integrations.secrets import IntegrationRef, IntegrationSecrets
 from runlane.integrations.service import IntegrationIdentity, build_event
 
 LEASE: Final = timedelta(seconds=60)
-"""Must exceed the transports' `ATTEMPT_TIMEOUT_S`."""
+"""How long a sender owns a claimed delivery. Must exceed the transports' `ATTEMPT_TIMEOUT_S`."""
 
 MAX_CONCURRENT_DELIVERIES: Final = 8
-"""The limit per unordered integration."""
+"""Maximum concurrent deliveries to one unordered integration."""
 
 
 @dataclass(frozen=True, slots=True)
@@ -63,7 +63,7 @@ class ClaimedDelivery:
 
     @property
     def is_lost(self) -> bool:
-        """Whether so many senders stopped while handling it that it must not be sent again."""
+        """Whether the delivery must be abandoned because too many senders crashed while sending it."""
         return self.losses >= MAX_LOSSES
 
 

@@ -55,7 +55,7 @@ class NewIntegration:
 
 @dataclass(frozen=True, slots=True)
 class IntegrationUpdate:
-    """Changes to an integration, based on `version`. None keeps the current value."""
+    """Changes to an integration. `version` must match the stored one; None leaves a field unchanged."""
 
     version: int
     name: str | None = None

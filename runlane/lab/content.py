@@ -65,9 +65,7 @@ def render_response(
 
 
 def linked_paths(origin: Origin, path: str, page: Page) -> list[tuple[str, LinkSource]]:
-    """Return the same-origin paths that a page links or redirects to, in document order, without
-    fragments.
-    """
+    """Return a page's same-origin link and redirect paths, in document order and without fragments."""
     base_url = origin.url(path)
     links = [
         *((href, LinkSource.SCRIPT) for href in page.scripts),

@@ -236,7 +236,7 @@ async def delete_mute(conn: Connection, workspace_id: UUID, mute_id: UUID, audit
 
 def _check_pattern(pattern: str) -> None:
     if not is_known_pattern(pattern):
-        detail = f"{pattern!r} matches no event that notifies. Use a type or prefix such as 'job.failed'."
+        detail = f"{pattern!r} matches no notification event. Use a type or prefix such as 'job.failed'."
         raise Invalid(detail, code="notification.type", fields={"types": detail})
 
 

@@ -123,7 +123,7 @@ _TLS_HEADER: Final = "strict-transport-security"
 
 
 DEFAULT_LOGINS: Final = (("admin", "admin"), ("admin", "password"))
-"""Each is tried at most once, to avoid locking accounts."""
+"""Well-known default credentials. Each pair is tried at most once, to avoid locking accounts."""
 
 
 def requires_basic_auth(response: WebResponse) -> bool:

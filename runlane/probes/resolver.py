@@ -24,7 +24,7 @@ import dns.rrset
 from runlane.tools.hosts import MalformedHost, is_under, normalize_name
 
 QUERY_TIMEOUT_S: Final = 6.0
-"""Includes retries."""
+"""Time limit of one DNS query, including retries."""
 
 _ATTEMPT_TIMEOUT_S: Final = 2.0
 

@@ -24,10 +24,10 @@ Decompressor: TypeAlias = Callable[[bytes, int], bytes]
 
 USER_AGENT: Final = "Mozilla/5.0 (compatible; Runlane)"
 MAX_BODY_BYTES: Final = 1024 * 1024
-"""Counted after decompression."""
+"""Maximum size of a response body after decompression."""
 
 REQUEST_TIMEOUT_S: Final = 15.0
-"""From connecting to the last byte read."""
+"""Time limit of one request, from connecting to reading the last byte."""
 
 _TIMEOUTS: Final = {"connect": 5.0, "read": 10.0, "write": 5.0, "pool": 10.0}
 _CHARSETS: Final = frozenset(

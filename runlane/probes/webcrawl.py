@@ -22,7 +22,7 @@ from runlane.tools import TOOLS
 from runlane.tools.urls import Url, parse_url
 
 MAX_DEPTH: Final = 3
-"""Links from the root. Redirects and the entries of robots.txt and sitemaps count as one link."""
+"""Maximum link distance from the root. A redirect, robots.txt entry or sitemap entry counts as one."""
 
 DEFAULT_PAGES: Final = 200
 MAX_PAGES: Final = 5_000

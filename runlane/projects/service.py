@@ -43,7 +43,7 @@ _IS_LIVE: Final = projects.c.deleted_at.is_(None)
 
 @dataclass(frozen=True, slots=True)
 class ProjectUpdate:
-    """Changes to a project, based on `version`. None keeps the current value."""
+    """Changes to a project. `version` must match the stored one; None leaves a field unchanged."""
 
     version: int
     name: str | None = None

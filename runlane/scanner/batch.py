@@ -35,7 +35,7 @@ IDLE_TIMEOUT_FRACTION: Final = 0.5
 """Fraction of the heartbeat timeout after which a silent child is killed, before Temporal gives up on it."""
 
 _LIVENESS_WINDOW_S: Final = 5.0
-"""Longer than the interval between a child's ticks."""
+"""A probe that wrote output this recently counts as responsive. Exceeds its keepalive interval."""
 
 MAX_LAUNCHER_LOSSES: Final = 2
 """Launcher crashes after which the affected jobs are abandoned."""

@@ -33,7 +33,7 @@ ResultT = TypeVar("ResultT")
 
 _PREFIX: Final = "/v1/worker"
 _MAX_CONNECTIONS: Final = 16
-"""Includes the control stream. Kept small because the pool scans all connections on every request."""
+"""Pool size, including the control stream. Small, because every request scans all connections."""
 
 _TIMEOUT: Final = httpx2.Timeout(15.0, connect=5.0)
 _UPLOAD_TIMEOUT: Final = httpx2.Timeout(120.0, connect=5.0)

@@ -88,9 +88,9 @@ class TokenRotator:
             except Conflict as error:
                 if error.code != names.ROTATION_NOT_DUE_CODE:
                     raise
-                log.info("credential_not_due")
+                log.info("token_rotation_not_due")
             except (Unavailable, OSError) as error:
-                log.warning("credential_not_renewed", error=str(error))
+                log.warning("token_rotation_failed", error=str(error))
             else:
                 self.token.replace(token)
-                log.info("credential_renewed", worker_id=self.worker_id)
+                log.info("token_rotated", worker_id=self.worker_id)

@@ -8,7 +8,7 @@ import idna
 from runlane.tools.addresses import parse_address, unwrap
 
 MAX_NAME_LENGTH: Final = 253
-"""Excludes the trailing dot. Source: RFC 1035 §2.3.4."""
+"""Maximum length of a domain name without the trailing dot. Source: RFC 1035 §2.3.4."""
 
 _LABEL: Final = re.compile(r"[a-z0-9](?:[a-z0-9-]{0,61}[a-z0-9])?", re.ASCII)
 _SERVICE_LABEL: Final = re.compile(r"_?[a-z0-9](?:[a-z0-9_-]{0,60}[a-z0-9_])?", re.ASCII)

@@ -22,9 +22,9 @@ T = TypeVar("T")
 
 MAX_REASON_LENGTH: Final = 200
 MAX_PNG_BYTES: Final = 4 * 1024 * 1024
-"""A 1280×800 screenshot rarely needs a quarter of this."""
+"""Maximum size of a screenshot. One of 1280×800 pixels rarely needs a quarter of this."""
 MAX_PNG_SIDE: Final = 16_384
-"""In pixels. Prevents a forged header from making a viewer allocate gigabytes."""
+"""Maximum width and height in pixels, so that a forged header cannot make a viewer allocate gigabytes."""
 
 RECORD_TYPES: Final = ("A", "AAAA", "CNAME", "MX", "NS", "TXT", "SOA")
 """The DNS record types that are stored."""
@@ -282,7 +282,7 @@ class HttpRecord:
     port: int
     path: str
     status: int
-    """The status before following redirects, which end at `final_url`."""
+    """The HTTP status of the first response, before any redirect is followed."""
     title: str | None
     server: str | None
     content_type: str | None

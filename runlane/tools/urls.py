@@ -11,7 +11,7 @@ from urllib.parse import quote, urljoin, urlsplit
 from runlane.tools.hosts import MalformedHost, normalize_host
 
 MAX_URL_LENGTH: Final = 4096
-"""Applies both before and after normalization."""
+"""Maximum length of a URL, both before and after normalization."""
 
 DEFAULT_PORTS: Final = {"http": 80, "https": 443}
 

@@ -52,7 +52,7 @@ cached. A plan made for an empty queue must also serve the next burst, so index 
 _EXTRA_CANDIDATES: Final = 8
 """Extra candidates to read, in case other workers are claiming some of them."""
 _IS_SUSPECT: Final = f"w.losses >= {MAX_LOSSES - 1}"
-"""True if losing item `w` once more may quarantine it."""
+"""SQL condition: item `w` may be quarantined if one more worker dies while running it."""
 
 _QUARANTINE_ERROR: Final = f"Quarantined because {MAX_LOSSES} workers in a row died while running this item."
 

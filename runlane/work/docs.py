@@ -11,8 +11,8 @@ def render_kinds() -> str:
     """Render each kind's priority, limits and payload fields as Markdown."""
     defaults = AttemptLimits()
     parts = [
-        "<!-- Generated from runlane/work/kinds.py and payloads.py by `runlane docs`; edit there. -->",
-        "# Kinds of work",
+        "<!-- Generated from runlane/work/kinds.py and payloads.py by `runlane docs`. Do not edit. -->",
+        "# Work kinds",
         "Runlane declares these kinds, and an installed package must provide their handlers, as\n"
         "[Work queue](../guides/work-queue.md) describes. Higher priorities are claimed first.",
         "\n".join(["| kind | lane | priority | lease | attempt timeout | attempts |", "|-|-|-|-|-|-|"])

@@ -121,7 +121,7 @@ async def _create_worker(
         "RUNLANE_API_URL": f"http://127.0.0.1:{api.port}",
         "RUNLANE_GATEWAY_PUBLIC_ADDRESS": f"127.0.0.1:{gateway.port}",
         "RUNLANE_WORKER_NAME": name,
-        "RUNLANE_WORKER_ENROLMENT_KEY": platform.profile.enrolment_key,
+        "RUNLANE_WORKER_ENROLLMENT_KEY": platform.profile.enrollment_key,
         "RUNLANE_STATE_DIR": str(platform.settings.state_dir / name),
         "RUNLANE_LOG_LEVEL": "info",
     }

@@ -157,7 +157,7 @@ class RegistryChaosRun:
         env = {
             "RUNLANE_API_URL": platform.settings.api_url,
             "RUNLANE_WORKER_NAME": "scan-2",
-            "RUNLANE_WORKER_ENROLMENT_KEY": platform.profile.enrolment_key,
+            "RUNLANE_WORKER_ENROLLMENT_KEY": platform.profile.enrollment_key,
             "RUNLANE_STATE_DIR": str(folder),
         }
         argv = (sys.executable, "-m", "runlane.cli", "worker", "scan")

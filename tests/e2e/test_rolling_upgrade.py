@@ -34,7 +34,7 @@ async def start_host(installation: Installation, api_url: str) -> None:
     env = {
         "RUNLANE_API_URL": api_url,
         "RUNLANE_WORKER_NAME": HOST,
-        "RUNLANE_WORKER_ENROLMENT_KEY": platform.profile.enrolment_key,
+        "RUNLANE_WORKER_ENROLLMENT_KEY": platform.profile.enrollment_key,
         "RUNLANE_STATE_DIR": str(platform.settings.state_dir / HOST),
         "RUNLANE_DATABASE_SYSTEM_URL": "",
     }

@@ -97,7 +97,7 @@ async def deployed_harness(idle_harness: RunHarness, settings: Settings) -> Asyn
 
 @pytest_asyncio.fixture
 async def deployment(settings: Settings, pool: Pool, tmp_path: Path) -> AsyncIterator[WorkerHarness]:
-    """The API and the gateway on real ports, ready for scan workers to enrol."""
+    """The API and the gateway on real ports, ready for scan workers to enroll."""
     async with open_worker_harness(settings, pool, tmp_path) as opened:
         yield opened
 

@@ -35,7 +35,9 @@ Ids = Annotated[list[str] | None, typer.Argument(metavar="[ID]...", help="IDs or
 def list_dead_letters(
     lane: LaneName = None,
     type_name: TypeName = None,
-    status: Annotated[str | None, typer.Option("--status", help="One of: open, asked or redriven.")] = None,
+    status: Annotated[
+        str | None, typer.Option("--status", help="open, asked (redrive requested) or redriven.")
+    ] = None,
     unroutable: Unroutable = False,
     limit: Limit = 50,
     sort: Sort = None,
@@ -71,7 +73,7 @@ def redrive(
 ) -> None:
     """Reprocess up to 500 matching open dead letters, oldest first."""
     result = _perform("redrive", letters, {"lane": lane, "type": type_name, "reason": reason})
-    print_result(result, f"Dead letters queued for redrive: {result['letters']}.", as_json=as_json)
+    print_result(result, f"Dead letters queued for redrive: {result['count']}.", as_json=as_json)
 
 
 @app.command("purge")
@@ -86,7 +88,7 @@ def purge(
     """Permanently delete up to 500 matching dead letters, oldest first."""
     body: Json = {"lane": lane, "type": type_name, "reason": reason}
     result = _perform("purge", letters, body, UNROUTABLE if unroutable else PATH)
-    print_result(result, f"Dead letters deleted: {result['letters']}.", as_json=as_json)
+    print_result(result, f"Dead letters deleted: {result['count']}.", as_json=as_json)
 
 
 def _perform(verb: str, letters: list[str] | None, body: Json, path: str = PATH) -> Json:

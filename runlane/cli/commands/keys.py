@@ -43,7 +43,7 @@ def create_key(
     ] = None,
     network: Annotated[
         str | None,
-        typer.Option("--network", help="Create a key that only enrols workers in this internal network."),
+        typer.Option("--network", help="Create a key that only enrolls workers in this internal network."),
     ] = None,
     days: Annotated[int | None, typer.Option("--days", min=1, help="Days until the key expires.")] = None,
     as_json: JsonFlag = False,

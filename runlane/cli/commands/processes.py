@@ -144,7 +144,7 @@ async def _run_scan(settings: "Settings", stop: asyncio.Event) -> None:
         state_dir=settings.state_dir / "worker",
         name=settings.worker_name or socket.gethostname(),
         toolsets=settings.worker_slots,
-        enrollment_key=settings.worker_enrolment_key.get_secret_value(),
+        enrollment_key=settings.worker_enrollment_key.get_secret_value(),
         temporal_address=settings.gateway_public_address,
         limits=ScanLimits(drain_s=settings.worker_drain_timeout_s),
         containers=_container_settings(settings),

@@ -90,7 +90,7 @@ async def _run(name: str) -> list[dict[str, object]]:
     from workflows.sweep_schedules import run_now, wait_for_result
 
     if name not in SWEEPS:
-        raise CommandError(f"no sweep {name}", ExitCode.NOT_FOUND, hint=f"Sweep {name!r} not found.")
+        raise CommandError(f"Sweep {name!r} not found.", ExitCode.NOT_FOUND, hint="runlane sweep list")
     async with _temporal() as client:
         try:
             workflow_id = await run_now(client, SWEEPS[name])

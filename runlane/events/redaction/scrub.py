@@ -39,7 +39,7 @@ _UUID_LENGTH: Final = 36
 _MAX_CACHED_NAME_LENGTH: Final = 128
 _KEY_CACHE_SIZE: Final = 4096
 _HASH_DEPTH: Final = 2
-"""A hash name applies to its value and to the values of an object directly below it."""
+"""Nesting levels in which a field name such as `sha256` marks values as hashes rather than tokens."""
 
 _INTEGERS: Final = (int, bool)
 _LISTS: Final = (list, tuple)
@@ -61,9 +61,7 @@ class Redaction(StrEnum):
 
 @dataclass(frozen=True, slots=True)
 class ScrubResult:
-    """A redacted value, the paths of its dropped fields (`changes.password`) and a count of masked
-    strings.
-    """
+    """A redacted value, the dotted paths of its dropped fields and the number of masked strings."""
 
     value: Scrubbed
     dropped: tuple[str, ...]

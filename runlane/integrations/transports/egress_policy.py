@@ -79,7 +79,7 @@ class EgressPolicy:
         if parts.scheme == "http" and not self.networks:
             raise ForbiddenEndpoint("The URL must use https.")
         if (host, port) in self.platform_servers:
-            raise ForbiddenEndpoint(f"{host}:{port} is a server of the platform and cannot be an endpoint.")
+            raise ForbiddenEndpoint(f"{host}:{port} is one of Runlane's own servers. Use another endpoint.")
         return parts
 
 

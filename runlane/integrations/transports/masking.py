@@ -8,7 +8,7 @@ MASK: Final = "***"
 
 _HINT: Final = 4
 _MIN_HINTED: Final = 20
-"""A path and query of at least this length keep their last characters, so that users can recognize them."""
+"""Minimum length of a path and query for its last characters to stay visible as a hint."""
 
 _MIN_SECRET_LENGTH: Final = 8
 """Shorter URL segments are not treated as credentials, because they would match ordinary words."""

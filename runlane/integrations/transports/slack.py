@@ -25,7 +25,7 @@ _GONE: Final = ("channel_is_archived", "no_service", "no_team", "invalid_token",
 
 
 class SlackConfig(TransportConfig):
-    """Empty, because the webhook URL determines the channel."""
+    """Slack settings. There are none, because the webhook URL determines the channel."""
 
 
 class SlackSecrets(TransportConfig):

@@ -187,7 +187,7 @@ class GuardedBackend(httpcore2.AsyncNetworkBackend):
             with suppress(OSError, UnicodeError):  # a server that does not resolve cannot match
                 own = [own_host] if parse_address(own_host) else await self._resolve(own_host, port)
                 if own_host == host or set(own) & set(addresses):
-                    raise DeliveryRejected(f"{host}:{port} is a server of the platform.")
+                    raise DeliveryRejected(f"{host}:{port} is one of Runlane's own servers.")
 
     async def _connect_first(
         self,

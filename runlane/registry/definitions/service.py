@@ -29,7 +29,7 @@ from runlane.registry.definitions.model import (
 from runlane.registry.definitions.profiles import with_profiles
 
 QUOTA: Final = Quota("definition", workflow_definitions, 100)
-"""Also bounds the number of runs that one event can trigger."""
+"""Maximum definitions per workspace, which also bounds the runs that one event can trigger."""
 
 MAX_VERSIONS: Final = 100
 """Versions retained per definition. Runs store their own copy."""

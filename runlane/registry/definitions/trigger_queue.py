@@ -17,9 +17,7 @@ MAX_HOPS: Final = 3
 """The maximum length of a chain of runs that trigger each other. A constraint on `hops` enforces it too."""
 
 HOPS_EXCEEDED: Final = MAX_HOPS + 1
-"""The hop count of events beyond the limit, which emit `workflow.trigger.stopped` instead of starting a
-run.
-"""
+"""The hop count that marks a trigger chain as too long. It emits `workflow.trigger.stopped`."""
 
 TRIGGER_ENTRIES_SQL: Final = "jsonb_array_elements(d.body -> 'on') WITH ORDINALITY AS o (entry, rule)"
 """The numbered trigger entries `o` of a definition `d`."""

@@ -34,7 +34,7 @@ from runlane.registry.fleet.service import (
 from runlane.workspaces.api_keys import hash_secret
 
 OVERLAP_S: Final = 120.0
-"""Longer than a gateway poll (75 s), so that a rotation interrupts no open request."""
+"""How long a replaced token stays valid. Exceeds a gateway poll (75 s), so no request is interrupted."""
 
 _NOW: Final = query.clock_timestamp()
 _IS_DUE: Final = or_(

@@ -103,13 +103,13 @@ async def lock_subjects(conn: Connection, groups: Mapping[Category, Sequence[Has
 
 
 async def pin_targets(conn: Connection, jobs: Sequence[MergeJob]) -> dict[UUID, PinnedTarget]:
-    """Pin and return the jobs' targets that still exist."""
+    """Return the jobs' targets that still exist, locked against deletion."""
     rows = await _fetch(conn, _PIN_TARGETS, _subjects(Category.SUBDOMAINS, jobs))
     return {row["id"]: PinnedTarget(row["kind"], row["value"]) for row in rows}
 
 
 async def pin_assets(conn: Connection, jobs: Sequence[MergeJob]) -> dict[UUID, PinnedAsset]:
-    """Pin and return the jobs' assets that still exist."""
+    """Return the jobs' assets that still exist, locked against deletion."""
     rows = await _fetch(conn, _PIN_ASSETS, _subjects(Category.PORTS_SCANNER, jobs))
     return {row["id"]: _asset(row) for row in rows}
 

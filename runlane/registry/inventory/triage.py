@@ -19,7 +19,7 @@ from runlane.events import EVENT_CATALOG, Envelope, envelope
 from runlane.events.payloads.inventory import VulnerabilitiesUpdated, VulnerabilityStatusUpdated
 
 MAX_FINDINGS: Final = 1_000
-"""The limit per triage request."""
+"""Maximum number of findings in one triage request."""
 
 CAUSE_BULK: Final = "bulk"
 """The `cause` attribute of events from a bulk update."""

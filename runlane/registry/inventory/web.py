@@ -22,7 +22,7 @@ from runlane.registry.inventory.subjects import PinnedAsset, filter_own_records,
 from runlane.tools.records import HttpRecord, Technology
 
 CHUNK_SIZE: Final = 500
-"""Smaller than the default, because one response can hold hundreds of kilobytes of headers and names."""
+"""Records per statement. Small, because one response can hold hundreds of kilobytes of headers."""
 
 _UPSERT: Final = """
 INSERT INTO asset_services AS s (workspace_id, asset_id, run_id, port, protocol, scheme, url, status, title,

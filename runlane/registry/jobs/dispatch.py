@@ -28,7 +28,7 @@ from runlane.registry.policies.rate_limits import HEAD_JOBS, RateCapacity, wait_
 from runlane.tools.workloads import runs_sequentially
 
 MAX_DUE_COUNT: Final = 10_000
-"""With more due jobs than this, batches have their maximum size. Only the end of a step is spread evenly."""
+"""Counting of due jobs stops here, because a larger backlog gets full-size batches anyway."""
 
 SUSPECT_RECHECK_S: Final = 60.0
 """Recheck interval while a suspect job waits for another one, which may belong to a different run."""
@@ -112,9 +112,9 @@ class StepBacklog:
 
     step_id: str
     is_live: bool
-    """A job is pending or in progress."""
+    """Whether any job of the step is pending or in progress."""
     has_more: bool = False
-    """Due jobs remain that did not fit into the requested batches."""
+    """Whether due jobs remain that did not fit into the requested batches."""
     next_due_s: float | None = None
     """Seconds until the next back-off ends, if no job can be dispatched now."""
 

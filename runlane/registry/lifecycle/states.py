@@ -143,7 +143,7 @@ class Outcome(StrEnum):
 
 
 MAX_FAILURES: Final = 4
-"""Charged attempts before a job fails. Source: job registry specification, "When something goes wrong"."""
+"""Failed attempts allowed per job. Source: job registry specification, "When something goes wrong"."""
 
 MAX_LOSSES: Final = 3
 """Workers lost while running a job, outside of outages, before the job is quarantined."""

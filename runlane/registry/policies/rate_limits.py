@@ -39,7 +39,7 @@ MAX_RATES: Final = 1_000
 """Rate limits per workspace. Every claim reads all of them."""
 
 MAX_BYPASSES: Final = 32
-"""Shares granted to other steps before a waiter gets a reservation: twice the number of concurrent shares."""
+"""How often other steps' jobs may overtake a waiting step before the rate limit is reserved for it."""
 
 RECHECK_S: Final = 60.0
 """Recheck interval for a rate-limited step, in case the nudge for a freed share is lost."""
@@ -48,7 +48,7 @@ WAITER_TIMEOUT_S: Final = 150
 """A waiting step that has not checked for this long is paused or has no worker."""
 
 HEAD_JOBS: Final = 8
-"""A step waits for the limits that block this many of its first jobs."""
+"""Number of a step's next jobs that are checked to find the rate limits that it is waiting for."""
 
 LINGER_S: Final = 30
 """How long a lost, released or cancelled attempt keeps its share. Its worker may still be sending."""

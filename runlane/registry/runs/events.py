@@ -25,7 +25,7 @@ from runlane.registry.lifecycle.guards import COMPLETED, FAILED, is_rerun
 from runlane.registry.lifecycle.states import JOBS, OUT_OF_SCOPE, JobVerb, RunVerb
 
 TARGETS_PER_CHUNK: Final = 2_000
-"""Chunks are large because each one scans the run's finished jobs."""
+"""Targets per transaction. Chunks are large because each one scans the run's finished jobs."""
 
 _LOCK_NEXT_RUN: Final = """
 SELECT u.workspace_id, u.run_id, u.after_id, h.hops

@@ -22,10 +22,10 @@ from runlane.registry.runs.lookups import STEP_NEEDS
 from runlane.registry.runs.start import RunRequest, resolve_request, start_run
 
 MAX_ADMITTED: Final = 5_000
-"""Jobs counted per step. A larger step is reported as inexact."""
+"""Maximum number of jobs that a dry run counts per step. Beyond it, the count is a lower bound."""
 
 MAX_CHUNKS: Final = 10
-"""Admission chunks per step. The first chunks of a large selection create only assets."""
+"""Maximum admission chunks per step. The first chunks of a large selection create only assets."""
 
 
 @dataclass(frozen=True, slots=True)

@@ -47,7 +47,8 @@ SELECT count(*) AS jobs, count(*) FILTER (WHERE status = {PENDING}) AS moved FRO
 
 _UPDATE_RUN_JOBS: Final = _update_jobs_sql(f"run_id = $2 AND {LIVE_JOB}")
 _UPDATE_STEP_JOBS: Final = _update_jobs_sql(f"run_id = $2 AND step_id = $3 AND {LIVE_JOB}")
-_UPDATE_JOB: Final = _update_jobs_sql(f"id = $2 AND {job_may(JobVerb.CANCEL)}")  # Cancellable means live.
+# Only unfinished jobs can be cancelled, so that guard selects them.
+_UPDATE_JOB: Final = _update_jobs_sql(f"id = $2 AND {job_may(JobVerb.CANCEL)}")
 
 
 async def set_run_priority(

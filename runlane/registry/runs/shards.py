@@ -1,4 +1,4 @@
-"""Bookkeeping for shards: child workflows that take over a step once the run's batch budget is spent."""
+"""Bookkeeping for shards: child workflows that dispatch a large step to keep the run's history small."""
 
 from typing import Final
 from uuid import UUID

@@ -42,13 +42,13 @@ MAX_ADDRESSES: Final = 16_384
 """The total size of a run's CIDR targets. Each address becomes an asset."""
 
 MAX_INLINE_JOBS: Final = 1_000
-"""Jobs after which a request leaves admission to the workflow. A small request can produce 100,000 jobs."""
+"""Number of jobs that the start request creates before it leaves the rest to the workflow."""
 
 RELAY_DELAY_S: Final = 1.0
 """Time for the requesting process to start the workflow itself before the command relay does."""
 
 _LOCK_MARGIN: Final = 50
-"""Starts are serialized this close to the open-run limit. It must exceed the number of concurrent starts."""
+"""Within this distance of the open-run limit, starts take a lock. Must exceed the concurrent starts."""
 
 
 @dataclass(frozen=True, slots=True)

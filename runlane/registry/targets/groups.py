@@ -48,7 +48,7 @@ class MemberSelection:
 
 @dataclass(frozen=True, slots=True)
 class GroupUpdate:
-    """Changes to a group, based on `version`. None keeps the current value."""
+    """Changes to a group. `version` must match the stored one; None leaves a field unchanged."""
 
     version: int
     name: str | None = None

@@ -35,7 +35,7 @@ ORDERS: Final[Orders] = {"created_at": (networks.c.id,), "name": (networks.c.nam
 
 @dataclass(frozen=True, slots=True)
 class NetworkUpdate:
-    """Changes to a network, based on `version`. None keeps the current value."""
+    """Changes to a network. `version` must match the stored one; None leaves a field unchanged."""
 
     version: int
     name: str | None = None
@@ -185,17 +185,17 @@ async def list_networks(conn: Connection, workspace_id: UUID, page: PageRequest)
 
 
 async def pin_network(conn: Connection, workspace_id: UUID, network: str) -> UUID:
-    """Pin the network with this name or id, and return its id."""
+    """Lock the network with this name or id against deletion, and return its id."""
     return (await _fetch_pinned(conn, workspace_id, network)).id
 
 
 async def pin_network_by_id(conn: Connection, workspace_id: UUID | None, network_id: UUID) -> str:
-    """Pin a network and return its name."""
+    """Lock a network against deletion and return its name."""
     return (await _fetch_pinned(conn, workspace_id, str(network_id))).name
 
 
 async def get_address_space(conn: Connection, workspace_id: UUID, network: str | None) -> AddressSpace:
-    """Pin the network with this name or id and return its address space, or the workspace's for None."""
+    """Return a network's address space (None: the workspace's) and lock the network against deletion."""
     if network is None:
         allowed = select(cast(workspaces.c.allowed_networks, ARRAY(Text)))
         cidrs = await query.fetch_value(conn, allowed.where(workspaces.c.id == workspace_id))

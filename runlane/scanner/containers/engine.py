@@ -14,12 +14,12 @@ from contextlib import contextmanager
 from typing import Final, Self, TypeVar
 
 import docker
-from docker.errors import APIError, DockerException, ImageNotFound, NotFound
+from docker.errors import APIError, DockerException, ImageNotFound, NotFound as DockerNotFound
 from docker.utils import kwargs_from_env
 from requests.exceptions import RequestException
 
 from runlane.core.errors import Invalid, RunlaneError, Unavailable
-from runlane.core.errors import NotFound as Gone
+from runlane.core.errors import NotFound
 from runlane.scanner.containers import MIB, ContainerExit, ContainerImage, ContainerSpec, EngineInfo
 from runlane.scanner.containers.attachment import ContainerStreams
 
@@ -183,7 +183,7 @@ class ContainerEngine:
         """Wait for a container to exit. Return None on timeout.
 
         Raises:
-            Gone: The container was removed externally.
+            NotFound: The container was removed externally.
         """
         return await self._call(_wait_for_exit, self._client, name, timeout_s)
 
@@ -251,7 +251,7 @@ def _connect(url: str, connections: int) -> docker.APIClient:
 def _inspect_or_none(call: Callable[[str], _T], name: str) -> _T | None:
     try:
         return call(name)
-    except (ImageNotFound, NotFound):
+    except (ImageNotFound, DockerNotFound):
         return None
 
 
@@ -259,8 +259,8 @@ def _wait_for_exit(client: docker.APIClient, name: str, timeout_s: float) -> Con
     try:
         client.wait(name, timeout=timeout_s)
         state = client.inspect_container(name)["State"]
-    except NotFound as error:
-        raise Gone(f"Container {name} was removed.") from error
+    except DockerNotFound as error:
+        raise NotFound(f"Container {name} was removed.") from error
     except RequestException:
         client.ping()  # Distinguish an unreachable engine from a container that is still running.
         return None
@@ -272,7 +272,7 @@ def _wait_for_exit(client: docker.APIClient, name: str, timeout_s: float) -> Con
 def _remove(client: docker.APIClient, name: str) -> None:
     try:
         client.remove_container(name, force=True, v=True)
-    except NotFound:
+    except DockerNotFound:
         return
     except APIError as error:
         if error.status_code != _CONFLICT or not _is_removed_or_removing(client, name):

@@ -22,7 +22,7 @@ from runlane.tools.portlists import parse_ports
 
 MAX_PROVIDERS: Final = 100
 MAX_KEYS: Final = 10
-"""Per provider. The tool picks one."""
+"""Maximum number of API keys per provider. The tool picks one."""
 
 _PROVIDER: Final = re.compile(r"[a-z0-9][a-z0-9_.-]{0,63}")
 _KEY: Final = re.compile(r"[\x21-\x7e]{1,1000}")

@@ -28,7 +28,7 @@ def job_line(job: ToolJob, options: Mapping[str, object], platform: ToolOptions)
 
 
 class RecordReader:
-    """The `Reader` for one container's output."""
+    """The `OutputReader` for one container's output."""
 
     def __init__(self, job_id: str) -> None:
         self._job_id = job_id

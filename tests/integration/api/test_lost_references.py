@@ -102,11 +102,11 @@ async def test_reference_to_a_concurrently_deleted_network_is_rejected(
     ids = {"site": created.json()["id"], "target": await api.add_target(caller, "db.corp.test")}
     key = NewKey("edge", caller.workspace_id, [Scope.WORKER_JOIN], network_id=UUID(ids["site"]))
     async with pool.acquire() as conn, conn.transaction():
-        enrolment = (await create_key(conn, key, api.app.state.resources.pepper)).plaintext
+        enrollment = (await create_key(conn, key, api.app.state.resources.pepper)).plaintext
     await pool.execute("UPDATE api_keys SET last_used_at = clock_timestamp()")  # as used a moment ago
     before = await counts(pool)
     method, path, body = IN_NETWORK[case]
-    secret = enrolment if case == "worker" else caller.key
+    secret = enrollment if case == "worker" else caller.key
 
     response = await while_deleted(
         pool,

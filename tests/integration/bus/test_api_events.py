@@ -63,8 +63,8 @@ async def test_dead_letter_operations_are_scoped_to_the_workspace(
     async with api.caller("theirs") as other:
         assert (await other.http.get("/v1/dead-letters")).json()["items"] == []
         selection = {"ids": [page["items"][0]["id"]]}
-        assert (await other.http.post("/v1/dead-letters/redrive", json=selection)).json() == {"letters": 0}
-        assert (await other.http.post("/v1/dead-letters/purge", json=selection)).json() == {"letters": 0}
+        assert (await other.http.post("/v1/dead-letters/redrive", json=selection)).json() == {"count": 0}
+        assert (await other.http.post("/v1/dead-letters/purge", json=selection)).json() == {"count": 0}
     body = {"lane": "audit", "reason": "fixed"}
     redrives = [(await caller.http.post("/v1/dead-letters/redrive", json=body)).json() for _ in range(2)]
     purged = await caller.http.post("/v1/dead-letters/purge", json={"type": "job.created"})
@@ -72,8 +72,8 @@ async def test_dead_letter_operations_are_scoped_to_the_workspace(
 
     assert [item["sequence"] for item in (*page["items"], *rest["items"])] == [1, 2, 3]
     assert shown.json()["fields"] == {"id": "x"}
-    assert redrives == [{"letters": 3}, {"letters": 0}]
-    assert purged.json() == {"letters": 2}
+    assert redrives == [{"count": 3}, {"count": 0}]
+    assert purged.json() == {"count": 2}
     assert {item["status"] for item in left} == {"asked"}
     assert_problem(await caller.http.post("/v1/dead-letters/purge", json={}), 422, "filter.empty")
     actions = await pool.fetch("SELECT data ->> 'action' AS action FROM outbox WHERE data ? 'action'")
@@ -242,5 +242,5 @@ async def test_cli_shows_events_and_dead_letters(
     assert json.loads(listed.out)["items"][0]["sequence"] == newest
     assert json.loads(shown.out)["sequence"] == newest
     assert dlq.out.count("ValueError: no") == 2
-    assert json.loads(redriven.out) == {"letters": 2}
+    assert json.loads(redriven.out) == {"count": 2}
     assert "key.scope" in refused.err

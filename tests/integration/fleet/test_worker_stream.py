@@ -31,7 +31,7 @@ class TestStream:
         other = await insert_workspace(deployment.pool, "other")
         pepper = deployment.settings.key_pepper.get_secret_value().encode()
         async with deployment.pool.acquire() as conn:
-            key = await create_key(conn, NewKey("enrol", other, [Scope.WORKER_JOIN]), pepper)
+            key = await create_key(conn, NewKey("enroll", other, [Scope.WORKER_JOIN]), pepper)
         run_id = await deployment.start_run(1)
         async with (
             joined_host(deployment) as host,

@@ -48,7 +48,7 @@ async def other_workspace_key(deployment: WorkerHarness) -> str:
     other = await insert_workspace(deployment.pool, "other")
     pepper = deployment.settings.key_pepper.get_secret_value().encode()
     async with deployment.pool.acquire() as conn:
-        return (await create_key(conn, NewKey("enrol", other, [Scope.WORKER_JOIN]), pepper)).plaintext
+        return (await create_key(conn, NewKey("enroll", other, [Scope.WORKER_JOIN]), pepper)).plaintext
 
 
 class TestCredentials:

@@ -228,8 +228,8 @@ async def test_cli_pauses_lanes_and_purges_unroutable_entries(
         resumed = await terminal.run("lane", "resume", "audit", "--json")
 
     assert none.code != 0
-    assert by_tenant.json() == {"letters": 0}
-    assert (purged.json, listed.json) == ({"letters": 1}, {"items": []})
+    assert by_tenant.json() == {"count": 0}
+    assert (purged.json, listed.json) == ({"count": 1}, {"items": []})
     assert ("audit was paused" in paused.err, "was already paused" in again.err) == (True, True)
     assert "a move" in status.out + status.err
     assert resumed.json == {"lane": "audit", "changed": True}

@@ -135,7 +135,7 @@ class WorkerHarness:
             "PATH": os.environ["PATH"],
             "RUNLANE_API_URL": self.settings.api_url,
             "RUNLANE_STATE_DIR": str(self.folder / name),
-            "RUNLANE_WORKER_ENROLMENT_KEY": self.enrollment_key,
+            "RUNLANE_WORKER_ENROLLMENT_KEY": self.enrollment_key,
             "RUNLANE_WORKER_NAME": name,
             "RUNLANE_WORKER_TOOLSETS": "probe=4",
             **extra_env,
@@ -228,7 +228,7 @@ async def open_worker_harness(settings: Settings, pool: Pool, folder: Path) -> A
     workspace_id = await insert_workspace(pool, "test", ["127.0.0.0/8"])
     async with pool.acquire() as conn:
         pepper = settings.key_pepper.get_secret_value().encode()
-        key = await create_key(conn, NewKey("enrol", workspace_id, [Scope.WORKER_JOIN]), pepper)
+        key = await create_key(conn, NewKey("enroll", workspace_id, [Scope.WORKER_JOIN]), pepper)
     harness = WorkerHarness(served, pool, workspace_id, key.plaintext, folder)
     await harness.start_api()
     await harness.start_gateway()

@@ -152,7 +152,7 @@ def test_scan_workers_reach_no_database_and_no_bus(compose: Compose) -> None:
 
     assert compose.networks["servers"]["internal"]
     assert scan.networks == ["scan"]
-    assert scan.secrets == ["runlane_worker_enrolment_key"]
+    assert scan.secrets == ["runlane_worker_enrollment_key"]
     for server in ("postgres", "valkey", "temporal"):
         assert compose.services[server].networks == ["servers"]
 

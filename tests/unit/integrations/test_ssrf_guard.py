@@ -157,7 +157,7 @@ async def test_platform_server_is_blocked_under_any_host_name() -> None:
     async with receiver(ok) as server:
         own = EgressPolicy(LOOPBACK.networks, frozenset({("own.test", server.port)}))
         async with sender(policy=own) as (client, _):
-            with pytest.raises(DeliveryRejected, match="server of the platform"):
+            with pytest.raises(DeliveryRejected, match="Runlane's own servers"):
                 await send_request(client, OutboundRequest("GET", server.url))
 
     assert not server.received
