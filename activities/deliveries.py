@@ -126,7 +126,7 @@ class DeliveryActivities:
         if batch.secrets_error is not None:
             # Only an operator can fix this, so pause the integration in the meantime.
             pause_s = MAX_BREAKER_DELAY.total_seconds()
-            return finish(DeliveryOutcome.TROUBLED, batch.secrets_error, retry_after_s=pause_s)
+            return finish(DeliveryOutcome.TRANSIENT_FAILURE, batch.secrets_error, retry_after_s=pause_s)
         if delivery.is_lost:
             return finish(DeliveryOutcome.LOST, f"The sender stopped during {delivery.losses} attempts.")
         credentials = batch.credentials
@@ -143,10 +143,10 @@ class DeliveryActivities:
         except DeliveryRejected as error:
             return finish(DeliveryOutcome.REFUSED, error.detail)
         except RunlaneError as error:
-            return finish(DeliveryOutcome.TROUBLED, error.detail)
+            return finish(DeliveryOutcome.TRANSIENT_FAILURE, error.detail)
         except Exception as error:  # noqa: BLE001  # a transport bug must not block the other deliveries
             _log_crash(error, batch.kind, delivery)
-            return finish(DeliveryOutcome.TROUBLED, type(error).__name__)
+            return finish(DeliveryOutcome.TRANSIENT_FAILURE, type(error).__name__)
         outcome = classify_status(result.status)
         return finish(
             outcome,

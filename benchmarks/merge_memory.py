@@ -17,7 +17,7 @@ from runlane.core import names
 from runlane.db.connection import Connection, Pool
 from runlane.registry.definitions.model import parse_definition
 from runlane.registry.inventory.assets import ensure_primary_assets
-from runlane.registry.jobs.claims import ClaimedJob, ClaimRequest, claim_jobs
+from runlane.registry.jobs.claims import ClaimedJobRow, ClaimRequest, claim_jobs
 from runlane.registry.jobs.dispatch import DispatchRequest, next_batches
 from runlane.registry.jobs.staging import JobOutcome, ObjectRef, ResultSubmission, stage_results
 from runlane.registry.lifecycle.states import Outcome
@@ -180,7 +180,7 @@ class _SimulatedWorker:
         await stage_results(conn, submission)
         return started.run_id, ref.size_bytes
 
-    async def _upload(self, dispatch_id: UUID, job: ClaimedJob, kind: _Kind, records: int) -> ObjectRef:
+    async def _upload(self, dispatch_id: UUID, job: ClaimedJobRow, kind: _Kind, records: int) -> ObjectRef:
         head = b'{"job":"%b","attempt":%d,"records":[' % (str(job.job_id).encode(), job.attempt)
         body = head + b",".join(_lines(kind, records)) + b"]}\n"
         key = object_key(self.platform.workspace_id, dispatch_id)

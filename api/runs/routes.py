@@ -28,7 +28,7 @@ from api.runs.schemas import (
     StepCancelled,
 )
 from api.schemas import PageOf, ReasonRequest, get_reason
-from runlane.bus.audit import StepRef
+from runlane.bus.audit import StepIdentity
 from runlane.core.errors import Conflict, NotFound
 from runlane.db import idempotency
 from runlane.db.idempotency import StoredResponse
@@ -176,7 +176,7 @@ async def cancel_step(
 ) -> StepCancelled:
     """Cancel a step and its unfinished jobs. Dependent steps are skipped, and other branches continue."""
     audit = access.audit_context(get_reason(body))
-    result = await cancel.cancel_step(access.conn, StepRef(access.workspace_id, run_id, step_id), audit)
+    result = await cancel.cancel_step(access.conn, StepIdentity(access.workspace_id, run_id, step_id), audit)
     return StepCancelled(run_id=run_id, step_id=step_id, jobs=result.jobs)
 
 
@@ -185,7 +185,7 @@ async def set_step_priority(
     access: WriteRuns, run_id: RunId, step_id: StepId, body: NewPriority
 ) -> PriorityChanged:
     """Set the priority of a step, including its unfinished and future jobs."""
-    step = StepRef(access.workspace_id, run_id, step_id)
+    step = StepIdentity(access.workspace_id, run_id, step_id)
     result = await priority.set_step_priority(
         access.conn, step, body.priority, access.audit_context(body.reason)
     )

@@ -33,7 +33,7 @@ SILENT_S: Final = 8.0
 _BACKLOG: Final = 256
 """Queued messages per worker. A slower reader is disconnected and catches up by heartbeat."""
 
-_REMEMBERED_REJECTIONS: Final = 1000
+_MAX_TRACKED_REJECTIONS: Final = 1000
 
 Message = Mapping[str, object]
 
@@ -119,7 +119,7 @@ class ControlHub:
         """Record a rejection and return whether it is the first, so that retries publish no more events."""
         is_first = incarnation not in self._rejected
         self._rejected[incarnation] = None
-        if len(self._rejected) > _REMEMBERED_REJECTIONS:
+        if len(self._rejected) > _MAX_TRACKED_REJECTIONS:
             self._rejected.pop(next(iter(self._rejected)))
         return is_first
 

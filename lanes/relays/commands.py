@@ -20,7 +20,7 @@ from lanes.consumer.dead_letters import describe_error
 from runlane.core import names
 from runlane.core.config import DispatchLimits
 from runlane.db import commands
-from runlane.db.commands import Command, CommandKind
+from runlane.db.commands import CommandKind, TemporalCommand
 from runlane.db.connection import Pool, open_pool
 from runlane.db.listener import run_on_notify
 from runlane.events import scrub_text
@@ -108,7 +108,7 @@ class _SendError:
     is_expected: bool = True
 
 
-async def _send(context: _SendContext, command: Command) -> _SendError | None:
+async def _send(context: _SendContext, command: TemporalCommand) -> _SendError | None:
     if command.schedule_id is not None and command.schedule_id not in context.plans:
         return _SendError("Another relay is updating this schedule.")
     try:
@@ -129,7 +129,7 @@ async def _send(context: _SendContext, command: Command) -> _SendError | None:
     return None
 
 
-async def _call_temporal(context: _SendContext, command: Command) -> None:
+async def _call_temporal(context: _SendContext, command: TemporalCommand) -> None:
     client = context.client
     match command.kind:
         case CommandKind.START_RUN:

@@ -9,7 +9,7 @@ from lanes.consumer.sink import Sink
 from runlane.db.connection import Connection
 from runlane.events import EVENT_CATALOG, BusEvent, Envelope, Lane
 from runlane.projects import membership
-from runlane.projects.membership import AssetChange
+from runlane.projects.membership import AffectedAsset
 from runlane.projects.model import RuleKind
 
 _DETECTED: Final = EVENT_CATALOG.vulnerability.detected.name
@@ -67,7 +67,7 @@ async def _handle(conn: Connection, workspace_id: UUID, events: Sequence[Envelop
         await membership.request_reevaluation(conn, workspace_id, project_ids, kinds)
 
 
-def _to_asset_change(event: Envelope) -> AssetChange:
+def _to_asset_change(event: Envelope) -> AffectedAsset:
     ids = (event.data.get(name) for name in ("asset_id", "service_id", "vulnerability_id", "run_id"))
     asset_id, service_id, finding_id, run_id = (UUID(str(value)) if value else None for value in ids)
-    return AssetChange(asset_id, service_id, finding_id, run_id, is_new_finding=event.type == _DETECTED)
+    return AffectedAsset(asset_id, service_id, finding_id, run_id, is_new_finding=event.type == _DETECTED)

@@ -14,7 +14,7 @@ from lanes.outages import is_outage
 from runlane.core.errors import Conflict, Refused
 from runlane.core.tasks import poll
 from runlane.db import commands
-from runlane.db.commands import Command, CommandKind
+from runlane.db.commands import CommandKind, TemporalCommand
 from runlane.db.connection import Connection, Pool
 from runlane.registry.automation import triggers
 
@@ -49,7 +49,7 @@ async def _process_next(conn: Connection) -> bool:
     return bool(due)
 
 
-async def _start(conn: Connection, command: Command) -> None:
+async def _start(conn: Connection, command: TemporalCommand) -> None:
     command_id = command.command_id
     try:
         async with conn.transaction():

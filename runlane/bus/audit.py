@@ -143,7 +143,7 @@ class AuditContext:
 
 
 @dataclass(frozen=True, slots=True)
-class StepRef:
+class StepIdentity:
     """A reference to one step of a run."""
 
     workspace_id: UUID

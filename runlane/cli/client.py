@@ -67,7 +67,7 @@ DEFAULT_STATE_DIR: Final = ".runlane"
 
 
 @dataclass(frozen=True, slots=True)
-class Profile:
+class ClientProfile:
     """Connection details of an installation. Contains credentials, so never print it."""
 
     api_url: str
@@ -85,7 +85,7 @@ class ApiClient:
     Reads and idempotent writes are retried while the API is unavailable.
     """
 
-    def __init__(self, profile: Profile) -> None:
+    def __init__(self, profile: ClientProfile) -> None:
         import httpx2
 
         is_local = urlsplit(profile.api_url).hostname in {"127.0.0.1", "localhost", "::1"}
@@ -305,7 +305,7 @@ def state_dir() -> Path:
     return Path(os.environ.get("RUNLANE_STATE_DIR") or DEFAULT_STATE_DIR)
 
 
-def load_profile() -> Profile:
+def load_profile() -> ClientProfile:
     """Use RUNLANE_API_URL and RUNLANE_API_KEY, else RUNLANE_PROFILE, else the state directory.
 
     Raises:
@@ -313,7 +313,7 @@ def load_profile() -> Profile:
     """
     url, key = os.environ.get("RUNLANE_API_URL", ""), os.environ.get("RUNLANE_API_KEY", "")
     if url and key:
-        return Profile(
+        return ClientProfile(
             url.rstrip("/"),
             key,
             temporal_ui_url=os.environ.get("RUNLANE_TEMPORAL_UI_URL", ""),
@@ -330,17 +330,17 @@ def load_profile() -> Profile:
     return profile
 
 
-def read_profile(path: Path) -> Profile | None:
+def read_profile(path: Path) -> ClientProfile | None:
     """Read a profile file, or return None if it is missing or malformed."""
     try:
-        return Profile(**json.loads(path.read_text()))
+        return ClientProfile(**json.loads(path.read_text()))
     except (FileNotFoundError, NotADirectoryError, ValueError, TypeError):
         return None
     except PermissionError as error:
         raise CommandError(f"Cannot read {path}: {error.strerror}.", ExitCode.UNAUTHENTICATED) from error
 
 
-def write_profile(path: Path, profile: Profile) -> None:
+def write_profile(path: Path, profile: ClientProfile) -> None:
     """Write a profile atomically, readable only by its owner."""
     write_private(path, json.dumps(asdict(profile)).encode())
 

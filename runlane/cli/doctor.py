@@ -18,7 +18,7 @@ from runlane.embedded.urls import adopt_running_stack
 from runlane.maintenance.invariants import INVARIANTS, check
 from runlane.settings import Settings
 
-SIGNS: Final = {CheckLevel.OK: "✓", CheckLevel.WARN: "!", CheckLevel.FAIL: "✗"}
+STATUS_SYMBOLS: Final = {CheckLevel.OK: "✓", CheckLevel.WARN: "!", CheckLevel.FAIL: "✗"}
 
 
 async def run_doctor(state_dir: Path, *, invariants: bool, at_rest: bool) -> list[CheckResult]:

@@ -13,7 +13,15 @@ from uuid import UUID
 
 import httpx2
 
-from runlane.cli.client import PROFILE_FILE, Json, Profile, as_object, get_field, read_profile, write_profile
+from runlane.cli.client import (
+    PROFILE_FILE,
+    ClientProfile,
+    Json,
+    as_object,
+    get_field,
+    read_profile,
+    write_profile,
+)
 from runlane.cli.commands.processes import migrate_database
 from runlane.core.errors import NotFound, Unauthenticated, Unavailable
 from runlane.core.processes import python_argv
@@ -39,7 +47,7 @@ PROCESSES: Final[Mapping[str, tuple[str, ...]]] = {
 }
 """CLI arguments of each process, by name."""
 
-_NOT_FOR_SCAN_HOSTS: Final = (
+_SERVER_ONLY_VARIABLES: Final = (
     "RUNLANE_DATABASE_URL",
     "RUNLANE_DATABASE_API_URL",
     "RUNLANE_DATABASE_SYSTEM_URL",
@@ -73,7 +81,7 @@ class Platform:
 
     stack: Stack
     settings: Settings
-    profile: Profile
+    profile: ClientProfile
 
     @property
     def workspace_id(self) -> UUID:
@@ -102,7 +110,7 @@ async def open_platform(options: PlatformOptions, env: Mapping[str, str]) -> Asy
 class _Seeded:
     """Initial state needed to start the processes."""
 
-    profile: Profile
+    profile: ClientProfile
     last_join: datetime | None
     """The latest worker join before this startup."""
 
@@ -125,7 +133,7 @@ def _settings(environment: Mapping[str, str]) -> Settings:
 async def _seed(options: PlatformOptions, settings: Settings) -> _Seeded:
     """Ensure that the default workspace and its keys exist, and write the CLI profile."""
     path = options.state_dir / PROFILE_FILE
-    known = read_profile(path) or Profile(settings.api_url, "")
+    known = read_profile(path) or ClientProfile(settings.api_url, "")
     pool = await open_pool(settings.database_system_url, size=2, name="runlane-seed")
     try:
         async with pool.acquire() as conn, conn.transaction():
@@ -134,7 +142,9 @@ async def _seed(options: PlatformOptions, settings: Settings) -> _Seeded:
         pepper = api_keys.check_pepper(settings.key_pepper.get_secret_value())
         seeder = _Seeder(pool, workspace_id, pepper)
         api_key = await seeder.key(known.api_key, "command line", [api_keys.ALL_SCOPES])
-        enrollment_key = await seeder.key(known.enrollment_key, "own scan worker", [api_keys.Scope.WORKER_JOIN])
+        enrollment_key = await seeder.key(
+            known.enrollment_key, "own scan worker", [api_keys.Scope.WORKER_JOIN]
+        )
     finally:
         await pool.close()
     profile = replace(
@@ -189,7 +199,7 @@ def _spec(name: str, stack: Stack, seeded: _Seeded) -> ProcessSpec:
         ready = partial(check_listening, stack.port("gateway"))
     elif name == "scan":
         ready = WorkerProbe(ApiProbe(profile), seeded.last_join).ready
-        env |= dict.fromkeys(_NOT_FOR_SCAN_HOSTS, "")
+        env |= dict.fromkeys(_SERVER_ONLY_VARIABLES, "")
         env["RUNLANE_WORKER_ENROLLMENT_KEY"] = profile.enrollment_key
     argv = python_argv("runlane.cli", *PROCESSES[name])
     return ProcessSpec(name=name, argv=argv, env=env, ready=ready)
@@ -199,7 +209,7 @@ def _spec(name: str, stack: Stack, seeded: _Seeded) -> ProcessSpec:
 class ApiProbe:
     """A readiness probe for the API."""
 
-    profile: Profile
+    profile: ClientProfile
 
     async def ready(self) -> None:
         """Check that the API accepts requests.

@@ -24,7 +24,7 @@ _EXIT_CODES: Final = {
     str(RunStatus.FAILED): ExitCode.RUN_FAILED,
     str(RunStatus.CANCELLED): ExitCode.RUN_CANCELLED,
 }
-_SIGNS: Final = {
+_STATUS_SYMBOLS: Final = {
     str(StepStatus.COMPLETED): "✓",
     str(StepStatus.FAILED): "✗",
     str(StepStatus.CANCELLED): "✗",
@@ -106,7 +106,7 @@ def render(state: Json) -> Group:
     """Render a run with a progress bar for each step."""
     status = str(state["status"])
     head = Text(f"{escape_controls(state['name'])}  {state['id']}  ")
-    head.append(f"{_SIGNS.get(status, '◐')} {status}", style=_STYLES.get(status, ""))
+    head.append(f"{_STATUS_SYMBOLS.get(status, '◐')} {status}", style=_STYLES.get(status, ""))
     head.append(f"  {_age_s(state):.0f} s{_blocked(state)}")
     table = Table(box=None, show_header=False, pad_edge=False)
     for step in get_field(state, "steps", list[Json]):
@@ -117,7 +117,7 @@ def render(state: Json) -> Group:
         style = _STYLES.get(step_status, "dim")
         table.add_row(
             Text(f"  {escape_controls(step['step_id'])}"),
-            Text(_SIGNS.get(step_status, "?"), style=style),
+            Text(_STATUS_SYMBOLS.get(step_status, "?"), style=style),
             ProgressBar(total=max(total, 1), completed=completed, width=24),
             Text(f"{completed}/{total}"),
             Text(f"{failed} failed", style="red" if failed else "dim"),

@@ -53,7 +53,7 @@ class OpenRun:
 
 
 @dataclass(frozen=True, slots=True)
-class Command:
+class TemporalCommand:
     """One command that is due."""
 
     command_id: int
@@ -144,7 +144,7 @@ async def _enqueue(
     return int(await query.fetch_value(conn, statement))
 
 
-async def claim_due(conn: Connection, limit: int, kinds: Sequence[CommandKind]) -> list[Command]:
+async def claim_due(conn: Connection, limit: int, kinds: Sequence[CommandKind]) -> list[TemporalCommand]:
     """Lock up to `limit` due commands until the transaction ends, skipping those that others have locked.
 
     The caller marks each as done, postponed or parked. If it crashes, the next relay claims them.
@@ -184,13 +184,13 @@ async def mark_started(conn: Connection, run_id: UUID) -> None:
     await query.execute(conn, statement.values(done_at=query.clock_timestamp()))
 
 
-def _to_command(row: Record) -> Command:
+def _to_command(row: Record) -> TemporalCommand:
     run, workspace_id = None, row["workspace_id"]
     if row["run_id"] is not None:
         run = OpenRun(row["run_id"], workspace_id, row["summary"], row["run_kind"])
     kind, workflow_id = CommandKind(row["kind"]), row["workflow_id"]
     schedule_id = names.parse_schedule_id(workflow_id) if kind is CommandKind.SCHEDULE else None
-    return Command(row["id"], kind, workflow_id, run, schedule_id, row["payload"], workspace_id)
+    return TemporalCommand(row["id"], kind, workflow_id, run, schedule_id, row["payload"], workspace_id)
 
 
 _RUNS = f"""

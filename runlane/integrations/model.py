@@ -36,7 +36,7 @@ class DeliveryOutcome(StrEnum):
     """The outcome of one delivery attempt."""
 
     ACCEPTED = "accepted"
-    TROUBLED = "troubled"
+    TRANSIENT_FAILURE = "troubled"
     """A transient failure: no response, or a retryable status."""
     REFUSED = "refused"
     """A client error that a retry is unlikely to fix."""
@@ -140,7 +140,7 @@ def classify_status(status: int) -> DeliveryOutcome:
         return DeliveryOutcome.GONE
     if 400 <= status < 500 and status not in RETRYABLE_STATUSES:
         return DeliveryOutcome.REFUSED
-    return DeliveryOutcome.TROUBLED
+    return DeliveryOutcome.TRANSIENT_FAILURE
 
 
 @dataclass(frozen=True, slots=True)

@@ -284,7 +284,7 @@ async def _update_health(
         await conn.execute(_RECORD_SUCCESS, health.id, retry_after)
         recovered = EVENT_CATALOG.integration.endpoint.recovered
         return [build_event(recovered, health, health.now.isoformat())] if health.is_probing else []
-    is_transient = DeliveryOutcome.TROUBLED in outcomes
+    is_transient = DeliveryOutcome.TRANSIENT_FAILURE in outcomes
     pause = breaker_delay(health.failures + len(attempts)) if is_transient else timedelta(0)
     await conn.execute(_RECORD_FAILURES, health.id, len(attempts), pause, retry_after)
     if should_disable(health.failing_since or health.now, health.now):

@@ -5,12 +5,12 @@ from dataclasses import dataclass
 from html import escape
 from urllib.parse import urljoin, urlsplit
 
-from runlane.lab.model import LinkSource, Page, PlantedFinding, Site, WebConfig
+from runlane.lab.model import LinkSource, PlantedFinding, Site, SitePage, WebConfig
 
 ROBOTS_PATH = "/robots.txt"
 SITEMAP_PATH = "/sitemap.xml"
 ICON_PATH = "/favicon.ico"
-_UNAUTHORIZED = Page("/", title="401 Unauthorized", text="Authentication required.", status=401)
+_UNAUTHORIZED = SitePage("/", title="401 Unauthorized", text="Authentication required.", status=401)
 _PARENT = ("../",)
 
 
@@ -42,7 +42,7 @@ class LabResponse:
     headers: Mapping[str, str]
     """Excludes Content-Length and Connection."""
     body: bytes
-    page: Page
+    page: SitePage
 
 
 def render_response(
@@ -64,7 +64,7 @@ def render_response(
     return LabResponse(page.status, headers, text.encode() if page.data is None else page.data, page)
 
 
-def linked_paths(origin: Origin, path: str, page: Page) -> list[tuple[str, LinkSource]]:
+def linked_paths(origin: Origin, path: str, page: SitePage) -> list[tuple[str, LinkSource]]:
     """Return a page's same-origin link and redirect paths, in document order and without fragments."""
     base_url = origin.url(path)
     links = [
@@ -79,29 +79,29 @@ def linked_paths(origin: Origin, path: str, page: Page) -> list[tuple[str, LinkS
     return [(path, via) for path, via in found if path is not None]
 
 
-def _find_page(site: Site, origin: Origin, target: str) -> Page:
+def _find_page(site: Site, origin: Origin, target: str) -> SitePage:
     path = target.partition("?")[0]
-    icons = [] if site.icon is None else [Page(ICON_PATH, content_type="image/x-icon", data=site.icon)]
+    icons = [] if site.icon is None else [SitePage(ICON_PATH, content_type="image/x-icon", data=site.icon)]
     declared = {page.path: page for page in (*site.pages, *icons, *_crawler_files(site, origin))}
     page = declared.get(target) or declared.get(path) or site.catch_all
-    return page or Page(path, title="404 Not Found", text="There is nothing here.", status=404)
+    return page or SitePage(path, title="404 Not Found", text="There is nothing here.", status=404)
 
 
-def _crawler_files(site: Site, origin: Origin) -> list[Page]:
+def _crawler_files(site: Site, origin: Origin) -> list[SitePage]:
     pages = []
     if site.disallow or site.sitemap:
         lines = ["User-agent: *", *(f"Disallow: {path}" for path in site.disallow)]
         if site.sitemap:
             lines.append(f"Sitemap: {origin.url(SITEMAP_PATH)}")
-        pages.append(Page(ROBOTS_PATH, text="\n".join(lines) + "\n", content_type="text/plain"))
+        pages.append(SitePage(ROBOTS_PATH, text="\n".join(lines) + "\n", content_type="text/plain"))
     if site.sitemap:
         entries = "".join(f"<url><loc>{escape(origin.url(path))}</loc></url>" for path in site.sitemap)
         text = f'<urlset xmlns="http://www.sitemaps.org/schemas/sitemap/0.9">{entries}</urlset>'
-        pages.append(Page(SITEMAP_PATH, text=text, content_type="application/xml"))
+        pages.append(SitePage(SITEMAP_PATH, text=text, content_type="application/xml"))
     return pages
 
 
-def _render_html(site: Site, page: Page) -> str:
+def _render_html(site: Site, page: SitePage) -> str:
     head = [f"<title>{escape(page.title)}</title>"]
     if site.generator is not None:
         head.append(f'<meta name="generator" content="{escape(site.generator)}">')
@@ -110,14 +110,14 @@ def _render_html(site: Site, page: Page) -> str:
     return f"<!doctype html><html><head>{''.join(head)}</head><body>\n{body}\n</body></html>\n"
 
 
-def _render_listing(page: Page) -> str:
+def _render_listing(page: SitePage) -> str:
     rows = "\n".join(
         f'<a href="{escape(href)}">{escape(href)}</a>  01-Jan-2026 10:00  4711' for href in page.links
     )
     return f'<h1>{escape(page.title)}</h1><hr><pre><a href="../">../</a>\n{rows}\n</pre><hr>'
 
 
-def _render_prose(page: Page) -> str:
+def _render_prose(page: SitePage) -> str:
     links = "".join(f'<li><a href="{escape(href)}">{escape(href)}</a></li>' for href in page.links)
     forms = "".join(f'<form action="{escape(href)}"><input name="q"></form>' for href in page.forms)
     return f"<h1>{escape(page.title)}</h1><p>{escape(page.text)}</p><ul>{links}</ul>{forms}"

@@ -50,7 +50,7 @@ class PlantedFinding(StrEnum):
 
 
 @dataclass(frozen=True, slots=True)
-class Page:
+class SitePage:
     """One path of a site. `links`, `forms` and `scripts` are URL references as written in the HTML."""
 
     path: str
@@ -79,12 +79,12 @@ class Site:
     """The content of one virtual host."""
 
     server: str
-    pages: tuple[Page, ...]
+    pages: tuple[SitePage, ...]
     headers: Mapping[str, str] = field(default_factory=dict)
     disallow: tuple[str, ...] = ()
     """The paths in robots.txt, which exists only if this or `sitemap` is set."""
     sitemap: tuple[str, ...] = ()
-    catch_all: Page | None = None
+    catch_all: SitePage | None = None
     """Served instead of 404 for undeclared paths, to model a soft 404 or a site-wide redirect."""
     icon: bytes | None = None
     login: tuple[str, str] | None = None

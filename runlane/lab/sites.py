@@ -1,17 +1,17 @@
 """The lab's websites: ordinary sites, sites with planted findings, and decoys that invite false positives."""
 
-from runlane.lab.model import SECURITY_HEADERS, Page, PlantedFinding, Site
+from runlane.lab.model import SECURITY_HEADERS, PlantedFinding, Site, SitePage
 
 _NGINX = "nginx/1.24.0"
 _APACHE = "Apache/2.4.58 (Debian)"
-_GIT_HEAD = Page(
+_GIT_HEAD = SitePage(
     "/.git/HEAD", text="ref: refs/heads/main\n", content_type="text/plain", finding=PlantedFinding.EXPOSED_GIT
 )
 _SCRIPT = "text/javascript"
 
 
-def _env_file(*lines: str) -> Page:
-    return Page(
+def _env_file(*lines: str) -> SitePage:
+    return SitePage(
         "/.env", text="\n".join(lines) + "\n", content_type="text/plain", finding=PlantedFinding.EXPOSED_ENV
     )
 
@@ -29,14 +29,14 @@ UNKNOWN_HOST = Site(
     server=_NGINX,
     pages=(),
     headers=SECURITY_HEADERS,
-    catch_all=Page("/", title="Unknown site", text="No site of this name lives here.", status=404),
+    catch_all=SitePage("/", title="Unknown site", text="No site of this name lives here.", status=404),
 )
 """The default site for unknown virtual hosts."""
 
 TO_HTTPS = Site(
     server=_NGINX,
     pages=(),
-    catch_all=Page("/", title="301 Moved Permanently", status=301, location="https://{host}:18443/"),
+    catch_all=SitePage("/", title="301 Moved Permanently", status=301, location="https://{host}:18443/"),
 )
 
 HOME = Site(
@@ -47,16 +47,16 @@ HOME = Site(
     disallow=("/drafts/", "/internal/report"),
     sitemap=("/", "/about", "/press/2025"),
     pages=(
-        Page("/", title="Lab home", links=("/about", "/team#people", "news/"), scripts=("/js/site.js",)),
-        Page("/about", title="About the lab", links=("/", "./team", "https://elsewhere.example/")),
-        Page("/team", title="The team", links=("/about", "/contact", "/team/gone")),
-        Page("/contact", title="Contact", forms=("/contact/send",)),
-        Page("/news/", title="News", links=("first", "second?full=1", "../about")),
-        Page("/news/first", title="First news", links=("second",)),
-        Page("/news/second", title="Second news", links=("first",)),
-        Page("/press/2025", title="Press 2025", text="Found by the sitemap alone."),
-        Page("/drafts/", title="Drafts", text="Found by robots.txt alone."),
-        Page("/js/site.js", text="document.title += '';", content_type=_SCRIPT),
+        SitePage("/", title="Lab home", links=("/about", "/team#people", "news/"), scripts=("/js/site.js",)),
+        SitePage("/about", title="About the lab", links=("/", "./team", "https://elsewhere.example/")),
+        SitePage("/team", title="The team", links=("/about", "/contact", "/team/gone")),
+        SitePage("/contact", title="Contact", forms=("/contact/send",)),
+        SitePage("/news/", title="News", links=("first", "second?full=1", "../about")),
+        SitePage("/news/first", title="First news", links=("second",)),
+        SitePage("/news/second", title="Second news", links=("first",)),
+        SitePage("/press/2025", title="Press 2025", text="Found by the sitemap alone."),
+        SitePage("/drafts/", title="Drafts", text="Found by robots.txt alone."),
+        SitePage("/js/site.js", text="document.title += '';", content_type=_SCRIPT),
     ),
 )
 """A site without findings, with every kind of link and one broken link."""
@@ -65,24 +65,24 @@ APP = Site(
     server=_APACHE,
     headers={"X-Powered-By": "PHP/8.2.7"},
     pages=(
-        Page(
+        SitePage(
             "/",
             title="Lab app",
             links=("/login", "/calendar?month=1", "/go", "mailto:nobody@lab.test", "javascript:void(0)"),
             forms=("/search",),
             scripts=("/assets/app.js", "/assets/vendor.js"),
         ),
-        Page("/login", title="Log in", links=("/reset",), forms=("/session",)),
-        Page("/reset", title="Reset", links=("/login", "/")),
-        Page("/search", title="Search", links=("/search?page=2", "/")),
-        Page("/calendar?month=1", title="January", links=("/calendar?month=2",)),
-        Page("/calendar?month=2", title="February", links=("/calendar?month=3", "/calendar?month=1")),
-        Page("/calendar?month=3", title="March", links=("/calendar?month=4",)),
-        Page("/calendar?month=4", title="April", text="One link further than a crawl goes."),
-        Page("/go", status=302, location="/landing", title="302 Found"),
-        Page("/landing", title="Landing", links=("/login",)),
-        Page("/assets/app.js", text="void 0;", content_type=_SCRIPT),
-        Page("/assets/vendor.js", text="void 1;", content_type=_SCRIPT),
+        SitePage("/login", title="Log in", links=("/reset",), forms=("/session",)),
+        SitePage("/reset", title="Reset", links=("/login", "/")),
+        SitePage("/search", title="Search", links=("/search?page=2", "/")),
+        SitePage("/calendar?month=1", title="January", links=("/calendar?month=2",)),
+        SitePage("/calendar?month=2", title="February", links=("/calendar?month=3", "/calendar?month=1")),
+        SitePage("/calendar?month=3", title="March", links=("/calendar?month=4",)),
+        SitePage("/calendar?month=4", title="April", text="One link further than a crawl goes."),
+        SitePage("/go", status=302, location="/landing", title="302 Found"),
+        SitePage("/landing", title="Landing", links=("/login",)),
+        SitePage("/assets/app.js", text="void 0;", content_type=_SCRIPT),
+        SitePage("/assets/vendor.js", text="void 1;", content_type=_SCRIPT),
         _GIT_HEAD,
     ),
 )
@@ -94,12 +94,12 @@ SHOP = Site(
     headers=SECURITY_HEADERS,
     generator="WordPress 6.5.2",
     pages=(
-        Page("/", title="Lab shop", links=("/item/1", "/item/2", "/cart"), scripts=("/cart.js",)),
-        Page("/item/1", title="Item 1", links=("/item/2", "/cart")),
-        Page("/item/2", title="Item 2", links=("/item/1", "/item/3")),
-        Page("/item/3", title="Item 3", links=("/",)),
-        Page("/cart", title="Cart", forms=("/checkout",)),
-        Page("/cart.js", text="void 2;", content_type=_SCRIPT),
+        SitePage("/", title="Lab shop", links=("/item/1", "/item/2", "/cart"), scripts=("/cart.js",)),
+        SitePage("/item/1", title="Item 1", links=("/item/2", "/cart")),
+        SitePage("/item/2", title="Item 2", links=("/item/1", "/item/3")),
+        SitePage("/item/3", title="Item 3", links=("/",)),
+        SitePage("/cart", title="Cart", forms=("/checkout",)),
+        SitePage("/cart.js", text="void 2;", content_type=_SCRIPT),
         _env_file("APP_KEY=lab-not-a-key", "DB_PASSWORD=lab-not-a-password", "DEBUG=false"),
     ),
 )
@@ -107,7 +107,7 @@ SHOP = Site(
 API = Site(
     server="uvicorn",
     pages=(
-        Page("/", text='{"service":"lab api","docs":"/docs"}', content_type="application/json"),
+        SitePage("/", text='{"service":"lab api","docs":"/docs"}', content_type="application/json"),
         _env_file("# deployment", "SMTP_HOST=mail.lab.test", "SMTP_PASSWORD=lab-not-a-password"),
     ),
 )
@@ -117,14 +117,14 @@ FILES = Site(
     server=_NGINX,
     headers=SECURITY_HEADERS,
     pages=(
-        Page(
+        SitePage(
             "/",
             title="Index of /",
             links=("archive/", "report.txt"),
             finding=PlantedFinding.DIRECTORY_LISTING,
         ),
-        Page("/archive/", title="Archive", text="An index page stands in front of these files."),
-        Page("/report.txt", text="Nothing to report.\n", content_type="text/plain"),
+        SitePage("/archive/", title="Archive", text="An index page stands in front of these files."),
+        SitePage("/report.txt", text="Nothing to report.\n", content_type="text/plain"),
     ),
 )
 
@@ -132,16 +132,16 @@ WEBMAIL = Site(
     server=_APACHE,
     headers=SECURITY_HEADERS,
     pages=(
-        Page("/", title="Lab mail", forms=("/login",)),
-        Page("/login", title="Log in", links=("/",)),
+        SitePage("/", title="Lab mail", forms=("/login",)),
+        SitePage("/login", title="Log in", links=("/",)),
     ),
 )
 
 OLD = Site(
     server="Apache/2.2.22 (Debian)",
     pages=(
-        Page("/", title="It still works", links=("/manual",)),
-        Page("/manual", title="Manual", links=("/",)),
+        SitePage("/", title="It still works", links=("/manual",)),
+        SitePage("/manual", title="Manual", links=("/",)),
     ),
 )
 """An unmaintained server with no security headers and an expired certificate."""
@@ -150,10 +150,10 @@ CHAIN = Site(
     server=_NGINX,
     headers=SECURITY_HEADERS,
     pages=(
-        Page("/", status=302, location="/step-1", title="302 Found"),
-        Page("/step-1", status=307, location="/step-2", title="307 Temporary Redirect"),
-        Page("/step-2", status=301, location="/end", title="301 Moved Permanently"),
-        Page("/end", title="End of the chain"),
+        SitePage("/", status=302, location="/step-1", title="302 Found"),
+        SitePage("/step-1", status=307, location="/step-2", title="307 Temporary Redirect"),
+        SitePage("/step-2", status=301, location="/end", title="301 Moved Permanently"),
+        SitePage("/end", title="End of the chain"),
     ),
 )
 
@@ -161,15 +161,17 @@ BLOG = Site(
     server=_NGINX,
     headers=SECURITY_HEADERS,
     pages=(
-        Page(
+        SitePage(
             "/",
             title="Index of /thoughts, a blog",
             text="How .git/HEAD with ref: refs/heads/main, .env with KEY=VALUE and Index of / get exposed.",
             links=("/posts/git", "/posts/index-of"),
         ),
-        Page("/posts/git", title="What .git/HEAD tells", links=("/", "/posts/index-of")),
-        Page("/posts/index-of", title="Index of /", text="Parent Directory: a story.", links=("/posts/git",)),
-        Page("/.git/HEAD", title="Not here", text="You looked for .git/HEAD. Nice try.", status=403),
+        SitePage("/posts/git", title="What .git/HEAD tells", links=("/", "/posts/index-of")),
+        SitePage(
+            "/posts/index-of", title="Index of /", text="Parent Directory: a story.", links=("/posts/git",)
+        ),
+        SitePage("/.git/HEAD", title="Not here", text="You looked for .git/HEAD. Nice try.", status=403),
     ),
 )
 """A decoy that mentions every vulnerability but has none."""
@@ -179,16 +181,16 @@ STATUS = Site(
     headers=SECURITY_HEADERS,
     delay_ms=400,
     pages=(
-        Page("/", title="Lab status", links=("/history",)),
-        Page("/history", title="History", links=("/",)),
+        SitePage("/", title="Lab status", links=("/history",)),
+        SitePage("/history", title="History", links=("/",)),
     ),
 )
 
 SOFT_404 = Site(
     server=_NGINX,
     headers=SECURITY_HEADERS,
-    pages=(Page("/", title="Welcome", links=("/welcome",)),),
-    catch_all=Page(
+    pages=(SitePage("/", title="Welcome", links=("/welcome",)),),
+    catch_all=SitePage(
         "/", title="Welcome", text="ref: refs/heads/main KEY=VALUE is what you asked for, surely."
     ),
 )
@@ -198,9 +200,9 @@ DEV = Site(
     server="Werkzeug/3.0.1 Python/3.11.7",
     headers={"X-Content-Type-Options": "nosniff"},  # only one of the required headers
     pages=(
-        Page("/", title="Dev box", links=("/debug",), scripts=("/dev.js",)),
-        Page("/debug", title="Debug", links=("/",)),
-        Page("/dev.js", text="void 3;", content_type=_SCRIPT),
+        SitePage("/", title="Dev box", links=("/debug",), scripts=("/dev.js",)),
+        SitePage("/debug", title="Debug", links=("/",)),
+        SitePage("/dev.js", text="void 3;", content_type=_SCRIPT),
         _GIT_HEAD,
         _env_file("export STRIPE_SECRET_KEY=lab-not-a-key", "PORT=8000"),
     ),
@@ -209,9 +211,9 @@ DEV = Site(
 SMALL = Site(
     server=_NGINX,
     pages=(
-        Page("/", title="Small lab", links=("/one",)),
-        Page("/one", title="One", links=("/", "/two")),
-        Page("/two", title="Two"),
+        SitePage("/", title="Small lab", links=("/one",)),
+        SitePage("/one", title="One", links=("/", "/two")),
+        SitePage("/two", title="Two"),
         _GIT_HEAD,
     ),
 )
@@ -221,13 +223,13 @@ ADMIN = Site(
     headers=SECURITY_HEADERS,
     login=("admin", "admin"),
     icon=_icon(3),
-    pages=(Page("/", title="Lab admin", links=("/users",)), Page("/users", title="Users")),
+    pages=(SitePage("/", title="Lab admin", links=("/users",)), SitePage("/users", title="Users")),
 )
 """Protected by default credentials."""
 
 IPV6 = Site(
     server="Caddy",
     headers=SECURITY_HEADERS,
-    pages=(Page("/", title="Lab over IPv6", links=("/hello",)), Page("/hello", title="Hello")),
+    pages=(SitePage("/", title="Lab over IPv6", links=("/hello",)), SitePage("/hello", title="Hello")),
 )
 """Reachable only over IPv6."""

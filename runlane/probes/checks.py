@@ -11,7 +11,7 @@ from urllib.parse import unquote
 from runlane.probes.html import read_page
 from runlane.probes.tls import TlsSession, describe_session
 from runlane.probes.web import WebResponse
-from runlane.tools.records import Severity
+from runlane.tools.records import RecordSeverity
 from runlane.tools.urls import Url
 
 MAX_EVIDENCE_LENGTH: Final = 500
@@ -23,7 +23,7 @@ class Check:
 
     id: str
     name: str
-    severity: Severity
+    severity: RecordSeverity
     description: str
     remediation: str
     references: tuple[str, ...]
@@ -50,7 +50,7 @@ _ALL: Final = (
     Check(
         "exposed-git",
         "Exposed .git directory",
-        Severity.HIGH,
+        RecordSeverity.HIGH,
         "The web server exposes a Git repository, which discloses source code and its history.",
         "Do not deploy the .git directory, or deny access to it in the web server.",
         ("https://git-scm.com/docs/gitrepository-layout",),
@@ -59,7 +59,7 @@ _ALL: Final = (
     Check(
         "exposed-env",
         "Exposed .env file",
-        Severity.CRITICAL,
+        RecordSeverity.CRITICAL,
         "The web server exposes an environment file, which typically contains passwords and API keys.",
         "Remove the file from the document root and rotate every secret in it.",
         ("https://12factor.net/config",),
@@ -68,7 +68,7 @@ _ALL: Final = (
     Check(
         "directory-listing",
         "Directory listing",
-        Severity.MEDIUM,
+        RecordSeverity.MEDIUM,
         "The web server lists the files of a directory that has no index page.",
         "Disable automatic directory indexes in the web server.",
         ("https://httpd.apache.org/docs/current/mod/mod_autoindex.html",),
@@ -77,7 +77,7 @@ _ALL: Final = (
     Check(
         "missing-security-headers",
         "Missing security headers",
-        Severity.LOW,
+        RecordSeverity.LOW,
         "The page lacks HTTP headers that protect users from attacks such as clickjacking and XSS.",
         "Send the missing headers with every HTML page.",
         ("https://owasp.org/www-project-secure-headers/",),
@@ -86,7 +86,7 @@ _ALL: Final = (
     Check(
         "default-login",
         "Default credentials",
-        Severity.CRITICAL,
+        RecordSeverity.CRITICAL,
         "The service accepts a well-known default username and password.",
         "Change the password and restrict network access to the service.",
         ("https://owasp.org/www-project-web-security-testing-guide/",),
@@ -95,7 +95,7 @@ _ALL: Final = (
     Check(
         "tls-expired",
         "Expired TLS certificate",
-        Severity.MEDIUM,
+        RecordSeverity.MEDIUM,
         "The service's certificate has expired, so clients that verify it refuse to connect.",
         "Renew the certificate and automate future renewals.",
         ("https://www.rfc-editor.org/rfc/rfc5280#section-4.1.2.5",),
@@ -104,7 +104,7 @@ _ALL: Final = (
     Check(
         "tls-self-signed",
         "Self-signed TLS certificate",
-        Severity.LOW,
+        RecordSeverity.LOW,
         "The certificate is self-signed, so clients cannot distinguish the service from an impostor.",
         "Install a certificate issued by a certificate authority that the clients trust.",
         ("https://www.rfc-editor.org/rfc/rfc5280#section-3.2",),

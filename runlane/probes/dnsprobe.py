@@ -9,7 +9,7 @@ from typing import Final, TypeAlias
 
 from runlane.probes.egress import Egress
 from runlane.probes.job import BadInput, EgressDenied, Emit, ProbeJob, ProbeResult
-from runlane.probes.resolver import DnsLookupError, Resolver, ZoneCopy, is_below_any, transfer_zone
+from runlane.probes.resolver import DnsLookupError, Resolver, ZoneTransfer, is_below_any, transfer_zone
 from runlane.probes.stream import serve_stream
 from runlane.tools import TOOLS
 from runlane.tools.hosts import MalformedHost, is_under, normalize_name
@@ -47,7 +47,7 @@ WILDCARD_TRIES: Final = 3
 _ADDRESS_KINDS: Final = frozenset({"ip", "cidr"})
 _MAX_SERVERS: Final = 4
 _DNS_PORT: Final = 53
-_POINTERS: Final = ("CNAME", "MX", "NS")
+_NAME_RECORD_TYPES: Final = ("CNAME", "MX", "NS")
 
 
 async def run_job(job: ProbeJob, emit: Emit) -> ProbeResult:
@@ -81,13 +81,13 @@ class _ZoneScan:
         self._seen: set[str] = set()
         self._wildcard: frozenset[str] = frozenset()
 
-    async def copy_zone(self) -> ZoneCopy | None:
+    async def copy_zone(self) -> ZoneTransfer | None:
         """Return the first complete zone transfer, otherwise the first partial one, otherwise None.
 
         Raises:
             DnsLookupError: The NS lookup failed.
         """
-        best: ZoneCopy | None = None
+        best: ZoneTransfer | None = None
         for address, port in await self._servers():
             try:
                 sock = await self._egress.connect(address, port)
@@ -99,7 +99,7 @@ class _ZoneScan:
             best = best or copy
         return best
 
-    async def report_copy(self, copy: ZoneCopy) -> None:
+    async def report_copy(self, copy: ZoneTransfer) -> None:
         """Report the transferred names. Delegated names are queried instead."""
         delegated = []
         delegations = copy.delegations()
@@ -153,7 +153,7 @@ class _ZoneScan:
         await self._report(name, records)
         return [
             target
-            for kind in _POINTERS
+            for kind in _NAME_RECORD_TYPES
             for value in records.get(kind, ())
             if (target := _target_name(value)) is not None and is_under(target, self.zone)
         ]

@@ -87,7 +87,7 @@ class Resolver:
 
 
 @dataclass(slots=True)
-class ZoneCopy:
+class ZoneTransfer:
     """The transferred records by name and type, in zone file notation."""
 
     zone: str
@@ -111,9 +111,9 @@ def is_below_any(name: str, zones: frozenset[str]) -> bool:
     return any(".".join(labels[start:]) in zones for start in range(len(labels)))
 
 
-async def transfer_zone(sock: socket.socket, zone: str) -> ZoneCopy | None:
+async def transfer_zone(sock: socket.socket, zone: str) -> ZoneTransfer | None:
     """Request a zone from a connected server and close the socket. Return None if no records arrive."""
-    copy = ZoneCopy(zone)
+    copy = ZoneTransfer(zone)
     try:
         async with asyncio.timeout(TRANSFER_TIMEOUT_S):
             await _fill(copy, sock)
@@ -124,7 +124,7 @@ async def transfer_zone(sock: socket.socket, zone: str) -> ZoneCopy | None:
     return copy if copy.names else None
 
 
-async def _fill(copy: ZoneCopy, sock: socket.socket) -> None:
+async def _fill(copy: ZoneTransfer, sock: socket.socket) -> None:
     """Collect records until the closing SOA or the end of the stream."""
     origin = dns.name.from_text(f"{copy.zone}.")
     async for rrset in _records(sock, origin):
@@ -156,7 +156,7 @@ async def _records(sock: socket.socket, origin: dns.name.Name) -> AsyncIterator[
         writer.transport.abort()
 
 
-def _add_records(copy: ZoneCopy, rrset: dns.rrset.RRset) -> None:
+def _add_records(copy: ZoneTransfer, rrset: dns.rrset.RRset) -> None:
     try:
         name = normalize_name(rrset.name.to_text(omit_final_dot=True), underscores=True)
     except MalformedHost:

@@ -41,7 +41,7 @@ REEVALUATION_INTERVAL_H: Final = 1
 
 
 @dataclass(frozen=True, slots=True)
-class AssetChange:
+class AffectedAsset:
     """The asset or service that an event concerns, with its finding and run if it has them."""
 
     asset_id: UUID | None = None
@@ -205,7 +205,7 @@ _QUEUE_FINDING_TRIGGERS: Final = _queue_triggers_sql(
 )
 
 
-async def apply_asset_changes(conn: Connection, workspace_id: UUID, changes: Sequence[AssetChange]) -> None:
+async def apply_asset_changes(conn: Connection, workspace_id: UUID, changes: Sequence[AffectedAsset]) -> None:
     """Evaluate the changed assets against all projects of a workspace, in the lane's transaction."""
     project_names = {row["id"]: row["name"] for row in await conn.fetch(_LOCK_PROJECTS, workspace_id)}
     if not project_names:

@@ -14,7 +14,7 @@ from uuid import UUID
 
 from runlane.core.errors import Invalid
 from runlane.tools.hosts import MalformedHost, normalize_name
-from runlane.tools.records import Severity
+from runlane.tools.records import RecordSeverity
 from runlane.tools.targets import check_tags
 
 MAX_RULES: Final = 100
@@ -58,7 +58,7 @@ _HINTS: Final = {
     RuleKind.GROUP: "Use the group's name or id.",
     RuleKind.PORT: f"Use a number from 1 to {_MAX_PORT}.",
     RuleKind.TECHNOLOGY: f"Use 1 to {_MAX_TECHNOLOGY} characters.",
-    RuleKind.SEVERITY: f"Use one of: {', '.join(Severity)}.",
+    RuleKind.SEVERITY: f"Use one of: {', '.join(RecordSeverity)}.",
 }
 
 
@@ -92,7 +92,7 @@ def _normalize(kind: RuleKind, text: str) -> str:
         case RuleKind.TAG:
             return next(check_tags([text]))
         case RuleKind.SEVERITY:
-            return Severity(text).value
+            return RecordSeverity(text).value
         case RuleKind.GROUP if text:
             return text
         case RuleKind.PORT if re.fullmatch(r"[0-9]{1,5}", text) and 1 <= int(text) <= _MAX_PORT:

@@ -16,7 +16,7 @@ from uuid import UUID
 
 from runlane.core.errors import Invalid
 from runlane.events import BusEvent, Envelope
-from runlane.tools.records import Severity
+from runlane.tools.records import RecordSeverity
 
 MAX_DAYS: Final = 400
 """The longest period that one query may cover."""
@@ -85,7 +85,9 @@ class Granularity(StrEnum):
 
 def _expand_severities(metrics: Iterable[str]) -> Iterable[str]:
     for metric in metrics:
-        yield from [f"{metric}.{severity}" for severity in Severity] if "findings" in metric else [metric]
+        yield from (
+            [f"{metric}.{severity}" for severity in RecordSeverity] if "findings" in metric else [metric]
+        )
 
 
 _GAUGES: Final = ("live.targets", "live.assets", "live.ports", "live.services", "live.findings")
@@ -152,7 +154,7 @@ def _counter_name(envelope: Envelope) -> str:
     if not metric.startswith("findings."):
         return metric
     try:
-        return f"{metric}.{Severity(str(envelope.data.get('severity')))}"
+        return f"{metric}.{RecordSeverity(str(envelope.data.get('severity')))}"
     except ValueError as error:
         raise Invalid(f"Event '{envelope.type}' has no valid severity.", code="event.malformed") from error
 

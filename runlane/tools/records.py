@@ -393,7 +393,7 @@ def parse_url_record(raw: object) -> UrlRecord:
     )
 
 
-class Severity(StrEnum):
+class RecordSeverity(StrEnum):
     """The severity of a finding, in ascending order."""
 
     INFO = "info"
@@ -403,7 +403,7 @@ class Severity(StrEnum):
     CRITICAL = "critical"
 
 
-SEVERITIES: Final = frozenset(severity.value for severity in Severity)
+SEVERITIES: Final = frozenset(severity.value for severity in RecordSeverity)
 
 
 @dataclass(frozen=True, slots=True)
@@ -413,7 +413,7 @@ class FindingRecord:
     key: bytes
     check: str
     name: str
-    severity: Severity
+    severity: RecordSeverity
     url: str
     host: str
     port: int
@@ -436,7 +436,7 @@ def parse_finding_record(raw: object) -> FindingRecord:
         key=digest(check, url.host, url.port, url.path, url.query),
         check=check,
         name=fields.text("name", 500),
-        severity=Severity(fields.one_of("severity", SEVERITIES)),
+        severity=RecordSeverity(fields.one_of("severity", SEVERITIES)),
         url=str(url),
         host=url.host,
         port=url.port,

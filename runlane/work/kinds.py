@@ -81,7 +81,7 @@ class WorkKind(Generic[PayloadT_co]):
         return AttemptLimits(self.max_attempts or defaults.max_attempts, self.timeout or defaults.timeout)
 
 
-def _require_closed(payload: type[Payload]) -> type[Payload]:
+def _require_extra_forbidden(payload: type[Payload]) -> type[Payload]:
     if payload.model_config.get("extra") != "forbid":
         raise ValueError('The payload class must keep extra="forbid".')
     return payload
@@ -91,7 +91,7 @@ class _KindFields(StrictModel):
     """Runtime validation of a kind, since third-party packages may not be type-checked."""
 
     name: str = Field(pattern=r"^[a-z][a-z0-9_]{0,63}$")
-    payload: Annotated[type[Payload], AfterValidator(_require_closed)]
+    payload: Annotated[type[Payload], AfterValidator(_require_extra_forbidden)]
     lane: ClaimLane
     priority: int = Field(ge=PRIORITIES[0], le=PRIORITIES[-1])
     lease: timedelta = Field(ge=timedelta(seconds=30), le=timedelta(hours=1))

@@ -18,7 +18,7 @@ from runlane.db.connection import Connection, Pool
 from runlane.events import EVENT_CATALOG, Envelope, envelope
 from runlane.events.payloads.inventory import AssetDiscovered, TargetCreated, VulnerabilityDetected
 from runlane.events.payloads.scanning import JobCancelled, JobCreated
-from runlane.tools.records import Severity
+from runlane.tools.records import RecordSeverity
 from tests.chaos.bus_tenants import Tenant
 from tests.e2e.installation import DATABASE_ERRORS
 
@@ -220,7 +220,7 @@ class Publisher:
         action.on_commit = lambda: self._assets.extend((tenant, row["id"]) for row in rows)
 
     async def _add_finding(self, conn: Connection, action: Action, tenant: Tenant, asset_id: UUID) -> None:
-        severity = self._rng.choice(list(Severity))
+        severity = self._rng.choice(list(RecordSeverity))
         finding_id: UUID = await conn.fetchval(_ADD_FINDING, tenant.id, asset_id, severity)
         payload = VulnerabilityDetected(
             vulnerability_id=finding_id,

@@ -25,7 +25,7 @@ from runlane.core.crypto import Keyring
 from runlane.integrations.transports.registry import build_transports
 from runlane.maintenance.model import SweepConfig, SweepPart
 from runlane.registry.jobs import admission
-from runlane.registry.jobs.claims import ClaimedJob
+from runlane.registry.jobs.claims import ClaimedJobRow
 from runlane.registry.lifecycle.states import Outcome
 from runlane.work import KindRegistry
 from runlane.work.runner.executor import ExecutorConfig, WorkerSlots, WorkExecutor
@@ -64,7 +64,7 @@ class Scenario:
     status: str
 
 
-def _completed(step_id: str, job: ClaimedJob) -> FakeResult:
+def _completed(step_id: str, job: ClaimedJobRow) -> FakeResult:
     return FakeResult()
 
 
@@ -88,7 +88,7 @@ async def _background_admission(harness: RunHarness) -> ScenarioResult:
 
 
 async def _step_failed(harness: RunHarness) -> ScenarioResult:
-    def tool(step_id: str, job: ClaimedJob) -> FakeResult:
+    def tool(step_id: str, job: ClaimedJobRow) -> FakeResult:
         return FakeResult(Outcome.FATAL, error="no such thing") if step_id == "a" else FakeResult()
 
     async with harness.workers(), harness.host(tool):
@@ -100,7 +100,7 @@ async def _step_failed(harness: RunHarness) -> ScenarioResult:
 async def _worker_lost(harness: RunHarness) -> ScenarioResult:
     """The first attempt times out and the second is also lost, which causes a back-off."""
 
-    async def tool(step_id: str, job: ClaimedJob) -> FakeResult:
+    async def tool(step_id: str, job: ClaimedJobRow) -> FakeResult:
         if job.attempt == 1:
             await asyncio.Event().wait()
         return FakeResult(None) if job.attempt == 2 else FakeResult()
@@ -124,7 +124,7 @@ async def _worker_disconnected(harness: RunHarness) -> ScenarioResult:
 
 
 async def _tool_failed(harness: RunHarness) -> ScenarioResult:
-    def tool(step_id: str, job: ClaimedJob) -> FakeResult:
+    def tool(step_id: str, job: ClaimedJobRow) -> FakeResult:
         return FakeResult(Outcome.TOOL_FAILED, error="exit status 1") if job.attempt == 1 else FakeResult()
 
     async with harness.workers(), harness.host(tool):
@@ -198,7 +198,7 @@ async def _reset(harness: RunHarness) -> ScenarioResult:
 
 
 async def _merge_failed(harness: RunHarness) -> ScenarioResult:
-    def tool(step_id: str, job: ClaimedJob) -> FakeResult:
+    def tool(step_id: str, job: ClaimedJobRow) -> FakeResult:
         return FakeResult(records=[{"name": f"bad.{job.spec['host']}"}])
 
     async with harness.workers(), harness.host(tool):

@@ -68,15 +68,16 @@ def doctor(
     as_json: JsonFlag = False,
 ) -> None:
     """Check servers, schema and settings. Exits with code 10 if a check fails."""
-    from runlane.cli.doctor import SIGNS, run_doctor
+    from runlane.cli.doctor import STATUS_SYMBOLS, run_doctor
     from runlane.doctor.results import CheckLevel, worst_level
 
     checks = asyncio.run(run_doctor(state or state_dir(), invariants=invariants, at_rest=at_rest))
     if as_json:
         print_json([{"name": each.name, "level": each.level, "detail": each.detail} for each in checks])
     else:
-        for each in checks:
-            print(f"{SIGNS[each.level]} {escape_controls(each.name):<20} {escape_controls(each.detail)}")
+        for check in checks:
+            symbol = STATUS_SYMBOLS[check.level]
+            print(f"{symbol} {escape_controls(check.name):<20} {escape_controls(check.detail)}")
     if worst_level(checks) is CheckLevel.FAIL:
         raise typer.Exit(ExitCode.CHECK_FAILED)
 

@@ -48,10 +48,10 @@ def summary(
         if target is not None:
             path = f"/v1/targets/{client.resolve_target(target)}/summary"
         found = client.get(path)
-    print_resource(found, _shown(found), as_json=as_json)
+    print_resource(found, _summary_fields(found), as_json=as_json)
 
 
-def _shown(found: Json) -> list[tuple[str, object]]:
+def _summary_fields(found: Json) -> list[tuple[str, object]]:
     names = ("value", "targets", "assets", "ports", "services")
     pairs = [(name, found[name]) for name in names if name in found]
     pairs += [

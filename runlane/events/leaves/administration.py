@@ -22,7 +22,7 @@ class _WorkspaceApiKey(Branch):
     )
 
 
-class Workspace(Branch):
+class WorkspaceEvents(Branch):
     created: Final = audited(
         "workspace.created", admin.WorkspaceCreated, Severity.NONE, "runlane.workspaces.service"
     )
@@ -51,14 +51,14 @@ class _MemberPermissions(Branch):
     )
 
 
-class Member(Branch):
+class MemberEvents(Branch):
     invited: Final = audited("member.invited", admin.InvitationPayload, Severity.INFO, reserved=_NO_MEMBERS)
     removed: Final = audited("member.removed", admin.MemberRemoved, Severity.LOW, reserved=_NO_MEMBERS)
     invitation: Final = _MemberInvitation()
     permissions: Final = _MemberPermissions()
 
 
-class PermissionGroup(Branch):
+class PermissionGroupEvents(Branch):
     created: Final = audited(
         "permission_group.created", admin.PermissionGroupPayload, Severity.NONE, reserved=_NO_MEMBERS
     )
@@ -70,7 +70,7 @@ class PermissionGroup(Branch):
     )
 
 
-class ApiKey(Branch):
+class ApiKeyEvents(Branch):
     created: Final = audited(
         "api_key.created", admin.ApiKeyCreated, Severity.LOW, "runlane.workspaces.api_keys"
     )
@@ -79,33 +79,33 @@ class ApiKey(Branch):
     )
 
 
-class Network(Branch):
+class NetworkEvents(Branch):
     created: Final = audited("network.created", admin.NetworkPayload, Severity.NONE, _AUDIT)
     deleted: Final = audited("network.deleted", admin.NetworkPayload, Severity.LOW, _AUDIT)
 
 
-class AssetGroup(Branch):
+class AssetGroupEvents(Branch):
     created: Final = audited("asset_group.created", admin.AssetGroupPayload, Severity.NONE, _GROUPS)
     updated: Final = audited("asset_group.updated", admin.AssetGroupPayload, Severity.NONE, _GROUPS)
     deleted: Final = audited("asset_group.deleted", admin.AssetGroupPayload, Severity.NONE, _GROUPS)
 
 
-class Tool(Branch):
+class ToolEvents(Branch):
     installed: Final = audited("tool.installed", admin.ToolPayload, Severity.NONE, _AUDIT)
     uninstalled: Final = audited("tool.uninstalled", admin.ToolPayload, Severity.NONE, _AUDIT)
 
 
-class Operator(Branch):
+class OperatorEvents(Branch):
     acted: Final = audited("operator.acted", admin.OperatorActed, Severity.INFO, _AUDIT)
 
 
-class Report(Branch):
+class ReportEvents(Branch):
     generated: Final = audited("report.generated", admin.ReportPayload, Severity.INFO, reserved=_NO_REPORTS)
     exported: Final = audited("report.exported", admin.ReportPayload, Severity.NONE, reserved=_NO_REPORTS)
     deleted: Final = audited("report.deleted", admin.ReportPayload, Severity.NONE, reserved=_NO_REPORTS)
 
 
-class Audit(Branch):
+class AuditEvents(Branch):
     exported: Final = audited(
         "audit.exported", admin.AuditExported, Severity.LOW, reserved="the audit log is only archived"
     )

@@ -48,7 +48,7 @@ class _WorkflowTrigger(Branch):
     )
 
 
-class Workflow(Branch):
+class WorkflowEvents(Branch):
     created: Final = audited("workflow.created", admin.WorkflowPayload, Severity.NONE, _AUDIT)
     updated: Final = audited("workflow.updated", admin.WorkflowPayload, Severity.NONE, _AUDIT)
     deleted: Final = audited("workflow.deleted", admin.WorkflowPayload, Severity.NONE, _AUDIT)
@@ -82,7 +82,7 @@ class _ProjectRun(Branch):
     )
 
 
-class Project(Branch):
+class ProjectEvents(Branch):
     created: Final = audited("project.created", automation.ProjectPayload, Severity.NONE, _PROJECTS)
     updated: Final = audited("project.updated", automation.ProjectPayload, Severity.NONE, _PROJECTS)
     deleted: Final = audited("project.deleted", automation.ProjectPayload, Severity.NONE, _PROJECTS)
@@ -100,5 +100,5 @@ class _StatisticSnapshot(Branch):
     )
 
 
-class Statistic(Branch):
+class StatisticEvents(Branch):
     snapshot: Final = _StatisticSnapshot()

@@ -18,7 +18,7 @@ _INTEGRATIONS: Final = "runlane.integrations.service"
 _SENDER: Final = "runlane.integrations.sender"
 
 
-class Notification(Branch):
+class NotificationEvents(Branch):
     created: Final = transient(
         "notification.created", delivery.NotificationPayload, Severity.NONE, "runlane.notifications.service"
     )
@@ -80,7 +80,7 @@ class _IntegrationTicket(Branch):
     )
 
 
-class Integration(Branch):
+class IntegrationEvents(Branch):
     connected: Final = audited(
         "integration.connected", delivery.IntegrationPayload, Severity.INFO, _INTEGRATIONS, outbound=True
     )
@@ -94,6 +94,6 @@ class Integration(Branch):
     ticket: Final = _IntegrationTicket()
 
 
-class DeadLetter(Branch):
+class DeadLetterEvents(Branch):
     created: Final = transient("dead_letter.created", delivery.DeadLetterCreated, Severity.MEDIUM, _DLQ)
     redriven: Final = audited("dead_letter.redriven", delivery.DeadLetterRedriven, Severity.INFO, _DLQ)

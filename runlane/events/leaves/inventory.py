@@ -40,7 +40,7 @@ class _TargetScan(Branch):
     )
 
 
-class Target(Branch):
+class TargetEvents(Branch):
     created: Final = audited(
         "target.created",
         inventory.TargetCreated,
@@ -111,7 +111,7 @@ class _AssetScreenshot(Branch):
     )
 
 
-class Asset(Branch):
+class AssetEvents(Branch):
     discovered: Final = transient(
         "asset.discovered", inventory.AssetDiscovered, Severity.INFO, _MERGE, outbound=True, batchable=True
     )
@@ -161,7 +161,7 @@ class _VulnerabilityAnalysis(Branch):
     )
 
 
-class Vulnerability(Branch):
+class VulnerabilityEvents(Branch):
     detected: Final = transient(
         "vulnerability.detected", inventory.VulnerabilityDetected, Severity.HIGH, _MERGE, outbound=True
     )
@@ -178,7 +178,7 @@ class Vulnerability(Branch):
     analysis: Final = _VulnerabilityAnalysis()
 
 
-class Issue(Branch):
+class IssueEvents(Branch):
     created: Final = transient(
         "issue.created", inventory.IssuePayload, Severity.INFO, outbound=True, reserved=_NO_ISSUES
     )

@@ -26,7 +26,7 @@ class _ScanSchedule(Branch):
     )
 
 
-class Scan(Branch):
+class ScanEvents(Branch):
     schedule: Final = _ScanSchedule()
 
 
@@ -40,7 +40,7 @@ class _JobResult(Branch):
     )
 
 
-class Job(Branch):
+class JobEvents(Branch):
     created: Final = transient(
         "job.created", scanning.JobCreated, Severity.NONE, "runlane.registry.jobs.admission", batchable=True
     )
@@ -97,7 +97,7 @@ class _WorkerCommand(Branch):
     )
 
 
-class Worker(Branch):
+class WorkerEvents(Branch):
     joined: Final = transient("worker.joined", scanning.WorkerJoined, Severity.INFO, _WORKERS)
     left: Final = transient("worker.left", scanning.WorkerLeft, Severity.INFO, _WORKERS)
     timed_out: Final = transient(

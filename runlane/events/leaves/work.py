@@ -10,7 +10,7 @@ _EVENTS: Final = "runlane.work.events"
 _TOO_FREQUENT: Final = "too frequent to publish; only outcomes produce events"
 
 
-class WorkItem(Branch):
+class WorkItemEvents(Branch):
     enqueued: Final = transient(
         "work_item.enqueued", work.WorkItemPayload, Severity.NONE, reserved=_TOO_FREQUENT
     )

@@ -36,7 +36,7 @@ _CREDENTIAL_KEY: Final = re.compile("|".join(CREDENTIAL_WORDS), re.IGNORECASE)
 _PEM_HEADER: Final = "-----BEGIN"
 
 
-def is_named_like_a_credential(name: str) -> bool:
+def has_credential_word(name: str) -> bool:
     return _CREDENTIAL_KEY.search(name) is not None
 
 

@@ -16,7 +16,7 @@ from uuid import UUID
 
 from runlane.events.redaction.credential_names import classify_name
 from runlane.events.redaction.credential_shapes import MIN_SCAN_LENGTH, mask_embedded
-from runlane.events.redaction.literal import is_credential, is_named_like_a_credential, mask_words_literally
+from runlane.events.redaction.literal import has_credential_word, is_credential, mask_words_literally
 from runlane.events.redaction.tokens import (
     CREDENTIAL_PREFIXES,
     MASK,
@@ -220,7 +220,7 @@ def _classify_key(name: str) -> _Key:
     kind = classify_name(redacted)
     is_dropped = kind.is_credential or (redacted != name and classify_name(name).is_credential)
     if _rule.is_strict:
-        is_dropped = is_dropped or is_named_like_a_credential(name)
+        is_dropped = is_dropped or has_credential_word(name)
     return _Key(redacted, is_dropped, kind.is_hash)
 
 

@@ -18,8 +18,8 @@ MAX_URL_LENGTH: Final = 2_048
 SCHEMES: Final = {"https": 443, "http": 80}
 """The allowed schemes and their default ports. Plain `http` is limited to the allowed networks."""
 
-_FIRST_FREE_PORT: Final = 1_024
-_OTHER_PROTOCOLS: Final = frozenset(
+_FIRST_UNPRIVILEGED_PORT: Final = 1_024
+_NON_HTTP_PORTS: Final = frozenset(
     {1433, 1521, 2049, 2375, 2376, 2379, 2380, 3306, 3389, 4222, 5432, 5672, 5900, 5984, 6000, 6379, 6380}
     | {6443, 7233, 7243, 8300, 9042, 9092, 9200, 9300, 10250, 11211, 15672, 26379, 27017}
 )
@@ -85,7 +85,7 @@ class EgressPolicy:
 
 def check_port(port: int) -> None:
     """Raise `ForbiddenEndpoint` for a privileged non-HTTP port, or one known to serve another protocol."""
-    if port not in SCHEMES.values() and (port < _FIRST_FREE_PORT or port in _OTHER_PROTOCOLS):
+    if port not in SCHEMES.values() and (port < _FIRST_UNPRIVILEGED_PORT or port in _NON_HTTP_PORTS):
         raise ForbiddenEndpoint(f"Sending to port {port} is not allowed. Use a port such as 443 or 8443.")
 
 

@@ -19,7 +19,7 @@ API_URL: Final = "https://api.github.com"
 
 _Label = Annotated[str, StringConstraints(min_length=1, max_length=50)]
 _FORBIDDEN: Final = 403
-_TOO_MANY: Final = 429
+_TOO_MANY_REQUESTS: Final = 429
 
 
 class GithubConfig(TransportConfig):
@@ -113,7 +113,7 @@ def _to_result(response: OutboundResponse, at: datetime) -> SendResult:
     is_exhausted = response.headers.get("x-ratelimit-remaining") == "0"
     if response.status != _FORBIDDEN or not (is_exhausted or "retry-after" in response.headers):
         return response.to_result(at)
-    result = response.to_result(at, status=_TOO_MANY)
+    result = response.to_result(at, status=_TOO_MANY_REQUESTS)
     reset = response.headers.get("x-ratelimit-reset", "")
     if result.retry_after_s is not None or not (reset.isascii() and reset.isdigit()):
         return result

@@ -7,7 +7,7 @@ from urllib.parse import parse_qsl, unquote, urlsplit
 MASK: Final = "***"
 
 _HINT: Final = 4
-_MIN_HINTED: Final = 20
+_MIN_LENGTH_FOR_HINT: Final = 20
 """Minimum length of a path and query for its last characters to stay visible as a hint."""
 
 _MIN_SECRET_LENGTH: Final = 8
@@ -24,7 +24,7 @@ def mask_url(url: str) -> str:
     rest = url.partition(parts.netloc)[2]
     if rest in {"", "/"}:
         return f"{parts.scheme}://{host}{rest}"
-    hint = rest[-_HINT:] if len(rest) >= _MIN_HINTED else ""
+    hint = rest[-_HINT:] if len(rest) >= _MIN_LENGTH_FOR_HINT else ""
     return f"{parts.scheme}://{host}/{MASK}{hint}"
 
 

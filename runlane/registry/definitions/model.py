@@ -31,7 +31,7 @@ from runlane.tools import TOOLS
 from runlane.tools.adapters import config_errors
 from runlane.tools.adapters.options import schema_errors
 from runlane.tools.connectors import Connector
-from runlane.tools.records import Severity
+from runlane.tools.records import RecordSeverity
 
 REQUEST: Final = "request"
 """A manual start. Every definition allows it, so the entry is accepted but not stored."""
@@ -69,8 +69,8 @@ def _check_filter(values: list[str], info: ValidationInfo) -> list[str]:
     supported = EVENTS.get(event or "", ())
     if event and info.field_name not in supported:
         raise ValueError(f"{event!r} does not have this filter; it has: {', '.join(supported) or 'none'}")
-    if info.field_name == "severity" and not set(values) <= set(Severity):
-        raise ValueError(f"Use one or more of: {', '.join(Severity)}")
+    if info.field_name == "severity" and not set(values) <= set(RecordSeverity):
+        raise ValueError(f"Use one or more of: {', '.join(RecordSeverity)}")
     return values
 
 

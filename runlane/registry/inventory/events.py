@@ -30,7 +30,7 @@ from runlane.events.payloads.inventory import (
 )
 from runlane.registry.inventory.observations import MergeJob
 from runlane.tools.addresses import Address
-from runlane.tools.records import FindingRecord, Severity, Technology, UrlRecord
+from runlane.tools.records import FindingRecord, RecordSeverity, Technology, UrlRecord
 
 
 @dataclass(frozen=True, slots=True)
@@ -76,7 +76,7 @@ class FindingChange:
     id: UUID
     asset_id: UUID
     check_id: str
-    severity: Severity
+    severity: RecordSeverity
     at: datetime
 
 

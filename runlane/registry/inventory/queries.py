@@ -17,10 +17,10 @@ from runlane.db.pagination import Orders, Page, PageRequest, Statement, fetch_pa
 from runlane.db.tables import asset_services, assets, screenshots, technologies, urls, vulnerabilities
 from runlane.registry.inventory.triage import FindingStatus
 from runlane.tools.addresses import Address
-from runlane.tools.records import Severity
+from runlane.tools.records import RecordSeverity
 
 _SEVERITY_RANK: Final = case(
-    *((vulnerabilities.c.severity == name, rank) for rank, name in enumerate(Severity)), else_=0
+    *((vulnerabilities.c.severity == name, rank) for rank, name in enumerate(RecordSeverity)), else_=0
 )
 
 ASSET_ORDERS: Final[Orders] = {

@@ -24,7 +24,7 @@ from runlane.events.payloads.scanning import JobCreated
 from runlane.registry.definitions import trigger_queue
 from runlane.registry.definitions.trigger_queue import DiscoverySource
 from runlane.registry.inventory.assets import ensure_primary_assets
-from runlane.registry.lifecycle.guards import step_may
+from runlane.registry.lifecycle.guards import step_allows_sql
 from runlane.registry.lifecycle.states import STEPS, StepStatus, StepVerb
 from runlane.registry.policies import exclusions
 from runlane.tools import FanOut
@@ -85,7 +85,7 @@ _OPEN = f"""
 UPDATE run_steps
 SET status = '{STEPS.target_status(StepVerb.OPEN)}', opened_at = clock_timestamp(),
   scope_as_of = coalesce($3, clock_timestamp())
-WHERE run_id = $1 AND step_id = $2 AND {step_may(StepVerb.OPEN)}
+WHERE run_id = $1 AND step_id = $2 AND {step_allows_sql(StepVerb.OPEN)}
 """
 
 HAS_SECRETS: Final = "jsonb_path_exists(s.config, '$.**.secret_ref')"

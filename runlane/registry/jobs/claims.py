@@ -26,7 +26,7 @@ from runlane.events import EVENT_CATALOG, Envelope, envelope
 from runlane.events.payloads.scanning import JobStarted
 from runlane.registry.definitions import connectors
 from runlane.registry.jobs.staging import JobOutcome, ResultSubmission, stage_results
-from runlane.registry.lifecycle.guards import IN_PROGRESS, PENDING, job_may
+from runlane.registry.lifecycle.guards import IN_PROGRESS, PENDING, job_allows_sql
 from runlane.registry.lifecycle.retry_backoff import UNCLAIMED_DELAY
 from runlane.registry.lifecycle.states import JOBS, MAX_CLAIM_SIZE, JobVerb, Outcome
 from runlane.registry.policies import blackouts, concurrency, exclusions, fair_share, pauses, rate_limits
@@ -47,7 +47,7 @@ class ClaimRequest:
 
 
 @dataclass(frozen=True, slots=True)
-class ClaimedJob:
+class ClaimedJobRow:
     """A claimed job. `spec` is the target object passed to the tool."""
 
     job_id: UUID
@@ -67,7 +67,7 @@ class ClaimResult:
     """The step's tool options, overridden by the platform's `allow`, `bound`, `deny` and `timeout_s`."""
     connector: Mapping[str, object] | None = None
     """The manifest, if the tool is a connector. The worker validates it again."""
-    jobs: Sequence[ClaimedJob] = ()
+    jobs: Sequence[ClaimedJobRow] = ()
     secrets: Mapping[str, str] = field(default_factory=dict, repr=False)
     """Values of the secrets that the options refer to. They are sent only to the worker."""
 
@@ -119,7 +119,7 @@ WITH batch AS MATERIALIZED (
   SELECT j.id
   FROM batch b
   JOIN jobs j ON j.tool_id = b.tool_id
-  WHERE j.dispatch_id = $1 AND j.completed_at IS NULL AND {job_may(JobVerb.CLAIM, "j")}
+  WHERE j.dispatch_id = $1 AND j.completed_at IS NULL AND {job_allows_sql(JobVerb.CLAIM, "j")}
     AND {_WORKSPACE}
     AND {_NETWORK}
     AND {_NOT_PAUSED}
@@ -243,7 +243,7 @@ async def _build_result(
             spec["deny"] = denied[row["target_id"]]
         if row["id"] in shares:
             spec["rate_per_s"] = shares[row["id"]]
-        jobs.append(ClaimedJob(row["id"], row["attempt"], spec))
+        jobs.append(ClaimedJobRow(row["id"], row["attempt"], spec))
     is_connector = context["toolset"] == Toolset.CONTAINER
     manifest = await connectors.get_manifest(conn, tool_id) if is_connector else None
     return ClaimResult(dispatch_id, tool_id, rows[0]["category"], rows[0]["run_id"], options, manifest, jobs)

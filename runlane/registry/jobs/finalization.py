@@ -23,7 +23,7 @@ from uuid import UUID
 from runlane.db import commands
 from runlane.db.connection import Connection, Record
 from runlane.events import scrub_text
-from runlane.registry.lifecycle.guards import IN_PROGRESS, PENDING, job_may
+from runlane.registry.lifecycle.guards import IN_PROGRESS, PENDING, job_allows_sql
 from runlane.registry.lifecycle.retry_backoff import UNCLAIMED_DELAY
 from runlane.registry.lifecycle.states import (
     FREE_OUTCOMES,
@@ -140,7 +140,7 @@ SELECT j.id, a.staged_at IS NOT NULL AS is_staged
 FROM jobs j
 JOIN unnest($1::uuid[], $2::int[]) AS m (id, attempt) ON m.id = j.id AND m.attempt = j.attempt
 JOIN job_attempts a ON a.job_id = j.id AND a.attempt = j.attempt
-WHERE {job_may(JobVerb.COMPLETE, "j")}
+WHERE {job_allows_sql(JobVerb.COMPLETE, "j")}
 ORDER BY j.id
 FOR UPDATE OF j, a
 """
@@ -164,7 +164,7 @@ SET status = v.status,
 FROM unnest($1::uuid[], $2::int[], $3::text[], $4::interval[], $5::bool[], $6::bool[], $7::bool[], $8::bool[],
             $9::text[], $10::uuid[])
   AS v (id, attempt, status, delay, charged, free, lost, retryable, reason, result_ref)
-WHERE jobs.id = v.id AND jobs.attempt = v.attempt AND {job_may(JobVerb.COMPLETE)}
+WHERE jobs.id = v.id AND jobs.attempt = v.attempt AND {job_allows_sql(JobVerb.COMPLETE)}
 """
 
 _WRITE_ATTEMPTS = """

@@ -24,7 +24,7 @@ from runlane.db.tables import blackout_windows, workspaces
 from runlane.events import EVENT_CATALOG, Envelope, envelope
 from runlane.events.payloads.scanning import JobReleased
 from runlane.registry.fleet.presence import notify_workers
-from runlane.registry.lifecycle.guards import job_may
+from runlane.registry.lifecycle.guards import job_allows_sql
 from runlane.registry.lifecycle.states import JOBS, JobVerb, Outcome
 from runlane.registry.policies import concurrency
 from runlane.registry.policies.blackout_windows import BlackoutPolicy
@@ -42,7 +42,7 @@ _RUNNING: Final = f"""
 SELECT j.id, j.run_id, CASE WHEN t.shape = '{ProcessMode.PER_BATCH}' THEN d.id END AS shared_batch_id
 FROM job_histories h
 JOIN dispatches d ON d.run_id = h.id AND d.closed_at IS NULL
-JOIN jobs j ON j.dispatch_id = d.id AND j.completed_at IS NULL AND {job_may(JobVerb.RELEASE, "j")}
+JOIN jobs j ON j.dispatch_id = d.id AND j.completed_at IS NULL AND {job_allows_sql(JobVerb.RELEASE, "j")}
 JOIN job_attempts a ON a.job_id = j.id AND a.attempt = j.attempt AND a.staged_at IS NULL
 JOIN tools t ON t.id = j.tool_id
 WHERE h.workspace_id = $1 AND h.closed_at IS NULL AND {covers_sql("j", first=2)}
@@ -51,7 +51,7 @@ LIMIT $6
 
 _JOBS_IN_BATCHES: Final = f"""
 SELECT j.id FROM jobs j
-WHERE j.dispatch_id = ANY($1::uuid[]) AND j.completed_at IS NULL AND {job_may(JobVerb.RELEASE, "j")}
+WHERE j.dispatch_id = ANY($1::uuid[]) AND j.completed_at IS NULL AND {job_allows_sql(JobVerb.RELEASE, "j")}
 """
 
 _RELEASE: Final = f"""
@@ -59,7 +59,7 @@ WITH held AS (
   SELECT j.id, j.attempt, j.worker_id, u.due_at FROM jobs j
   JOIN unnest($2::uuid[], $3::timestamptz[]) AS u (id, due_at) ON u.id = j.id
   JOIN job_attempts a ON a.job_id = j.id AND a.attempt = j.attempt AND a.staged_at IS NULL
-  WHERE j.workspace_id = $1 AND {job_may(JobVerb.RELEASE, "j")}
+  WHERE j.workspace_id = $1 AND {job_allows_sql(JobVerb.RELEASE, "j")}
   ORDER BY j.id
   FOR UPDATE OF j, a
 ), ended AS (

@@ -17,12 +17,12 @@ def status_allows(table: FromClause, verb: JobVerb | StepVerb | RunVerb) -> Cond
     return status_in(table, *_MACHINES[type(verb)].source_statuses(verb))
 
 
-def job_may(verb: JobVerb, alias: str = "jobs") -> str:
+def job_allows_sql(verb: JobVerb, alias: str = "jobs") -> str:
     """Return the SQL condition that a job's status allows `verb`."""
     return f"{alias}.status IN ({source_statuses_sql(JOBS, verb)})"
 
 
-def step_may(verb: StepVerb, alias: str = "run_steps") -> str:
+def step_allows_sql(verb: StepVerb, alias: str = "run_steps") -> str:
     """Return the SQL condition that a step's status allows `verb`."""
     return f"{alias}.status IN ({source_statuses_sql(STEPS, verb)})"
 

@@ -12,7 +12,7 @@ from uuid import UUID
 from runlane.bus import outbox
 from runlane.db.connection import Connection
 from runlane.registry.lifecycle.events import job_skipped_event
-from runlane.registry.lifecycle.guards import job_may
+from runlane.registry.lifecycle.guards import job_allows_sql
 from runlane.registry.lifecycle.states import JOBS, OUT_OF_SCOPE, JobVerb
 from runlane.tools.exclusions import Exclusion, ExclusionKind
 
@@ -45,7 +45,7 @@ def _skip_sql(selection: str, lock: str = "FOR UPDATE") -> str:
     return f"""
 WITH skippable AS (
   SELECT id, workspace_id FROM jobs
-  WHERE {selection} AND {job_may(JobVerb.SKIP)}
+  WHERE {selection} AND {job_allows_sql(JobVerb.SKIP)}
   ORDER BY id
   {lock}
 )

@@ -17,7 +17,14 @@ from sqlalchemy import func, select, update
 from sqlalchemy.dialects.postgresql import insert
 
 from runlane.bus import outbox
-from runlane.bus.audit import AuditAction, AuditContext, AuditEntry, StepRef, build_audit_event, record_audit
+from runlane.bus.audit import (
+    AuditAction,
+    AuditContext,
+    AuditEntry,
+    StepIdentity,
+    build_audit_event,
+    record_audit,
+)
 from runlane.core import names
 from runlane.db import commands, query
 from runlane.db.connection import Connection, Record
@@ -28,7 +35,14 @@ from runlane.events.payloads.scanning import JobCancelled
 from runlane.registry.fleet.presence import notify_workers, send_control_message
 from runlane.registry.lifecycle import wakeups
 from runlane.registry.lifecycle.events import CAUSE_RUN, CAUSE_STEP
-from runlane.registry.lifecycle.guards import FAILED, IN_PROGRESS, is_rerun, job_may, status_allows, step_may
+from runlane.registry.lifecycle.guards import (
+    FAILED,
+    IN_PROGRESS,
+    is_rerun,
+    job_allows_sql,
+    status_allows,
+    step_allows_sql,
+)
 from runlane.registry.lifecycle.states import (
     JOBS,
     STEPS,
@@ -80,7 +94,7 @@ def _cancel_sql(lock: str) -> str:
     return f"""
 WITH live AS (
   SELECT id, status AS was FROM jobs
-  WHERE workspace_id = $3 AND id = ANY($4::uuid[]) AND {job_may(JobVerb.CANCEL)}
+  WHERE workspace_id = $3 AND id = ANY($4::uuid[]) AND {job_allows_sql(JobVerb.CANCEL)}
   ORDER BY id
   {lock}
 )
@@ -105,7 +119,7 @@ _CLOSE_STEP = f"""
 UPDATE run_steps SET status = '{STEPS.target_status(StepVerb.CANCEL)}', closed_at = clock_timestamp(),
   jobs_failed = (SELECT count(*) FROM jobs j
                  WHERE j.run_id = $1 AND j.step_id = $2 AND j.status = {FAILED} AND NOT {is_rerun("j")})
-WHERE run_id = $1 AND step_id = $2 AND {step_may(StepVerb.CANCEL)}
+WHERE run_id = $1 AND step_id = $2 AND {step_allows_sql(StepVerb.CANCEL)}
 RETURNING jobs_total, jobs_failed
 """
 
@@ -149,7 +163,7 @@ async def cancel_run(
     return CancelResult(run_id, total)
 
 
-async def cancel_step(conn: Connection, ref: StepRef, audit: AuditContext = _NO_ACTOR) -> CancelResult:
+async def cancel_step(conn: Connection, ref: StepIdentity, audit: AuditContext = _NO_ACTOR) -> CancelResult:
     """Cancel a step and its live jobs. Idempotent. The run skips its dependents and continues other branches.
 
     Raises:

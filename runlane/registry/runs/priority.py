@@ -11,12 +11,12 @@ from uuid import UUID
 
 from sqlalchemy import update
 
-from runlane.bus.audit import AuditAction, AuditContext, AuditEntry, StepRef, record_audit
+from runlane.bus.audit import AuditAction, AuditContext, AuditEntry, StepIdentity, record_audit
 from runlane.core import names
 from runlane.db import commands, query
 from runlane.db.connection import Connection
 from runlane.db.tables import job_histories, run_steps
-from runlane.registry.lifecycle.guards import LIVE_JOB, PENDING, job_may
+from runlane.registry.lifecycle.guards import LIVE_JOB, PENDING, job_allows_sql
 from runlane.registry.lifecycle.states import JobVerb, Priority
 from runlane.registry.runs.lookups import is_step, lock_run, lock_step, read_job
 
@@ -48,7 +48,7 @@ SELECT count(*) AS jobs, count(*) FILTER (WHERE status = {PENDING}) AS moved FRO
 _UPDATE_RUN_JOBS: Final = _update_jobs_sql(f"run_id = $2 AND {LIVE_JOB}")
 _UPDATE_STEP_JOBS: Final = _update_jobs_sql(f"run_id = $2 AND step_id = $3 AND {LIVE_JOB}")
 # Only unfinished jobs can be cancelled, so that guard selects them.
-_UPDATE_JOB: Final = _update_jobs_sql(f"id = $2 AND {job_may(JobVerb.CANCEL)}")
+_UPDATE_JOB: Final = _update_jobs_sql(f"id = $2 AND {job_allows_sql(JobVerb.CANCEL)}")
 
 
 async def set_run_priority(
@@ -74,7 +74,7 @@ async def set_run_priority(
 
 
 async def set_step_priority(
-    conn: Connection, ref: StepRef, priority: Priority, audit: AuditContext
+    conn: Connection, ref: StepIdentity, priority: Priority, audit: AuditContext
 ) -> PriorityChange:
     """Set the priority of a step's live and future jobs.
 

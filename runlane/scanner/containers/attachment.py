@@ -14,7 +14,7 @@ _STDERR: Final = 2
 _READ_BYTES: Final = 65_536
 
 
-class FrameDecoder:
+class OutputDemultiplexer:
     """Incremental decoder of multiplexed output. Each frame's 8-byte header gives its stream and length."""
 
     def __init__(self) -> None:
@@ -61,7 +61,7 @@ class ContainerStreams:
         self._socket.setblocking(True)
         self._response = sdk_socket._response
         self._pool = pool
-        self._frames = FrameDecoder()
+        self._frames = OutputDemultiplexer()
         self._is_closed = False
 
     async def read(self) -> list[tuple[bool, bytes]] | None:

@@ -14,12 +14,12 @@ from contextlib import contextmanager
 from typing import Final, Self, TypeVar
 
 import docker
-from docker.errors import APIError, DockerException, ImageNotFound, NotFound as DockerNotFound
+from docker.errors import APIError, DockerException, ImageNotFound
+from docker.errors import NotFound as DockerNotFound
 from docker.utils import kwargs_from_env
 from requests.exceptions import RequestException
 
-from runlane.core.errors import Invalid, RunlaneError, Unavailable
-from runlane.core.errors import NotFound
+from runlane.core.errors import Invalid, NotFound, RunlaneError, Unavailable
 from runlane.scanner.containers import MIB, ContainerExit, ContainerImage, ContainerSpec, EngineInfo
 from runlane.scanner.containers.attachment import ContainerStreams
 

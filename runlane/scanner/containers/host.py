@@ -16,7 +16,7 @@ from runlane.core.errors import Invalid, Refused, Unavailable
 from runlane.core.files import write_private
 from runlane.scanner.config import ContainerSettings
 from runlane.scanner.containers import NO_NETWORK
-from runlane.tools.connectors import Manifest, Network
+from runlane.tools.connectors import ConnectorNetwork, Manifest
 
 if TYPE_CHECKING:
     from runlane.scanner.containers.engine import ContainerEngine
@@ -102,7 +102,7 @@ class ContainerHost:
     _late_removals: set[asyncio.Task[None]] = field(default_factory=set)
 
     def select_network(self, manifest: Manifest) -> str:
-        return self.settings.network if manifest.network is Network.TARGETS else NO_NETWORK
+        return self.settings.network if manifest.network is ConnectorNetwork.TARGETS else NO_NETWORK
 
     async def resolve_image(self, manifest: Manifest) -> str:
         """Resolve a connector's digest to a local image ID.

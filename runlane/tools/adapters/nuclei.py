@@ -32,7 +32,7 @@ from runlane.tools.adapters.projectdiscovery import (
 )
 from runlane.tools.records import SEVERITIES, Fields, MalformedRecord
 
-_NOT_IN_ID: Final = re.compile(r"[^a-z0-9._:-]+")
+_INVALID_ID_CHARS: Final = re.compile(r"[^a-z0-9._:-]+")
 _CWE: Final = re.compile(r"cwe-[0-9]{1,6}", re.IGNORECASE)
 _EXCLUDED_TAGS: Final = ("dos", "fuzz", "intrusive", "brute-force")
 """Templates that can harm the target. A step can add exclusions but cannot remove these."""
@@ -98,7 +98,7 @@ def conclude(job: ToolJob, _options: ToolOptions, records: Sequence[RawRecord]) 
 def _check_id(fields: Fields) -> str:
     parts = [fields.text("template-id", 150), text_or_none(fields, "matcher-name")]
     text = ":".join(part for part in parts if part).lower()
-    return _NOT_IN_ID.sub("-", text)[:200].lstrip("._:-")
+    return _INVALID_ID_CHARS.sub("-", text)[:200].lstrip("._:-")
 
 
 def _severity(info: Fields) -> str:

@@ -6,11 +6,19 @@ The server validates a manifest when it is added. The worker validates it again 
 from runlane.tools.connectors.manifest import (
     MAX_SOURCE_BYTES,
     Connector,
+    ConnectorNetwork,
     Limits,
     Manifest,
-    Network,
     load_manifest,
     read_manifest,
 )
 
-__all__ = ["MAX_SOURCE_BYTES", "Connector", "Limits", "Manifest", "Network", "load_manifest", "read_manifest"]
+__all__ = [
+    "MAX_SOURCE_BYTES",
+    "Connector",
+    "ConnectorNetwork",
+    "Limits",
+    "Manifest",
+    "load_manifest",
+    "read_manifest",
+]

@@ -46,7 +46,7 @@ _DOCKER_KEY_HINTS: Final[Mapping[str, str]] = {
 }
 
 
-class Network(StrEnum):
+class ConnectorNetwork(StrEnum):
     """The network that a container is attached to."""
 
     NONE = "none"
@@ -90,7 +90,7 @@ class Limits(StrictModel):
 
 def _check_placeholder(argument: str, info: ValidationInfo) -> str:
     fans_out = info.data.get("fans_out", FanOut.WEB_SERVICES)
-    has_address = info.data.get("network") is not Network.NONE
+    has_address = info.data.get("network") is not ConnectorNetwork.NONE
     if error := placeholder_error(argument, fans_out, info.data.get("options"), has_address=has_address):
         raise ValueError(error)
     return argument
@@ -110,7 +110,7 @@ class Manifest(StrictModel):
     fans_out: FanOut = Field(strict=False, description="A step creates one job for each of these.")
     image: str = Field(max_length=255, description="The image repository, without a tag or digest.")
     digest: str = Field(pattern=r"^sha256:[0-9a-f]{64}$", description="The image ID or repository digest.")
-    network: Network = Field(strict=False)
+    network: ConnectorNetwork = Field(strict=False)
     options: DeclaredOptions = Field(default_factory=dict)
     entrypoint: list[_Argument] = Field(
         min_length=1, max_length=16, description="The program's absolute path and its fixed arguments."
@@ -159,7 +159,7 @@ class Manifest(StrictModel):
     def _check_output(cls, output: Output, info: ValidationInfo) -> Output:
         if output is Output.NMAP_XML and (
             info.data.get("category") not in {Category.PORTS_SCANNER, None}
-            or info.data.get("network") is Network.NONE
+            or info.data.get("network") is ConnectorNetwork.NONE
             or "ports" not in info.data.get("options", ["ports"])
         ):
             raise ValueError(
@@ -193,7 +193,7 @@ class Manifest(StrictModel):
             schema=self.option_schema(),
             execution=PerJob((self._stage,)),
             silence_s=self.limits.silence_s,
-            needs_address=self.network is Network.TARGETS,
+            needs_address=self.network is ConnectorNetwork.TARGETS,
             address_space_bytes=None,
         )
 

@@ -6,7 +6,7 @@ from uuid import UUID
 import pytest
 import pytest_asyncio
 
-from runlane.cli.client import Profile
+from runlane.cli.client import ClientProfile
 from runlane.cli.platform import ApiProbe, WorkerProbe
 from runlane.core.errors import Unavailable
 from runlane.db.connection import Pool
@@ -32,7 +32,7 @@ async def probed_api(settings: Settings, pool: Pool) -> AsyncIterator[tuple[Call
         harness.caller("ours") as caller,
         served(harness.app) as url,
     ):
-        yield caller, ApiProbe(Profile(url, caller.key))
+        yield caller, ApiProbe(ClientProfile(url, caller.key))
 
 
 async def test_dead_workers_row_does_not_make_its_successor_ready(

@@ -17,7 +17,7 @@ from runlane.scanner.containers import host as container_host
 from runlane.scanner.containers.engine import ContainerEngine
 from runlane.scanner.containers.host import prepare_engine, short_digest
 from runlane.settings import Settings
-from runlane.tools.connectors import Network
+from runlane.tools.connectors import ConnectorNetwork
 from tests.integration.containers.container_jobs import BUSYBOX, DONE, make_host, run, script
 from tests.integration.containers.engine_proxy import serve_engine_proxy
 from tests.integration.containers.registry import registry
@@ -94,7 +94,7 @@ async def test_missing_network_rejects_job(
     engine: ContainerEngine, client: docker.APIClient, busybox: str
 ) -> None:
     host = make_host(engine, client, busybox, network="runlane-nowhere")
-    manifest = script(busybox, f"echo '{DONE}'").model_copy(update={"network": Network.TARGETS})
+    manifest = script(busybox, f"echo '{DONE}'").model_copy(update={"network": ConnectorNetwork.TARGETS})
 
     results = await run(host.batch(manifest, target={"host": "127.0.0.1"}, allow=["127.0.0.0/8"]))
 

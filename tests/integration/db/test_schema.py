@@ -14,7 +14,7 @@ from runlane.registry.fleet.service import WorkerStatus
 from runlane.registry.inventory.triage import FindingStatus
 from runlane.registry.lifecycle.guards import LIVE_JOB
 from runlane.registry.lifecycle.states import JOBS, RUNS, STEPS, Outcome
-from runlane.tools.records import Severity
+from runlane.tools.records import RecordSeverity
 from runlane.work.model import AttemptOutcome
 from runlane.work.states import ENDED, WorkStatus
 
@@ -84,7 +84,7 @@ async def test_all_command_kinds_are_allowed(pool: Pool) -> None:
 
 async def test_severities_are_the_same_wherever_they_are_listed(pool: Pool) -> None:
     found = [literals(check) for check in await checks(pool, "vulnerabilities")]
-    severities = [str(severity) for severity in Severity]
+    severities = [str(severity) for severity in RecordSeverity]
 
     assert set(severities) in found
     assert severities == list(get_args(FindingSeverity)) == list(get_args(inventory_schemas.Severity))

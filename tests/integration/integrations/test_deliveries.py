@@ -237,7 +237,7 @@ async def test_unfinalized_delivery_is_resent_after_its_lease_expires(
         assert await delivery_harness.deliver(hook) == 1
         # The first sender was only slow, and now reports its outdated attempt.
         late = integration_sender.DeliveryAttempt(
-            lost.deliveries[0], DeliveryOutcome.TROUBLED, 1, error="late"
+            lost.deliveries[0], DeliveryOutcome.TRANSIENT_FAILURE, 1, error="late"
         )
         async with pool.acquire() as conn, conn.transaction():
             await integration_sender.finalize_attempts(conn, lost.ref, [late])

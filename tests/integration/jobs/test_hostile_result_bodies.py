@@ -11,7 +11,7 @@ from temporalio.testing import ActivityEnvironment
 from activities import staged_results
 from activities.results import EndedBatch, FinalizeInput, FinalizeResult, ResultActivities
 from runlane.db.connection import Pool
-from runlane.registry.jobs.claims import ClaimedJob
+from runlane.registry.jobs.claims import ClaimedJobRow
 from runlane.registry.jobs.staging import JobOutcome, ResultSubmission
 from runlane.registry.lifecycle.states import Outcome
 from runlane.settings import Settings
@@ -32,7 +32,7 @@ class Batch:
 
     host: FakeScanWorker
     dispatch_id: UUID
-    job: ClaimedJob
+    job: ClaimedJobRow
 
     def line(self, label: str) -> bytes:
         """Build a result line with one discovered subdomain."""

@@ -16,7 +16,7 @@ import pytest_asyncio
 from runlane.bus.audit import AuditContext
 from runlane.core.config import DispatchLimits
 from runlane.registry.jobs import admission
-from runlane.registry.jobs.claims import ClaimedJob
+from runlane.registry.jobs.claims import ClaimedJobRow
 from runlane.registry.lifecycle.states import Outcome
 from runlane.registry.policies import pauses
 from runlane.registry.runs.start import resume_run
@@ -89,7 +89,7 @@ async def admission_lock(run_harness: RunHarness) -> AsyncIterator[AdmissionLock
     await owner.close()
 
 
-async def completes(step_id: str, job: ClaimedJob) -> FakeResult:
+async def completes(step_id: str, job: ClaimedJobRow) -> FakeResult:
     return FakeResult()
 
 
@@ -130,7 +130,7 @@ async def test_jobs_of_a_large_step_run_before_the_rest_of_it_is_admitted(
 async def test_step_fails_only_after_all_jobs_are_admitted_and_tried(
     run_harness: RunHarness, admission_lock: AdmissionLock
 ) -> None:
-    def fails(step_id: str, job: ClaimedJob) -> FakeResult:
+    def fails(step_id: str, job: ClaimedJobRow) -> FakeResult:
         return FakeResult(Outcome.FATAL, error="no such thing")
 
     async with run_harness.host(fails):

@@ -6,7 +6,7 @@ from uuid import UUID
 import pytest
 
 from activities.results import EndedBatch, FinalizeInput
-from runlane.bus.audit import AuditContext, StepRef
+from runlane.bus.audit import AuditContext, StepIdentity
 from runlane.core.errors import Conflict
 from runlane.maintenance.model import SweepCounts, SweepPart
 from runlane.registry.jobs.finalization import MAX_MERGE_FAILURES, BatchEnding
@@ -129,7 +129,7 @@ async def test_failed_merge_of_a_cancelled_run_or_step_is_not_rerun(
         if step_id is None:
             await cancel_run(conn, idle_harness.workspace_id, run.run_id)
         else:
-            await cancel_step(conn, StepRef(idle_harness.workspace_id, run.run_id, step_id))
+            await cancel_step(conn, StepIdentity(idle_harness.workspace_id, run.run_id, step_id))
 
     report = await sweeps.sweep(SweepPart.FAILED_MERGES)
 

@@ -14,7 +14,7 @@ from runlane.db.connection import Pool
 from runlane.maintenance import recovery
 from runlane.maintenance.model import SweepCounts, SweepPart
 from runlane.maintenance.workers import record_replica_health
-from runlane.registry.jobs.claims import ClaimedJob
+from runlane.registry.jobs.claims import ClaimedJobRow
 from runlane.settings import Settings
 from tests.support.api_harness import open_api
 from tests.support.registry.dispatched_run import DispatchedRun, RunShape, dispatched_run
@@ -175,7 +175,7 @@ async def test_run_completes_after_a_busy_shard_is_terminated(
     taken: list[UUID] = []
     entered = asyncio.Event()
 
-    async def tool(step_id: str, job: ClaimedJob) -> FakeResult:
+    async def tool(step_id: str, job: ClaimedJobRow) -> FakeResult:
         taken.append(job.job_id)
         if len(taken) == 2:
             entered.set()

@@ -19,7 +19,7 @@ from runlane.db.connection import Pool
 from runlane.events import EVENT_CATALOG, Envelope, envelope
 from runlane.events.payloads.inventory import AssetDiscovered
 from runlane.projects import membership
-from runlane.projects.membership import AssetChange
+from runlane.projects.membership import AffectedAsset
 from runlane.projects.model import MembershipRule, RuleKind
 from runlane.projects.service import ProjectUpdate, create_project, delete_project, update_project
 from runlane.registry.automation import triggers
@@ -140,7 +140,7 @@ async def add_project(pool: Pool, workspace_id: UUID, name: str, rules: Sequence
 async def apply_changes(pool: Pool, workspace_id: UUID, asset_ids: Sequence[UUID]) -> None:
     """Evaluate assets as the projects lane does."""
     async with pool.acquire() as conn, conn.transaction():
-        await membership.apply_asset_changes(conn, workspace_id, [AssetChange(item) for item in asset_ids])
+        await membership.apply_asset_changes(conn, workspace_id, [AffectedAsset(item) for item in asset_ids])
 
 
 async def evaluate_all(pool: Pool) -> None:

@@ -10,7 +10,7 @@ import pytest
 from activities.job_events import build_job_events
 from lanes.tasks.backlogs import advance_operations
 from runlane.bus import outbox
-from runlane.bus.audit import AuditContext, StepRef
+from runlane.bus.audit import AuditContext, StepIdentity
 from runlane.core import names
 from runlane.core.errors import Conflict
 from runlane.db.connection import Pool
@@ -137,7 +137,7 @@ async def test_step_that_is_being_cancelled_is_neither_dispatched_nor_claimed(
     await pool.execute("UPDATE jobs SET dispatch_id = NULL WHERE dispatch_id = $1", run.dispatches[0])
 
     async with pool.acquire() as conn, conn.transaction():
-        done = await cancel_step(conn, StepRef(workspace_id, run.run_id, "only"), AUDIT)
+        done = await cancel_step(conn, StepIdentity(workspace_id, run.run_id, "only"), AUDIT)
 
     batches = await dispatch(pool, workspace_id, run.run_id)
     responses = [await host.claim(item, f"late/{item}", 1) for item in run.dispatches]
@@ -212,7 +212,7 @@ async def test_run_closes_after_the_last_chunk_of_its_cancelled_step(run_harness
     run_id = await run_harness.start(graph(a=[], b=["a"]), count=7)
     await run_harness.until("SELECT blocked_reason IS NOT NULL FROM job_histories")  # no worker
     async with run_harness.pool.acquire() as conn, conn.transaction():
-        done = await cancel_step(conn, StepRef(run_harness.workspace_id, run_id, "a"), AUDIT)
+        done = await cancel_step(conn, StepIdentity(run_harness.workspace_id, run_id, "a"), AUDIT)
     await run_harness.relay()
     await run_harness.until("SELECT status = 'skipped' FROM run_steps WHERE step_id = 'b'")
     is_open = await run_harness.value("SELECT closed_at IS NULL FROM job_histories")

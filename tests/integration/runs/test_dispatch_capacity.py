@@ -8,7 +8,7 @@ import pytest
 
 from runlane.core.config import DispatchLimits
 from runlane.registry.definitions.model import parse_definition
-from runlane.registry.jobs.claims import ClaimedJob
+from runlane.registry.jobs.claims import ClaimedJobRow
 from runlane.registry.runs.start import StartRun, start_run
 from tests.support.registry.run_harness import RunHarness
 from tests.support.scanner.scan_host import FakeResult
@@ -49,7 +49,7 @@ async def start(run_harness: RunHarness, assets: int) -> UUID:
 async def test_slow_step_does_not_reserve_budget_that_another_step_needs(run_harness: RunHarness) -> None:
     release = asyncio.Event()
 
-    async def tool(step_id: str, job: ClaimedJob) -> FakeResult:
+    async def tool(step_id: str, job: ClaimedJobRow) -> FakeResult:
         if step_id == "long":
             await release.wait()
         return FakeResult()

@@ -17,7 +17,7 @@ from benchmarks.large_report import MAX_EVENTS, MAX_PARENT_EVENTS
 from runlane.core.config import DispatchLimits
 from runlane.db.connection import Pool
 from runlane.registry.jobs import dispatch
-from runlane.registry.jobs.claims import ClaimedJob
+from runlane.registry.jobs.claims import ClaimedJobRow
 from runlane.registry.jobs.dispatch import DispatchRequest, next_batches
 from runlane.registry.runs.service import adopt_run
 from runlane.registry.runs.start import StartRun, start_run
@@ -55,7 +55,7 @@ async def test_large_run_keeps_short_histories_while_one_job_is_slow(
 ) -> None:
     ended = asyncio.Event()
 
-    async def tool(step_id: str, job: ClaimedJob) -> FakeResult:
+    async def tool(step_id: str, job: ClaimedJobRow) -> FakeResult:
         if job.spec["host"] == SLOW_HOST:
             await ended.wait()
         return FakeResult()
@@ -76,7 +76,7 @@ async def test_large_run_keeps_short_histories_while_one_job_is_slow(
 
 
 async def test_cancelling_a_large_run_closes_all_dispatches_and_shards(run_harness: RunHarness) -> None:
-    async def tool(step_id: str, job: ClaimedJob) -> FakeResult:
+    async def tool(step_id: str, job: ClaimedJobRow) -> FakeResult:
         return FakeResult()
 
     async with run_harness.host(tool):

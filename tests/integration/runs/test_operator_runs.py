@@ -7,9 +7,9 @@ from uuid import UUID
 import pytest
 from temporalio.api.enums.v1 import EventType
 
-from runlane.bus.audit import AuditContext, StepRef
+from runlane.bus.audit import AuditContext, StepIdentity
 from runlane.core.config import DispatchLimits
-from runlane.registry.jobs.claims import ClaimedJob
+from runlane.registry.jobs.claims import ClaimedJobRow
 from runlane.registry.jobs.dispatch import PAUSED_RECHECK_S
 from runlane.registry.lifecycle.states import Outcome, Priority
 from runlane.registry.policies import pauses
@@ -27,7 +27,7 @@ AUDIT = AuditContext(name="ops", reason="because")
 DISPATCHED = "SELECT count(*) = $2 FROM jobs WHERE run_id = $1 AND dispatch_id IS NOT NULL"
 
 
-def completed(step_id: str, job: ClaimedJob) -> FakeResult:
+def completed(step_id: str, job: ClaimedJobRow) -> FakeResult:
     return FakeResult()
 
 
@@ -61,7 +61,7 @@ async def test_cancelling_a_step_skips_only_its_dependents(
         run_id = await run_harness.start(graph(a=[], b=["a"], side=[]), count=2)
         await gate.entered()
         async with run_harness.pool.acquire() as conn, conn.transaction():
-            done = await cancel_step(conn, StepRef(run_harness.workspace_id, run_id, "a"), AUDIT)
+            done = await cancel_step(conn, StepIdentity(run_harness.workspace_id, run_id, "a"), AUDIT)
         await run_harness.relay()
         await run_harness.until("SELECT status = 'skipped' FROM run_steps WHERE step_id = 'b'")
         gate.open()
@@ -96,7 +96,7 @@ async def test_priority_change_redispatches_jobs_despite_a_full_window(run_harne
 async def test_successful_rerun_prevents_the_step_from_failing(run_harness: RunHarness) -> None:
     gate = Gate()
 
-    async def tool(step_id: str, job: ClaimedJob) -> FakeResult:
+    async def tool(step_id: str, job: ClaimedJobRow) -> FakeResult:
         if step_id == "b" or job.spec["host"] != "h1.lab.test":
             return await gate.tool(step_id, job)
         is_first = await run_harness.value("SELECT generation = 0 FROM jobs WHERE id = $1", job.job_id)

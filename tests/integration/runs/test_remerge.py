@@ -7,7 +7,7 @@ import pytest
 from runlane.bus.audit import AuditContext
 from runlane.core.errors import Conflict, NotFound
 from runlane.registry.definitions.model import parse_definition
-from runlane.registry.jobs.claims import ClaimedJob
+from runlane.registry.jobs.claims import ClaimedJobRow
 from runlane.registry.runs.rerun import RerunResult, remerge_job
 from tests.support.factories import insert_workspace
 from tests.support.registry.run_harness import Gate, RunHarness, graph
@@ -28,7 +28,7 @@ async def remerge(run_harness: RunHarness, job_id: UUID, workspace_id: UUID | No
     return created
 
 
-def unmergeable_result(_step: str, job: ClaimedJob) -> FakeResult:
+def unmergeable_result(_step: str, job: ClaimedJobRow) -> FakeResult:
     return FakeResult(records=[{"name": f"bad.{job.spec['host']}"}])
 
 
@@ -67,7 +67,7 @@ async def test_remerge_completes_in_a_new_run_without_a_worker(
 async def test_remerge_stays_in_the_same_run_while_the_step_is_open(run_harness: RunHarness) -> None:
     gate = Gate()
 
-    async def tool(step_id: str, job: ClaimedJob) -> FakeResult:
+    async def tool(step_id: str, job: ClaimedJobRow) -> FakeResult:
         return (
             unmergeable_result(step_id, job)
             if job.spec["host"] == "h1.lab.test"

@@ -9,7 +9,7 @@ import pytest
 from temporalio.client import WorkflowFailureError
 
 from activities.results import EndedBatch, FinalizeInput, ResultActivities
-from runlane.bus.audit import AuditContext, StepRef
+from runlane.bus.audit import AuditContext, StepIdentity
 from runlane.core import names
 from runlane.core.errors import Conflict
 from runlane.registry.jobs.admission import admit_chunk
@@ -172,9 +172,9 @@ async def test_run_updates_do_not_wait_for_foreign_key_locks(idle_harness: RunHa
             await adopt_run(conn, run_id, FIRST)
             await admit_chunk(conn, run_id, "a")
             reprioritized = await set_step_priority(
-                conn, StepRef(idle_harness.workspace_id, run_id, "a"), Priority.HIGH, AuditContext()
+                conn, StepIdentity(idle_harness.workspace_id, run_id, "a"), Priority.HIGH, AuditContext()
             )
-            cancelled = await cancel_step(conn, StepRef(idle_harness.workspace_id, run_id, "a"))
+            cancelled = await cancel_step(conn, StepIdentity(idle_harness.workspace_id, run_id, "a"))
 
     assert (reprioritized.jobs, cancelled.jobs) == (2, 2)
 

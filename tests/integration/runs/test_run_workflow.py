@@ -8,7 +8,7 @@ from temporalio.client import WorkflowExecutionStatus
 
 from runlane.core import names
 from runlane.core.config import DispatchLimits
-from runlane.registry.jobs.claims import ClaimedJob
+from runlane.registry.jobs.claims import ClaimedJobRow
 from runlane.registry.jobs.staging import StagingResult
 from runlane.registry.lifecycle.states import MAX_FAILURES, Outcome
 from tests.support.registry.run_harness import DISCONNECTED, RESTARTED, Gate, RunHarness, graph
@@ -23,11 +23,11 @@ BOTH_STORAGES = pytest.mark.parametrize("in_bucket", [False, True], ids=["inline
 APP = FakeResult(records=[{"name": "app.h1.lab.test"}])
 
 
-def always_completed(step_id: str, job: ClaimedJob) -> FakeResult:
+def always_completed(step_id: str, job: ClaimedJobRow) -> FakeResult:
     return FakeResult()
 
 
-def app_found(step_id: str, job: ClaimedJob) -> FakeResult:
+def app_found(step_id: str, job: ClaimedJobRow) -> FakeResult:
     return APP
 
 
@@ -43,7 +43,7 @@ async def test_run_completes_when_every_job_does(deployed_harness: RunHarness) -
 async def test_failed_step_skips_only_its_dependents(
     deployed_harness: RunHarness,
 ) -> None:
-    def tool(step_id: str, job: ClaimedJob) -> FakeResult:
+    def tool(step_id: str, job: ClaimedJobRow) -> FakeResult:
         return FakeResult(Outcome.FATAL, error="no such thing") if step_id == "a" else FakeResult()
 
     async with deployed_harness.host(tool):
@@ -59,7 +59,7 @@ async def test_failed_step_skips_only_its_dependents(
 
 
 async def test_lost_job_is_retried_without_charge(deployed_harness: RunHarness) -> None:
-    def tool(step_id: str, job: ClaimedJob) -> FakeResult:
+    def tool(step_id: str, job: ClaimedJobRow) -> FakeResult:
         return FakeResult(None) if job.attempt == 1 else FakeResult()
 
     async with deployed_harness.host(tool):
@@ -130,7 +130,7 @@ async def test_reset_workflow_readopts_and_completes_the_run(
 
 
 async def test_failing_tool_is_retried_until_its_budget_is_spent(deployed_harness: RunHarness) -> None:
-    def tool(step_id: str, job: ClaimedJob) -> FakeResult:
+    def tool(step_id: str, job: ClaimedJobRow) -> FakeResult:
         return FakeResult(Outcome.TOOL_FAILED, [{"seen": job.attempt}], error="exit status 1")
 
     async with deployed_harness.host(tool):
@@ -170,7 +170,7 @@ async def test_unmergeable_result_fails_only_its_own_job(
 ) -> None:
     together = replace(deployed_harness, limits=DispatchLimits(min_batch_size=3))
 
-    def tool(step_id: str, job: ClaimedJob) -> FakeResult:
+    def tool(step_id: str, job: ClaimedJobRow) -> FakeResult:
         host = job.spec["host"]
         return FakeResult(records=[{"name": f"bad.{host}" if host == "h2.lab.test" else f"app.{host}"}])
 

@@ -10,7 +10,7 @@ from temporalio.testing import ActivityEnvironment
 from activities.results import EndedBatch, FinalizeInput, ResultActivities
 from runlane.core import names
 from runlane.db.connection import Pool
-from runlane.registry.jobs.claims import ClaimedJob
+from runlane.registry.jobs.claims import ClaimedJobRow
 from runlane.registry.jobs.dispatch import Dispatch, DispatchRequest, DispatchResult, next_batches
 from runlane.registry.jobs.finalization import BatchEnding
 from runlane.storage import Storage
@@ -49,7 +49,7 @@ class RunDriver:
         await self.pool.execute(_DUE, self.run_id)
         return (await self.request_batches(capacity)).dispatches
 
-    async def claim(self, host: FakeScanWorker, dispatch_id: UUID) -> Sequence[ClaimedJob]:
+    async def claim(self, host: FakeScanWorker, dispatch_id: UUID) -> Sequence[ClaimedJobRow]:
         return (await host.claim(dispatch_id, str(uuid4()), 100)).jobs
 
     async def complete(self, host: FakeScanWorker, dispatch_id: UUID) -> None:

@@ -24,7 +24,7 @@ from runlane.db.commands import enqueue_start, nudge
 from runlane.db.connection import Pool
 from runlane.registry.definitions.model import Definition, parse_definition
 from runlane.registry.fleet.routing import recover_jobs
-from runlane.registry.jobs.claims import ClaimedJob
+from runlane.registry.jobs.claims import ClaimedJobRow
 from runlane.registry.runs.cancel import CancelResult, cancel_run
 from runlane.registry.runs.start import StartRun, start_run
 from runlane.storage import Storage
@@ -55,7 +55,7 @@ class Gate:
         self._entered = asyncio.Event()
         self._opened = asyncio.Event()
 
-    async def tool(self, step_id: str, job: ClaimedJob) -> FakeResult:
+    async def tool(self, step_id: str, job: ClaimedJobRow) -> FakeResult:
         if job.attempt == 1:
             self._entered.set()
             await self._opened.wait()

@@ -1,18 +1,18 @@
 """Claim and complete jobs in tests of sweeps."""
 
 from runlane.db.connection import Pool
-from runlane.registry.jobs.claims import ClaimedJob
+from runlane.registry.jobs.claims import ClaimedJobRow
 from tests.support.registry.dispatched_run import DispatchedRun
 from tests.support.scanner.scan_host import FakeResult, FakeScanWorker
 
 
-def completed(step_id: str, job: ClaimedJob) -> FakeResult:
+def completed(step_id: str, job: ClaimedJobRow) -> FakeResult:
     return FakeResult()
 
 
-async def claim_all(host: FakeScanWorker, run: DispatchedRun) -> list[ClaimedJob]:
+async def claim_all(host: FakeScanWorker, run: DispatchedRun) -> list[ClaimedJobRow]:
     """Claim all batches of a run with one worker."""
-    jobs: list[ClaimedJob] = []
+    jobs: list[ClaimedJobRow] = []
     for dispatch_id in run.dispatches:
         jobs += (await host.claim(dispatch_id, str(dispatch_id), 100)).jobs
     return jobs

@@ -19,7 +19,7 @@ from temporalio.worker import Worker
 
 from runlane.core import names
 from runlane.db.connection import Pool
-from runlane.registry.jobs.claims import ClaimedJob, ClaimRequest, ClaimResult, claim_jobs
+from runlane.registry.jobs.claims import ClaimedJobRow, ClaimRequest, ClaimResult, claim_jobs
 from runlane.registry.jobs.staging import (
     JobOutcome,
     ObjectRef,
@@ -41,7 +41,7 @@ class FakeResult:
     error: str | None = None
 
 
-ToolFunction = Callable[[str, ClaimedJob], FakeResult | Awaitable[FakeResult]]
+ToolFunction = Callable[[str, ClaimedJobRow], FakeResult | Awaitable[FakeResult]]
 """Called with the step ID and the job. While it waits, its whole batch stays in progress."""
 
 
@@ -56,7 +56,7 @@ class FakeScanWorker:
     storage: Storage | None = None
     """If set, results are uploaded instead of staged inline."""
     batches: list[BatchInput] = field(default_factory=list)
-    jobs: list[ClaimedJob] = field(default_factory=list)
+    jobs: list[ClaimedJobRow] = field(default_factory=list)
 
     async def claim(self, dispatch_id: UUID, claim_key: str, slots: int) -> ClaimResult:
         request = ClaimRequest(dispatch_id, claim_key, self.worker_id, self.incarnation, slots)
@@ -64,7 +64,7 @@ class FakeScanWorker:
             return await claim_jobs(conn, request)
 
     async def delivery(
-        self, dispatch_id: UUID, results: Sequence[tuple[ClaimedJob, FakeResult]]
+        self, dispatch_id: UUID, results: Sequence[tuple[ClaimedJobRow, FakeResult]]
     ) -> ResultSubmission:
         """Build a delivery from job results, uploading the records if storage is configured."""
         members = [

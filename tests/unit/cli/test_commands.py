@@ -10,7 +10,7 @@ from typer.core import TyperGroup
 from typer.main import get_command
 
 from runlane.cli import app
-from runlane.cli.client import Json, Profile, get_field, load_profile, read_profile, write_profile
+from runlane.cli.client import ClientProfile, Json, get_field, load_profile, read_profile, write_profile
 from runlane.cli.errors import CommandError, ExitCode, exit_code_of_status, from_runlane_error
 from runlane.cli.help import EXAMPLES, SECTIONS
 from runlane.cli.options import parse_options
@@ -109,7 +109,7 @@ def test_command_without_a_profile_says_how_to_get_one(tmp_path: Path) -> None:
 
 def test_unreachable_api_exits_with_6(tmp_path: Path) -> None:
     (tmp_path / ".runlane").mkdir()
-    write_profile(tmp_path / ".runlane" / "cli.json", Profile("http://127.0.0.1:1", "rl_x_y"))
+    write_profile(tmp_path / ".runlane" / "cli.json", ClientProfile("http://127.0.0.1:1", "rl_x_y"))
 
     result = run_cli("target", "create", "example.com", cwd=tmp_path)
 
@@ -134,7 +134,7 @@ def test_failures_map_to_exit_codes() -> None:
 
 def test_profile_is_private_and_round_trips(tmp_path: Path) -> None:
     path = tmp_path / "cli.json"
-    profile = Profile("http://127.0.0.1:8300", "rl_x_y", workspace_id="w")
+    profile = ClientProfile("http://127.0.0.1:8300", "rl_x_y", workspace_id="w")
 
     write_profile(path, profile)
     write_profile(path, profile)
@@ -154,7 +154,7 @@ def test_corrupt_profile_loads_as_none(tmp_path: Path, text: str) -> None:
 
 
 def test_environment_overrides_the_profile(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
-    write_profile(tmp_path / "cli.json", Profile("http://file", "k"))
+    write_profile(tmp_path / "cli.json", ClientProfile("http://file", "k"))
     monkeypatch.setenv("RUNLANE_PROFILE", str(tmp_path / "cli.json"))
     assert load_profile().api_url == "http://file"
 

@@ -6,7 +6,7 @@ from collections.abc import Iterator
 import pytest
 from rich.console import Console
 
-from runlane.cli.client import ApiClient, Json, Profile, Query
+from runlane.cli.client import ApiClient, ClientProfile, Json, Query
 from runlane.cli.errors import ExitCode
 from runlane.cli.watch import render, watch_run
 
@@ -30,7 +30,7 @@ class ScriptedApi(ApiClient):
     """A client that returns the given states in order and then repeats the last."""
 
     def __init__(self, *states: Json) -> None:
-        super().__init__(Profile("http://127.0.0.1:1", "k"))
+        super().__init__(ClientProfile("http://127.0.0.1:1", "k"))
         self._states: Iterator[Json] = iter(states)
         self._last = states[-1]
 

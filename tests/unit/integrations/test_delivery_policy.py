@@ -70,7 +70,7 @@ def test_filter_entries_that_match_no_event_are_reported() -> None:
     ("statuses", "outcome"),
     [
         ((200, 204), DeliveryOutcome.ACCEPTED),
-        ((100, 301, 304, 408, 409, 425, 429, 500, 503), DeliveryOutcome.TROUBLED),
+        ((100, 301, 304, 408, 409, 425, 429, 500, 503), DeliveryOutcome.TRANSIENT_FAILURE),
         ((400, 401, 404), DeliveryOutcome.REFUSED),
         ((410,), DeliveryOutcome.GONE),
     ],
@@ -82,7 +82,8 @@ def test_http_status_determines_the_outcome(statuses: tuple[int, ...], outcome: 
 
 def test_delivery_fails_after_eight_attempts_in_about_28_hours() -> None:
     delays = [
-        next_retry_delay(RetryState(DeliveryOutcome.TROUBLED, attempt, 0), 0.5) for attempt in range(1, 9)
+        next_retry_delay(RetryState(DeliveryOutcome.TRANSIENT_FAILURE, attempt, 0), 0.5)
+        for attempt in range(1, 9)
     ]
 
     assert delays == [*RETRY_DELAYS, None]
@@ -99,14 +100,16 @@ def test_delivery_fails_after_three_refusals() -> None:
 
 
 def test_test_delivery_is_not_retried() -> None:
-    assert next_retry_delay(RetryState(DeliveryOutcome.TROUBLED, 1, 0, is_test=True), 0.5) is None
+    assert next_retry_delay(RetryState(DeliveryOutcome.TRANSIENT_FAILURE, 1, 0, is_test=True), 0.5) is None
 
 
 @given(st.integers(1, 12), st.integers(0, 3), st.floats(0, 1), st.none() | st.floats(-1e9, 1e12))
 def test_retry_delay_has_bounded_jitter_and_honors_retry_after(
     attempt: int, refusals: int, jitter: float, retry_after_s: float | None
 ) -> None:
-    delay = next_retry_delay(RetryState(DeliveryOutcome.TROUBLED, attempt, refusals, retry_after_s), jitter)
+    delay = next_retry_delay(
+        RetryState(DeliveryOutcome.TRANSIENT_FAILURE, attempt, refusals, retry_after_s), jitter
+    )
 
     if delay is None:
         assert refusals == MAX_REFUSALS or attempt > len(RETRY_DELAYS)

@@ -3,28 +3,28 @@
 import pytest
 
 from runlane.lab.content import Origin, linked_paths, render_response
-from runlane.lab.model import SECURITY_HEADERS, LinkSource, Page, PlantedFinding, Site, WebConfig
+from runlane.lab.model import SECURITY_HEADERS, LinkSource, PlantedFinding, Site, SitePage, WebConfig
 
 ORIGIN = Origin("http", "a.test", 8080)
 
 
-def site(*pages: Page, **fields: object) -> WebConfig:
+def site(*pages: SitePage, **fields: object) -> WebConfig:
     return WebConfig(Site("server/1", pages, **fields))  # type: ignore[arg-type]  # test factory
 
 
 def test_unknown_path_is_not_found() -> None:
-    assert render_response(site(Page("/")), ORIGIN, "/x").status == 404
+    assert render_response(site(SitePage("/")), ORIGIN, "/x").status == 404
 
 
 def test_match_with_query_takes_precedence_over_path() -> None:
-    web = site(Page("/p", title="all"), Page("/p?n=1", title="one"))
+    web = site(SitePage("/p", title="all"), SitePage("/p?n=1", title="one"))
 
     assert render_response(web, ORIGIN, "/p?n=1").page.title == "one"
     assert render_response(web, ORIGIN, "/p?n=2").page.title == "all"
 
 
 def test_catch_all_serves_undeclared_paths() -> None:
-    web = site(Page("/"), catch_all=Page("/", title="soft"))
+    web = site(SitePage("/"), catch_all=SitePage("/", title="soft"))
 
     reply = render_response(web, ORIGIN, "/anything")
 
@@ -32,13 +32,13 @@ def test_catch_all_serves_undeclared_paths() -> None:
 
 
 def test_redirect_uses_the_requested_host() -> None:
-    web = site(Page("/", status=301, location="https://{host}:8443/"))
+    web = site(SitePage("/", status=301, location="https://{host}:8443/"))
 
     assert render_response(web, ORIGIN, "/").headers["Location"] == "https://a.test:8443/"
 
 
 def test_host_header_selects_the_site() -> None:
-    web = WebConfig(Site("default", ()), {"a.test": Site("named", (Page("/"),), SECURITY_HEADERS)})
+    web = WebConfig(Site("default", ()), {"a.test": Site("named", (SitePage("/"),), SECURITY_HEADERS)})
 
     named, other = (
         render_response(web, ORIGIN, "/"),
@@ -50,7 +50,7 @@ def test_host_header_selects_the_site() -> None:
 
 
 def test_robots_lists_disallowed_paths_and_the_sitemap() -> None:
-    web = site(Page("/"), disallow=("/hidden",), sitemap=("/listed",))
+    web = site(SitePage("/"), disallow=("/hidden",), sitemap=("/listed",))
 
     robots, sitemap = (
         render_response(web, ORIGIN, "/robots.txt"),
@@ -66,18 +66,18 @@ def test_robots_lists_disallowed_paths_and_the_sitemap() -> None:
 
 
 def test_site_without_rules_has_no_robots_file() -> None:
-    assert render_response(site(Page("/")), ORIGIN, "/robots.txt").status == 404
+    assert render_response(site(SitePage("/")), ORIGIN, "/robots.txt").status == 404
 
 
 def test_page_content_is_html_escaped() -> None:
-    body = render_response(site(Page("/", title="<b>", links=('"x',))), ORIGIN, "/").body
+    body = render_response(site(SitePage("/", title="<b>", links=('"x',))), ORIGIN, "/").body
 
     assert b"<title>&lt;b&gt;</title>" in body
     assert b'href="&quot;x"' in body
 
 
 def test_directory_listing_uses_autoindex_markup() -> None:
-    page = Page("/", title="Index of /", links=("a.txt",), finding=PlantedFinding.DIRECTORY_LISTING)
+    page = SitePage("/", title="Index of /", links=("a.txt",), finding=PlantedFinding.DIRECTORY_LISTING)
 
     body = render_response(site(page), ORIGIN, "/").body
 
@@ -96,7 +96,7 @@ def test_directory_listing_uses_autoindex_markup() -> None:
     ],
 )
 def test_reference_is_resolved_against_its_page(href: str, path: str) -> None:
-    assert linked_paths(ORIGIN, "/d/", Page("/d/", links=(href,))) == [(path, LinkSource.LINK)]
+    assert linked_paths(ORIGIN, "/d/", SitePage("/d/", links=(href,))) == [(path, LinkSource.LINK)]
 
 
 @pytest.mark.parametrize(
@@ -110,11 +110,11 @@ def test_reference_is_resolved_against_its_page(href: str, path: str) -> None:
     ],
 )
 def test_cross_origin_reference_is_ignored(href: str) -> None:
-    assert linked_paths(ORIGIN, "/", Page("/", links=(href,))) == []
+    assert linked_paths(ORIGIN, "/", SitePage("/", links=(href,))) == []
 
 
 def test_linked_paths_include_their_source() -> None:
-    page = Page("/", links=("/l",), forms=("/f",), scripts=("/s",))
+    page = SitePage("/", links=("/l",), forms=("/f",), scripts=("/s",))
 
     assert linked_paths(ORIGIN, "/", page) == [
         ("/s", LinkSource.SCRIPT),

@@ -5,7 +5,7 @@ import struct
 from hypothesis import given
 from hypothesis import strategies as st
 
-from runlane.scanner.containers.attachment import FrameDecoder
+from runlane.scanner.containers.attachment import OutputDemultiplexer
 from runlane.scanner.lines import MAX_LINE_BYTES, LineSplitter
 
 pieces = st.lists(st.tuples(st.booleans(), st.binary(min_size=0, max_size=40)), max_size=20)
@@ -25,7 +25,7 @@ def chunks(data: bytes, sizes: list[int]) -> list[bytes]:
 @given(pieces, cuts)
 def test_frames_decode_identically_for_any_chunking(sent: list[tuple[bool, bytes]], sizes: list[int]) -> None:
     data = b"".join(struct.pack(">BxxxL", 2 if stderr else 1, len(text)) + text for stderr, text in sent)
-    frames = FrameDecoder()
+    frames = OutputDemultiplexer()
 
     got = [piece for chunk in chunks(data, sizes) for piece in frames.feed(chunk)]
 

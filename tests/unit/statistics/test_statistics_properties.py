@@ -10,7 +10,7 @@ from hypothesis import strategies as st
 
 from runlane.events import BusEvent, Envelope
 from runlane.statistics.model import EVENT_COUNTERS, CounterKey, count_events, find_affected
-from runlane.tools.records import Severity
+from runlane.tools.records import RecordSeverity
 
 EVENTS = st.builds(
     lambda number, name, workspace, hours, severity: BusEvent(
@@ -31,7 +31,7 @@ EVENTS = st.builds(
     st.sampled_from(sorted(EVENT_COUNTERS)),
     st.integers(1, 3),
     st.integers(0, 100),
-    st.sampled_from(list(Severity)),
+    st.sampled_from(list(RecordSeverity)),
 )
 
 
