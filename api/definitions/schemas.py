@@ -44,7 +44,7 @@ class NewProfile(ReasonRequest):
 
     tool: StepName = Field(description="A built-in tool's name or a connector's slug.")
     name: ProfileName
-    options: JsonObject = Field(description="Like a step's `config`. Give secrets as `{secret_ref: NAME}`.")
+    options: JsonObject = Field(description="The tool's options. Refer to secrets as `{secret_ref: NAME}`.")
 
 
 class Profile(ResponseModel):

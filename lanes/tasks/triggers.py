@@ -1,7 +1,7 @@
 """The task that starts event-triggered runs. It is database-heavy, so it runs apart from the command relay.
 
 Each command has its own transaction. It is postponed if the workspace has too many open runs, dropped with an
-event if the run can never start, and parked after an unexpected error.
+event if the run can never start, and retried with back-off after an unexpected error.
 """
 
 import asyncio

@@ -208,7 +208,7 @@ def _lookup(zone: ZoneData, name: dns.name.Name) -> RecordSets | None:
 
 
 def _owned_by(records: dns.rrset.RRset, name: dns.name.Name) -> dns.rrset.RRset:
-    """Copy records under the queried name, which differs from their owner for a wildcard."""
+    """Copy records under the queried name, so that a wildcard answer does not show `*` as its name."""
     return dns.rrset.from_rdata_list(name, records.ttl, list(records))
 
 

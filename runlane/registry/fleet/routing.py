@@ -148,7 +148,7 @@ class Routes:
 
     @property
     def live_zones(self) -> list[UUID]:
-        """The zones that have a live worker."""
+        """The routing zones (groups of jobs that need the same workers) that have a live worker."""
         live = {network or NO_NETWORK for (_, network), slots in self.slots.items() if slots}
         return sorted(live | {WORKSPACE_ONLY} if self.slots.get(("workspace", None)) else live)
 

@@ -182,7 +182,7 @@ async def open_step(
 
 
 async def admit_chunk(conn: Connection, run_id: UUID, step_id: str) -> AdmissionResult:
-    """Admit the next chunk of an open step in the caller's transaction, publishing `job.created` events.
+    """Create a running step's next chunk of jobs in the caller's transaction, with `job.created` events.
 
     Safe to retry, because it resumes from the step's cursor.
     """
