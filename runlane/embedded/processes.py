@@ -19,7 +19,7 @@ from runlane.embedded.errors import ProcessDied, StackError
 from runlane.embedded.state import ProcessRecord
 
 POLL_S: Final = 0.03
-READY_TIMEOUT_S: Final = 60.0
+READY_TIMEOUT_S: Final = 120.0
 LOG_ROTATE_BYTES: Final = 10 * 1024 * 1024
 TAIL_BYTES: Final = 1500
 

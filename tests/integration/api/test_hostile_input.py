@@ -6,7 +6,7 @@ import pytest
 
 from tests.support.api_harness import ApiHarness, Caller, assert_problem
 
-pytestmark = [pytest.mark.integration, pytest.mark.api_with_temporal]
+pytestmark = [pytest.mark.integration, pytest.mark.api_with_temporal, pytest.mark.slow]
 
 JSON = {"Content-Type": "application/json"}
 

@@ -16,7 +16,7 @@ from runlane.workspaces.api_keys import NewKey, Scope, create_key
 from tests.support.api_harness import ApiHarness, Caller, assert_problem
 from tests.support.waiting import until
 
-pytestmark = pytest.mark.integration
+pytestmark = [pytest.mark.integration, pytest.mark.slow]
 
 WAITS: Final = """
 SELECT EXISTS (SELECT FROM pg_stat_activity WHERE datname = current_database()

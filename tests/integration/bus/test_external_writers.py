@@ -25,7 +25,7 @@ from tests.support.bus.event_bus import (
 )
 from tests.support.waiting import until
 
-pytestmark = [pytest.mark.integration, pytest.mark.each_redis]
+pytestmark = [pytest.mark.integration, pytest.mark.each_redis, pytest.mark.slow]
 
 
 @pytest.fixture(autouse=True)

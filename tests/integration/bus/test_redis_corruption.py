@@ -31,7 +31,7 @@ from tests.support.bus.event_bus import (
 )
 from tests.support.metrics import metric_value
 
-pytestmark = [pytest.mark.integration, pytest.mark.each_redis]
+pytestmark = [pytest.mark.integration, pytest.mark.each_redis, pytest.mark.slow]
 
 FAILURES = f"{names.EVENT_STREAM}:failures:audit"
 TOO_MANY_FIELDS = 12_000

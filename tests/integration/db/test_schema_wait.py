@@ -22,7 +22,7 @@ from tests.support.databases import Database
 from tests.support.scanner.worker_harness import free_port, serve_api
 from tests.support.tcp_proxy import forward
 
-pytestmark = pytest.mark.integration
+pytestmark = [pytest.mark.integration, pytest.mark.slow]
 
 OLDER = "0007_events"
 

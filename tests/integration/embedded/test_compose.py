@@ -17,7 +17,7 @@ from runlane.embedded.supervisor import Stack
 from runlane.embedded.temporal_settings import SEARCH_ATTRIBUTES
 from tests.support.paths import ROOT
 
-pytestmark = pytest.mark.integration
+pytestmark = [pytest.mark.integration, pytest.mark.slow]
 
 
 @pytest.fixture(scope="module")

@@ -23,7 +23,7 @@ from runlane.embedded.services import check_listening
 from runlane.embedded.supervisor import Stack
 from runlane.settings import Settings
 
-pytestmark = pytest.mark.integration
+pytestmark = [pytest.mark.integration, pytest.mark.slow]
 
 BLOCKER = """
 import sys
@@ -145,7 +145,6 @@ async def test_misspelled_setting_is_reported(configure: Configure) -> None:
 
 
 @pytest.mark.parametrize("partitions", [1, 4])
-@pytest.mark.slow
 async def test_default_temporal_settings_are_reported(
     stack: Stack, configure: Configure, partitions: int
 ) -> None:

@@ -24,7 +24,7 @@ from tests.support.scanner.worker_harness import (
 from tests.support.scanner.worker_host import column_equals, dispatch, joined_host, open_stream
 from tests.support.waiting import until
 
-pytestmark = pytest.mark.integration
+pytestmark = [pytest.mark.integration, pytest.mark.slow]
 
 AUDIT_ACTIONS = "SELECT data ->> 'action' AS action FROM outbox WHERE data ? 'action' ORDER BY id"
 
@@ -67,7 +67,6 @@ async def test_drained_worker_finishes_running_jobs_but_claims_none_until_undrai
     ]
 
 
-@pytest.mark.slow
 async def test_batch_queued_for_revoked_worker_runs_on_another(live: WorkerHarness) -> None:
     await live.pool.execute("UPDATE workspaces SET allow_shared = true")
     async with run_core_services(live.settings), operator(live) as http:

@@ -36,7 +36,7 @@ from tests.support.scanner.worker_harness import WorkerHarness, run_core_service
 from tests.support.scanner.worker_host import next_message, open_stream
 from tests.support.waiting import WAIT_S, until
 
-pytestmark = pytest.mark.integration
+pytestmark = [pytest.mark.integration, pytest.mark.slow]
 
 SIGNATURE_BYTES = 32
 CONTROL = TaskQueueKind.TASK_QUEUE_KIND_WORKER_COMMANDS
@@ -251,7 +251,6 @@ class TestTasks:
             while True:
                 await host.heartbeat(token)
 
-    @pytest.mark.slow
     async def test_forged_result_neither_completes_jobs_nor_blocks_run(self, running: WorkerHarness) -> None:
         """The forged result has no payload, so the workflow could not decode it unsanitized."""
         run_id = await running.start_run(2)

@@ -34,7 +34,7 @@ from tests.support.waiting import until
 from workflows.delivery import DeliverWorkflow
 from workflows.starters import start_deliveries
 
-pytestmark = pytest.mark.integration
+pytestmark = [pytest.mark.integration, pytest.mark.slow]
 
 TOKEN = "XQ4f9sYc7hQ2LmZ8wpB3"
 

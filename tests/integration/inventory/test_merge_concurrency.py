@@ -20,7 +20,7 @@ from tests.support.registry.merge_harness import (
     screenshot,
 )
 
-pytestmark = pytest.mark.integration
+pytestmark = [pytest.mark.integration, pytest.mark.slow]
 
 ROUNDS = 200
 HOSTS = ("a.lab.test", "b.lab.test", "c.lab.test", "d.lab.test")

@@ -20,7 +20,7 @@ from runlane.tools import staged
 from tests.support.registry.dispatched_run import RunShape, dispatched_run
 from tests.support.scanner.scan_host import FakeScanWorker, enroll
 
-pytestmark = pytest.mark.integration
+pytestmark = [pytest.mark.integration, pytest.mark.slow]
 
 QUARANTINED = "SELECT (summary ->> 'quarantined')::int FROM job_attempts WHERE ended_at IS NOT NULL"
 NAMES = "SELECT array_agg(value ORDER BY value) FROM assets WHERE NOT is_primary"
@@ -190,7 +190,6 @@ async def test_bodies_over_the_size_budget_are_deferred(
     assert await harness.pool.fetchval(NAMES) == ["own.b.test", "true.a.test"]
 
 
-@pytest.mark.slow
 async def test_heartbeats_continue_while_large_body_is_parsed(
     harness: FinalizeHarness, monkeypatch: pytest.MonkeyPatch
 ) -> None:

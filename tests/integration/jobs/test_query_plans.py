@@ -17,7 +17,7 @@ from runlane.registry.runs import explain, queries
 from runlane.registry.targets import service as target_service
 from tests.support.query_plans import plan
 
-pytestmark = pytest.mark.breaks_invariants  # Rows are inserted without events.
+pytestmark = [pytest.mark.breaks_invariants, pytest.mark.slow]  # Rows are inserted without events.
 
 
 @pytest.fixture

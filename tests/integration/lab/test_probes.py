@@ -24,6 +24,8 @@ from runlane.lab.server import Lab
 from runlane.tools import TOOLS, parse_records
 from runlane.tools.records import FindingRecord, HttpRecord, PortRecord, SubdomainRecord, UrlRecord
 
+pytestmark = pytest.mark.slow
+
 Json = Mapping[str, object]
 R = TypeVar("R")
 NETWORK = f"127.{64 + os.getpid() % 128}.{os.getpid() // 128 % 256}"

@@ -176,6 +176,7 @@ async def test_browser_takes_a_screenshot_of_each_service(browser: ProgramHost, 
     assert list(browser.folder.iterdir()) == []
 
 
+@pytest.mark.slow
 async def test_browser_reaches_an_ipv6_service_by_name_and_by_address(browser: ProgramHost, lab: Lab) -> None:
     if not ipv6_names(lab):
         pytest.skip("this system has no IPv6 loopback address")
@@ -193,6 +194,7 @@ async def test_browser_reaches_an_ipv6_service_by_name_and_by_address(browser: P
     }
 
 
+@pytest.mark.slow
 async def test_same_host_redirect_completes_without_contacting_other_hosts(
     browser: ProgramHost, lab: Lab
 ) -> None:
@@ -215,6 +217,7 @@ async def test_same_host_redirect_completes_without_contacting_other_hosts(
     assert member.outcome is Outcome.COMPLETED
 
 
+@pytest.mark.slow
 async def test_hostile_page_cannot_make_the_browser_contact_other_hosts(browser: ProgramHost) -> None:
     async with serve_http(lambda _: page("you were led here")) as other:
         embeds = "".join(
@@ -288,6 +291,7 @@ async def test_browser_makes_no_background_connections(browser: ProgramHost, tmp
     assert [event for event in log["events"] if event["type"] in forbidden] == []
 
 
+@pytest.mark.slow
 async def test_browser_leaves_no_process(browser: ProgramHost, lab: Lab) -> None:
     url = next(service.url for service in lab.manifest.web if "app." in service.url)
     batch = make_batch(
@@ -299,6 +303,7 @@ async def test_browser_leaves_no_process(browser: ProgramHost, lab: Lab) -> None
     assert not any(found.startswith(batch._spec.mark) for _, found in marked_processes())
 
 
+@pytest.mark.slow
 async def test_screenshot_of_an_unreachable_service_fails(browser: ProgramHost) -> None:
     targets = {"a": {"host": f"{NETWORK}.11", "url": f"http://{NETWORK}.11:18999/"}}
 

@@ -32,7 +32,7 @@ from tests.support.bus.event_bus import (
 )
 from tests.support.waiting import until
 
-pytestmark = [pytest.mark.integration, pytest.mark.each_redis]
+pytestmark = [pytest.mark.integration, pytest.mark.each_redis, pytest.mark.slow]
 
 LONG_TOKEN = "Q" * 45
 
@@ -143,7 +143,6 @@ async def test_event_that_times_out_is_dead_lettered(
 
 
 @pytest.mark.parametrize("is_ordered", [True, pytest.param(False, marks=pytest.mark.breaks_invariants)])
-@pytest.mark.slow
 async def test_event_that_always_stalls_is_dead_lettered(
     pool: Pool,
     redis: Redis,

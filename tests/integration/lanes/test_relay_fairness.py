@@ -17,7 +17,7 @@ from runlane.events import BusEvent
 from runlane.workspaces import service as workspace_service
 from tests.support.bus.event_bus import created, produce
 
-pytestmark = pytest.mark.integration
+pytestmark = [pytest.mark.integration, pytest.mark.slow]
 
 CREATION_EVENTS = 1
 """Creating a workspace emits one event."""
@@ -195,7 +195,6 @@ async def add_workspaces(conn: Connection, count: int) -> list[UUID]:
     return [row["id"] for row in rows]
 
 
-@pytest.mark.slow
 async def test_sequencing_cost_does_not_grow_with_the_backlog(
     pool: Pool, conn: Connection, workspace_id: UUID, neighbors: list[UUID]
 ) -> None:
@@ -211,7 +210,6 @@ async def test_sequencing_cost_does_not_grow_with_the_backlog(
     assert touched[1] <= 1.2 * touched[0]
 
 
-@pytest.mark.slow
 async def test_sequencing_cost_does_not_grow_with_the_workspace_count(
     pool: Pool, conn: Connection, workspace_id: UUID
 ) -> None:
@@ -226,7 +224,6 @@ async def test_sequencing_cost_does_not_grow_with_the_workspace_count(
     assert touched[1] <= 1.2 * touched[0], touched
 
 
-@pytest.mark.slow
 async def test_rows_read_from_many_backlogs_are_bounded_by_the_batch_size(
     pool: Pool, conn: Connection, workspace_id: UUID
 ) -> None:
@@ -243,7 +240,6 @@ async def test_rows_read_from_many_backlogs_are_bounded_by_the_batch_size(
     assert seen["Actual Rows"] <= 2 * READ_LIMIT + len(others)
 
 
-@pytest.mark.slow
 async def test_stale_statistics_do_not_cause_a_backlog_scan(
     pool: Pool, conn: Connection, workspace_id: UUID, neighbors: list[UUID]
 ) -> None:

@@ -15,7 +15,7 @@ from runlane.scanner.worker import run_scan_worker
 from tests.support.scanner.worker_harness import WorkerHarness
 from tests.support.waiting import WAIT_S, until
 
-pytestmark = pytest.mark.integration
+pytestmark = [pytest.mark.integration, pytest.mark.slow]
 
 
 async def test_credential_is_saved_privately_and_reused(deployment: WorkerHarness) -> None:

@@ -25,7 +25,7 @@ from tests.support.scanner.probe_servers import serve_dns
 from tests.support.scanner.worker_harness import WorkerHarness
 from tests.support.waiting import until
 
-pytestmark = pytest.mark.integration
+pytestmark = [pytest.mark.integration, pytest.mark.slow]
 
 PROGRAM = """#!{python}
 import json, sys
@@ -88,7 +88,6 @@ async def scan_ports(full_deployment: WorkerHarness, *addresses: str) -> UUID:
     return started.run_id
 
 
-@pytest.mark.slow
 async def test_external_program_results_reach_inventory(
     full_deployment: WorkerHarness, programs: Path
 ) -> None:

@@ -13,7 +13,7 @@ from runlane.scanner.confinement import marked_processes
 from tests.support.scanner.worker_harness import WorkerHarness, is_false, is_true
 from tests.support.waiting import until
 
-pytestmark = pytest.mark.integration
+pytestmark = [pytest.mark.integration, pytest.mark.slow]
 
 
 async def worker_id(full_deployment: WorkerHarness, name: str = "one") -> str:
@@ -46,7 +46,6 @@ async def test_run_completes_through_the_worker(full_deployment: WorkerHarness) 
     ]
 
 
-@pytest.mark.slow
 async def test_running_batch_sends_heartbeats(full_deployment: WorkerHarness, stack: Stack) -> None:
     client = await Client.connect(stack.urls.temporal_address)
 
@@ -76,7 +75,6 @@ async def test_cancelled_run_kills_its_tools_at_once(full_deployment: WorkerHarn
         assert await full_deployment.statuses(run_id) == {"cancelled": 3}
 
 
-@pytest.mark.slow
 async def test_cancelling_job_does_not_restart_its_siblings(
     full_deployment: WorkerHarness,
 ) -> None:
@@ -95,7 +93,6 @@ async def test_cancelling_job_does_not_restart_its_siblings(
     assert await full_deployment.attempts(run_id) == {"cancelled": 1, "completed": 7}
 
 
-@pytest.mark.slow
 async def test_drained_worker_releases_unfinished_jobs(full_deployment: WorkerHarness) -> None:
     async with full_deployment.scan_worker() as stop:
         run_id = await full_deployment.start_run(3, {"sleep_ms": 4_000})
@@ -134,7 +131,6 @@ async def test_stopped_worker_releases_jobs_without_charging_attempts(
                 await cancel_run(conn, full_deployment.workspace_id, run_id)
 
 
-@pytest.mark.slow
 async def test_killed_workers_tools_exit_and_jobs_are_reassigned(
     full_deployment: WorkerHarness,
 ) -> None:
@@ -155,7 +151,6 @@ async def test_killed_workers_tools_exit_and_jobs_are_reassigned(
     assert set(outcomes) <= {"lost", "released"}
 
 
-@pytest.mark.slow
 async def test_killed_worker_resumes_after_restart(full_deployment: WorkerHarness) -> None:
     process = await full_deployment.spawn_scan_worker()
     run_id = await full_deployment.start_run(3, {"sleep_ms": 3_000})

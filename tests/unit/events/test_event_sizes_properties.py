@@ -10,6 +10,8 @@ from hypothesis import strategies as st
 from runlane.events import scrub_data, sizes
 from runlane.events.payloads.administration import AssetGroupPayload
 
+pytestmark = pytest.mark.slow
+
 JSON = st.recursive(
     st.none() | st.integers(0, 10**6) | st.text(max_size=300),
     lambda inner: st.lists(inner, max_size=8) | st.dictionaries(st.text(max_size=40), inner, max_size=8),
