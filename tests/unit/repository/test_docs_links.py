@@ -4,6 +4,7 @@ import json
 import re
 import shlex
 from collections.abc import Iterator
+from importlib.util import find_spec
 from pathlib import Path
 
 import pytest
@@ -77,6 +78,12 @@ def test_mentioned_paths_exist(page: Path) -> None:
     paths = [span for span in spans if span.split("/")[0] in SOURCE_DIRECTORIES]
 
     assert [path for path in paths if not (ROOT / path).exists()] == []
+
+
+def test_mentioned_modules_exist() -> None:
+    modules = {name for page in PAGES for name in re.findall(r"python -m ([a-z_.]+)", page.read_text())}
+
+    assert [name for name in modules if find_spec(name) is None] == []
 
 
 @each_page
