@@ -89,10 +89,10 @@ async def _run(options: DemoOptions) -> bool:
             demo = _Demo(client, lab, platform)
             result = await demo.run(is_json=options.is_json)
         _print_report(result, demo.found, demo.manifest)
-        note(f"Temporal Web UI: {platform.profile.temporal_ui_url}")
         if options.is_json:
             print_json(asdict(result))
         if options.keep_running:
+            note(f"Temporal Web UI: {platform.profile.temporal_ui_url}")
             note(f"Running until Ctrl-C. To use the CLI, set RUNLANE_STATE_DIR={options.state_dir}")
             await stop_requested()
     return result.succeeded
@@ -195,4 +195,6 @@ def _print_report(result: DemoResult, found: Inventory, manifest: LabManifest) -
         note(f"  missing     {each}")
     for each in result.unexpected:
         note(f"  unexpected  {each}")
+    for each in sorted(expected.screenshots - found.screenshots - set(result.missing)):
+        note(f"  optional    {each} (this browser cannot capture a login prompt)")
     note(f"The inventory {'matches' if result.succeeded else 'differs from'} the expected results.")

@@ -19,6 +19,7 @@ from runlane.cli.output import escape_controls, note, print_json
 from runlane.registry.lifecycle.states import JOBS, JobStatus, RunStatus, StepStatus
 
 POLL_S: Final = 0.4
+PROGRESS_INTERVAL_S: Final = 10.0
 _EXIT_CODES: Final = {
     str(RunStatus.COMPLETED): ExitCode.OK,
     str(RunStatus.FAILED): ExitCode.RUN_FAILED,
@@ -44,16 +45,26 @@ Show = Callable[[Json], None]
 
 def watch_run(client: ApiClient, run_id: str, *, timeout_s: float | None, is_json: bool) -> ExitCode:
     """Display a run until it finishes and return the exit code. Ctrl-C does not cancel the run."""
-    status = ""
+    state: Json = {}
     try:
         with open_view(is_json=is_json) as show:
             for state in changes(client, run_id, timeout_s):
                 show(state)
-                status = str(state["status"])
     except KeyboardInterrupt:
         note(f"The run continues. Watch it again with: runlane run watch {run_id}")
         return ExitCode.INTERRUPTED
-    return _EXIT_CODES.get(status, ExitCode.TIMED_OUT)
+    if not is_json:
+        _report_unscanned(state)
+    return _EXIT_CODES.get(str(state["status"]), ExitCode.TIMED_OUT)
+
+
+def _report_unscanned(state: Json) -> None:
+    """Point out failed and skipped jobs, which the progress display counts as finished."""
+    steps = get_field(state, "steps", list[Json])
+    for status in (JobStatus.FAILED, JobStatus.SKIPPED):
+        if count := sum(get_field(step, "jobs", dict[str, int]).get(status, 0) for step in steps):
+            command = f"runlane job list --run {state['id']} --status {status}"
+            note(f"Jobs {status}: {count}. List them with: {command}")
 
 
 def changes(client: ApiClient, run_id: str, timeout_s: float | None) -> Iterator[Json]:
@@ -83,23 +94,23 @@ def open_view(*, is_json: bool) -> Iterator[Show]:
 
 
 class _LinePrinter:
-    """Prints a line whenever the status of a step or run changes."""
+    """Prints status changes immediately, and changed job counts at most every `PROGRESS_INTERVAL_S`."""
 
     def __init__(self) -> None:
-        self._printed: dict[str, str] = {}
+        self._printed: dict[str, tuple[str, str, float]] = {}
 
     def show(self, state: Json) -> None:
         for step in get_field(state, "steps", list[Json]):
             completed, total = _progress(step)
-            self._print_if_changed(
-                str(step["step_id"]), f"{step['step_id']}: {step['status']} {completed}/{total}"
-            )
-        self._print_if_changed("run", f"run {state['id']}: {state['status']}{_blocked(state)}")
+            self._print_if_changed(str(step["step_id"]), str(step["status"]), f" {completed}/{total}")
+        self._print_if_changed(f"run {state['id']}", f"{state['status']}{_blocked(state)}")
 
-    def _print_if_changed(self, key: str, line: str) -> None:
-        if self._printed.get(key) != line:
-            self._printed[key] = line
-            note(line)
+    def _print_if_changed(self, subject: str, status: str, counts: str = "") -> None:
+        old_status, old_counts, printed_at = self._printed.get(subject, ("", "", 0.0))
+        now = time.monotonic()
+        if status != old_status or (counts != old_counts and now - printed_at >= PROGRESS_INTERVAL_S):
+            self._printed[subject] = (status, counts, now)
+            note(f"{subject}: {status}{counts}")
 
 
 def render(state: Json) -> Group:

@@ -121,7 +121,8 @@ async def test_demo_matches_the_lab_and_leaves_nothing_running(tmp_path: Path) -
     assert (result["status"], result["missing"], result["unexpected"]) == ("completed", [], [])
     assert result["jobs"].keys() == {"completed"}
     assert result["events"]["job.completed"] == sum(result["jobs"].values())
-    assert "Temporal Web UI: http://127.0.0.1:" in demo.err
+    assert "Temporal Web UI" not in demo.err  # The server stops with the demo.
+    assert ("cannot capture a login prompt" in demo.err) == (result["screenshots"] == 16)
     assert folder.is_dir()
     assert _find_processes(tmp_path) == []
 

@@ -49,7 +49,8 @@ COLUMNS = (
 STEP_COLUMNS = (
     Column("STEP", "step_id"), Column("TOOL", "tool_id"), Column("STATUS", "status"),
     Column("PENDING", "jobs.pending"), Column("RUNNING", "jobs.in_progress"),
-    Column("DONE", "jobs.completed"), Column("FAILED", "jobs.failed"), Column("NEEDS", "needs"),
+    Column("DONE", "jobs.completed"), Column("FAILED", "jobs.failed"), Column("SKIPPED", "jobs.skipped"),
+    Column("NEEDS", "needs"),
 )  # fmt: skip
 
 Timeout = Annotated[float | None, typer.Option("--timeout", min=0, help="Maximum time to watch, in seconds.")]

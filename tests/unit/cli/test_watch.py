@@ -52,7 +52,11 @@ def test_render_shows_progress_and_escapes_markup() -> None:
     assert "1 failed" in drawn
 
 
-def test_unchanged_progress_is_not_repeated(capsys: pytest.CaptureFixture[str]) -> None:
+@pytest.mark.parametrize(("interval_s", "updates"), [(0, ["ports: running 3/5"]), (3600, [])])
+def test_progress_lines_are_deduplicated_and_throttled(
+    capsys: pytest.CaptureFixture[str], monkeypatch: pytest.MonkeyPatch, interval_s: int, updates: list[str]
+) -> None:
+    monkeypatch.setattr("runlane.cli.watch.PROGRESS_INTERVAL_S", interval_s)
     with ScriptedApi(_state(), _state(), _state(done=2), _state("completed", done=4)) as client:
         code = watch_run(client, "x", timeout_s=30, is_json=False)
 
@@ -60,7 +64,7 @@ def test_unchanged_progress_is_not_repeated(capsys: pytest.CaptureFixture[str]) 
     assert code is ExitCode.OK
     assert [line for line in lines if line.startswith("ports")] == [
         "ports: running 2/4",
-        "ports: running 3/5",
+        *updates,
         "ports: completed 5/7",
     ]
 
@@ -76,3 +80,15 @@ def test_exit_code_reflects_the_run_status(
         assert watch_run(client, "x", timeout_s=30, is_json=True) is code
 
     assert capsys.readouterr().out.count("\n") == 1
+
+
+@pytest.mark.parametrize("status", ["failed", "skipped"])
+def test_completed_run_reports_unscanned_jobs(capsys: pytest.CaptureFixture[str], status: str) -> None:
+    step: Json = {"step_id": "ports", "status": "completed", "jobs": {"completed": 1, status: 2}}
+
+    with ScriptedApi(_state("completed") | {"steps": [step]}) as client:
+        watch_run(client, "x", timeout_s=30, is_json=False)
+
+    (line,) = (line for line in capsys.readouterr().err.splitlines() if line.startswith("Jobs"))
+    assert line.startswith(f"Jobs {status}: 2.")
+    assert line.endswith(f"--status {status}")
