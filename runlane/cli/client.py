@@ -57,8 +57,8 @@ _HINTS: Final = {
     "network.not_found": "runlane network list",
     "target.not_found": "runlane target list",
     "target.address_refused": (
-        "runlane workspace update WORKSPACE --allow CIDR to allow a private range, "
-        "or choose an internal --network that contains the address"
+        "runlane workspace update WORKSPACE --allow CIDR to allow a private range (`runlane up` names its "
+        "workspace `default`), or choose an internal --network that contains the address"
     ),
 }
 """Suggested remedies by API error code."""

@@ -22,9 +22,9 @@ SECTIONS: Final = {
 EXAMPLES: Final = """\
 demo
 up --allow 127.0.0.0/8
-target create lab.test
-run start --target lab.test --watch
-finding list --target lab.test --severity high
+target create 127.0.0.1
+run start --target 127.0.0.1 --watch
+finding list --target 127.0.0.1 --severity high
 api
 asset list --target lab.test
 blackout once 2030-12-24T18:00Z 2030-12-27T06:00Z --target lab.test

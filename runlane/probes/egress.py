@@ -17,6 +17,8 @@ from runlane.tools.hosts import MalformedHost, normalize_host
 
 CONNECT_TIMEOUT_S: Final = 5.0
 
+_REMEDY = "Check the exclusions and the allowed networks."
+
 
 class Egress:
     """The connections of one job, subject to its allow-list, exclusions and rate limit."""
@@ -48,7 +50,9 @@ class Egress:
         addresses = await self._resolver.addresses(host)
         allowed = tuple(address for address in addresses if self._may_contact(address))
         if addresses and not allowed:
-            raise EgressDenied(f"{host} resolves to {', '.join(addresses[:3])}, which may not be contacted.")
+            raise EgressDenied(
+                f"{host} resolves to {', '.join(addresses[:3])}, which may not be contacted. {_REMEDY}"
+            )
         return allowed
 
     def check_address(self, address: str) -> str:
@@ -56,7 +60,7 @@ class Egress:
         if parse_address(address) is None:
             raise BadInput(f"{address!r} is not an IP address.")
         if not self._may_contact(address):
-            raise EgressDenied(f"{address} may not be contacted.")
+            raise EgressDenied(f"{address} may not be contacted. {_REMEDY}")
         return normalize_host(address)
 
     def check_exclusions(self, host: str, port: int | None = None) -> None:

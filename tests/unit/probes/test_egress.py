@@ -131,7 +131,7 @@ async def test_every_method_enforces_exclusions() -> None:
         assert await denying("127.0.0.5/32", "::1/128").resolve("mixed.test") == ("127.0.0.9",)
         with pytest.raises(EgressDenied):
             await denying("127.0.0.0/8").resolve("mapped.test")
-    with pytest.raises(EgressDenied, match="may not be contacted"):
+    with pytest.raises(EgressDenied, match=r"may not be contacted\. Check the exclusions"):
         denying("127.0.0.0/8").check_address("::ffff:127.0.0.1")
     with pytest.raises(EgressDenied, match="Port 22 is excluded"):
         await denying(":22").connect("127.0.0.1", 22)
