@@ -19,6 +19,7 @@ from hypothesis import settings as hypothesis_settings
 from redis.asyncio import Redis
 from temporalio.client import Client
 from temporalio.service import RPCError, RPCStatusCode
+from xdist.scheduler import LoadFileScheduling
 
 from runlane.db.connection import Pool, open_pool
 from runlane.db.migrate import seed_tools, upgrade
@@ -35,6 +36,8 @@ hypothesis_settings.load_profile("runlane")
 
 TEMPLATE = "runlane_template"
 TEST_REDIS_DB = 9
+FIRST_E2E_GROUP = ("chaos.py", "rolling_upgrade.py", "example_kinds.py", "wheel.py")
+"""File name endings that account for about half of the end-to-end running time."""
 
 
 def pytest_configure() -> None:
@@ -43,8 +46,22 @@ def pytest_configure() -> None:
 
 @pytest.hookimpl(trylast=True)
 def pytest_collection_modifyitems(items: list[pytest.Item]) -> None:
-    """Start the long end-to-end files first, so that short unit tests even out the workers at the end."""
-    items.sort(key=lambda item: (item.get_closest_marker("e2e") is None, item.path))
+    """Run end-to-end tests last, because their many processes would starve tests that use short timeouts."""
+    items.sort(key=lambda item: (item.get_closest_marker("e2e") is not None, item.path))
+
+
+class FileScheduling(LoadFileScheduling):  # type: ignore[misc]  # xdist has no type information.
+    """Distributes whole files, but runs at most two end-to-end installations at a time."""
+
+    def _split_scope(self, nodeid: str) -> str:
+        path = nodeid.partition("::")[0]
+        if path.startswith("tests/e2e/"):
+            return "e2e-1" if path.endswith(FIRST_E2E_GROUP) else "e2e-2"
+        return path
+
+
+def pytest_xdist_make_scheduler(config: pytest.Config, log: object) -> FileScheduling:
+    return FileScheduling(config, log)
 
 
 def pytest_collection_finish() -> None:

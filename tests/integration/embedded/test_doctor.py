@@ -175,10 +175,10 @@ async def _plain_temporal(stack: Stack, partitions: int) -> AsyncIterator[str]:
 
     async def ready() -> None:
         await check_listening(stack.port(name))
-        client = await Client.connect(address)
         try:
+            client = await Client.connect(address)
             await client.count_workflows()
-        except RPCError as err:
+        except (RPCError, RuntimeError) as err:  # The port can be open briefly before the server is ready.
             raise Unavailable(str(err)) from err
 
     await stack.start_process(ProcessSpec(name, tuple(argv), ready=ready))
