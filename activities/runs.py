@@ -1,6 +1,6 @@
 """Short transactions that the run workflow executes as activities.
 
-All are safe to retry: state changes are conditional, and `next_batches` calls are numbered.
+All are safe to retry: state changes are conditional, and `next_batches` has an idempotency key.
 """
 
 import asyncio
@@ -150,14 +150,14 @@ class RunActivities:
 
     @activity.defn
     async def load_run(self, request: AdoptInput) -> RunView:
-        """Start or adopt a run, and return its state."""
+        """Make the calling workflow the run's owner, start the run if it is new, and return its state."""
         owner = run_service.RunOwner(request.workflow_run_id, request.started_at)
         async with self._transaction() as conn:
             return _run_view(await run_service.adopt_run(conn, UUID(request.run_id), owner))
 
     @activity.defn
     async def resync_run(self, ref: RunRef) -> RunView:
-        """Acknowledge a nudge and reload the run, including this workflow's orphaned and slow batches."""
+        """Acknowledge a reload signal and return the run, with this workflow's orphaned and slow batches."""
         async with self._transaction() as conn:
             return _run_view(await run_service.resync_run(conn, UUID(ref.run_id), ref.workflow_id))
 
@@ -168,13 +168,13 @@ class RunActivities:
 
     @activity.defn
     async def admit_chunk(self, ref: StepRef) -> AdmissionResult:
-        """Admit up to 1,000 jobs, starting from the step's cursor."""
+        """Create up to 1,000 jobs, starting from the step's cursor."""
         async with self._transaction() as conn:
             return await admission.admit_chunk(conn, UUID(ref.run_id), ref.step_id)
 
     @activity.defn
     async def admit_rest(self, ref: StepRef) -> AdmissionResult:
-        """Admit chunks, one per transaction, until the step is done or `ADMIT_TIME_SLICE_S` has elapsed."""
+        """Create the step's jobs, one chunk per transaction, until done or `ADMIT_TIME_SLICE_S` elapses."""
         clock = asyncio.get_running_loop().time
         until = clock() + ADMIT_TIME_SLICE_S
         jobs, is_done = 0, False
@@ -199,7 +199,7 @@ class RunActivities:
 
     @activity.defn
     async def close_run(self, request: CloseRunInput) -> str:
-        """Close a run without live jobs, and return its status."""
+        """Close a run without pending or running jobs, and return its status."""
         async with self._transaction() as conn:
             return await run_service.close_run(conn, UUID(request.run_id), RunVerb(request.verb))
 

@@ -213,7 +213,7 @@ class SweepActivities:
         return described.status is WorkflowExecutionStatus.RUNNING
 
     async def _recover_orphans(self, cursor: str) -> SweepPartResult:
-        """Nudge the workflows whose worker is gone, and finalize batches that no workflow is waiting for."""
+        """Wake the workflows whose worker is gone, and finalize batches that no workflow is waiting for."""
         async with self._pool.acquire() as conn, conn.transaction():
             nudged = 0 if cursor else await recovery.nudge_unowned(conn, PAGE_SIZE)
             found = await recovery.find_orphaned(conn, _parse_cursor(cursor), PAGE_SIZE)
@@ -223,7 +223,7 @@ class SweepActivities:
         return _page_result(found, counts)
 
     async def _finalize(self, dispatch_ids: Sequence[UUID]) -> SweepCounts:
-        """Finalize batches on behalf of their missing workflows, then nudge their runs."""
+        """Finalize batches on behalf of their missing workflows, then signal their runs to reload."""
         async with self._pool.acquire() as conn:
             run_ids = await recovery.find_dispatch_runs(conn, dispatch_ids)
         batches = [EndedBatch(str(dispatch_id), BatchEnding.RELEASED) for dispatch_id in dispatch_ids]

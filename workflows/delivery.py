@@ -1,4 +1,4 @@
-"""The workflow that sends an integration's due deliveries. A command starts or nudges it.
+"""The workflow that sends an integration's due deliveries. A command starts or signals it.
 
 Deliveries that are due later have their own command, so the workflow never sleeps and its history stays
 short. It continues as new only between activities.
@@ -44,7 +44,7 @@ class DeliverWorkflow:
 
     @workflow.run
     async def run(self, request: DeliverInput) -> int:
-        """Send until no nudge is outstanding, and return this execution's number of delivery attempts."""
+        """Send due deliveries until no signal is outstanding. Return this execution's number of attempts."""
         attempts = iterations = 0
         while self._nudged:
             if iterations == MAX_ITERATIONS:

@@ -31,7 +31,7 @@ with workflow.unsafe.sandbox_import_notification_policy(workflow.SandboxImportNo
     from workflows import policies
 
 REFILL_DIVISOR: Final = 4
-"""The window is refilled once a quarter of it has ended, which saves calls while keeping workers busy."""
+"""More batches start once a quarter of the concurrency window is free, which saves dispatch calls."""
 
 MAX_FINALIZE_BATCHES: Final = 16
 
@@ -86,7 +86,7 @@ class Dispatcher:
         return not self._running and not self._ended and not self._finalizing
 
     async def dispatch(self, step_ids: Sequence[str]) -> NextBatchesResult:
-        """Start as many batches as the window and budget allow, and report each step's remaining work."""
+        """Start as many batches as the concurrent and total limits allow. Report each step's backlog."""
         self.changed = False
         self._ended_since_dispatch = 0
         self._calls += 1

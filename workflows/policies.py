@@ -26,7 +26,7 @@ TRANSACTION: LocalOptions = {
 
 ADMIT_START_TO_CLOSE = timedelta(minutes=10)
 ADMIT_HEARTBEAT = timedelta(seconds=10)
-"""The time until another worker resumes an interrupted admission from the step's cursor."""
+"""The time until another worker resumes interrupted job creation from the step's cursor."""
 
 FINALIZE_START_TO_CLOSE = timedelta(minutes=30)
 FINALIZE_HEARTBEAT = timedelta(seconds=10)

@@ -149,7 +149,7 @@ class RunWorkflow:
         return [s.step_id for s in self._steps.values() if s.status is StepStatus.RUNNING]
 
     async def _admit(self) -> None:
-        """Admit one chunk of each partly admitted step, and start admitting the rest in the background."""
+        """Create one chunk of each running step's missing jobs, and the rest in the background."""
         for step_id in self._running():
             step = self._steps[step_id]
             if step.is_admitted or step_id in self._admitting:
@@ -165,7 +165,7 @@ class RunWorkflow:
                 self._admit_rest(step_id)
 
     def _admit_rest(self, step_id: str) -> None:
-        """Admit the rest of a large step while the main loop continues to dispatch."""
+        """Create the remaining jobs of a large step while the main loop continues to dispatch."""
         self._admitting.add(step_id)
         handle = workflow.start_activity_method(
             RunActivities.admit_rest,
@@ -185,7 +185,7 @@ class RunWorkflow:
         self._dispatcher.changed = True
 
     async def _close_finished(self, work: NextBatchesResult) -> bool:
-        """Close steps that have no live jobs and advance the graph. Return whether anything changed."""
+        """Close steps whose jobs have all ended, and advance the graph. Return whether anything changed."""
         is_live = {item.step_id: item.is_live for item in work.steps}
         finished = [s for s in self._running() if self._steps[s].is_admitted and not is_live.get(s, True)]
         for step_id in finished:
@@ -241,7 +241,7 @@ class RunWorkflow:
     async def _open_shards(self, work: NextBatchesResult) -> None:
         """Delegate large steps to shards once this workflow's batch budget is spent.
 
-        A step must be fully admitted first. Shards end when nothing is due and would otherwise keep
+        All of a step's jobs must exist first. Shards end when nothing is due and would otherwise keep
         restarting.
         """
         if self._dispatcher.budget_left > 0:

@@ -22,7 +22,7 @@ SCHEDULED_TIME: Final = SearchAttributeKey.for_datetime("TemporalScheduledStartT
 """Set by Temporal to the scheduled time, before jitter and catch-up delays."""
 
 RECHECK_INTERVAL: Final = timedelta(minutes=10)
-"""The fallback polling interval in case a nudge is lost."""
+"""The fallback polling interval in case a wake-up signal is lost."""
 
 
 @dataclass

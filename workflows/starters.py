@@ -57,7 +57,7 @@ async def start_run_workflow(client: Client, run: RunToStart, limits: DispatchLi
 
 
 async def start_deliveries(client: Client, workflow_id: str, workspace_id: str) -> None:
-    """Start or nudge an integration's delivery workflow.
+    """Start an integration's delivery workflow, or signal it if it is already running.
 
     Its activities inherit the workspace fairness key.
     """

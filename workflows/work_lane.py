@@ -24,7 +24,7 @@ MIN_POLLS_PER_WORKER: Final = 4
 """Scales the poll limit with the fleet, so that a large fleet does not continue-as-new constantly."""
 
 START_TIMEOUT: Final = timedelta(seconds=10)
-"""A worker that does not start its poll in time is presumed gone. A live one requests another."""
+"""A worker that does not start its poll in time is presumed gone. If alive, it requests another poll."""
 
 POLL_TIMEOUT: Final = timedelta(seconds=90)
 HEARTBEAT_TIMEOUT: Final = timedelta(seconds=10)

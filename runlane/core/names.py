@@ -141,7 +141,7 @@ def work_lane_workflow_id(lane: str) -> str:
 
 
 def work_queue(worker: str) -> str:
-    """Return the task queue of one queue worker incarnation."""
+    """Return the task queue of one queue worker process."""
     return f"work.{worker}"
 
 

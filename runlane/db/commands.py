@@ -69,7 +69,7 @@ class TemporalCommand:
 
 
 MAX_PARKED_DELAY_S: Final = 600.0
-"""Parked commands are still retried, because a newer version may be able to handle them."""
+"""The longest retry delay for a command that failed unexpectedly. A newer version may be able to send it."""
 
 
 # Shown in the Temporal UI, for example "domain_discovery: lab.test". Names at most three targets.
@@ -254,10 +254,10 @@ async def nudge(conn: Connection, workflow_ids: Sequence[str]) -> int:
 
 
 async def nudge_nowait(conn: Connection, workflow_ids: Sequence[str]) -> int:
-    """Nudge without waiting for locks. Use it after locking jobs, where waiting for a run could deadlock.
+    """Queue reload signals without waiting for locks, which could deadlock a caller that has locked jobs.
 
     A workflow whose row is locked is signaled regardless of its flag, because the lock holder may clear the
-    flag or commit its own nudge before this transaction ends.
+    flag or commit its own signal before this transaction ends.
     """
     return int(await conn.fetchval(_NUDGE_NOWAIT, list(workflow_ids), _parse_run_ids(workflow_ids)))
 
@@ -267,7 +267,7 @@ def _parse_run_ids(workflow_ids: Sequence[str]) -> list[UUID]:
 
 
 async def nudge_blocked(conn: Connection, workspace_id: UUID | None) -> None:
-    """Nudge the blocked runs of a workspace, or of all workspaces if it is None."""
+    """Queue a reload signal for the blocked runs of a workspace, or of all workspaces if None is given."""
     runs = job_histories.c
     blocked = select(runs.id).where(runs.closed_at.is_(None), runs.blocked_reason.is_not(None))
     if workspace_id is not None:
@@ -277,5 +277,5 @@ async def nudge_blocked(conn: Connection, workspace_id: UUID | None) -> None:
 
 
 async def nudge_runs(conn: Connection, run_ids: Sequence[UUID]) -> int:
-    """Nudge the workflows of these runs and of their open shards."""
+    """Signal the workflows of these runs and of their open shards to reload their state."""
     return await nudge(conn, await query.fetch_values(conn, _SELECT_WORKFLOW_IDS, list(run_ids)))

@@ -276,4 +276,4 @@ ALLOWED_METHODS: Final[Mapping[str, MethodRule]] = {
         "ShutdownWorker": MethodRule(CallKind.REPORT, _shutdown, _unchanged),
     }.items()
 }
-"""Keyed by full method path, because another service may have a method of the same name."""
+"""The allowed methods by full path, because another service may have a method of the same name."""

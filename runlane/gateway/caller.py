@@ -16,7 +16,7 @@ _PLAIN_KINDS: Final = (TaskQueueKind.TASK_QUEUE_KIND_UNSPECIFIED, TaskQueueKind.
 
 @dataclass(frozen=True, slots=True)
 class GatewayCaller:
-    """One incarnation of a worker. Methods raise PERMISSION_DENIED for resources that it may not use."""
+    """The calling worker process. Methods raise PERMISSION_DENIED for resources that it may not use."""
 
     signer: TaskTokenSigner
     namespace: str
@@ -39,7 +39,7 @@ class GatewayCaller:
         return TaskQueue(name=requested.name, kind=TaskQueueKind.TASK_QUEUE_KIND_NORMAL)
 
     def control_queue(self, requested: TaskQueue) -> TaskQueue:
-        """Map the requested command queue to one that only this incarnation can reach."""
+        """Map the requested command queue to one that only this worker process can reach."""
         if requested.kind != TaskQueueKind.TASK_QUEUE_KIND_WORKER_COMMANDS:
             raise permission_denied(f"Task queue {requested.name[:100]!r} is not a worker command queue.")
         return TaskQueue(name=self.control_queue_name(requested.name), kind=requested.kind)

@@ -2,7 +2,7 @@
 
 | Code | Cause | SDK behavior |
 |-|-|-|
-| UNAUTHENTICATED | Missing, invalid or revoked token; stale incarnation | Polls again every 10 s |
+| UNAUTHENTICATED | Missing, invalid or revoked token; replaced worker process | Polls again every 10 s |
 | PERMISSION_DENIED | Forbidden queue, namespace or method | Drops the call; polls again every 10 s |
 | NOT_FOUND | The worker does not own the task | Cancels the activity |
 | RESOURCE_EXHAUSTED | Too many calls or polls | Backs off |

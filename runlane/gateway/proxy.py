@@ -136,7 +136,7 @@ class Gateway(grpc.GenericRpcHandler):
                 return await self._call_upstream(call, call.timeout_s)
 
     async def _poll(self, call: _Call, poll: OpenPoll) -> bytes:
-        """Forward a poll once the worker is present, and abort it if the worker disappears."""
+        """Forward a poll once the worker is connected and not draining. Abort the poll if that changes."""
         loop = asyncio.get_running_loop()
         ends_at_s = loop.time() + call.timeout_s
         try:

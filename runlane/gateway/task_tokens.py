@@ -1,4 +1,4 @@
-"""Signatures that bind Temporal task tokens and names to one worker incarnation.
+"""Signatures that bind Temporal task tokens and names to one worker process.
 
 Temporal's task tokens are unsigned, so anyone who knows a task's IDs could forge one. The gateway prepends an
 HMAC that is stable across replicas and restarts. It is deterministic because a pushed cancellation must carry
@@ -23,7 +23,7 @@ def derive_signing_key(pepper: bytes) -> bytes:
 
 @dataclass(frozen=True, slots=True)
 class TaskTokenSigner:
-    """Signer for one worker incarnation. Empty tokens and names stay empty when signed."""
+    """Signer for one worker process. Empty tokens and names stay empty when signed."""
 
     key: bytes = field(repr=False)
     worker_id: UUID
@@ -33,7 +33,7 @@ class TaskTokenSigner:
         return self._digest(kind, token) + token if token else b""
 
     def verify(self, kind: str, signed: bytes) -> bytes:
-        """Return the original token. Raises NOT_FOUND if it was not signed for this incarnation."""
+        """Return the original token. Raises NOT_FOUND if it was not signed for this worker process."""
         signature, token = signed[:_SIGNATURE_BYTES], signed[_SIGNATURE_BYTES:]
         if not token or not hmac.compare_digest(signature, self._digest(kind, token)):
             raise no_such_task()

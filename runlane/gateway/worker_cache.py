@@ -49,7 +49,7 @@ class OpenPoll:
 
     incarnation: UUID
     upstream_call: asyncio.Task[bytes] | None = None
-    """The call to Temporal. None until the worker is present."""
+    """The call to Temporal. None until the worker is connected and not draining."""
     error: GatewayError | None = None
     """Set when the gateway aborts the poll."""
 
@@ -99,7 +99,7 @@ class _CacheEntry:
         self.wake()
 
     def wake(self) -> None:
-        """Wake the polls that are waiting for the worker to be present."""
+        """Wake the polls that are waiting for the worker to be connected and not draining."""
         self.changed.set()
         self.changed.clear()
 
@@ -259,7 +259,7 @@ class WorkerCache:
 
 
 def check_incarnation(state: WorkerState | None, incarnation: UUID) -> GatewayError | None:
-    """Return the error for an incarnation that has lost access, or None if it is current."""
+    """Return the error for a worker process that has lost access, or None if it is current."""
     if state is None:
         return unauthenticated("The worker was deleted.")
     if state.is_revoked:

@@ -1,7 +1,7 @@
 # ruff: noqa: S608  # SQL interpolates only constants; values are bound parameters.
 """Recovery sweeps for failed merges, far-future due times, lost workflows and stalled runs.
 
-Stuck runs are recovered without changing their jobs directly: a live workflow is nudged, a lost one is
+Stuck runs are recovered without changing their jobs directly: a running workflow is signaled, a lost one is
 restarted, and batches without a workflow are finalized.
 
 Source: job registry specification, "When something goes wrong".
@@ -193,7 +193,7 @@ async def find_far_future_runs(conn: Connection, after: UUID, limit: int) -> lis
 
 
 async def reschedule_jobs(conn: Connection, run_ids: Sequence[UUID]) -> list[UUID]:
-    """Make far-future jobs due now, unless an open blackout window delays them. Return the nudged runs.
+    """Make far-future jobs due now, unless an open blackout window delays them. Return the woken runs.
 
     This repairs the effect of a clock jump. If a window does cover a job, its run postpones it again.
     """
@@ -323,9 +323,9 @@ ORDER BY random() LIMIT {MAX_STALLED_RUNS}
 
 
 async def repeat_nudges(conn: Connection, limit: int) -> int:
-    """Repeat unacknowledged nudges, up to `limit` each for runs and shards, and return their number.
+    """Resend unacknowledged reload signals, up to `limit` each for runs and shards. Return their number.
 
-    A signal can be lost along with its workflow. A nudge that has not been sent yet is not duplicated.
+    A signal can be lost along with its workflow. A signal that has not been sent yet is not duplicated.
     """
     return int(await conn.fetchval(_REPEAT_NUDGES, limit))
 
@@ -341,7 +341,7 @@ async def restart_runs(conn: Connection, run_ids: Sequence[UUID]) -> list[UUID]:
 
 
 async def nudge_unowned(conn: Connection, limit: int) -> int:
-    """Nudge the workflows whose jobs are held by a lost worker. Index: `jobs_dispatched`."""
+    """Wake the workflows whose jobs are held by a lost worker. Index: `jobs_dispatched`."""
     rows = await conn.fetch(_UNOWNED, limit)
     return await commands.nudge(conn, [row["workflow_id"] for row in rows]) if rows else 0
 
@@ -363,6 +363,6 @@ async def find_stalled(conn: Connection) -> list[UUID]:
 
 
 async def nudge_runs(conn: Connection, run_ids: Sequence[UUID]) -> list[UUID]:
-    """Nudge runs. Only the length of the result is exact: the number of runs that had no nudge pending."""
+    """Signal runs to reload. Only the result's length is meaningful: the number of new signals queued."""
     nudged = await commands.nudge(conn, [names.run_workflow_id(run_id) for run_id in run_ids])
     return list(run_ids[:nudged])

@@ -146,5 +146,5 @@ async def find_silent(conn: Connection, after: UUID, limit: int) -> list[UUID]:
 
 
 async def mark_offline(conn: Connection, worker_ids: Sequence[UUID]) -> list[UUID]:
-    """Mark silent workers as offline, emit their events and nudge the workflows that wait for their jobs."""
+    """Mark silent workers as offline, emit their events and wake the workflows that wait for their jobs."""
     return await handle_lost_workers(conn, await conn.fetch(_MARK_SILENT_OFFLINE, worker_ids), "silent")

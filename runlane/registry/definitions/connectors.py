@@ -1,6 +1,6 @@
 """Registration of connectors: container images that a workspace or the platform adds as tools.
 
-A connector has a `connectors` row for its manifest and a `tools` row, so its jobs are admitted, dispatched
+A connector has a `connectors` row for its manifest and a `tools` row, so its jobs are created, dispatched
 and claimed like any others. A workspace's connector shadows a later platform connector with the same slug.
 """
 
@@ -107,7 +107,7 @@ async def save_connector(conn: Connection, request: NewConnector, audit: AuditCo
 async def set_connector_enabled(
     conn: Connection, workspace_id: UUID | None, slug: str, audit: AuditContext, *, enabled: bool
 ) -> ConnectorRow:
-    """Enable or disable a connector and nudge the runs that use it. Idempotent. Running jobs finish.
+    """Enable or disable a connector and signal its runs to reload. Idempotent. Running jobs finish.
 
     Raises:
         NotFound: `connector.not_found`, also if a workspace names a platform connector.

@@ -132,7 +132,7 @@ MAX_STEPS: Final = 100
 INLINE_CREDENTIAL_ERROR: Final = (
     "Options must not contain credentials. Refer to a secret with {secret_ref: NAME}."
 )
-"""Options are stored in plain text, shown to readers and sent to workers."""
+"""Credentials are rejected because options are stored in plain text, shown to users and sent to workers."""
 
 _MAX_PATH: Final = 300
 """The maximum length of an error path; options may be nested thousands of levels deep."""

@@ -136,7 +136,7 @@ def _build_timeout_events(row: Record, reason: LossReason) -> list[Envelope]:
 
 
 async def count_lost_incarnations(conn: Connection, job_ids: Sequence[UUID]) -> Mapping[UUID, int]:
-    """Count, per job, the worker incarnations lost outside any outage. The open attempt counts as lost."""
+    """Count the worker processes that died running each job, outside outages. Includes the open attempt."""
     if not job_ids:
         return {}
     rows = await conn.fetch(_COUNT_LOST_INCARNATIONS, list(job_ids))
@@ -160,7 +160,7 @@ async def end_outages(conn: Connection, server: str) -> None:
 
 
 async def open_stream(conn: Connection, worker_id: UUID, incarnation: UUID, replica: str) -> bool:
-    """Record that a control stream is open at `replica`. Return False if the incarnation has ended."""
+    """Record that a control stream is open at `replica`. Return False if the worker process has ended."""
     is_back = status_in(workers, WorkerStatus.OFFLINE) & (func.cardinality(workers.c.not_polling) == 0)
     statement = (
         update(workers)

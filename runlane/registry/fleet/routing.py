@@ -6,7 +6,7 @@ its internal networks, and the shared workers. A class is live while one of its 
 workers run in the platform's network, so they never receive jobs marked `workspace_workers_only`.
 
 A workflow without a live class sleeps until a worker comes online. A workflow with batches on a dead queue is
-nudged to dispatch their jobs again, and abandons an activity only after its batch has been emptied.
+woken to dispatch their jobs again, and abandons an activity only after its batch has been emptied.
 """
 
 from collections.abc import Collection, Mapping, Sequence
@@ -69,19 +69,19 @@ WHERE j.worker_id = ANY($1::uuid[]) AND j.{LIVE_JOB} AND j.dispatch_id IS NOT NU
 
 
 async def nudge_blocked_workflows(conn: Connection, worker_ids: Sequence[UUID]) -> int:
-    """Nudge the blocked workflows that these newly online workers could serve."""
+    """Wake the blocked workflows that these newly online workers could serve."""
     return await _nudge(conn, _BLOCKED, worker_ids)
 
 
 async def nudge_stranded_workflows(conn: Connection, worker_ids: Sequence[UUID]) -> int:
-    """Nudge the workflows with batches on queues that only these workers polled."""
+    """Wake the workflows with batches on queues that only these workers polled."""
     return await _nudge(conn, _STRANDED, worker_ids)
 
 
 async def recover_jobs(conn: Connection, worker_ids: Sequence[UUID]) -> int:
-    """Nudge the workflows with running jobs or stranded batches on these lost or revoked workers.
+    """Wake the workflows with jobs running on, or queued only for, these lost or revoked workers.
 
-    This must be a single nudge: each one locks run rows in order, so two in one transaction could deadlock.
+    This must be a single call: each one locks run rows in order, so two in one transaction could deadlock.
     """
     return await _nudge(conn, _LOST, worker_ids)
 
@@ -94,14 +94,14 @@ async def _nudge(conn: Connection, statement: str, worker_ids: Sequence[UUID]) -
 
 
 NO_NETWORK: Final = UUID(int=0)
-"""The zone of jobs that are in no internal network and may run on shared workers."""
+"""The routing zone (see `ZONE_SQL`) of jobs that are in no internal network and may run on shared workers."""
 
 WORKSPACE_ONLY: Final = UUID(int=1)
-"""The zone of jobs that are in no internal network but need the workspace's own workers."""
+"""The routing zone of jobs that are in no internal network but need the workspace's own workers."""
 
 ZONE_SQL: Final = f"""coalesce(network_id, CASE WHEN workspace_workers_only THEN '{WORKSPACE_ONLY}' ELSE
   '{NO_NETWORK}' END::uuid)"""
-"""SQL for a job's routing zone: the id of its internal network, or one of the two constants above."""
+"""SQL for a job's routing zone, which selects its workers: its internal network's id or a constant above."""
 
 _SLOTS = """
 SELECT scope, network_id, sum(coalesce((slots ->> $2)::int, 1))::int AS slots
@@ -135,7 +135,7 @@ WHERE zone_id <> ALL($3::uuid[])
 
 @dataclass(frozen=True, slots=True)
 class Routes:
-    """The available routes for one toolset. `slots` counts usable live slots by (scope, network id)."""
+    """The task queue routing for one toolset. `slots` sums online workers' slots by (scope, network id)."""
 
     workspace_id: UUID
     toolset: str
@@ -143,18 +143,18 @@ class Routes:
 
     @property
     def is_served(self) -> bool:
-        """Whether any usable worker class is live."""
+        """Whether the workspace can use any online worker for this toolset."""
         return sum(self.slots.values()) > 0
 
     @property
     def live_zones(self) -> list[UUID]:
-        """The routing zones (groups of jobs that need the same workers) that have a live worker."""
+        """The routing zones (groups of jobs that need the same workers) that have an online worker."""
         live = {network or NO_NETWORK for (_, network), slots in self.slots.items() if slots}
         return sorted(live | {WORKSPACE_ONLY} if self.slots.get(("workspace", None)) else live)
 
     @property
     def live_queues(self) -> set[str]:
-        """Task queues that a live worker polls."""
+        """Task queues that an online worker polls."""
         return {
             names.shared_scan_queue(self.toolset)
             if scope == "shared"
@@ -164,7 +164,7 @@ class Routes:
         }
 
     def get_route(self, zone: UUID) -> tuple[str, int]:
-        """Return a zone's task queue and its live slots, preferring the workspace's own workers."""
+        """Return the task queue and slot count for jobs in `zone`. The workspace's own workers go first."""
         network_id = None if zone in (NO_NETWORK, WORKSPACE_ONLY) else zone
         own = self.slots.get(("workspace", network_id), 0)
         shared = self.slots.get(("shared", None), 0) if zone == NO_NETWORK else 0
@@ -173,7 +173,7 @@ class Routes:
         return names.scan_queue(self.workspace_id, self.toolset, network_id), own
 
     def describe_unserved(self, zone: UUID, network: str | None) -> str:
-        """Describe a zone without a live worker. `network` is the name of its internal network, if any."""
+        """Describe the missing worker for jobs in `zone`. `network` names their internal network, if any."""
         workspace_only = zone == WORKSPACE_ONLY and NO_NETWORK in self.live_zones
         return describe_no_worker(self.toolset, network, workspace_only=workspace_only)
 
@@ -189,9 +189,9 @@ async def load_routes(conn: Connection, workspace_id: UUID, toolset: str, *, all
 async def recall_stranded_jobs(
     conn: Connection, run_id: UUID, step_id: str, workflow_id: str, routes: Routes, queues: Collection[str]
 ) -> None:
-    """Remove a workflow's pending jobs from dead queues so that they can be dispatched to a live one.
+    """Take a workflow's pending jobs off queues without an online worker, to be dispatched elsewhere.
 
-    The workflow is nudged, finds the batches empty and stops waiting for them.
+    The workflow is signaled, finds the batches empty and stops waiting for them.
     """
     dead = set(queues) - routes.live_queues
     if not dead or not routes.is_served:
@@ -201,6 +201,6 @@ async def recall_stranded_jobs(
 
 
 async def describe_unserved_zones(conn: Connection, run_id: UUID, step_id: str, routes: Routes) -> list[str]:
-    """Describe each zone that has pending jobs of the step but no live worker."""
+    """Describe each kind of worker that the step's pending jobs need but that is not online."""
     rows = await conn.fetch(_UNSERVED_ZONES, run_id, step_id, routes.live_zones)
     return sorted({routes.describe_unserved(row["zone_id"], row["name"]) for row in rows})

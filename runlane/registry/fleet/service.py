@@ -5,7 +5,7 @@ A row represents a host, and its `incarnation` one start of the worker process. 
 token is rejected while the first is alive. Every request names its incarnation, so a replaced process cannot
 act. A `workspace_id` of None means a shared worker, whose events are not published.
 
-The caller owns the transaction. Jobs are never changed here: their workflows are nudged to release them.
+The caller owns the transaction. Jobs are never changed here: their workflows are signaled to release them.
 """
 
 import hmac
@@ -41,7 +41,7 @@ from runlane.registry.targets.networks import pin_network_by_id
 from runlane.workspaces.api_keys import hash_secret
 
 ALIVE_S: Final = 10.0
-"""An incarnation seen within this interval cannot be replaced."""
+"""A new process cannot take over a worker's identity if the old process was seen within this interval."""
 
 TOKEN_PREFIX: Final = "rlw_"  # noqa: S105  # Not a secret.
 
@@ -80,7 +80,7 @@ class Worker:
     token_generation: TokenGeneration = TokenGeneration.CURRENT
 
     def require_incarnation(self) -> UUID:
-        """Return the current incarnation, or raise `Conflict` if the worker has left."""
+        """Return the id of the worker's current process, or raise `Conflict` if the worker has left."""
         if self.incarnation is None:
             raise stale_incarnation()
         return self.incarnation
@@ -237,10 +237,10 @@ async def enroll(
 
 
 async def rejoin(conn: Connection, worker: Worker, process: WorkerProcess) -> Worker:
-    """Start a new incarnation and recover the jobs of the previous one. Idempotent per incarnation.
+    """Register a worker's new process and recover the jobs of its previous one. Idempotent per process.
 
     Raises:
-        Conflict: `worker.identity_conflict`, if the previous incarnation is still alive.
+        Conflict: `worker.identity_conflict`, if the previous process is still alive.
     """
     is_replaceable = or_(
         workers.c.incarnation.is_(None),
@@ -267,7 +267,7 @@ async def rejoin(conn: Connection, worker: Worker, process: WorkerProcess) -> Wo
 
 
 async def publish_rejection(conn: Connection, worker: Worker, incarnation: UUID, reason: str) -> None:
-    """Publish `worker.rejected` once per incarnation. Best effort, so a failure cannot mask the rejection."""
+    """Publish `worker.rejected` once per process. Best effort, so a failure cannot mask the rejection."""
     payload = WorkerRejected(worker_id=worker.worker_id, reason=reason)
     await publish_best_effort(
         conn, build_worker_events(worker, EVENT_CATALOG.worker.rejected, payload, str(incarnation))
@@ -287,9 +287,9 @@ async def record_heartbeat(
 
 
 async def leave(conn: Connection, worker: Worker) -> None:
-    """End the current incarnation and take the worker offline.
+    """Record that the worker's process is exiting, and take the worker offline.
 
-    Workflows awaiting its activity results are not nudged: an early resync would count released jobs as lost.
+    Workflows awaiting its activity results are not woken: an early reload would count released jobs as lost.
     """
     statement = (
         update(workers)

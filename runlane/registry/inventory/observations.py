@@ -191,7 +191,7 @@ def port_coverage(coverage: Mapping[str, object]) -> PortCoverage | None:
 
 
 def zone_coverage(coverage: Mapping[str, object]) -> str | None:
-    """Return the zone of `{"zone": …, "method": ["axfr"]}`, or None. Only a transfer lists every name."""
+    """Return the DNS zone that `coverage` reports as fully listed by a zone transfer (AXFR), or None."""
     zone, methods = coverage.get("zone"), coverage.get("method")
     if not isinstance(zone, str) or not isinstance(methods, list) or "axfr" not in methods:
         return None

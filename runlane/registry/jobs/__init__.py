@@ -1,1 +1,1 @@
-"""The job pipeline: admission, dispatch, claims, staging and finalization."""
+"""The job pipeline: creation, dispatch, claims, staging and finalization."""

@@ -1,12 +1,12 @@
 # ruff: noqa: S608  # SQL interpolates only constants; values are bound parameters.
-"""Job admission: one pending job for each subject in a step's scope.
+"""Job creation ("admission"): one pending job for each subject in a step's scope.
 
 The scope is frozen when the step opens (`scope_as_of`). A cursor on the step tracks progress, and the unique
-key of `jobs` makes a repeated chunk harmless. Each chunk locks the run `FOR SHARE`, so a cancelled run admits
-nothing more. Excluded subjects get a skipped job, so that operators can see them.
+key of `jobs` makes a repeated chunk harmless. Each chunk locks the run `FOR SHARE`, so a cancelled run gets
+no more jobs. Excluded subjects get a skipped job, so that operators can see them.
 
 Targets are first prepared by creating their primary assets. A small run does this when it is created; a large
-one continues chunk by chunk during admission, which keeps requests and transactions bounded.
+one continues chunk by chunk as jobs are created, which keeps requests and transactions bounded.
 """
 
 from collections.abc import Mapping
@@ -32,7 +32,7 @@ from runlane.tools.addresses import is_internal_only
 from runlane.tools.targets import TargetKind
 
 CHUNK_SIZE: Final = 1_000
-"""Targets prepared, or jobs admitted, per transaction."""
+"""Targets prepared, or jobs created, per transaction."""
 
 
 def is_unprepared_sql(run: str) -> str:
@@ -74,7 +74,7 @@ async def _prepare(conn: Connection, run_id: UUID, statement: str, selection: ob
 
 @dataclass(frozen=True, slots=True)
 class AdmissionResult:
-    """The result of admitting one chunk."""
+    """The result of creating one chunk of a step's jobs."""
 
     jobs: int
     is_done: bool

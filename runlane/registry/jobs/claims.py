@@ -171,7 +171,7 @@ _DISPATCH_WORKSPACE = select(dispatches.c.workspace_id).where(dispatches.c.id ==
 async def claim_jobs(conn: Connection, request: ClaimRequest) -> ClaimResult:
     """Claim up to `request.slots` jobs (at most 100) of a dispatch in the caller's transaction.
 
-    The remaining jobs leave the dispatch uncharged and are dispatched again, after a short delay if none was
+    The remaining jobs are dispatched again without using up a retry, after a short delay if none was
     claimed. Row locks prevent duplicate claims of an attempt and enforce job limits. Uses `jobs_dispatched`.
     """
     context = await conn.fetchrow(_LOAD_CONTEXT, request.dispatch_id, request.claim_key, request.worker_id)
@@ -275,7 +275,7 @@ async def attach_secrets(
 
     Raises:
         NotFound: `dispatch.not_found`, if the run has just been deleted.
-        Unavailable: `secret.no_key`. The claim is rolled back and the jobs stay pending, uncharged.
+        Unavailable: `secret.no_key`. The claim is rolled back and the jobs stay pending at no retry cost.
         Defect: `secret.broken`.
     """
     secret_names = find_secret_names(result.options)

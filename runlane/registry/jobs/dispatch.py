@@ -31,17 +31,17 @@ MAX_DUE_COUNT: Final = 10_000
 """Counting of due jobs stops here, because a larger backlog gets full-size batches anyway."""
 
 SUSPECT_RECHECK_S: Final = 60.0
-"""Recheck interval while a suspect job waits for another one, which may belong to a different run."""
+"""Recheck interval while a possible poison job waits for another one, perhaps of a different run, to end."""
 
 NO_WORKER_RECHECK_S: Final = 600.0
-"""Recheck interval for jobs without a live worker, in case the nudge from a joining worker is lost."""
+"""Recheck interval for jobs without an online worker, in case the signal sent when one joins is lost."""
 
 PAUSED_RECHECK_S: Final = 21_600.0
-"""Recheck interval for a paused step or disabled tool, in case the nudge is lost. It is long because each
+"""Recheck interval for a paused step or disabled tool, in case the signal is lost. It is long because each
 check adds about six history events and a pause can last for weeks."""
 
 SUSPECT: Final = "losses >= 2"
-"""SQL for a possible poison job, matching the partial index `jobs_suspect`. Suspects are dispatched one at a
+"""SQL for a possible poison job: one that lost two workers (index `jobs_suspect`). Such jobs run one at a
 time, so that the job that crashes workers is identified and the others finish.
 """
 
@@ -92,7 +92,7 @@ FOR UPDATE SKIP LOCKED
 """
 
 # Ordered to use `jobs_live`. With EXISTS, the planner expects an early match in a large step and scans the
-# table, although live jobs come after all finished ones.
+# table, although unfinished jobs come after all finished ones.
 _HAS_LIVE_JOBS = f"""
 SELECT $2::text IS NOT DISTINCT FROM (
   SELECT step_id FROM jobs WHERE run_id = $1 AND step_id >= $2 AND {LIVE_JOB} ORDER BY step_id LIMIT 1)
@@ -121,7 +121,7 @@ class StepBacklog:
 
 @dataclass(frozen=True, slots=True)
 class DispatchRequest:
-    """A workflow's request for batches. `workflow_run_id` and `call_number` are its idempotency key."""
+    """A workflow's request for batches. A retry has the same `workflow_run_id` and `call_number` counter."""
 
     run_id: UUID
     workspace_id: UUID
@@ -161,7 +161,7 @@ class DispatchResult:
 
     is_closed: bool
     is_superseded: bool = False
-    """Another workflow has adopted the run, so the caller gets no more batches."""
+    """Another workflow has taken over the run, so the caller gets no more batches."""
     dispatches: list[Dispatch] = field(default_factory=list)
     steps: list[StepBacklog] = field(default_factory=list)
 
@@ -224,7 +224,7 @@ class BatchSelector:
         return StepBacklog(step_id, is_live=True, next_due_s=next_due_s)
 
     async def describe_missing_workers(self) -> list[str]:
-        """Describe each worker class that pending jobs need but that has no live worker."""
+        """Describe each worker class that pending jobs need but that has no online worker."""
         if not self._has_other_zones:
             return [] if self._routes.is_served else [describe_no_worker(self._toolset)]
         return await describe_unserved_zones(self._conn, self._call.run_id, self._step_id, self._routes)
@@ -293,7 +293,7 @@ class BatchSelector:
         return batches
 
     async def _select_suspect(self) -> list[list[Record]]:
-        """Select one suspect job, unless another of this workspace and toolset is already dispatched."""
+        """Select one possible poison job, unless this workspace and toolset already have one dispatched."""
         await locks.lock(self._conn, f"suspects/{self._call.workspace_id}/{self._toolset}")
         if await self._is_suspect_dispatched():
             return []
@@ -331,7 +331,7 @@ class BatchSelector:
 
     @property
     def _filter_args(self) -> tuple[object, ...]:
-        """The arguments of `_ELIGIBLE`. If no worker at all is live, jobs of every zone are queued."""
+        """The arguments of `_ELIGIBLE`. If no worker is online, jobs are queued whichever kind they need."""
         return self._call.run_id, self._step_id, not self._routes.is_served, self._zones, self._exhausted
 
     @property
@@ -344,7 +344,7 @@ class BatchSelector:
 
 
 def _group_jobs(rows: Iterable[Record], size: int) -> Iterable[list[Record]]:
-    """Group consecutive jobs of equal priority and zone. An isolated job gets its own batch."""
+    """Batch consecutive jobs of equal priority that need the same workers. An `isolated` job runs alone."""
     batch: list[Record] = []
     for row in rows:
         fits = (
@@ -415,7 +415,7 @@ WHERE jobs.id = u.id
 _IDS = "SELECT uuidv7() FROM generate_series(1, $1)"
 
 # Jobs are already locked here, and a cancel or priority change holding the run's row may be waiting for them,
-# so waiting could deadlock. That transaction nudges the workflow, whose next call sets the reason.
+# so waiting could deadlock. That transaction signals the workflow, whose next call sets the reason.
 _SET_BLOCKED_REASON = """
 WITH free AS (
   SELECT id FROM job_histories WHERE id = $1 AND closed_at IS NULL FOR NO KEY UPDATE SKIP LOCKED

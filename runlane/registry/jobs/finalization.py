@@ -83,7 +83,7 @@ class OpenAttempt:
     observed_at: datetime
     failures: int
     failures_before: int
-    """Charged attempts of the job that this one reruns. They count against the same retry budget."""
+    """Failed attempts of the job that this one reruns. They count against the same retry budget."""
     free_attempts: int
     losses: int
     merge_failures: int
@@ -325,7 +325,7 @@ async def count_merge_failure(conn: Connection, attempts: Sequence[OpenAttempt])
 
 
 async def close_dispatches(conn: Connection, dispatch_ids: Sequence[UUID], *, is_lost: bool) -> set[UUID]:
-    """Close dispatches. Unclaimed jobs become due after a short delay, and are isolated if `is_lost`.
+    """Close dispatches. Unclaimed jobs become due after a short delay, and will each run alone if `is_lost`.
 
     Returns:
         The dispatches with jobs claimed after the attempts were read, which must be finalized again.
@@ -398,7 +398,7 @@ _SLOW_BATCHES: Final = (
 
 
 async def nudge_slow_batches(conn: Connection, limit: int) -> int:
-    """Nudge workflows whose slow batches have staged results. Return the number of new nudges.
+    """Signal workflows to finalize the staged results of slow batches. Return the number of new signals.
 
     Uses `dispatches_open` and `job_attempts_dispatch`, and reads no attempts of recent batches.
     """

@@ -2,7 +2,7 @@
 """Preemption of running jobs when a blackout window with the `cancel` policy opens.
 
 The attempt ends as released, the worker kills the process, and the job is due again when the window closes.
-It counts neither as a failure nor as a free attempt, so a nightly window cannot exhaust a job's retries.
+The attempt counts against none of the retry limits, so a nightly window cannot exhaust a job's retries.
 Staged results are kept. Other jobs of the batch continue, unless one process runs them all: then they are
 released too and are due immediately.
 

@@ -43,8 +43,8 @@ FAILED: Final = f"'{JobStatus.FAILED}'"
 """Job statuses as SQL literals."""
 
 LIVE_JOB: Final = "completed_at IS NULL"
-"""The predicate of the partial indexes on live jobs. A constraint ties it to pending and in progress.
+"""SQL for a pending or running job. It is the predicate of the partial indexes on such jobs.
 
-Statements that search for live jobs include it so that the planner uses those indexes. Lookups by id omit it
+Statements that search for such jobs include it so that the planner uses those indexes. Lookups by id omit it
 and use only their status guard, which keeps them on the primary key.
 """

@@ -102,7 +102,7 @@ class QueuedBatch:
     task_queue: str
     since: datetime
     ahead: int = 0
-    """Open batches ahead of it on the task queue."""
+    """Open batches ahead of this batch on the task queue."""
 
 
 @dataclass(frozen=True, slots=True)
@@ -128,7 +128,7 @@ class PendingState:
     shared: LimitUsage | None = None
     """Usage of the workspace's fair share, if only shared workers can run the jobs."""
     is_suspect: bool = False
-    """The jobs are suspected of crashing workers, and another suspect job is dispatched."""
+    """The jobs are suspected of crashing workers, and must wait while another such job is dispatched."""
     queued: QueuedBatch | None = None
     ahead: int = 0
     """Due jobs ahead in the same step, counted up to `MAX_COUNTED_AHEAD + 1`."""

@@ -20,7 +20,7 @@ def retry_delay(failures: int, jitter: float) -> timedelta:
 
 
 def release_delay(free_attempts: int) -> timedelta:
-    """Return the delay after the n-th uncharged attempt: none, then 1 s, doubling up to 60 s."""
+    """Return the delay after the n-th interrupted attempt: none, then 1 s, doubling up to 60 s."""
     if free_attempts <= 1:
         return timedelta(0)
     return timedelta(seconds=min(2.0 ** (free_attempts - 2), _RELEASE_CAP_S))

@@ -149,7 +149,7 @@ MAX_LOSSES: Final = 3
 """Workers lost while running a job, outside of outages, before the job is quarantined."""
 
 MAX_FREE_ATTEMPTS: Final = 20
-"""Uncharged attempts before a job fails with the reason `infrastructure`."""
+"""Interrupted attempts (`FREE_OUTCOMES`) allowed before a job fails with the reason `infrastructure`."""
 
 MAX_CLAIM_SIZE: Final = 100
 """Jobs per claim, regardless of the worker's capacity. Source: job registry specification, "Claiming"."""

@@ -95,7 +95,7 @@ def tolerated_failures(tolerance: str | None, total: int) -> int:
 
 
 def decide_step_end(step: Step, counts: StepCounts) -> StepVerb | None:
-    """Return the transition that ends a running step, or None while jobs are live or still being admitted.
+    """Return the transition that ends a running step, or None until all its jobs exist and have ended.
 
     A step without jobs completes. A step whose jobs were all cancelled is cancelled, so that its dependents
     do not start.

@@ -1,5 +1,5 @@
 # ruff: noqa: S608  # SQL interpolates only constants; values are bound parameters.
-"""Nudges for buffered schedule firings, written as commands in the caller's transaction."""
+"""Signals that wake buffered schedule firings, written as commands in the caller's transaction."""
 
 from typing import Final
 from uuid import UUID

@@ -143,7 +143,7 @@ WHERE workspace_id = $2 AND dispatch_id IS NULL AND {_OPEN} AND due_at = $1
 
 
 async def create_window(conn: Connection, request: NewWindow, audit: AuditContext) -> BlackoutRow:
-    """Create a window and nudge the workspace's open runs.
+    """Create a blackout window and signal the workspace's open runs to reload their state.
 
     Raises:
         Invalid: `blackout.order`, `blackout.weekdays`, `blackout.time_zone`, `blackout.scope`.
@@ -239,7 +239,7 @@ def _to_period(row: Record) -> WeeklyPeriod | OneOffPeriod:
 async def _announce_change(
     conn: Connection, workspace_id: UUID, window_id: UUID, audit: AuditContext, action: AuditAction
 ) -> None:
-    """Nudge the workspace's open runs and audit the change."""
+    """Signal the workspace's open runs to reload their state, and audit the change."""
     open_runs = select(job_histories.c.id).filter_by(workspace_id=workspace_id, closed_at=None).order_by("id")
     if run_ids := await query.fetch_values(conn, open_runs):
         await commands.nudge_runs(conn, run_ids)

@@ -33,10 +33,10 @@ MINUTE_S: Final = 60
 MAX_LIMIT: Final = 1_000_000
 """Upper bound for `max_in_progress` and `per_minute`."""
 RECHECK_S: Final = 300.0
-"""Recheck interval for a blocked step, in case a nudge is lost. Each check adds about six history events."""
+"""Recheck interval for a blocked step, in case a signal is lost. A check adds about six history events."""
 
 _NUDGE_TIMEOUT_S: Final = 10
-"""A nudged waiter loses its position if it does not dispatch within this time."""
+"""A workflow woken for free capacity loses its queue position if it does not dispatch within this time."""
 
 _PRUNE_THRESHOLD: Final = 500
 """A limit's expired claim rows are deleted when there are more than this."""
@@ -172,7 +172,7 @@ async def lock_claim_capacity(conn: Connection, workspace_id: UUID, toolset: str
 async def lock_dispatch_capacity(conn: Connection, waiter: LimitWaiter) -> JobCapacity:
     """Lock the applicable limits and return how many more jobs a workflow may dispatch.
 
-    Workflows that have waited longer or have a higher priority are nudged and go first. A waiter that does
+    Workflows that have waited longer or have a higher priority are woken and go first. A waiter that does
     not respond is dropped, because its workflow may have ended.
     """
     locked = await conn.fetch(_LOCK, waiter.workspace_id, waiter.toolset)
@@ -197,13 +197,13 @@ async def lock_dispatch_capacity(conn: Connection, waiter: LimitWaiter) -> JobCa
 
 
 async def nudge_first_waiters(conn: Connection) -> int:
-    """Nudge the first waiter of each limit, after a run that will not dispatch again has freed capacity."""
+    """Wake the first workflow waiting on each limit, after a run frees capacity that it will not reuse."""
     rows = await conn.fetch(_FIRST_WAITERS)
     return await commands.nudge_nowait(conn, [row["workflow_id"] for row in rows]) if rows else 0
 
 
 async def nudge_waiters_if_closed(conn: Connection, dispatch_ids: Sequence[UUID]) -> int:
-    """Nudge the first waiter of each limit if one of these batches belongs to a closed step."""
+    """Wake the first workflow waiting on each limit if one of these batches belongs to a closed step."""
     rows = await conn.fetch(_FIRST_WAITERS_IF_CLOSED, list(dispatch_ids))
     return await commands.nudge_nowait(conn, [row["workflow_id"] for row in rows]) if rows else 0
 

@@ -1,8 +1,8 @@
 # SQL interpolates only constants; values are bound parameters.
 """Dispatch pauses for a run, a toolset, a workspace or the platform.
 
-Running jobs finish. Dispatch skips paused jobs, and a claim releases those already dispatched, uncharged.
-Paused workflows sleep, so creating or ending a pause nudges them.
+Running jobs finish. Dispatch skips paused jobs, and a claim releases dispatched ones at no retry cost.
+Paused workflows sleep, so creating or ending a pause signals them to reload their state.
 """
 
 from dataclasses import asdict, dataclass
@@ -160,7 +160,7 @@ async def list_active_pauses(conn: Connection, workspace_id: UUID | None) -> lis
 
 
 async def _announce_change(conn: Connection, row: PauseRow, audit: AuditContext, action: AuditAction) -> None:
-    """Nudge the affected runs, and audit the change in every affected workspace."""
+    """Signal the affected runs to reload their state, and audit the change in every affected workspace."""
     if run_ids := await query.fetch_values(conn, _AFFECTED_RUNS, row.workspace_id, row.run_id, row.toolset):
         await commands.nudge_runs(conn, run_ids)
     subject = names.pause_subject(row.id)

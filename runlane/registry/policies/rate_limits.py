@@ -42,7 +42,7 @@ MAX_BYPASSES: Final = 32
 """How often other steps' jobs may overtake a waiting step before the rate limit is reserved for it."""
 
 RECHECK_S: Final = 60.0
-"""Recheck interval for a rate-limited step, in case the nudge for a freed share is lost."""
+"""Recheck interval for a rate-limited step, in case the signal about freed rate capacity is lost."""
 
 WAITER_TIMEOUT_S: Final = 150
 """A waiting step that has not checked for this long is paused or has no worker."""
@@ -174,7 +174,7 @@ def _applies_to(workspace_id: UUID | None) -> query.Condition:
 async def _announce_change(
     conn: Connection, limit: RateLimitRow, audit: AuditContext, action: AuditAction
 ) -> None:
-    """Nudge blocked runs, and audit the change in every affected workspace."""
+    """Signal blocked runs to reload their state, and audit the change in every affected workspace."""
     await commands.nudge_blocked(conn, limit.workspace_id)
     subject, value = names.rate_subject(limit.id), f"{limit.per_second}/s"
     await record_audit(
@@ -189,7 +189,7 @@ class RateReservation:
     step: StepKey
     keys: Sequence[UUID]
     has_precedence: bool
-    """True if it belongs to another step and takes precedence over the requesting one."""
+    """True if the reservation belongs to another step and takes precedence over the requesting one."""
 
 
 _PRIORITY: Final = """(
@@ -441,7 +441,7 @@ async def allocate_shares(
 ) -> Mapping[UUID, int | None]:
     """Return the batch's claimable jobs, each with its share per second, or None if it is unlimited.
 
-    Jobs without capacity leave the dispatch uncharged, and limited jobs that cannot be throttled are skipped.
+    Jobs without capacity are dispatched again later, and limited jobs that cannot be throttled are skipped.
     Takes the workspace's rate lock: call `record_shares` in the same transaction. Uses `jobs_dispatched`.
     """
     await locks.lock(conn, f"rates/{workspace_id}")
@@ -485,7 +485,7 @@ async def record_shares(
 
 
 async def _record_bypasses(conn: Connection, written: Sequence[Record]) -> None:
-    """Count one batch's new shares as bypasses of the other waiters, and end its own step's wait."""
+    """Record that a batch's jobs overtook the other waiting steps, and end the wait of the batch's step."""
     if not written:
         return
     workspace_id = written[0]["workspace_id"]
@@ -501,7 +501,7 @@ async def _record_bypasses(conn: Connection, written: Sequence[Record]) -> None:
 
 
 async def nudge_waiting_runs(conn: Connection, dispatch_ids: Sequence[UUID]) -> int:
-    """Nudge the blocked runs in the workspaces of these batches, because shares have become available."""
+    """Wake the blocked runs in the workspaces of these batches, because rate capacity has been freed."""
     rows = await conn.fetch(_WAITING_RUNS, list(dispatch_ids))
     workflow_ids = [names.run_workflow_id(row["id"]) for row in rows]
     return await commands.nudge_nowait(conn, workflow_ids) if rows else 0

@@ -36,7 +36,7 @@ ORDERS: Final[Orders] = {"created_at": (operations.c.id,)}
 
 @dataclass(frozen=True, slots=True)
 class CancelFilter:
-    """Conditions on live jobs. At least one field must be set."""
+    """Conditions that select the pending or running jobs to cancel. At least one field must be set."""
 
     run_id: UUID | None = None
     step_id: str | None = None
@@ -148,7 +148,7 @@ async def list_operations(conn: Connection, workspace_id: UUID, page: PageReques
 
 
 async def _process_chunk(conn: Connection, operation: OperationRow) -> OperationRow:
-    """Find jobs without locking them, nudge their runs, then lock and cancel those that are still live."""
+    """Find jobs without locking them, signal their runs, then lock and cancel those still unfinished."""
     rows = await _find_jobs(conn, operation)
     is_done = len(rows) < cancel.CHUNK_SIZE
     run_ids = {row["run_id"] for row in rows}
@@ -171,7 +171,7 @@ async def _process_chunk(conn: Connection, operation: OperationRow) -> Operation
 
 
 async def _find_jobs(conn: Connection, operation: OperationRow) -> list[Record]:
-    """Return the next chunk of matching live jobs. Index: `jobs_live`."""
+    """Return the next chunk of matching pending or running jobs. Index: `jobs_live`."""
     filters = operation.filter
     if operation.action is not AuditAction.JOBS_CANCEL:
         return await conn.fetch(_REMAINING_JOBS, filters["run_id"], filters.get("step_id"), cancel.CHUNK_SIZE)

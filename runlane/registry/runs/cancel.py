@@ -84,7 +84,7 @@ class OperationRow:
 
 @dataclass(frozen=True, slots=True)
 class CancelResult:
-    """The number of live jobs that a cancellation affects, which is 0 for a repeated request."""
+    """The number of unfinished jobs that a cancellation affects, which is 0 for a repeated request."""
 
     run_id: UUID
     jobs: int
@@ -127,7 +127,7 @@ RETURNING jobs_total, jobs_failed
 async def cancel_run(
     conn: Connection, workspace_id: UUID, run_id: UUID, audit: AuditContext = _NO_ACTOR
 ) -> CancelResult:
-    """Cancel a run and its live jobs. Idempotent. Finalization later discards their staged results.
+    """Cancel a run and its unfinished jobs. Idempotent. Finalization later discards their staged results.
 
     Raises:
         NotFound: `run.not_found`.
@@ -164,7 +164,7 @@ async def cancel_run(
 
 
 async def cancel_step(conn: Connection, ref: StepIdentity, audit: AuditContext = _NO_ACTOR) -> CancelResult:
-    """Cancel a step and its live jobs. Idempotent. The run skips its dependents and continues other branches.
+    """Cancel a step and its unfinished jobs. Idempotent. Dependent steps are skipped; others continue.
 
     Raises:
         NotFound: `run.not_found`, `step.not_found`.
@@ -222,9 +222,9 @@ async def cancel_job(
 async def cancel_jobs(
     conn: Connection, workspace_id: UUID, job_ids: list[UUID], audit: AuditContext, cause: str | None = None
 ) -> int:
-    """Cancel the live jobs among `job_ids`, notify their workers and return their number.
+    """Cancel the pending or running jobs among `job_ids`, notify their workers and return their number.
 
-    The caller must nudge their runs first, because runs are locked before jobs.
+    The caller must call `commands.nudge_runs` first, because runs are locked before jobs.
     """
     rows = await conn.fetch(_cancel_sql("FOR UPDATE"), audit.clean_reason, cause, workspace_id, job_ids)
     await _record_cancellations(conn, rows, audit, cause)

@@ -77,7 +77,7 @@ ORDER BY j.workspace_id, j.id
 
 
 async def create_exclusion(conn: Connection, request: NewExclusion, audit: AuditContext) -> ExclusionRow:
-    """Create an exclusion and end the live jobs that it covers. Idempotent.
+    """Create an exclusion and end the pending or running jobs that it covers. Idempotent.
 
     Raises:
         Invalid: `exclusion.domain`, `.host`, `.network` or `.port` if the value is malformed.

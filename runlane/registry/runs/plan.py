@@ -25,7 +25,7 @@ MAX_ADMITTED: Final = 5_000
 """Maximum number of jobs that a dry run counts per step. Beyond it, the count is a lower bound."""
 
 MAX_CHUNKS: Final = 10
-"""Maximum admission chunks per step. The first chunks of a large selection create only assets."""
+"""Maximum job creation chunks per step. The first chunks of a large selection create only assets."""
 
 
 @dataclass(frozen=True, slots=True)

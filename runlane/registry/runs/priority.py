@@ -54,7 +54,7 @@ _UPDATE_JOB: Final = _update_jobs_sql(f"id = $2 AND {job_allows_sql(JobVerb.CANC
 async def set_run_priority(
     conn: Connection, workspace_id: UUID, run_id: UUID, priority: Priority, audit: AuditContext
 ) -> PriorityChange:
-    """Set the priority of a run and its live jobs, and clear the overrides of its open steps.
+    """Set the priority of a run and its unfinished jobs, and clear the overrides of its open steps.
 
     Raises:
         NotFound: `run.not_found`.
@@ -76,7 +76,7 @@ async def set_run_priority(
 async def set_step_priority(
     conn: Connection, ref: StepIdentity, priority: Priority, audit: AuditContext
 ) -> PriorityChange:
-    """Set the priority of a step's live and future jobs.
+    """Set the priority of a step's pending, running and future jobs.
 
     Raises:
         NotFound: `run.not_found`, `step.not_found`.
@@ -101,7 +101,7 @@ async def set_step_priority(
 async def set_job_priority(
     conn: Connection, workspace_id: UUID, job_id: UUID, priority: Priority, audit: AuditContext
 ) -> PriorityChange:
-    """Set the priority of a live job.
+    """Set the priority of a pending or running job.
 
     Raises:
         NotFound: `job.not_found`.

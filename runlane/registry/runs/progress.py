@@ -2,7 +2,7 @@
 """Job counts and completion estimates for clients that poll a run every second.
 
 Counts of jobs that ended more than `RECENT_S` ago are cached, on the assumption that no transaction stays
-open that long. A poll therefore reads only the live and recently finished jobs.
+open that long. A poll therefore reads only the pending, running and recently finished jobs.
 """
 
 from collections import Counter, OrderedDict
@@ -37,7 +37,7 @@ class StepSnapshot:
 
     @property
     def total(self) -> int:
-        """Jobs admitted so far."""
+        """Jobs created so far."""
         return sum(self.jobs.values())
 
     @property

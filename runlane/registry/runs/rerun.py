@@ -60,7 +60,7 @@ class RerunResult:
     job_id: UUID | None = None
     started: StartRun | None = None
     is_new: bool = True
-    """False if an earlier rerun is still live and was returned instead."""
+    """False if an earlier rerun is still pending or running and was returned instead."""
 
 
 @dataclass(frozen=True, slots=True)
@@ -113,7 +113,7 @@ async def rerun_job(
     follow: bool = False,
     merge_only: bool = False,
 ) -> RerunResult:
-    """Rerun a finished job with a fresh retry budget, or return its live rerun in the same step.
+    """Rerun a finished job with a fresh retry budget, or return its unfinished rerun in the same step.
 
     If a new run is needed, `follow` adds the dependent steps to it. For `merge_only`, see `write_run`.
 

@@ -1,5 +1,5 @@
 # ruff: noqa: S608  # SQL interpolates only constants; values are bound parameters.
-"""The transactions of a run's workflow: adopting and reloading the run, and ending its steps and itself."""
+"""Transactions that a run's workflow uses to take ownership of the run, reload it, and end steps and runs."""
 
 from dataclasses import dataclass, field
 from datetime import datetime
@@ -177,9 +177,9 @@ async def mark_running(conn: Connection, run_id: UUID) -> bool:
 
 
 async def resync_run(conn: Connection, run_id: UUID, workflow_id: str) -> RunState:
-    """Reload a run after a nudge.
+    """Acknowledge a workflow's reload signal and return the run's current state.
 
-    Orphans are the workflow's dispatches whose worker is gone or that have no live job left. An empty batch
+    Orphans are the workflow's dispatches whose worker is gone or that hold no unfinished job. An empty batch
     that is still queued would otherwise occupy a place in the dispatch window.
     """
     await conn.execute(_CLEAR_NUDGE, workflow_id, run_id)
@@ -238,7 +238,7 @@ async def skip_steps(conn: Connection, run_id: UUID, step_ids: list[str]) -> Non
 
 
 async def close_run(conn: Connection, run_id: UUID, verb: RunVerb) -> RunStatus:
-    """Complete or fail a run if it has no live jobs, and return its current status. Idempotent."""
+    """Complete or fail a run if it has no unfinished jobs, and return its current status. Idempotent."""
     has_live_jobs = select(jobs.c.id).where(_is_live_job(run_id)).exists()
     statement = (
         update(job_histories)

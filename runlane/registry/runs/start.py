@@ -91,7 +91,7 @@ class StartRun:
 
 @dataclass(frozen=True, slots=True)
 class StartedRun:
-    """A new run and the number of jobs admitted so far."""
+    """A new run and the number of jobs created so far."""
 
     run_id: UUID
     jobs: int
@@ -144,7 +144,7 @@ async def resolve_request(conn: Connection, request: RunRequest) -> StartRun:
 
 
 async def start_run(conn: Connection, request: StartRun) -> StartedRun:
-    """Store a run, admit its first jobs and queue the start of its workflow.
+    """Store a run, create its first jobs and queue the start of its workflow.
 
     Raises:
         Invalid: `run.no_target`, `run.too_large`, `config_profile.unknown`, `secret.unknown`, `rate.too_low`.
@@ -193,7 +193,7 @@ async def write_run(conn: Connection, request: StartRun, *, merge_only: bool = F
 async def open_root_steps(
     conn: Connection, run_id: UUID, definition: Definition, scopes: Mapping[str, datetime | None]
 ) -> int:
-    """Open the steps without dependencies and return the number of jobs admitted for immediate dispatch.
+    """Open the steps without dependencies and return the number of jobs created for immediate dispatch.
 
     `scopes` restricts steps to the inventory that existed at an earlier time.
     """

@@ -107,7 +107,7 @@ def source_from_run(run_id: UUID) -> TargetSource:
 async def find_missing_targets(
     conn: Connection, workspace_id: UUID, target_ids: Sequence[UUID]
 ) -> list[UUID]:
-    """Return the ids that are not live targets of the workspace."""
+    """Return the ids that are not existing targets of the workspace."""
     if not target_ids:
         return []
     return [row["id"] for row in await conn.fetch(_MISSING, workspace_id, list(target_ids))]
