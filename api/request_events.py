@@ -49,7 +49,7 @@ def emits(
     metadata: Extractor = lambda _body, _response: {},
     when: Callable[[BaseModel], bool] = lambda _response: True,
 ) -> Callable[[Callable[P, Awaitable[ResponseT]]], Callable[P, Awaitable[ResponseT]]]:
-    """Make a route publish `leaf`. `subject` builds the event's subject from the response's `id`.
+    """Make a route publish the event type `leaf`, with the subject `subject(response.id)`.
 
     Raises:
         Defect: At import, if the route has no `access` parameter or its response lacks `id` or `version`.

@@ -50,7 +50,7 @@ ResponseT = TypeVar("ResponseT")
 
 @dataclass(frozen=True, slots=True)
 class JoinRequest:
-    """A worker's registration, sent with a new incarnation at every start."""
+    """A worker's registration. `incarnation` is an id that is new each time the process starts."""
 
     name: str
     toolsets: tuple[str, ...]

@@ -104,7 +104,7 @@ class Job(ResponseModel):
 
 
 class Attempt(ResponseModel):
-    """One claim of a job and how it ended."""
+    """One worker's attempt to run a job, and its outcome."""
 
     attempt: int
     worker_id: UUID

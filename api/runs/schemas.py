@@ -132,9 +132,9 @@ class Rerun(ResponseModel):
 class Estimate(ResponseModel):
     """The estimated remaining time, or the reason why it is `unknown`."""
 
-    left_s: float | None = Field(description="Remaining seconds.")
+    left_s: float | None = Field(description="The estimated number of seconds until completion.")
     per_minute: float | None = Field(description="Jobs finished per minute.")
-    unknown: str | None
+    unknown: str | None = Field(description="Why there is no estimate, or null if there is one.")
 
 
 class StepProgress(ResponseModel):

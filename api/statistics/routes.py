@@ -39,7 +39,7 @@ async def get_statistics(
 
 @router.get("/workspace/summary")
 async def get_workspace_summary(access: ReadInventory) -> WorkspaceSummary:
-    """Summarize the workspace: live assets, open findings and today's jobs by outcome."""
+    """Summarize the workspace: current assets, open findings and today's jobs by outcome."""
     row = await summaries.get_workspace_summary(access.conn, access.workspace_id)
     today = await daily.read_today(access.conn, access.workspace_id, select_metrics(["jobs"]))
     return WorkspaceSummary(**asdict(row), findings=OpenFindings.model_validate(row), today=today)
@@ -47,7 +47,7 @@ async def get_workspace_summary(access: ReadInventory) -> WorkspaceSummary:
 
 @router.get("/targets/{target_id}/summary", responses=problems(NotFound))
 async def get_target_summary(access: ReadInventory, target_id: TargetId) -> TargetSummary:
-    """Summarize a target: live assets, open findings and its latest run."""
+    """Summarize a target: current assets, open findings and its latest run."""
     row = await summaries.get_target_summary(access.conn, access.workspace_id, target_id)
     last_run = LastRun.model_validate(row) if row.run_id else None
     return TargetSummary(**asdict(row), findings=OpenFindings.model_validate(row), last_run=last_run)

@@ -61,7 +61,7 @@ class ImportLineError(ResponseModel):
 class TargetsImported(ResponseModel):
     """The result of an import. If there are errors, nothing was imported."""
 
-    added: int
+    added: int = Field(description="The number of targets that were created.")
     known: int = Field(description="The number of targets that already existed.")
     tagged: int = Field(description="The number of existing targets that gained tags.")
     errors: list[ImportLineError]

@@ -187,7 +187,7 @@ class WorkItemBlocker(ResponseModel):
 
 
 class WorkAttempt(ResponseModel):
-    """One claim of an item."""
+    """One worker's attempt to run a work item."""
 
     attempt: int
     epoch: int

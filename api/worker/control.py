@@ -187,7 +187,7 @@ class ControlHub:
             await asyncio.sleep(PING_S)
 
     async def _confirm(self) -> None:
-        """Confirm this replica's streams, then disconnect workers that no replica has confirmed.
+        """Record which workers are connected here, then disconnect those that no replica has reported.
 
         After a database outage, the second step waits until every replica has had time to confirm its own.
         """

@@ -1,7 +1,8 @@
 """The private API for scan workers, versioned by `WORKER_PROTOCOL`.
 
 Hosts are untrusted, so their input is sanitized or checked against the database. Every request after the
-first join carries a token and an incarnation. Bodies bypass FastAPI's parsing because this is a hot path.
+first join carries a token and an incarnation (an id that changes whenever the worker restarts). Bodies bypass
+FastAPI's parsing because this is a hot path.
 """
 
 import binascii
@@ -52,7 +53,7 @@ BodyT = TypeVar("BodyT", bound=BaseModel)
 
 @router.post("/join")
 async def join(request: Request) -> Response:
-    """Enroll a host that has an enrollment key, or start a new incarnation of one that has a token."""
+    """Register a worker process, using an enrollment key (new host) or a token (restarted host)."""
     resources, caller = get_resources(request), request.state.caller
     if isinstance(caller, Principal):
         caller.require(Scope.WORKER_JOIN)
@@ -94,7 +95,7 @@ async def _rejoin(
 async def _report_rejection(
     request: Request, conn: Connection, worker: Worker, incarnation: UUID, reason: str
 ) -> None:
-    """Publish a rejection once per incarnation, however often the host retries."""
+    """Publish one rejection event per worker process, however often that process retries."""
     if get_resources(request).control.is_first_rejection(incarnation):
         await fleet_service.publish_rejection(conn, worker, incarnation, reason)
 
@@ -215,7 +216,7 @@ async def upload(request: Request) -> Response:
 
 @router.post("/results")
 async def results(request: Request) -> Response:
-    """Stage the outcomes of job attempts. Idempotent."""
+    """Store the outcomes and records of job attempts, to be merged later. Idempotent."""
     worker, resources = _require_worker(request), get_resources(request)
     body = await _read_body(request, ResultsBody)
     inline = _decode_inline(body, resources.settings.max_inline_result_bytes)
@@ -290,7 +291,7 @@ async def tail(request: Request) -> Response:
 
 @router.post("/leave")
 async def leave(request: Request) -> Response:
-    """End the worker's incarnation after it has released its unfinished jobs."""
+    """Record that the worker process is shutting down, after it has released its unfinished jobs."""
     worker = _require_worker(request)
     async with get_resources(request).system_pool.acquire() as conn, conn.transaction():
         await fleet_service.leave(conn, worker)
@@ -305,7 +306,7 @@ def _require_queue(worker: Worker, dispatch: DispatchContext) -> None:
 
 
 def _require_worker(request: Request) -> Worker:
-    """Return the authenticated worker after checking its incarnation header, without reading the body."""
+    """Return the authenticated worker after checking the header that identifies its process."""
     worker = get_worker(request)
     incarnation = request.headers.get(names.WORKER_INCARNATION_HEADER, "")
     if incarnation != str(worker.require_incarnation()):

@@ -163,7 +163,7 @@ class LaneConsumer(ABC):
         return [item if item.sequence <= self._max_sequence else reject_sequence(item) for item in messages]
 
     async def _handle_idle(self, position: LanePosition) -> HandledBatch:
-        """Handle an empty read. Events that were published but never read must have been trimmed."""
+        """Handle an empty read by recovering any events that Redis trimmed before the lane read them."""
         if position.published_seq > position.read_seq:
             return await self._backfill(position, position.published_seq)
         await self._save_progress(position, checkpoints.CheckpointUpdate(position.read_seq))

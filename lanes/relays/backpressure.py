@@ -50,7 +50,7 @@ class HoldReason(StrEnum):
 
 
 class Pacer:
-    """The rate control of one relay."""
+    """Decides how many events the outbox relay may publish, based on how far the lanes lag."""
 
     def __init__(self, cap: int) -> None:
         self._brake_lead = int(cap * BRAKE_RATIO)
@@ -77,7 +77,10 @@ class Pacer:
         return 0 if self.hold else capacity
 
     def _get_capacity(self, last: int, bus: BusSnapshot, now: float) -> int:
-        """Return how many events fit without overrunning the slowest live lane, until the brake times out."""
+        """Return how many events can be published before Redis trims any that a running lane needs.
+
+        After `MAX_BRAKE_TIME` of waiting for that lane, a full batch is allowed anyway.
+        """
         capacity = (
             READ_LIMIT if bus.slowest is None else min(READ_LIMIT, bus.slowest + self._brake_lead - last)
         )
@@ -94,7 +97,7 @@ class Pacer:
         return READ_LIMIT
 
     def _is_pacing(self, last: int, bus: BusSnapshot, now: float) -> bool:
-        """Return whether to wait for active lanes.
+        """Return whether to delay publishing because the stream is too far ahead of an active lane.
 
         Sequenced events never wait: their order is already fixed.
         """

@@ -1,8 +1,8 @@
-"""The command relay, which sends committed commands (starts, nudges, schedule changes) to Temporal.
+"""The command relay, which sends committed commands (starts, signals, schedule changes) to Temporal.
 
 Relays share the work through `FOR UPDATE SKIP LOCKED`. A command is marked done in the transaction that locks
 it, so another relay repeats it after a crash; every Temporal call here is idempotent. A command that raises
-an unexpected error is parked so that it does not block others.
+an unexpected error is retried with back-off, so that it does not block others.
 """
 
 import asyncio
@@ -76,7 +76,7 @@ async def _relay(pool: Pool, client: Client, limits: DispatchLimits, stop: async
 
 
 async def relay_once(pool: Pool, client: Client, limits: DispatchLimits) -> RelayResult:
-    """Send one batch of due commands, and mark each as done, postponed or parked."""
+    """Send one batch of due commands to Temporal, and mark each as done or to be retried."""
     async with pool.acquire() as conn, conn.transaction():
         due = await commands.claim_due(conn, BATCH_SIZE, RELAYED_KINDS)
         plans = await schedules.lock_desired_schedules(
@@ -102,7 +102,7 @@ class _SendContext:
 
 @dataclass(frozen=True, slots=True)
 class _SendError:
-    """The reason why a command must be retried. An unexpected error parks the command."""
+    """The reason why a command must be retried. Unexpected errors are flagged for monitoring."""
 
     text: str
     is_expected: bool = True

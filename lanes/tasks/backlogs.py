@@ -34,7 +34,7 @@ async def run_blackouts(pool: Pool, stop: asyncio.Event) -> None:
 
 
 async def interrupt_all(pool: Pool) -> int:
-    """Release the running jobs that an open, interrupting blackout window covers. Return their number."""
+    """Requeue the running jobs that an active blackout window interrupts. Return their number."""
     async with pool.acquire() as conn:
         workspaces = await preemption.find_workspaces(conn)
     released = 0

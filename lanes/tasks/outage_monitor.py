@@ -1,4 +1,4 @@
-"""A monitor that records PostgreSQL and Temporal outages, so that jobs are not charged for them."""
+"""A monitor that records PostgreSQL and Temporal outages, so that they do not use up job retries."""
 
 import asyncio
 from collections.abc import Awaitable, Callable, Mapping

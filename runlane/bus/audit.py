@@ -230,7 +230,7 @@ def build_audit_event(audit: AuditContext, entry: AuditEntry | RequestAuditEntry
 
 
 async def list_affected_workspaces(conn: Connection, workspace_id: UUID | None) -> list[UUID]:
-    """Return the given workspace, or every live workspace for a platform-wide change (None)."""
+    """Return the given workspace or, for a platform-wide change (None), all that are not deleted."""
     if workspace_id is not None:
         return [workspace_id]
     live = select(workspaces.c.id).where(workspaces.c.deleted_at.is_(None)).order_by(workspaces.c.id)

@@ -276,7 +276,7 @@ async def rewind(conn: Connection, lane: str) -> None:
 
 
 async def add_to_inbox(conn: Connection, lane: str, event_ids: Sequence[UUID]) -> set[UUID]:
-    """Add event ids to the lane's inbox and return those that were not in it yet."""
+    """Record event ids as received by the lane, and return those that are not duplicates."""
     return set(await query.fetch_values(conn, _ADD_TO_INBOX, lane, event_ids))
 
 

@@ -130,7 +130,10 @@ class BusSnapshot:
 
 @dataclass(frozen=True, slots=True)
 class LagLimits:
-    """The largest lag, in events, at which the relay still waits for a live or an active lane."""
+    """The largest lag, in events, at which the relay still waits for a lane.
+
+    `live` applies to lanes with a recent heartbeat, and `active` to those that recently made progress.
+    """
 
     live: int
     active: int
@@ -311,7 +314,7 @@ async def mark_published(conn: Connection, last: int) -> None:
 
 
 async def begin_epoch(conn: Connection, base: int) -> int:
-    """Record that the stream was recreated at sequence `base`. Return the new epoch, starting from 1."""
+    """Record that the stream was created at sequence `base`. Return how often it has been created."""
     values = {"epoch": bus_state.c.epoch + 1, "base_seq": base, "updated_at": query.clock_timestamp()}
     return int(await query.fetch_value(conn, update(bus_state).values(values).returning(bus_state.c.epoch)))
 

@@ -352,7 +352,7 @@ class LaneReader:
         await self._try_dlq_command(key, self._delete_copy(keys=_dlq_keys(workspace_id), args=[key]))
 
     async def _try_dlq_command(self, key: str, call: Awaitable[object]) -> bool:
-        """Await a command on a copy. A permanent error returns False, so that it cannot block the lane."""
+        """Await a Redis command on a dead letter's copy. Return False on a permanent error."""
         try:
             await call
         except ResponseError as error:

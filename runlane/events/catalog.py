@@ -56,10 +56,10 @@ def _walk(node: object, path: tuple[str, ...]) -> Iterator[tuple[str, Leaf[Paylo
 
 
 def collect_leaves(root: object) -> Mapping[str, Leaf[Payload]]:
-    """Validate a catalog tree and return its leaves by name.
+    """Validate a catalog tree and return its event types by name.
 
     Raises:
-        UnknownEvent: A leaf is inconsistent, or the persisted events differ from the audit actions.
+        UnknownEvent: An event type is inconsistent, or the persisted events differ from the audit actions.
     """
     leaves: dict[str, Leaf[Payload]] = {}
     for path, leaf in _walk(root, ()):

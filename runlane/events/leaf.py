@@ -17,7 +17,7 @@ EVENT_NAME_PATTERN: Final = re.compile(r"[a-z_]+(?:\.[a-z_]+){1,2}")
 
 
 class Branch:
-    """A read-only group of leaves and other branches, which are declared as class attributes."""
+    """A read-only group of event types and subgroups, which are declared as class attributes."""
 
     if not TYPE_CHECKING:  # Type checkers would otherwise allow assignment to any attribute.
 

@@ -4,7 +4,7 @@
 The lane enqueues deliveries but never sends them. It locks the integrations first, so that none is disabled
 between being read and getting a row, and no digest is sent while events are added to it.
 
-Senders are scheduled like run nudges. `integrations.wakeup_at` holds the next start, and only a statement
+A workflow per integration sends them. `integrations.wakeup_at` holds the next start, and only a statement
 that moves it earlier writes a command. A sender clears it under the row lock, so it sees every delivery that
 the wake-up was for.
 """
@@ -253,7 +253,7 @@ async def find_overdue(conn: Connection, after: UUID, limit: int) -> list[UUID]:
 
 
 async def reschedule_senders(conn: Connection, integration_ids: Sequence[UUID]) -> list[UUID]:
-    """Replace overdue wake-ups, whose workflows were lost, and return the given ids. Idempotent."""
+    """Schedule lost delivery workflows again, and return the given integration ids. Idempotent."""
     clear = update(integrations).where(
         query.any_of(integrations.c.id, integration_ids),
         integrations.c.wakeup_at < query.clock_timestamp() - OVERDUE_AFTER,

@@ -68,7 +68,7 @@ async def run_job(job: ProbeJob, emit: Emit) -> ProbeResult:
 
 
 class _ZoneScan:
-    """The enumeration of one zone. Each name is queried and reported at most once."""
+    """The search for subdomains of one domain. Each name is queried and reported at most once."""
 
     def __init__(self, zone: str, job: ProbeJob, emit: Emit) -> None:
         self.zone = zone

@@ -254,7 +254,7 @@ class BatchExecution:
             task.add_done_callback(self._flushes.discard)
 
     async def _deliver(self, results: Sequence[AttemptResult]) -> None:
-        """Stage results. They stay in the spool if the API is down and are dropped if it refuses them."""
+        """Send results to the API. They stay on disk if it is down and are dropped if it rejects them."""
         dispatch_id = self._batch.dispatch_id
         async with self._delivery_lock:
             for package in pack_results(

@@ -143,7 +143,7 @@ class WorkerApi:
         )
 
     async def leave(self) -> None:
-        """End this incarnation. Call it after all batches have returned."""
+        """Tell the API that this worker is shutting down. Call this after all batches have returned."""
         await self._post("/leave", {})
 
     async def stream(self) -> AsyncIterator[Mapping[str, object]]:

@@ -74,7 +74,7 @@ def apply_limits(limits: ResourceLimits) -> None:
 
 
 def replace_environment(environment: Mapping[str, str], mark: str) -> None:
-    """Replace this process's environment with `environment` and the mark.
+    """Replace this process's environment, and set `RUNLANE_ATTEMPT` to the identifier `mark`.
 
     The mark is also written to the memory behind `/proc/<pid>/environ`. Without an exec, that file would
     otherwise keep showing the launcher's environment.
@@ -88,7 +88,7 @@ def replace_environment(environment: Mapping[str, str], mark: str) -> None:
 
 
 def marked_processes() -> Iterator[tuple[int, str]]:
-    """Yield the PID and mark of this user's tool processes. Yields nothing without /proc."""
+    """Yield the PID and `RUNLANE_ATTEMPT` value of this user's tool processes, if /proc exists."""
     return processes.marked_processes(MARK)
 
 

@@ -32,8 +32,8 @@ class JoinFailed(Exception):
 async def join(api: WorkerApi, settings: ScanSettings, incarnation: str) -> JoinResponse:
     """Join with the saved credential, or enroll with the enrollment key and save the new credential.
 
-    Retries indefinitely while the API is unavailable or considers an earlier incarnation alive. The returned
-    response always includes the worker's token.
+    Retries indefinitely while the API is unavailable or considers this worker's previous process alive. The
+    returned response always includes the worker's token.
 
     Raises:
         JoinFailed: The API rejected the worker.

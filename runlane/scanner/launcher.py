@@ -189,7 +189,7 @@ class LauncherLoop:
         self._reply({"id": child.id, "exit": exit_code, "wall_exceeded": child.is_wall_exceeded})
 
     def _kill_orphans(self) -> None:
-        """Kill adopted processes that escaped their group, unless a running child has the same mark."""
+        """Kill orphans that left their process group, unless a running child has their `RUNLANE_ATTEMPT`."""
         attempts = {child.attempt for child in self._running.values()}
         for pid in _list_children(self._pid):
             if pid not in self._running and confinement.read_mark(pid) not in attempts:

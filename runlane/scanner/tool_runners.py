@@ -29,7 +29,7 @@ class AvailableTool:
 
 @dataclass(frozen=True, slots=True)
 class UnavailableTool:
-    """A tool that this host cannot run. Its jobs are rejected without charging an attempt."""
+    """A tool that this host cannot run. Its jobs are rejected without using up a retry."""
 
     reason: str
 

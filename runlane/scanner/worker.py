@@ -154,7 +154,7 @@ async def _join_unless_stopped(
 
 @dataclass(frozen=True, slots=True)
 class _WorkerSession:
-    """One incarnation of the worker, from joining to leaving."""
+    """The worker's session with the API, from joining to leaving."""
 
     settings: ScanSettings
     api: WorkerApi

@@ -25,7 +25,7 @@ TARGETS_PER_RUN: Final = 200
 
 @dataclass(frozen=True, slots=True)
 class SummaryRow:
-    """Counts of live inventory, and of open findings by severity."""
+    """Counts of the current inventory, and of open findings by severity."""
 
     assets: int
     ports: int

@@ -7,8 +7,8 @@ the queues (lane, priority, workspace) from the highest priority down until it h
 the head of each queue and skips rows that other workers have locked.
 
 The same statement recovers leases whose grace period has passed. The item keeps its lease token, so a slow
-worker can still complete it. An item that is lost by `MAX_LOSSES` worker incarnations in a row probably
-crashes them, and is quarantined.
+worker can still complete it. An item that is lost by `MAX_LOSSES` worker processes in a row probably crashes
+them, and is quarantined.
 
 Source: work queue specification, "Lease-Based Claiming".
 """

@@ -195,7 +195,7 @@ async def enqueue(conn: Connection, workspace_id: UUID, items: Sequence[NewItem]
     """Enqueue all items or none. Return one result per item, in order.
 
     A known key with the same body returns the existing item; keys never expire. A dependency that is done
-    counts as satisfied. One that failed or was cancelled is a barrier.
+    counts as satisfied. One that failed or was cancelled keeps the new item pending.
 
     Raises:
         Invalid: See `make_plan`. Also `work.provenance`, and `work.dependency_unknown` if a dependency is not

@@ -62,7 +62,7 @@ class EnqueueResult:
 
 @dataclass(frozen=True, slots=True)
 class WorkClaimRequest:
-    """A worker incarnation's request for items."""
+    """A worker process's request for items to run."""
 
     worker: str
     capacity: Mapping[str, int]  # Free slots by lane. `general` slots accept any lane.

@@ -219,7 +219,7 @@ async def _fetch_details(conn: Connection, workspace_id: UUID, item_id: UUID) ->
 async def _follow_edges(
     conn: Connection, workspace_id: UUID, item_id: UUID, from_column: str, to_column: str
 ) -> list[RelatedItemRow]:
-    """Return the items one edge away. Indexes: the edges' primary key, work_item_edges_dependents."""
+    """Return direct dependencies or dependents. Indexes: the edges' key, work_item_edges_dependents."""
     edge, item = work_item_edges.c, work_items.c
     statement = (
         select(item.id, item.kind, item.status, edge.satisfied_at)

@@ -6,7 +6,7 @@ it. It stops at a ceiling. A limit on the number of steps would not prevent star
 ahead of an item ages too.
 
 Archiving moves an ended item's details and attempts out of the active tables. The item's row, key and edges
-stay, so a failed item remains a barrier. A manual retry restores everything.
+stay, so a failed item still blocks its dependents. A manual retry restores everything.
 """
 
 from collections.abc import Sequence

@@ -53,7 +53,7 @@ class ScheduleMissed(SchedulePayload):
 
 
 class JobPayload(Payload):
-    """The job that an event refers to. `attempt` is the current claim's fencing number, or 0 if unclaimed."""
+    """The job that an event refers to. `attempt` is its attempt number, or 0 if it was never claimed."""
 
     job_id: UUID
     run_id: UUID
@@ -63,7 +63,7 @@ class JobPayload(Payload):
 
 
 class JobCreated(JobPayload):
-    """A job was admitted and is pending."""
+    """A job was created and is waiting to run."""
 
     category: Text
     target_id: UUID | None
@@ -85,7 +85,10 @@ class JobCompleted(JobPayload):
 
 
 class JobFailed(JobPayload):
-    """A job failed permanently, for a `reason` such as `budget`. `failures` counts its charged attempts."""
+    """A job failed permanently, for a `reason` such as `budget` (no retries left).
+
+    `failures` is the number of attempts that counted toward the retry limit.
+    """
 
     reason: Text
     error: ErrorText | None
@@ -105,7 +108,7 @@ class JobRetried(JobPayload):
 
 
 class JobReleased(JobPayload):
-    """A job is pending again without being charged. `free_attempts` counts its uncharged attempts."""
+    """A job is pending again without using up a retry. `free_attempts` counts such attempts."""
 
     outcome: Text
     free_attempts: Count

@@ -41,7 +41,7 @@ class WorkItemRetried(WorkItemPayload):
 
 
 class WorkItemReleased(WorkItemPayload):
-    """A work item can be claimed again, uncharged, because its lease was `expired` or `released`."""
+    """A work item can be claimed again because its lease was `expired` or `released`. No retry is used."""
 
     outcome: Text
 

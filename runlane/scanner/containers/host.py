@@ -43,7 +43,7 @@ def load_owner_id(state_dir: Path) -> str:
 
 
 async def prepare_engine(engine: "ContainerEngine", settings: ContainerSettings, owner_id: str) -> None:
-    """Validate the connector network and remove the containers of earlier incarnations.
+    """Validate the connector network and remove containers left by earlier runs of this worker.
 
     Call this while holding the state folder's lock and before starting any container.
 

@@ -1,7 +1,7 @@
 """Execution of one job attempt in its own container.
 
 A background task owns each container, so it is removed even if the caller is cancelled. It holds its slot
-until then. A missing image rejects the job without charging an attempt; jobs never wait for a pull.
+until then. A missing image rejects the job without using up a retry; jobs never wait for a pull.
 """
 
 import asyncio

@@ -76,7 +76,7 @@ class WorkerSlots:
 
 @dataclass(frozen=True, slots=True)
 class ExecutorConfig:
-    """An executor's settings. `worker` names this incarnation; `leases` lists the kinds it can run."""
+    """An executor's settings. `worker` names this process; `leases` lists the kinds it can run."""
 
     worker: str
     registry: KindRegistry
@@ -301,7 +301,7 @@ class WorkExecutor:
             child.reply_to_extension(is_held=is_held)
 
     def _stop(self, item: InFlightItem) -> None:
-        """Ask the handler of a lost item to stop, and kill it after the grace period."""
+        """Ask a handler to stop because its claim is no longer valid, and kill it after the grace period."""
         if item.is_stopped or item not in self._busy:
             return
         item.is_stopped = True
