@@ -22,7 +22,7 @@ class DeadLettersQuery(PageQuery):
     lane: LaneName | None = Field(None, description="Filter by lane.")
     type: EventType | None = Field(None, description="Filter by event type.")
     status: DeadLetterStatus | None = Field(
-        None, description="`open`, `asked` (awaiting redrive) or `redriven`."
+        None, description="`open`, `redrive_requested` (awaiting redrive) or `redriven`."
     )
     since: Timestamp | None = Field(None, description="Only dead letters created at or after this time.")
     until: Timestamp | None = Field(None, description="Only dead letters created before this time.")

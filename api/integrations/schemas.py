@@ -86,7 +86,7 @@ class Integration(ResponseModel):
     is_ordered: bool
     status: str = Field(description="Either `active` or `disabled`.")
     disabled_reason: str | None = Field(
-        description="`person`: disabled by a user. `gone`: endpoint removed. `failing`: repeated errors."
+        description="`manual`: disabled by a user. `gone`: endpoint removed. `failing`: repeated errors."
     )
     version: int = Field(description="Increases with every change. Also returned as the `ETag`.")
     created_by: str | None

@@ -39,7 +39,7 @@ MAX_BATCH_SIZE: Final = 500
 
 class DeadLetterStatus(StrEnum):
     OPEN = "open"
-    REDRIVE_REQUESTED = "asked"
+    REDRIVE_REQUESTED = "redrive_requested"
     REDRIVEN = "redriven"
     PURGING = "purging"
     """Hidden from the API and waiting for its lane to delete the row and the Redis copy."""

@@ -36,7 +36,7 @@ class DeliveryOutcome(StrEnum):
     """The outcome of one delivery attempt."""
 
     ACCEPTED = "accepted"
-    TRANSIENT_FAILURE = "troubled"
+    TRANSIENT_FAILURE = "transient_failure"
     """A transient failure: no response, or a retryable status."""
     REFUSED = "refused"
     """A client error that a retry is unlikely to fix."""

@@ -174,7 +174,7 @@ async def disable_integration(conn: Connection, ref: IntegrationRef, audit: Audi
     if row.status != "active":
         return row
     await skip_pending_deliveries(conn, row.id)
-    return await _save_settings(conn, ref, audit, ["status"], status="disabled", disabled_reason="person")
+    return await _save_settings(conn, ref, audit, ["status"], status="disabled", disabled_reason="manual")
 
 
 async def enable_integration(conn: Connection, ref: IntegrationRef, audit: AuditContext) -> IntegrationRow:

@@ -11,7 +11,7 @@ input: stdin
 output: records
 network: none
 options:
-  linger_s: {type: whole, low: 0, high: 600, default: 0}
+  linger_s: {type: integer, low: 0, high: 600, default: 0}
 limits:
   memory_mb: 16
   cpus: 0.5

@@ -30,8 +30,8 @@ output: nmap-xml
 network: targets
 options:
   ports: {type: ports}
-  timing: {type: whole, low: 1, high: 5, default: 4}
-  retries: {type: whole, low: 0, high: 10, default: 2}
+  timing: {type: integer, low: 1, high: 5, default: 4}
+  retries: {type: integer, low: 0, high: 10, default: 2}
   banners: {type: flag, default: true, argv: [--script, banner, --script-args, banner.timeout=2s]}
 limits:
   memory_mb: 256

@@ -36,7 +36,7 @@ def list_dead_letters(
     lane: LaneName = None,
     type_name: TypeName = None,
     status: Annotated[
-        str | None, typer.Option("--status", help="open, asked (redrive requested) or redriven.")
+        str | None, typer.Option("--status", help="open, redrive_requested or redriven.")
     ] = None,
     unroutable: Unroutable = False,
     limit: Limit = 50,

@@ -36,7 +36,7 @@ ShortArgument = Annotated[str, Field(min_length=1, max_length=200), AfterValidat
 class IntegerOption(StrictModel):
     """An integer from `low` to `high`, inclusive."""
 
-    type: Literal["whole"]
+    type: Literal["integer"]
     low: _Integer = 0
     high: _Integer = _MAX_INTEGER
     default: _Integer
@@ -82,7 +82,7 @@ class PortsOption(StrictModel):
 Option: TypeAlias = IntegerOption | ChoiceOption | FlagOption | PortsOption
 
 _MODELS: Final[Mapping[str, type[Option]]] = {
-    "whole": IntegerOption,
+    "integer": IntegerOption,
     "choice": ChoiceOption,
     "flag": FlagOption,
     "ports": PortsOption,
@@ -90,7 +90,7 @@ _MODELS: Final[Mapping[str, type[Option]]] = {
 
 
 def _parse_option(raw: object) -> Option:
-    # Left to itself, a discriminated union inserts its tag into error paths: options.rate.whole.low.
+    # Left to itself, a discriminated union inserts its tag into error paths: options.rate.integer.low.
     tag = raw.get("type") if isinstance(raw, dict) else None
     if not isinstance(tag, str) or tag not in _MODELS:
         raise_nested({"type": f"An option is an object whose type is one of: {', '.join(_MODELS)}"})
@@ -121,7 +121,7 @@ DeclaredOptions = Annotated[
 
 def option_type(option: Option) -> OptionType:
     """Return the validator for the values that a step may give the option."""
-    if option.type == "whole":
+    if option.type == "integer":
         return integer(option.low, option.high)
     if option.type == "choice":
         return choice(*option.of)

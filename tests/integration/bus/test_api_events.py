@@ -74,7 +74,7 @@ async def test_dead_letter_operations_are_scoped_to_the_workspace(
     assert shown.json()["fields"] == {"id": "x"}
     assert redrives == [{"count": 3}, {"count": 0}]
     assert purged.json() == {"count": 2}
-    assert {item["status"] for item in left} == {"asked"}
+    assert {item["status"] for item in left} == {"redrive_requested"}
     assert_problem(await caller.http.post("/v1/dead-letters/purge", json={}), 422, "filter.empty")
     actions = await pool.fetch("SELECT data ->> 'action' AS action FROM outbox WHERE data ? 'action'")
     assert [row["action"] for row in actions] == ["dead_letters.redrive", "dead_letters.purge"]

@@ -206,3 +206,31 @@ async def test_schedules_survive_the_rename_of_their_workflow(unmigrated: Databa
     commands = await fetch(unmigrated, "SELECT kind, workflow_id FROM commands")
     assert commands == [(CommandKind.SCHEDULE, names.schedule_id(schedule_id))]
     assert await fetch(unmigrated, "SELECT response FROM idempotency_keys") == [('{"next_firings": []}',)]
+
+
+ROWS_WITH_OLD_VALUES = """
+UPDATE connectors SET manifest = '{"options": {"whole": {"type": "whole"}}}';
+INSERT INTO integrations (workspace_id, kind, name, config, status, disabled_reason)
+SELECT id, 'webhook', 'hook', '{}', 'disabled', 'person' FROM workspaces;
+INSERT INTO deliveries (workspace_id, integration_id, event_id, type, subject, sequence, body)
+SELECT workspace_id, id, uuidv7(), 'run.started', 'run', 1, '{}' FROM integrations;
+INSERT INTO delivery_attempts (workspace_id, delivery_id, attempt, answer, duration_ms)
+SELECT workspace_id, id, 1, 'troubled', 1 FROM deliveries;
+INSERT INTO dead_letters (lane, entry_id, fields, attempts, error, status, first_failed_at)
+VALUES ('audit', '1-0', '{}', 1, 'error', 'asked', now());
+"""
+
+
+async def test_stored_values_are_renamed(unmigrated: Database) -> None:
+    await asyncio.to_thread(command.upgrade, _config(unmigrated.owner), "0920_first_gathered")
+    await execute(unmigrated.system, ROWS_WITH_OLD_NAMES + ROWS_WITH_OLD_VALUES)
+
+    await upgrade(unmigrated.owner)
+
+    values = """
+    SELECT a.outcome, d.status, i.disabled_reason, c.manifest #>> '{options,whole,type}'
+    FROM delivery_attempts a, dead_letters d, integrations i, connectors c
+    """
+    assert await fetch(unmigrated, values) == [
+        ("transient_failure", "redrive_requested", "manual", "integer")
+    ]

@@ -275,7 +275,8 @@ async def test_transport_crash_only_fails_one_attempt(delivery_harness: Delivery
 
     assert await delivery_harness.states(hook) == ["pending/1/-"]
     assert (
-        await pool.fetchval("SELECT outcome || ' ' || error FROM delivery_attempts") == "troubled ValueError"
+        await pool.fetchval("SELECT outcome || ' ' || error FROM delivery_attempts")
+        == "transient_failure ValueError"
     )
     assert [line["event"] for line in lines] == ["transport_crashed"]
 

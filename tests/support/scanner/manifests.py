@@ -13,7 +13,7 @@ ECHO: dict[str, object] = {
     "input": "stdin",
     "output": "records",
     "network": "none",
-    "options": {"times": {"type": "whole", "low": 1, "high": 9, "default": 1}},
+    "options": {"times": {"type": "integer", "low": 1, "high": 9, "default": 1}},
     "limits": {"timeout_s": 90, "parallelism": 2, "max_batch": 2},
 }
 
@@ -34,7 +34,7 @@ MANIFEST: dict[str, object] = {
     "network": "targets",
     "options": {
         "ports": {"type": "ports"},
-        "timing": {"type": "whole", "low": 1, "high": 5, "default": 4},
+        "timing": {"type": "integer", "low": 1, "high": 5, "default": 4},
         "banners": {"type": "flag", "default": True, "argv": ["--script", "banner"]},
         "order": {"type": "choice", "of": ["fast", "slow"], "default": "slow"},
     },

@@ -35,7 +35,7 @@ ECHO: dict[str, object] = {
     "input": "stdin",
     "output": "records",
     "network": "none",
-    "options": {"times": {"type": "whole", "low": 0, "high": 9, "default": 1}},
+    "options": {"times": {"type": "integer", "low": 0, "high": 9, "default": 1}},
 }
 
 
@@ -194,7 +194,7 @@ def test_batch_that_could_take_days_is_refused() -> None:
         ({"argv": ["x"] * 65}, "argv"),
         ({"options": {"ports": {"type": "ports"}, "allow": {"type": "flag"}}}, "options.allow"),
         (
-            {"options": {"ports": {"type": "ports"}, "a": {"type": "whole", "low": -1, "default": 1}}},
+            {"options": {"ports": {"type": "ports"}, "a": {"type": "integer", "low": -1, "default": 1}}},
             "options.a.low",
         ),
         ({"options": {"ports": {"type": "ports"}, "a": {"type": "text"}}}, "options.a.type"),
@@ -351,7 +351,7 @@ def test_json_schema_matches_the_parser() -> None:
     assert set(schema["$defs"]["Limits"]["properties"]) == set(Limits().model_dump())
     (option,) = schema["properties"]["options"]["patternProperties"].values()
     kinds = set(option["discriminator"]["mapping"])
-    assert kinds == {"whole", "flag", "choice", "ports"}
+    assert kinds == {"integer", "flag", "choice", "ports"}
     with pytest.raises(Invalid) as rejected:
         read_manifest({})
     assert set(rejected.value.fields) == set(schema["required"])
