@@ -58,7 +58,8 @@ _HINTS: Final = {
     "target.not_found": "runlane target list",
     "target.address_refused": (
         "runlane workspace update WORKSPACE --allow CIDR to allow a private range (`runlane up` names its "
-        "workspace `default`), or choose an internal --network that contains the address"
+        "workspace `default`), or choose an internal --network that contains the address. "
+        "Cloud metadata addresses can never be allowed"
     ),
 }
 """Suggested remedies by API error code."""
