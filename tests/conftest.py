@@ -46,8 +46,8 @@ def pytest_configure() -> None:
 
 @pytest.hookimpl(trylast=True)
 def pytest_collection_modifyitems(items: list[pytest.Item]) -> None:
-    """Run end-to-end tests last, because their many processes would starve tests that use short timeouts."""
-    items.sort(key=lambda item: (item.get_closest_marker("e2e") is not None, item.path))
+    """Run slow end-to-end tests last, because their processes would starve tests that use short timeouts."""
+    items.sort(key=lambda item: (all(map(item.get_closest_marker, ("e2e", "slow"))), item.path))
 
 
 class FileScheduling(LoadFileScheduling):  # type: ignore[misc]  # xdist has no type information.

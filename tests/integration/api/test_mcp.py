@@ -22,7 +22,7 @@ from tests.support.api_harness import ApiHarness, Caller, open_api, served
 from tests.support.waiting import WAIT_S
 from tests.support.work.work_queue_harness import QueueHarness, item
 
-pytestmark = pytest.mark.integration
+pytestmark = [pytest.mark.integration, pytest.mark.slow]
 
 LIST = {
     "jsonrpc": "2.0",

@@ -15,7 +15,7 @@ from runlane.workspaces.api_keys import Scope
 from tests.support.api_harness import ApiHarness, Caller
 from tests.support.paths import ROOT
 
-pytestmark = pytest.mark.integration
+pytestmark = [pytest.mark.integration, pytest.mark.slow]
 
 
 # Runs beside the generated package, with a real 422 response on standard input.
@@ -117,7 +117,6 @@ def run_with_generator(directory: Path, *command: str, stdin: str = "") -> str:
     return done.stdout
 
 
-@pytest.mark.slow
 async def test_generated_client_parses_a_validation_error(
     api: ApiHarness, caller: Caller, tmp_path: Path
 ) -> None:

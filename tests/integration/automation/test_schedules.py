@@ -19,7 +19,7 @@ from tests.support.registry.sweep_harness import open_sweep_harness
 from tests.support.waiting import until
 from workflows.schedules import build_spec
 
-pytestmark = pytest.mark.integration
+pytestmark = [pytest.mark.integration, pytest.mark.slow]
 
 
 async def test_schedule_changes_are_synchronized_to_temporal(schedule_harness: ScheduleHarness) -> None:

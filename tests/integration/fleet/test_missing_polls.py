@@ -44,7 +44,7 @@ from tests.support.scanner.worker_host import (
 )
 from tests.support.waiting import until
 
-pytestmark = pytest.mark.integration
+pytestmark = [pytest.mark.integration, pytest.mark.slow]
 
 LONG = timedelta(minutes=2)
 POLL_TIMEOUT_S = 0.5
@@ -176,7 +176,6 @@ async def test_missing_polls_query_reads_only_open_batches_and_live_jobs(
     assert not re.search("Seq Scan on (dispatches|jobs|workers|worker_polls)", plan)
 
 
-@pytest.mark.slow
 async def test_worker_with_dead_poll_connection_reconnects_and_runs_jobs(
     deployment: WorkerHarness, sweeps: SweepHarness
 ) -> None:
@@ -198,7 +197,6 @@ async def test_worker_with_dead_poll_connection_reconnects_and_runs_jobs(
     assert await loss_reasons(deployment) == []
 
 
-@pytest.mark.slow
 async def test_offline_worker_returns_only_when_it_polls_again(
     deployment: WorkerHarness, sweeps: SweepHarness
 ) -> None:

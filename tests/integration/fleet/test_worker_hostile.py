@@ -8,7 +8,7 @@ from runlane.core.errors import Invalid
 from tests.support.scanner.worker_harness import WorkerHarness
 from tests.support.scanner.worker_host import claimed_host, joined_host, next_message, open_stream, package
 
-pytestmark = pytest.mark.integration
+pytestmark = [pytest.mark.integration, pytest.mark.slow]
 
 NAME = "0123456789abcdef0123456789abcdef.ndjson"
 OTHER = "01234567-89ab-7def-8123-456789abcdef"

@@ -17,7 +17,7 @@ from runlane.db.connection import Connection, Pool
 from runlane.workspaces import service as workspace_service
 from tests.support.bus.event_bus import CAP, created, produce, sequences
 
-pytestmark = pytest.mark.integration
+pytestmark = [pytest.mark.integration, pytest.mark.slow]
 
 
 @pytest_asyncio.fixture
@@ -88,7 +88,6 @@ async def test_stream_stays_close_to_active_lanes(
     assert neighbor in {event.envelope.workspace_id for event in events[:2]}
 
 
-@pytest.mark.slow
 async def test_relay_does_not_wait_for_an_inactive_lane(
     pool: Pool, conn: Connection, redis: Redis, workspace_id: UUID
 ) -> None:
@@ -101,7 +100,6 @@ async def test_relay_does_not_wait_for_an_inactive_lane(
     assert await sequences(redis) == list(range(1, 2 * MAX_LEAD + 1))
 
 
-@pytest.mark.slow
 async def test_wait_for_a_slow_lane_is_bounded(
     pool: Pool, conn: Connection, redis: Redis, workspace_id: UUID, monkeypatch: pytest.MonkeyPatch
 ) -> None:

@@ -21,7 +21,7 @@ from tests.support.bus.event_bus import (
 )
 from tests.support.waiting import until
 
-pytestmark = [pytest.mark.integration, pytest.mark.each_redis]
+pytestmark = [pytest.mark.integration, pytest.mark.each_redis, pytest.mark.slow]
 
 
 async def publish(pool: Pool, settings: Settings, workspace_id: UUID, count: int) -> None:

@@ -20,7 +20,7 @@ from tests.support.bus.event_bus import audited, cancelled, checkpoint, cluster,
 from tests.support.scanner.worker_harness import free_port
 from tests.support.waiting import WAIT_S, until
 
-pytestmark = pytest.mark.integration
+pytestmark = [pytest.mark.integration, pytest.mark.slow]
 
 
 async def test_process_audits_events_and_closes_its_connections_on_stop(

@@ -13,7 +13,7 @@ from runlane.db.connection import Connection, Pool
 from runlane.events import Lane
 from runlane.maintenance.invariants import INVARIANTS, check
 
-pytestmark = [pytest.mark.integration, pytest.mark.breaks_invariants]
+pytestmark = [pytest.mark.integration, pytest.mark.breaks_invariants, pytest.mark.slow]
 
 # One run: step a with two attempts, then step b with a job in every final status. Three work items: one done,
 # one failed and archived, and one that depends on both.

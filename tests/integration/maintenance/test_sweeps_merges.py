@@ -20,7 +20,7 @@ from tests.support.registry.sweep_harness import SweepHarness
 from tests.support.registry.sweep_jobs import claim_all, completed, count_events
 from tests.support.scanner.scan_host import FakeResult, enroll
 
-pytestmark = pytest.mark.integration
+pytestmark = [pytest.mark.integration, pytest.mark.slow]
 
 
 async def create_failed_merges(

@@ -15,7 +15,7 @@ from tests.support.registry.run_harness import DISCONNECTED, RESTARTED, Gate, Ru
 from tests.support.scanner.scan_host import FakeResult
 from tests.support.waiting import until
 
-pytestmark = pytest.mark.integration
+pytestmark = [pytest.mark.integration, pytest.mark.slow]
 
 BOTH_STORAGES = pytest.mark.parametrize("in_bucket", [False, True], ids=["inline", "object"])
 

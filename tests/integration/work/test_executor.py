@@ -12,7 +12,7 @@ from runlane.work.runner.executor import WorkExecutor
 from tests.support.waiting import is_process_alive, until
 from tests.support.work.work_runner_harness import RunnerHarness
 
-pytestmark = pytest.mark.integration
+pytestmark = [pytest.mark.integration, pytest.mark.slow]
 
 
 async def test_successful_handler_completes_its_item(work_runner: RunnerHarness) -> None:

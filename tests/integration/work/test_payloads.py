@@ -11,7 +11,7 @@ from runlane.db.connection import Pool, encode_json
 from runlane.work import HandlerContext, KindRegistry, Payload, WorkKind, handler
 from tests.support.work.work_queue_harness import QueueHarness, item
 
-pytestmark = pytest.mark.integration
+pytestmark = [pytest.mark.integration, pytest.mark.slow]
 
 VALUES = st.recursive(
     st.none()

@@ -1,6 +1,7 @@
 """Properties of connector manifests under arbitrary modifications."""
 
 import orjson
+import pytest
 from hypothesis import given
 from hypothesis import strategies as st
 
@@ -9,6 +10,8 @@ from runlane.tools.adapters.adapter import BadTarget, PerJob, ToolContext, ToolJ
 from runlane.tools.adapters.options import read_options
 from runlane.tools.connectors import Manifest, read_manifest
 from tests.support.scanner.manifests import MANIFEST
+
+pytestmark = pytest.mark.slow
 
 JSON = st.recursive(
     st.none() | st.booleans() | st.integers() | st.floats() | st.text(max_size=20),

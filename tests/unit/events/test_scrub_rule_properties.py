@@ -8,11 +8,14 @@ import string
 from random import Random
 
 import orjson
+import pytest
 from hypothesis import assume, example, given
 from hypothesis import strategies as st
 
 from runlane.events import Redaction, scrub, scrub_argv, scrub_data, scrub_text, use_redaction
 from runlane.events.redaction.scrub import is_credential_name
+
+pytestmark = pytest.mark.slow
 
 LETTERS = string.ascii_letters + string.digits
 

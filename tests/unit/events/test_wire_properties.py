@@ -4,12 +4,15 @@ import json
 import string
 from datetime import UTC, datetime
 
+import pytest
 from cloudevents.core.formats.json import JSONFormat
 from hypothesis import given
 from hypothesis import strategies as st
 
 from runlane.events import LEAVES, BusEvent, Envelope
 from runlane.events.wire import decode, to_fields, validate
+
+pytestmark = pytest.mark.slow
 
 TEXT = st.text(st.characters(codec="utf-8"))
 NUMBERS = st.integers(-(2**53), 2**53) | st.floats(allow_nan=False, allow_infinity=False)

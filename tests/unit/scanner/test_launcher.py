@@ -18,6 +18,8 @@ from runlane.scanner.children import ChildProcess, ChildSpec, ExitInfo, Launcher
 from runlane.scanner.confinement import ResourceLimits, marked_processes, read_mark
 from tests.support.waiting import until
 
+pytestmark = pytest.mark.slow
+
 LEAVE_A_DAEMON = """
 import os, time
 if os.fork() == 0:

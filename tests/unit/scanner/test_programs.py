@@ -28,6 +28,8 @@ from tests.support.scanner.program_batches import (
 )
 from tests.support.waiting import WAIT_S, until
 
+pytestmark = pytest.mark.slow
+
 SLEEP = "import time; time.sleep(600)"
 FOUND_THEN_SLEEP = """#!sh
 while read -r name; do printf '{"host":"%s","n":1}\\n' "$name"; done

@@ -11,6 +11,8 @@ from runlane.core.json_values import MAX_DEPTH, sanitize_json
 from runlane.tools import RECORD_PARSERS, Category, MalformedRecord, parse_records
 from runlane.tools.urls import MalformedUrl, parse_url
 
+pytestmark = pytest.mark.slow
+
 SCALARS = (
     st.none()
     | st.booleans()

@@ -10,6 +10,8 @@ from hypothesis import strategies as st
 
 from runlane.tools import staged
 
+pytestmark = pytest.mark.slow
+
 texts = st.text(st.characters(exclude_categories=["Cs"]))
 values = st.recursive(
     st.none() | st.booleans() | st.integers(-(2**53), 2**53) | texts,
