@@ -93,7 +93,9 @@ class ProbeOptions:
         return parse_denied(self.deny)
 
     def integer(self, name: str, default: int, low: int, high: int) -> int:
-        value = self.values.get(name, default)
+        value = self.values.get(name)
+        if value is None:
+            return default
         if isinstance(value, bool) or not isinstance(value, int) or not low <= value <= high:
             raise BadInput(f"Invalid option '{name}': Use an integer from {low} to {high}.")
         return value

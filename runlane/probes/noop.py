@@ -22,6 +22,7 @@ async def run_job(job: ProbeJob, emit: Emit) -> ProbeResult:
     - `exit`: exit the process with this code.
     - `fatal`: fail permanently with this message.
     - `fail_first`: fail while the option `attempt` is at most this number.
+    - `data`: any value, which is ignored.
     """
     options = job.options
     if sleep_ms := options.integer("sleep_ms", 0, 0, 86_400_000):

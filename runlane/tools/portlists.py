@@ -18,6 +18,9 @@ DEFAULT_PORTS: Final = (
 )  # fmt: skip
 """Ports of common services and of those often exposed by mistake."""
 
+PRINTER_PORTS: Final = range(9100, 9108)
+"""Raw printing ports. A printer prints whatever it receives there, so scans only connect."""
+
 
 Ranges: TypeAlias = tuple[tuple[int, int], ...]
 """Inclusive ranges that are sorted and neither overlap nor touch."""
@@ -35,8 +38,8 @@ def parse_ports(value: object) -> list[int]:
 
 
 def parse_ranges(value: object) -> Ranges:
-    """Parse `"1-1024,8080"` or a list of numbers and ranges, or raise `MalformedPorts`."""
-    parts = value.split(",") if isinstance(value, str) else value
+    """Parse a number, `"1-1024,8080"` or a list of numbers and ranges, or raise `MalformedPorts`."""
+    parts = str(value).split(",") if isinstance(value, str | int) else value
     if not isinstance(parts, list) or not parts or len(parts) > MAX_PORT:
         raise MalformedPorts("Use ports and ranges, such as 1-1024,8080")
     joined: list[tuple[int, int]] = []

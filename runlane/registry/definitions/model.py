@@ -28,8 +28,8 @@ from runlane.core.secret_refs import is_reference
 from runlane.core.validation import StrictModel, to_invalid
 from runlane.events.redaction.scrub import is_credential_name
 from runlane.tools import TOOLS
-from runlane.tools.adapters import config_errors
-from runlane.tools.adapters.options import schema_errors
+from runlane.tools.adapters import config_errors, option_schema
+from runlane.tools.adapters.options import COMMON, schema_errors
 from runlane.tools.connectors import Connector
 from runlane.tools.records import RecordSeverity
 
@@ -192,9 +192,11 @@ class StepDefinition:
         """Return a message for each invalid option."""
         return _config_errors(self.tool_id, self.connector, self.config)
 
-    def takes_option(self, name: str) -> bool:
-        """Return whether the step's tool accepts the option."""
-        return not _config_errors(self.tool_id, self.connector, {name: None})
+    @property
+    def option_names(self) -> frozenset[str]:
+        """The options that the step's tool accepts."""
+        schema = self.connector.manifest.option_schema() if self.connector else option_schema(self.tool_id)
+        return frozenset({*COMMON, *schema})
 
 
 @dataclass(frozen=True, slots=True)
@@ -222,7 +224,9 @@ class Definition:
             raise _inline_secret(secrets)
         known = {step.step_id for step in self.steps}
         unknown = {
-            f"config.{name[:64]}": "Unknown step" for name in config if name != "*" and name not in known
+            f"config.{name[:64]}": f"Unknown step; use * or one of: {', '.join(sorted(known))}"[:300]
+            for name in config
+            if name != "*" and name not in known
         }
         if unknown:
             raise Invalid("The config names unknown steps.", code="definition.invalid", fields=unknown)
@@ -232,6 +236,9 @@ class Definition:
             for step in steps
             for name, message in step.config_errors().items()
         }
+        accepted = {name for step in steps for name in step.option_names}
+        hint = f"No step has this option; use one of: {', '.join(sorted(accepted))}"
+        errors |= {f"config.*.{name[:64]}": hint for name in config.get("*", {}) if name not in accepted}
         if errors:
             raise Invalid("The config has invalid options.", code="definition.invalid", fields=errors)
         return Definition(self.name, tuple(_check_options_size(steps)))
@@ -271,7 +278,8 @@ class Definition:
 
 
 def _merged_config(step: StepDefinition, config: Mapping[str, Mapping[str, object]]) -> dict[str, object]:
-    shared = {name: value for name, value in config.get("*", {}).items() if step.takes_option(name)}
+    accepted = step.option_names
+    shared = {name: value for name, value in config.get("*", {}).items() if name in accepted}
     return {**step.config, **shared, **config.get(step.step_id, {})}
 
 
@@ -285,8 +293,11 @@ def validate_options(
     tool_id: str, options: Mapping[str, object], connector: Connector | None = None, path: str = "options"
 ) -> dict[str, str]:
     """Return a message for each invalid option or inline credential, keyed by its path below `path`."""
+    # Other messages may quote the value, so an option with a credential gets only that error.
     errors = {
-        f"{path}.{str(name)[:64]}": text for name, text in _config_errors(tool_id, connector, options).items()
+        f"{path}.{str(name)[:64]}": text
+        for name, text in _config_errors(tool_id, connector, options).items()
+        if not any(_inline_secrets({name: options.get(name)}, path))
     }
     return errors | dict.fromkeys(_inline_secrets(options, path), INLINE_CREDENTIAL_ERROR)
 

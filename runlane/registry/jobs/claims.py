@@ -7,6 +7,7 @@ Eligibility is part of that statement, so an ineligible job never blocks the job
 Source: Job registry, Claiming.
 """
 
+import math
 from collections.abc import Collection, Mapping, Sequence
 from dataclasses import dataclass, field, replace
 from datetime import timedelta
@@ -234,7 +235,7 @@ async def _build_result(
         "allow": [str(network) for network in (*context["allowed_networks"], *context["cidrs"])],
         "bound": network_id is not None,
         "deny": denied.get(None, []),
-        "timeout_s": context["timeout_s"],
+        "timeout_s": min(context["timeout_s"], context["config"].get("timeout_s") or math.inf),
     }
     jobs = []
     for row in rows:

@@ -6,7 +6,8 @@ from typing import Final
 from runlane.tools import TOOLS
 from runlane.tools.adapters import chromium, httpx, katana, naabu, nmap, nuclei, subfinder
 from runlane.tools.adapters.adapter import Adapter, Program
-from runlane.tools.adapters.options import PROVIDER_KEYS, has_literal_key, schema_errors
+from runlane.tools.adapters.options import PROVIDER_KEYS, Schema, has_literal_key, schema_errors
+from runlane.tools.adapters.probe_options import PROBE_OPTIONS
 
 ADAPTERS: Final[Mapping[str, Adapter]] = {
     "subfinder": subfinder.ADAPTER,
@@ -26,14 +27,19 @@ def required_programs(toolset: str) -> tuple[Program, ...]:
     return tuple(program for name in names for program in ADAPTERS[name].programs)
 
 
+def option_schema(tool_id: str) -> Schema:
+    """Return the options of a built-in probe or adapter, apart from those that all tools accept."""
+    return ADAPTERS[tool_id].schema if tool_id in ADAPTERS else PROBE_OPTIONS[tool_id]
+
+
 def config_errors(tool_id: str, config: Mapping[str, object]) -> dict[str, str]:
-    """Return an error message per invalid step option. Built-in probes validate their options at run time."""
-    adapter = ADAPTERS.get(tool_id)
-    if adapter is None:
+    """Return an error message per unknown or invalid step option. Empty if the tool is not built in."""
+    if tool_id not in TOOLS:
         return {}
+    schema = option_schema(tool_id)
     literal_keys = {
         name: "Use references to secrets instead of literal keys."
-        for name, kind in adapter.schema.items()
+        for name, kind in schema.items()
         if kind is PROVIDER_KEYS and has_literal_key(config.get(name))
     }
-    return {**schema_errors(adapter.schema, config), **literal_keys}
+    return {**schema_errors(schema, config), **literal_keys}

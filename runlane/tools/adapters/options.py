@@ -69,26 +69,27 @@ class BadOption(ValueError):
     """An option is invalid. The message names it."""
 
 
-def _strict(annotation: Any) -> OptionType:
+def strict(annotation: Any) -> OptionType:
+    """Return the type of an option that must match `annotation` without coercion."""
     return TypeAdapter(annotation, config=ConfigDict(strict=True, allow_inf_nan=False))
 
 
 @lru_cache
 def integer(low: int, high: int) -> OptionType:
     """Return the type of an integer from `low` to `high`, inclusive."""
-    return _strict(Annotated[int, Field(ge=low, le=high)])
+    return strict(Annotated[int, Field(ge=low, le=high)])
 
 
 @lru_cache
 def choice(*allowed: str) -> OptionType:
     """Return the type of one word out of `allowed`."""
-    return _strict(Literal[allowed])
+    return strict(Literal[allowed])
 
 
 def word_list(*allowed: str) -> OptionType:
     """Return the type of a list of lower-case words, restricted to `allowed` if any are given."""
     pattern = "|".join(map(re.escape, sorted(allowed))) or "[a-z0-9][a-z0-9_.-]{0,63}"
-    return _strict(
+    return strict(
         Annotated[list[Annotated[str, Field(pattern=f"^({pattern})$")]], Field(min_length=1, max_length=100)]
     )
 
@@ -101,17 +102,17 @@ def _resolver_address(text: str) -> str:
     return address
 
 
-FLAG: Final = _strict(bool)
-PORTS: Final = _strict(Annotated[object, AfterValidator(parse_ports)])
-HEADERS: Final = _strict(Annotated[object, AfterValidator(validate_headers)])
-PROVIDER_KEYS: Final = _strict(Annotated[object, AfterValidator(validate_provider_keys)])
+FLAG: Final = strict(bool)
+PORTS: Final = strict(Annotated[object, AfterValidator(parse_ports)])
+HEADERS: Final = strict(Annotated[object, AfterValidator(validate_headers)])
+PROVIDER_KEYS: Final = strict(Annotated[object, AfterValidator(validate_provider_keys)])
 
 COMMON: Final[Schema] = {
-    "allow": _strict(Annotated[list[str], AfterValidator(lambda cidrs: parse_networks(tuple(cidrs)))]),
+    "allow": strict(Annotated[list[str], AfterValidator(lambda cidrs: parse_networks(tuple(cidrs)))]),
     "bound": FLAG,
-    "deny": _strict(Annotated[object, AfterValidator(read_denied)]),
-    "timeout_s": _strict(Annotated[float, Field(gt=0, lt=1e6)]),
-    "resolver": _strict(Annotated[str, AfterValidator(_resolver_address)]),
+    "deny": strict(Annotated[object, AfterValidator(read_denied)]),
+    "timeout_s": strict(Annotated[float, Field(gt=0, lt=1e6)]),
+    "resolver": strict(Annotated[str, AfterValidator(_resolver_address)]),
 }
 """Options that every tool accepts. The platform sets all of them except `resolver`."""
 

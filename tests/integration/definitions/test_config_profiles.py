@@ -72,9 +72,7 @@ async def test_profile_options_are_validated_like_step_options(caller: Caller, p
     secret = await caller.http.put(
         PATH, json=PROFILE | {"options": {"headers": {"Cookie": "a=b"}}} | {"tool": "webprobe"}
     )
-    large = await caller.http.put(
-        PATH, json=PROFILE | {"options": {"words": "x" * 70_000}} | {"tool": "webprobe"}
-    )
+    large = await caller.http.put(PATH, json=PROFILE | {"options": {"data": "x" * 70_000}} | {"tool": "noop"})
     unknown = await caller.http.put(PATH, json=PROFILE | {"tool": "nothing"})
 
     assert valid.json() == again.json()

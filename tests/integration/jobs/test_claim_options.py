@@ -12,7 +12,7 @@ from tests.support.scanner.scan_host import FakeScanWorker, enroll
 
 pytestmark = pytest.mark.integration
 
-CONFIG = {"allow": ["0.0.0.0/0"], "timeout_s": 1e9, "ports": "1-10"}
+CONFIG = {"allow": ["0.0.0.0/0"], "timeout_s": 999_999, "sleep_ms": 10}
 SHARE = "UPDATE workers SET scope = 'shared', workspace_id = NULL WHERE id = $1"
 
 
@@ -32,7 +32,7 @@ async def test_definition_cannot_override_allowed_networks_or_timeout(pool: Pool
         "bound": False,
         "deny": [],
         "timeout_s": TOOLS["noop"].timeout_s,
-        "ports": "1-10",
+        "sleep_ms": 10,
     }
 
 
@@ -47,3 +47,10 @@ async def test_shared_worker_does_not_receive_workspace_allowed_networks(
 
     assert response.jobs
     assert response.options["allow"] == []
+
+
+async def test_definition_can_lower_the_timeout(pool: Pool, workspace_id: UUID) -> None:
+    host = await enroll(pool, workspace_id)
+    (dispatch_id,) = (await dispatched_run(pool, workspace_id, RunShape(config={"timeout_s": 5}))).dispatches
+
+    assert (await host.claim(dispatch_id, "key", 1)).options["timeout_s"] == 5

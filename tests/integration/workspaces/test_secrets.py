@@ -29,7 +29,8 @@ from tests.support.scanner.worker_harness import WorkerHarness, open_worker_harn
 pytestmark = pytest.mark.integration
 
 VALUE = "Bearer q7Zw-4tXc9LmP2"
-WITH_SECRET = {"run": "noop", "config": {"headers": {"Authorization": {"secret_ref": "site"}}}}
+HEADERS = {"Authorization": {"secret_ref": "site"}}
+WITH_SECRET = {"run": "noop", "config": {"data": HEADERS}}
 
 
 async def set_secret(pool: Pool, settings: Settings, workspace_id: UUID, value: str = VALUE) -> None:
@@ -174,7 +175,7 @@ async def test_claim_reveals_the_secret_only_to_a_dedicated_worker(
 
     assert [len(response.jobs) for response in responses] == [0, 1, 1]
     assert [dict(response.secrets) for response in responses] == [{}, {"site": VALUE}, {"site": VALUE}]
-    assert responses[1].options["headers"] == {"Authorization": {"secret_ref": "site"}}
+    assert responses[1].options["data"] == {"Authorization": {"secret_ref": "site"}}
     assert "q7Zw" not in repr(responses)
     assert "q7Zw" not in await dump_database(pool)
 
@@ -275,7 +276,7 @@ async def test_scan_uses_the_secret_without_storing_it_anywhere(
         return page(f"<title>inside for {VALUE}</title>", {"X-Debug": VALUE})
 
     async with serve_http(respond) as server:
-        web = {"run": "webprobe", "needs": ["ports"], "config": WITH_SECRET["config"]}
+        web = {"run": "webprobe", "needs": ["ports"], "config": {"headers": HEADERS}}
         ports = {"run": "portprobe", "config": {"ports": str(server.port)}}
         definition = parse_definition({"name": "t", "jobs": {"ports": ports, "web": web}})
         async with running.scan_worker(), running.pool.acquire() as conn:

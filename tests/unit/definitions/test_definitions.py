@@ -10,6 +10,7 @@ from runlane.registry.definitions.model import (
     connector_slugs,
     parse_definition,
 )
+from runlane.tools import TOOLS
 
 
 def definition_errors(source: bytes | str | dict[str, object]) -> dict[str, str]:
@@ -92,12 +93,12 @@ def test_subgraph_keeps_only_its_internal_dependencies() -> None:
 
 def test_step_override_takes_precedence_over_wildcard() -> None:
     definition = parse_definition(
-        {"name": "n", "jobs": {"a": {"run": "noop", "config": {"x": 1, "y": 1}}, "b": {"run": "noop"}}}
+        {"name": "n", "jobs": {"a": {"run": "noop", "config": {"exit": 1, "data": 1}}, "b": {"run": "noop"}}}
     )
 
-    merged = definition.with_config({"*": {"x": 2}, "b": {"x": 3}})
+    merged = definition.with_config({"*": {"exit": 2}, "b": {"exit": 3}})
 
-    assert [dict(step.config) for step in merged.steps] == [{"x": 2, "y": 1}, {"x": 3}]
+    assert [dict(step.config) for step in merged.steps] == [{"exit": 2, "data": 1}, {"exit": 3}]
 
 
 def test_config_for_a_step_that_does_not_exist_is_refused() -> None:
@@ -105,13 +106,39 @@ def test_config_for_a_step_that_does_not_exist_is_refused() -> None:
         BUILTIN["domain_discovery"].with_config({"nope": {}})
 
 
+@pytest.mark.parametrize("tool", TOOLS)
+def test_every_tool_rejects_unknown_options(tool: str) -> None:
+    found = definition_errors({"name": "n", "jobs": {"a": {"run": tool, "config": {"resolvr": "x"}}}})
+
+    assert "resolver" in found["jobs.a.config.resolvr"]
+
+
+@pytest.mark.parametrize(
+    ("step", "option", "value", "hint"),
+    [
+        ("ports", "prots", "22,23", "ports"),
+        ("*", "prots", "22,23", "ports"),
+        ("ports", "ports", 70_000, "70000"),
+        ("ports", "concurrency", 0, "1"),
+        ("subdomains", "wordlist", ["a b"], "a b"),
+        ("urls", "max_pages", "many", "integer"),
+        ("findings", "default_logins", "yes", "boolean"),
+    ],
+)
+def test_invalid_probe_option_is_rejected(step: str, option: str, value: object, hint: str) -> None:
+    with pytest.raises(Invalid) as rejected:
+        BUILTIN["domain_discovery"].with_config({step: {option: value}})
+
+    assert hint in rejected.value.fields[f"config.{step}.{option}"]
+
+
 def test_total_options_size_is_limited_after_wildcard_expansion() -> None:
     steps = {f"s{number}": {"run": "noop"} for number in range(100)}
     definition = parse_definition({"name": "n", "jobs": steps})
 
-    definition.with_config({"*": {"text": "x" * (MAX_OPTIONS_BYTES // 101)}})
+    definition.with_config({"*": {"data": "x" * (MAX_OPTIONS_BYTES // 101)}})
     with pytest.raises(Invalid) as rejected:
-        definition.with_config({"*": {"text": "x" * (MAX_OPTIONS_BYTES // 100)}})
+        definition.with_config({"*": {"data": "x" * (MAX_OPTIONS_BYTES // 100)}})
 
     assert rejected.value.code == "definition.too_large"
 
@@ -159,6 +186,7 @@ def test_inline_credential_is_rejected_without_being_echoed(config: dict[str, ob
     ],
 )
 def test_secret_references_and_ordinary_words_are_accepted(config: dict[str, object]) -> None:
+    config = {"data": config}
     definition = parse_definition({"name": "n", "jobs": {"a": {"run": "noop", "config": config}}})
 
     assert definition.with_config({"a": config}).steps[0].config == config
@@ -173,7 +201,7 @@ def test_inline_credential_is_reported_alongside_other_errors() -> None:
 def test_credentials_are_detected_at_any_depth() -> None:
     config: dict[str, object] = {"token": "x"}
     for _ in range(5_000):
-        config = {"a": config}
+        config = {"data": config}
 
     with pytest.raises(Invalid) as rejected:
         parse_definition({"name": "n", "jobs": {"a": {"run": "noop", "config": config}}})
@@ -185,7 +213,7 @@ def test_excessively_nested_options_are_rejected() -> None:
     definition = parse_definition({"name": "n", "jobs": {"a": {"run": "noop"}}})
     config: dict[str, object] = {}
     for _ in range(400):
-        config = {"a": config}
+        config = {"data": config}
 
     with pytest.raises(Invalid) as rejected:
         definition.with_config({"a": config})

@@ -47,6 +47,7 @@ def free_port() -> int:
     ("value", "ports"),
     [
         ("80", [80]),
+        (443, [443]),
         (" 8080, 1-3 ,2", [1, 2, 3, 8080]),
         ([443, "80-81"], [80, 81, 443]),
         ("1-65535", list(range(1, 65_536))),
@@ -68,7 +69,7 @@ async def test_excluded_port_is_neither_scanned_nor_covered() -> None:
 
 
 @pytest.mark.parametrize(
-    "value", ["", "0", "65536", "5-1", "x", "1--2", "-5", "1,", [], [True], [1.5], 80, {}, "٣"]
+    "value", ["", "0", "65536", "5-1", "x", "1--2", "-5", "1,", [], [True], [1.5], 0, True, {}, "٣"]
 )
 async def test_invalid_port_list_is_bad_input(value: Any) -> None:
     with pytest.raises(MalformedPorts):

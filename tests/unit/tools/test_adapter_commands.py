@@ -135,12 +135,12 @@ def test_wildcard_config_applies_only_to_steps_that_accept_it() -> None:
     document = {"name": "d", "jobs": {"ports": {"run": "nmap"}, "names": {"run": "dnsprobe"}}}
 
     merged = parse_definition(document).with_config(
-        {"*": {"words": ["a"], "resolver": "127.0.0.1:53"}, "ports": {"ports": "80"}}
+        {"*": {"wordlist": ["a"], "resolver": "127.0.0.1:53"}, "ports": {"ports": "80"}}
     )
 
     assert [step.config for step in merged.steps] == [
         {"resolver": "127.0.0.1:53", "ports": "80"},
-        {"words": ["a"], "resolver": "127.0.0.1:53"},
+        {"wordlist": ["a"], "resolver": "127.0.0.1:53"},
     ]
     with pytest.raises(Invalid) as refused:
         parse_definition(document).with_config({"ports": {"ports": "x"}})

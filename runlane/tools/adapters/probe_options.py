@@ -1,0 +1,39 @@
+"""The options of the built-in probes, which are validated when a definition, profile or run is submitted."""
+
+from collections.abc import Mapping
+from typing import Annotated, Final
+
+from pydantic import AfterValidator, Field
+
+from runlane.tools.adapters.options import FLAG, HEADERS, PORTS, Schema, integer, strict
+from runlane.tools.hosts import MalformedHost, normalize_name
+
+
+def _check_word(word: str) -> str:
+    try:
+        return normalize_name(word, underscores=True)
+    except MalformedHost as error:
+        raise ValueError(f"Word {word[:64]!r} is invalid. {error}") from error
+
+
+PROBE_OPTIONS: Final[Mapping[str, Schema]] = {
+    "dnsprobe": {
+        "wordlist": strict(
+            Annotated[list[Annotated[str, AfterValidator(_check_word)]], Field(max_length=10_000)]
+        ),
+        "concurrency": integer(1, 100),
+    },
+    "portprobe": {"ports": PORTS, "concurrency": integer(1, 300)},
+    "webprobe": {"headers": HEADERS},
+    "webcrawl": {"headers": HEADERS, "max_pages": integer(1, 5_000)},
+    "webcheck": {"headers": HEADERS, "default_logins": FLAG},
+    "noop": {
+        **dict.fromkeys(("sleep_ms", "freeze_ms", "linger_ms"), integer(0, 86_400_000)),
+        **dict.fromkeys(("hold", "fatal"), strict(str)),
+        "stderr_bytes": integer(0, 100_000_000),
+        "records": integer(0, 10_000_000),
+        "exit": integer(0, 255),
+        "fail_first": integer(0, 2**31),
+        "data": strict(object),
+    },
+}
