@@ -17,6 +17,7 @@ from runlane.core.errors import Unavailable
 from runlane.core.tasks import run_supervised
 from runlane.settings import Settings
 from runlane.work.claims import PLANNER_SETTINGS
+from runlane.work.functions import WorkerFunctions
 from runlane.work.kinds import ClaimLane
 from runlane.work.registry import load_registry
 from runlane.work.runner.executor import ExecutorConfig, LaneWatcher, WorkerSlots, WorkExecutor
@@ -29,6 +30,11 @@ CALL_TIMEOUT_S: Final = 10.0
 
 MAX_CONCURRENT_POLLS: Final = 2 * len(ClaimLane)
 """Two polls per lane: the current one, and one that Temporal has abandoned but that is still finishing."""
+
+
+def build_functions(settings: Settings) -> WorkerFunctions:
+    """Return the functions and writers that the built-in handlers use."""
+    return WorkerFunctions()
 
 
 async def run_queue_worker(settings: Settings, stop: asyncio.Event) -> None:
@@ -46,8 +52,18 @@ async def run_queue_worker(settings: Settings, stop: asyncio.Event) -> None:
         return
     client = await connect_temporal(settings)
     pool = await connect_database(settings, "runlane-work", PLANNER_SETTINGS)
+    function_pool = await connect_database(settings, "runlane-work-functions")
     incarnation = f"{socket.gethostname()[:60]}.{uuid4().hex[:12]}"
-    config = ExecutorConfig(incarnation, registry, slots, registry.leases, settings.work_limits)
+    config = ExecutorConfig(
+        incarnation,
+        registry,
+        slots,
+        registry.leases,
+        settings.work_limits,
+        functions=build_functions(settings),
+        function_pool=function_pool,
+        memory_limit_mb=settings.work_memory_limit_mb,
+    )
     queue = names.work_queue(incarnation)
 
     async def start_poll(lane: str) -> None:
@@ -80,4 +96,5 @@ async def run_queue_worker(settings: Settings, stop: asyncio.Event) -> None:
                 await executor.drain(timedelta(seconds=settings.work_drain_timeout_s))
         log.info("worker_stopped", worker="work")
     finally:
+        await function_pool.close()
         await pool.close()

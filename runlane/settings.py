@@ -202,6 +202,9 @@ class Settings(BaseSettings):
         description="Work slots reserved for extraction, which may also use the others. Defaults to "
         f"{EXTRACTION_SLOTS}, or fewer if that would leave no general slot.",
     )
+    work_memory_limit_mb: int = Field(
+        2048, ge=0, description="MiB that a handler process may allocate. 0 disables the limit."
+    )
     work_drain_timeout_s: float = Field(
         30.0,
         ge=0,

@@ -71,7 +71,7 @@ async def seal_folder(context: HandlerContext[Folder]) -> None:
     name = context.item.payload.folder
     files = sorted(path.name for path in _folder(name).iterdir() if not path.name.startswith("."))
     missing = [file for file in files if not _digest_path(name, file).exists()]
-    await context.progress("checked digests", len(files) - len(missing), len(files))
+    context.progress("checked digests", len(files) - len(missing), len(files))
     if missing:
         files_left = [File(folder=name, name=file) for file in missing[:MAX_DIGESTS_PER_SEAL]]
         digests = [context.follow_up(DIGEST_FILE, file) for file in files_left]

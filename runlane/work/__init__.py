@@ -1,5 +1,6 @@
 """The durable work queue. This module exports the plugin API described in docs/guides/work-queue.md."""
 
+from runlane.work.effects import Function, Writer
 from runlane.work.failures import PermanentError, TransientError
 from runlane.work.handlers import CurrentItem, FollowUp, FollowUpOptions, HandlerContext, WorkHandler, handler
 from runlane.work.kinds import ClaimLane, WorkKind
@@ -11,6 +12,7 @@ __all__ = [
     "CurrentItem",
     "FollowUp",
     "FollowUpOptions",
+    "Function",
     "HandlerContext",
     "KindRegistry",
     "Payload",
@@ -20,5 +22,6 @@ __all__ = [
     "TransientError",
     "WorkHandler",
     "WorkKind",
+    "Writer",
     "handler",
 ]

@@ -111,14 +111,14 @@ async def complete_items(conn: Connection, reports: Sequence[AttemptSuccess]) ->
     await outbox.insert(conn, [events.item_done(row, is_late=row["is_late"]) for row in rows])
     is_late = {ClaimRef(row["workspace_id"], row["id"], row["lease_token"]): row["is_late"] for row in rows}
     accepted = {report.ref: report for report in reports if report.ref in is_late}
-    enqueued = await _enqueue_follow_ups(conn, accepted.values())
+    enqueued = await enqueue_follow_ups(conn, accepted.values())
     rejections = await explain_rejections(conn, [ref for ref in refs if ref not in accepted])
 
     def result(ref: ClaimRef) -> ReportResult:
         if rejection := rejections.get(ref):
             return ReportResult(ref.id, ReportOutcome.REJECTED, rejection)
         outcome = ReportOutcome.LATE_DONE if is_late.get(ref) else ReportOutcome.DONE
-        return ReportResult(ref.id, outcome, enqueued=enqueued.get(ref, ()))
+        return ReportResult(ref.id, outcome, enqueued=enqueued.get(ref, ()), is_repeat=ref not in accepted)
 
     return [result(ref) for ref in refs]
 
@@ -139,7 +139,7 @@ async def _release_dependents(conn: Connection, done: Sequence[Record]) -> None:
         await conn.execute(NOTIFY_WORKERS)
 
 
-async def _enqueue_follow_ups(
+async def enqueue_follow_ups(
     conn: Connection, reports: Iterable[AttemptSuccess]
 ) -> dict[ClaimRef, tuple[EnqueueResult, ...]]:
     """Enqueue all follow-ups in as few calls as possible."""

@@ -14,6 +14,7 @@ from typing import Final, Generic, Protocol, TypeVar
 from uuid import UUID
 
 from runlane.core.errors import Invalid
+from runlane.work.effects import ArgsT, Function, ResultT, Writer
 from runlane.work.kinds import PRIORITIES, WorkKind
 from runlane.work.payloads import Payload
 
@@ -178,7 +179,7 @@ class CurrentItem(Generic[PayloadT_co]):
 
 
 class HandlerContext(Protocol[PayloadT_co]):
-    """A handler's interface to the queue. It does not commit the handler's own writes."""
+    """A handler's interface to the queue."""
 
     @property
     def item(self) -> CurrentItem[PayloadT_co]:
@@ -195,7 +196,13 @@ class HandlerContext(Protocol[PayloadT_co]):
         lease.
         """
 
-    async def progress(self, note: str, done: int | None = None, total: int | None = None) -> None:
+    async def call(self, function: Function[ArgsT, ResultT], args: ArgsT) -> ResultT:
+        """Run a function in the worker. Its errors are raised as `TransientError` or `PermanentError`."""
+
+    def commit(self, writer: Writer[ArgsT], args: ArgsT) -> None:
+        """Run a writer in the transaction that completes the item, if the handler succeeds."""
+
+    def progress(self, note: str, done: int | None = None, total: int | None = None) -> None:
         """Report progress, on a best-effort basis. Only the latest report is stored."""
 
     def use(self, **amounts: float) -> None:

@@ -20,7 +20,7 @@ WITH held AS MATERIALIZED (
     AS r (workspace_id, id, token, lease, progress)
   JOIN work_items w ON w.workspace_id = r.workspace_id AND w.id = r.id
   WHERE w.lease_token = r.token AND {row_allows_sql(WorkVerb.RELEASE)}
-  ORDER BY w.id FOR NO KEY UPDATE OF w
+  ORDER BY w.id FOR NO KEY UPDATE OF w SKIP LOCKED
 ), renewed AS (
   UPDATE work_items w SET lease_expires_at = greatest(w.lease_expires_at, clock_timestamp() + h.lease)
   FROM held h WHERE w.workspace_id = h.workspace_id AND w.id = h.id

@@ -12,6 +12,9 @@ from runlane.core.json_values import sanitize_json
 from runlane.db.connection import encode_json
 from runlane.events import scrub_text
 from runlane.work.handlers import MAX_AMOUNT, MAX_USAGE_COUNTERS
+from runlane.work.kinds import WorkKind
+from runlane.work.payloads import Payload
+from runlane.work.registry import encode_payload
 from runlane.work.states import WorkStatus
 
 MAX_ITEMS: Final = 10_000
@@ -168,6 +171,7 @@ class ReportResult:
     outcome: ReportOutcome
     rejection: RejectionReason | None = None
     enqueued: tuple[EnqueueResult, ...] = ()
+    is_repeat: bool = field(default=False, compare=False)  # The same claim had already completed the item.
 
 
 @dataclass(frozen=True, slots=True)
@@ -179,6 +183,13 @@ class ItemSelector:
     kind: str | None = None
     lane: str | None = None
     source: str | None = None
+
+
+def new_item(
+    kind: WorkKind[Payload], payload: Payload, *, source: str | None = None, key: str | None = None
+) -> NewItem:
+    """Build an item with its kind's lane and priority."""
+    return NewItem(kind.name, kind.lane, kind.priority, encode_payload(kind.name, payload), key, source)
 
 
 def encode_provenance(value: Mapping[str, object]) -> str:

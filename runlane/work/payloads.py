@@ -19,7 +19,9 @@ Refs = Annotated[tuple[Ref, ...], Field(min_length=1, max_length=MAX_REFS)]
 class Payload(BaseModel):
     """Base class of payloads: immutable JSON with exactly the declared fields and types."""
 
-    model_config = ConfigDict(extra="forbid", frozen=True, strict=True)
+    model_config = ConfigDict(
+        extra="forbid", frozen=True, strict=True, ser_json_bytes="base64", val_json_bytes="base64"
+    )
 
 
 class SourceStub(Payload):

@@ -5,8 +5,9 @@ of a kind without a handler is rejected when it is enqueued, so it cannot wait f
 """
 
 import json
-from collections.abc import Mapping
+from collections.abc import Mapping, Sequence
 from datetime import timedelta
+from importlib import import_module
 from importlib.metadata import entry_points
 from itertools import islice
 from typing import Any, Final
@@ -24,6 +25,9 @@ from runlane.work.payloads import Payload
 ENTRY_POINT_GROUP: Final = "runlane.work_kinds"
 """Entry point group of packages with kinds or handlers. Each entry is a function that takes the registry."""
 
+BUILT_IN_MODULES: Final[tuple[str, ...]] = ()
+"""Modules with Runlane's own handlers. An application's handler for the same kind takes precedence."""
+
 MAX_PAYLOAD_BYTES: Final = 256 * 1024
 """Maximum size of a payload as JSON. Store larger data elsewhere and pass a reference."""
 
@@ -34,6 +38,7 @@ class KindRegistry:
     def __init__(self) -> None:
         self._kinds: dict[str, WorkKind[Payload]] = {kind.name: kind for kind in BUILT_IN_KINDS}
         self._handlers: dict[str, WorkHandler[Any]] = {}
+        self.built_in: list[str] = []
 
     @property
     def kinds(self) -> tuple[WorkKind[Payload], ...]:
@@ -70,6 +75,15 @@ class KindRegistry:
             raise Invalid(f"Work kind {name} has two handlers: {both}", code="kind.duplicate_handler")
         self._handlers[name] = handler
 
+    def add_built_in(self, module: str) -> None:
+        """Register a module's handlers for the kinds that have none yet."""
+        self.built_in.append(module)
+        for value in vars(import_module(module)).values():
+            for member in value if isinstance(value, list | tuple) else [value]:
+                if isinstance(member, WorkHandler):
+                    self._kinds.setdefault(member.kind.name, member.kind)
+                    self._handlers.setdefault(member.kind.name, member)
+
     def kind(self, name: str) -> WorkKind[Payload]:
         """Return the named kind, or raise `Invalid` with the code `kind.unknown`."""
         if kind := self._kinds.get(name):
@@ -93,7 +107,7 @@ class KindRegistry:
         kind = self.handler(name).kind
         if isinstance(payload, Payload) and type(payload) is not kind.payload:
             raise _invalid_payload(name, {"": f"Expected an instance of {kind.payload.__name__}."})
-        text = _as_json(name, payload)
+        text = encode_payload(name, payload)
         self.parse_payload(name, text)
         return ValidatedWork(kind, text)
 
@@ -109,7 +123,7 @@ class KindRegistry:
             raise _invalid_payload(name, field_errors(error, show_values=False)) from error
 
 
-def load_registry() -> KindRegistry:
+def load_registry(built_in: Sequence[str] | None = None) -> KindRegistry:
     """Build a registry from all installed packages.
 
     Raises:
@@ -134,6 +148,8 @@ def load_registry() -> KindRegistry:
         summary = "; ".join(f"{title}: {message}" for title, message in errors.items())
         detail = f"Cannot load work kinds. Fix or uninstall these packages: {summary}"
         raise Invalid(detail, code="kind.package", fields=errors)
+    for module in BUILT_IN_MODULES if built_in is None else built_in:
+        registry.add_built_in(module)
     return registry
 
 
@@ -141,7 +157,7 @@ def _qualified_name(handler: WorkHandler[Any]) -> str:
     return f"{handler.run.__module__}.{handler.run.__qualname__}"
 
 
-def _as_json(name: str, payload: Payload | Mapping[str, object]) -> str:
+def encode_payload(name: str, payload: Payload | Mapping[str, object]) -> str:
     """Serialize only the fields that were set, so that adding an optional field keeps body hashes stable."""
     try:
         if isinstance(payload, Payload):

@@ -6,13 +6,17 @@ Handlers' standard output is redirected to standard error.
 """
 
 import asyncio
+import itertools
 import json
 import os
 import queue
+import resource
 import signal
+import sys
 import threading
 from collections import deque
 from collections.abc import Callable, Sequence
+from concurrent.futures import Future
 from contextlib import suppress
 from dataclasses import dataclass
 from datetime import timedelta
@@ -22,6 +26,8 @@ from uuid import UUID
 
 from runlane.core import names
 from runlane.core.processes import adopt_orphans, kill_descendants, kill_marked
+from runlane.work.effects import ArgsT, Function, ResultT, Writer
+from runlane.work.failures import PermanentError, TransientError
 from runlane.work.handlers import AttemptEffects, CurrentItem, FollowUp, FollowUpOptions
 from runlane.work.kinds import WorkKind
 from runlane.work.payloads import Payload
@@ -30,12 +36,14 @@ from runlane.work.runner.ipc import (
     LENGTH_PREFIX,
     MAX_EXTENSION_S,
     AttemptRequest,
+    CallMessage,
     ChildMessage,
     ExtendMessage,
     FailureMessage,
     ProgressMessage,
     ReadyMessage,
     SuccessMessage,
+    WriteSpec,
     build_failure,
     build_follow_up,
     build_progress,
@@ -43,6 +51,7 @@ from runlane.work.runner.ipc import (
 )
 
 _STDIN, _STDOUT, _STDERR = 0, 1, 2
+_CALL_IDS: Final = itertools.count()
 _STOP_SIGNALS: Final = (signal.SIGINT, signal.SIGTERM, signal.SIGHUP)
 
 
@@ -50,7 +59,7 @@ class HandlerAttempt:
     """One run of a handler. The listener thread calls `stop` and `resolve_extension`."""
 
     def __init__(
-        self, request: AttemptRequest, send: Callable[[ProgressMessage | ExtendMessage], None]
+        self, request: AttemptRequest, send: Callable[[ProgressMessage | ExtendMessage | CallMessage], None]
     ) -> None:
         self.request = request
         self._send = send
@@ -60,6 +69,8 @@ class HandlerAttempt:
         self.is_stopped = False
         self._has_ended = False
         self._pending_extensions: deque[asyncio.Future[bool]] = deque()
+        self.calls: dict[int, Future[dict[str, Any]]] = {}
+        self.writes: list[WriteSpec] = []
 
     def stop(self) -> None:
         """Set the handler's cancellation flag and cancel its task."""
@@ -74,7 +85,7 @@ class HandlerAttempt:
             if self._pending_extensions and self._loop is not None:
                 self._loop.call_soon_threadsafe(_resolve, self._pending_extensions.popleft(), is_held)
 
-    def send(self, message: ProgressMessage | ExtendMessage) -> bool:
+    def send(self, message: ProgressMessage | ExtendMessage | CallMessage) -> bool:
         """Send a message unless the attempt has ended, when it would be attributed to the next attempt."""
         with self._lock:
             if not self._has_ended:
@@ -99,7 +110,9 @@ class HandlerAttempt:
         try:
             await self._task
             return SuccessMessage(
-                usage=dict(effects.usage), follow_ups=tuple(map(build_follow_up, effects.follow_ups))
+                usage=dict(effects.usage),
+                follow_ups=tuple(map(build_follow_up, effects.follow_ups)),
+                writes=tuple(self.writes),
             )
         except BaseException as error:  # noqa: BLE001  # Any exception from the handler is its result.
             return build_failure(error, effects.usage)
@@ -131,7 +144,24 @@ class _Context:
     async def extend_lease(self, duration: timedelta) -> bool:
         return await self._attempt.extend_lease(duration)
 
-    async def progress(self, note: str, done: int | None = None, total: int | None = None) -> None:
+    async def call(self, function: Function[ArgsT, ResultT], args: ArgsT) -> ResultT:
+        request = CallMessage(id=next(_CALL_IDS), name=function.name, args=function.args.encode(args))
+        pending = self._attempt.calls[request.id] = Future()
+        pending.set_running_or_notify_cancel()
+        self._attempt.send(request)
+        reply = await asyncio.wrap_future(pending)
+        if (error := reply.get("error")) is None:
+            return function.result.decode(reply["value"])
+        if error["is_transient"]:
+            raise TransientError(
+                error["message"], code=error["code"], delay=timedelta(seconds=error["delay_s"])
+            )
+        raise PermanentError(error["message"], code=error["code"])
+
+    def commit(self, writer: Writer[ArgsT], args: ArgsT) -> None:
+        self._attempt.writes.append(WriteSpec(name=writer.name, args=writer.args.encode(args)))
+
+    def progress(self, note: str, done: int | None = None, total: int | None = None) -> None:
         self._attempt.send(build_progress(note, done, total))
 
     def use(self, **amounts: float) -> None:
@@ -190,6 +220,8 @@ def listen(channel: Channel, attempts: "queue.SimpleQueue[HandlerAttempt]") -> N
             attempts.put(current)
         elif current is not None and "held" in message:
             current.resolve_extension(is_held=bool(message["held"]))
+        elif current is not None and message.get("reply") in current.calls:
+            current.calls.pop(message["reply"]).set_result(message)
         elif current is not None and "stop" in message:
             current.stop()
     kill_leftover_processes()
@@ -272,7 +304,9 @@ def main() -> None:
     restore_signals_in_forks()
     adopt_orphans()
     channel = open_channel()
-    serve(channel, load_registry())
+    if limit := int(sys.argv[1]) * 1024 * 1024:
+        resource.setrlimit(resource.RLIMIT_DATA, (limit, limit))
+    serve(channel, load_registry(sys.argv[2:]))
 
 
 if __name__ == "__main__":

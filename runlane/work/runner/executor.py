@@ -21,13 +21,22 @@ from runlane.core.tasks import run_supervised
 from runlane.db.connection import Pool, encode_json
 from runlane.db.errors import DRIVER_ERRORS
 from runlane.work.claims import claim_items, time_until_due
+from runlane.work.functions import CallContext, WorkerFunctions
 from runlane.work.kinds import EXTRACTION_SLOTS, AttemptLimits, ClaimLane
 from runlane.work.leases import release_leases
 from runlane.work.model import AttemptFailure, AttemptOutcome, AttemptSuccess, ClaimedItem, WorkClaimRequest
 from runlane.work.registry import KindRegistry
+from runlane.work.runner.committer import Committer
 from runlane.work.runner.completer import BatchCompleter
 from runlane.work.runner.in_flight import InFlightItem, crash_result, handler_result, timeout_result
-from runlane.work.runner.ipc import AttemptRequest, ExtendMessage, ProgressMessage
+from runlane.work.runner.ipc import (
+    AttemptRequest,
+    CallMessage,
+    ExtendMessage,
+    ProgressMessage,
+    SuccessMessage,
+    build_failure,
+)
 from runlane.work.runner.lease_renewal import LeaseRenewer
 from runlane.work.runner.notifier import Notifier, listen_for_work
 from runlane.work.runner.pool import HandlerProcess, HandlerProcessLost, ProcessPool
@@ -84,6 +93,9 @@ class ExecutorConfig:
     leases: Mapping[str, timedelta]
     limits: AttemptLimits = field(default_factory=AttemptLimits)
     stop_grace: timedelta = STOP_GRACE
+    functions: WorkerFunctions = field(default_factory=WorkerFunctions)
+    function_pool: Pool | None = None  # Keeps slow functions and writers from delaying lease renewals.
+    memory_limit_mb: int = 0
 
 
 class WorkExecutor:
@@ -98,7 +110,10 @@ class WorkExecutor:
         self._in_flight: set[InFlightItem] = set()  # Claimed, and the result is not yet written.
         self._busy: set[InFlightItem] = set()  # Of those, the items that occupy a slot.
         self._waiting: deque[InFlightItem] = deque()  # Of those, the items that have no process yet.
-        self._processes = ProcessPool(self._on_pool_change)
+        self._processes = ProcessPool(
+            self._on_pool_change, str(config.memory_limit_mb), *config.registry.built_in
+        )
+        self._committer = Committer(config.function_pool or pool, config.functions, config.registry)
         self._claiming = asyncio.Lock()
         self._is_draining = False
         self._interrupted: set[InFlightItem] = set()  # Still running when the drain's grace period ended.
@@ -277,16 +292,20 @@ class WorkExecutor:
             attempt=claimed.attempt,
         )
 
-        def on_message(message: ProgressMessage | ExtendMessage) -> None:
+        calls: list[asyncio.Task[None]] = []
+
+        def on_message(message: ProgressMessage | ExtendMessage | CallMessage) -> None:
             if isinstance(message, ProgressMessage):
                 item.progress = message.model_dump(exclude={"type"}, exclude_none=True)
                 self._renewer.renew_soon()
+            elif isinstance(message, CallMessage):
+                calls.append(self._spawn(self._call(item, child, message)))
             else:
                 self._spawn(self._extend(item, child, timedelta(seconds=message.duration_s)))
 
         try:
             async with asyncio.timeout(item.limits.timeout.total_seconds()):
-                return handler_result(item, await child.run(request, on_message))
+                message = await child.run(request, on_message)
         except TimeoutError:
             await child.kill()
             return timeout_result(item)
@@ -294,6 +313,23 @@ class WorkExecutor:
             exit_status = await child.kill()
             self._log.warning("work_child_lost", **item.log_fields, exit_status=exit_status)
             return crash_result(item, exit_status)
+        finally:
+            for call in calls:
+                call.cancel()
+        result = handler_result(item, message)
+        if isinstance(result, AttemptSuccess) and isinstance(message, SuccessMessage) and message.writes:
+            try:
+                await self._committer.commit(item, result, message.writes)
+            except Exception as error:  # noqa: BLE001  # A writer's error is the attempt's result.
+                return handler_result(item, build_failure(error, message.usage))
+        return result
+
+    async def _call(self, item: InFlightItem, child: HandlerProcess, call: CallMessage) -> None:
+        context = CallContext(self._committer.pool, item.claimed.workspace_id, item.claimed.id)
+        try:
+            child.reply(call.id, value=await self._config.functions.call(context, call.name, call.args))
+        except Exception as error:  # noqa: BLE001  # The error is raised in the handler.
+            child.reply(call.id, error=build_failure(error, {}).model_dump())
 
     async def _extend(self, item: InFlightItem, child: HandlerProcess, duration: timedelta) -> None:
         is_held = await self._renewer.extend(item, duration)

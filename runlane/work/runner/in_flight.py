@@ -73,7 +73,7 @@ def handler_result(
     A success is reported even after a stop request, because it counts unless the item was claimed again.
     """
     if isinstance(message, SuccessMessage):
-        return AttemptSuccess(item.claimed.ref, message.usage, tuple(map(_new_item, message.follow_ups)))
+        return AttemptSuccess(item.claimed.ref, message.usage, tuple(map(follow_up_item, message.follow_ups)))
     if item.is_stopped:
         return None
     return _reported_failure(item, message)
@@ -123,5 +123,5 @@ def _permanent_failure(item: InFlightItem, error: str) -> AttemptFailure:
     return AttemptFailure(item.claimed.ref, error, is_transient=False, max_attempts=item.limits.max_attempts)
 
 
-def _new_item(follow_up: FollowUpSpec) -> NewItem:
+def follow_up_item(follow_up: FollowUpSpec) -> NewItem:
     return NewItem(**follow_up.model_dump(exclude={"delay_s"}), delay=timedelta(seconds=follow_up.delay_s))

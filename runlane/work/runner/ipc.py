@@ -31,7 +31,7 @@ from runlane.work.kinds import PRIORITIES, ClaimLane
 from runlane.work.retry_backoff import MAX_REQUESTED_DELAY
 
 LENGTH_PREFIX: Final = struct.Struct(">I")
-MAX_FRAME_BYTES: Final = 64 * 1024 * 1024  # Eight times the follow-up payload limit, to allow for escaping.
+MAX_FRAME_BYTES: Final = 128 * 1024 * 1024
 MAX_NOTE_LENGTH: Final = 500
 MAX_COUNT: Final = 2**53  # The largest integer that every JSON parser reads exactly.
 MAX_EXTENSION_S: Final = 3600.0  # The same as the longest lease of a kind.
@@ -112,6 +112,22 @@ class ExtendMessage(StrictModel):
     duration_s: Annotated[float, Field(ge=0, le=MAX_EXTENSION_S)]
 
 
+class CallMessage(StrictModel):
+    """A request to run a function in the worker. The reply repeats `id`."""
+
+    type: Literal["call"] = "call"
+    id: Count
+    name: Text
+    args: str
+
+
+class WriteSpec(StrictModel):
+    """A writer's name and its arguments as JSON text."""
+
+    name: Text
+    args: str
+
+
 class FollowUpSpec(StrictModel):
     """A follow-up item. `after` contains item ids and indexes of its sibling follow-ups."""
 
@@ -131,6 +147,7 @@ class SuccessMessage(StrictModel):
     type: Literal["success"] = "success"
     usage: Usage
     follow_ups: Annotated[tuple[FollowUpSpec, ...], Field(max_length=MAX_FOLLOW_UPS)] = ()
+    writes: tuple[WriteSpec, ...] = ()
 
 
 class FailureMessage(StrictModel):
@@ -145,7 +162,7 @@ class FailureMessage(StrictModel):
     delay_s: Annotated[float, Field(ge=0, le=MAX_REQUESTED_DELAY.total_seconds())] = 0.0
 
 
-ChildMessage = ReadyMessage | ProgressMessage | ExtendMessage | SuccessMessage | FailureMessage
+ChildMessage = ReadyMessage | ProgressMessage | ExtendMessage | CallMessage | SuccessMessage | FailureMessage
 
 _CHILD_MESSAGE: Final[TypeAdapter[ChildMessage]] = TypeAdapter(
     Annotated[ChildMessage, Field(discriminator="type")]

@@ -15,6 +15,7 @@ from runlane.core.processes import kill_group, kill_marked, python_argv
 from runlane.core.tasks import new_backoff
 from runlane.work.runner.ipc import (
     AttemptRequest,
+    CallMessage,
     ChildMessage,
     ExtendMessage,
     FailureMessage,
@@ -38,7 +39,7 @@ class HandlerProcessLost(Exception):
     """A handler process exited or violated the protocol."""
 
 
-MessageCallback = Callable[[ProgressMessage | ExtendMessage], None]
+MessageCallback = Callable[[ProgressMessage | ExtendMessage | CallMessage], None]
 
 
 class HandlerProcess(asyncio.SubprocessProtocol):
@@ -56,7 +57,7 @@ class HandlerProcess(asyncio.SubprocessProtocol):
         self._is_killed = False
 
     @classmethod
-    async def start(cls) -> "HandlerProcess":
+    async def start(cls, *arguments: str) -> "HandlerProcess":
         """Start a process and wait until it has imported all handler packages.
 
         It does not inherit the `RUNLANE_*` variables, which contain addresses and secrets.
@@ -69,7 +70,7 @@ class HandlerProcess(asyncio.SubprocessProtocol):
             await asyncio.get_running_loop().subprocess_exec(
                 lambda: child,
                 # Children are always killed, which would discard buffered output.
-                *python_argv("runlane.work.runner.child", unbuffered=True),
+                *python_argv("runlane.work.runner.child", *arguments, unbuffered=True),
                 stdin=asyncio.subprocess.PIPE,
                 stdout=asyncio.subprocess.PIPE,
                 stderr=None,
@@ -130,6 +131,9 @@ class HandlerProcess(asyncio.SubprocessProtocol):
         """Reply to a lease extension request."""
         self._write({"held": is_held})
 
+    def reply(self, call_id: int, **outcome: object) -> None:
+        self._write({"reply": call_id, **outcome})
+
     async def kill(self) -> str:
         """Kill the process and its descendants, and describe its exit status. Idempotent."""
         self._mark_lost()
@@ -170,7 +174,7 @@ class HandlerProcess(asyncio.SubprocessProtocol):
         match message:
             case ReadyMessage() if not self._ready.done():
                 self._ready.set_result(None)
-            case ProgressMessage() | ExtendMessage() if (
+            case ProgressMessage() | ExtendMessage() | CallMessage() if (
                 on_message is not None and result is not None and not result.done()
             ):
                 on_message(message)
@@ -195,7 +199,8 @@ class HandlerProcess(asyncio.SubprocessProtocol):
 class ProcessPool:
     """A set of handler processes. `on_change` is called after each attempt to replace one."""
 
-    def __init__(self, on_change: Callable[[], None]) -> None:
+    def __init__(self, on_change: Callable[[], None], *arguments: str) -> None:
+        self._arguments = arguments
         self._on_change = on_change
         self._members: set[HandlerProcess] = set()
         self._idle: list[HandlerProcess] = []
@@ -244,7 +249,7 @@ class ProcessPool:
         await asyncio.gather(*map(self._remove, list(self._members)))
 
     async def _start(self) -> HandlerProcess:
-        child = await HandlerProcess.start()
+        child = await HandlerProcess.start(*self._arguments)
         self._members.add(child)
         self._idle.append(child)
         return child

@@ -35,7 +35,7 @@ KIND = WorkKind(name="anything", payload=Anything)
 
 @handler(KIND)
 async def accept(context: HandlerContext[Anything]) -> None:
-    await context.progress("accepted")
+    context.progress("accepted")
 
 
 @pytest.fixture

@@ -55,7 +55,7 @@ async def run_script(context: HandlerContext[Script]) -> None:
         case "block":
             wait_for(Path(script.gate))
         case "linger":
-            await context.progress("under way")
+            context.progress("under way")
             await asyncio.sleep(3600)
         case "hang":
             await asyncio.sleep(3600)
@@ -78,7 +78,7 @@ async def run_script(context: HandlerContext[Script]) -> None:
             write_log(script, "child", child.pid)
             await asyncio.sleep(3600)
         case "extend":
-            await context.progress("half of it", 1, 2)
+            context.progress("half of it", 1, 2)
             held = await context.extend_lease(timedelta(minutes=30))
             write_log(script, "held", held)
             await asyncio.sleep(3600)

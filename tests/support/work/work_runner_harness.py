@@ -11,7 +11,9 @@ from uuid import UUID
 
 import pytest
 
+from runlane.core.backoff import pause
 from runlane.db.connection import Pool, encode_json
+from runlane.work.functions import WorkerFunctions
 from runlane.work.kinds import AttemptLimits
 from runlane.work.model import NewItem
 from runlane.work.registry import KindRegistry, load_registry
@@ -99,3 +101,16 @@ class RunnerHarness:
     async def details(self, item_id: UUID) -> dict[str, Any]:
         row = await self.pool.fetchrow("SELECT * FROM work_item_details WHERE item_id = $1", item_id)
         return dict(row or {})
+
+
+async def drain_queue(pool: Pool, functions: WorkerFunctions, slots: int = 1) -> None:
+    """Run the built-in handlers until no item is due or running."""
+    registry = load_registry()
+    config = ExecutorConfig("drain", registry, WorkerSlots(slots, 0), registry.leases, functions=functions)
+    unfinished = """SELECT count(*) FROM work_items WHERE status = 'running' AND worker = 'drain'
+                    OR status = 'runnable' AND run_after <= now() AND kind = ANY($1)"""
+    async with WorkExecutor.open(pool, config) as executor:
+        with executor.notifier.subscribe() as changed:
+            while await executor.claim("general") or await pool.fetchval(unfinished, executor.kinds):
+                await pause(timedelta(seconds=1), changed)
+                changed.clear()

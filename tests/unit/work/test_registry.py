@@ -66,7 +66,7 @@ def test_built_in_kinds_have_no_handlers() -> None:
 def test_handler_can_be_added_for_a_built_in_kind() -> None:
     @handler(RENDER_DOC)
     async def render(context: HandlerContext[Document]) -> None:
-        await context.progress(context.item.payload.doc_id)
+        context.progress(context.item.payload.doc_id)
 
     registry = KindRegistry()
     registry.add(render)
@@ -111,7 +111,7 @@ def test_handler_of_an_undeclared_kind_is_rejected() -> None:
 
 def test_handler_of_a_different_kind_with_the_same_name_is_rejected(registry: KindRegistry) -> None:
     async def run(context: HandlerContext[Postcard]) -> None:
-        await context.progress(context.item.payload.to)
+        context.progress(context.item.payload.to)
 
     other = WorkHandler(WorkKind(name="send_letter", payload=Postcard), run)
 

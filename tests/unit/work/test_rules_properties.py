@@ -48,12 +48,12 @@ SEND = WorkKind(name="send_letter", payload=Letter)
 
 @handler(ANYTHING)
 async def accept(context: HandlerContext[Anything]) -> None:
-    await context.progress("accepted")
+    context.progress("accepted")
 
 
 @handler(SEND)
 async def send(context: HandlerContext[Letter]) -> None:
-    await context.progress("sent")
+    context.progress("sent")
 
 
 def registry() -> KindRegistry:

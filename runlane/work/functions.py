@@ -1,0 +1,82 @@
+"""The worker's side of `context.call` and `context.commit`.
+
+The worker's database role bypasses row security, and arguments come from a process that handles untrusted
+input. Every query must therefore be limited to the context's `workspace_id`, which the worker supplies.
+"""
+
+from collections.abc import Awaitable, Callable, Sequence
+from dataclasses import dataclass
+from uuid import UUID
+
+from runlane.db.connection import Connection, Pool
+from runlane.work.effects import ArgsT, Function, ResultT, Writer
+from runlane.work.failures import PermanentError
+from runlane.work.handlers import AttemptEffects, FollowUp, FollowUpOptions
+from runlane.work.kinds import WorkKind
+from runlane.work.payloads import Payload
+
+
+@dataclass(frozen=True, slots=True)
+class CallContext:
+    """The database and the item for which a function runs."""
+
+    pool: Pool
+    workspace_id: UUID
+    item_id: UUID
+
+
+@dataclass(frozen=True, slots=True)
+class CommitContext:
+    """The transaction that completes an item. It may be repeated, so writers must only run SQL."""
+
+    conn: Connection
+    workspace_id: UUID
+    item_id: UUID
+    effects: AttemptEffects
+
+    def follow_up(
+        self,
+        kind: WorkKind[Payload],
+        payload: Payload,
+        *,
+        after: Sequence[FollowUp | UUID] = (),
+        options: FollowUpOptions = FollowUpOptions(),  # noqa: B008  # frozen
+    ) -> FollowUp:
+        """Enqueue another item in this transaction."""
+        return self.effects.follow_up(kind, payload, after, options)
+
+
+class WorkerFunctions:
+    """The functions and writers that handlers may invoke, by name."""
+
+    def __init__(self) -> None:
+        self._functions: dict[str, Callable[[CallContext, str], Awaitable[str]]] = {}
+        self._writers: dict[str, Callable[[CommitContext, str], Awaitable[object]]] = {}
+
+    def add_function(
+        self, function: Function[ArgsT, ResultT], run: Callable[[CallContext, ArgsT], Awaitable[ResultT]]
+    ) -> None:
+        """Register a function's implementation. It shares the worker's event loop and must not block."""
+
+        async def call(context: CallContext, args: str) -> str:
+            return function.result.encode(await run(context, function.args.decode(args)))
+
+        self._functions[function.name] = call
+
+    def add_writer(
+        self, writer: Writer[ArgsT], run: Callable[[CommitContext, ArgsT], Awaitable[object]]
+    ) -> None:
+        """Register a writer's implementation."""
+        self._writers[writer.name] = lambda context, args: run(context, writer.args.decode(args))
+
+    async def call(self, context: CallContext, name: str, args: str) -> str:
+        """Run a function. Its arguments and result are JSON text."""
+        if name not in self._functions:
+            raise PermanentError(f"The worker has no function named {name!r}.", code="work.unknown_function")
+        return await self._functions[name](context, args)
+
+    async def write(self, context: CommitContext, name: str, args: str) -> None:
+        """Run a writer. Its arguments are JSON text."""
+        if name not in self._writers:
+            raise PermanentError(f"The worker has no writer named {name!r}.", code="work.unknown_writer")
+        await self._writers[name](context, args)
