@@ -36,8 +36,9 @@ def _build_event(decision: FinalizedAttempt, now: datetime) -> Envelope:
     failures = job.failures + transition.charged
     match transition.verb:
         case JobVerb.COMPLETE:
-            counts = {name: _count(decision.summary, name) for name in ("records", "quarantined", "new")}
-            return _wrap(_JOB.completed, scanning.JobCompleted(**fields, **counts), job)
+            read, rejected, new = (_count(decision.summary, name) for name in ("read", "rejected", "new"))
+            payload = scanning.JobCompleted(**fields, records=read - rejected, quarantined=rejected, new=new)
+            return _wrap(_JOB.completed, payload, job)
         case JobVerb.FAIL:
             failed = scanning.JobFailed(**fields, reason=transition.reason, error=error, failures=failures)
             return _wrap(_JOB.failed, failed, job)

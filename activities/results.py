@@ -24,7 +24,7 @@ from runlane.bus import outbox
 from runlane.core import names
 from runlane.core.errors import Unavailable
 from runlane.db.connection import Connection, Pool
-from runlane.events import Envelope, scrub_text
+from runlane.events import Envelope
 from runlane.registry.definitions import trigger_queue
 from runlane.registry.definitions.trigger_queue import DiscoverySource
 from runlane.registry.fleet import presence
@@ -33,16 +33,20 @@ from runlane.registry.inventory.observations import MergeJob, MergeSummary
 from runlane.registry.inventory.subjects import lock_subjects
 from runlane.registry.jobs import finalization
 from runlane.registry.jobs.finalization import BatchEnding, FinalizedAttempt, OpenAttempt
+from runlane.registry.jobs.staging import scrub_rejections
 from runlane.registry.lifecycle.states import MAX_LOSSES, Outcome
 from runlane.registry.policies import concurrency, rate_limits
 from runlane.storage import Storage
 from runlane.tools import Category, ParsedRecords
+from runlane.tools.outcomes import JobReason, sum_rejections
 from runlane.tools.records import ScreenshotRecord
 
 log = structlog.get_logger(__name__)
 
 RETRY_MERGE_S: Final = 1.0
 """Initial back-off after a failed merge. It doubles with each failure."""
+
+OUTSIDE_SUBJECT: Final = "The record is not about the job's target, host or service."
 
 _UNMERGEABLE: Final = (asyncpg.DataError, asyncpg.IntegrityConstraintViolationError, ValueError)
 """Errors caused by the contents of a result."""
@@ -129,9 +133,7 @@ class ResultActivities:
             )
         await _discard(self._storage, keys)
         # Delete out-of-scope screenshots. Undecided jobs keep theirs: a retry may have merged them.
-        outside = {
-            d.attempt.job_id for d in decisions if d.summary.get("outside", 0) == d.summary.get("records")
-        }
+        outside = {d.attempt.job_id for d in decisions if d.summary.get("merged") == 0}
         await _discard(self._screenshots, [key for job_id, key in screenshots.items() if job_id in outside])
         return FinalizeResult(
             retry=[EndedBatch(str(i), endings[i]) for i in sorted(retry | late)],
@@ -247,7 +249,7 @@ class _Merge:
     ) -> list[FinalizedAttempt]:
         parsed = {attempt.job_id: self._get_output(attempt).parsed for attempt in attempts}
         if not attempts or category is Category.BENCH:
-            return [_decide_completed(a, parsed[a.job_id], None) for a in attempts]
+            return [_decide_completed(a, parsed[a.job_id], MergeSummary(0, 0, 0)) for a in attempts]
         decisions: list[FinalizedAttempt] = []
         async with self._conn.transaction():
             for source, members in _group_by_source(attempts).items():
@@ -296,23 +298,31 @@ def _to_merge_job(attempt: OpenAttempt, parsed: ParsedRecords) -> MergeJob:
         service_id=attempt.service_id,
         tool_id=attempt.tool_id,
         observed_at=attempt.observed_at,
-        complete=attempt.is_complete,
+        # A rejected record may be the one that confirms an entry.
+        complete=attempt.is_complete and not parsed.reasons,
         reachable=attempt.is_reachable,
         coverage=dict(attempt.coverage),
         records=parsed.records,
     )
 
 
-def _decide_completed(
-    attempt: OpenAttempt, parsed: ParsedRecords, counts: MergeSummary | None
-) -> FinalizedAttempt:
-    decision = finalization.decide(attempt, Outcome.COMPLETED)
-    summary: dict[str, object] = {"records": len(parsed.records)}
+def _decide_completed(attempt: OpenAttempt, parsed: ParsedRecords, counts: MergeSummary) -> FinalizedAttempt:
+    """Complete a job and account for its records: `read` = `merged` + `duplicate` + `rejected`."""
+    reasons = sum_rejections(
+        {OUTSIDE_SUBJECT: counts.outside}, attempt.rejected, scrub_rejections(parsed.reasons)
+    )
+    merged, rejected = counts.new + counts.updated, sum(reasons.values())
+    summary: dict[str, object] = {
+        "read": merged + counts.duplicate + rejected,
+        "merged": merged,
+        "duplicate": counts.duplicate,
+        "rejected": rejected,
+        "reasons": reasons,
+        "new": counts.new,
+    }
     if attempt.error:
         summary["note"] = attempt.error
-    if parsed.quarantined:
-        sample = [scrub_text(reason) for reason in parsed.sample]
-        summary |= {"quarantined": parsed.quarantined, "sample": sample}
-    if counts is not None:
-        summary |= {"new": counts.new, "updated": counts.updated, "outside": counts.outside}
-    return FinalizedAttempt(attempt, decision.outcome, decision.transition, summary=summary)
+    is_unreachable = attempt.coverage and not attempt.is_reachable and not merged
+    reason = attempt.reason or (JobReason.UNREACHABLE if is_unreachable else "")
+    decision = finalization.decide(attempt, Outcome.COMPLETED)
+    return replace(decision, transition=replace(decision.transition, reason=reason), summary=summary)

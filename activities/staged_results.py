@@ -17,7 +17,8 @@ import orjson
 from runlane.registry.jobs.finalization import MAX_PARTIAL_CHARS, OpenAttempt, StagedBody
 from runlane.registry.lifecycle.states import Outcome
 from runlane.storage import CorruptObject, Storage
-from runlane.tools import MAX_SAMPLE_REASONS, Category, ParsedRecords, Record, parse_records
+from runlane.tools import Category, ParsedRecords, Record, parse_records
+from runlane.tools.outcomes import sum_rejections
 from runlane.tools.staged import chunk_spans, line_spans
 
 LARGE_BODY_BYTES: Final = 256 * 1024
@@ -77,14 +78,13 @@ class LargeRecords(Collection[Record]):
 
 def parse_large(category: Category, values: LargeList) -> ParsedRecords:
     """Count a large list's valid and malformed records. Raise `ValueError` if it is not JSON."""
-    count = quarantined = 0
-    sample: tuple[str, ...] = ()
+    count = 0
+    reasons: dict[str, int] = {}
     for chunk in values.chunks():
         parsed = parse_records(category, chunk)
         count += len(parsed.records)
-        quarantined += parsed.quarantined
-        sample = (*sample, *parsed.sample)[:MAX_SAMPLE_REASONS]
-    return ParsedRecords(LargeRecords(category, values, count), quarantined, sample)
+        reasons = sum_rejections(reasons, parsed.reasons)
+    return ParsedRecords(LargeRecords(category, values, count), reasons)
 
 
 @dataclass(frozen=True, slots=True)
@@ -95,7 +95,7 @@ class AttemptOutput:
     partial: str | None
 
 
-NO_OUTPUT: Final = AttemptOutput(ParsedRecords((), 0, ()), None)
+NO_OUTPUT: Final = AttemptOutput(ParsedRecords((), {}), None)
 
 
 def take_within_budget(bodies: Sequence[StagedBody]) -> list[StagedBody]:

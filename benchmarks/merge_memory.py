@@ -192,7 +192,7 @@ class _SimulatedWorker:
 
     async def _check(self, run_id: UUID, records: int) -> None:
         reported = await self.pool.fetchval(
-            """SELECT (a.summary ->> 'records')::int - coalesce((a.summary ->> 'outside')::int, 0)
+            """SELECT (a.summary ->> 'read')::int - (a.summary ->> 'rejected')::int
                FROM jobs j JOIN job_attempts a ON a.job_id = j.id WHERE j.run_id = $1""",
             run_id,
         )

@@ -22,6 +22,7 @@ from pydantic import (
 from runlane.core.errors import Defect
 from runlane.core.validation import field_errors
 from runlane.registry.lifecycle.states import Outcome
+from runlane.tools.outcomes import JobReason
 
 
 class ProtocolSkew(StrEnum):
@@ -159,6 +160,9 @@ class AttemptResult:
     """Records as JSON texts, in order of appearance."""
     argv: tuple[str, ...] = ()
     """The command line, or empty if no program was started."""
+    reason: JobReason | None = None
+    rejected: Mapping[str, int] = field(default_factory=dict)
+    """The number of records that were read but not reported, by reason."""
 
 
 @dataclass(frozen=True, slots=True)

@@ -15,6 +15,7 @@ from runlane.registry.jobs import staging
 from runlane.registry.lifecycle.states import MAX_CLAIM_SIZE, Outcome
 from runlane.storage import MAX_OBJECT_BYTES
 from runlane.tools import Category, Toolset
+from runlane.tools.outcomes import JobReason, sum_rejections
 
 MAX_TAIL_LINE = 2_000
 MAX_TAIL_LINES = 200
@@ -106,6 +107,8 @@ class JobOutcomeBody(_Body):
     coverage: dict[str, object]
     argv: list[str] | None
     tool_version: ShortText | None
+    reason: JobReason | None = None
+    rejected: dict[str, int] = Field(default_factory=dict, max_length=100)
 
     @property
     def staged(self) -> staging.JobOutcome:
@@ -121,6 +124,8 @@ class JobOutcomeBody(_Body):
             coverage=coverage if isinstance(coverage, dict) else {},
             argv=[clean_text(text) for text in self.argv] if self.argv else None,
             tool_version=self.tool_version,
+            reason=self.reason,
+            rejected=sum_rejections(self.rejected),
         )
 
 

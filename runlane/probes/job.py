@@ -9,6 +9,7 @@ from runlane.core.json_values import JsonValue, is_unstorable
 from runlane.tools.addresses import is_allowed, parse_address, parse_networks
 from runlane.tools.exclusions import DenyList, parse_denied, read_denied
 from runlane.tools.headers import MalformedHeaders, read_headers
+from runlane.tools.outcomes import JobReason
 
 MAX_ERROR_LENGTH: Final = 2_000
 
@@ -42,6 +43,9 @@ class ProbeResult:
     """Whether the target responded. If not, missing records prove nothing."""
     coverage: Mapping[str, object] = field(default_factory=dict)
     """The scope that was scanned. Anything in it without a record is considered absent."""
+    reason: JobReason | None = None
+    rejected: Mapping[str, int] = field(default_factory=dict)
+    """The number of records that were read but not reported, by reason."""
 
     def as_json(self) -> dict[str, object]:
         """Return the stream's `done` object."""
@@ -51,6 +55,8 @@ class ProbeResult:
             "complete": self.complete,
             "reachable": self.reachable,
             "coverage": dict(self.coverage),
+            **({"reason": self.reason.value} if self.reason else {}),
+            **({"rejected": dict(self.rejected)} if self.rejected else {}),
         }
 
 
@@ -66,6 +72,8 @@ class ProbeTarget:
     port: int | None = None
     url: str | None = None
     tls: bool | None = None
+    known_names: tuple[str, ...] = ()
+    """For subdomain jobs, the names already in the inventory, which are to be resolved again."""
 
 
 @dataclass(frozen=True, slots=True)
@@ -164,6 +172,9 @@ def _parse_target(raw: Mapping[str, JsonValue]) -> ProbeTarget:
         raise BadInput(f"target.port must be an integer from 1 to 65535, not {port!r:.100}.")
     if tls is not None and not isinstance(tls, bool):
         raise BadInput(f"target.tls must be true, false or null, not {tls!r:.100}.")
+    known_names = raw.get("known_names", [])
+    if not isinstance(known_names, list):
+        raise BadInput(f"target.known_names must be a list of strings, not {known_names!r:.100}.")
     return ProbeTarget(
         host=_expect_text(raw.get("host"), "target.host"),
         kind=_expect_text(raw.get("kind", "host"), "target.kind"),
@@ -171,6 +182,7 @@ def _parse_target(raw: Mapping[str, JsonValue]) -> ProbeTarget:
         port=port,
         url=None if url is None else _expect_text(url, "target.url"),
         tls=tls,
+        known_names=tuple(_expect_text(name, "Each of target.known_names") for name in known_names),
     )
 
 

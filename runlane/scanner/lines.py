@@ -1,13 +1,14 @@
 """Line splitting of untrusted tool output, and the JSON Lines protocol of the probes. Performs no I/O."""
 
 from collections.abc import Iterable, Mapping
-from dataclasses import dataclass, field
+from dataclasses import dataclass, field, replace
 from typing import Final, TypeAlias
 
 import orjson
 
 from runlane.protocol import ClaimedJob
 from runlane.registry.lifecycle.states import Outcome
+from runlane.tools.outcomes import JobReason, parse_reason, sum_rejections
 
 MAX_ERROR_CHARS: Final = 2_000
 
@@ -54,6 +55,9 @@ class DoneLine:
     complete: bool = False
     reachable: bool = False
     coverage: Mapping[str, object] = field(default_factory=dict)
+    reason: JobReason | None = None
+    rejected: Mapping[str, int] = field(default_factory=dict)
+    """The number of records that were read but not reported, by reason."""
 
     @property
     def summary(self) -> bytes:
@@ -117,6 +121,8 @@ def _parse_done(job_id: str, done: Mapping[str, object]) -> DoneLine:
         complete=done.get("complete") is True and has_coverage,
         reachable=done.get("reachable") is True,
         coverage=coverage if isinstance(coverage, dict) and has_coverage else {},
+        reason=parse_reason(done.get("reason")),
+        rejected=sum_rejections(done.get("rejected")),
     )
 
 
@@ -147,6 +153,8 @@ class ProbeArgv:
         self._options = {name: _abbreviate(value) for name, value in options.items()}
 
     def build(self, job: ClaimedJob) -> tuple[str, ...]:
+        if "known_names" in job.target:
+            job = replace(job, target={**job.target, "known_names": _abbreviate(job.target["known_names"])})
         return self._module, encode_jobs([job], self._options).decode().rstrip("\n")
 
 

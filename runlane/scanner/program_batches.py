@@ -37,6 +37,7 @@ from runlane.tools.adapters.adapter import (
 )
 from runlane.tools.adapters.options import BadOption, ToolOptions, read_options
 from runlane.tools.exclusions import read_denied
+from runlane.tools.outcomes import JobReason
 from runlane.tools.records import MalformedRecord
 
 _FAILURE_OUTCOMES: Final = {
@@ -70,7 +71,9 @@ class ProgramBatch(ToolBatch):
 
     def _finish_early(self, job_id: str, early: EarlyOutcome) -> None:
         if early.outcome is Outcome.COMPLETED:
-            self._tracker.finish(job_id, ToolOutcome(complete=True, note=early.error))
+            self._tracker.finish(
+                job_id, ToolOutcome(complete=True, note=early.error, reason=JobReason.UNRESOLVED)
+            )
         else:
             self._tracker.fail(job_id, early.outcome, early.error)
 

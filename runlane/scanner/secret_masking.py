@@ -14,6 +14,7 @@ from urllib.parse import quote
 import orjson
 
 from runlane.protocol import AttemptResult
+from runlane.tools.outcomes import sum_rejections
 
 MASK: Final = "***"
 MIN_FRAGMENT_CHARS: Final = 8
@@ -58,6 +59,7 @@ class SecretMasker:
         return replace(
             result,
             error=None if result.error is None else self.mask_text(result.error),
+            rejected=sum_rejections(*({self.mask_text(text): n} for text, n in result.rejected.items())),
             argv=tuple(self.mask_text(argument) for argument in result.argv),
             records=tuple(self._mask_record(record) for record in result.records),
             coverage={self._mask_exact(key): self._mask_value(item) for key, item in result.coverage.items()},

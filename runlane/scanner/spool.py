@@ -90,6 +90,8 @@ def _build_header(result: AttemptResult, tool_version: str) -> dict[str, object]
         "complete": result.complete,
         "reachable": result.reachable,
         "coverage": result.coverage,
+        "reason": result.reason,
+        "rejected": result.rejected,
         "argv": result.argv or None,
         "tool_version": tool_version or None,  # Empty if no tool was run.
     }

@@ -11,6 +11,7 @@ from runlane.protocol import AttemptResult, ClaimedJob
 from runlane.registry.lifecycle.states import Outcome
 from runlane.scanner.lines import MAX_COVERAGE_BYTES, MAX_ERROR_CHARS, DoneLine, RecordLine
 from runlane.tools.adapters.adapter import RawRecord, ToolOutcome
+from runlane.tools.outcomes import JobReason, add_rejection, sum_rejections
 
 MAX_ARGUMENT_CHARS: Final = 1_000
 """Recorded command-line arguments are truncated to this length."""
@@ -28,12 +29,20 @@ class _JobState:
     unreadable: int = 0
     first_parse_error: str = ""
     is_truncated: bool = False
+    rejected: dict[str, int] = field(default_factory=dict)
 
     def to_result(self, outcome: Outcome, error: str | None) -> AttemptResult:
         error = error and error[:MAX_ERROR_CHARS]
         records = tuple(self.records)
         return AttemptResult(
-            self.job.job_id, self.job.attempt, outcome, error, records=records, argv=self.argv
+            self.job.job_id,
+            self.job.attempt,
+            outcome,
+            error,
+            records=records,
+            argv=self.argv,
+            reason=JobReason.INCOMPLETE if self.warnings else None,
+            rejected=self.rejected,
         )
 
     @property
@@ -94,7 +103,9 @@ class BatchTracker:
             return
         text = raw if isinstance(raw, bytes) else orjson.dumps(dict(raw))
         entry.is_truncated |= entry.size_bytes + len(text) > self._max_bytes
-        if not entry.is_truncated:
+        if entry.is_truncated:
+            add_rejection(entry.rejected, "The job exceeded its output limit.")
+        else:
             entry.records.append(text)
             entry.size_bytes += len(text)
 
@@ -103,6 +114,7 @@ class BatchTracker:
         entry = self._open.get(job_id)
         if entry is not None:
             entry.unreadable += 1
+            add_rejection(entry.rejected, reason)
             entry.first_parse_error = entry.first_parse_error or reason
 
     def get_records(self, job_id: str) -> list[RawRecord]:
@@ -122,9 +134,12 @@ class BatchTracker:
         coverage = dict(outcome.coverage)
         coverage_fits = len(orjson.dumps(coverage)) <= MAX_COVERAGE_BYTES
         notes = [*warnings, *([outcome.note] if outcome.note else [])]
+        result = entry.to_result(Outcome.COMPLETED, "; ".join(notes) or None)
         self._finished.append(
             replace(
-                entry.to_result(Outcome.COMPLETED, "; ".join(notes) or None),
+                result,
+                reason=outcome.reason or result.reason,
+                rejected=sum_rejections(result.rejected, outcome.rejected),
                 complete=outcome.complete and not warnings and coverage_fits,
                 reachable=outcome.reachable,
                 coverage=coverage if coverage_fits else {},
@@ -188,7 +203,14 @@ class ProbeTracker(BatchTracker):
         else:
             result = entry.to_result(line.outcome, line.error)
             complete = line.complete and not entry.unreadable
-            result = replace(result, complete=complete, reachable=line.reachable, coverage=line.coverage)
+            result = replace(
+                result,
+                complete=complete,
+                reachable=line.reachable,
+                coverage=line.coverage,
+                reason=line.reason or result.reason,
+                rejected=sum_rejections(result.rejected, line.rejected),
+            )
         self._add_result(result, now)
 
     def on_cancel(self, job_id: str, now: float) -> None:

@@ -8,6 +8,7 @@ from types import MappingProxyType
 from typing import Final, TypeAlias
 
 from runlane.tools import records
+from runlane.tools.outcomes import add_rejection
 from runlane.tools.records import (
     Category,
     FindingRecord,
@@ -34,9 +35,6 @@ __all__ = [
 ]
 
 Record: TypeAlias = SubdomainRecord | PortRecord | HttpRecord | UrlRecord | FindingRecord | ScreenshotRecord
-
-MAX_SAMPLE_REASONS: Final = 5
-"""Maximum number of rejection reasons stored with an attempt."""
 
 
 class Toolset(StrEnum):
@@ -96,9 +94,12 @@ class ParsedRecords:
     """The valid records of a result and the number of malformed ones."""
 
     records: Collection[Record]
-    quarantined: int
-    sample: tuple[str, ...]
-    """The first `MAX_SAMPLE_REASONS` rejection reasons."""
+    reasons: Mapping[str, int]
+    """The number of malformed records by reason."""
+
+    @property
+    def quarantined(self) -> int:
+        return sum(self.reasons.values())
 
 
 # Batches of external programs are small, which limits the impact of one bad target.
@@ -146,13 +147,10 @@ def parse_records(category: Category, raw_records: Iterable[object]) -> ParsedRe
     """Parse the records of a result, counting and skipping the malformed ones."""
     parse = RECORD_PARSERS[category]
     valid: list[Record] = []
-    quarantined = 0
-    sample: list[str] = []
+    reasons: dict[str, int] = {}
     for raw in raw_records:
         try:
             valid.append(parse(raw))
         except MalformedRecord as error:
-            quarantined += 1
-            if len(sample) < MAX_SAMPLE_REASONS:
-                sample.append(error.reason)
-    return ParsedRecords(tuple(valid), quarantined, tuple(sample))
+            add_rejection(reasons, error.reason)
+    return ParsedRecords(tuple(valid), reasons)

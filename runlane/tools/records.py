@@ -12,15 +12,20 @@ from dataclasses import dataclass
 from datetime import UTC, datetime
 from enum import StrEnum
 from typing import Any, Final, TypeVar
+from urllib.parse import quote
 
 from runlane.core.json_values import JsonValue, clean_text, sanitize_json
 from runlane.tools.hosts import MalformedHost, normalize_host, normalize_name
+from runlane.tools.outcomes import MAX_REASON_LENGTH
 from runlane.tools.portlists import PROTOCOLS
-from runlane.tools.urls import MalformedUrl, Url, parse_url
+from runlane.tools.urls import MAX_URL_LENGTH, MalformedUrl, Url, parse_url
 
 T = TypeVar("T")
 
-MAX_REASON_LENGTH: Final = 200
+MAX_KNOWN_NAMES: Final = 3_000
+"""Names that one subdomain job is asked to resolve again. They must fit into a probe's input line."""
+MAX_LINKED_NAMES: Final = 200
+MAX_EVIDENCE_LENGTH: Final = 4_000
 MAX_PNG_BYTES: Final = 4 * 1024 * 1024
 """Maximum size of a screenshot. One of 1280×800 pixels rarely needs a quarter of this."""
 MAX_PNG_SIDE: Final = 16_384
@@ -37,6 +42,9 @@ _MAX_HEADER_VALUE: Final = 4_000
 _SHA256: Final = re.compile(r"[0-9a-f]{64}")
 _CHECK: Final = re.compile(r"[a-z0-9][a-z0-9._:-]{0,199}")
 _CWE: Final = re.compile(r"CWE-[0-9]{1,6}")
+_CVE: Final = re.compile(r"CVE-[0-9]{4}-[0-9]{1,19}")
+_URL_PARTS: Final = re.compile(r"([^/]*//)(?:[^/?#]*@)?([^/?#]*)(.*)", re.DOTALL)
+_NOT_PRINTABLE: Final = re.compile(r"[^!-~]+")
 _PNG_SIGNATURE: Final = b"\x89PNG\r\n\x1a\n"
 _PNG_HEADER: Final = struct.Struct(">I4sII")
 
@@ -111,6 +119,13 @@ class Fields:
 
     def integer_or_none(self, name: str, low: int, high: int) -> int | None:
         return None if self.values.get(name) is None else self.integer(name, low, high)
+
+    def score(self, name: str, high: float) -> float | None:
+        """Return a number from 0 to `high`, or None for any other value."""
+        value = self.values.get(name)
+        if isinstance(value, bool) or not isinstance(value, int | float) or not 0 <= value <= high:
+            return None
+        return float(value)
 
     def flag(self, name: str) -> bool | None:
         value = self.values.get(name)
@@ -189,11 +204,13 @@ class Fields:
 
 @dataclass(frozen=True, slots=True)
 class SubdomainRecord:
-    """A name that exists in DNS. The natural key is `name` within the target."""
+    """The result of resolving a name. The natural key is `name` within the target."""
 
     name: str
     records: Mapping[str, tuple[str, ...]]
     """Sorted, unique values in zone file notation, for each of `RECORD_TYPES` that has any."""
+    absent: bool = False
+    """Whether DNS answered that the name does not exist. A dangling alias exists and has a CNAME."""
 
     @property
     def addresses(self) -> tuple[str, ...]:
@@ -206,51 +223,8 @@ def parse_subdomain_record(raw: object) -> SubdomainRecord:
     fields = Fields.from_raw(raw)
     name, records = fields.domain("name"), fields.child("records") or Fields({})
     by_type = {kind: sorted(set(records.texts(kind, limit=2_000, count=200))) for kind in RECORD_TYPES}
-    return SubdomainRecord(name, {kind: tuple(values) for kind, values in by_type.items() if values})
-
-
-@dataclass(frozen=True, slots=True)
-class PortRecord:
-    """An open port. The natural key is `port` and `protocol` within the asset."""
-
-    port: int
-    protocol: str
-    address: str
-    """The normalized IP address that was scanned."""
-    banner: str | None
-    """The text that the service sent on connect."""
-    tls: bool | None
-    """Whether a TLS handshake succeeded, or None if none was attempted."""
-
-
-def parse_port_record(raw: object) -> PortRecord:
-    fields = Fields.from_raw(raw)
-    address = fields.host("address")
-    if ":" not in address and not address.rpartition(".")[2].isdigit():  # Names never end in a number.
-        raise MalformedRecord(f"Field 'address' must be an IP address, not {address!r}.")
-    return PortRecord(
-        port=fields.integer("port", 1, 65_535),
-        protocol=fields.one_of("protocol", PROTOCOLS),
-        address=address,
-        banner=fields.excerpt("banner", 1_024),
-        tls=fields.flag("tls"),
-    )
-
-
-@dataclass(frozen=True, slots=True)
-class Redirect:
-    """One redirect hop: the requested URL and its 3xx status."""
-
-    url: str
-    status: int
-
-
-@dataclass(frozen=True, slots=True)
-class Technology:
-    """Software identified from a response."""
-
-    name: str
-    version: str | None
+    present = {kind: tuple(values) for kind, values in by_type.items() if values}
+    return SubdomainRecord(name, present, absent=bool(fields.flag("absent")) and not present)
 
 
 @dataclass(frozen=True, slots=True)
@@ -269,6 +243,61 @@ class Certificate:
     self_signed: bool
     expired: bool
     """At the time of the scan."""
+
+
+@dataclass(frozen=True, slots=True)
+class PortRecord:
+    """An open port. The natural key is `port` and `protocol` within the asset."""
+
+    port: int
+    protocol: str
+    address: str
+    """The normalized IP address that was scanned."""
+    banner: str | None
+    """The text that the service sent on connect."""
+    tls: bool | None
+    """Whether a TLS handshake succeeded, or None if none was attempted."""
+    service: str | None = None
+    """The application protocol, such as `ssh`."""
+    product: str | None = None
+    version: str | None = None
+    cpe: tuple[str, ...] = ()
+    certificate: Certificate | None = None
+
+
+def parse_port_record(raw: object) -> PortRecord:
+    fields = Fields.from_raw(raw)
+    address = fields.host("address")
+    if ":" not in address and not address.rpartition(".")[2].isdigit():  # Names never end in a number.
+        raise MalformedRecord(f"Field 'address' must be an IP address, not {address!r}.")
+    return PortRecord(
+        port=fields.integer("port", 1, 65_535),
+        protocol=fields.one_of("protocol", PROTOCOLS),
+        address=address,
+        banner=fields.excerpt("banner", 1_024),
+        tls=fields.flag("tls"),
+        service=fields.excerpt("service", 100),
+        product=fields.excerpt("product", 200),
+        version=fields.excerpt("version", 200),
+        cpe=fields.texts("cpe", 300, 20),
+        certificate=_parse_certificate(fields.child("certificate")),
+    )
+
+
+@dataclass(frozen=True, slots=True)
+class Redirect:
+    """One redirect hop: the requested URL and its 3xx status."""
+
+    url: str
+    status: int
+
+
+@dataclass(frozen=True, slots=True)
+class Technology:
+    """Software identified from a response."""
+
+    name: str
+    version: str | None
 
 
 @dataclass(frozen=True, slots=True)
@@ -296,6 +325,8 @@ class HttpRecord:
     favicon_sha256: bytes | None
     tls: Certificate | None
     response_ms: int | None
+    names: tuple[str, ...] = ()
+    """Unvalidated names of other hosts that the page links to."""
 
 
 def parse_http_record(raw: object) -> HttpRecord:
@@ -322,6 +353,7 @@ def parse_http_record(raw: object) -> HttpRecord:
         favicon_sha256=fields.sha256_or_none("favicon_sha256"),
         tls=_parse_certificate(fields.child("tls")),
         response_ms=fields.integer_or_none("response_ms", 0, 2**31 - 1),
+        names=fields.texts("names", 300, MAX_LINKED_NAMES),
     )
 
 
@@ -376,6 +408,8 @@ class UrlRecord:
     depth: int
     """The number of links from the start page."""
     source: str
+    names: tuple[str, ...] = ()
+    """Unvalidated names of other hosts that the page links to."""
 
 
 def parse_url_record(raw: object) -> UrlRecord:
@@ -390,6 +424,7 @@ def parse_url_record(raw: object) -> UrlRecord:
         content_type=fields.excerpt("content_type", 200),
         depth=fields.integer("depth", 0, 1_000),
         source=fields.one_of("source", URL_SOURCES),
+        names=fields.texts("names", 300, MAX_LINKED_NAMES),
     )
 
 
@@ -408,51 +443,95 @@ SEVERITIES: Final = frozenset(severity.value for severity in RecordSeverity)
 
 @dataclass(frozen=True, slots=True)
 class FindingRecord:
-    """A finding at one URL. The natural key is `key`, the hash of check, host, port, path and query."""
+    """One match of a check on a host, on a service or at a URL.
+
+    The natural key is `key`, the hash of check, host, port, path and discriminator. It leaves out the query,
+    where scanners put random payloads. Records with the same key are matches of one finding.
+    """
 
     key: bytes
     check: str
     name: str
     severity: RecordSeverity
-    url: str
+    url: str | None
     host: str
-    port: int
+    port: int | None
     description: str | None
     evidence: str | None
     """The tool is expected to mask secrets."""
     remediation: str | None
     references: tuple[str, ...]
     cwe: tuple[str, ...]
+    protocol: str | None = None
+    discriminator: str | None = None
+    """Distinguishes findings of one check at one location, such as the name of a matcher."""
+    matched_at: str | None = None
+    """The location as the tool sent it. Normalization would remove a path traversal from `url`."""
+    reproduction: str | None = None
+    cve: tuple[str, ...] = ()
+    cvss_score: float | None = None
+    cvss_vector: str | None = None
+    epss_score: float | None = None
+    cpe: tuple[str, ...] = ()
+    tags: tuple[str, ...] = ()
 
 
 def parse_finding_record(raw: object) -> FindingRecord:
-    """Parse a finding. Host and port are always derived from its URL."""
+    """Parse a finding located by `url`, or else by `host` with an optional `port` and `protocol`.
+
+    Invalid CVE IDs, CWE IDs and scores are left out, so that they do not cost the whole finding.
+    """
     fields = Fields.from_raw(raw)
     check = fields.text("check", 200)
     if not _CHECK.fullmatch(check):
         raise MalformedRecord("Field 'check' must be a lower-case identifier.")
-    url = fields.url("url")
+    sent_url = fields.excerpt("url", MAX_URL_LENGTH)
+    url = _parse_sent_url(sent_url) if sent_url else None
+    host = url.host if url else fields.host("host")
+    port = url.port if url else fields.integer_or_none("port", 1, 65_535)
+    protocol = "tcp" if url or not fields.values.get("protocol") else fields.one_of("protocol", PROTOCOLS)
+    discriminator = fields.excerpt("discriminator", 500)
     return FindingRecord(
-        key=digest(check, url.host, url.port, url.path, url.query),
+        key=digest(check, host, port or "", url.path if url else protocol, discriminator or ""),
         check=check,
         name=fields.text("name", 500),
         severity=RecordSeverity(fields.one_of("severity", SEVERITIES)),
-        url=str(url),
-        host=url.host,
-        port=url.port,
+        url=str(url) if url else None,
+        host=host,
+        port=port,
         description=fields.excerpt("description", 4_000),
-        evidence=fields.excerpt("evidence", 500),
+        evidence=fields.excerpt("evidence", MAX_EVIDENCE_LENGTH),
         remediation=fields.excerpt("remediation", 4_000),
         references=fields.texts("references", 1_000, 20),
-        cwe=_parse_cwe(fields),
+        cwe=_parse_identifiers(fields, "cwe", _CWE),
+        protocol=protocol if port else None,
+        discriminator=discriminator,
+        matched_at=fields.excerpt("matched_at", MAX_URL_LENGTH) or sent_url,
+        reproduction=fields.excerpt("reproduction", MAX_EVIDENCE_LENGTH),
+        cve=_parse_identifiers(fields, "cve", _CVE),
+        cvss_score=fields.score("cvss_score", 10),
+        cvss_vector=fields.excerpt("cvss_vector", 300),
+        epss_score=fields.score("epss_score", 1),
+        cpe=fields.texts("cpe", 300, 20),
+        tags=fields.texts("tags", 100, 50),
     )
 
 
-def _parse_cwe(fields: Fields) -> tuple[str, ...]:
-    weaknesses = fields.texts("cwe", 20, 20)
-    if not all(_CWE.fullmatch(weakness) for weakness in weaknesses):
-        raise MalformedRecord("Field 'cwe' must contain identifiers such as CWE-79.")
-    return weaknesses
+def _parse_sent_url(text: str) -> Url:
+    """Normalize an attack URL, which may have credentials, whitespace or an overlong payload."""
+    if match := _URL_PARTS.fullmatch(text):
+        scheme, authority, rest = match.groups()
+        text = scheme + authority + _NOT_PRINTABLE.sub(lambda found: quote(found[0]), rest)
+    try:
+        return parse_url(text)
+    except MalformedUrl:
+        # Percent-encoding at most triples the length.
+        return Fields({"url": text[: MAX_URL_LENGTH // 3]}).url("url")
+
+
+def _parse_identifiers(fields: Fields, name: str, pattern: re.Pattern[str]) -> tuple[str, ...]:
+    values = (text.strip().upper() for text in fields.texts(name, 50, 100))
+    return tuple(dict.fromkeys(filter(pattern.fullmatch, values)))
 
 
 @dataclass(frozen=True, slots=True)

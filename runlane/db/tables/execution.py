@@ -119,6 +119,8 @@ job_attempts = table(
     nullable("staged_at", Timestamp),
     nullable("staged_outcome", sa.Text),
     nullable("staged_error", sa.Text),
+    nullable("staged_reason", sa.Text),
+    nullable("staged_rejections", JSONB),  # Counts of the records that the worker rejected, by reason.
     nullable("coverage", JSONB),
     nullable("is_complete", sa.Boolean),
     nullable("is_reachable", sa.Boolean),

@@ -33,6 +33,7 @@ assets = table(
     # Consecutive complete scans that covered but did not find it.
     required("missed", sa.Integer, default="0"),
     nullable("gone_at", Timestamp),
+    nullable("stale_at", Timestamp),  # Set while no scan has confirmed the row for too long.
     created_at(),
     unique("workspace_id", "id"),
     unique("workspace_id", "target_id", "value"),
@@ -71,6 +72,10 @@ asset_services = table(
     required("protocol", sa.Text),
     nullable("address", INET),
     nullable("banner", sa.Text),
+    nullable("service", sa.Text),
+    nullable("product", sa.Text),
+    nullable("version", sa.Text),
+    required("cpe", ARRAY(sa.Text), default="'{}'"),
     nullable("is_tls", sa.Boolean),
     nullable("scheme", sa.Text),
     nullable("url", sa.Text),
@@ -83,6 +88,7 @@ asset_services = table(
     required("last_seen", Timestamp),
     required("missed", sa.Integer, default="0"),
     nullable("closed_at", Timestamp),
+    nullable("stale_at", Timestamp),
     unique("workspace_id", "id"),
     unique("workspace_id", "asset_id", "port", "protocol"),
     tenant_fk("asset_id", "assets", ondelete="CASCADE"),
@@ -106,6 +112,7 @@ urls = table(
     required("last_seen", Timestamp),
     required("missed", sa.Integer, default="0"),
     nullable("gone_at", Timestamp),
+    nullable("stale_at", Timestamp),
     unique("workspace_id", "id"),
     unique("workspace_id", "asset_id", "url_sha256"),
     tenant_fk("asset_id", "assets", ondelete="CASCADE"),
@@ -123,11 +130,14 @@ technologies = table(
     nullable("version", sa.Text),
     required("first_seen", Timestamp),
     required("last_seen", Timestamp),
+    nullable("tool_id", sa.Text),  # The tool that last detected it. Only that tool can miss it.
+    required("missed", sa.Integer, default="0"),
+    nullable("gone_at", Timestamp),
     unique("workspace_id", "service_id", "name"),
     tenant_fk("service_id", "asset_services", ondelete="CASCADE"),
 )
 
-# A finding on an asset.
+# A finding on a host, on a service (`port` is set) or at a URL (`url` is set too).
 vulnerabilities = table(
     "vulnerabilities",
     uuid_pk(),
@@ -140,7 +150,20 @@ vulnerabilities = table(
     required("name", sa.Text),
     required("severity", sa.Text),
     nullable("url", sa.Text),
-    required("fingerprint", sa.LargeBinary),  # SHA-256 of the asset, check and location (port, URL).
+    required("fingerprint", sa.LargeBinary),  # SHA-256 of the asset, check, location and discriminator.
+    nullable("port", sa.Integer),
+    nullable("protocol", sa.Text),
+    nullable("discriminator", sa.Text),
+    nullable("matched_at", sa.Text),
+    nullable("reproduction", sa.Text),
+    required("matches", JSONB, default="'[]'"),  # The latest scan's {matched_at, evidence, reproduction}.
+    required("cve", ARRAY(sa.Text), default="'{}'"),
+    nullable("cvss_score", sa.Double),
+    nullable("cvss_vector", sa.Text),
+    nullable("epss_score", sa.Double),
+    required("cpe", ARRAY(sa.Text), default="'{}'"),
+    required("tags", ARRAY(sa.Text), default="'{}'"),
+    nullable("profile_key", sa.LargeBinary),  # Identifies the scan profile and location that reported it.
     nullable("description", sa.Text),
     nullable("evidence", sa.Text),
     nullable("remediation", sa.Text),
@@ -152,6 +175,7 @@ vulnerabilities = table(
     required("last_seen", Timestamp),
     required("missed", sa.Integer, default="0"),
     nullable("resolved_at", Timestamp),
+    nullable("stale_at", Timestamp),
     unique("workspace_id", "id"),
     unique("workspace_id", "fingerprint"),
     tenant_fk("asset_id", "assets", ondelete="CASCADE"),

@@ -146,14 +146,16 @@ async def _close(conn: Connection, jobs: Sequence[MergeJob], tracker: MergeTrack
 
 
 def _rank(record: FindingRecord) -> tuple[object, ...]:
-    return (record.url, record.severity.value, record.name, record.evidence or "")
+    return (record.url or "", record.severity.value, record.name, record.evidence or "")
 
 
 def _row(
     fingerprint: bytes, observed: Observation[FindingRecord], services: ServiceIds
 ) -> tuple[object, ...]:
     record, job = observed.record, observed.newest
-    service_id = None if job.asset_id is None else services.get((job.asset_id, record.port))
+    service_id = (
+        None if job.asset_id is None or record.port is None else services.get((job.asset_id, record.port))
+    )
     return (
         job.workspace_id,
         job.asset_id,

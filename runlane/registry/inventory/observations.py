@@ -63,7 +63,7 @@ class MergeJob:
 
 @dataclass(frozen=True, slots=True)
 class MergeSummary:
-    """Counts of one job's records: `records` = `new` + `updated` + `outside`."""
+    """Counts of one job's records: `records` = `new` + `updated` + `outside` + `duplicate`."""
 
     records: int
     new: int
@@ -72,6 +72,8 @@ class MergeSummary:
     """Records that matched an existing entry, even a newer one."""
     outside: int = 0
     """Records skipped because they are not about the job's target or asset."""
+    duplicate: int = 0
+    """Records that repeat an earlier record of the same job."""
 
 
 @dataclass(frozen=True, slots=True)

@@ -37,6 +37,7 @@ from runlane.registry.lifecycle.states import (
     Outcome,
     decide_transition,
 )
+from runlane.tools.outcomes import JobReason, parse_reason
 
 MAX_MERGE_FAILURES: Final = 3
 """Failed merges after which a job fails. Source: Job registry, Results (three attempts)."""
@@ -95,6 +96,9 @@ class OpenAttempt:
     result_id: UUID | None
     body_key: tuple[UUID, int]
     """The job id and attempt named in the result body. They differ when a retained result is merged again."""
+    reason: JobReason | None = None
+    rejected: Mapping[str, int] = field(default_factory=dict)
+    """The number of records that were read but not reported, by reason."""
 
 
 @dataclass(frozen=True, slots=True)
@@ -124,7 +128,8 @@ _ATTEMPTS = f"""
 SELECT j.id AS job_id, j.attempt, j.workspace_id, j.run_id, j.step_id, j.tool_id, j.category, j.target_id,
        j.asset_id, j.service_id, j.dispatch_id, j.worker_id, j.failures, j.failures_before, j.free_attempts,
        j.losses, a.observed_at, a.merge_failures, a.staged_outcome, a.staged_error, a.is_complete,
-       a.is_reachable, a.coverage, a.result_id, a.body_job_id, a.body_attempt
+       a.is_reachable, a.coverage, a.result_id, a.body_job_id, a.body_attempt, a.staged_reason,
+       a.staged_rejections
 FROM jobs j
 JOIN job_attempts a ON a.job_id = j.id AND a.attempt = j.attempt
 WHERE j.dispatch_id = ANY($1::uuid[]) AND j.completed_at IS NULL AND j.status = {IN_PROGRESS}
@@ -375,6 +380,8 @@ def _to_attempt(row: Record) -> OpenAttempt:
         coverage=row["coverage"] or {},
         result_id=row["result_id"],
         body_key=(row["body_job_id"] or row["job_id"], row["body_attempt"] or row["attempt"]),
+        reason=parse_reason(row["staged_reason"]),
+        rejected=row["staged_rejections"] or {},
     )
 
 

@@ -8,7 +8,7 @@ against the worker's quota until it is staged or expires, so a host cannot fill 
 
 import hashlib
 from collections.abc import Mapping, Sequence
-from dataclasses import asdict, dataclass
+from dataclasses import asdict, dataclass, field
 from datetime import timedelta
 from typing import Final
 from uuid import UUID
@@ -24,6 +24,7 @@ from runlane.db.tables import job_results, uploads, workers
 from runlane.events import scrub_argv, scrub_text
 from runlane.registry.lifecycle.guards import IN_PROGRESS
 from runlane.registry.lifecycle.states import Outcome
+from runlane.tools.outcomes import JobReason, sum_rejections
 
 MAX_ERROR_CHARS = 2_000
 MAX_ARGUMENTS = 200
@@ -71,6 +72,9 @@ class JobOutcome:
     coverage: Mapping[str, object]
     argv: Sequence[str] | None = None
     tool_version: str | None = None
+    reason: JobReason | None = None
+    rejected: Mapping[str, int] = field(default_factory=dict)
+    """The number of records that were read but not reported, by reason."""
 
 
 @dataclass(frozen=True, slots=True)
@@ -112,10 +116,10 @@ UPDATE job_attempts a
 SET staged_at = clock_timestamp(), staged_outcome = m.outcome, staged_error = m.error,
     is_complete = m.complete, is_reachable = m.reachable, coverage = m.coverage,
     argv = CASE WHEN m.argv IS NOT NULL THEN ARRAY(SELECT jsonb_array_elements_text(m.argv::jsonb)) END,
-    tool_version = m.tool_version, result_id = $4
+    tool_version = m.tool_version, result_id = $4, staged_reason = m.reason, staged_rejections = m.rejected
 FROM unnest($5::uuid[], $6::int[], $7::text[], $8::text[], $9::bool[], $10::bool[], $11::jsonb[],
-            $12::text[], $13::text[])
-  AS m (job_id, attempt, outcome, error, complete, reachable, coverage, argv, tool_version),
+            $12::text[], $13::text[], $14::text[], $15::jsonb[])
+  AS m (job_id, attempt, outcome, error, complete, reachable, coverage, argv, tool_version, reason, rejected),
   jobs j
 WHERE a.job_id = m.job_id AND a.attempt = m.attempt AND a.dispatch_id = $1 AND a.worker_id = $2
   AND a.incarnation = $3 AND a.ended_at IS NULL AND a.staged_at IS NULL
@@ -148,6 +152,8 @@ async def stage_results(conn: Connection, submission: ResultSubmission) -> Stagi
         [dict(member.coverage) for member in members],
         _encode_argvs(members),
         [member.tool_version for member in members],
+        [member.reason for member in members],
+        [scrub_rejections(member.rejected) or None for member in members],
     )
     accepted = {row["job_id"] for row in rows}
     if result_id is not None and not accepted:
@@ -186,6 +192,11 @@ def _encode_argv(argv: Sequence[str]) -> str | None:
         return None
     kept = [argument[:MAX_ARGUMENT_CHARS] for argument in scrub_argv(argv[:MAX_ARGUMENTS])]
     return orjson.dumps(kept).decode()
+
+
+def scrub_rejections(counts: Mapping[str, int]) -> dict[str, int]:
+    """Redact rejection reasons, which may quote a tool's output."""
+    return sum_rejections(*({scrub_text(reason): count} for reason, count in counts.items()))
 
 
 def _clean_error(text: str | None) -> str | None:

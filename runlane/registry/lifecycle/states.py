@@ -191,7 +191,10 @@ class AttemptDecision:
     delay: timedelta = timedelta(0)
     """The back-off for a job that returns to pending."""
     reason: str = ""
-    """Why a job failed (`fatal`, `budget`, `infrastructure`, `quarantined`, `merge`) or was skipped."""
+    """Why a job failed (`fatal`, `budget`, `infrastructure`, `quarantined`, `merge`) or was skipped.
+
+    For a completed job, a `JobReason` if its result is inconclusive.
+    """
     retryable: bool = False
     """Whether the recovery sweep may rerun the failed job. True only for failed merges."""
 

@@ -219,10 +219,11 @@ WHERE jobs.id = $1 AND a.job_id = $3 AND a.attempt = $4
 _COPY_ATTEMPT: Final = f"""
 INSERT INTO job_attempts (job_id, attempt, workspace_id, dispatch_id, worker_id, incarnation, claim_key,
                           observed_at, staged_at, staged_outcome, coverage, is_complete, is_reachable,
-                          result_id, body_job_id, body_attempt, argv, tool_version)
+                          result_id, body_job_id, body_attempt, argv, tool_version,
+                          staged_error, staged_reason, staged_rejections)
 SELECT $1, 1, workspace_id, $2, worker_id, incarnation, '{REMERGE_KEY}', observed_at, clock_timestamp(),
        '{Outcome.COMPLETED}', coverage, is_complete, is_reachable, result_id, coalesce(body_job_id, job_id),
-       coalesce(body_attempt, attempt), argv, tool_version
+       coalesce(body_attempt, attempt), argv, tool_version, staged_error, staged_reason, staged_rejections
 FROM job_attempts WHERE job_id = $3 AND attempt = $4
 """
 

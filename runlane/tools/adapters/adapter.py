@@ -11,8 +11,9 @@ from typing import Final, Protocol, TypeAlias, cast
 from runlane.core.json_values import JsonValue
 from runlane.tools.adapters.options import Schema, ToolOptions
 from runlane.tools.addresses import parse_address
-from runlane.tools.hosts import normalize_host
-from runlane.tools.records import Fields, MalformedRecord
+from runlane.tools.hosts import MalformedHost, normalize_host
+from runlane.tools.outcomes import JobReason
+from runlane.tools.records import MAX_KNOWN_NAMES, Fields, MalformedRecord
 
 RawRecord: TypeAlias = Mapping[str, object]
 """A record in its category's format that has not been validated yet."""
@@ -32,6 +33,8 @@ class ToolJob:
     port: int | None = None
     url: str | None = None
     tls: bool | None = None
+    known_names: tuple[str, ...] = ()
+    """For subdomain jobs, the names already in the inventory, which are to be resolved again."""
 
     @property
     def url_host(self) -> str:
@@ -80,6 +83,9 @@ class ToolOutcome:
     """The reason for a retryable failure."""
     note: str | None = None
     """A warning to show with the result."""
+    reason: JobReason | None = None
+    rejected: Mapping[str, int] = field(default_factory=dict)
+    """The number of records that were read but not reported, by reason."""
 
 
 class OutputReader(Protocol):
@@ -184,12 +190,13 @@ def read_job(job_id: str, spec: Mapping[str, object]) -> ToolJob:
         host = fields.host("host")
         url = None if spec.get("url") is None else fields.url("url")
         port, tls = fields.integer_or_none("port", 1, 65_535), fields.flag("tls")
-    except MalformedRecord as error:
+        names = tuple(map(normalize_host, fields.texts("known_names", 300, MAX_KNOWN_NAMES)))
+    except (MalformedRecord, MalformedHost) as error:
         raise BadTarget(f"The job's target is invalid. {error}") from error
     if url is not None and url.host != host:
         raise BadTarget(f"target.url must be on host {host}, not {url.host}.")
     return ToolJob(
-        job_id, host, _parse_address(spec.get("address"), host), port, str(url) if url else None, tls
+        job_id, host, _parse_address(spec.get("address"), host), port, str(url) if url else None, tls, names
     )
 
 

@@ -12,6 +12,7 @@ import orjson
 from runlane.core.json_values import sanitize_json
 from runlane.tools.adapters.adapter import BadTarget, ProcessResult, RawRecord, ToolJob, ToolOutcome
 from runlane.tools.adapters.options import ToolOptions
+from runlane.tools.outcomes import parse_reason, sum_rejections
 from runlane.tools.records import MalformedRecord
 
 MAX_ERROR_LENGTH: Final = 2_000
@@ -22,7 +23,15 @@ MAX_COVERAGE_BYTES: Final = 16_384
 
 def job_line(job: ToolJob, options: Mapping[str, object], platform: ToolOptions) -> bytes:
     """Encode the job as the single line that a container reads from standard input."""
-    target = {"host": job.host, "address": job.address, "port": job.port, "url": job.url, "tls": job.tls}
+    target: dict[str, object] = {
+        "host": job.host,
+        "address": job.address,
+        "port": job.port,
+        "url": job.url,
+        "tls": job.tls,
+    }
+    if job.known_names:
+        target["known_names"] = job.known_names
     rules = {"allow": list(platform.allow), "bound": platform.is_bound, "deny": list(platform.deny)}
     return orjson.dumps({"job": job.job_id, "target": target, "options": {**options, **rules}}) + b"\n"
 
@@ -73,6 +82,8 @@ class RecordReader:
             reachable=done.get("reachable") is True,
             coverage=coverage or {},
             note=error,
+            reason=parse_reason(done.get("reason")),
+            rejected=sum_rejections(done.get("rejected")),
         )
 
 

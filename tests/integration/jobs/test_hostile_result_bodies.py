@@ -22,7 +22,7 @@ from tests.support.scanner.scan_host import FakeScanWorker, enroll
 
 pytestmark = [pytest.mark.integration, pytest.mark.slow]
 
-QUARANTINED = "SELECT (summary ->> 'quarantined')::int FROM job_attempts WHERE ended_at IS NOT NULL"
+QUARANTINED = "SELECT (summary ->> 'rejected')::int FROM job_attempts WHERE ended_at IS NOT NULL"
 NAMES = "SELECT array_agg(value ORDER BY value) FROM assets WHERE NOT is_primary"
 
 
@@ -138,7 +138,7 @@ async def test_long_line_is_merged_in_chunks(
     found = [*(f"n{number}.b.test" for number in range(7)), "own.b.test"]
     assert await harness.pool.fetchval(NAMES) == [*found, "true.a.test"]
     assert sorted(row[0] or 0 for row in await harness.pool.fetch(QUARANTINED)) == [0, 1]
-    assert await harness.pool.fetchval("SELECT max((summary ->> 'records')::int) FROM job_attempts") == 9
+    assert await harness.pool.fetchval("SELECT max((summary ->> 'read')::int) FROM job_attempts") == 10
 
 
 @pytest.mark.parametrize(

@@ -89,7 +89,7 @@ async def run_probe(tool: str, targets: Sequence[Json], options: Json) -> list[R
 
 def parsed(tool: str, result: Result, kind: type[R]) -> list[R]:
     reading = parse_records(TOOLS[tool].category, result.records)
-    assert reading.quarantined == 0, reading.sample
+    assert reading.quarantined == 0, reading.reasons
     return [record for record in reading.records if isinstance(record, kind)]
 
 

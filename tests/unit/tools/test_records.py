@@ -16,7 +16,7 @@ FINDING: dict[str, Any] = {
     "host": "elsewhere.test",
     "port": 1,
     "description": "d",
-    "evidence": "e" * 600,
+    "evidence": "e" * 5_000,
     "remediation": None,
     "references": ["https://example.com/"],
     "cwe": ["CWE-527"],
@@ -112,7 +112,7 @@ def test_finding_key_depends_on_port_and_path() -> None:
     first = records.parse_finding_record(FINDING)
 
     assert (first.host, first.port) == ("app.lab.test", 8080)
-    assert first.evidence == "e" * 500
+    assert first.evidence == "e" * 4_000
     assert first.key == records.parse_finding_record(FINDING | {"evidence": "other", "severity": "low"}).key
     assert (
         first.key != records.parse_finding_record(FINDING | {"url": "http://app.lab.test:8081/.git/HEAD"}).key
@@ -124,14 +124,14 @@ def test_finding_key_depends_on_port_and_path() -> None:
 
 
 def test_malformed_records_are_quarantined_individually() -> None:
-    raws = [FINDING, *[FINDING | {"severity": f"bad{n}"} for n in range(7)], None, FINDING | {"cwe": ["x"]}]
+    raws = [FINDING, *[FINDING | {"severity": f"bad{n}"} for n in range(7)], None, FINDING | {"cwe": "x"}]
 
     parsed = parse_records(Category.VULNERABILITIES, raws)
 
     assert len(parsed.records) == 1
     assert parsed.quarantined == 9
-    assert len(parsed.sample) == 5
-    assert parsed.sample[0].startswith("Field 'severity' must be one of: critical")
+    assert list(parsed.reasons.values()) == [7, 1, 1]
+    assert next(iter(parsed.reasons)).startswith("Field 'severity' must be one of: critical")
 
 
 def test_bench_has_no_records() -> None:

@@ -81,7 +81,7 @@ def test_every_raw_record_is_either_kept_or_counted(category: Category, values: 
     parsed = parse_records(category, values)
 
     assert len(parsed.records) + parsed.quarantined == len(values)
-    assert len(parsed.sample) == min(parsed.quarantined, 5)
+    assert len(parsed.reasons) <= min(parsed.quarantined, 11)
 
 
 PARTS = st.text(alphabet=st.characters(exclude_categories=["Cs"]), max_size=20)

@@ -1,0 +1,48 @@
+"""The reasons that a tool gives for an inconclusive result and for rejected records."""
+
+from collections.abc import Mapping
+from enum import StrEnum
+from typing import Final
+
+from runlane.core.json_values import clean_text
+
+MAX_REASON_LENGTH: Final = 200
+MAX_REJECTION_REASONS: Final = 10
+OTHER_REASONS: Final = "Other reasons."
+
+
+class JobReason(StrEnum):
+    """Why a completed job could not scan all of its subject. It describes the host and is not a failure."""
+
+    UNREACHABLE = "unreachable"
+    UNRESOLVED = "unresolved"  # the name has no address
+    RATE_LIMITED = "rate_limited"
+    SERVER_ERROR = "server_error"
+    TLS_REJECTED = "tls_rejected"
+    NO_SCREENSHOT = "no_screenshot"
+    INCOMPLETE = "incomplete"  # a limit was reached, or part of the result was lost
+
+
+def parse_reason(value: object) -> JobReason | None:
+    """Parse a reason from tool output. An unknown one becomes `INCOMPLETE`."""
+    if value is None:
+        return None
+    return next((reason for reason in JobReason if reason == value), JobReason.INCOMPLETE)
+
+
+def add_rejection(counts: dict[str, int], reason: str, count: int = 1) -> None:
+    """Count rejected records. After `MAX_REJECTION_REASONS` distinct reasons, the rest share one entry."""
+    reason = clean_text(reason)[:MAX_REASON_LENGTH]
+    if reason not in counts and len(counts) >= MAX_REJECTION_REASONS:
+        reason = OTHER_REASONS
+    counts[reason] = counts.get(reason, 0) + count
+
+
+def sum_rejections(*sources: object) -> dict[str, int]:
+    """Add up untrusted `{reason: count}` mappings, ignoring anything of another shape."""
+    counts: dict[str, int] = {}
+    for source in sources:
+        for reason, count in source.items() if isinstance(source, Mapping) else ():
+            if isinstance(reason, str) and type(count) is int and 0 < count < 2**31:
+                add_rejection(counts, reason, count)
+    return counts
