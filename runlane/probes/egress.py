@@ -6,6 +6,7 @@ only for Host and SNI. Excluded names, addresses and ports are refused before an
 
 import asyncio
 import socket
+from collections.abc import Mapping
 from contextlib import suppress
 from typing import Final
 
@@ -13,7 +14,8 @@ from runlane.core.rate import RequestSpacer
 from runlane.probes.job import BadInput, EgressDenied, ProbeOptions, ProbeTarget
 from runlane.probes.resolver import Resolver
 from runlane.tools.addresses import is_allowed, parse_address
-from runlane.tools.hosts import MalformedHost, normalize_host
+from runlane.tools.hosts import MalformedHost, is_under, normalize_host
+from runlane.tools.portlists import PRINTER_PORTS
 
 CONNECT_TIMEOUT_S: Final = 5.0
 
@@ -101,6 +103,38 @@ class Egress:
             sock.close()
             raise
         return sock
+
+
+class Scope:
+    """The hosts that redirects and page content may lead to, each pinned to one address.
+
+    These are the keys of `addresses` and, if a `domain` is given, the names in that domain.
+    """
+
+    def __init__(self, egress: Egress, addresses: Mapping[str, str], domain: str | None = None) -> None:
+        self._egress = egress
+        self._addresses = dict(addresses)
+        self._domain = domain
+
+    async def resolve(self, host: str, port: int) -> str:
+        """Return the address to which requests for a normalized host and a port may be sent.
+
+        Raises:
+            EgressDenied: The destination is out of scope, excluded or a printer port.
+            DnsLookupError: The DNS query failed.
+            OSError: The host has no address.
+        """
+        self._egress.check_exclusions(host, port)
+        if port in PRINTER_PORTS:
+            raise EgressDenied(f"Port {port} is a printer port, to which no data is sent.")
+        if host not in self._addresses:
+            if self._domain is None or not is_under(host, self._domain):
+                raise EgressDenied(f"{host} is outside the scope of the scan.")
+            addresses = await self._egress.resolve(host)
+            if not addresses:
+                raise OSError(f"{host} has no IP address.")
+            self._addresses.setdefault(host, addresses[0])
+        return self._egress.check_address(self._addresses[host])
 
 
 def _refuse_self_connection(sock: socket.socket) -> None:

@@ -1,0 +1,64 @@
+"""URLs that scans never request: links that change state, and a step's `exclude_paths`."""
+
+import re
+from dataclasses import dataclass
+from fnmatch import fnmatchcase
+from typing import Final
+from urllib.parse import unquote
+
+from runlane.tools.urls import Url
+
+MAX_EXCLUDED_PATHS: Final = 100
+
+_SESSION_WORDS: Final = (
+    "(?:log|sign)[_-]?(?:out|off)|end[_-]?session|abmelden|ausloggen|deconnexion|cerrar[_-]?sesion"
+)
+_ACTION_WORDS: Final = (
+    "del|delete|remove|destroy|erase|purge|wipe|trash|truncate|flush|revoke|unsubscribe|deactivate|disable"
+    "|disconnect|cancel|uninstall|reset|factoryreset|reboot|restart|shutdown|power[_-]?off|halt|stop|kill"
+    "|terminate|exit|quit"
+)
+_WORD_END: Final = r"$|[/?&=;#_-]|(?-i:[A-Z])|\.(?:php|as[ph]|js[pf]|json|cgi|cfm|pl|do|action|[sx]?htm)"
+
+UNSAFE_URL_PATTERN: Final = (
+    rf"(?i)^[a-z]+://[^/]+/(?:.*(?:{_SESSION_WORDS})"
+    rf"|(?:.*[/?&=;._-])?(?:do)?(?:{_ACTION_WORDS})(?:all|user|account)?)(?:{_WORD_END})"
+)
+"""Matches URLs such as `/logout` and `/item?action=delete`. Valid in both Python and RE2."""
+
+_UNSAFE_URL: Final = re.compile(UNSAFE_URL_PATTERN)
+_GLOB: Final = re.compile(r"[/*][^\x00-\x1f]{0,199}")
+
+
+def read_excluded_paths(value: object) -> tuple[str, ...]:
+    """Return the `exclude_paths` option, which may be null. Raises `ValueError` if it is invalid."""
+    if value is None:
+        return ()
+    if not isinstance(value, list) or len(value) > MAX_EXCLUDED_PATHS:
+        raise ValueError(f"Use a list of at most {MAX_EXCLUDED_PATHS} paths, such as /admin/ or *.pdf")
+    for glob in value:
+        if not isinstance(glob, str) or not _GLOB.fullmatch(glob):
+            raise ValueError(f"Path {glob!r:.100} must start with / or * and have at most 200 characters")
+    return tuple(value)
+
+
+def exclusion_pattern(glob: str) -> str:
+    """Translate an excluded path to an RE2 pattern for whole URLs. Commas are escaped for list flags."""
+    path = ".*".join(map(re.escape, glob.split("*"))).replace(",", r"\x2c")
+    return f"(?i)^[a-z]+://[^/]+{path}"
+
+
+@dataclass(frozen=True, slots=True)
+class PathExclusions:
+    globs: tuple[str, ...] = ()
+    """Case-insensitive prefixes of the path and query, in which `*` matches any text."""
+    allows_unsafe: bool = False
+    """Whether URLs that match `UNSAFE_URL_PATTERN` may be requested."""
+
+    def covers(self, url: Url) -> bool:
+        # Servers decode escapes and merge slashes, so neither may hide an excluded path.
+        target = re.sub(r"[/\\]+", "/", unquote(url.path)) + (f"?{unquote(url.query)}" if url.query else "")
+        if not self.allows_unsafe and _UNSAFE_URL.match(url.origin + target[1:]):
+            return True
+        patterns = (re.sub(r"[?\[]", r"[\g<0>]", unquote(glob).lower()) + "*" for glob in self.globs)
+        return any(fnmatchcase(target.lower(), pattern) for pattern in patterns)
