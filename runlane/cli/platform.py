@@ -2,6 +2,7 @@
 
 import asyncio
 import signal
+import ssl
 from collections.abc import AsyncIterator, Awaitable, Callable, Coroutine, Mapping
 from contextlib import asynccontextmanager
 from dataclasses import dataclass, replace
@@ -47,6 +48,15 @@ PROCESSES: Final[Mapping[str, tuple[str, ...]]] = {
 }
 """CLI arguments of each process, by name."""
 
+_PRELOADED_MODULES: Final = (
+    "runlane.cli",
+    "api.server",
+    "lanes.runner",
+    "runlane.gateway.server",
+    "runlane.queue_worker",
+    "runlane.scanner.worker",
+    "runlane.worker",
+)
 _SERVER_ONLY_VARIABLES: Final = (
     "RUNLANE_DATABASE_URL",
     "RUNLANE_DATABASE_API_URL",
@@ -97,7 +107,9 @@ async def open_platform(options: PlatformOptions, env: Mapping[str, str]) -> Asy
         StackBusy: Another process is using the state directory.
         StackError: A server or process could not be started.
     """
-    async with Stack.open(options.state_dir, env, guarded=options.guarded) as stack:
+    async with Stack.open(
+        options.state_dir, env, guarded=options.guarded, preload=_PRELOADED_MODULES
+    ) as stack:
         url = f"http://127.0.0.1:{stack.port('api')}"
         settings = _settings(stack.environment() | {"RUNLANE_API_URL": url})
         await migrate_database(settings)
@@ -227,7 +239,10 @@ class ApiProbe:
         """
         headers = {"Authorization": f"Bearer {self.profile.api_key}"}
         url = self.profile.api_url
-        async with httpx2.AsyncClient(base_url=url, trust_env=False, timeout=_TIMEOUT_S) as client:
+        no_roots = ssl.SSLContext(ssl.PROTOCOL_TLS_CLIENT)  # Loading the system's takes 45 ms per probe.
+        async with httpx2.AsyncClient(
+            base_url=url, trust_env=False, timeout=_TIMEOUT_S, verify=no_roots
+        ) as client:
             try:
                 response = await client.get(path, headers=headers)
             except httpx2.TransportError as error:

@@ -13,6 +13,7 @@ from typing import Final
 import structlog
 
 from runlane.embedded.errors import StackError
+from runlane.embedded.fork_server import ForkServer
 from runlane.embedded.processes import READY_TIMEOUT_S, ProcessSpec, RunningProcess, adopt, launch, wait_ready
 from runlane.embedded.state import StackState, find_by_argv
 
@@ -49,12 +50,18 @@ class ProcessMonitor:
     """Monitor that keeps one process running between `start()` and `stop()`."""
 
     def __init__(
-        self, name: str, make_spec: Callable[[], ProcessSpec], state: StackState, log_path: Path
+        self,
+        name: str,
+        make_spec: Callable[[], ProcessSpec],
+        state: StackState,
+        log_path: Path,
+        fork_server: ForkServer | None = None,
     ) -> None:
         self.name = name
         self._make_spec = make_spec
         self._state = state
         self._log_path = log_path
+        self._fork_server = fork_server
         self._process: RunningProcess | None = None
         self._task: asyncio.Task[None] | None = None
         self._phase = ProcessState.STOPPED
@@ -155,7 +162,8 @@ class ProcessMonitor:
     async def _launch(self, timeout_s: float | None) -> None:
         spec = self._make_spec()
         self._set_phase(ProcessState.STARTING)
-        process = launch(spec, self._log_path)
+        can_fork = self._fork_server is not None and await self._fork_server.can_run(spec.argv, spec.env)
+        process = launch(spec, self._log_path, self._fork_server if can_fork else None)
         self._register(process, adopted=False)
         await wait_ready(spec, process, self._log_path, timeout_s)
         self._set_phase(ProcessState.READY)

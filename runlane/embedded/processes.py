@@ -16,9 +16,11 @@ import structlog
 from runlane.core import errors
 from runlane.core.processes import kill_group, kill_process
 from runlane.embedded.errors import ProcessDied, StackError
+from runlane.embedded.fork_server import ForkedProcess, ForkServer
 from runlane.embedded.state import ProcessRecord
 
 POLL_S: Final = 0.03
+MAX_PROBE_INTERVAL_S: Final = 0.25
 READY_TIMEOUT_S: Final = 120.0
 LOG_ROTATE_BYTES: Final = 10 * 1024 * 1024
 TAIL_BYTES: Final = 1500
@@ -51,7 +53,7 @@ class ProcessSpec:
 class RunningProcess:
     """A live process: started here, or adopted from an earlier supervisor."""
 
-    def __init__(self, record: ProcessRecord, child: subprocess.Popen[bytes] | None) -> None:
+    def __init__(self, record: ProcessRecord, child: subprocess.Popen[bytes] | ForkedProcess | None) -> None:
         self.record = record
         self._child = child
 
@@ -91,7 +93,7 @@ class RunningProcess:
             self._child.returncode = 0  # Suppresses Popen's ResourceWarning.
 
 
-def launch(spec: ProcessSpec, log_path: Path) -> RunningProcess:
+def launch(spec: ProcessSpec, log_path: Path, fork_server: ForkServer | None = None) -> RunningProcess:
     """Start a process in its own session, appending its output to the log.
 
     Raises:
@@ -104,24 +106,28 @@ def launch(spec: ProcessSpec, log_path: Path) -> RunningProcess:
     argv = [*spec.prefix, *spec.argv]
     with log_path.open("ab") as log_file:
         try:
-            child = subprocess.Popen(
-                argv,
-                stdin=subprocess.DEVNULL,
-                stdout=log_file,
-                stderr=subprocess.STDOUT,
-                env=dict(spec.env),
-                cwd=spec.cwd,
-                user=spec.user,
-                group=spec.user,
-                extra_groups=None if spec.user is None else [],
-                start_new_session=True,
-                umask=0o077,
-            )
+            child: subprocess.Popen[bytes] | ForkedProcess
+            if fork_server is not None:
+                child = fork_server.fork(argv, spec.env, spec.cwd, log_file.fileno())
+            else:
+                child = subprocess.Popen(
+                    argv,
+                    stdin=subprocess.DEVNULL,
+                    stdout=log_file,
+                    stderr=subprocess.STDOUT,
+                    env=dict(spec.env),
+                    cwd=spec.cwd,
+                    user=spec.user,
+                    group=spec.user,
+                    extra_groups=None if spec.user is None else [],
+                    start_new_session=True,
+                    umask=0o077,
+                )
         except OSError as error:
             raise StackError(f"Cannot start {spec.name} ({argv[0]}): {error}") from error
     record = ProcessRecord.from_pid(child.pid, spec.stop_signal)
     if record is None:
-        code = child.wait()
+        code = child.wait() if isinstance(child, subprocess.Popen) else child.poll()
         raise ProcessDied(f"{spec.name} exited immediately with code {code}.\n{format_log_tail(log_path)}")
     return RunningProcess(record, child)
 
@@ -146,11 +152,13 @@ async def wait_ready(
         StackError: The process exited or was not ready within `timeout_s`.
     """
     reason = "The readiness probe did not finish."
+    delay_s = POLL_S
     try:
         async with asyncio.timeout(timeout_s):
             while (problem := await _probe(spec, process, log_path)) is not None:
                 reason = problem
-                await asyncio.sleep(POLL_S)
+                await asyncio.sleep(delay_s)
+                delay_s = min(MAX_PROBE_INTERVAL_S, delay_s * 1.5)
     except TimeoutError as error:
         raise StackError(
             f"{spec.name} not ready after {timeout_s} s: {reason}\n{format_log_tail(log_path)}"

@@ -7,7 +7,8 @@ persists in the state folder between runs.
 import asyncio
 import json
 import signal
-from collections.abc import AsyncIterator, Callable, Mapping
+import sys
+from collections.abc import AsyncIterator, Callable, Mapping, Sequence
 from contextlib import asynccontextmanager
 from dataclasses import replace
 from pathlib import Path
@@ -17,6 +18,7 @@ import structlog
 
 from runlane.core.files import write_private
 from runlane.embedded.errors import ProcessDied, StackError
+from runlane.embedded.fork_server import ForkServer
 from runlane.embedded.object_store import ObjectStore
 from runlane.embedded.postgres import PostgresServer
 from runlane.embedded.process_monitor import ProcessMonitor, ProcessState, ProcessStatus, stop_leftover
@@ -51,6 +53,7 @@ class Stack:
         self._state = state
         self._monitors: dict[str, ProcessMonitor] = {}
         self._is_detached = False
+        self.fork_server: ForkServer | None = None
         self._services: dict[str, EmbeddedServer] = {
             name: server(folder / name, state, self._env)
             for name, server in SERVERS.items()
@@ -60,12 +63,13 @@ class Stack:
     @classmethod
     @asynccontextmanager
     async def open(
-        cls, state_dir: Path, env: Mapping[str, str], *, guarded: bool = False
+        cls, state_dir: Path, env: Mapping[str, str], *, guarded: bool = False, preload: Sequence[str] = ()
     ) -> AsyncIterator[Self]:
         """Run a state folder's servers for the duration of the block.
 
         Servers that are configured in `env` (see `EXTERNAL_VARIABLES`) are not started. If this process is
-        killed, the servers keep running for the next `open` to adopt, unless `guarded` is set.
+        killed, the servers keep running for the next `open` to adopt, unless `guarded` is set. On Linux,
+        processes that run one of the `preload` modules are forked from a server that has imported them all.
 
         Raises:
             StackBusy: Another process is using the folder.
@@ -78,11 +82,15 @@ class Stack:
             stack = cls(folder, env, state)
             watchdog = await start_watchdog(folder) if guarded else None
             try:
+                if preload and sys.platform == "linux":
+                    stack._start_fork_server(preload)
                 await stack._start_servers()
                 write_private(environment_file(folder), json.dumps(stack.environment(), indent=1).encode())
                 yield stack
             finally:
                 await stack._close()
+                if stack.fork_server is not None:
+                    await stack.fork_server.aclose()
                 if watchdog is not None:
                     await watchdog.communicate(b"\n")
 
@@ -175,6 +183,11 @@ class Stack:
         """Leave all processes running when the block exits."""
         self._is_detached = True
 
+    def _start_fork_server(self, modules: Sequence[str]) -> None:
+        env = {name: value for name, value in self._env.items() if not name.startswith("RUNLANE_")}
+        env["RUNLANE_STATE_DIR"] = str(self.folder)
+        self.fork_server = ForkServer(modules, env, self.log_path("fork-server"))
+
     async def _start_servers(self) -> None:
         # Adopt only servers. Leftover Runlane processes may be running outdated code.
         clients = [name for name in self._state.processes if name not in self._services]
@@ -220,7 +233,7 @@ class Stack:
         return bool(taken)
 
     def _create_monitor(self, name: str, make_spec: Callable[[], ProcessSpec]) -> ProcessMonitor:
-        return ProcessMonitor(name, make_spec, self._state, self.log_path(name))
+        return ProcessMonitor(name, make_spec, self._state, self.log_path(name), self.fork_server)
 
     def _get_monitor(self, name: str) -> ProcessMonitor:
         monitor = self._monitors.get(name)

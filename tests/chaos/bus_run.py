@@ -6,7 +6,6 @@ Afterwards every committed event must have reached each consumer once.
 
 import asyncio
 import signal
-import sys
 import time
 from collections import Counter
 from collections.abc import AsyncIterator, Sequence
@@ -20,6 +19,7 @@ from redis.exceptions import RedisError
 
 from runlane.bus.audit import AuditContext
 from runlane.cli.platform import Platform, PlatformOptions, open_platform
+from runlane.core.processes import python_argv
 from runlane.db.connection import Pool, open_pool
 from runlane.embedded.processes import ProcessSpec
 from runlane.events import Lane
@@ -152,7 +152,7 @@ class BusChaosRun:
 
     async def _start_second_replica(self) -> None:
         env = {"RUNLANE_API_URL": self._platform.settings.api_url, "PYTHONUNBUFFERED": "1"}
-        argv = (sys.executable, "-m", "runlane.cli", "lanes")
+        argv = python_argv("runlane.cli", "lanes")
         await self._platform.stack.start_process(ProcessSpec(REPLICAS[1], argv, env))
 
     async def _lanes_started(self) -> bool:

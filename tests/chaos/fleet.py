@@ -1,9 +1,7 @@
 """Extra scan workers that can be killed, suspended or partitioned. They are not restarted automatically."""
 
-import asyncio
 import os
 import signal
-import sys
 from collections.abc import AsyncIterator, Mapping, Sequence
 from contextlib import AbstractAsyncContextManager, AsyncExitStack, asynccontextmanager
 from dataclasses import dataclass
@@ -12,6 +10,8 @@ from typing import Final
 from urllib.parse import urlsplit
 from uuid import UUID
 
+from runlane.core.processes import python_argv
+from runlane.embedded.processes import ProcessSpec, RunningProcess, launch
 from tests.chaos.link import Link
 from tests.e2e.installation import Installation, until
 
@@ -37,7 +37,7 @@ class ScanWorker:
     environment: Mapping[str, str]
     log_path: Path
     id: UUID | None = None
-    process: asyncio.subprocess.Process | None = None
+    process: RunningProcess | None = None
 
     def send(self, signum: signal.Signals) -> None:
         assert self.process is not None
@@ -78,15 +78,8 @@ class Fleet:
         """Start a new incarnation and wait until it is online."""
         pool = self._installation.pool
         now = await pool.fetchval("SELECT clock_timestamp()")
-        with worker.log_path.open("ab") as sink:
-            worker.process = await asyncio.create_subprocess_exec(
-                *(sys.executable, "-m", "runlane.cli", "worker", "scan"),
-                stdin=asyncio.subprocess.DEVNULL,
-                stdout=sink,
-                stderr=sink,
-                env=dict(worker.environment),
-                start_new_session=True,
-            )
+        spec = ProcessSpec(worker.name, python_argv("runlane.cli", "worker", "scan"), worker.environment)
+        worker.process = launch(spec, worker.log_path, self._installation.platform.stack.fork_server)
 
         async def has_joined() -> bool:
             worker_id = await pool.fetchval(_JOINED_WORKER, worker.name, now)
@@ -106,9 +99,8 @@ class Fleet:
         await until(is_seen, JOIN_LIMIT_S)
 
     async def kill(self, worker: ScanWorker) -> None:
-        if worker.process is not None and worker.process.returncode is None:
-            worker.process.kill()
-            await worker.process.wait()
+        if worker.process is not None:
+            await worker.process.stop(signal.SIGKILL, JOIN_LIMIT_S)
 
 
 async def _create_worker(

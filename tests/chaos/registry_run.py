@@ -1,7 +1,6 @@
 """A chaos run of the job registry: load, fault injection and invariant checks."""
 
 import asyncio
-import sys
 import time
 from collections import Counter
 from collections.abc import Awaitable
@@ -14,6 +13,7 @@ import psutil
 import structlog
 
 from runlane.core.errors import Unavailable
+from runlane.core.processes import python_argv
 from runlane.embedded.errors import StackError
 from runlane.embedded.processes import ProcessSpec
 from runlane.maintenance.invariants import check
@@ -160,7 +160,7 @@ class RegistryChaosRun:
             "RUNLANE_WORKER_ENROLLMENT_KEY": platform.profile.enrollment_key,
             "RUNLANE_STATE_DIR": str(folder),
         }
-        argv = (sys.executable, "-m", "runlane.cli", "worker", "scan")
+        argv = python_argv("runlane.cli", "worker", "scan")
         await platform.stack.start_process(ProcessSpec("scan-2", argv, env))
 
         async def has_joined() -> bool:

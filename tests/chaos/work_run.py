@@ -3,7 +3,6 @@
 import asyncio
 import os
 import random
-import sys
 from collections import Counter
 from dataclasses import dataclass, field
 from datetime import timedelta
@@ -13,6 +12,7 @@ from typing import Final
 import psutil
 
 from runlane.cli.platform import PROCESSES, Platform, PlatformOptions, open_platform
+from runlane.core.processes import python_argv
 from runlane.db.connection import Pool, open_pool
 from runlane.embedded.processes import ProcessSpec
 from runlane.maintenance import invariants
@@ -94,7 +94,7 @@ async def run_work_chaos(folder: Path, plan: WorkPlan) -> WorkOutcome:
         open_platform(options, {**os.environ, **SETTINGS, "PYTHONPATH": str(site)}) as platform,
         await open_pool(platform.settings.database_system_url, size=2, name="chaos") as pool,
     ):
-        argv = (sys.executable, "-m", "runlane.cli", *PROCESSES["work"])
+        argv = python_argv("runlane.cli", *PROCESSES["work"])
         await asyncio.gather(*(platform.stack.start_process(ProcessSpec(name, argv)) for name in WORKERS))
         return await _WorkChaosRun(platform, pool, folder / "executions").run(plan)
 

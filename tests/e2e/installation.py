@@ -219,7 +219,7 @@ class Installation:
     def _orphan_processes(self) -> list[str]:
         stack = self.platform.stack
         supervised = [status.pid for status in stack.status() if status.pid is not None]
-        return leftovers.orphan_processes(stack.folder, supervised)
+        return leftovers.orphan_processes(stack.folder, supervised, stack.fork_server)
 
     async def assert_at_rest(self, *run_ids: UUID, after_sweep: bool = False) -> None:
         """Assert that the invariants hold and that the runs left nothing behind.

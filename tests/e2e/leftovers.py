@@ -12,6 +12,7 @@ from temporalio.testing import ActivityEnvironment
 from activities.sweeps import SweepActivities, SweepBuckets, SweepPartInput
 from runlane.core import names
 from runlane.db.connection import Pool
+from runlane.embedded.fork_server import ForkServer
 from runlane.maintenance.model import Retention, SweepConfig, SweepPart
 from runlane.scanner.containers.engine import ContainerEngine
 from runlane.storage import Storage
@@ -25,10 +26,12 @@ _REFERENCED_KEYS: Final[Mapping[str, str]] = {
 }
 
 
-def orphan_processes(folder: Path, known: Collection[int]) -> list[str]:
+def orphan_processes(folder: Path, known: Collection[int], fork_server: ForkServer | None) -> list[str]:
     """List this state directory's processes that do not descend from a known process."""
     descriptions = []
     for process in psutil.process_iter():
+        if fork_server is not None and process.pid == fork_server.pid:
+            continue
         try:
             state_dir = process.environ().get("RUNLANE_STATE_DIR", "")
             if Path(state_dir).is_relative_to(folder) and not _lineage(process) & set(known):

@@ -1,7 +1,6 @@
 """Rolling replacement of processes, and API clients that run during it."""
 
 import asyncio
-import sys
 from collections import Counter
 from collections.abc import AsyncIterator, Sequence
 from contextlib import asynccontextmanager, suppress
@@ -11,6 +10,8 @@ from uuid import uuid4
 import httpx2
 
 from runlane.cli.platform import PROCESSES
+from runlane.core.processes import python_argv
+from runlane.db.connection import Pool
 from runlane.embedded.processes import ProcessSpec
 from tests.e2e.installation import Installation, until
 from tests.support.tcp_proxy import forward
@@ -20,6 +21,11 @@ RETRYABLE = frozenset({409, 429, 503})
 
 RETRY_TIMEOUT_S = 60.0
 """The retry limit for one request."""
+
+MAX_OPEN_RUNS = 24
+"""Four times the worker's concurrency. Without a limit, a slow machine falls ever further behind."""
+_OPEN_JOBS = """SELECT count(*) FROM jobs j JOIN job_histories r ON r.id = j.run_id
+WHERE r.name = 'upgrade' AND j.completed_at IS NULL"""
 
 PAUSE_S = 0.05
 STARTUP_TIMEOUT_S = 90.0
@@ -54,6 +60,7 @@ class Callers:
     url: str
     key: str
     target: str
+    pool: Pool
     stop: asyncio.Event = field(default_factory=asyncio.Event)
     statuses: Counter[int] = field(default_factory=Counter)
     refused: list[str] = field(default_factory=list)
@@ -80,6 +87,8 @@ class Callers:
             if result is not None:
                 self.runs.add(str(result["run_id"]))
             await asyncio.sleep(PAUSE_S * 4)
+            while not self.stop.is_set() and await self.pool.fetchval(_OPEN_JOBS) >= MAX_OPEN_RUNS:  # noqa: ASYNC110
+                await asyncio.sleep(PAUSE_S * 4)
 
     async def _send(
         self, method: str, path: str, body: object, headers: dict[str, str]
@@ -117,7 +126,7 @@ class Upgrade:
         """Start a temporary replica, restart the process, then stop the replica."""
         stack = self.installation.platform.stack
         replica = f"{name}-next"
-        argv = (sys.executable, "-m", "runlane.cli", *PROCESSES[name])
+        argv = python_argv("runlane.cli", *PROCESSES[name])
         initial_relays = await self._relays()
         await stack.start_process(ProcessSpec(replica, argv, env))
         await until(lambda: self._is_ready(replica, 1, initial_relays), STARTUP_TIMEOUT_S)

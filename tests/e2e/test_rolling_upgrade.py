@@ -4,12 +4,12 @@ The version stays the same. Replay, payload, protocol and migration tests cover 
 """
 
 import asyncio
-import sys
 from pathlib import Path
 from uuid import UUID
 
 import pytest
 
+from runlane.core.processes import python_argv
 from runlane.embedded.processes import ProcessSpec
 from runlane.maintenance.invariants import check
 from tests.chaos.load import Load
@@ -39,7 +39,7 @@ async def start_host(installation: Installation, api_url: str) -> None:
         "RUNLANE_DATABASE_SYSTEM_URL": "",
     }
     await platform.stack.stop_process("scan")
-    argv = (sys.executable, "-m", "runlane.cli", "worker", "scan")
+    argv = python_argv("runlane.cli", "worker", "scan")
     await platform.stack.start_process(ProcessSpec(HOST, argv, env))
 
     async def is_online() -> bool:
@@ -90,7 +90,7 @@ async def test_rolling_restart_loses_no_runs_and_charges_no_attempts(tmp_path: P
             target = await insert_target(
                 installation.pool, installation.platform.workspace_id, "domain", "upgrade.test"
             )
-            callers = Callers(f"http://127.0.0.1:{apis}", key, str(target))
+            callers = Callers(f"http://127.0.0.1:{apis}", key, str(target), installation.pool)
             load = Load(installation)
             async with asyncio.TaskGroup() as working:  # A failing load aborts the upgrade.
                 working.create_task(load.run_noops())

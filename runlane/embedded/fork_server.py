@@ -1,0 +1,187 @@
+"""A fork server that imports Runlane once for all processes of a local installation.
+
+Importing takes most of a process's start-up time, and forked processes share the memory of the imported code.
+`multiprocessing`'s fork server does not fit, because these processes must be able to outlive the supervisor.
+
+For each process the supervisor passes a socket and a log file over the server's stdin. On that socket
+the new process reads its arguments and environment and answers with its PID, and the server later writes its
+exit code. The server never reads a request, so no process inherits the credentials of another.
+"""
+
+import asyncio
+import gc
+import importlib
+import json
+import os
+import runpy
+import signal
+import socket
+import struct
+import subprocess
+import sys
+from collections.abc import Mapping, Sequence
+from contextlib import suppress
+from pathlib import Path
+from typing import Final
+
+from runlane.core.processes import python_argv
+from runlane.embedded.state import ProcessRecord
+
+PRELOAD_TIMEOUT_S: Final = 120.0
+FORK_TIMEOUT_S: Final = 30.0
+_INTEGER: Final = struct.Struct("i")
+_PYTHON: Final = python_argv("")[:-1]
+"""The part of a command line before the module name."""
+
+
+class ForkedProcess:
+    """A child of the fork server, with the parts of `subprocess.Popen` that the supervisor uses."""
+
+    def __init__(self, pid: int, channel: socket.socket) -> None:
+        self.pid = pid
+        self.returncode: int | None = None
+        self._channel = channel
+        self._record = ProcessRecord.from_pid(pid)
+
+    def __del__(self) -> None:
+        self._channel.close()
+
+    def poll(self) -> int | None:
+        """Return None while running, else the exit code, or -1 if the fork server is gone."""
+        if self.returncode is None:
+            with suppress(BlockingIOError):
+                if message := self._channel.recv(_INTEGER.size):
+                    (self.returncode,) = _INTEGER.unpack(message)
+                elif self._record is None or not self._record.is_alive():
+                    self.returncode = -1
+        return self.returncode
+
+
+class ForkServer:
+    """The supervisor's handle to a fork server. The server exits with the supervisor; its children do not."""
+
+    def __init__(self, modules: Sequence[str], env: Mapping[str, str], log_path: Path) -> None:
+        self._modules = modules
+        self._interpreter_settings = _interpreter_settings(env)
+        self._control, remote = socket.socketpair()
+        self._control.setblocking(False)
+        with remote, log_path.open("wb") as log_file:
+            self._process = subprocess.Popen(
+                python_argv(__name__, *modules, unbuffered=True),
+                stdin=remote,
+                stdout=log_file,
+                stderr=subprocess.STDOUT,
+                env={**env, "SPT_NOENV": "1"},  # Stops setproctitle from overwriting /proc/PID/environ.
+                start_new_session=True,
+                umask=0o077,
+            )
+        self._preloaded = asyncio.create_task(asyncio.get_running_loop().sock_recv(self._control, 1))
+
+    @property
+    def pid(self) -> int:
+        return self._process.pid
+
+    async def can_run(self, argv: Sequence[str], env: Mapping[str, str]) -> bool:
+        """Return whether forking is equivalent to executing the command, waiting for the imports if so."""
+        if not any(tuple(argv[: len(_PYTHON) + 1]) == python_argv(module) for module in self._modules):
+            return False
+        if _interpreter_settings(env) != self._interpreter_settings:
+            return False
+        await asyncio.wait([self._preloaded], timeout=PRELOAD_TIMEOUT_S)
+        return self._preloaded.done() and bool(self._preloaded.result()) and self._process.poll() is None
+
+    def fork(
+        self, argv: Sequence[str], env: Mapping[str, str], cwd: Path | None, log_fd: int
+    ) -> ForkedProcess:
+        """Start a command that `can_run` accepted, in its own session.
+
+        Blocks for the duration of a fork, so that a cancelled caller cannot lose track of the process.
+
+        Raises:
+            OSError: The server has died or cannot fork.
+        """
+        request = {"argv": list(argv), "env": dict(env), "cwd": str(cwd or Path.cwd())}
+        channel, remote = socket.socketpair()
+        with channel:
+            with remote:
+                socket.send_fds(self._control, [b"."], [remote.fileno(), log_fd])
+            channel.settimeout(FORK_TIMEOUT_S)
+            channel.sendall(json.dumps(request).encode() + b"\n")
+            reply = channel.recv(_INTEGER.size)
+            # A process that fails before it answers is reported by its exit code, which is at most 1.
+            if not reply or (pid := _INTEGER.unpack(reply)[0]) <= 1:
+                raise ChildProcessError("The fork server could not start the process.")
+            channel.setblocking(False)
+            return ForkedProcess(pid, channel.dup())
+
+    async def aclose(self) -> None:
+        self._process.kill()
+        await asyncio.to_thread(self._process.wait)
+        self._preloaded.cancel()
+        await asyncio.wait([self._preloaded])
+        self._control.close()
+
+
+def _interpreter_settings(env: Mapping[str, str]) -> dict[str, str]:
+    """Select the variables that take effect only when Python starts. The server is always unbuffered."""
+    return {k: v for k, v in env.items() if k.startswith(("PYTHON", "LD_")) and k != "PYTHONUNBUFFERED"}
+
+
+def _serve() -> tuple[int, int]:
+    """Fork on request until the supervisor exits. Returns only in a child, with its socket and log file."""
+    channels: dict[int, int] = {}
+
+    def report_exits(*_: object) -> None:
+        with suppress(ChildProcessError):
+            while (child := os.waitpid(-1, os.WNOHANG))[0]:
+                channel = channels.pop(child[0])
+                with suppress(OSError):
+                    os.write(channel, _INTEGER.pack(os.waitstatus_to_exitcode(child[1])))
+                os.close(channel)
+
+    signal.signal(signal.SIGCHLD, report_exits)
+    with socket.socket(fileno=os.dup(0)) as control, suppress(ConnectionError):
+        control.sendall(b".")
+        while descriptors := socket.recv_fds(control, 1, 2)[1]:
+            channel, log_fd = descriptors
+            # A child must be registered before its exit is handled.
+            signal.pthread_sigmask(signal.SIG_BLOCK, [signal.SIGCHLD])
+            if (pid := os.fork()) == 0:
+                signal.signal(signal.SIGCHLD, signal.SIG_DFL)
+                signal.pthread_sigmask(signal.SIG_UNBLOCK, [signal.SIGCHLD])
+                for inherited in channels.values():
+                    os.close(inherited)
+                return channel, log_fd
+            channels[pid] = channel
+            os.close(log_fd)
+            signal.pthread_sigmask(signal.SIG_UNBLOCK, [signal.SIGCHLD])
+    raise SystemExit
+
+
+def _main() -> None:
+    import setproctitle
+
+    gc.disable()
+    for module in sys.argv[1:]:
+        importlib.import_module(module)
+    gc.freeze()  # Collections in the children would otherwise copy the shared pages.
+    gc.enable()
+
+    channel, log_fd = _serve()
+    os.setsid()
+    with open(os.devnull) as null, open(log_fd, "ab"):
+        for descriptor, source in enumerate((null.fileno(), log_fd, log_fd)):
+            os.dup2(source, descriptor)
+    with open(channel, "rb") as stream:
+        request = json.loads(stream.readline())
+        setproctitle.setproctitle(" ".join(request["argv"]))
+        os.chdir(request["cwd"])
+        os.write(channel, _INTEGER.pack(os.getpid()))
+    os.environ.clear()
+    os.environ.update(request["env"])
+    sys.argv = request["argv"][len(_PYTHON) :]
+    runpy.run_module(sys.argv[0], run_name="__main__", alter_sys=True)
+
+
+if __name__ == "__main__":
+    _main()
