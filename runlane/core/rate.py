@@ -19,7 +19,7 @@ MAX_RATE: Final = 1_000_000
 
 RATE_LIMITED_TOOLS: Final = frozenset(
     {
-        *("dnsprobe", "portprobe", "webprobe", "webcrawl", "webcheck"),
+        *("dnsprobe", "dnscheck", "portprobe", "netcheck", "webprobe", "webcrawl", "webcheck"),
         *("naabu", "httpx", "nuclei", "katana", "nmap"),
     }
 )

@@ -7,8 +7,8 @@ A complete scan must find:
 - each HTTP service's response to `GET /`, without following redirects, and its favicon hash;
 - every same-origin URL within `MAX_DEPTH` links of `/`, with any status, where redirects and the entries of
   robots.txt and sitemap.xml count as one link;
-- a finding for each planted page, default login (if the scan tries them), bad certificate, and HTML root page
-  with status 200 that lacks a security header.
+- a finding for each planted page, default login (if the scan tries them), bad certificate, transferable zone,
+  and HTML root page with status 200 that lacks a security header.
 """
 
 import hashlib
@@ -90,7 +90,10 @@ def derive_manifest(scenario: Scenario, base: BaseNetwork) -> LabManifest:
         services=tuple(_service(endpoint) for endpoint in endpoints),
         web=tuple(_web_service(origin, server) for origin, server in web),
         urls=tuple(url for origin, server in web for url in _crawl(origin, server)),
-        findings=tuple(finding for endpoint in endpoints for finding in _findings(endpoint)),
+        findings=(
+            *(finding for endpoint in endpoints for finding in _findings(endpoint)),
+            *(ExpectedFinding("open-zone-transfer", zone.origin) for zone in scenario.zones if zone.transfer),
+        ),
     )
 
 
@@ -158,10 +161,10 @@ def _crawl(origin: Origin, web: WebConfig) -> Iterator[ExpectedUrl]:
 
 def _findings(endpoint: _Endpoint) -> Iterator[ExpectedFinding]:
     web, certificate, origin = endpoint.listener.service, endpoint.listener.certificate, endpoint.origin
+    if certificate in _BAD_CERTIFICATES:
+        yield ExpectedFinding(_BAD_CERTIFICATES[certificate], f"{endpoint.host}:{endpoint.listener.port}")
     if not isinstance(web, WebConfig):
         return
-    if certificate in _BAD_CERTIFICATES:
-        yield ExpectedFinding(_BAD_CERTIFICATES[certificate], origin.url("/"))
     site = web.site_for(endpoint.host)
     if site.login is not None:
         yield ExpectedFinding(_DEFAULT_LOGIN, origin.url("/"))

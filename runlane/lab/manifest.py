@@ -51,10 +51,11 @@ class ExpectedUrl:
 
 @dataclass(frozen=True, slots=True)
 class ExpectedFinding:
-    """A vulnerability that a scan must report at this URL."""
+    """A vulnerability that a scan must report."""
 
     check: str
-    url: str
+    location: str
+    """A URL, `host:port` or a host."""
 
 
 @dataclass(slots=True)
@@ -106,7 +107,7 @@ class LabManifest:
             services={service_key(service.host, service.port, service.protocol) for service in self.services},
             web={web_key(web.url, web.status) for web in self.web},
             urls={url_key(page.url) for page in self.urls},
-            findings={finding_key(finding.check, finding.url) for finding in self.findings},
+            findings={finding_key(finding.check, finding.location) for finding in self.findings},
             screenshots={screenshot_key(url) for url in self.screenshots},
         )
 
@@ -145,8 +146,12 @@ def url_key(url: str) -> str:
     return f"url {url}"
 
 
-def finding_key(check: str, url: str) -> str:
-    return f"finding {check} {url}"
+def finding_key(check: str, location: str) -> str:
+    return f"finding {check} {location}"
+
+
+def finding_location(url: object, host: object, port: object) -> str:
+    return str(url or (f"{host}:{port}" if port else host))
 
 
 def screenshot_key(url: str) -> str:

@@ -1,18 +1,29 @@
 """Subdomain discovery by zone transfer, falling back to a word list."""
 
 import asyncio
-import secrets
 import sys
-from collections.abc import Iterable, Mapping
+import time
+from collections import Counter
+from collections.abc import Iterable, Sequence
 from contextlib import suppress
-from typing import Final, TypeAlias
+from typing import Final
 
-from runlane.probes.egress import Egress
+from runlane.probes.egress import NO_ROUTE_ERRNOS, Egress
 from runlane.probes.job import BadInput, EgressDenied, Emit, ProbeJob, ProbeResult
-from runlane.probes.resolver import DnsLookupError, Resolver, ZoneTransfer, is_below_any, transfer_zone
+from runlane.probes.resolver import (
+    MAX_TRANSFER_RECORDS,
+    DnsLookupError,
+    DnsTimeout,
+    Resolver,
+    ZoneTransfer,
+    is_below_any,
+    transfer_zone,
+)
 from runlane.probes.stream import serve_stream
+from runlane.probes.wildcards import Records, Wildcard, detect_wildcard, flatten
 from runlane.tools import TOOLS
 from runlane.tools.hosts import MalformedHost, is_under, normalize_name
+from runlane.tools.outcomes import JobReason
 from runlane.tools.records import RECORD_TYPES
 
 _WORD_LIST: Final = """
@@ -34,157 +45,230 @@ zabbix
 
 DEFAULT_WORDS: Final = tuple(_WORD_LIST.split())
 
-Records: TypeAlias = Mapping[str, tuple[str, ...]]
-
 DEFAULT_CONCURRENCY: Final = 20
 MAX_WORDS: Final = 10_000
-MAX_NAMES: Final = 10_000
+MAX_NAMES: Final = 25_000
 """A zone with more names gives an incomplete result."""
 
-WILDCARD_TRIES: Final = 3
-"""The number of random names queried to detect wildcard records."""
+WILDCARD_REPRESENTATIVES: Final = ("www", "wildcard")
+"""The first of these labels that a wildcard answers is reported, so that the wildcard's host is scanned."""
+
+_MAX_HIT_RATE: Final = 0.5
+"""If more of the default words resolve, the zone has a wildcard that random names do not reveal."""
 
 _ADDRESS_KINDS: Final = frozenset({"ip", "cidr"})
-_MAX_SERVERS: Final = 4
+_MAX_SERVERS: Final = 16
 _DNS_PORT: Final = 53
+_MAX_NAME_LENGTH: Final = 253
+_QUERY_SHARE_OF_TIMEOUT: Final = 0.8
 _NAME_RECORD_TYPES: Final = ("CNAME", "MX", "NS")
 
 
 async def run_job(job: ProbeJob, emit: Emit) -> ProbeResult:
-    """Enumerate one domain. IP and CIDR targets give an empty result."""
+    """Enumerate one domain and resolve its known names again. IP and CIDR targets give an empty result.
+
+    Raises:
+        DnsLookupError: The lookup of the domain itself failed.
+    """
     if job.target.kind in _ADDRESS_KINDS:
         return ProbeResult()
-    scan = _ZoneScan(_parse_zone(job), job, emit)
-    copy = await scan.copy_zone()
-    methods = []
-    if copy is not None:
-        methods.append("axfr")
-        await scan.report_copy(copy)
-    if copy is None or not copy.is_complete:
-        methods.append("wordlist")
-        await scan.try_words(_parse_wordlist(job))
-    coverage = {"zone": scan.zone, "method": methods}
-    return ProbeResult(complete=scan.is_complete, reachable=True, coverage=coverage)
+    zone, words = _parse_zone(job), _parse_wordlist(job)
+    scan = _ZoneScan(zone, job, emit)
+    coverage = {"zone": zone, "method": await scan.run(words)}
+    reason, note = JobReason.INCOMPLETE if scan.problem else None, scan.problem
+    if not scan.problem and not scan.has_names:
+        reason, note = JobReason.UNRESOLVED, f"{zone} did not resolve. Check the spelling and the DNS server."
+    return ProbeResult(
+        complete=not scan.problem, reachable=True, coverage=coverage, reason=reason, error=note
+    )
+
+
+async def request_transfers(
+    egress: Egress, resolver: Resolver, zone: str, max_records: int = MAX_TRANSFER_RECORDS
+) -> dict[str, ZoneTransfer]:
+    """Request a zone from the configured DNS server and the zone's name servers, and return it by server.
+
+    Servers that the egress policy forbids are omitted.
+
+    Raises:
+        DnsLookupError: The NS lookup failed.
+    """
+    transfers: dict[str, ZoneTransfer] = {}
+    servers = [] if resolver.server is None else [resolver.server]
+
+    async def resolve(host: str) -> None:
+        try:
+            servers.extend([(address, _DNS_PORT) for address in await egress.resolve(host)])
+        except DnsLookupError:
+            transfers[host] = ZoneTransfer(zone)
+        except EgressDenied:
+            pass
+
+    async def request(address: str, port: int) -> None:
+        try:
+            copy = await transfer_zone(await egress.connect(address, port), zone, max_records)
+        except EgressDenied:
+            return
+        except OSError as error:
+            if error.errno in NO_ROUTE_ERRNOS and ":" in address:
+                return  # The worker has no IPv6 connectivity.
+            copy = ZoneTransfer(zone, is_refused=isinstance(error, ConnectionError))
+        transfers[f"{address} port {port}"] = copy
+
+    hosts = await resolver.records(zone, "NS") or ()
+    await asyncio.gather(*(resolve(host.removesuffix(".")) for host in hosts[:_MAX_SERVERS]))
+    await asyncio.gather(*(request(*server) for server in list(dict.fromkeys(servers))[:_MAX_SERVERS]))
+    return dict(sorted(transfers.items()))
 
 
 class _ZoneScan:
-    """The search for subdomains of one domain. Each name is queried and reported at most once."""
+    """The search for subdomains of one domain. Each name is reported at most once."""
 
     def __init__(self, zone: str, job: ProbeJob, emit: Emit) -> None:
-        self.zone = zone
-        self.is_complete = True
+        self.problem: str | None = None
+        self.has_names = False
+        self._zone = zone
+        self._known = {name for name in job.target.known_names if is_under(name, zone)}
         self._resolver = Resolver(job.options.resolver)
         self._egress = Egress(job.options)
-        self._server = job.options.resolver
         self._slots = asyncio.Semaphore(job.options.integer("concurrency", DEFAULT_CONCURRENCY, 1, 100))
+        self._deadline = time.monotonic() + job.options.timeout_s * _QUERY_SHARE_OF_TIMEOUT
         self._emit = emit
-        self._seen: set[str] = set()
-        self._wildcard: frozenset[str] = frozenset()
+        self._answers: dict[str, Records | None] = {}
+        self._reported: set[str] = set()
+        self._wildcards: dict[str, Wildcard] = {}
 
-    async def copy_zone(self) -> ZoneTransfer | None:
-        """Return the first complete zone transfer, otherwise the first partial one, otherwise None.
+    async def run(self, words: Sequence[str]) -> list[str]:
+        """Report the zone's names and return the discovery methods that were used."""
+        self._answers[self._zone] = await self._lookup(self._zone, RECORD_TYPES)
+        copy = await self._copy_zone()
+        if copy is not None:
+            await self._report_copy(copy)
+            if copy.is_complete:
+                return ["axfr"]
+        # A known name that now matches the wildcard may still exist, so it is kept with its new records.
+        await self._scan_names([self._zone, *self._known])
+        await self._scan_names(await self._guess_names(words))
+        return ["wordlist"] if copy is None else ["axfr", "wordlist"]
 
-        Raises:
-            DnsLookupError: The NS lookup failed.
-        """
-        best: ZoneTransfer | None = None
-        for address, port in await self._servers():
-            try:
-                sock = await self._egress.connect(address, port)
-            except (OSError, EgressDenied):
-                continue
-            copy = await transfer_zone(sock, self.zone)
-            if copy is not None and copy.is_complete:
-                return copy
-            best = best or copy
-        return best
+    async def _copy_zone(self) -> ZoneTransfer | None:
+        try:
+            transfers = await request_transfers(self._egress, self._resolver, self._zone)
+        except DnsLookupError as error:
+            self.problem = str(error)
+            return None
+        copies = (copy for copy in transfers.values() if copy.has_records)
+        return max(copies, key=lambda copy: (copy.is_complete, len(copy.names)), default=None)
 
-    async def report_copy(self, copy: ZoneTransfer) -> None:
-        """Report the transferred names. Delegated names are queried instead."""
-        delegated = []
+    async def _report_copy(self, copy: ZoneTransfer) -> None:
+        """Report the transferred names. Delegated names and known names that are missing are queried."""
         delegations = copy.delegations()
-        for name, records in list(copy.names.items())[:MAX_NAMES]:
-            if is_below_any(name, delegations):
-                delegated.append(name)
-            else:
-                self._seen.add(name)
+        delegated = {name for name in (*copy.names, *self._known) if is_below_any(name, delegations)}
+        for name, records in copy.names.items():
+            if name not in delegated:
                 await self._report(name, {kind: tuple(values) for kind, values in records.items()})
         await self._scan_names(delegated)
+        if copy.is_complete:
+            for name, answer in (await self._resolve(self._known - self._reported)).items():
+                await self._report(name, {} if answer and await self._is_wildcard(name, answer) else answer)
 
-    async def try_words(self, words: Iterable[str]) -> None:
-        """Query the apex, each word under it, and the names that their records point to."""
-        self._wildcard = await self._find_wildcard()
-        await self._scan_names([self.zone, *(f"{word}.{self.zone}" for word in words)])
+    async def _guess_names(self, words: Sequence[str]) -> list[str]:
+        """Return the guessed names that exist, and one representative of the wildcard if there is one."""
+        await self._get_wildcard(self._zone)  # Sample first, because the guesses may use up the time.
+        answers = await self._resolve(f"{word}.{self._zone}" for word in words)
+        hits = {
+            name: flatten(records)
+            for name, records in answers.items()
+            if records and not await self._is_wildcard(name, records)
+        }
+        if words == DEFAULT_WORDS and len(hits) > len(words) * _MAX_HIT_RATE:
+            self.problem = f"{len(hits)} of {len(words)} guessed names resolve, which indicates a wildcard."
+            counts = Counter(hits.values())
+            unique = [name for name, values in hits.items() if counts[values] == 1]
+            return [f"www.{self._zone}", *(unique if len(unique) < len(hits) * _MAX_HIT_RATE else ())]
+        candidates = await self._resolve(f"{label}.{self._zone}" for label in WILDCARD_REPRESENTATIVES)
+        for name, records in candidates.items():
+            if records.keys() & {"A", "AAAA", "CNAME"} and await self._is_wildcard(name, records):
+                return [*hits, name]
+        return list(hits)
 
-    async def _servers(self) -> list[tuple[str, int]]:
-        servers = [] if self._server is None else [self._server]
-        for host in await self._resolver.records(self.zone, "NS") or ():
-            with suppress(EgressDenied, DnsLookupError):
-                addresses = await self._egress.resolve(host.removesuffix("."))
-                servers += [(address, _DNS_PORT) for address in addresses]
-        return servers[:_MAX_SERVERS]
+    async def _is_wildcard(self, name: str, records: Records) -> bool:
+        return (await self._get_wildcard(name.partition(".")[2])).matches(records)
 
-    async def _find_wildcard(self) -> frozenset[str]:
-        found: set[str] = set()
-        for _ in range(WILDCARD_TRIES):
-            records = await self._query(f"{secrets.token_hex(8)}.{self.zone}")
-            found |= _values(records)
-        return frozenset(found)
+    async def _get_wildcard(self, parent: str) -> Wildcard:
+        if parent not in self._wildcards:
+            self._wildcards[parent] = await detect_wildcard(parent, self._query)
+            if self._wildcards[parent].is_unbounded:
+                self.problem = f"The answers for *.{parent} vary too much to distinguish real names."
+        return self._wildcards[parent]
 
     async def _scan_names(self, names: Iterable[str]) -> None:
-        """Query names and follow their records until no new names appear."""
-        pending = [name for name in dict.fromkeys(names) if name not in self._seen]
-        while pending:
-            if len(self._seen) + len(pending) > MAX_NAMES:
-                self.is_complete = False
-                pending = pending[: MAX_NAMES - len(self._seen)]
-            self._seen.update(pending)
-            async with asyncio.TaskGroup() as group:
-                tasks = [group.create_task(self._scan_name(name)) for name in pending]
-            referenced = dict.fromkeys(name for question in tasks for name in question.result())
-            pending = [name for name in referenced if name not in self._seen]
+        """Report names and follow their records until no new names in the zone appear."""
+        while answers := await self._resolve(sorted(set(names) - self._reported)):
+            for name, records in answers.items():
+                await self._report(name, records)
+            names = [
+                target
+                for records in answers.values()
+                for kind in _NAME_RECORD_TYPES
+                for value in records.get(kind, ())
+                if (target := _target_name(value)) is not None and is_under(target, self._zone)
+            ]
 
-    async def _scan_name(self, name: str) -> list[str]:
-        """Query and report one name. Return the names in the zone that its records point to."""
+    async def _resolve(self, names: Iterable[str]) -> dict[str, Records]:
+        """Return the records of each name whose lookup succeeds. Each name is queried only once."""
+        unique = dict.fromkeys(names)
+        pending = [name for name in unique if name not in self._answers]
+        if len(self._answers) + len(pending) > MAX_NAMES:
+            self.problem = f"Only the first {MAX_NAMES} names were queried."
+            pending = pending[: MAX_NAMES - len(self._answers)]
+        self._answers |= zip(pending, await asyncio.gather(*map(self._query, pending)), strict=True)
+        return {name: records for name in unique if (records := self._answers.get(name)) is not None}
+
+    async def _query(self, name: str, kinds: Sequence[str] = RECORD_TYPES) -> Records | None:
+        """Like `_lookup`, but return None if the lookup fails or the job is about to time out."""
+        if len(name) > _MAX_NAME_LENGTH:
+            return {}
         async with self._slots:
-            records = await self._query(name)
-        if not records or (name != self.zone and self._is_wildcard(records)):
-            return []
-        await self._report(name, records)
-        return [
-            target
-            for kind in _NAME_RECORD_TYPES
-            for value in records.get(kind, ())
-            if (target := _target_name(value)) is not None and is_under(target, self.zone)
-        ]
+            if time.monotonic() > self._deadline:
+                self.problem = "The DNS server was too slow to look up all names before the job's timeout."
+                return None
+            try:
+                return await self._lookup(name, kinds)
+            except DnsLookupError as error:
+                self.problem = str(error)
+                return None
 
-    async def _query(self, name: str) -> Records:
-        """Return all records of a name. Empty if it does not exist or is an empty non-terminal."""
+    async def _lookup(self, name: str, kinds: Sequence[str]) -> Records:
+        """Return a name's records. Empty if it does not exist or is an empty non-terminal."""
         records: dict[str, tuple[str, ...]] = {}
-        for kind in RECORD_TYPES:
+        for kind in kinds:
             try:
                 values = await self._resolver.records(name, kind)
-            except DnsLookupError:
-                self.is_complete = False
-                break  # The remaining types would time out too.
-            if values is None:
-                return {}
+            except DnsLookupError as error:
+                if records:
+                    self.problem = str(error)
+                    break
+                # A failure may concern only the target of an alias.
+                if not isinstance(error, DnsTimeout) and (
+                    alias := await self._resolver.records(name, "CNAME")
+                ):
+                    return {"CNAME": alias}
+                raise
             if values:
                 records[kind] = values
-            if "CNAME" in records:
+            if values is None or "CNAME" in records:
                 break  # A CNAME cannot coexist with other records.
         return records
 
     async def _report(self, name: str, records: Records) -> None:
-        known = {kind: sorted(records[kind]) for kind in RECORD_TYPES if records.get(kind)}
-        await self._emit({"name": name, "records": known})
-
-    def _is_wildcard(self, records: Records) -> bool:
-        return _values(records) <= self._wildcard
-
-
-def _values(records: Records) -> set[str]:
-    return {f"{kind} {value}" for kind, values in records.items() for value in values}
+        self._reported.add(name)
+        if records:
+            self.has_names = True
+            stored = {kind: sorted(records[kind]) for kind in RECORD_TYPES if records.get(kind)}
+            await self._emit({"name": name, "records": stored})
+        elif name in self._known:
+            await self._emit({"name": name, "absent": True})
 
 
 def _target_name(value: str) -> str | None:
@@ -201,10 +285,10 @@ def _parse_zone(job: ProbeJob) -> str:
         raise BadInput(f"target.host must be a domain. {error}") from error
 
 
-def _parse_wordlist(job: ProbeJob) -> list[str]:
+def _parse_wordlist(job: ProbeJob) -> Sequence[str]:
     words = job.options.texts("wordlist")
     if words is None:
-        return list(DEFAULT_WORDS)
+        return DEFAULT_WORDS
     if len(words) > MAX_WORDS:
         raise BadInput(f"Invalid option 'wordlist': Use at most {MAX_WORDS} words, not {len(words)}.")
     try:

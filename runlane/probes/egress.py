@@ -5,6 +5,7 @@ only for Host and SNI. Excluded names, addresses and ports are refused before an
 """
 
 import asyncio
+import errno
 import socket
 from collections.abc import Mapping
 from contextlib import suppress
@@ -18,6 +19,8 @@ from runlane.tools.hosts import MalformedHost, is_under, normalize_host
 from runlane.tools.portlists import PRINTER_PORTS
 
 CONNECT_TIMEOUT_S: Final = 5.0
+NO_ROUTE_ERRNOS: Final = frozenset({errno.ENETUNREACH, errno.EADDRNOTAVAIL, errno.EAFNOSUPPORT})
+"""Connection errors that mean that the worker has no route to the address's network."""
 
 _REMEDY = "Check the exclusions and the allowed networks."
 

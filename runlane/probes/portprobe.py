@@ -3,25 +3,25 @@
 import asyncio
 import errno
 import socket
-import ssl
 import sys
+from datetime import UTC, datetime
+from itertools import product
 from typing import Final
 
-from runlane.probes.egress import Egress, target_host
-from runlane.probes.job import BadInput, Emit, ProbeJob, ProbeResult
+from runlane.probes.banners import decode_banner, identify, read_banner
+from runlane.probes.egress import NO_ROUTE_ERRNOS, Egress, target_host
+from runlane.probes.handshakes import TlsClient
+from runlane.probes.job import BadInput, EgressDenied, Emit, ProbeJob, ProbeResult
 from runlane.probes.stream import serve_stream
-from runlane.probes.tls import permissive_context
+from runlane.probes.tls import describe_session
 from runlane.tools import TOOLS
-from runlane.tools.addresses import parse_address
-from runlane.tools.portlists import MalformedPorts, format_ports, parse_ports
+from runlane.tools.outcomes import JobReason
+from runlane.tools.portlists import PRINTER_PORTS, MalformedPorts, format_ports, parse_ports
 
 CONNECT_TIMEOUT_S: Final = 2.0
-"""A port that does not respond within this time counts as closed."""
+"""A port that does not respond within this time is inconclusive."""
 
-BANNER_TIMEOUT_S: Final = 1.5
-
-HANDSHAKE_TIMEOUT_S: Final = 4.0
-MAX_BANNER_BYTES: Final = 1_024
+MAX_ADDRESSES: Final = 16
 DEFAULT_CONCURRENCY: Final = 50
 MAX_CONCURRENCY: Final = 300
 """Connections per job. The jobs of a batch share the process's file descriptor limit."""
@@ -29,39 +29,55 @@ MAX_CONCURRENCY: Final = 300
 EXHAUSTED_RETRY_S: Final = 0.1
 """The retry delay when the process is out of file descriptors or buffers."""
 
-_CLOSED_ERRNOS: Final = frozenset(
-    {errno.EHOSTUNREACH, errno.ENETUNREACH, errno.EHOSTDOWN, errno.EACCES, errno.EPERM, errno.EADDRNOTAVAIL}
-)
-
+_FILTERED_ERRNOS: Final = NO_ROUTE_ERRNOS | {errno.EHOSTUNREACH, errno.EHOSTDOWN, errno.EACCES, errno.EPERM}
 _EXHAUSTED_ERRNOS: Final = frozenset({errno.EMFILE, errno.ENFILE, errno.ENOBUFS})
 
 
 async def run_job(job: ProbeJob, emit: Emit) -> ProbeResult:
-    """Scan the target's known address, or else the first one that its name resolves to."""
+    """Scan the job's address, or else all allowed addresses of its host.
+
+    A refused connection proves that a port is closed. A port that does not respond is inconclusive.
+    """
     ports = _select_ports(job)
     concurrency = job.options.integer("concurrency", DEFAULT_CONCURRENCY, 1, MAX_CONCURRENCY)
-    egress = Egress(job.options)
-    name = target_host(job.target)
-    address = await egress.resolve_target(job.target)
-    if address is None:
-        return ProbeResult(coverage={"ports": format_ports(ports), "protocol": "tcp"})
-    pending = iter(ports)
-    is_reachable = False
+    egress, host = Egress(job.options), target_host(job.target)
+    egress.check_exclusions(host)
+    addresses = await egress.resolve(job.target.address or host)
+    if not addresses:
+        return ProbeResult(reason=JobReason.UNRESOLVED, error=f"{host} did not resolve to an address.")
+    unanswered = {address: set(ports) for address in addresses[:MAX_ADDRESSES]}
+    pending = product(unanswered, ports)
 
     async def scan() -> None:
-        nonlocal is_reachable
-        for port in pending:
-            record = await _probe(egress, name, address, port)
-            if record is not None:
-                is_reachable = True
-                await emit(record)
+        for address, port in pending:
+            try:
+                sock = await _connect(egress, address, port)
+            except ConnectionError:
+                unanswered[address].remove(port)
+                continue
+            if sock is not None:
+                unanswered[address].remove(port)
+                with sock:
+                    details = {} if port in PRINTER_PORTS else await _inspect(sock, host)
+                await emit({"port": port, "protocol": "tcp", "address": address, **details})
 
     async with asyncio.TaskGroup() as group:
-        for _ in range(min(concurrency, len(ports))):
+        for _ in range(min(concurrency, len(ports) * len(unanswered))):
             group.create_task(scan())
-    # A refused connection does not prove reachability, because a local firewall can also refuse it.
-    coverage = {"ports": format_ports(ports), "protocol": "tcp", "address": address}
-    return ProbeResult(reachable=is_reachable, coverage=coverage)
+    reached = [address for address, silent in unanswered.items() if len(silent) < len(ports)]
+    coverage = {"ports": format_ports(ports), "protocol": "tcp", "addresses": reached}
+    if inconclusive := {port for address in reached for port in unanswered[address]}:
+        coverage["inconclusive"] = format_ports(sorted(inconclusive))
+    reason = note = None
+    if missed := [address for address in unanswered if address not in reached]:
+        reason = JobReason.INCOMPLETE if reached else JobReason.UNREACHABLE
+        note = f"{', '.join(missed)} did not respond on any scanned port."
+    elif len(addresses) > MAX_ADDRESSES:
+        reason, note = (
+            JobReason.INCOMPLETE,
+            f"Only {MAX_ADDRESSES} of {len(addresses)} addresses were scanned.",
+        )
+    return ProbeResult(reachable=bool(reached), coverage=coverage, reason=reason, error=note)
 
 
 def _select_ports(job: ProbeJob) -> list[int]:
@@ -70,61 +86,37 @@ def _select_ports(job: ProbeJob) -> list[int]:
     except MalformedPorts as error:
         raise BadInput(f"Invalid option 'ports': {error}.") from error
     # Excluded ports are left out of both the scan and its coverage.
-    return [port for port in ports if port not in job.options.denied.ports]
+    if allowed := sorted(set(ports).difference(job.options.denied.ports)):
+        return allowed
+    raise EgressDenied("All requested ports are excluded from scanning.")
 
 
-async def _probe(egress: Egress, name: str, address: str, port: int) -> dict[str, object] | None:
-    """Return the port's record, or None if it is not open."""
-    sock = await _connect(egress, address, port)
-    if sock is None:
-        return None
-    with sock:
-        banner = await _read_banner(sock)
-    is_tls = False if banner else await _speaks_tls(egress, name, address, port)
-    return {"port": port, "protocol": "tcp", "address": address, "banner": banner, "tls": is_tls}
+async def _inspect(sock: socket.socket, host: str) -> dict[str, object]:
+    """Return the record fields that describe the service on an open port."""
+    banner = await read_banner(sock)
+    if banner is None:
+        client = TlsClient(sock, host)
+        handshake = await client.handshake()
+        banner = decode_banner(client.received)  # A slow server may have greeted only now.
+        if not identify(banner):
+            certificate = handshake.session and describe_session(handshake.session, datetime.now(UTC))
+            return {"banner": None, "tls": handshake.is_tls, "certificate": certificate}
+    return {"banner": banner, "tls": False, **identify(banner)}
 
 
 async def _connect(egress: Egress, address: str, port: int) -> socket.socket | None:
-    """Connect, or return None if the port is not open. Local errors never mark a port as closed."""
+    """Connect, or return None if the port does not respond. Raises `ConnectionError` if it is closed."""
     while True:
         try:
             return await egress.connect(address, port, CONNECT_TIMEOUT_S)
-        except (TimeoutError, ConnectionError):
+        except TimeoutError:
             return None
         except OSError as error:
-            if error.errno in _CLOSED_ERRNOS:
+            if error.errno in _FILTERED_ERRNOS:
                 return None
             if error.errno not in _EXHAUSTED_ERRNOS:
                 raise
         await asyncio.sleep(EXHAUSTED_RETRY_S)
-
-
-async def _read_banner(sock: socket.socket) -> str | None:
-    try:
-        async with asyncio.timeout(BANNER_TIMEOUT_S):
-            data = await asyncio.get_running_loop().sock_recv(sock, MAX_BANNER_BYTES)
-    except OSError:
-        return None
-    return data.decode(errors="replace").strip() or None
-
-
-async def _speaks_tls(egress: Egress, name: str, address: str, port: int) -> bool | None:
-    """Return whether a TLS handshake succeeds, or None if the port refuses a second connection."""
-    try:
-        sock = await egress.connect(address, port, CONNECT_TIMEOUT_S)
-    except OSError:
-        return None
-    server_name = name if parse_address(name) is None else ""
-    try:
-        async with asyncio.timeout(HANDSHAKE_TIMEOUT_S):
-            _, writer = await asyncio.open_connection(
-                sock=sock, ssl=permissive_context(), server_hostname=server_name
-            )
-    except (OSError, ssl.SSLError, ValueError):
-        sock.close()
-        return False
-    writer.transport.abort()
-    return True
 
 
 if __name__ == "__main__":

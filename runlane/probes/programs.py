@@ -9,13 +9,15 @@ from contextlib import suppress
 from importlib import import_module
 from typing import Final
 
-from runlane.probes import dnsprobe, noop, portprobe, webcheck, webcrawl, webprobe
+from runlane.probes import dnscheck, dnsprobe, netcheck, noop, portprobe, webcheck, webcrawl, webprobe
 from runlane.probes.job import RunJob
 from runlane.probes.stream import serve_stream
 from runlane.tools import TOOLS
 
 PROBES: Final[Mapping[str, RunJob]] = {
     "dnsprobe": dnsprobe.run_job,
+    "dnscheck": dnscheck.run_job,
+    "netcheck": netcheck.run_job,
     "portprobe": portprobe.run_job,
     "webprobe": webprobe.run_job,
     "webcrawl": webcrawl.run_job,

@@ -8,7 +8,7 @@ import socket
 from collections import defaultdict
 from collections.abc import AsyncIterator
 from dataclasses import dataclass, field
-from typing import Final
+from typing import Final, cast
 
 import dns.asyncresolver
 import dns.exception
@@ -34,7 +34,11 @@ TRANSFER_TIMEOUT_S: Final = 30.0
 
 
 class DnsLookupError(Exception):
-    """A DNS query failed, so it is unknown whether the name exists. Retrying may help."""
+    """A DNS query failed, so it is unknown whether the name exists."""
+
+
+class DnsTimeout(DnsLookupError):
+    """The DNS server did not respond. Retrying may help."""
 
 
 @dataclass(frozen=True, slots=True)
@@ -45,12 +49,12 @@ class Resolver:
     """The server's address and port, or None for the system configuration."""
 
     async def records(self, name: str, kind: str) -> tuple[str, ...] | None:
-        """Return sorted records in zone file notation, or None for NXDOMAIN. CNAMEs are not followed."""
+        """Return a name's own records, sorted and in zone file notation, or None if it does not exist."""
         question = dns.name.from_text(f"{name}.")
-        answer = await self._query(question, kind)
-        if answer is None:
+        response = await self._query(question, kind)
+        # After a CNAME, the response code describes the alias's target (RFC 6604).
+        if response.rcode() == dns.rcode.NXDOMAIN and not response.answer:
             return None
-        response = answer.response
         rrset = response.get_rrset(
             response.answer, question, dns.rdataclass.IN, dns.rdatatype.RdataType.make(kind)
         )
@@ -64,17 +68,29 @@ class Resolver:
             return ()
         found: list[str] = []
         for kind in ("A", "AAAA"):
-            answer = await self._query(question, kind)
-            found += sorted(rdata.to_text() for rdata in answer.rrset or ()) if answer else ()
+            try:
+                rrset = (await self._query(question, kind)).resolve_chaining().answer
+            except DnsLookupError:
+                if found:
+                    break  # Some servers fail only for AAAA (RFC 4074).
+                raise
+            found += sorted(rdata.to_text() for rdata in rrset or ())
         return tuple(found)
 
-    async def _query(self, question: dns.name.Name, kind: str) -> dns.resolver.Answer | None:
+    async def _query(self, question: dns.name.Name, kind: str) -> dns.message.QueryMessage:
+        failed = f"The {kind} lookup for {question.to_text(omit_final_dot=True)} failed"
         try:
-            return await self._client().resolve(question, kind, raise_on_no_answer=False, search=False)
-        except (dns.resolver.NXDOMAIN, dns.resolver.YXDOMAIN):
-            return None
+            answer = await self._client().resolve(question, kind, raise_on_no_answer=False, search=False)
+        except dns.resolver.NXDOMAIN as error:
+            return cast("dns.message.QueryMessage", error.kwargs["responses"][question])
+        except dns.exception.Timeout as error:
+            raise DnsTimeout(f"{failed}: The DNS server did not respond.") from error
         except (dns.exception.DNSException, OSError) as error:
-            raise DnsLookupError(f"The {kind} lookup for {question} failed: {error}") from error
+            raise DnsLookupError(f"{failed}: {error}") from error
+        response = answer.response
+        if not response.answer and not response.flags & (dns.flags.AA | dns.flags.RA):
+            raise DnsLookupError(f"{failed}: The DNS server is neither authoritative for it nor recursive.")
+        return response
 
     def _client(self) -> dns.asyncresolver.Resolver:
         client = dns.asyncresolver.Resolver(configure=self.server is None)
@@ -97,6 +113,13 @@ class ZoneTransfer:
     """Excludes wildcards, invalid names and names outside the zone."""
     is_complete: bool = False
     """Whether the closing SOA arrived within the limits."""
+    is_refused: bool = False
+    """Whether the server declined, as opposed to failing or staying silent."""
+
+    @property
+    def has_records(self) -> bool:
+        """Whether the server sent more than the SOA record, which is public anyway."""
+        return any(kind != "SOA" for records in self.names.values() for kind in records)
 
     def delegations(self) -> frozenset[str]:
         """Return the names delegated to other servers, for which this zone is not authoritative."""
@@ -111,31 +134,35 @@ def is_below_any(name: str, zones: frozenset[str]) -> bool:
     return any(".".join(labels[start:]) in zones for start in range(len(labels)))
 
 
-async def transfer_zone(sock: socket.socket, zone: str) -> ZoneTransfer | None:
-    """Request a zone from a connected server and close the socket. Return None if no records arrive."""
+async def transfer_zone(sock: socket.socket, zone: str, max_records: int) -> ZoneTransfer:
+    """Request a zone from a connected server and close the socket. The result may be partial or empty."""
     copy = ZoneTransfer(zone)
     try:
         async with asyncio.timeout(TRANSFER_TIMEOUT_S):
-            await _fill(copy, sock)
-    except (OSError, EOFError, dns.exception.DNSException):
+            await _fill(copy, sock, max_records)
+    except (ConnectionError, EOFError):
+        copy.is_refused = not copy.has_records
+    except (OSError, dns.exception.DNSException):
         pass  # Keep the records received so far.
     finally:
         sock.close()
-    return copy if copy.names else None
+    return copy
 
 
-async def _fill(copy: ZoneTransfer, sock: socket.socket) -> None:
+async def _fill(copy: ZoneTransfer, sock: socket.socket, max_records: int) -> None:
     """Collect records until the closing SOA or the end of the stream."""
     origin = dns.name.from_text(f"{copy.zone}.")
-    async for rrset in _records(sock, origin):
+    async for rrset in _records(sock, origin, max_records):
         if rrset.rdtype == dns.rdatatype.SOA and rrset.name == origin and copy.zone in copy.names:
             copy.is_complete = True
             return
         _add_records(copy, rrset)
 
 
-async def _records(sock: socket.socket, origin: dns.name.Name) -> AsyncIterator[dns.rrset.RRset]:
-    """Yield records in order until the server refuses or a limit is reached."""
+async def _records(
+    sock: socket.socket, origin: dns.name.Name, max_records: int
+) -> AsyncIterator[dns.rrset.RRset]:
+    """Yield records in order until the server fails or a limit is reached."""
     query = dns.message.make_query(origin, dns.rdatatype.AXFR)
     query.flags &= ~dns.flags.RD
     wire = query.to_wire()
@@ -143,11 +170,13 @@ async def _records(sock: socket.socket, origin: dns.name.Name) -> AsyncIterator[
     try:
         writer.write(len(wire).to_bytes(2) + wire)
         count = size = 0
-        while count < MAX_TRANSFER_RECORDS and size < MAX_TRANSFER_BYTES:
+        while count < max_records and size < MAX_TRANSFER_BYTES:
             data = await reader.readexactly(int.from_bytes(await reader.readexactly(2)))
             message = dns.message.from_wire(data, xfr=True, one_rr_per_rrset=True)
-            if message.id != query.id or message.rcode() != dns.rcode.NOERROR or not message.answer:
+            if message.id != query.id or message.rcode() == dns.rcode.SERVFAIL:
                 return
+            if message.rcode() != dns.rcode.NOERROR or not message.answer:
+                raise ConnectionRefusedError("The server refused the transfer.")
             for rrset in message.answer:
                 yield rrset
             count += len(message.answer)

@@ -17,7 +17,9 @@ from typing import Final
 
 from runlane.core.json_values import JsonValue
 from runlane.probes.job import BadInput, EgressDenied, ProbeJob, ProbeOutcome, ProbeResult, RunJob, parse_job
+from runlane.probes.resolver import DnsLookupError, DnsTimeout
 from runlane.tools import Tool
+from runlane.tools.outcomes import JobReason
 
 TICK_S: Final = 1.0
 """The heartbeat interval. Readers expect a tick at least every two seconds."""
@@ -130,6 +132,8 @@ def _classify_error(error: Exception) -> ProbeResult:
         return ProbeResult(ProbeOutcome.SKIPPED, str(error), complete=False)
     if isinstance(error, BadInput):
         return ProbeResult(ProbeOutcome.FATAL, str(error), complete=False)
+    if isinstance(error, DnsLookupError) and not isinstance(error, DnsTimeout):
+        return ProbeResult(error=str(error), complete=False, reason=JobReason.UNRESOLVED)
     traceback.print_exception(error, file=sys.stderr)
     return ProbeResult(ProbeOutcome.FAILED, f"{type(error).__name__}: {error}", complete=False)
 

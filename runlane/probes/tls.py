@@ -14,7 +14,7 @@ from cryptography.x509.oid import NameOID
 
 T = TypeVar("T")
 
-_MAX_NAMES: Final = 500
+MAX_NAMES: Final = 500
 _LEGACY_SERVER_CONNECT: Final = 0x4  # OpenSSL's SSL_OP_LEGACY_SERVER_CONNECT
 _DECODE_ERRORS: Final = (
     ValueError,
@@ -54,7 +54,7 @@ def read_session(connection: ssl.SSLObject) -> TlsSession:
 
 
 def describe_session(session: TlsSession, now: datetime) -> dict[str, object]:
-    """Build the `tls` object of an HTTP record. Certificate fields that cannot be decoded are null."""
+    """Build the certificate object of an HTTP or port record. Fields that cannot be decoded are null."""
     fields: dict[str, object] = {"version": session.version, "cipher": session.cipher}
     if session.certificate_der is None:
         return fields
@@ -96,7 +96,7 @@ def _common_name(name: x509.Name) -> str | None:
 def _alternative_names(certificate: x509.Certificate) -> list[str]:
     extension = certificate.extensions.get_extension_for_class(x509.SubjectAlternativeName)
     names = [str(name.value) for name in extension.value if isinstance(name, x509.DNSName | x509.IPAddress)]
-    return names[:_MAX_NAMES]
+    return names[:MAX_NAMES]
 
 
 def _is_self_signed(certificate: x509.Certificate) -> bool:

@@ -452,16 +452,23 @@ def load_definition(source: bytes | str | Mapping[str, object]) -> Mapping[str, 
         raise Invalid(f"The definition is not valid: {error}", code="definition.invalid") from error
 
 
+def _builtin_step(name: str, tool: str, *needs: str) -> dict[str, object]:
+    # Failed jobs must not keep the other hosts from being scanned, unless practically all of them fail.
+    return {"name": name, "run": tool, "needs": list(needs), "tolerance": "99%"}
+
+
 BUILTIN: Final[Mapping[str, Definition]] = {
     "domain_discovery": parse_definition(
         {
             "name": "domain_discovery",
             "jobs": {
-                "subdomains": {"name": "Subdomains", "run": "dnsprobe"},
-                "ports": {"name": "Open ports", "run": "portprobe", "needs": ["subdomains"]},
-                "http": {"name": "Web services", "run": "webprobe", "needs": ["ports"]},
-                "urls": {"name": "URLs", "run": "webcrawl", "needs": ["http"]},
-                "findings": {"name": "Findings", "run": "webcheck", "needs": ["http"]},
+                "subdomains": _builtin_step("Subdomains", "dnsprobe"),
+                "ports": _builtin_step("Open ports", "portprobe", "subdomains"),
+                "http": _builtin_step("Web services", "webprobe", "ports"),
+                "urls": _builtin_step("URLs", "webcrawl", "http"),
+                "findings": _builtin_step("Web checks", "webcheck", "http"),
+                "dns_checks": _builtin_step("DNS checks", "dnscheck", "subdomains"),
+                "service_checks": _builtin_step("Service checks", "netcheck", "ports"),
             },
         }
     ),

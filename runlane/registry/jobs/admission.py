@@ -29,6 +29,7 @@ from runlane.registry.lifecycle.states import STEPS, StepStatus, StepVerb
 from runlane.registry.policies import exclusions
 from runlane.tools import FanOut
 from runlane.tools.addresses import is_internal_only
+from runlane.tools.portlists import PRINTER_PORTS
 from runlane.tools.targets import TargetKind
 
 CHUNK_SIZE: Final = 1_000
@@ -114,7 +115,8 @@ JOIN assets a ON a.workspace_id = r.workspace_id AND a.target_id = r.target_id
 
 _OPEN_SERVICES = f"""{_ASSETS}
 JOIN asset_services s ON s.workspace_id = a.workspace_id AND s.asset_id = a.id
-  AND s.closed_at IS NULL AND s.first_seen <= $2"""
+  AND s.closed_at IS NULL AND s.first_seen <= $2
+  AND s.port NOT BETWEEN {PRINTER_PORTS[0]} AND {PRINTER_PORTS[-1]}"""
 
 _SERVICE = """s.id AS subject_id, a.target_id, a.id AS asset_id, s.id AS service_id, t.network_id,
        jsonb_build_object('host', a.value, 'kind', 'host', 'port', s.port,

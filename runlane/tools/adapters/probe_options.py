@@ -23,6 +23,8 @@ PROBE_OPTIONS: Final[Mapping[str, Schema]] = {
         ),
         "concurrency": integer(1, 100),
     },
+    "dnscheck": {},
+    "netcheck": {},
     "portprobe": {"ports": PORTS, "concurrency": integer(1, 300)},
     "webprobe": {"headers": HEADERS},
     "webcrawl": {"headers": HEADERS, "max_pages": integer(1, 5_000)},

@@ -16,6 +16,7 @@ from runlane.lab.manifest import (
     asset_key,
     compare,
     finding_key,
+    finding_location,
     service_key,
     url_key,
     web_key,
@@ -57,7 +58,7 @@ class Scan:
             services={service_key(host, record.port, record.protocol) for host, record in self.ports},
             web={web_key(service.url, service.status) for service in self.web},
             urls={url_key(page.url) for page in self.urls},
-            findings={finding_key(finding.check, finding.url) for finding in self.findings},
+            findings={finding_key(f.check, finding_location(f.url, f.host, f.port)) for f in self.findings},
         )
 
 
@@ -124,6 +125,8 @@ class Pipeline:
         sites = [{**target, "url": record.url} for target, record in web]
         urls = await self._stage("webcrawl", sites, UrlRecord)
         findings = await self._stage("webcheck", sites, FindingRecord)
+        findings += await self._stage("dnscheck", hosts, FindingRecord)
+        findings += await self._stage("netcheck", services, FindingRecord)
         return Scan(
             manifest,
             names,
@@ -168,7 +171,9 @@ def test_scan_of_small_lab_matches_the_manifest(small: Scan) -> None:
     assert (difference.missing, difference.unexpected) == ([], [])
 
 
-@pytest.mark.parametrize("tool", ["dnsprobe", "portprobe", "webprobe", "webcrawl", "webcheck"])
+@pytest.mark.parametrize(
+    "tool", ["dnsprobe", "dnscheck", "portprobe", "netcheck", "webprobe", "webcrawl", "webcheck"]
+)
 def test_every_job_completes(full: Scan, tool: str) -> None:
     outcomes = {(result["outcome"], result["error"], result["complete"]) for result in full.done[tool]}
 
@@ -219,7 +224,10 @@ async def test_wildcard_zone_does_not_yield_the_word_list() -> None:
         options = {"resolver": lab.resolver, "allow": ["127.0.0.0/8"]}
         [result] = await run_probe("dnsprobe", [{"host": "dev.lab.test", "kind": "domain"}], options)
 
-    assert [record.name for record in parsed("dnsprobe", result, SubdomainRecord)] == ["dev.lab.test"]
+    assert [record.name for record in parsed("dnsprobe", result, SubdomainRecord)] == [
+        "dev.lab.test",
+        "www.dev.lab.test",
+    ]
 
 
 async def test_probes_send_no_requests_outside_the_allow_list() -> None:

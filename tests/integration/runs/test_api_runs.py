@@ -56,7 +56,15 @@ async def test_run_is_stored_while_temporal_is_unavailable(
         {"pending": 1},
         [target],
     )
-    assert [step["step_id"] for step in run["steps"]] == ["subdomains", "ports", "http", "urls", "findings"]
+    assert [step["step_id"] for step in run["steps"]] == [
+        "subdomains",
+        "ports",
+        "http",
+        "urls",
+        "findings",
+        "dns_checks",
+        "service_checks",
+    ]
     assert run["steps"][1]["needs"] == ["subdomains"]
 
 

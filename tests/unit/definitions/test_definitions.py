@@ -84,9 +84,10 @@ def test_subgraph_keeps_only_its_internal_dependencies() -> None:
     dependents = definition.dependents("ports")
     part = definition.with_steps({"ports", *dependents})
 
-    assert dependents == {"http", "urls", "findings"}
+    assert dependents == {"http", "urls", "findings", "service_checks"}
     assert [(step.step_id, step.needs) for step in part.steps] == [
         ("ports", ()), ("http", ("ports",)), ("urls", ("http",)), ("findings", ("http",)),
+        ("service_checks", ("ports",)),
     ]  # fmt: skip
     assert parse_definition(part.as_json()) == part
 

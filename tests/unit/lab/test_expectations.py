@@ -43,6 +43,7 @@ def test_full_scenario_plants_every_check(full: LabManifest) -> None:
         "exposed-env",
         "directory-listing",
         "missing-security-headers",
+        "open-zone-transfer",
         "tls-expired",
         "tls-self-signed",
         "default-login",
@@ -74,14 +75,14 @@ def test_manifest_has_no_duplicates(scenario: Scenario) -> None:
         + [f"{service.host}:{service.port}" for service in manifest.services]
         + [f"web {service.url}" for service in manifest.web]
         + [page.url for page in manifest.urls]
-        + [f"{finding.check} {finding.url}" for finding in manifest.findings]
+        + [f"{finding.check} {finding.location}" for finding in manifest.findings]
     )
 
     assert [key for key, count in counted.items() if count > 1] == []
 
 
 def test_urls_are_normalized(full: LabManifest) -> None:
-    urls = [*(page.url for page in full.urls), *(finding.url for finding in full.findings)]
+    urls = [*(page.url for page in full.urls), *(f.location for f in full.findings if "/" in f.location)]
 
     assert [url for url in urls if str(parse_url(url)) != url] == []
 
@@ -147,11 +148,11 @@ def test_redirecting_service_keeps_its_3xx_status(full: LabManifest) -> None:
 
 @pytest.mark.parametrize("host", ["blog", "static", "status", "www"])
 def test_decoys_have_no_finding(full: LabManifest, host: str) -> None:
-    assert [finding for finding in full.findings if f"//{host}.lab.test" in finding.url] == []
+    assert [finding for finding in full.findings if f"{host}.lab.test" in finding.location] == []
 
 
 def test_non_html_service_needs_no_security_headers(full: LabManifest) -> None:
-    checks = {finding.check for finding in full.findings if "//api.lab.test" in finding.url}
+    checks = {finding.check for finding in full.findings if "//api.lab.test" in finding.location}
 
     assert checks == {"exposed-env"}
 

@@ -1,6 +1,8 @@
 """Subdomain discovery: word lists, wildcards, zone transfers and server failures."""
 
+import secrets
 import socket
+from collections.abc import Callable
 from typing import Any
 
 import dns.message
@@ -83,14 +85,51 @@ async def test_a_wildcard_does_not_yield_every_word() -> None:
     async with serve_dns(zone) as server:
         found, _ = await discover(server)
 
-    assert set(found) == {"lab.test", "www.lab.test"}
+    assert set(found) == {"lab.test", "www.lab.test", "wildcard.lab.test"}
 
 
 async def test_a_wildcard_alias_does_not_yield_every_word() -> None:
     async with serve_dns({"lab.test": {"SOA": [SOA]}, "*": {"CNAME": ["x.elsewhere.test."]}}) as server:
         found, _ = await discover(server)
 
-    assert set(found) == {"lab.test"}
+    assert set(found) == {"lab.test", "www.lab.test"}
+
+
+class SynthesizedZone(dict[str, Any]):
+    """A zone in which a function of the label gives the last two octets of other names' addresses."""
+
+    def __init__(self, synthesize: Callable[[str], int | None]) -> None:
+        super().__init__({"lab.test": {"SOA": [SOA]}, "api.lab.test": {"A": ["127.0.0.2"]}})
+        self._synthesize = synthesize
+
+    def get(self, name: str, default: Any = None) -> Any:
+        if name in self or name == "*":
+            return super().get(name)
+        number = self._synthesize(name.partition(".")[0])
+        return None if number is None else {"A": [f"127.1.{number // 256}.{number % 256}"]}
+
+
+@pytest.mark.parametrize(
+    ("synthesize", "labels", "is_complete"),
+    [
+        pytest.param(lambda _: secrets.randbelow(16), {"api", "www"}, True, id="pool"),
+        pytest.param(lambda label: 1 if label.isalpha() else None, {"api", "www"}, True, id="alphabetic"),
+        pytest.param(lambda label: 1 if len(label) < 7 else None, {"api", "www"}, False, id="short"),
+        pytest.param(lambda _: secrets.randbelow(65_536), {"www"}, False, id="unbounded"),
+    ],
+)
+async def test_dynamic_wildcard_yields_one_representative(
+    synthesize: Callable[[str], int | None],
+    labels: set[str],
+    is_complete: bool,
+    monkeypatch: pytest.MonkeyPatch,
+) -> None:
+    monkeypatch.setattr(dnsprobe, "DEFAULT_WORDS", DEFAULT_WORDS[:16])
+    async with serve_dns(SynthesizedZone(synthesize)) as server:
+        found, done = await discover(server)
+
+    assert set(found) == {"lab.test", *(f"{label}.lab.test" for label in labels)}
+    assert done.complete is is_complete
 
 
 async def test_nonexistent_domain_gives_an_empty_result() -> None:
@@ -98,6 +137,8 @@ async def test_nonexistent_domain_gives_an_empty_result() -> None:
         found, done = await discover(server, "gone.test")
 
     assert (found, done.outcome, done.complete) == ({}, ProbeOutcome.COMPLETED, True)
+    assert done.reason == "unresolved"
+    assert "gone.test did not resolve" in done.error
 
 
 async def test_failed_name_lookup_makes_the_result_incomplete() -> None:
@@ -158,9 +199,7 @@ async def test_interrupted_transfer_falls_back_to_the_word_list() -> None:
     assert done.coverage["method"] == ["axfr", "wordlist"]
 
 
-async def test_transfer_stops_at_the_record_limit(monkeypatch: pytest.MonkeyPatch) -> None:
-    monkeypatch.setattr(resolver, "MAX_TRANSFER_RECORDS", 500)
-
+async def test_transfer_stops_at_the_record_limit() -> None:
     def flood(query: dns.message.Message) -> list[bytes]:
         first = message(query, f"lab.test SOA {SOA}")
         return [first, *(message(query, f"n{n}.lab.test A 127.0.0.1") for n in range(5_000))]
@@ -170,9 +209,8 @@ async def test_transfer_stops_at_the_record_limit(monkeypatch: pytest.MonkeyPatc
         host, _, port = server.address.rpartition(":")
         sock = socket.create_connection((host, int(port)))
         sock.setblocking(False)
-        copy = await resolver.transfer_zone(sock, "lab.test")
+        copy = await resolver.transfer_zone(sock, "lab.test", max_records=500)
 
-    assert copy is not None
     assert not copy.is_complete
     assert 0 < len(copy.names) <= 500
 

@@ -12,7 +12,7 @@ import pytest
 from hypothesis import given
 from hypothesis import strategies as st
 
-from runlane.probes import portprobe
+from runlane.probes import banners, netcheck, portprobe
 from runlane.probes.egress import Egress
 from runlane.probes.job import BadInput, EgressDenied
 from runlane.probes.resolver import DnsLookupError
@@ -101,7 +101,11 @@ async def test_open_ports_are_reported_with_their_banner() -> None:
     found = {record["port"]: (record["banner"], record["tls"]) for record in records}
     assert found == {ssh: ("SSH-2.0-x", False), ftp: ("\ufffd\x00220 ftp", False)}
     assert (done.complete, done.reachable) == (True, True)
-    assert done.coverage == {"ports": format_ports(sorted(ports)), "protocol": "tcp", "address": "127.0.0.1"}
+    assert done.coverage == {
+        "ports": format_ports(sorted(ports)),
+        "protocol": "tcp",
+        "addresses": ["127.0.0.1"],
+    }
 
 
 async def test_silent_ports_are_tried_for_tls(tmp_path: Path) -> None:
@@ -114,18 +118,17 @@ async def test_silent_ports_are_tried_for_tls(tmp_path: Path) -> None:
 
 
 async def test_silent_port_without_tls_is_reported_open(monkeypatch: pytest.MonkeyPatch) -> None:
-    monkeypatch.setattr(portprobe, "BANNER_TIMEOUT_S", 0.05)
-    monkeypatch.setattr(portprobe, "HANDSHAKE_TIMEOUT_S", 0.05)
+    monkeypatch.setattr(banners, "BANNER_TIMEOUT_S", 0.05)
     async with greeting(b"") as port:
         records, _ = await run_job(portprobe.run_job, {"host": "127.0.0.1"}, ports=str(port))
 
     assert [(record["port"], record["banner"], record["tls"]) for record in records] == [(port, None, False)]
 
 
-async def test_host_without_open_ports_is_not_marked_reachable() -> None:
+async def test_refused_connection_proves_that_the_only_port_is_closed() -> None:
     records, done = await run_job(portprobe.run_job, {"host": "127.0.0.1"}, ports=[free_port()])
 
-    assert (records, done.complete, done.reachable) == ([], True, False)
+    assert (records, done.complete, done.reachable) == ([], True, True)
 
 
 async def test_ipv6_is_scanned() -> None:
@@ -147,7 +150,7 @@ async def test_names_are_resolved_and_a_missing_one_is_an_empty_result() -> None
             await run_job(portprobe.run_job, {"host": "broken.test"}, ports=[port], resolver=dns.address)
 
     assert [record["address"] for record in records] == ["127.0.0.1"]
-    assert (missing[0], missing[1].reachable, missing[1].coverage.get("address")) == ([], False, None)
+    assert (missing[0], missing[1].reachable, missing[1].reason) == ([], False, "unresolved")
 
 
 async def test_concurrency_limits_open_connections(monkeypatch: pytest.MonkeyPatch) -> None:
@@ -193,3 +196,64 @@ async def test_forbidden_address_is_denied() -> None:
         await run_job(portprobe.run_job, {"host": "x.test", "address": "10.0.0.1"}, ports=[80])
     with pytest.raises(EgressDenied):
         await run_job(portprobe.run_job, {"host": "127.0.0.1"}, allow=[], ports=[80])
+
+
+async def test_all_addresses_of_a_name_are_scanned() -> None:
+    zone = {"multi.test": {"A": ["127.0.0.2", "127.0.0.3"], "AAAA": ["::1"]}}
+    async with (
+        serve_dns(zone) as dns,
+        greeting(b"a", "127.0.0.2") as first,
+        greeting(b"b", "127.0.0.3") as second,
+        greeting(b"c", "::1") as third,
+    ):
+        ports = [first, second, third]
+        records, done = await run_job(
+            portprobe.run_job, {"host": "multi.test"}, ports=ports, resolver=dns.address
+        )
+
+    assert {record["address"]: record["port"] for record in records} == {
+        "127.0.0.2": first,
+        "127.0.0.3": second,
+        "::1": third,
+    }
+    assert done.coverage["addresses"] == ["127.0.0.2", "127.0.0.3", "::1"]
+
+
+async def test_ports_that_time_out_are_inconclusive(monkeypatch: pytest.MonkeyPatch) -> None:
+    class FilteringEgress(Egress):
+        async def connect(self, address: str, port: int, timeout_s: float = 1.0) -> socket.socket:
+            raise ConnectionRefusedError if port == 1 else TimeoutError
+
+    monkeypatch.setattr(portprobe, "Egress", FilteringEgress)
+    _, partly = await run_job(portprobe.run_job, {"host": "127.0.0.1"}, ports="1-3")
+    _, silent = await run_job(portprobe.run_job, {"host": "127.0.0.1"}, ports="2-3")
+
+    assert (partly.reachable, partly.coverage["inconclusive"]) == (True, "2-3")
+    assert (silent.reachable, silent.reason) == (False, "unreachable")
+
+
+async def test_printer_port_receives_no_data() -> None:
+    with socket.create_server(("127.0.91.7", 9107)) as printer:
+        records, _ = await run_job(portprobe.run_job, {"host": "127.0.91.7"}, ports=9107)
+        with pytest.raises(EgressDenied):
+            await run_job(netcheck.run_job, {"host": "127.0.91.7", "port": 9107})
+        with printer.accept()[0] as connection:
+            assert connection.recv(1) == b""
+
+    assert [record["port"] for record in records] == [9107]
+
+
+@pytest.mark.parametrize(
+    ("banner", "expected"),
+    [
+        ("SSH-2.0-OpenSSH_9.2p1 Debian-2", ["ssh", "OpenSSH", "9.2p1", ["cpe:/a:openbsd:openssh:9.2p1"]]),
+        ("220 (vsFTPd 3.0.3)", ["ftp", "vsftpd", "3.0.3", ["cpe:/a:vsftpd_project:vsftpd:3.0.3"]]),
+        ("220 ftp.test ESMTP Exim 4.96 Mon", ["smtp", "Exim", "4.96", ["cpe:/a:exim:exim:4.96"]]),
+        ("220 mx.test ESMTP Postfix (Debian)", ["smtp", "Postfix", None, ["cpe:/a:postfix:postfix"]]),
+        ("Z\0\0\0\n5.5.5-10.6.1-MariaDB", ["mysql", "MariaDB", "10.6.1", ["cpe:/a:mariadb:mariadb:10.6.1"]]),
+        ("220 smtp.test FTP server ready", ["ftp", None, None, []]),
+        ("Welcome to OpenSSH_9.2", []),
+    ],
+)
+def test_software_is_identified_from_its_banner(banner: str, expected: list[object]) -> None:
+    assert list(banners.identify(banner).values()) == expected

@@ -1,0 +1,74 @@
+"""Reading of the greeting that a service sends on connect, and identification of the software from it."""
+
+import asyncio
+import re
+import socket
+from typing import Final
+
+BANNER_TIMEOUT_S: Final = 1.5
+MAX_BANNER_BYTES: Final = 1_024
+
+_VERSION: Final = r"(?P<version>\d+(?:\.\d+){1,3}(?:[a-z]{1,4}\d{0,3})?)"
+_MYSQL: Final = r".\x00\x00\x00\n"  # packet header and protocol version 10
+
+_SIGNATURES: Final = (
+    ("ssh", rf"SSH-[\d.]+-OpenSSH[_-](?:for_Windows_)?{_VERSION}", "OpenSSH", "openbsd:openssh"),
+    ("ssh", rf"SSH-[\d.]+-dropbear(?:_{_VERSION})?", "Dropbear", "dropbear_ssh_project:dropbear_ssh"),
+    ("ssh", rf"SSH-[\d.]+-libssh[_-]{_VERSION}", "libssh", "libssh:libssh"),
+    ("ssh", r"SSH-\d", None, None),
+    ("smtp", r"220[ -].*SMTP Postfix", "Postfix", "postfix:postfix"),
+    ("smtp", rf"220[ -].*SMTP Exim(?: {_VERSION})?", "Exim", "exim:exim"),
+    ("smtp", rf"220[ -].*SMTP Sendmail(?: {_VERSION})?", "Sendmail", "sendmail:sendmail"),
+    ("smtp", r"220[ -].*SMTP OpenSMTPD", "OpenSMTPD", "openbsd:opensmtpd"),
+    ("smtp", r"220[ -].*Microsoft ESMTP MAIL", "Microsoft ESMTP", None),
+    ("ftp", rf"220[ -].*\(vsFTPd {_VERSION}", "vsftpd", "vsftpd_project:vsftpd"),
+    ("ftp", rf"220[ -].*ProFTPD(?: {_VERSION})?", "ProFTPD", "proftpd:proftpd"),
+    ("ftp", r"220[ -].*Pure-FTPd", "Pure-FTPd", "pureftpd:pure-ftpd"),
+    (
+        "ftp",
+        rf"220[ -]FileZilla Server(?: version)?(?: {_VERSION})?",
+        "FileZilla Server",
+        "filezilla-project:filezilla_server",
+    ),
+    ("ftp", r"220[ -]Microsoft FTP Service", "Microsoft FTP Service", "microsoft:ftp_service"),
+    ("smtp", r"220[ -].*\bE?SMTP\b", None, None),
+    ("ftp", r"220[ -].*FTP", None, None),
+    ("imap", r"\* OK .*Dovecot", "Dovecot", "dovecot:dovecot"),
+    ("imap", rf"\* OK .*Cyrus IMAP4?(?: v?{_VERSION})?", "Cyrus IMAP", "cyrus:imap"),
+    ("imap", r"\* OK\b", None, None),
+    ("pop3", r"\+OK .*Dovecot", "Dovecot", "dovecot:dovecot"),
+    ("pop3", r"\+OK\b", None, None),
+    ("mysql", rf"{_MYSQL}(?:5\.5\.5-)?{_VERSION}-MariaDB", "MariaDB", "mariadb:mariadb"),
+    ("mysql", rf"{_MYSQL}{_VERSION}", "MySQL", "oracle:mysql"),
+    ("redis", r"-DENIED .*protected mode", None, None),
+    ("vnc", r"RFB \d{3}\.\d{3}", None, None),
+    ("rsync", r"@RSYNCD: ", None, None),
+)
+"""The service, pattern, product and CPE `vendor:product`. The first match wins."""
+
+
+async def read_banner(sock: socket.socket) -> str | None:
+    """Return the text that the service sends unprompted, or None if it stays silent or disconnects."""
+    try:
+        async with asyncio.timeout(BANNER_TIMEOUT_S):
+            data = await asyncio.get_running_loop().sock_recv(sock, MAX_BANNER_BYTES)
+    except OSError:
+        return None
+    return decode_banner(data) or None
+
+
+def decode_banner(data: bytes) -> str:
+    return data[:MAX_BANNER_BYTES].decode(errors="replace").strip()
+
+
+def identify(banner: str) -> dict[str, object]:
+    """Return the `service`, `product`, `version` and `cpe` of a port record. Empty for an unknown banner.
+
+    CPE names use the 2.2 URI form, as nmap's do.
+    """
+    for service, pattern, product, cpe in _SIGNATURES:
+        if match := re.match(pattern, banner, re.DOTALL | re.ASCII):
+            version = match.groupdict().get("version")
+            names = [f"cpe:/a:{cpe}:{version}" if version else f"cpe:/a:{cpe}"] if cpe else []
+            return {"service": service, "product": product, "version": version, "cpe": names}
+    return {}

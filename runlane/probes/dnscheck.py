@@ -1,0 +1,65 @@
+"""Checks of one DNS name: a dangling CNAME and, at the apex of a zone, open zone transfers."""
+
+import sys
+from typing import Final
+
+from runlane.probes.dnsprobe import request_transfers
+from runlane.probes.egress import Egress, target_host
+from runlane.probes.job import Emit, ProbeJob, ProbeResult
+from runlane.probes.network_checks import DANGLING_CNAME, OPEN_ZONE_TRANSFER, CheckResults, emit_findings
+from runlane.probes.resolver import DnsLookupError, Resolver
+from runlane.probes.stream import serve_stream
+from runlane.tools import TOOLS
+from runlane.tools.addresses import parse_address
+from runlane.tools.outcomes import JobReason
+
+MAX_ALIASES: Final = 16
+
+
+async def run_job(job: ProbeJob, emit: Emit) -> ProbeResult:
+    """Check one name. The coverage lists only the conclusive checks. An IP address gives an empty result."""
+    host = target_host(job.target)
+    if parse_address(host) is not None:
+        return ProbeResult()
+    egress, resolver = Egress(job.options), Resolver(job.options.resolver)
+    egress.check_exclusions(host)
+    results: CheckResults = {}
+    reason = note = None
+    try:
+        results[DANGLING_CNAME] = await _find_dangling_alias(resolver, host)
+        results[OPEN_ZONE_TRANSFER] = await _find_open_transfer(egress, resolver, host)
+    except DnsLookupError as error:
+        reason, note = JobReason.INCOMPLETE, str(error)
+    coverage = await emit_findings(results, {"host": host}, emit)
+    return ProbeResult(reachable=bool(results), coverage=coverage, reason=reason, error=note)
+
+
+async def _find_dangling_alias(resolver: Resolver, host: str) -> str | None:
+    chain = [host]
+    while targets := await resolver.records(chain[-1], "CNAME"):
+        if targets[0] == ".":
+            return None
+        if len(chain) > MAX_ALIASES:
+            raise DnsLookupError(f"The CNAME records of {host} form a loop or exceed {MAX_ALIASES} links.")
+        chain.append(targets[0].removesuffix("."))
+    # Some load balancers return NXDOMAIN for every type that they do not serve, so ask for an address too.
+    if len(chain) > 1 and targets is None and await resolver.records(chain[-1], "A") is None:
+        return f"{' -> '.join(chain)} (NXDOMAIN)"
+    return None
+
+
+async def _find_open_transfer(egress: Egress, resolver: Resolver, zone: str) -> str | None:
+    if not await resolver.records(zone, "NS"):
+        return None
+    transfers = await request_transfers(egress, resolver, zone, max_records=2)
+    if accepting := [server for server, copy in transfers.items() if copy.has_records]:
+        return f"AXFR of {zone} is accepted by {', '.join(accepting)}."
+    if not transfers:
+        raise DnsLookupError(f"No name server of {zone} may be contacted to check zone transfers.")
+    if silent := [server for server, copy in transfers.items() if not copy.is_refused]:
+        raise DnsLookupError(f"The zone transfer check got no usable response from {', '.join(silent)}.")
+    return None
+
+
+if __name__ == "__main__":
+    sys.exit(serve_stream(TOOLS["dnscheck"], run_job))
