@@ -303,6 +303,7 @@ def _to_merge_job(attempt: OpenAttempt, parsed: ParsedRecords) -> MergeJob:
         reachable=attempt.is_reachable,
         coverage=dict(attempt.coverage),
         records=parsed.records,
+        reason=attempt.reason,
     )
 
 

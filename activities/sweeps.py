@@ -29,6 +29,7 @@ from runlane.integrations import deliveries
 from runlane.maintenance import recovery, retention, workers
 from runlane.maintenance.model import SweepConfig, SweepCounts, SweepPart
 from runlane.registry.automation import firings
+from runlane.registry.inventory import staleness
 from runlane.registry.jobs import finalization, staging
 from runlane.registry.jobs.finalization import BatchEnding
 from runlane.storage import Storage, keys_older_than, parse_workspace_id
@@ -104,6 +105,9 @@ class SweepActivities:
             SweepPart.STALLED_RUNS: self._advance_stalled,
             SweepPart.LATE_DELIVERIES: paged(deliveries.find_overdue, deliveries.reschedule_senders),
             SweepPart.MISSED_FIRINGS: paged(firings.find_overdue, firings.record_missed),
+            SweepPart.STALE_INVENTORY: paged(
+                staleness.find_unconfirmed, staleness.mark_stale, days=periods.stale_days
+            ),
             SweepPart.OLD_JOBS: paged(retention.find_old_jobs, retention.prune_jobs, days=periods.jobs_days),
             SweepPart.STAGED_RESULTS: self._remove_results,
             SweepPart.STAGED_OBJECTS: self._remove_objects,

@@ -226,6 +226,9 @@ class Settings(BaseSettings):
     )
 
     # Retention
+    inventory_stale_days: int = Field(
+        30, ge=1, le=36_500, description="Days without a sighting before inventory entries are marked stale."
+    )
     retention_work_days: int = Field(7, ge=1, description="Days before finished work items are archived.")
     retention_jobs_days: int = Field(
         180, ge=1, description="Days to keep finished jobs with their attempts and error logs."
@@ -316,6 +319,7 @@ class Settings(BaseSettings):
             deliveries_days=self.retention_deliveries_days,
             notifications_days=self.retention_notifications_days,
             statistics_days=self.retention_statistics_days,
+            stale_days=self.inventory_stale_days,
             work_days=self.retention_work_days,
         )
 

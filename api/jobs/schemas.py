@@ -103,6 +103,18 @@ class Job(ResponseModel):
     completed_at: datetime | None
 
 
+class RecordCounts(ResponseModel):
+    """The records of a completed attempt: `read` = `merged` + `duplicate` + `rejected`."""
+
+    read: int = 0
+    merged: int = 0
+    duplicate: int = Field(0, description="Records that repeat another record of the same attempt.")
+    rejected: int = 0
+    reasons: dict[str, int] = Field(default_factory=dict, description="Rejected records by reason.")
+    new: int = Field(0, description="Merged records that added an inventory entry.")
+    note: str | None = Field(None, description="The tool's explanation of an inconclusive result.")
+
+
 class Attempt(ResponseModel):
     """One worker's attempt to run a job, and its outcome."""
 
@@ -113,7 +125,7 @@ class Attempt(ResponseModel):
     ended_at: datetime | None
     outcome: Outcome | None
     charged: bool = Field(description="Whether the attempt counts against the retry limit.")
-    summary: dict[str, object] | None
+    summary: RecordCounts | None
     argv: list[str] | None = Field(description="The command line, with credentials removed.")
     tool_version: str | None
 

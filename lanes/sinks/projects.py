@@ -22,6 +22,8 @@ _ASSET_EVENTS: Final = frozenset(
         EVENT_CATALOG.asset.service.discovered.name,
         EVENT_CATALOG.asset.service.closed.name,
         EVENT_CATALOG.asset.technology.detected.name,
+        EVENT_CATALOG.asset.technology.removed.name,
+        EVENT_CATALOG.asset.stale.name,
         _DETECTED,
         EVENT_CATALOG.vulnerability.reopened.name,
         EVENT_CATALOG.vulnerability.resolved.name,

@@ -64,6 +64,20 @@ FROM renamed r
 WHERE v.id = r.id AND NOT EXISTS (
   SELECT FROM vulnerabilities o WHERE o.workspace_id = v.workspace_id AND o.fingerprint = r.fingerprint);
 
+UPDATE ports o SET closed_at = a.gone_at
+FROM assets a WHERE a.id = o.asset_id AND o.closed_at IS NULL AND o.last_seen < a.gone_at;
+
+UPDATE asset_services o SET closed_at = a.gone_at
+FROM assets a WHERE a.id = o.asset_id AND o.closed_at IS NULL AND o.last_seen < a.gone_at;
+
+UPDATE urls o SET gone_at = s.closed_at
+FROM asset_services s WHERE s.id = o.service_id AND o.gone_at IS NULL AND o.last_seen < s.closed_at;
+
+UPDATE vulnerabilities v SET status = 'resolved', resolved_at = GREATEST(a.gone_at, s.closed_at)
+FROM vulnerabilities o JOIN assets a ON a.id = o.asset_id LEFT JOIN asset_services s ON s.id = o.service_id
+WHERE v.id = o.id AND v.status = 'open' AND v.triage IS NULL
+  AND v.last_seen < GREATEST(a.gone_at, s.closed_at);
+
 UPDATE job_attempts
 SET summary = (
   SELECT summary - '{records,updated,outside,quarantined}'::text[] || jsonb_build_object(
@@ -75,5 +89,7 @@ WHERE summary ? 'records';
 
 
 def upgrade() -> None:
-    """Add the columns, and convert existing findings and attempt summaries."""
-    execute_across_tenants(SQL, "vulnerabilities", "job_attempts")
+    """Add the columns, convert findings and attempt summaries, and cascade earlier closures."""
+    execute_across_tenants(
+        SQL, "assets", "ports", "asset_services", "urls", "vulnerabilities", "job_attempts"
+    )

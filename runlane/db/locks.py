@@ -61,9 +61,9 @@ async def try_lock_session(conn: Connection, name: str) -> bool:
     return bool(await conn.fetchval("SELECT pg_try_advisory_lock(hashtextextended($1, 0))", name))
 
 
-async def lock_inventory(conn: Connection, subject_ids: Iterable[UUID]) -> None:
-    """Lock the inventory of targets and assets, in key order so that concurrent merges cannot deadlock."""
+async def lock_inventory(conn: Connection, target_ids: Iterable[UUID]) -> None:
+    """Lock the inventory of targets, in key order so that concurrent merges cannot deadlock."""
     # The last four bytes of a UUIDv7 are random.
-    if keys := sorted({int.from_bytes(subject.bytes[-4:], signed=True) for subject in subject_ids}):
+    if keys := sorted({int.from_bytes(target.bytes[-4:], signed=True) for target in target_ids}):
         statement = "SELECT pg_advisory_xact_lock($1::int4, key) FROM unnest($2::int4[]) AS key"
         await conn.execute(statement, _INVENTORY_NAMESPACE, keys)

@@ -19,6 +19,7 @@ from runlane.db import query, tables
 from runlane.db.connection import Connection
 from runlane.events import EVENT_POLICY, Lane
 from runlane.maintenance.retention import OUTBOX_DAYS
+from runlane.registry.inventory.triage import IS_OPEN
 from runlane.registry.lifecycle.guards import COMPLETED, IN_PROGRESS
 from runlane.registry.lifecycle.states import JOBS, MAX_FAILURES, RUNS, STEPS, Outcome
 from runlane.registry.runs.rerun import REMERGE_KEY
@@ -114,6 +115,29 @@ INVARIANTS: Final = (
         WHERE (j.status = {COMPLETED}) <> EXISTS (
           SELECT FROM job_attempts a
           WHERE a.job_id = j.id AND a.attempt = j.attempt AND a.outcome = {_COMPLETED_OUTCOME})
+        """,
+    ),
+    Invariant(
+        "I3.records_add_up",
+        "Every record that an attempt read was merged, a duplicate or rejected.",
+        """
+        SELECT a.job_id AS offender
+        FROM job_attempts a,
+          jsonb_to_record(a.summary) AS n (read int8, merged int8, duplicate int8, rejected int8)
+        WHERE n.read <> n.merged + n.duplicate + n.rejected OR n.merged < 0
+        """,
+    ),
+    Invariant(
+        "I3.closures_cascade",
+        "A service or untriaged finding is not open if its asset or service closed after it was last seen.",
+        f"""
+        SELECT s.id AS offender FROM asset_services s JOIN assets a ON a.id = s.asset_id
+        WHERE s.closed_at IS NULL AND s.last_seen < a.gone_at
+        UNION ALL
+        SELECT v.id FROM vulnerabilities v
+        JOIN assets a ON a.id = v.asset_id
+        LEFT JOIN asset_services s ON s.id = v.service_id
+        WHERE v.{IS_OPEN} AND v.triage IS NULL AND v.last_seen < GREATEST(a.gone_at, s.closed_at)
         """,
     ),
     Invariant(

@@ -27,6 +27,7 @@ class SweepPart(StrEnum):
     STALLED_RUNS = "stalled_runs"
     LATE_DELIVERIES = "late_deliveries"
     MISSED_FIRINGS = "missed_firings"
+    STALE_INVENTORY = "stale_inventory"
     OLD_JOBS = "old_jobs"
     STAGED_RESULTS = "staged_results"
     STAGED_OBJECTS = "staged_objects"
@@ -86,6 +87,7 @@ _ALL: Final = (
     Sweep("work", HOUR, (SweepPart.ENDED_WORK,), "Archive old work items.", at=30 * MINUTE),
     Sweep("outbox", HOUR, (SweepPart.OUTBOX_DAYS,), "Drop outbox partitions that all lanes have read."),
     Sweep("uploads", 10 * MINUTE, (SweepPart.UPLOADS,), "Delete expired uploads that were never staged."),
+    Sweep("inventory", DAY, (SweepPart.STALE_INVENTORY,), "Mark unconfirmed entries as stale.", at=2 * HOUR),
     Sweep("jobs", DAY, (SweepPart.OLD_JOBS,), "Delete old finished jobs.", at=3 * HOUR),
     Sweep(
         "results",
@@ -135,6 +137,7 @@ class Retention:
     statistics_days: int = 800
     idempotency_days: int = 1
     work_days: int = 7
+    stale_days: int = 30
 
 
 @dataclass(frozen=True, slots=True)

@@ -88,7 +88,7 @@ WITH looked AS MATERIALIZED (
   SELECT l.id, 'technology', lower(h.name)
   FROM looked l
   JOIN asset_services s ON s.workspace_id = $1 AND s.asset_id = l.id AND s.closed_at IS NULL
-  JOIN technologies h ON h.workspace_id = $1 AND h.service_id = s.id
+  JOIN technologies h ON h.workspace_id = $1 AND h.service_id = s.id AND h.gone_at IS NULL
   WHERE EXISTS (SELECT FROM rules WHERE kind = 'technology')
   UNION ALL
   SELECT l.id, 'severity', least.level

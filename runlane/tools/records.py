@@ -244,6 +244,11 @@ class Certificate:
     expired: bool
     """At the time of the scan."""
 
+    @property
+    def names(self) -> tuple[str, ...]:
+        """The unvalidated names that the certificate was issued for."""
+        return (*self.san, self.subject_cn) if self.subject_cn else self.san
+
 
 @dataclass(frozen=True, slots=True)
 class PortRecord:

@@ -88,17 +88,31 @@ def list_jobs(
 
 @app.command("show")
 def show(job: JobId, as_json: JsonFlag = False) -> None:
-    """Show a job with its attempts and errors."""
+    """Show a job with its record counts, attempts and errors."""
     with open_client() as client:
         found = client.get(f"{PATH}/{client.resolve(PATH, job)}")
     if as_json:
         print_json(found)
         return
-    print_fields([(column.heading, found[column.key]) for column in COLUMNS])
+    fields = [(column.heading, found[column.key]) for column in COLUMNS]
+    for attempt in get_field(found, "attempts", list[Json]):
+        if attempt["outcome"] == "completed" and attempt["summary"]:
+            fields += _describe_records(get_field(attempt, "summary", Json))
+    print_fields(fields)
     for title, columns in (("attempts", ATTEMPT_COLUMNS), ("errors", ERROR_COLUMNS)):
         if rows := get_field(found, title, list[Json]):
             print(f"\n{title}")
             print_rows(rows, columns)
+
+
+def _describe_records(summary: Json) -> list[tuple[str, object]]:
+    counts = "{read} read = {merged} merged ({new} new) + {duplicate} duplicate + {rejected} rejected"
+    reasons = get_field(summary, "reasons", Json)
+    return [
+        *([("NOTE", summary["note"])] if summary["note"] else []),
+        ("RECORDS", counts.format_map(summary)),
+        *(("REJECTED", f"{count}: {reason}") for reason, count in reasons.items()),
+    ]
 
 
 @app.command("cancel")

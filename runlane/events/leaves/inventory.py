@@ -92,6 +92,9 @@ class _AssetTechnology(Branch):
     detected: Final = transient(
         "asset.technology.detected", inventory.AssetTechnologyDetected, Severity.NONE, _MERGE, batchable=True
     )
+    removed: Final = transient(
+        "asset.technology.removed", inventory.AssetTechnologyRemoved, Severity.NONE, _MERGE, batchable=True
+    )
 
 
 class _AssetCertificate(Branch):
@@ -118,6 +121,9 @@ class AssetEvents(Branch):
     updated: Final = transient("asset.updated", inventory.AssetUpdated, Severity.NONE, _MERGE, batchable=True)
     disappeared: Final = transient(
         "asset.disappeared", inventory.AssetPayload, Severity.LOW, _MERGE, outbound=True, batchable=True
+    )
+    stale: Final = transient(
+        "asset.stale", inventory.AssetStale, Severity.INFO, _MERGE, outbound=True, batchable=True
     )
     deleted: Final = audited(
         "asset.deleted",

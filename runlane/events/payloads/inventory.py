@@ -33,6 +33,15 @@ class AssetUpdated(AssetPayload):
     run_id: UUID | None
 
 
+class AssetStale(AssetPayload):
+    """No recent scan has confirmed an asset, or the given numbers of its services, URLs and findings."""
+
+    includes_asset: bool
+    services: Count
+    urls: Count
+    findings: Count
+
+
 class AssetServicePayload(Payload):
     """A previously discovered service no longer responds."""
 
@@ -176,6 +185,14 @@ class AssetTechnologyDetected(Payload):
     name: Text
     version: Text | None
     run_id: UUID | None = None
+
+
+class AssetTechnologyRemoved(Payload):
+    """A technology is no longer detected, or its service closed."""
+
+    service_id: UUID
+    name: Text
+    version: Text | None
 
 
 class VulnerabilityDetected(Payload):

@@ -1,7 +1,8 @@
-"""Creation of a target's initial assets, and merging of subdomain records into assets."""
+# ruff: noqa: S608  # SQL interpolates only constants; values are bound parameters.
+"""Assets from a target's own value, from subdomain records and from names in certificates and links."""
 
+from collections import defaultdict
 from collections.abc import Sequence
-from datetime import datetime
 from typing import Final, TypeAlias
 from uuid import UUID
 
@@ -11,6 +12,7 @@ from runlane.db import query
 from runlane.db.connection import Connection
 from runlane.events import Envelope
 from runlane.registry.inventory import events
+from runlane.registry.inventory.cascade import cascade_closures
 from runlane.registry.inventory.events import asset_discovered
 from runlane.registry.inventory.observations import (
     MISSES_TO_CLOSE,
@@ -24,9 +26,14 @@ from runlane.registry.inventory.observations import (
     zone_coverage,
 )
 from runlane.registry.inventory.subjects import PinnedTarget, pin_targets
+from runlane.registry.inventory.upserts import (
+    assign_sql,
+    sighting_sql,
+    to_json,
+)
 from runlane.tools.addresses import parse_address
 from runlane.tools.hosts import is_under
-from runlane.tools.records import SubdomainRecord
+from runlane.tools.records import MAX_KNOWN_NAMES, SubdomainRecord
 from runlane.tools.targets import TargetKind
 
 _ENSURE: Final = """
@@ -57,7 +64,10 @@ ON CONFLICT (workspace_id, target_id, value) DO NOTHING
 RETURNING id, target_id, value
 """
 
-_UPSERT: Final = """
+# A name without records comes from a passive source, which says nothing about its addresses.
+_IS_RESOLVED: Final = "excluded.last_seen >= a.last_seen AND excluded.records <> '{}'"
+
+_UPSERT: Final = f"""
 WITH merged AS (
   INSERT INTO assets AS a (workspace_id, target_id, run_id, value, is_primary, records, addresses,
                            first_seen, last_seen)
@@ -69,38 +79,74 @@ WITH merged AS (
   ORDER BY r.workspace_id, r.target_id, r.value
   ON CONFLICT (workspace_id, target_id, value) DO UPDATE SET
     is_primary = a.is_primary OR excluded.is_primary,
-    run_id = CASE WHEN excluded.first_seen < a.first_seen THEN excluded.run_id ELSE a.run_id END,
-    first_seen = LEAST(a.first_seen, excluded.first_seen),
-    last_seen = GREATEST(a.last_seen, excluded.last_seen),
-    records = CASE WHEN excluded.last_seen >= a.last_seen THEN excluded.records ELSE a.records END,
-    addresses = CASE WHEN excluded.last_seen >= a.last_seen THEN excluded.addresses ELSE a.addresses END,
-    missed = CASE WHEN excluded.last_seen >= a.last_seen AND a.gone_at IS NULL
-                       OR excluded.last_seen >= a.gone_at THEN 0 ELSE a.missed END,
-    gone_at = CASE WHEN a.gone_at > excluded.last_seen THEN a.gone_at END
+    {assign_sql("a", ("records", "addresses"), _IS_RESOLVED)},
+    {sighting_sql("a", "gone_at")}
   RETURNING a.workspace_id, a.id, a.target_id, a.value, a.last_seen AS at, old.id IS NULL AS is_new,
             old.gone_at IS NOT NULL AND a.gone_at IS NULL AS is_back
 )
 SELECT * FROM merged WHERE is_new OR is_back
 """
 
+# The first miss already drops the addresses, because they may have a new owner.
 _CLOSE: Final = """
-WITH missing AS (
-  SELECT a.id, count(*)::int AS misses, max(job.observed_at) AS observed_at
-  FROM unnest($1::uuid[], $2::uuid[], $3::text[], $4::timestamptz[])
-    AS job (workspace_id, target_id, zone, observed_at)
+WITH job AS (
+  SELECT * FROM unnest($1::uuid[], $2::uuid[], $3::uuid[], $4::timestamptz[], $5::text[], $6::text[])
+    WITH ORDINALITY AS job (workspace_id, target_id, run_id, observed_at, zone, absent, number)
+), covered AS (
+  SELECT a.id, job.number, job.run_id, job.observed_at
+  FROM job
   JOIN assets a ON a.workspace_id = job.workspace_id AND a.target_id = job.target_id
-  WHERE a.gone_at IS NULL AND NOT a.is_primary AND a.last_seen < job.observed_at
+  WHERE job.zone IS NOT NULL AND NOT a.is_primary AND a.last_seen < job.observed_at
     AND (a.value = job.zone OR right(a.value, length(job.zone) + 1) = '.' || job.zone)
-  GROUP BY a.id
+  UNION
+  SELECT a.id, job.number, job.run_id, job.observed_at
+  FROM job
+  CROSS JOIN jsonb_array_elements_text(job.absent::jsonb) AS n (name)
+  JOIN assets a ON a.workspace_id = job.workspace_id AND a.target_id = job.target_id AND a.value = n.name
+  WHERE a.last_seen < job.observed_at
+), missing AS (
+  SELECT id, count(*)::int AS misses, max(observed_at) AS observed_at,
+         (array_agg(run_id ORDER BY observed_at DESC))[1] AS run_id
+  FROM covered GROUP BY id
 ), counted AS (
   UPDATE assets a
-  SET missed = a.missed + m.misses,
-      gone_at = CASE WHEN a.missed + m.misses >= $5 THEN m.observed_at END
+  SET missed = a.missed + m.misses, addresses = '{}',
+      gone_at = CASE WHEN a.missed + m.misses >= $7 THEN m.observed_at END
   FROM missing m
-  WHERE a.id = m.id
-  RETURNING a.workspace_id, a.id, a.target_id, a.value, a.gone_at AS at
+  WHERE a.id = m.id AND a.gone_at IS NULL
+  RETURNING a.workspace_id, a.id, a.target_id, a.value, a.gone_at AS at, m.run_id
 )
 SELECT * FROM counted WHERE at IS NOT NULL
+"""
+
+_ADD_MENTIONED: Final = """
+INSERT INTO assets (workspace_id, target_id, run_id, value, is_primary, first_seen, last_seen)
+SELECT r.workspace_id, r.target_id, r.run_id, r.value, r.value = t.value, r.at, r.at
+FROM unnest($1::uuid[], $2::uuid[], $3::uuid[], $4::text[], $5::timestamptz[])
+  AS r (workspace_id, target_id, run_id, value, at)
+JOIN targets t ON t.workspace_id = r.workspace_id AND t.id = r.target_id
+ORDER BY r.target_id, r.value, r.at
+ON CONFLICT (workspace_id, target_id, value) DO NOTHING
+RETURNING workspace_id, run_id, id, target_id, value
+"""
+
+_CONFIRM: Final = """
+UPDATE assets a SET stale_at = NULL, gone_at = NULL, missed = 0
+FROM unnest($1::uuid[], $2::uuid[], $3::uuid[], $4::timestamptz[]) AS job (workspace_id, asset_id, run_id, at)
+WHERE a.workspace_id = job.workspace_id AND a.id = job.asset_id
+  AND coalesce(a.gone_at, a.stale_at) < job.at AND (a.gone_at IS NULL OR a.is_primary)
+  AND EXISTS (SELECT FROM asset_services s
+              WHERE s.workspace_id = a.workspace_id AND s.asset_id = a.id AND s.last_seen >= job.at)
+RETURNING a.workspace_id, a.id, a.target_id, a.value, job.at, job.run_id, old.gone_at IS NOT NULL AS is_back
+"""
+
+_KNOWN_NAMES: Final = """
+SELECT t.id, ARRAY(
+  SELECT a.value FROM assets a
+  WHERE a.workspace_id = t.workspace_id AND a.target_id = t.id AND a.enabled
+  ORDER BY a.gone_at DESC NULLS FIRST, a.last_seen, a.value LIMIT $3) AS names
+FROM targets t
+WHERE t.workspace_id = $1 AND t.id = ANY($2::uuid[]) AND t.kind = 'domain'
 """
 
 _Key: TypeAlias = tuple[UUID, str]
@@ -124,27 +170,65 @@ async def ensure_primary_assets(
     return [asset_discovered(workspace_id, run_id, row["id"], row["target_id"], row["value"]) for row in rows]
 
 
+async def list_known_names(
+    conn: Connection, workspace_id: UUID, target_ids: Sequence[UUID]
+) -> dict[UUID, list[str]]:
+    """Return up to `MAX_KNOWN_NAMES` names to resolve again for each domain target.
+
+    The least recently seen come first, so that successive scans rotate through a larger inventory. Gone
+    names come last, so that they can reappear.
+    """
+    rows = await conn.fetch(_KNOWN_NAMES, workspace_id, target_ids, MAX_KNOWN_NAMES)
+    return {row["id"]: row["names"] for row in rows}
+
+
+async def add_mentioned_names(conn: Connection, jobs: Sequence[MergeJob], tracker: MergeTracker) -> None:
+    """Create assets for new names in `tracker.mentions`. A mention does not confirm or revive a name."""
+    rows = [
+        (job.workspace_id, job.target_id, job.run_id, name, job.observed_at)
+        for job in jobs
+        for name in tracker.mentions.get(job.job_id, ())
+    ]
+    if rows:
+        tracker.events += [asset_discovered(*row) for row in await conn.fetch(_ADD_MENTIONED, *columns(rows))]
+
+
+async def confirm_assets(conn: Connection, jobs: Sequence[MergeJob], tracker: MergeTracker) -> None:
+    """Restore stale assets, and gone primary ones, on which a service responded."""
+    rows = [(job.workspace_id, job.asset_id, job.run_id, job.observed_at) for job in jobs if job.records]
+    for row in await conn.fetch(_CONFIRM, *columns(rows)) if rows else ():
+        if row["is_back"]:
+            tracker.events.append(
+                events.asset_reappeared(query.to_row(row, events.AssetChange), row["run_id"])
+            )
+
+
 async def merge_subdomains(conn: Connection, jobs: Sequence[MergeJob], tracker: MergeTracker) -> None:
     """Merge names into assets. The target's own name becomes its primary asset even if it is not reported.
 
     Names outside the target's domain are skipped, so that an untrusted worker cannot widen the scan's scope.
     """
     targets = await pin_targets(conn, jobs)
+    absent: dict[UUID, list[str]] = defaultdict(list)
     for chunk in chunks(jobs, SubdomainRecord):
         seen: list[tuple[_Key, MergeJob, SubdomainRecord]] = []
         for job, record in chunk:
             target = targets.get(job.target_id) if job.target_id is not None else None
             is_inside = target and target.kind == TargetKind.DOMAIN and is_under(record.name, target.value)
-            if job.target_id is not None and is_inside:
-                seen.append(((job.target_id, record.name), job, record))
-            else:
+            if job.target_id is None or not is_inside:
                 tracker.count_outside(job)
+                continue
+            tracker.count_accepted(job, record.name)
+            if record.absent:
+                absent[job.job_id].append(record.name)
+            else:
+                seen.append(((job.target_id, record.name), job, record))
         if seen:
             await _upsert(conn, deduplicate(seen, _rank), targets, tracker)
             await tracker.flush()
     for workspace_id, run_id, target_ids in _by_run(jobs, targets):
         tracker.events += await ensure_primary_assets(conn, workspace_id, target_ids, run_id=run_id)
-    await _close(conn, jobs, tracker)
+    await _close(conn, jobs, absent, tracker)
 
 
 async def _upsert(
@@ -169,15 +253,22 @@ async def _upsert(
         tracker.events.append(event)
 
 
-async def _close(conn: Connection, jobs: Sequence[MergeJob], tracker: MergeTracker) -> None:
-    rows: list[tuple[UUID, UUID, str, datetime]] = []
+async def _close(
+    conn: Connection, jobs: Sequence[MergeJob], absent: dict[UUID, list[str]], tracker: MergeTracker
+) -> None:
+    """Count a miss for names that were reported absent or are not in a complete zone transfer."""
+    rows: list[tuple[object, ...]] = []
     for job in jobs:
         zone = zone_coverage(job.coverage) if can_prove_absence(job) else None
-        if zone is not None and job.target_id is not None:
-            rows.append((job.workspace_id, job.target_id, zone, job.observed_at))
+        names = absent.get(job.job_id, [])
+        if zone or names:
+            rows.append((job.workspace_id, job.target_id, job.run_id, job.observed_at, zone, to_json(names)))
     if rows:
-        gone = await query.fetch_all(conn, _CLOSE, events.AssetChange, *columns(rows), MISSES_TO_CLOSE)
-        tracker.events += map(events.asset_disappeared, gone)
+        gone = await conn.fetch(_CLOSE, *columns(rows), MISSES_TO_CLOSE)
+        tracker.events += [events.asset_disappeared(query.to_row(row, events.AssetChange)) for row in gone]
+        await cascade_closures(
+            conn, [(row["workspace_id"], row["id"], row["run_id"]) for row in gone], tracker
+        )
 
 
 def _rank(record: SubdomainRecord) -> tuple[object, ...]:

@@ -6,11 +6,14 @@ entry can disappear and return within one run. Ports and technologies share thei
 ordinals also include their own key.
 """
 
+from collections import Counter
 from dataclasses import dataclass
 from datetime import datetime
 from uuid import UUID
 
 from runlane.core import names
+from runlane.db.connection import Record
+from runlane.db.query import to_row
 from runlane.events import EVENT_CATALOG, Envelope, Leaf, envelope
 from runlane.events.leaf import PayloadT
 from runlane.events.payloads.inventory import (
@@ -22,20 +25,22 @@ from runlane.events.payloads.inventory import (
     AssetScreenshotCaptured,
     AssetServiceDiscovered,
     AssetServicePayload,
+    AssetStale,
     AssetTechnologyDetected,
+    AssetTechnologyRemoved,
     AssetUpdated,
     AssetUrlDiscovered,
     VulnerabilityChanged,
     VulnerabilityDetected,
 )
-from runlane.registry.inventory.observations import MergeJob
+from runlane.registry.inventory.observations import MergeJob, Observation, RecordT
 from runlane.tools.addresses import Address
 from runlane.tools.records import FindingRecord, RecordSeverity, Technology, UrlRecord
 
 
 @dataclass(frozen=True, slots=True)
 class AssetChange:
-    """An asset that disappeared or reappeared at the time `at`."""
+    """An asset that disappeared, reappeared or became stale at the time `at`."""
 
     workspace_id: UUID
     id: UUID
@@ -80,6 +85,17 @@ class FindingChange:
     at: datetime
 
 
+@dataclass(frozen=True, slots=True)
+class TechnologyChange:
+    """A technology that was removed from a service at the time `at`."""
+
+    workspace_id: UUID
+    service_id: UUID
+    name: str
+    version: str | None
+    at: datetime
+
+
 def asset_discovered(
     workspace_id: UUID, run_id: UUID, asset_id: UUID, target_id: UUID, value: str
 ) -> Envelope:
@@ -102,6 +118,20 @@ def asset_reappeared(row: AssetChange, run_id: UUID) -> Envelope:
     return _event(EVENT_CATALOG.asset.updated, payload, row.workspace_id, subject, "reappeared", row.at)
 
 
+def asset_stale(row: AssetChange, counts: Counter[str]) -> Envelope:
+    """Build the event from the number of the asset's rows that became stale in each table."""
+    payload = AssetStale(
+        asset_id=row.id,
+        target_id=row.target_id,
+        value=row.value,
+        includes_asset=bool(counts["assets"]),
+        services=counts["asset_services"],
+        urls=counts["urls"],
+        findings=counts["vulnerabilities"],
+    )
+    return _event(EVENT_CATALOG.asset.stale, payload, row.workspace_id, names.asset_subject(row.id), row.at)
+
+
 def port_opened(row: PortChange, run_id: UUID | None = None) -> Envelope:
     """Build the event for a port that run `run_id` discovered or, if that is None, for a reopened port."""
     payload = AssetPortOpened(
@@ -119,6 +149,17 @@ def port_closed(row: PortChange) -> Envelope:
     subject = names.asset_subject(row.asset_id)
     ordinal = (row.at, row.address, row.port, row.protocol)
     return _event(EVENT_CATALOG.asset.port.closed, payload, row.workspace_id, subject, *ordinal)
+
+
+def service_seen(row: Record, host: str, observed: Observation[RecordT]) -> list[Envelope]:
+    """Build the events for an upserted service. `row` has `is_new`, `is_back` and `CERTIFICATE_COLUMNS`."""
+    service, found = to_row(row, ServiceChange), []
+    if row["is_new"] or row["is_back"]:
+        found.append(service_discovered(service, host, observed.oldest.run_id if row["is_new"] else None))
+    if row["is_expired"]:
+        name = row["certificate"] or ""
+        found.append(certificate_expired(service, name, row["not_after"], observed.newest.run_id))
+    return found
 
 
 def service_discovered(row: ServiceChange, host: str, run_id: UUID | None = None) -> Envelope:
@@ -159,8 +200,16 @@ def technology_detected(job: MergeJob, service_id: UUID, technology: Technology)
         service_id=service_id, name=technology.name, version=technology.version, run_id=job.run_id
     )
     subject = names.service_subject(service_id)
-    ordinal = (job.run_id, technology.name)
+    ordinal = (job.run_id, job.observed_at, technology.name)
     return _event(EVENT_CATALOG.asset.technology.detected, payload, job.workspace_id, subject, *ordinal)
+
+
+def technology_removed(row: TechnologyChange) -> Envelope:
+    payload = AssetTechnologyRemoved(service_id=row.service_id, name=row.name, version=row.version)
+    subject = names.service_subject(row.service_id)
+    return _event(
+        EVENT_CATALOG.asset.technology.removed, payload, row.workspace_id, subject, row.at, row.name
+    )
 
 
 def screenshot_captured(job: MergeJob, payload: AssetScreenshotCaptured) -> Envelope:

@@ -1,10 +1,10 @@
 # ruff: noqa: S608  # SQL interpolates only constants; values are bound parameters.
 """Merging of finding records into the `vulnerabilities` table."""
 
+from collections import defaultdict
 from collections.abc import Mapping, Sequence
 from typing import Final, TypeAlias
-
-import orjson
+from uuid import UUID
 
 from runlane.db.connection import Connection
 from runlane.db.query import to_row
@@ -12,56 +12,67 @@ from runlane.events import scrub_text
 from runlane.registry.inventory import events
 from runlane.registry.inventory.observations import (
     MISSES_TO_CLOSE,
+    CheckCoverage,
     MergeJob,
     MergeTracker,
     Observation,
     can_prove_absence,
     check_coverage,
     chunks,
-    columns,
     deduplicate,
+    inconclusive_urls,
 )
 from runlane.registry.inventory.subjects import ServiceIds, filter_own_records, find_services, pin_assets
 from runlane.registry.inventory.triage import IS_OPEN
-from runlane.tools.records import FindingRecord, digest
+from runlane.registry.inventory.upserts import (
+    assign_sql,
+    sighting_sql,
+    to_json,
+)
+from runlane.tools.records import FindingRecord, RecordSeverity, digest
 
-_UPSERT: Final = """
+MAX_MATCHES: Final = 100
+"""Distinct matches kept per finding."""
+
+_RECORD_COLUMNS: Final = (
+    "name", "severity", "url", "port", "protocol", "description", "remediation", "cwe", "cve", "cvss_score",
+    "cvss_vector", "epss_score", "cpe", "tags",
+)  # fmt: skip
+"""The columns that are copied from record fields of the same name."""
+
+_COLUMNS: Final = f"""workspace_id, asset_id, service_id, run_id, tool_id, check_id, fingerprint,
+  discriminator, reference_urls, profile_key, first_seen, last_seen, {", ".join(_RECORD_COLUMNS)}"""
+
+_MATCH_COLUMNS: Final = "matches, evidence, matched_at, reproduction"
+
+
+def _matches_sql(matches: str) -> str:
+    """Build a query for `_MATCH_COLUMNS` from a JSON array of matches, which may have repeats."""
+    return f"""
+SELECT coalesce(jsonb_agg(m), '[]'), string_agg(DISTINCT m ->> 'evidence', E'\\n'),
+       jsonb_agg(m) -> 0 ->> 'matched_at', jsonb_agg(m) -> 0 ->> 'reproduction'
+FROM (SELECT DISTINCT m FROM jsonb_array_elements({matches}) AS m ORDER BY m LIMIT {MAX_MATCHES}) AS kept"""
+
+
+# Equal times mean another chunk of the same scan.
+_LATEST_MATCHES: Final = """CASE WHEN excluded.last_seen > v.last_seen THEN excluded.matches
+  WHEN excluded.last_seen = v.last_seen THEN v.matches || excluded.matches ELSE v.matches END"""
+
+_UPSERT: Final = f"""
 WITH merged AS (
-  INSERT INTO vulnerabilities AS v (workspace_id, asset_id, service_id, run_id, tool_id, check_id, name,
-                                    severity, url, fingerprint, description, evidence, remediation,
-                                    reference_urls, cwe, first_seen, last_seen)
-  SELECT r.workspace_id, r.asset_id, r.service_id, r.run_id, r.tool_id, r.check_id, r.name, r.severity, r.url,
-         r.fingerprint, r.description, r.evidence, r.remediation,
-         ARRAY(SELECT jsonb_array_elements_text(r.reference_urls::jsonb)),
-         ARRAY(SELECT jsonb_array_elements_text(r.cwe::jsonb)), r.first_seen, r.last_seen
-  FROM unnest($1::uuid[], $2::uuid[], $3::uuid[], $4::uuid[], $5::text[], $6::text[], $7::text[], $8::text[],
-              $9::text[], $10::bytea[], $11::text[], $12::text[], $13::text[], $14::text[], $15::text[],
-              $16::timestamptz[], $17::timestamptz[])
-    AS r (workspace_id, asset_id, service_id, run_id, tool_id, check_id, name, severity, url, fingerprint,
-          description, evidence, remediation, reference_urls, cwe, first_seen, last_seen)
+  INSERT INTO vulnerabilities AS v ({_COLUMNS}, {_MATCH_COLUMNS})
+  SELECT {_COLUMNS}, matched.*
+  FROM json_populate_recordset(NULL::vulnerabilities, $1::text::json) AS r,
+    LATERAL ({_matches_sql("r.matches")}) AS matched
   ORDER BY r.workspace_id, r.fingerprint
   ON CONFLICT (workspace_id, fingerprint) DO UPDATE SET
     service_id = coalesce(excluded.service_id, v.service_id),
-    run_id = CASE WHEN excluded.first_seen < v.first_seen THEN excluded.run_id ELSE v.run_id END,
-    first_seen = LEAST(v.first_seen, excluded.first_seen),
-    last_seen = GREATEST(v.last_seen, excluded.last_seen),
-    tool_id = CASE WHEN excluded.last_seen >= v.last_seen THEN excluded.tool_id ELSE v.tool_id END,
-    name = CASE WHEN excluded.last_seen >= v.last_seen THEN excluded.name ELSE v.name END,
-    severity = CASE WHEN excluded.last_seen >= v.last_seen THEN excluded.severity ELSE v.severity END,
-    url = CASE WHEN excluded.last_seen >= v.last_seen THEN excluded.url ELSE v.url END,
-    description = CASE WHEN excluded.last_seen >= v.last_seen
-                       THEN excluded.description ELSE v.description END,
-    evidence = CASE WHEN excluded.last_seen >= v.last_seen THEN excluded.evidence ELSE v.evidence END,
-    remediation = CASE WHEN excluded.last_seen >= v.last_seen
-                       THEN excluded.remediation ELSE v.remediation END,
-    reference_urls = CASE WHEN excluded.last_seen >= v.last_seen
-                          THEN excluded.reference_urls ELSE v.reference_urls END,
-    cwe = CASE WHEN excluded.last_seen >= v.last_seen THEN excluded.cwe ELSE v.cwe END,
-    missed = CASE WHEN excluded.last_seen >= v.last_seen AND v.resolved_at IS NULL
-                       OR excluded.last_seen >= v.resolved_at THEN 0 ELSE v.missed END,
+    {assign_sql("v", ("tool_id", "reference_urls", *_RECORD_COLUMNS))},
+    {assign_sql("v", ("profile_key",), "excluded.last_seen >= v.last_seen AND excluded.profile_key NOTNULL")},
+    ({_MATCH_COLUMNS}) = ({_matches_sql(_LATEST_MATCHES)}),
     status = CASE WHEN excluded.last_seen >= v.resolved_at THEN 'open' ELSE v.status END,
     triage = CASE WHEN excluded.last_seen >= v.resolved_at THEN NULL ELSE v.triage END,
-    resolved_at = CASE WHEN v.resolved_at > excluded.last_seen THEN v.resolved_at END
+    {sighting_sql("v", "resolved_at")}
   RETURNING v.workspace_id, v.id, v.asset_id, v.check_id, v.severity, v.fingerprint, v.last_seen AS at,
             old.id IS NULL AS is_new, old.status = 'resolved' AND v.status = 'open' AS is_back
 )
@@ -73,20 +84,23 @@ _CLOSE: Final = f"""
 WITH missing AS (
   SELECT v.id, count(*)::int AS misses, max(job.observed_at) AS observed_at,
     (array_agg(job.run_id ORDER BY job.observed_at DESC))[1] AS run_id
-  FROM unnest($1::uuid[], $2::uuid[], $3::text[], $4::text[], $5::text[], $6::timestamptz[], $7::uuid[])
-    AS job (workspace_id, asset_id, tool_id, scope, checks, observed_at, run_id)
+  FROM json_to_recordset($1::text::json) AS job (
+    workspace_id uuid, asset_id uuid, run_id uuid, tool_id text, observed_at timestamptz, port int, path text,
+    checks text[], profile_key bytea, inconclusive text[])
   JOIN vulnerabilities v ON v.workspace_id = job.workspace_id AND v.asset_id = job.asset_id
-  WHERE v.{IS_OPEN} AND v.last_seen < job.observed_at AND v.tool_id = job.tool_id
-    AND job.checks::jsonb ? v.check_id AND starts_with(v.url, job.scope)
+  WHERE v.{IS_OPEN} AND v.last_seen < job.observed_at AND NOT coalesce(v.url, '') ^@ ANY (job.inconclusive)
+    AND (v.profile_key = job.profile_key
+         OR v.tool_id = job.tool_id AND v.check_id = ANY (job.checks) AND v.port IS NOT DISTINCT FROM job.port
+            AND coalesce(substring(v.url FROM '://[^/]*(.*)'), '/') ^@ job.path)
   GROUP BY v.id
 ), counted AS (
   UPDATE vulnerabilities v
   SET missed = v.missed + m.misses,
-      status = CASE WHEN v.missed + m.misses >= $8 THEN 'resolved' ELSE v.status END,
-      triage = CASE WHEN v.missed + m.misses >= $8 THEN NULL ELSE v.triage END,
-      resolved_at = CASE WHEN v.missed + m.misses >= $8 THEN m.observed_at END
+      status = CASE WHEN v.missed + m.misses >= $2 THEN 'resolved' ELSE v.status END,
+      triage = CASE WHEN v.missed + m.misses >= $2 THEN NULL ELSE v.triage END,
+      resolved_at = CASE WHEN v.missed + m.misses >= $2 THEN m.observed_at END
   FROM missing m
-  WHERE v.id = m.id
+  WHERE v.id = m.id AND v.{IS_OPEN}
   RETURNING v.workspace_id, v.id, v.asset_id, v.check_id, v.severity, v.resolved_at AS at, m.run_id
 )
 SELECT * FROM counted WHERE at IS NOT NULL
@@ -99,25 +113,46 @@ async def merge_findings(conn: Connection, jobs: Sequence[MergeJob], tracker: Me
     """Merge findings on the asset's own hosts. Evidence is redacted here even if the tool masked it."""
     assets = await pin_assets(conn, jobs)
     services = await find_services(conn, jobs)
+    coverages = {
+        job.job_id: coverage
+        for job in jobs
+        if job.asset_id in assets and (coverage := check_coverage(job.coverage))
+        if coverage.host in assets[job.asset_id].hosts
+    }
     for chunk in chunks(jobs, FindingRecord):
         seen: list[_Seen] = [
             (digest(str(asset_id), record.key.hex()), job, record)
             for asset_id, job, record in filter_own_records(chunk, assets, tracker)
         ]
         if seen:
-            await _upsert(conn, deduplicate(seen, _rank), services, tracker)
+            await _upsert(conn, seen, services, coverages, tracker)
             await tracker.flush()
-    await _close(conn, jobs, tracker)
+    await _close(conn, jobs, coverages, tracker)
 
 
 async def _upsert(
     conn: Connection,
-    unique: Mapping[bytes, Observation[FindingRecord]],
+    seen: Sequence[_Seen],
     services: ServiceIds,
+    coverages: Mapping[UUID, CheckCoverage],
     tracker: MergeTracker,
 ) -> None:
-    values = [_row(fingerprint, observed, services) for fingerprint, observed in unique.items()]
-    for row in await conn.fetch(_UPSERT, *columns(values)):
+    unique = deduplicate(seen, _rank)
+    matches: dict[bytes, list[object]] = defaultdict(list)
+    for key, job, record in seen:
+        match = {
+            "matched_at": record.matched_at,
+            "evidence": record.evidence,
+            "reproduction": record.reproduction,
+        }
+        tracker.count_accepted(job, (key, *match.values()))
+        if job.observed_at == unique[key].newest.observed_at:
+            matches[key].append({name: text and scrub_text(text) for name, text in match.items()})
+    values = [
+        {"fingerprint": _bytea(key), "matches": matches[key], **_row(observed, services, coverages)}
+        for key, observed in unique.items()
+    ]
+    for row in await conn.fetch(_UPSERT, to_json(values)):
         observed = unique[row["fingerprint"]]
         if not row["is_new"]:
             tracker.events.append(
@@ -130,52 +165,57 @@ async def _upsert(
         )
 
 
-async def _close(conn: Connection, jobs: Sequence[MergeJob], tracker: MergeTracker) -> None:
-    rows: list[tuple[object, ...]] = []
-    for job in jobs:
-        coverage = check_coverage(job.coverage) if can_prove_absence(job) else None
-        if coverage is not None:
-            scope, checks = coverage
-            ids = (job.workspace_id, job.asset_id, job.tool_id)
-            rows.append((*ids, scope, _json(checks), job.observed_at, job.run_id))
-    if rows:
-        for row in await conn.fetch(_CLOSE, *columns(rows), MISSES_TO_CLOSE):
-            tracker.events.append(
-                events.vulnerability_resolved(to_row(row, events.FindingChange), row["run_id"])
-            )
+async def _close(
+    conn: Connection, jobs: Sequence[MergeJob], coverages: Mapping[UUID, CheckCoverage], tracker: MergeTracker
+) -> None:
+    scans = [
+        {
+            **_job_columns(job, coverage),
+            "run_id": job.run_id,
+            "observed_at": job.observed_at,
+            "port": coverage.port,
+            "path": coverage.path,
+            "checks": coverage.checks,
+            "inconclusive": inconclusive_urls(job.coverage),
+        }
+        for job in jobs
+        if can_prove_absence(job) and (coverage := coverages.get(job.job_id))
+    ]
+    for row in await conn.fetch(_CLOSE, to_json(scans), MISSES_TO_CLOSE) if scans else ():
+        tracker.events.append(events.vulnerability_resolved(to_row(row, events.FindingChange), row["run_id"]))
 
 
 def _rank(record: FindingRecord) -> tuple[object, ...]:
-    return (record.url or "", record.severity.value, record.name, record.evidence or "")
+    return (list(RecordSeverity).index(record.severity), record.url or "", record.name, record.evidence or "")
 
 
 def _row(
-    fingerprint: bytes, observed: Observation[FindingRecord], services: ServiceIds
-) -> tuple[object, ...]:
+    observed: Observation[FindingRecord], services: ServiceIds, coverages: Mapping[UUID, CheckCoverage]
+) -> dict[str, object]:
     record, job = observed.record, observed.newest
-    service_id = (
-        None if job.asset_id is None or record.port is None else services.get((job.asset_id, record.port))
-    )
-    return (
-        job.workspace_id,
-        job.asset_id,
-        service_id,
-        observed.oldest.run_id,
-        job.tool_id,
-        record.check,
-        record.name,
-        record.severity.value,
-        record.url,
-        fingerprint,
-        record.description,
-        None if record.evidence is None else scrub_text(record.evidence),
-        record.remediation,
-        _json(record.references),
-        _json(record.cwe),
-        observed.oldest.observed_at,
-        job.observed_at,
-    )
+    tcp_port = record.port if record.protocol == "tcp" else None
+    return {
+        **_job_columns(job, coverages.get(job.job_id)),
+        **{name: getattr(record, name) for name in _RECORD_COLUMNS},
+        "service_id": services.get((job.asset_id, tcp_port)) if job.asset_id and tcp_port else None,
+        "run_id": observed.oldest.run_id,
+        "check_id": record.check,
+        "discriminator": record.discriminator and scrub_text(record.discriminator),
+        "reference_urls": record.references,
+        "first_seen": observed.oldest.observed_at,
+        "last_seen": job.observed_at,
+    }
 
 
-def _json(texts: Sequence[str]) -> str:
-    return orjson.dumps(texts).decode()
+def _job_columns(job: MergeJob, coverage: CheckCoverage | None) -> dict[str, object]:
+    key = coverage.profile_key(job.tool_id) if coverage else None
+    return {
+        "workspace_id": job.workspace_id,
+        "asset_id": job.asset_id,
+        "tool_id": job.tool_id,
+        "profile_key": key and _bytea(key),
+    }
+
+
+def _bytea(value: bytes) -> str:
+    return f"\\x{value.hex()}"

@@ -5,7 +5,8 @@ from typing import Final, TypeAlias
 from uuid import UUID
 
 from runlane.db.connection import Connection
-from runlane.registry.inventory.assets import merge_subdomains
+from runlane.registry.inventory.assets import add_mentioned_names, confirm_assets, merge_subdomains
+from runlane.registry.inventory.cascade import cascade_closures
 from runlane.registry.inventory.findings import merge_findings
 from runlane.registry.inventory.observations import MergeJob, MergeSummary, MergeTracker, PublishEvents
 from runlane.registry.inventory.ports import merge_ports
@@ -41,10 +42,10 @@ async def merge(
 
     The caller owns the transaction and must hold the jobs' row locks at this attempt, so that no result is
     merged twice. Order does not matter: the latest `observed_at` wins, `last_seen` only increases and
-    `first_seen` only decreases. Entries missed by two consecutive complete scans are closed. Events are
-    passed to `publish` chunk by chunk.
+    `first_seen` only decreases. Entries that two consecutive scans find absent are closed, together with
+    everything below them. Events are passed to `publish` chunk by chunk.
 
-    Call `lock_subjects` first if a transaction has several merges. One lock per subject is held until the
+    Call `lock_subjects` first if a transaction has several merges. One lock per target is held until the
     transaction ends, so pass at most a few hundred jobs.
 
     Raises:
@@ -56,5 +57,10 @@ async def merge(
     if jobs:
         await lock_subjects(conn, {kind: jobs})
         await MERGERS[kind](conn, jobs, tracker)
+        if kind in (Category.PORTS_SCANNER, Category.HTTP_PROBE):
+            await confirm_assets(conn, jobs, tracker)
+        await add_mentioned_names(conn, jobs, tracker)
+        scanned = [(job.workspace_id, job.asset_id, job.run_id) for job in jobs if job.asset_id is not None]
+        await cascade_closures(conn, scanned, tracker)
         await tracker.flush()
     return tracker.summaries()

@@ -1,11 +1,13 @@
 """The pure parts of a merge: its input and counters, deduplication of records, and scan coverage.
 
-Closing an entry by mistake hides a real exposure. A missing record therefore counts as evidence only if the
-result is complete, the target responded and the coverage can be parsed.
+A scan finds an entry present (it has a record), absent or inconclusive. Closing an entry by mistake hides a
+real exposure, so a missing record means absence only if the result is complete, the target responded and the
+coverage includes the entry. Everything else is inconclusive and changes nothing.
 """
 
-from collections import Counter
+from collections import Counter, defaultdict
 from collections.abc import Awaitable, Callable, Collection, Hashable, Iterable, Iterator, Mapping, Sequence
+from contextlib import suppress
 from dataclasses import dataclass, field
 from datetime import datetime
 from typing import Final, Generic, TypeAlias, TypeVar
@@ -15,8 +17,10 @@ from runlane.core.errors import Defect
 from runlane.events import Envelope
 from runlane.tools import Record
 from runlane.tools.addresses import parse_address
-from runlane.tools.hosts import MalformedHost, normalize_host, normalize_name
+from runlane.tools.hosts import MalformedHost, is_under, normalize_host, normalize_name
+from runlane.tools.outcomes import JobReason
 from runlane.tools.portlists import PROTOCOLS, MalformedPorts, Ranges, parse_ranges
+from runlane.tools.records import Fields, MalformedRecord, digest
 from runlane.tools.urls import MalformedUrl, parse_url
 
 CHUNK_SIZE: Final = 1_000
@@ -26,6 +30,12 @@ MISSES_TO_CLOSE: Final = 2
 """Consecutive scans that must miss an entry before it is closed. A single miss may be transient."""
 
 MAX_CHECKS: Final = 10_000
+
+MAX_MENTIONS: Final = 1_000
+"""Names that one job may add from certificates and links, which the scanned host controls."""
+
+INCONCLUSIVE_STATUSES: Final = frozenset({429, 502, 503, 504})
+"""HTTP statuses of rate limits and outages. The page behind them is unknown."""
 
 PublishEvents: TypeAlias = Callable[[Sequence[Envelope]], Awaitable[None]]
 """Writes events in the merge's transaction."""
@@ -59,6 +69,7 @@ class MergeJob:
     coverage: Mapping[str, object]
     """The scope that the tool claims to have scanned; see the `*_coverage` functions."""
     records: Collection[Record]
+    reason: JobReason | None = None
 
 
 @dataclass(frozen=True, slots=True)
@@ -92,8 +103,30 @@ class MergeTracker:
     jobs: Sequence[MergeJob]
     publish: PublishEvents
     events: list[Envelope] = field(default_factory=list)
+    mentions: dict[UUID, set[str]] = field(default_factory=lambda: defaultdict(set))
+    """In-scope names from certificates and links, by job ID."""
+    # Hashes take a fraction of the keys' memory. A collision would only miscount a duplicate.
+    _keys: set[int] = field(default_factory=set)
+    _duplicate: Counter[UUID] = field(default_factory=Counter)
     _new: Counter[UUID] = field(default_factory=Counter)
     _outside: Counter[UUID] = field(default_factory=Counter)
+
+    def count_accepted(self, job: MergeJob, key: Hashable) -> None:
+        """Count a record as a duplicate if its job has already reported `key`."""
+        hashed = hash((job.job_id, key))
+        if hashed in self._keys:
+            self._duplicate[job.job_id] += 1
+        self._keys.add(hashed)
+
+    def mention(self, job: MergeJob, domain: str | None, names: Iterable[str]) -> None:
+        """Remember the valid host names under `domain`. Wildcards and addresses are ignored."""
+        if domain is None:
+            return
+        known = self.mentions[job.job_id]
+        for text in names:
+            with suppress(MalformedHost):
+                if len(known) < MAX_MENTIONS and is_under(name := normalize_name(text), domain):
+                    known.add(name)
 
     def count_new(self, job: MergeJob) -> None:
         self._new[job.job_id] += 1
@@ -111,7 +144,9 @@ class MergeTracker:
         summaries = {}
         for job in self.jobs:
             records, new, outside = len(job.records), self._new[job.job_id], self._outside[job.job_id]
-            summaries[job.job_id] = MergeSummary(records, new, records - new - outside, outside)
+            duplicate = self._duplicate[job.job_id]
+            updated = records - new - outside - duplicate
+            summaries[job.job_id] = MergeSummary(records, new, updated, outside, duplicate)
         return summaries
 
 
@@ -166,30 +201,30 @@ def can_prove_absence(job: MergeJob) -> bool:
 
 @dataclass(frozen=True, slots=True)
 class PortCoverage:
-    """The ports scanned at one address."""
+    """The ports scanned at each of `addresses`, and those of them that gave no conclusive answer."""
 
-    address: str
+    addresses: tuple[str, ...]
     protocol: str
     ports: Ranges
-
-    @property
-    def multirange(self) -> str:
-        """`ports` as PostgreSQL's int4multirange."""
-        return "{" + ",".join(f"[{low},{high}]" for low, high in self.ports) + "}"
+    inconclusive: Ranges = ()
 
 
 def port_coverage(coverage: Mapping[str, object]) -> PortCoverage | None:
-    """Parse `{"address": "192.0.2.7", "ports": "1-1024,8080"}`, or return None if it is invalid."""
-    address, protocol = coverage.get("address"), coverage.get("protocol", "tcp")
-    if not isinstance(address, str) or parse_address(address) is None:
+    """Parse `{"address": "192.0.2.7", "ports": "1-1024,8080"}`, or return None if it is invalid.
+
+    The optional keys are `addresses` (a list that replaces `address`), `protocol` and `inconclusive`.
+    """
+    addresses = coverage.get("addresses") or [coverage.get("address")]
+    protocol, inconclusive = coverage.get("protocol", "tcp"), coverage.get("inconclusive")
+    if not isinstance(addresses, list) or not all(isinstance(a, str) and parse_address(a) for a in addresses):
         return None
     if not isinstance(protocol, str) or protocol not in PROTOCOLS:
         return None
     try:
-        ranges = parse_ranges(coverage.get("ports"))
+        ranges = parse_ranges(coverage.get("ports")), parse_ranges(inconclusive) if inconclusive else ()
     except MalformedPorts:
         return None
-    return PortCoverage(normalize_host(address), protocol, ranges)
+    return PortCoverage(tuple(map(normalize_host, addresses)), protocol, *ranges)
 
 
 def zone_coverage(coverage: Mapping[str, object]) -> str | None:
@@ -208,13 +243,43 @@ def url_coverage(coverage: Mapping[str, object]) -> str | None:
     return _read_scope(coverage.get("scope"))
 
 
-def check_coverage(coverage: Mapping[str, object]) -> tuple[str, tuple[str, ...]] | None:
-    """Return the URL prefix and check IDs of `{"url": …, "checks": […]}`, or None if it is invalid."""
-    scope, checks = _read_scope(coverage.get("url")), coverage.get("checks")
-    if scope is None or not isinstance(checks, list) or len(checks) > MAX_CHECKS:
+def inconclusive_urls(coverage: Mapping[str, object]) -> list[str]:
+    """Return the URL prefixes in `inconclusive`. An invalid list gives a prefix that matches every URL."""
+    values = coverage.get("inconclusive") or []
+    with suppress(MalformedUrl):
+        if isinstance(values, list):
+            return [str(parse_url(str(value))) for value in values]
+    return [""]
+
+
+@dataclass(frozen=True, slots=True)
+class CheckCoverage:
+    """The checks that gave a conclusive answer for a host, one of its ports or the URLs under a path."""
+
+    host: str
+    port: int | None
+    path: str
+    checks: tuple[str, ...]
+    profile: str | None
+    """Names the selection of checks of a tool that cannot list them."""
+
+    def profile_key(self, tool_id: str) -> bytes | None:
+        """Identify the scan. It covers the findings that an earlier scan with the same key reported."""
+        return digest(tool_id, self.port or "", self.path, self.profile) if self.profile else None
+
+
+def check_coverage(coverage: Mapping[str, object]) -> CheckCoverage | None:
+    """Parse `url` or `host` and `port`, with `checks` or `profile`. Return None if they are invalid."""
+    try:
+        fields = Fields.from_raw(dict(coverage))
+        selection = fields.texts("checks", 200, MAX_CHECKS), fields.excerpt("profile", 16_384)
+        if coverage.get("url") is None:
+            port = fields.integer_or_none("port", 1, 65_535)
+            return CheckCoverage(fields.host("host"), port, "/", *selection)
+        url = fields.url("url")
+    except MalformedRecord:
         return None
-    names = tuple(sorted({check for check in checks if isinstance(check, str)}))
-    return (scope, names) if names else None
+    return CheckCoverage(url.host, url.port, url.path, *selection) if _read_scope(str(url)) else None
 
 
 def _read_scope(value: object) -> str | None:

@@ -3,7 +3,6 @@
 
 from collections.abc import Mapping, Sequence
 from dataclasses import dataclass, field
-from datetime import datetime
 from typing import Final, TypeAlias
 from uuid import UUID
 
@@ -15,6 +14,7 @@ from runlane.registry.inventory.observations import (
     MergeJob,
     MergeTracker,
     Observation,
+    PortCoverage,
     can_prove_absence,
     chunks,
     columns,
@@ -22,9 +22,19 @@ from runlane.registry.inventory.observations import (
     port_coverage,
 )
 from runlane.registry.inventory.subjects import fetch_job_addresses, pin_assets
+from runlane.registry.inventory.upserts import (
+    CERTIFICATE_COLUMNS,
+    assign_sql,
+    certificate_json,
+    presence_sql,
+    sighting_sql,
+    to_json,
+)
+from runlane.tools.outcomes import JobReason
+from runlane.tools.portlists import MAX_PORT, PROTOCOLS, Ranges
 from runlane.tools.records import PortRecord
 
-_UPSERT_PORTS: Final = """
+_UPSERT_PORTS: Final = f"""
 WITH merged AS (
   INSERT INTO ports AS p (workspace_id, asset_id, run_id, address, port, protocol, first_seen, last_seen)
   SELECT r.workspace_id, r.asset_id, r.run_id, r.address::inet, r.port, r.protocol, r.first_seen, r.last_seen
@@ -34,41 +44,47 @@ WITH merged AS (
   ORDER BY r.workspace_id, r.asset_id, r.address::inet, r.port, r.protocol
   ON CONFLICT (workspace_id, asset_id, address, port, protocol) DO UPDATE SET
     run_id = CASE WHEN excluded.first_seen < p.first_seen THEN excluded.run_id ELSE p.run_id END,
-    first_seen = LEAST(p.first_seen, excluded.first_seen),
-    last_seen = GREATEST(p.last_seen, excluded.last_seen),
-    missed = CASE WHEN excluded.last_seen >= p.last_seen AND p.closed_at IS NULL
-                       OR excluded.last_seen >= p.closed_at THEN 0 ELSE p.missed END,
-    closed_at = CASE WHEN p.closed_at > excluded.last_seen THEN p.closed_at END
+    {presence_sql("p", "closed_at")}
   RETURNING p.workspace_id, p.asset_id, p.address, p.port, p.protocol, p.last_seen AS at,
             old.id IS NULL AS is_new, old.closed_at IS NOT NULL AND p.closed_at IS NULL AS is_back
 )
 SELECT * FROM merged WHERE is_new OR is_back
 """
 
-_UPSERT_SERVICES: Final = """
+# A scan without version detection keeps the known product, unless the port was closed or changed protocol.
+_IS_IDENTIFIED: Final = """(excluded.last_seen >= s.last_seen
+       AND (excluded.product IS NOT NULL OR excluded.service <> s.service
+            OR s.closed_at <= excluded.last_seen)
+     OR s.product IS NULL AND excluded.service = coalesce(s.service, excluded.service))"""
+
+_HAS_TLS_RESULT: Final = (
+    "excluded.last_seen >= s.last_seen AND (excluded.tls IS NOT NULL OR NOT excluded.is_tls)"
+)
+
+_UPSERT_SERVICES: Final = f"""
 WITH merged AS (
   INSERT INTO asset_services AS s (workspace_id, asset_id, run_id, port, protocol, address, banner, is_tls,
-                                   first_seen, last_seen)
+                                   first_seen, last_seen, service, product, version, cpe, tls)
   SELECT r.workspace_id, r.asset_id, r.run_id, r.port, r.protocol, r.address::inet, r.banner, r.is_tls,
-         r.first_seen, r.last_seen
+         r.first_seen, r.last_seen, r.service, r.product, r.version,
+         ARRAY(SELECT jsonb_array_elements_text(r.cpe::jsonb)), r.tls::jsonb
   FROM unnest($1::uuid[], $2::uuid[], $3::uuid[], $4::int[], $5::text[], $6::text[], $7::text[],
-              $8::boolean[], $9::timestamptz[], $10::timestamptz[])
-    AS r (workspace_id, asset_id, run_id, port, protocol, address, banner, is_tls, first_seen, last_seen)
+              $8::boolean[], $9::timestamptz[], $10::timestamptz[], $11::text[], $12::text[], $13::text[],
+              $14::text[], $15::text[])
+    AS r (workspace_id, asset_id, run_id, port, protocol, address, banner, is_tls, first_seen, last_seen,
+          service, product, version, cpe, tls)
   ORDER BY r.workspace_id, r.asset_id, r.port, r.protocol
   ON CONFLICT (workspace_id, asset_id, port, protocol) DO UPDATE SET
-    run_id = CASE WHEN excluded.first_seen < s.first_seen THEN excluded.run_id ELSE s.run_id END,
-    first_seen = LEAST(s.first_seen, excluded.first_seen),
-    last_seen = GREATEST(s.last_seen, excluded.last_seen),
-    address = CASE WHEN excluded.last_seen >= s.last_seen THEN excluded.address ELSE s.address END,
-    banner = CASE WHEN excluded.last_seen >= s.last_seen THEN excluded.banner ELSE s.banner END,
-    is_tls = CASE WHEN excluded.last_seen >= s.last_seen THEN excluded.is_tls ELSE s.is_tls END,
-    missed = CASE WHEN excluded.last_seen >= s.last_seen AND s.closed_at IS NULL
-                       OR excluded.last_seen >= s.closed_at THEN 0 ELSE s.missed END,
-    closed_at = CASE WHEN s.closed_at > excluded.last_seen THEN s.closed_at END
+    {assign_sql("s", ("address", "banner"))},
+    {assign_sql("s", ("service", "product", "version", "cpe"), _IS_IDENTIFIED)},
+    {assign_sql("s", ("is_tls",), "excluded.last_seen >= s.last_seen AND excluded.is_tls IS NOT NULL")},
+    {assign_sql("s", ("tls",), _HAS_TLS_RESULT)},
+    {sighting_sql("s", "closed_at")}
   RETURNING s.workspace_id, s.id, s.asset_id, s.port, s.protocol, s.last_seen AS at,
-            old.id IS NULL AS is_new, old.closed_at IS NOT NULL AND s.closed_at IS NULL AS is_back
+            old.id IS NULL AS is_new, old.closed_at IS NOT NULL AND s.closed_at IS NULL AS is_back,
+            {CERTIFICATE_COLUMNS}
 )
-SELECT * FROM merged WHERE is_new OR is_back
+SELECT * FROM merged WHERE is_new OR is_back OR is_expired
 """
 
 _OBSERVE: Final = """
@@ -83,32 +99,30 @@ WHERE excluded.observed_at >= o.observed_at
 """
 
 
-def _close_sql(table: str, address_match: str) -> str:
-    """Build SQL that counts a miss for each covered row not seen, and closes the row after `$7` misses.
+def _close_sql(table: str, *, is_covered: str = "true", max_misses: str = "NULL") -> str:
+    """Build SQL that counts a miss for each covered row `o` not seen, and closes it after `$8` misses.
 
-    `address_match` is the condition under which the scanned address covers row `o`.
+    A scan without addresses found that the name has none. It counts only if a DNS scan agrees.
     """
     return f"""
 WITH scanned AS MATERIALIZED (
-  SELECT workspace_id, asset_id, address::inet AS address, protocol, ports::int4multirange AS ports,
-         observed_at
-  FROM unnest($1::uuid[], $2::uuid[], $3::text[], $4::text[], $5::text[], $6::timestamptz[])
-    AS job (workspace_id, asset_id, address, protocol, ports, observed_at)
+  SELECT workspace_id, asset_id, addresses::inet[] AS addresses, protocol, observed_at,
+         ports::int4multirange - inconclusive::int4multirange AS ports
+  FROM unnest($1::uuid[], $2::uuid[], $3::text[], $4::text[], $5::text[], $6::text[], $7::timestamptz[])
+    AS job (workspace_id, asset_id, addresses, protocol, ports, inconclusive, observed_at)
 ), missing AS (
-  SELECT o.id, count(*)::int AS misses, max(scanned.observed_at) AS observed_at
+  SELECT o.id, LEAST(o.missed + count(*)::int, {max_misses}) AS missed, max(scanned.observed_at) AS at
   FROM scanned
   JOIN assets a ON a.workspace_id = scanned.workspace_id AND a.id = scanned.asset_id
   JOIN {table} o ON o.workspace_id = a.workspace_id AND o.asset_id = a.id
   WHERE o.closed_at IS NULL AND o.protocol = scanned.protocol AND scanned.ports @> o.port
-    AND o.last_seen < scanned.observed_at
-    AND ({address_match})
+    AND o.last_seen < scanned.observed_at AND ({is_covered})
+    AND (scanned.addresses <> '{{}}' OR a.addresses = '{{}}' AND a.records <> '{{}}')
   GROUP BY o.id
 ), counted AS (
-  UPDATE {table} o
-  SET missed = o.missed + m.misses,
-      closed_at = CASE WHEN o.missed + m.misses >= $7 THEN m.observed_at END
+  UPDATE {table} o SET missed = m.missed, closed_at = CASE WHEN m.missed >= $8 THEN m.at END
   FROM missing m
-  WHERE o.id = m.id
+  WHERE o.id = m.id AND o.missed < m.missed
   RETURNING o.workspace_id, o.id, o.asset_id, o.address, o.port, o.protocol, o.closed_at AS at
 )
 SELECT c.*, a.value FROM counted c JOIN assets a ON a.workspace_id = c.workspace_id AND a.id = c.asset_id
@@ -117,11 +131,18 @@ WHERE c.at IS NOT NULL
 
 
 # An asset's former addresses are never scanned again, so a scan of a current address also covers them.
-_AT_ADDRESS: Final = "o.address = scanned.address OR a.addresses <> '{}' AND o.address <> ALL (a.addresses)"
+_CLOSE_PORTS: Final = _close_sql(
+    "ports", is_covered="o.address = ANY (scanned.addresses) OR o.address <> ALL (a.addresses)"
+)
 
-_CLOSE_PORTS: Final = _close_sql("ports", _AT_ADDRESS)
-
-_CLOSE_SERVICES: Final = _close_sql("asset_services", f"o.address IS NULL OR {_AT_ADDRESS}")
+# A service stays open while its port is open on any address.
+_CLOSE_SERVICES: Final = _close_sql(
+    "asset_services",
+    max_misses="""(
+    SELECT min(p.missed) FROM ports p
+    WHERE p.workspace_id = o.workspace_id AND p.asset_id = o.asset_id AND p.port = o.port
+      AND p.protocol = o.protocol AND p.closed_at IS NULL)""",
+)
 
 _Port: TypeAlias = tuple[UUID, str, int, str]
 _Service: TypeAlias = tuple[UUID, int, str]
@@ -134,6 +155,7 @@ class _ScannedHost:
     asset_id: UUID
     value: str
     addresses: frozenset[str]
+    domain: str | None
     ports: set[int] = field(default_factory=set)
     """The open ports that the job reported."""
 
@@ -161,6 +183,8 @@ async def merge_ports(conn: Connection, jobs: Sequence[MergeJob], tracker: Merge
             if host is not None and host.accepts(record.address):
                 seen.append((host, job, record))
                 host.ports.add(record.port)
+                tracker.count_accepted(job, (record.address, record.port, record.protocol))
+                tracker.mention(job, host.domain, record.certificate.names if record.certificate else ())
             else:
                 tracker.count_outside(job)
         if seen:
@@ -178,7 +202,7 @@ async def _load_hosts(conn: Connection, jobs: Sequence[MergeJob]) -> dict[UUID, 
     for job in jobs:
         if job.asset_id is not None and (asset := assets.get(job.asset_id)) is not None:
             own = {assigned[job.job_id]} if job.job_id in assigned else set()
-            hosts[job.job_id] = _ScannedHost(job.asset_id, asset.value, asset.addresses | own)
+            hosts[job.job_id] = _ScannedHost(job.asset_id, asset.value, asset.addresses | own, asset.domain)
     return hosts
 
 
@@ -203,11 +227,8 @@ async def _upsert_services(
     unique: dict[_Service, Observation[PortRecord]] = deduplicate(keyed, _rank)
     values = [_service_row(hosts[observed.newest.job_id], observed) for observed in unique.values()]
     for row in await conn.fetch(_UPSERT_SERVICES, *columns(values)):
-        job = unique[row["asset_id"], row["port"], row["protocol"]].oldest
-        run_id = job.run_id if row["is_new"] else None
-        tracker.events.append(
-            events.service_discovered(to_row(row, events.ServiceChange), hosts[job.job_id].value, run_id)
-        )
+        observed = unique[row["asset_id"], row["port"], row["protocol"]]
+        tracker.events += events.service_seen(row, hosts[observed.oldest.job_id].value, observed)
 
 
 async def _record_observations(
@@ -226,13 +247,14 @@ async def _record_observations(
 async def _close(
     conn: Connection, jobs: Sequence[MergeJob], hosts: Mapping[UUID, _ScannedHost], tracker: MergeTracker
 ) -> None:
-    rows: list[tuple[UUID, UUID, str, str, str, datetime]] = []
+    rows: list[tuple[object, ...]] = []
     for job in jobs:
-        coverage = port_coverage(job.coverage) if can_prove_absence(job) else None
         host = hosts.get(job.job_id)
-        if coverage is not None and host is not None and host.accepts(coverage.address):
-            where = (coverage.address, coverage.protocol, coverage.multirange)
-            rows.append((job.workspace_id, host.asset_id, *where, job.observed_at))
+        for coverage in _get_coverage(job):
+            if host is not None and all(map(host.accepts, coverage.addresses)):
+                where = ("{" + ",".join(coverage.addresses) + "}", coverage.protocol)
+                ranges = (_multirange(coverage.ports), _multirange(coverage.inconclusive))
+                rows.append((job.workspace_id, host.asset_id, *where, *ranges, job.observed_at))
     if rows:
         ports = await conn.fetch(_CLOSE_PORTS, *columns(rows), MISSES_TO_CLOSE)
         services = await conn.fetch(_CLOSE_SERVICES, *columns(rows), MISSES_TO_CLOSE)
@@ -242,8 +264,20 @@ async def _close(
         ]
 
 
+def _get_coverage(job: MergeJob) -> list[PortCoverage]:
+    if job.reason is JobReason.UNRESOLVED:
+        return [PortCoverage((), protocol, ((1, MAX_PORT),)) for protocol in sorted(PROTOCOLS)]
+    coverage = port_coverage(job.coverage) if can_prove_absence(job) else None
+    return [coverage] if coverage else []
+
+
+def _multirange(ranges: Ranges) -> str:
+    return "{" + ",".join(f"[{low},{high}]" for low, high in ranges) + "}"
+
+
 def _rank(record: PortRecord) -> tuple[object, ...]:
-    return (record.banner is not None, record.address, record.banner or "", record.tls is True)
+    details = (record.product is not None, record.certificate is not None, record.banner is not None)
+    return (*details, record.address, record.banner or "", record.tls is True)
 
 
 def _port_row(asset_id: UUID, observed: Observation[PortRecord]) -> tuple[object, ...]:
@@ -259,4 +293,6 @@ def _service_row(host: _ScannedHost, observed: Observation[PortRecord]) -> tuple
     # Later jobs connect to this address, so it must be known to belong to the asset.
     address = record.address if record.address in host.addresses else None
     seen = (observed.oldest.observed_at, job.observed_at)
-    return (*ids, record.port, record.protocol, address, record.banner, record.tls, *seen)
+    software = (record.service, record.product, record.version, to_json(record.cpe))
+    tls = certificate_json(record.certificate, job.observed_at)
+    return (*ids, record.port, record.protocol, address, record.banner, record.tls, *seen, *software, tls)

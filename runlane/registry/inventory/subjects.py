@@ -1,8 +1,8 @@
 """Locking and lookup of merge subjects: the target for subdomain results, and the asset for all others.
 
-A merge first takes advisory locks on all of its subjects in a fixed order, so merges of one subject are
-serialized and cannot deadlock. The subject's row is only pinned with `FOR KEY SHARE`, because a stronger lock
-would conflict with the order in which subdomain merges update assets.
+A merge first takes advisory locks on its jobs' targets in a fixed order, so merges cannot deadlock. The lock
+covers the whole target because a name that disappears closes its services, and a scan of one asset can add
+others. The subject's row is only pinned against deletion, with `FOR KEY SHARE`.
 """
 
 from collections.abc import Iterable, Iterator, Mapping, Sequence
@@ -25,8 +25,9 @@ FOR KEY SHARE OF t
 """
 
 _PIN_ASSETS: Final = """
-SELECT a.workspace_id, a.id, a.value, a.addresses
+SELECT a.workspace_id, a.id, a.value, a.addresses, CASE WHEN t.kind = 'domain' THEN t.value END AS domain
 FROM assets a
+JOIN targets t ON t.workspace_id = a.workspace_id AND t.id = a.target_id
 JOIN unnest($1::uuid[], $2::uuid[]) AS s (workspace_id, id) ON a.workspace_id = s.workspace_id AND a.id = s.id
 ORDER BY a.id
 FOR KEY SHARE OF a
@@ -68,6 +69,8 @@ class PinnedAsset:
     """The most recently resolved addresses, or the asset itself if it is one. Empty if unresolved."""
     hosts: frozenset[str]
     """The name and addresses that records about this asset may refer to."""
+    domain: str | None
+    """The name of the asset's target, if that is a domain."""
 
 
 class HasHost(Protocol):
@@ -94,11 +97,11 @@ class HasSubject(Protocol):
 
 
 async def lock_subjects(conn: Connection, groups: Mapping[Category, Sequence[HasSubject]]) -> None:
-    """Lock the subjects of the given jobs until the transaction ends. The locks are reentrant.
+    """Lock the targets of the given jobs until the transaction ends. The locks are reentrant.
 
     A transaction with several merges must call this once for all of them first, to keep a global lock order.
     """
-    ids = {subject_id for category, jobs in groups.items() for _, subject_id in _subjects(category, jobs)}
+    ids = {job.target_id for jobs in groups.values() for job in jobs if job.target_id is not None}
     await locks.lock_inventory(conn, ids)
 
 
@@ -116,7 +119,7 @@ async def pin_assets(conn: Connection, jobs: Sequence[MergeJob]) -> dict[UUID, P
 
 def _asset(row: Record) -> PinnedAsset:
     addresses = frozenset(normalize_host(str(address)) for address in row["addresses"])
-    return PinnedAsset(row["value"], addresses, addresses | {row["value"]})
+    return PinnedAsset(row["value"], addresses, addresses | {row["value"]}, row["domain"])
 
 
 async def fetch_job_addresses(conn: Connection, jobs: Sequence[MergeJob]) -> dict[UUID, str]:
@@ -135,6 +138,7 @@ def filter_own_records(
             yield job.asset_id, job, record
         else:
             tracker.count_outside(job)
+            tracker.mention(job, asset.domain if asset else None, [record.host])
 
 
 async def find_services(conn: Connection, jobs: Sequence[MergeJob]) -> ServiceIds:

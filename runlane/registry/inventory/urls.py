@@ -1,3 +1,4 @@
+# ruff: noqa: S608  # SQL interpolates only constants; values are bound parameters.
 """Merging of crawl results into URLs and per-run observations."""
 
 from collections.abc import Iterable, Mapping, Sequence
@@ -8,6 +9,7 @@ from uuid import UUID
 from runlane.db.connection import Connection
 from runlane.registry.inventory.events import url_discovered
 from runlane.registry.inventory.observations import (
+    INCONCLUSIVE_STATUSES,
     MISSES_TO_CLOSE,
     MergeJob,
     MergeTracker,
@@ -16,12 +18,22 @@ from runlane.registry.inventory.observations import (
     chunks,
     columns,
     deduplicate,
+    inconclusive_urls,
     url_coverage,
 )
 from runlane.registry.inventory.subjects import ServiceIds, filter_own_records, find_services, pin_assets
+from runlane.registry.inventory.upserts import (
+    assign_sql,
+    sighting_sql,
+    to_json,
+)
 from runlane.tools.records import UrlRecord
 
-_UPSERT: Final = """
+_IS_PREFERRED: Final = (
+    "(excluded.last_seen, excluded.status IS NOT NULL) >= (u.last_seen, u.status IS NOT NULL)"
+)
+
+_UPSERT: Final = f"""
 INSERT INTO urls AS u (workspace_id, asset_id, service_id, run_id, url, url_sha256, status, content_type,
                        source, first_seen, last_seen)
 SELECT r.workspace_id, r.asset_id, r.service_id, r.run_id, r.url, r.url_sha256, r.status, r.content_type,
@@ -33,19 +45,8 @@ FROM unnest($1::uuid[], $2::uuid[], $3::uuid[], $4::uuid[], $5::text[], $6::byte
 ORDER BY r.workspace_id, r.asset_id, r.url_sha256
 ON CONFLICT (workspace_id, asset_id, url_sha256) DO UPDATE SET
   service_id = coalesce(excluded.service_id, u.service_id),
-  run_id = CASE WHEN excluded.first_seen < u.first_seen THEN excluded.run_id ELSE u.run_id END,
-  first_seen = LEAST(u.first_seen, excluded.first_seen),
-  last_seen = GREATEST(u.last_seen, excluded.last_seen),
-  status = CASE WHEN (excluded.last_seen, excluded.status IS NOT NULL) >= (u.last_seen, u.status IS NOT NULL)
-                THEN excluded.status ELSE u.status END,
-  content_type = CASE WHEN (excluded.last_seen, excluded.status IS NOT NULL)
-                           >= (u.last_seen, u.status IS NOT NULL)
-                      THEN excluded.content_type ELSE u.content_type END,
-  source = CASE WHEN (excluded.last_seen, excluded.status IS NOT NULL) >= (u.last_seen, u.status IS NOT NULL)
-                THEN excluded.source ELSE u.source END,
-  missed = CASE WHEN excluded.last_seen >= u.last_seen AND u.gone_at IS NULL
-                     OR excluded.last_seen >= u.gone_at THEN 0 ELSE u.missed END,
-  gone_at = CASE WHEN u.gone_at > excluded.last_seen THEN u.gone_at END
+  {assign_sql("u", ("status", "content_type", "source"), _IS_PREFERRED)},
+  {sighting_sql("u", "gone_at")}
 RETURNING u.id, u.asset_id, u.url_sha256, old.id IS NULL AS is_new
 """
 
@@ -65,15 +66,16 @@ WHERE (excluded.observed_at, excluded.status IS NOT NULL) >= (o.observed_at, o.s
 _CLOSE: Final = """
 WITH missing AS (
   SELECT u.id, count(*)::int AS misses, max(job.observed_at) AS observed_at
-  FROM unnest($1::uuid[], $2::uuid[], $3::text[], $4::timestamptz[])
-    AS job (workspace_id, asset_id, scope, observed_at)
+  FROM unnest($1::uuid[], $2::uuid[], $3::text[], $4::timestamptz[], $5::text[])
+    AS job (workspace_id, asset_id, scope, observed_at, inconclusive)
   JOIN urls u ON u.workspace_id = job.workspace_id AND u.asset_id = job.asset_id
   WHERE u.gone_at IS NULL AND u.last_seen < job.observed_at AND starts_with(u.url, job.scope)
+    AND NOT u.url ^@ ANY (SELECT jsonb_array_elements_text(job.inconclusive::jsonb))
   GROUP BY u.id
 )
 UPDATE urls u
 SET missed = u.missed + m.misses,
-    gone_at = CASE WHEN u.missed + m.misses >= $5 THEN m.observed_at END
+    gone_at = CASE WHEN u.missed + m.misses >= $6 THEN m.observed_at END
 FROM missing m
 WHERE u.id = m.id
 """
@@ -86,16 +88,22 @@ async def merge_urls(conn: Connection, jobs: Sequence[MergeJob], tracker: MergeT
     """Merge URLs on the asset's own hosts and skip all others."""
     assets = await pin_assets(conn, jobs)
     services = await find_services(conn, jobs)
+    interrupted: set[UUID] = set()
     for chunk in chunks(jobs, UrlRecord):
         seen: list[_Seen] = [
             ((asset_id, record.key), job, record)
             for asset_id, job, record in filter_own_records(chunk, assets, tracker)
         ]
+        for key, job, record in seen:
+            tracker.count_accepted(job, record.key)
+            tracker.mention(job, assets[key[0]].domain, record.names)
+            if record.status in INCONCLUSIVE_STATUSES:  # Any missing URL may be linked from this page.
+                interrupted.add(job.job_id)
         if seen:
             ids = await _upsert(conn, deduplicate(seen, _rank), services, tracker)
             await _record_observations(conn, seen, ids)
             await tracker.flush()
-    await _close(conn, jobs)
+    await _close(conn, [job for job in jobs if job.job_id not in interrupted])
 
 
 async def _upsert(
@@ -129,11 +137,12 @@ async def _record_observations(conn: Connection, seen: Iterable[_Seen], ids: Map
 
 
 async def _close(conn: Connection, jobs: Sequence[MergeJob]) -> None:
-    rows: list[tuple[UUID, UUID, str, datetime]] = []
+    rows: list[tuple[UUID, UUID, str, datetime, str]] = []
     for job in jobs:
         scope = url_coverage(job.coverage) if can_prove_absence(job) else None
         if scope is not None and job.asset_id is not None:
-            rows.append((job.workspace_id, job.asset_id, scope, job.observed_at))
+            inconclusive = to_json(inconclusive_urls(job.coverage))
+            rows.append((job.workspace_id, job.asset_id, scope, job.observed_at, inconclusive))
     if rows:
         await conn.execute(_CLOSE, *columns(rows), MISSES_TO_CLOSE)
 

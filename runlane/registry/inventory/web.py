@@ -1,30 +1,43 @@
+# ruff: noqa: S608  # SQL interpolates only constants; values are bound parameters.
 """Merging of HTTP probe results into services, technologies and stored responses."""
 
-from collections.abc import Iterable, Mapping, Sequence
+from collections.abc import Iterable, Iterator, Mapping, Sequence
 from dataclasses import fields
 from typing import Final, TypeAlias
 from uuid import UUID
-
-import orjson
 
 from runlane.db.connection import Connection
 from runlane.db.query import to_row
 from runlane.registry.inventory import events
 from runlane.registry.inventory.observations import (
+    INCONCLUSIVE_STATUSES,
+    MISSES_TO_CLOSE,
     MergeJob,
     MergeTracker,
     Observation,
+    can_prove_absence,
     chunks,
     columns,
     deduplicate,
 )
 from runlane.registry.inventory.subjects import PinnedAsset, filter_own_records, pin_assets
+from runlane.registry.inventory.upserts import (
+    CERTIFICATE_COLUMNS,
+    assign_sql,
+    certificate_json,
+    presence_sql,
+    sighting_sql,
+    to_json,
+)
 from runlane.tools.records import HttpRecord, Technology
+from runlane.tools.urls import parse_url
 
 CHUNK_SIZE: Final = 500
 """Records per statement. Small, because one response can hold hundreds of kilobytes of headers."""
 
-_UPSERT: Final = """
+_IS_LATEST: Final = "(s.web_seen_at IS NULL OR s.web_seen_at <= excluded.web_seen_at)"
+
+_UPSERT: Final = f"""
 INSERT INTO asset_services AS s (workspace_id, asset_id, run_id, port, protocol, scheme, url, status, title,
                                  server, tls, web_seen_at, first_seen, last_seen)
 SELECT r.workspace_id, r.asset_id, r.run_id, r.port, 'tcp', r.scheme, r.url, r.status, r.title, r.server,
@@ -34,26 +47,14 @@ FROM unnest($1::uuid[], $2::uuid[], $3::uuid[], $4::int[], $5::text[], $6::text[
   AS r (workspace_id, asset_id, run_id, port, scheme, url, status, title, server, tls, first_seen, last_seen)
 ORDER BY r.workspace_id, r.asset_id, r.port
 ON CONFLICT (workspace_id, asset_id, port, protocol) DO UPDATE SET
-  run_id = CASE WHEN excluded.first_seen < s.first_seen THEN excluded.run_id ELSE s.run_id END,
-  first_seen = LEAST(s.first_seen, excluded.first_seen),
-  last_seen = GREATEST(s.last_seen, excluded.last_seen),
-  scheme = CASE WHEN s.web_seen_at > excluded.web_seen_at THEN s.scheme ELSE excluded.scheme END,
-  url = CASE WHEN s.web_seen_at > excluded.web_seen_at THEN s.url ELSE excluded.url END,
-  status = CASE WHEN s.web_seen_at > excluded.web_seen_at THEN s.status ELSE excluded.status END,
-  title = CASE WHEN s.web_seen_at > excluded.web_seen_at THEN s.title ELSE excluded.title END,
-  server = CASE WHEN s.web_seen_at > excluded.web_seen_at THEN s.server ELSE excluded.server END,
-  tls = CASE WHEN s.web_seen_at > excluded.web_seen_at THEN s.tls ELSE excluded.tls END,
+  {assign_sql("s", ("scheme", "url", "status", "title", "server"), _IS_LATEST)},
+  {assign_sql("s", ("tls",), f"{_IS_LATEST} AND (excluded.tls IS NOT NULL OR s.is_tls IS NOT TRUE)")},
   web_seen_at = GREATEST(s.web_seen_at, excluded.web_seen_at),
-  missed = CASE WHEN excluded.last_seen >= s.last_seen AND s.closed_at IS NULL
-                     OR excluded.last_seen >= s.closed_at THEN 0 ELSE s.missed END,
-  closed_at = CASE WHEN s.closed_at > excluded.last_seen THEN s.closed_at END
+  {sighting_sql("s", "closed_at")}
 RETURNING s.workspace_id, s.id, s.asset_id, s.port, s.protocol, s.last_seen AS at, old.id IS NULL AS is_new,
           old.web_seen_at IS NULL AS is_first_answer,
           old.closed_at IS NOT NULL AND s.closed_at IS NULL AS is_back,
-          s.tls ->> 'subject_cn' AS certificate, s.tls ->> 'not_after' AS not_after,
-          (s.tls ->> 'not_after')::timestamptz < s.web_seen_at
-            AND (old.tls ->> 'not_after' IS DISTINCT FROM s.tls ->> 'not_after'
-                 OR (old.tls ->> 'not_after')::timestamptz >= old.web_seen_at) AS is_expired
+          {CERTIFICATE_COLUMNS}
 """
 
 _OBSERVE: Final = """
@@ -69,20 +70,39 @@ ON CONFLICT (run_id, service_id, job_id) DO UPDATE SET
 WHERE excluded.observed_at >= o.observed_at
 """
 
-_UPSERT_TECHNOLOGIES: Final = """
+_UPSERT_TECHNOLOGIES: Final = f"""
 WITH merged AS (
-  INSERT INTO technologies AS t (workspace_id, service_id, name, version, first_seen, last_seen)
-  SELECT r.workspace_id, r.service_id, r.name, r.version, r.first_seen, r.last_seen
-  FROM unnest($1::uuid[], $2::uuid[], $3::text[], $4::text[], $5::timestamptz[], $6::timestamptz[])
-    AS r (workspace_id, service_id, name, version, first_seen, last_seen)
+  INSERT INTO technologies AS t (workspace_id, service_id, name, version, tool_id, first_seen, last_seen)
+  SELECT r.*
+  FROM unnest($1::uuid[], $2::uuid[], $3::text[], $4::text[], $5::text[], $6::timestamptz[],
+              $7::timestamptz[])
+    AS r (workspace_id, service_id, name, version, tool_id, first_seen, last_seen)
   ORDER BY r.workspace_id, r.service_id, r.name
   ON CONFLICT (workspace_id, service_id, name) DO UPDATE SET
-    first_seen = LEAST(t.first_seen, excluded.first_seen),
-    last_seen = GREATEST(t.last_seen, excluded.last_seen),
-    version = CASE WHEN excluded.last_seen >= t.last_seen THEN excluded.version ELSE t.version END
-  RETURNING t.service_id, t.name, old.id IS NULL AS is_new
+    {assign_sql("t", ("version", "tool_id"))},
+    {presence_sql("t", "gone_at")}
+  RETURNING t.service_id, t.name, old.id IS NULL AS is_new,
+            old.gone_at IS NOT NULL AND t.gone_at IS NULL AS is_back
 )
-SELECT service_id, name FROM merged WHERE is_new
+SELECT * FROM merged WHERE is_new OR is_back
+"""
+
+# Tools recognize different technologies, so only the tool that detected one can find it absent.
+_REMOVE_TECHNOLOGIES: Final = """
+WITH missing AS (
+  SELECT t.id, t.missed + count(*)::int AS missed, max(job.observed_at) AS at
+  FROM unnest($1::uuid[], $2::uuid[], $3::text[], $4::timestamptz[])
+    AS job (workspace_id, service_id, tool_id, observed_at)
+  JOIN technologies t ON t.workspace_id = job.workspace_id AND t.service_id = job.service_id
+  WHERE t.gone_at IS NULL AND t.last_seen < job.observed_at AND coalesce(t.tool_id = job.tool_id, true)
+  GROUP BY t.id
+), counted AS (
+  UPDATE technologies t SET missed = m.missed, gone_at = CASE WHEN m.missed >= $5 THEN m.at END
+  FROM missing m
+  WHERE t.id = m.id
+  RETURNING t.workspace_id, t.service_id, t.name, t.version, t.gone_at AS at
+)
+SELECT * FROM counted WHERE at IS NOT NULL
 """
 
 _Service: TypeAlias = tuple[UUID, int]
@@ -92,6 +112,7 @@ _Seen: TypeAlias = tuple[_Service, MergeJob, HttpRecord]
 async def merge_web(conn: Connection, jobs: Sequence[MergeJob], tracker: MergeTracker) -> None:
     """Merge responses from the asset's own hosts. A service's first HTTP response counts as new."""
     assets = await pin_assets(conn, jobs)
+    conclusive: set[tuple[object, ...]] = set()
     for chunk in chunks(jobs, HttpRecord, CHUNK_SIZE):
         seen: list[_Seen] = [
             ((asset_id, record.port), job, record)
@@ -102,6 +123,28 @@ async def merge_web(conn: Connection, jobs: Sequence[MergeJob], tracker: MergeTr
             await _record_responses(conn, seen, services)
             await _upsert_technologies(conn, seen, services, tracker)
             await tracker.flush()
+            for key, job, record in seen:
+                tracker.count_accepted(job, key)
+                tracker.mention(job, assets[key[0]].domain, _mentioned_names(record))
+                if _is_conclusive(job, record):
+                    conclusive.add((job.workspace_id, services[key], job.tool_id, job.observed_at))
+    if conclusive:
+        removed = await conn.fetch(_REMOVE_TECHNOLOGIES, *columns(list(conclusive)), MISSES_TO_CLOSE)
+        tracker.events += [events.technology_removed(to_row(row, events.TechnologyChange)) for row in removed]
+
+
+def _is_conclusive(job: MergeJob, record: HttpRecord) -> bool:
+    """Return whether the response shows all of the service's technologies. An error page does not."""
+    is_error = record.status >= 500 or record.status in INCONCLUSIVE_STATUSES
+    return can_prove_absence(job) and job.reason is None and not is_error
+
+
+def _mentioned_names(record: HttpRecord) -> Iterator[str]:
+    yield from record.tls.names if record.tls else ()
+    yield from record.names
+    for link in (record.final_url, record.headers.get("location"), *(hop.url for hop in record.redirects)):
+        if link and (url := parse_url(record.url).join(link)):
+            yield url.host
 
 
 async def _upsert(
@@ -119,13 +162,7 @@ async def _upsert(
         job = unique[key].oldest
         if row["is_first_answer"]:
             tracker.count_new(job)
-        if row["is_new"] or row["is_back"]:
-            host, run_id = assets[row["asset_id"]].value, job.run_id if row["is_new"] else None
-            tracker.events.append(events.service_discovered(to_row(row, events.ServiceChange), host, run_id))
-        if row["is_expired"]:
-            service, run_id = to_row(row, events.ServiceChange), unique[key].newest.run_id
-            event = events.certificate_expired(service, row["certificate"] or "", row["not_after"], run_id)
-            tracker.events.append(event)
+        tracker.events += events.service_seen(row, assets[row["asset_id"]].value, unique[key])
     return services
 
 
@@ -156,6 +193,7 @@ async def _upsert_technologies(
             service_id,
             name,
             observed.record.version,
+            observed.newest.tool_id,
             observed.oldest.observed_at,
             observed.newest.observed_at,
         )
@@ -165,7 +203,8 @@ async def _upsert_technologies(
         return
     for row in await conn.fetch(_UPSERT_TECHNOLOGIES, *columns(rows)):
         observed = unique[row["service_id"], row["name"]]
-        tracker.events.append(events.technology_detected(observed.oldest, row["service_id"], observed.record))
+        job = observed.oldest if row["is_new"] else observed.newest
+        tracker.events.append(events.technology_detected(job, row["service_id"], observed.record))
 
 
 def _rank(record: HttpRecord) -> tuple[object, ...]:
@@ -179,7 +218,7 @@ def _rank_technology(technology: Technology) -> tuple[object, ...]:
 
 def _row(asset_id: UUID, observed: Observation[HttpRecord]) -> tuple[object, ...]:
     record, job = observed.record, observed.newest
-    tls = None if record.tls is None else _json(record.tls)
+    tls = certificate_json(record.tls, job.observed_at)
     return (
         job.workspace_id,
         asset_id,
@@ -198,9 +237,6 @@ def _row(asset_id: UUID, observed: Observation[HttpRecord]) -> tuple[object, ...
 
 def _response(record: HttpRecord) -> str:
     """Serialize the record without its key, which is only a hash of the URL."""
-    return _json({field.name: getattr(record, field.name) for field in fields(record) if field.name != "key"})
-
-
-def _json(value: object) -> str:
-    """Serialize to JSON, with times in ISO 8601 and hashes in hex."""
-    return orjson.dumps(value, default=bytes.hex).decode()
+    return to_json(
+        {field.name: getattr(record, field.name) for field in fields(record) if field.name != "key"}
+    )

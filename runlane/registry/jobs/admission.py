@@ -1,6 +1,8 @@
 # ruff: noqa: S608  # SQL interpolates only constants; values are bound parameters.
 """Job creation ("admission"): one pending job for each subject in a step's scope.
 
+A port scan gets one job for each address of an asset, so that exclusions and routing apply to each address.
+
 The scope is frozen when the step opens (`scope_as_of`). A cursor on the step tracks progress, and the unique
 key of `jobs` makes a repeated chunk harmless. Each chunk locks the run `FOR SHARE`, so a cancelled run gets
 no more jobs. Excluded subjects get a skipped job, so that operators can see them.
@@ -9,10 +11,10 @@ Targets are first prepared by creating their primary assets. A small run does th
 one continues chunk by chunk as jobs are created, which keeps requests and transactions bounded.
 """
 
-from collections.abc import Mapping
+from collections.abc import Mapping, Sequence
 from dataclasses import dataclass
 from datetime import datetime
-from typing import Final
+from typing import Any, Final
 from uuid import UUID
 
 from runlane.bus import outbox
@@ -27,13 +29,16 @@ from runlane.registry.inventory.assets import ensure_primary_assets
 from runlane.registry.lifecycle.guards import step_allows_sql
 from runlane.registry.lifecycle.states import STEPS, StepStatus, StepVerb
 from runlane.registry.policies import exclusions
-from runlane.tools import FanOut
+from runlane.tools import Category, FanOut
 from runlane.tools.addresses import is_internal_only
 from runlane.tools.portlists import PRINTER_PORTS
 from runlane.tools.targets import TargetKind
 
 CHUNK_SIZE: Final = 1_000
-"""Targets prepared, or jobs created, per transaction."""
+"""Targets prepared, or subjects admitted, per transaction."""
+
+MAX_ADDRESSES: Final = 16
+"""Addresses of each IP version that are scanned per asset."""
 
 
 def is_unprepared_sql(run: str) -> str:
@@ -109,9 +114,10 @@ FOR SHARE OF h FOR NO KEY UPDATE OF s
 _TARGETS = """FROM run_targets r
 JOIN targets t ON t.id = r.target_id AND t.deleted_at IS NULL"""
 
+# A target's own name is tried even if it is gone, so that the run reports why it was not scanned.
 _ASSETS = f"""{_TARGETS}
 JOIN assets a ON a.workspace_id = r.workspace_id AND a.target_id = r.target_id
-  AND a.enabled AND a.gone_at IS NULL"""
+  AND a.enabled AND (a.gone_at IS NULL OR a.is_primary)"""
 
 _OPEN_SERVICES = f"""{_ASSETS}
 JOIN asset_services s ON s.workspace_id = a.workspace_id AND s.asset_id = a.id
@@ -120,7 +126,8 @@ JOIN asset_services s ON s.workspace_id = a.workspace_id AND s.asset_id = a.id
 
 _SERVICE = """s.id AS subject_id, a.target_id, a.id AS asset_id, s.id AS service_id, t.network_id,
        jsonb_build_object('host', a.value, 'kind', 'host', 'port', s.port,
-                          'address', coalesce(host(s.address), host(a.addresses[1])))"""
+                          'address', host(CASE WHEN s.address = ANY (a.addresses) THEN s.address
+                                               ELSE a.addresses[1] END))"""
 
 _START_CURSOR: Final = UUID(int=0)
 """Sorts before every id. An `IS NULL OR` condition would stop a generic plan from seeking to the cursor."""
@@ -140,7 +147,8 @@ ORDER BY r.target_id
 LIMIT $4""",
     FanOut.ASSETS: f"""
 SELECT a.id AS subject_id, a.target_id, a.id AS asset_id, NULL::uuid AS service_id, t.network_id,
-       jsonb_build_object('host', a.value, 'kind', 'host', 'address', host(a.addresses[1])) AS spec
+       jsonb_build_object('host', a.value, 'kind', 'host', 'address', host(a.addresses[1])) AS spec,
+       a.addresses
 {_ASSETS}
 WHERE r.run_id = $1 AND a.created_at <= $2 AND a.id > $3
 ORDER BY a.id
@@ -161,9 +169,11 @@ LIMIT $4""",
 
 _INSERT = """
 INSERT INTO jobs (workspace_id, run_id, step_id, tool_id, toolset, category, priority,
-                  target_id, asset_id, service_id, network_id, subject_id, spec, workspace_workers_only)
+                  target_id, asset_id, service_id, network_id, subject_id, spec, workspace_workers_only,
+                  ordinal)
 SELECT $1, $2, $3, $4, $5, $6, $7, u.*
-FROM unnest($8::uuid[], $9::uuid[], $10::uuid[], $11::uuid[], $12::uuid[], $13::jsonb[], $14::boolean[]) u
+FROM unnest($8::uuid[], $9::uuid[], $10::uuid[], $11::uuid[], $12::uuid[], $13::jsonb[], $14::boolean[],
+            $15::int[]) u
 ON CONFLICT (run_id, step_id, subject_id, ordinal, generation) DO NOTHING
 RETURNING id, target_id, asset_id
 """
@@ -220,7 +230,20 @@ def _needs_own_worker(spec: Mapping[str, str | None], allowed: tuple[str, ...]) 
     return bool(allowed and address) and is_internal_only(str(address), allowed)
 
 
-async def _insert(conn: Connection, step: Record, subjects: list[Record]) -> list[Record]:
+def _split_by_address(subject: Record) -> list[dict[str, Any]]:
+    """Return a copy of an asset for each of its addresses, or a single one if none is known."""
+    known = dict.fromkeys(subject["addresses"])
+    addresses = [a for version in (4, 6) for a in [a for a in known if a.version == version][:MAX_ADDRESSES]]
+    return [
+        dict(subject, ordinal=ordinal, spec={**subject["spec"], "address": str(address)})
+        for ordinal, address in enumerate(addresses)
+    ] or [dict(subject)]
+
+
+async def _insert(conn: Connection, step: Record, rows: list[Record]) -> list[Record]:
+    subjects: Sequence[Record | dict[str, Any]] = rows
+    if step["category"] == Category.PORTS_SCANNER and step["fans_out"] == FanOut.ASSETS:
+        subjects = [subject for row in rows for subject in _split_by_address(row)]
     columns = ("target_id", "asset_id", "service_id", "network_id", "subject_id", "spec")
     allowed = tuple(step["allowed_networks"])
     return await conn.fetch(
@@ -234,6 +257,7 @@ async def _insert(conn: Connection, step: Record, subjects: list[Record]) -> lis
         step["priority"],
         *([subject[column] for subject in subjects] for column in columns),
         [step["workspace_only"] or _needs_own_worker(subject["spec"], allowed) for subject in subjects],
+        [subject.get("ordinal", 0) for subject in subjects],
     )
 
 

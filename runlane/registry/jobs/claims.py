@@ -26,13 +26,14 @@ from runlane.db.tables import dispatches
 from runlane.events import EVENT_CATALOG, Envelope, envelope
 from runlane.events.payloads.scanning import JobStarted
 from runlane.registry.definitions import connectors
+from runlane.registry.inventory.assets import list_known_names
 from runlane.registry.jobs.staging import JobOutcome, ResultSubmission, stage_results
 from runlane.registry.lifecycle.guards import IN_PROGRESS, PENDING, job_allows_sql
 from runlane.registry.lifecycle.retry_backoff import UNCLAIMED_DELAY
 from runlane.registry.lifecycle.states import JOBS, MAX_CLAIM_SIZE, JobVerb, Outcome
 from runlane.registry.policies import blackouts, concurrency, exclusions, fair_share, pauses, rate_limits
 from runlane.registry.policies.concurrency import JobCapacity
-from runlane.tools import Toolset
+from runlane.tools import Category, Toolset
 from runlane.workspaces.secrets import decrypt_secrets
 
 
@@ -237,11 +238,16 @@ async def _build_result(
         "deny": denied.get(None, []),
         "timeout_s": min(context["timeout_s"], context["config"].get("timeout_s") or math.inf),
     }
+    known: Mapping[UUID, list[str]] = {}
+    if rows[0]["category"] == Category.SUBDOMAINS:
+        known = await list_known_names(conn, context["workspace_id"], [row["target_id"] for row in rows])
     jobs = []
     for row in rows:
         spec = row["spec"]
         if row["target_id"] in denied:
             spec["deny"] = denied[row["target_id"]]
+        if row["target_id"] in known:
+            spec["known_names"] = known[row["target_id"]]
         if row["id"] in shares:
             spec["rate_per_s"] = shares[row["id"]]
         jobs.append(ClaimedJobRow(row["id"], row["attempt"], spec))

@@ -296,7 +296,7 @@ async def write_decisions(conn: Connection, decisions: Sequence[FinalizedAttempt
         numbers,
         [d.outcome for d in decisions],
         [d.transition.charged for d in decisions],
-        [d.summary for d in decisions],
+        [d.summary or None for d in decisions],
         [result_id is not None for result_id in kept],
     )
     await _write_errors(conn, [d for d in decisions if d.error is not None])

@@ -99,8 +99,8 @@ class RunStatus(StrEnum):
     ACCEPTED = "accepted"  # stored, but its workflow has not started
     RUNNING = "running"  # a workflow has adopted it
     COMPLETED = "completed"  # every step completed
-    FAILED = "failed"  # a step did not complete; independent branches still ran
-    CANCELLED = "cancelled"  # set immediately, before the tool processes have stopped
+    FAILED = "failed"  # a step failed; independent branches still ran
+    CANCELLED = "cancelled"  # the run was cancelled, or a step was and none failed
 
 
 class RunVerb(StrEnum):

@@ -113,8 +113,10 @@ def decide_run_end(steps: Sequence[Step]) -> RunVerb | None:
     """Return the transition that ends a run, or None while any step is open."""
     if any(step.status not in STEPS.terminal for step in steps):
         return None
-    failed = any(step.status is not StepStatus.COMPLETED for step in steps)
-    return RunVerb.FAIL if failed else RunVerb.COMPLETE
+    statuses = {step.status for step in steps}
+    if StepStatus.CANCELLED in statuses and StepStatus.FAILED not in statuses:
+        return RunVerb.CANCEL
+    return RunVerb.FAIL if statuses & _BLOCKING else RunVerb.COMPLETE
 
 
 @dataclass(frozen=True, slots=True)

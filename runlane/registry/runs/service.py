@@ -238,7 +238,7 @@ async def skip_steps(conn: Connection, run_id: UUID, step_ids: list[str]) -> Non
 
 
 async def close_run(conn: Connection, run_id: UUID, verb: RunVerb) -> RunStatus:
-    """Complete or fail a run if it has no unfinished jobs, and return its current status. Idempotent."""
+    """End a run if it has no unfinished jobs, and return its current status. Idempotent."""
     has_live_jobs = select(jobs.c.id).where(_is_live_job(run_id)).exists()
     statement = (
         update(job_histories)
@@ -249,9 +249,12 @@ async def close_run(conn: Connection, run_id: UUID, verb: RunVerb) -> RunStatus:
     if run is None:
         return (await _get_run(conn, run_id)).status
     leaves = EVENT_CATALOG.workflow.run
-    event = _run_event(leaves.completed if verb is RunVerb.COMPLETE else leaves.failed, run)
+    leaf = {RunVerb.COMPLETE: leaves.completed, RunVerb.CANCEL: leaves.cancelled}.get(verb, leaves.failed)
+    event = _run_event(leaf, run)
     await outbox.insert(conn, [event])
-    await run_events.emit_project_run_event(conn, run_id, verb)
+    await run_events.emit_project_run_event(
+        conn, run_id, verb, "cancelled" if verb is RunVerb.CANCEL else None
+    )
     await run_events.queue_scan_events(conn, run.workspace_id, run_id)
     await trigger_queue.queue_run_triggers(conn, run_id, event.type)
     await wakeups.nudge_firings_after_run(conn, run_id)

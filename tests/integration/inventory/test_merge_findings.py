@@ -2,6 +2,7 @@
 
 import pytest
 
+from runlane.registry.inventory.observations import CHUNK_SIZE
 from runlane.tools import Category
 from tests.support.registry.merge_harness import MergeHarness, at, types
 from tests.support.scanner.scan_records import COVERAGE, ORIGIN, finding
@@ -45,7 +46,7 @@ async def test_findings_are_distinct_per_port_and_asset(merge_harness: MergeHarn
     merged = await merge_harness.merge(FINDINGS, here, there)
 
     assert len(await merge_harness.rows(ROW)) == 3
-    assert (merged.summaries[here.job_id].new, merged.summaries[here.job_id].updated) == (2, 1)
+    assert (merged.summaries[here.job_id].new, merged.summaries[here.job_id].duplicate) == (2, 1)
 
 
 async def test_finding_on_another_host_is_skipped(merge_harness: MergeHarness) -> None:
@@ -165,3 +166,41 @@ async def test_scan_that_does_not_cover_a_finding_counts_no_miss(
         await merge_harness.merge(FINDINGS, merge_harness.job(FINDINGS, **values))  # type: ignore[arg-type]
 
     assert (await merge_harness.row(ROW))["missed"] == 0
+
+
+async def test_finding_keeps_its_classification_and_the_url_as_sent(merge_harness: MergeHarness) -> None:
+    sent = "http://app.lab.test:9090/static/.%2e/.%2e/etc/hosts?q=a b"
+    details = {
+        "cvss_score": 9.8,
+        "cvss_vector": "AV:N",
+        "epss_score": 0.5,
+        "cpe": ["cpe:/a:x"],
+        "tags": ["lfi"],
+    }
+    raw = finding("lfi", sent, cve=["cve-2099-1", "n/a"], reproduction="curl --path-as-is", **details)
+
+    await merge_harness.merge(FINDINGS, merge_harness.job(FINDINGS, raw))
+
+    row = await merge_harness.row(ROW)
+    assert {name: row[name] for name in details} == details
+    assert (row["url"], row["port"]) == ("http://app.lab.test:9090/etc/hosts?q=a%20b", 9090)
+    assert (row["matched_at"], row["cve"], row["reproduction"]) == (sent, ["CVE-2099-1"], "curl --path-as-is")
+
+
+async def test_identity_has_a_discriminator_but_no_query(merge_harness: MergeHarness) -> None:
+    for n in range(3):
+        raws = (finding(url=f"{ORIGIN}?q=r{n}&r{n}", discriminator=name, evidence=f"r{n}") for name in "ab")
+        await merge_harness.merge(FINDINGS, merge_harness.job(FINDINGS, *raws, minute=n))
+
+    rows = await merge_harness.rows(ROW)
+    assert sorted((row["discriminator"], row["evidence"]) for row in rows) == [("a", "r2"), ("b", "r2")]
+
+
+async def test_all_matches_of_a_scan_are_kept_across_chunks(merge_harness: MergeHarness) -> None:
+    job = merge_harness.job(FINDINGS, *(finding(evidence=text) for text in "a" + "b" * CHUNK_SIZE + "c"))
+
+    summary = (await merge_harness.merge(FINDINGS, job)).summaries[job.job_id]
+
+    row = await merge_harness.row(ROW)
+    assert [match["evidence"] for match in row["matches"]] == row["evidence"].split("\n") == ["a", "b", "c"]
+    assert (summary.new, summary.updated, summary.duplicate) == (1, 2, CHUNK_SIZE - 1)

@@ -47,7 +47,7 @@ async def test_large_result_merges_in_bounded_memory(merge_harness: MergeHarness
     merged = await merge_harness.merge(URLS, job)
 
     summary = merged.summaries[job.job_id]
-    assert (summary.records, summary.new, summary.updated) == (
+    assert (summary.records, summary.new, summary.duplicate) == (
         RECORD_COUNT,
         RECORD_COUNT // 2,
         RECORD_COUNT // 2,

@@ -169,7 +169,7 @@ async def test_unrequested_link_does_not_overwrite_a_status(merge_harness: Merge
 
     merged = await merge_harness.merge(URLS, job)
 
-    assert (merged.summaries[job.job_id].new, merged.summaries[job.job_id].updated) == (1, 2)
+    assert (merged.summaries[job.job_id].new, merged.summaries[job.job_id].duplicate) == (1, 2)
     assert (await merge_harness.row(URL, ORIGIN + "a"))["status"] == 200
     assert (await merge_harness.row("SELECT * FROM url_observations WHERE workspace_id = $1"))[
         "status"

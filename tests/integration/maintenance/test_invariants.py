@@ -91,6 +91,15 @@ VIOLATIONS = {
     "I3.merged_is_completed": """
         UPDATE job_attempts SET outcome = 'lost' WHERE job_id = '{second}'
         """,
+    "I3.records_add_up": """
+        UPDATE job_attempts SET summary = '{{"read": 8, "merged": 3, "duplicate": 1, "rejected": 0}}'
+        """,
+    "I3.closures_cascade": """
+        INSERT INTO assets (id, workspace_id, target_id, value, first_seen, last_seen, gone_at)
+          VALUES ('{first}', '{w}', '{target}', 'gone.lab.test', 'epoch', 'epoch', now());
+        INSERT INTO asset_services (workspace_id, asset_id, port, protocol, first_seen, last_seen)
+          VALUES ('{w}', '{first}', 22, 'tcp', 'epoch', 'epoch')
+        """,
     "I4.failure_count": "UPDATE jobs SET failures = 0 WHERE id = '{first}'",
     "I5.closed_runs_have_no_live_jobs": """
         UPDATE jobs SET status = 'pending', completed_at = NULL WHERE id = '{skipped}'

@@ -221,5 +221,5 @@ async def test_run_closes_after_the_last_chunk_of_its_cancelled_step(run_harness
     await run_harness.relay()
 
     assert (done.jobs, is_open, chunks) == (7, True, 3)
-    assert await run_harness.wait_for_result(run_id) == "failed"
+    assert await run_harness.wait_for_result(run_id) == "cancelled"
     assert await run_harness.count_jobs(run_id) == {"cancelled": 7}

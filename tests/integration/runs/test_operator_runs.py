@@ -45,7 +45,11 @@ async def test_run_closes_without_a_worker_when_its_last_job_is_cancelled(
         assert await cancel_job(conn, run_harness.workspace_id, job_id, AUDIT)
     await run_harness.relay()
 
-    assert await run_harness.wait_for_result(run_id) == "failed"
+    assert await run_harness.wait_for_result(run_id) == "cancelled"
+    ends = (
+        "SELECT array_agg(type) FROM outbox WHERE type IN ('workflow.run.cancelled', 'workflow.run.failed')"
+    )
+    assert await run_harness.value(ends) == ["workflow.run.cancelled"]
     assert await run_harness.count_jobs(run_id) == {"cancelled": 2}
     steps = await run_harness.pool.fetch("SELECT step_id, status FROM run_steps ORDER BY step_id")
     assert [tuple(row) for row in steps] == [("a", "cancelled"), ("b", "skipped"), ("side", "cancelled")]
@@ -67,7 +71,7 @@ async def test_cancelling_a_step_skips_only_its_dependents(
         gate.open()
         status = await run_harness.wait_for_result(run_id)
 
-    assert (done.jobs, status) == (2, "failed")
+    assert (done.jobs, status) == (2, "cancelled")
     assert await run_harness.count_jobs(run_id) == {"cancelled": 2, "completed": 2}
 
 

@@ -58,7 +58,23 @@ json_values = st.recursive(
     lambda inner: st.lists(inner, max_size=4) | st.dictionaries(st.text(max_size=8), inner, max_size=4),
     max_leaves=8,
 )
-names = st.sampled_from(["address", "ports", "protocol", "zone", "method", "scope", "url", "checks"])
+names = st.sampled_from(
+    [
+        "address",
+        "ports",
+        "protocol",
+        "zone",
+        "method",
+        "scope",
+        "url",
+        "checks",
+        "addresses",
+        "inconclusive",
+        "host",
+        "port",
+        "profile",
+    ]
+)
 coverages = st.dictionaries(names, json_values)
 ports = st.integers(1, 65_535)
 
@@ -209,8 +225,8 @@ def test_coverage_address_is_normalized() -> None:
     coverage = port_coverage({"address": "::ffff:127.0.0.1", "ports": "1"})
 
     assert coverage is not None
-    assert coverage.address == "127.0.0.1"
-    assert coverage.multirange == "{[1,1]}"
+    assert coverage.addresses == ("127.0.0.1",)
+    assert coverage.ports == ((1, 1),)
 
 
 @pytest.mark.parametrize("scope", ["http://a.test/x", "http://a.test/?q", "ftp://a.test/", "a.test", 5, None])

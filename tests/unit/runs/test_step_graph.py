@@ -98,6 +98,8 @@ def test_a_run_ends_when_all_its_steps_have() -> None:
     assert decide_run_end(chain(C, R)) is None
     assert decide_run_end(chain(C, C)) is RunVerb.COMPLETE
     assert decide_run_end(chain(C, F, S)) is RunVerb.FAIL
+    assert decide_run_end(chain(C, StepStatus.CANCELLED, S)) is RunVerb.CANCEL
+    assert decide_run_end(chain(F, StepStatus.CANCELLED)) is RunVerb.FAIL
 
 
 @pytest.mark.parametrize(

@@ -1,0 +1,96 @@
+# ruff: noqa: S608  # SQL interpolates only constants; values are bound parameters.
+"""Propagation of closures from an asset to its services, and from both to URLs, findings and technologies.
+
+The rules depend on state, not on transitions, so they also apply to an old result that is merged late. An
+entry seen after its parent closed stays open. Reopening does not cascade: each entry needs its own sighting.
+"""
+
+from collections.abc import Iterable
+from typing import Final
+from uuid import UUID
+
+from runlane.db.connection import Connection
+from runlane.db.query import to_row
+from runlane.registry.inventory import events
+from runlane.registry.inventory.observations import MergeTracker, columns
+from runlane.registry.inventory.triage import IS_OPEN
+
+_ASSETS: Final = """unnest($1::uuid[], $2::uuid[]) AS k (workspace_id, id)
+JOIN assets a ON a.workspace_id = k.workspace_id AND a.id = k.id"""
+
+_AFFECTED: Final = f"""
+SELECT a.workspace_id, a.id FROM {_ASSETS}
+WHERE a.gone_at IS NOT NULL OR EXISTS (
+  SELECT FROM asset_services s
+  WHERE s.workspace_id = a.workspace_id AND s.asset_id = a.id AND s.closed_at IS NOT NULL OFFSET 0)
+"""
+
+_CLOSE_PORTS, _CLOSE_SERVICES = (
+    f"""
+UPDATE {table} o SET closed_at = a.gone_at
+FROM {_ASSETS}
+WHERE o.workspace_id = a.workspace_id AND o.asset_id = a.id AND o.closed_at IS NULL
+  AND o.last_seen < a.gone_at
+RETURNING o.workspace_id, o.id, o.asset_id, o.address, o.port, o.protocol, o.closed_at AS at, a.value
+"""
+    for table in ("ports", "asset_services")
+)
+
+
+def _children_sql(table: str, is_open: str, service_match: str) -> str:
+    """Build a query for the open rows `o`, each with the time `at` when its asset or service `s` closed."""
+    return f"""
+SELECT o.id, GREATEST(a.gone_at, s.closed_at) AS at
+FROM {_ASSETS}
+JOIN {table} o ON o.workspace_id = a.workspace_id AND o.asset_id = a.id AND o.{is_open}
+LEFT JOIN asset_services s ON s.workspace_id = a.workspace_id AND s.asset_id = a.id AND {service_match}
+WHERE o.last_seen < GREATEST(a.gone_at, s.closed_at)
+"""
+
+
+_CLOSE_URLS: Final = f"""
+UPDATE urls u SET gone_at = c.at
+FROM ({_children_sql("urls", "gone_at IS NULL", "s.id = o.service_id")}) c
+WHERE u.id = c.id
+"""
+
+# A finding that a user reopened after the closure keeps its status.
+_RESOLVE_FINDINGS: Final = f"""
+UPDATE vulnerabilities v SET status = 'resolved', resolved_at = c.at, triage = NULL
+FROM ({_children_sql("vulnerabilities", IS_OPEN, "s.port = o.port AND s.protocol = o.protocol")}) c
+WHERE v.id = c.id AND v.{IS_OPEN} AND (v.triage IS NULL OR (v.triage ->> 'at')::timestamptz < c.at)
+RETURNING v.workspace_id, v.id, v.asset_id, v.check_id, v.severity, c.at
+"""
+
+_REMOVE_TECHNOLOGIES: Final = f"""
+UPDATE technologies t SET gone_at = s.closed_at
+FROM {_ASSETS}
+JOIN asset_services s ON s.workspace_id = a.workspace_id AND s.asset_id = a.id
+WHERE t.workspace_id = s.workspace_id AND t.service_id = s.id AND t.gone_at IS NULL
+  AND t.last_seen < s.closed_at
+RETURNING t.workspace_id, t.service_id, t.name, t.version, t.gone_at AS at
+"""
+
+
+async def cascade_closures(
+    conn: Connection, assets: Iterable[tuple[UUID, UUID, UUID]], tracker: MergeTracker
+) -> None:
+    """Close everything below gone assets and closed services. The caller holds the targets' locks.
+
+    `assets` lists the workspace ID, the asset ID and the ID of the run to name in events.
+    """
+    runs = {(workspace_id, asset_id): run_id for workspace_id, asset_id, run_id in assets}
+    affected = await conn.fetch(_AFFECTED, *columns(list(runs))) if runs else []
+    if not affected:
+        return
+    keys = columns([tuple(row) for row in affected])
+    for row in await conn.fetch(_CLOSE_PORTS, *keys):
+        tracker.events.append(events.port_closed(to_row(row, events.PortChange)))
+    for row in await conn.fetch(_CLOSE_SERVICES, *keys):
+        tracker.events.append(events.service_closed(to_row(row, events.ServiceChange), row["value"]))
+    await conn.execute(_CLOSE_URLS, *keys)
+    for row in await conn.fetch(_RESOLVE_FINDINGS, *keys):
+        run_id = runs[row["workspace_id"], row["asset_id"]]
+        tracker.events.append(events.vulnerability_resolved(to_row(row, events.FindingChange), run_id))
+    for row in await conn.fetch(_REMOVE_TECHNOLOGIES, *keys):
+        tracker.events.append(events.technology_removed(to_row(row, events.TechnologyChange)))
