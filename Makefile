@@ -1,9 +1,15 @@
 # Each target installs what it needs through ./dev, which also works without make.
 # `make help` lists the targets. Pass options in ARGS:
 #   make test ARGS="-k relay -x"
+#   make scan TARGET=example.com ARGS="--report report.html"
 ARGS ?=
 
-.PHONY: help demo test test-slow test-all coverage check bench chaos up down doctor setup lock record-histories record-events
+.PHONY: help scan demo test test-slow test-all coverage check bench chaos up down doctor setup lock record-histories record-events
 
 help demo test test-slow test-all coverage check bench chaos up down doctor setup lock record-histories record-events:
 	@./dev $@ $(ARGS)
+
+# Each target is quoted, because a URL may contain shell syntax.
+scan:
+	$(if $(TARGET)$(ARGS),,$(error Specify what to scan: make scan TARGET=example.com))
+	@./dev scan $(foreach target,$(TARGET),'$(subst ','\'',$(target))') $(ARGS)

@@ -29,6 +29,7 @@ from api.networks.routes import router as networks
 from api.notifications.routes import router as notifications
 from api.pauses.routes import router as pauses
 from api.projects.routes import router as projects
+from api.reports.routes import router as reports
 from api.resources import open_resources
 from api.runs.routes import router as runs
 from api.schedules.routes import router as schedules
@@ -96,6 +97,7 @@ def _build_v1_router() -> APIRouter:
         exclusions,
         blackouts,
         inventory,
+        reports,
         statistics,
         events,
         workers,

@@ -73,10 +73,10 @@ _PROBLEM: Final = {
 }
 
 
-def binary_response(media_type: str) -> Responses:
+def binary_response(*media_types: str) -> Responses:
     """Declare a download. The generic type is listed too, because client generators skip unknown ones."""
     binary = {"schema": {"type": "string", "format": "binary"}}
-    return {200: {"content": {media_type: binary, "application/octet-stream": binary}}}
+    return {200: {"content": dict.fromkeys((*media_types, "application/octet-stream"), binary)}}
 
 
 def install(app: FastAPI) -> None:

@@ -15,6 +15,7 @@ from api.inventory.schemas import (
     ScopeQuery,
     Screenshot,
     Service,
+    ServiceDetail,
     TriageRequest,
     TriageResponse,
     Url,
@@ -47,6 +48,16 @@ async def list_services(access: ReadInventory, query: InventoryParams) -> PageOf
     return PageOf[Service].model_validate(page, from_attributes=True)
 
 
+@router.get("/services/{service_id}", responses=problems(NotFound))
+async def get_service(
+    access: ReadInventory, service_id: Annotated[UUID, Path(description="The service's ID.")]
+) -> ServiceDetail:
+    """Get a service with its certificate and its latest HTTP headers, redirects and favicon hash."""
+    return ServiceDetail.model_validate(
+        await queries.get_service(access.conn, access.workspace_id, service_id)
+    )
+
+
 @router.get("/urls")
 async def list_urls(access: ReadInventory, query: InventoryParams) -> PageOf[Url]:
     """List crawled URLs. Sort by `created_at` or `last_seen`."""
@@ -59,6 +70,14 @@ async def list_findings(access: ReadInventory, query: Annotated[FindingQuery, Qu
     """List vulnerability findings. Sort by `created_at`, `last_seen` or `severity`."""
     page = await queries.list_findings(access.conn, access.workspace_id, query.filters, query.page)
     return PageOf[Finding].model_validate(page, from_attributes=True)
+
+
+@router.get("/findings/{finding_id}", responses=problems(NotFound))
+async def get_finding(
+    access: ReadInventory, finding_id: Annotated[UUID, Path(description="The finding's ID.")]
+) -> Finding:
+    """Get a finding with its evidence and remediation."""
+    return Finding.model_validate(await queries.get_finding(access.conn, access.workspace_id, finding_id))
 
 
 @router.post("/findings/status", responses=problems(NotFound))

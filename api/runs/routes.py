@@ -20,6 +20,7 @@ from api.runs.schemas import (
     Run,
     RunCancelled,
     RunDetail,
+    RunOutcome,
     RunPlan,
     RunProgress,
     RunQuery,
@@ -38,6 +39,7 @@ from runlane.registry.policies import pauses
 from runlane.registry.policies.pauses import NewPause
 from runlane.registry.runs import cancel, priority, rerun, start
 from runlane.registry.runs import queries as run_queries
+from runlane.registry.runs.outcome import get_run_outcome
 from runlane.registry.runs.plan import build_plan, draft_run
 from runlane.registry.runs.queries import get_progress
 from runlane.registry.runs.start import RunRequest
@@ -102,9 +104,13 @@ async def start_run(
 
 @router.get("/runs/{run_id}", responses=problems(NotFound))
 async def get_run(access: ReadRuns, resources: AppResources, run_id: RunId) -> RunDetail:
-    """Get a run with its steps and job counts."""
+    """Get a run with its steps and job counts and, once it has finished, what it did not scan."""
     found = await run_queries.get_run(access.conn, access.workspace_id, run_id, resources.job_counts)
-    return RunDetail.model_validate(found)
+    run = RunDetail.model_validate(found)
+    if run.closed_at is None:
+        return run
+    outcome = await get_run_outcome(access.conn, access.workspace_id, run_id)
+    return run.model_copy(update={"summary": RunOutcome.model_validate(outcome)})
 
 
 @router.post("/runs/{run_id}/cancel", responses=problems(NotFound, Conflict))

@@ -82,6 +82,33 @@ class Step(ResponseModel):
     closed_at: datetime | None
 
 
+class GapSubject(ResponseModel):
+    """A host or service that was not fully scanned."""
+
+    job_id: UUID
+    subject: str
+    detail: str | None = Field(description="The tool's message, or the reason given for a cancellation.")
+
+
+class CoverageGap(ResponseModel):
+    """The failed, cancelled, skipped or inconclusive jobs of one step that share a reason."""
+
+    step_id: str
+    status: JobStatus
+    reason: str = Field(examples=["unreachable", "unresolved", "out_of_scope"])
+    description: str
+    jobs: int = Field(description="The number of jobs; 0 if the step never started.")
+    subjects: list[GapSubject] = Field(description="The first 20 jobs. The run's report lists the others.")
+
+
+class RunOutcome(ResponseModel):
+    """What a run did not scan, and why."""
+
+    warning: str | None = Field(description="Null if the run completed and reached at least one host.")
+    gaps: list[CoverageGap]
+    rejected_records: int = Field(description="Tool records that were malformed or out of scope.")
+
+
 class RunDetail(Run):
     """A run with its steps, and its jobs counted by status."""
 
@@ -90,6 +117,7 @@ class RunDetail(Run):
     targets_total: int
     jobs: dict[JobStatus, int]
     steps: list[Step]
+    summary: RunOutcome | None = Field(None, description="Null until the run has finished.")
 
 
 class NewPriority(ReasonRequest):

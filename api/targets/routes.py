@@ -84,6 +84,13 @@ async def get_target(access: ReadTargets, target_id: TargetId) -> Target:
     return Target.model_validate(await service.get_target(access.conn, access.workspace_id, target_id))
 
 
+@router.delete("/targets/{target_id}", responses=problems(NotFound, Conflict))
+async def delete_target(access: WriteTargets, target_id: TargetId) -> Target:
+    """Delete a target that is not being scanned. Its inventory disappears from lists and reports."""
+    row = await service.delete_target(access.conn, access.workspace_id, target_id, access.actor)
+    return Target.model_validate(row)
+
+
 @router.post("/targets/{target_id}/network", responses=problems(NotFound, Conflict))
 async def move_target(access: WriteTargets, target_id: TargetId, body: MoveTargetRequest) -> Target:
     """Move a target and its pending jobs into an internal network, or out of one. Idempotent."""

@@ -35,6 +35,7 @@ _ASSET_EVENTS: Final = frozenset(
 _BULK_EVENTS: Final[Mapping[str, tuple[RuleKind, ...]]] = {
     EVENT_CATALOG.project.created.name: (),
     EVENT_CATALOG.project.updated.name: (),
+    EVENT_CATALOG.target.deleted.name: tuple(RuleKind),
     EVENT_CATALOG.target.updated.name: (RuleKind.TAG, RuleKind.GROUP),
     EVENT_CATALOG.asset_group.updated.name: (RuleKind.GROUP,),
     EVENT_CATALOG.vulnerability.bulk_updated.name: (RuleKind.SEVERITY,),

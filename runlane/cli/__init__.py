@@ -32,6 +32,7 @@ from runlane.cli.commands import (
     projects,
     rates,
     runs,
+    scan,
     schedules,
     secrets,
     statistics,
@@ -57,6 +58,7 @@ app = typer.Typer(
     rich_markup_mode=None,
 )
 local.register(app)
+scan.register(app)
 processes.register(app)
 app.add_typer(runs.app, name="run")
 app.add_typer(definitions.app, name="definition")

@@ -8,10 +8,10 @@ if TYPE_CHECKING:
     from typer._click import Command, Context, HelpFormatter
 
 SECTIONS: Final = {
-    "Getting started": ("demo", "up", "down", "doctor"),
+    "Getting started": ("scan", "demo", "up", "down", "doctor"),
     "Targets": ("target", "group", "network", "project"),
     "Scans": ("run", "step", "job", "operation", "schedule"),
-    "Results": ("finding", "asset", "service", "url", "screenshot", "summary", "stats"),
+    "Results": ("report", "finding", "asset", "service", "url", "screenshot", "summary", "stats"),
     "Scan configuration": ("definition", "config-profile", "connector", "secret"),
     "Scan policies": ("exclusion", "blackout", "limit", "rate", "pause"),
     "Events and work queue": ("event", "notification", "integration", "lane", "dlq", "work"),
@@ -20,6 +20,7 @@ SECTIONS: Final = {
 }
 
 EXAMPLES: Final = """\
+scan 127.0.0.1 --allow 127.0.0.1/32 --report report.html
 demo
 up --allow 127.0.0.0/8
 target create 127.0.0.1
@@ -42,6 +43,8 @@ down
 event list --type job.failed
 event tail --severity high
 exclusion create --host printer.lab.test --reason 'Fragile device'
+finding list --run @last --cve CVE-2021-44228
+finding show FINDING_ID
 finding triage false_positive FINDING_ID --reason 'Test page'
 gateway
 group create production --tag prod
@@ -69,18 +72,23 @@ pause create --toolset probe --reason Maintenance
 pause delete --toolset probe
 project create shop --rule domain=shop.lab.test
 rate set 100 --target lab.test
+report --run @last --output report.html
+report --target lab.test --format csv
 run start --tag prod --set ports.ports=80,443
 run list --status failed --since 24h
 run show @last
+run diff @last
 run cancel @last --reason 'Wrong target'
 run plan --group production
 run rerun @last --from ports
 run watch @last --timeout 600
+scan shop.example.test --ports 80,443 --fail-on high --report scan.sarif
 schedule create nightly --target lab.test --cron '0 2 * * *'
 schedule history nightly
 screenshot download @last page.png
 secret set site-password --file password.txt
-service list --target lab.test
+service list --port 22 --product openssh
+service show app.lab.test:443
 stats jobs.failed --days 90 --by week
 step cancel @last ports
 summary lab.test

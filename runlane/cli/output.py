@@ -61,7 +61,11 @@ def print_rows(rows: Sequence[Mapping[str, object]], columns: Sequence[Column]) 
 
     table = Table(box=None, pad_edge=False, header_style="bold")
     for heading in headings:
-        table.add_column(heading, overflow="fold" if heading == "ID" else "ellipsis", no_wrap=heading == "ID")
+        table.add_column(
+            heading,
+            overflow="fold" if heading in ("ID", "HOST", "LOCATION") else "ellipsis",
+            no_wrap=heading == "ID",
+        )
     for line in cells:
         table.add_row(*(Text(cell) for cell in line))  # Text disables markup in untrusted values.
     Console().print(table)

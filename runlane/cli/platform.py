@@ -82,7 +82,7 @@ class PlatformOptions:
     """Non-public networks to add to the workspace's allowlist."""
     processes: tuple[str, ...] = tuple(PROCESSES)
     guarded: bool = False
-    """Stop the servers even if this process is killed. Used by tests."""
+    """Stop the servers even if this process is killed."""
 
 
 @dataclass(frozen=True, slots=True)

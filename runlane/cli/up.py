@@ -57,7 +57,7 @@ def _print_endpoints(platform: Platform) -> None:
     note(f"API           {profile.api_url}/v1")
     note(f"CLI profile   {platform.settings.state_dir / PROFILE_FILE}")
     note(f"Temporal UI   {profile.temporal_ui_url}")
-    note("Next:         runlane target create YOUR_DOMAIN && runlane run start --target YOUR_DOMAIN")
+    note("Next:         runlane scan YOUR_DOMAIN")
 
 
 async def _show(platform: Platform) -> None:

@@ -16,6 +16,7 @@ from rich.text import Text
 from runlane.cli.client import ApiClient, Json, get_field
 from runlane.cli.errors import ExitCode
 from runlane.cli.output import escape_controls, note, print_json
+from runlane.cli.reports import describe_summary
 from runlane.registry.lifecycle.states import JOBS, JobStatus, RunStatus, StepStatus
 
 POLL_S: Final = 0.4
@@ -54,17 +55,9 @@ def watch_run(client: ApiClient, run_id: str, *, timeout_s: float | None, is_jso
         note(f"The run continues. Watch it again with: runlane run watch {run_id}")
         return ExitCode.INTERRUPTED
     if not is_json:
-        _report_unscanned(state)
+        for line in describe_summary(state):
+            note(line)
     return _EXIT_CODES.get(str(state["status"]), ExitCode.TIMED_OUT)
-
-
-def _report_unscanned(state: Json) -> None:
-    """Point out failed and skipped jobs, which the progress display counts as finished."""
-    steps = get_field(state, "steps", list[Json])
-    for status in (JobStatus.FAILED, JobStatus.SKIPPED):
-        if count := sum(get_field(step, "jobs", dict[str, int]).get(status, 0) for step in steps):
-            command = f"runlane job list --run {state['id']} --status {status}"
-            note(f"Jobs {status}: {count}. List them with: {command}")
 
 
 def changes(client: ApiClient, run_id: str, timeout_s: float | None) -> Iterator[Json]:

@@ -62,3 +62,10 @@ def _to_ascii(text: str) -> str:
         return idna.encode(text, uts46=True, std3_rules=True).decode("ascii")
     except UnicodeError as error:
         raise MalformedHost("The name is not a valid internationalized domain name.") from error
+
+
+def format_endpoint(host: str, port: int | None) -> str:
+    """Return `host:port`, with an IPv6 address in brackets, or only the host if there is no port."""
+    if port is None:
+        return host
+    return f"[{host}]:{port}" if ":" in host else f"{host}:{port}"

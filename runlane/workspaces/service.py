@@ -6,7 +6,7 @@ from ipaddress import ip_network
 from typing import Final
 from uuid import UUID, uuid4
 
-from sqlalchemy import select, update
+from sqlalchemy import ARRAY, Text, cast, select, update
 from sqlalchemy.dialects.postgresql import insert
 
 from runlane.bus import outbox
@@ -32,10 +32,26 @@ class WorkspacePolicy:
     max_open_runs: int | None = None
 
 
+@dataclass(frozen=True, slots=True)
+class WorkspaceRow:
+    id: UUID
+    name: str
+    allowed_networks: list[str]
+    allow_shared: bool
+    shared_slot_share: float | None
+    max_open_runs: int | None
+
+
 _ALLOW_NETWORKS: Final = """
 UPDATE workspaces
 SET allowed_networks = (SELECT array_agg(DISTINCT n) FROM unnest(allowed_networks || $2::text[]::cidr[]) n)
 WHERE id = $1 AND NOT allowed_networks @> $2::text[]::cidr[]
+RETURNING name
+"""
+
+_DISALLOW_NETWORK: Final = """
+UPDATE workspaces SET allowed_networks = array_remove(allowed_networks, $2::text::cidr)
+WHERE id = $1 AND $2::text::cidr = ANY (allowed_networks)
 RETURNING name
 """
 
@@ -74,6 +90,30 @@ async def find_workspace(conn: Connection, name_or_id: str) -> UUID:
     statement = select(workspaces.c.id).where(matches, workspaces.c.deleted_at.is_(None))
     found: UUID | None = await query.fetch_value(conn, statement.order_by(workspaces.c.id).limit(1))
     return require_found(found, "workspace", name_or_id, "Create it with `runlane workspace create`.")
+
+
+async def list_workspaces(conn: Connection, workspace_id: UUID | None = None) -> list[WorkspaceRow]:
+    """Return all workspaces by name, or only the given one."""
+    networks = cast(workspaces.c.allowed_networks, ARRAY(Text))
+    statement = select(*query.columns(workspaces, WorkspaceRow, allowed_networks=networks))
+    statement = statement.where(workspaces.c.deleted_at.is_(None)).order_by(workspaces.c.name)
+    if workspace_id is not None:
+        statement = statement.where(workspaces.c.id == workspace_id)
+    return await query.fetch_all(conn, statement, WorkspaceRow)
+
+
+async def disallow_networks(conn: Connection, workspace_id: UUID, networks: Sequence[str]) -> None:
+    """Remove CIDRs from those that a workspace may scan. Jobs that are already claimed are not affected.
+
+    Raises:
+        Invalid: `workspace.network`, a CIDR is malformed or is not an entry of the list.
+    """
+    for cidr in dict.fromkeys(map(_parse_cidr, networks)):
+        name = await conn.fetchval(_DISALLOW_NETWORK, workspace_id, cidr)
+        if name is None:
+            detail = f"{cidr} is not one of the allowed networks. See `runlane workspace list`."
+            raise Invalid(detail, code="workspace.network")
+        await _emit_updated(conn, workspace_id, name, ["allowed_networks"])
 
 
 async def allow_networks(conn: Connection, workspace_id: UUID, networks: Sequence[str]) -> None:

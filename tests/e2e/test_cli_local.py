@@ -14,7 +14,9 @@ import psutil
 import pytest
 
 from runlane.cli.errors import ExitCode
+from runlane.lab.server import Lab
 from tests.support.paths import ROOT
+from tests.support.servers.nginx import free_port, run_nginx, write_files
 
 pytestmark = [pytest.mark.e2e, pytest.mark.slow]
 
@@ -161,3 +163,37 @@ async def test_demo_skips_screenshots_if_browser_cannot_start(
     assert demo.code == 0, demo.err
     assert json.loads(demo.out)["screenshots"] == 0
     assert "No usable browser" in demo.err
+
+
+async def test_scan_keeps_its_history_between_installations(tmp_path: Path) -> None:
+    state, page, address = tmp_path / "state", tmp_path / "report.html", "127.21.0.200"
+    port = free_port(address)
+    scan = ("scan", f"http://{address}:{port}/", "--ports", str(port), "--fail-on", "critical")
+    write_files(tmp_path, {"www/index.html": "<title>Shop</title>", "www/.env": "APP_KEY=a\nDB_PASSWORD=b\n"})
+
+    with run_nginx(tmp_path, f"server {{ listen {address}:{port}; root www; }}"):
+        first = await _run(state, *scan, "--allow", address, "--json", "--report", str(page))
+        assert first.code == ExitCode.CHECK_FAILED, first.err
+        assert json.loads(first.out)["findings"][0]["check_id"] == "exposed-env"
+        assert "DB_PASSWORD" in page.read_text()
+        assert _find_processes(state) == []
+
+        (tmp_path / "www/.env").unlink()
+        async with _command(state, "up") as process, Lab.open(BASE) as lab:
+            await _wait_for(process, "Temporal UI")
+            second = await _run(state, *scan)
+            nothing = await _run(state, "scan", "typo.lab.test", "app.lab.test", "--resolver", lab.resolver)
+            async with _command(
+                state, "scan", "127.21.1.0/28", "--allow", "127.21.1.0/28", "--ports", "1-65535"
+            ) as interrupted:
+                await _wait_for(interrupted, "ports:")
+                interrupted.send_signal(signal.SIGINT)
+                await _wait_for(interrupted, "Cancelled run")
+                assert await interrupted.wait() == ExitCode.INTERRUPTED
+
+    assert second.code == ExitCode.OK, second.err
+    assert f"gone\tfinding\thttp://{address}:{port}/.env" in second.out
+    assert nothing.code == ExitCode.RUN_FAILED, nothing.err
+    assert "did not resolve" in nothing.out
+    assert "nothing was scanned" in nothing.out
+    assert "--allow 127.21.0.3/32" in nothing.err

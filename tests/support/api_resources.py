@@ -99,7 +99,13 @@ async def _insert_findings(harness: ApiHarness, workspace_id: UUID) -> dict[str,
         workspace_id,
     )
     one, other = (str(row["id"]) for row in rows)
-    return {"finding_id": one, "other_finding_id": other}
+    service = await harness.pool.fetchval(
+        """INSERT INTO asset_services (workspace_id, asset_id, port, protocol, first_seen, last_seen)
+           SELECT workspace_id, asset_id, 22, 'tcp', now(), now() FROM vulnerabilities WHERE id = $1
+           RETURNING id""",
+        one,
+    )
+    return {"finding_id": one, "other_finding_id": other, "service_id": str(service)}
 
 
 async def _insert_failed_items(harness: ApiHarness, workspace_id: UUID) -> dict[str, str]:

@@ -1,17 +1,37 @@
 """Commands for scan results: assets, services, URLs, screenshots and findings."""
 
-from collections.abc import Callable
+from collections.abc import Callable, Iterable
 from dataclasses import dataclass
 from pathlib import Path
 from typing import Annotated, Final
 
 import typer
 
-from runlane.cli.client import Json, open_client
+from runlane.cli.client import ApiClient, Json, Query, get_field, open_client
+from runlane.cli.errors import CommandError, ExitCode
 from runlane.cli.options import JsonFlag, Limit, Sort
-from runlane.cli.output import Column, Listing, note, print_list, print_result, write_new_file
+from runlane.cli.output import (
+    Column,
+    Listing,
+    escape_controls,
+    note,
+    print_fields,
+    print_json,
+    print_list,
+    print_result,
+    write_new_file,
+)
+from runlane.cli.reports import SERVICE_COLUMNS
 
 Target = Annotated[str | None, typer.Option("--target", help="Filter by target (value or ID).")]
+Run = Annotated[str | None, typer.Option("--run", help="Only what this run saw (ID, ID suffix or @last).")]
+Host = Annotated[str | None, typer.Option("--host", help="Filter by host name or address.")]
+Ports = Annotated[
+    list[int] | None, typer.Option("--port", min=1, max=65_535, help="Filter by port. Repeatable.")
+]
+Product = Annotated[str | None, typer.Option("--product", help="Filter by part of the product and version.")]
+Technology = Annotated[str | None, typer.Option("--technology", help="Filter by part of a web technology.")]
+Title = Annotated[str | None, typer.Option("--title", help="Filter by part of the page title.")]
 Severity = Annotated[list[str] | None, typer.Option("--severity", help="Filter by severity. Repeatable.")]
 
 
@@ -31,10 +51,7 @@ _LISTS: Final = {
     "service": _List(
         "/v1/services",
         "List open ports and their services.",
-        (
-            Column("HOST", "host"), Column("PORT", "port"), Column("URL", "url"), Column("STATUS", "status"),
-            Column("TITLE", "title"), Column("SERVER", "server"), Column("BANNER", "banner"),
-        ),
+        (*SERVICE_COLUMNS, Column("STATUS", "status"), Column("BANNER", "banner")),
     ),
     "screenshot": _List(
         "/v1/screenshots",
@@ -51,8 +68,18 @@ _LISTS: Final = {
     ),
 }  # fmt: skip
 _FINDINGS: Final = (
-    Column("SEVERITY", "severity"), Column("CHECK", "check_id"), Column("URL", "url"),
+    Column("SEVERITY", "severity"), Column("CHECK", "check_id"), Column("LOCATION", "location"),
     Column("STATUS", "status"), Column("LAST SEEN", "last_seen"), Column("ID", "id"),
+)  # fmt: skip
+_FINDING_FIELDS: Final = (
+    "id", "name", "severity", "status", "location", "matched_at", "check_id", "discriminator", "tool_id",
+    "cve", "cwe", "cvss_score", "cvss_vector", "epss_score", "cpe", "tags", "first_seen", "last_seen",
+    "stale_at", "resolved_at",
+)  # fmt: skip
+_SERVICE_FIELDS: Final = (
+    "id", "host", "address", "port", "protocol", "is_tls", "service", "product", "version", "cpe", "banner",
+    "url", "status", "final_url", "title", "server", "technologies", "favicon_sha256", "body_sha256",
+    "first_seen", "last_seen", "stale_at", "closed_at",
 )  # fmt: skip
 
 
@@ -63,25 +90,114 @@ def register(app: typer.Typer) -> None:
         group.command("list", help=resource.help)(_command(resource))
         if noun == "screenshot":
             group.command("download")(download_screenshot)
+        if noun == "service":
+            group.command("show")(show_service)
         app.add_typer(group, name=noun)
     findings = typer.Typer(no_args_is_help=True, help="List and triage vulnerabilities.")
     findings.command("list")(list_findings)
+    findings.command("show")(show_finding)
     findings.command("triage")(triage_findings)
     app.add_typer(findings, name="finding")
 
 
 def list_findings(
     target: Target = None,
+    run: Run = None,
+    host: Host = None,
+    port: Ports = None,
+    product: Product = None,
+    technology: Technology = None,
+    title: Title = None,
     severity: Severity = None,
+    status: Annotated[
+        list[str] | None, typer.Option("--status", help="Filter by status. Repeatable.")
+    ] = None,
+    check: Annotated[str | None, typer.Option("--check", help="Filter by check ID.")] = None,
+    cve: Annotated[str | None, typer.Option("--cve", help="Filter by CVE ID.")] = None,
     limit: Limit = 50,
     sort: Sort = "-severity",
     as_json: JsonFlag = False,
 ) -> None:
     """List findings, most severe first."""
-    query = _target_filter(target)
-    if severity:
-        query["severity"] = severity
+    query = _build_query(
+        target,
+        run,
+        port,
+        host=host,
+        product=product,
+        technology=technology,
+        title=title,
+        severity=severity,
+        status=status,
+        check=check,
+        cve=cve,
+    )
     print_list(Listing("/v1/findings", _FINDINGS, limit, sort, as_json), query)
+
+
+def show_finding(
+    finding: Annotated[str, typer.Argument(help="Finding ID, ID suffix or @last.")], as_json: JsonFlag = False
+) -> None:
+    """Show a finding with its evidence and remediation."""
+    with open_client() as client:
+        found = client.get(f"/v1/findings/{client.resolve('/v1/findings', finding)}")
+    if as_json:
+        print_json(found)
+        return
+    _print_details(found, _FINDING_FIELDS)
+    for name in ("description", "evidence", "reproduction", "remediation", "triage"):
+        _print_section(name.capitalize(), found[name])
+    _print_section("References", found["reference_urls"])
+
+
+def show_service(
+    service: Annotated[str, typer.Argument(help="HOST:PORT, ID or ID suffix.")], as_json: JsonFlag = False
+) -> None:
+    """Show a service with its certificate, HTTP headers and redirects."""
+    with open_client() as client:
+        found = client.get(f"/v1/services/{_resolve_service(client, service)}")
+    if as_json:
+        print_json(found)
+        return
+    response = get_field(found, "response", Json) if found["response"] else {}
+    _print_details(response | found, _SERVICE_FIELDS)
+    _print_section("Certificate", found["tls"])
+    if response:
+        redirects = get_field(response, "redirects", list[Json])
+        _print_section("Redirects", [f"{hop['status']} {hop['url']}" for hop in redirects])
+        _print_section("Headers", response["headers"])
+
+
+def _resolve_service(client: ApiClient, text: str) -> str:
+    host, _, port = text.rpartition(":")
+    if not host:
+        return client.resolve("/v1/services", text)
+    query = {"host": host.strip("[]"), "port": port, "gone": "true", "sort": "-last_seen"}
+    ids = [str(row["id"]) for row in client.items("/v1/services", query)]
+    if not ids:
+        raise CommandError(f"Service {text!r} not found.", ExitCode.NOT_FOUND, hint="runlane service list")
+    if ids[1:]:
+        note(f"Showing the most recently seen match. Other matches: {', '.join(ids[1:])}.")
+    return ids[0]
+
+
+def _print_details(entry: Json, names: Iterable[str]) -> None:
+    present = (name for name in names if entry.get(name) not in (None, []))
+    print_fields([(name.replace("_", " ").upper(), _join(entry[name])) for name in present])
+
+
+def _print_section(heading: str, content: object) -> None:
+    if not content:
+        return
+    if isinstance(content, dict):
+        content = [f"{name}: {_join(value)}" for name, value in content.items() if value is not None]
+    print(f"\n{heading}")
+    for line in content if isinstance(content, list) else str(content).splitlines():
+        print(f"  {escape_controls(line)}")
+
+
+def _join(value: object) -> object:
+    return ", ".join(value) if isinstance(value, list) else value
 
 
 def triage_findings(
@@ -118,15 +234,34 @@ def download_screenshot(
 
 def _command(resource: _List) -> Callable[..., None]:
     def list_inventory(
-        target: Target = None, limit: Limit = 50, sort: Sort = None, as_json: JsonFlag = False
+        target: Target = None,
+        run: Run = None,
+        host: Host = None,
+        port: Ports = None,
+        product: Product = None,
+        technology: Technology = None,
+        title: Title = None,
+        limit: Limit = 50,
+        sort: Sort = None,
+        as_json: JsonFlag = False,
     ) -> None:
-        print_list(Listing(resource.path, resource.columns, limit, sort, as_json), _target_filter(target))
+        query = _build_query(
+            target, run, port, host=host, product=product, technology=technology, title=title
+        )
+        print_list(Listing(resource.path, resource.columns, limit, sort, as_json), query)
 
     return list_inventory
 
 
-def _target_filter(target: str | None) -> dict[str, str | int | list[str]]:
-    if target is None:
-        return {}
-    with open_client() as client:
-        return {"target": client.resolve_target(target)}
+def _build_query(
+    target: str | None, run: str | None, ports: list[int] | None, **filters: str | list[str] | None
+) -> Query:
+    query = {name: value for name, value in filters.items() if value is not None}
+    query["port"] = [str(port) for port in ports or ()]
+    if target is not None or run is not None:
+        with open_client() as client:
+            if target is not None:
+                query["target"] = client.resolve_target(target)
+            if run is not None:
+                query["run"] = client.resolve("/v1/runs", run)
+    return query

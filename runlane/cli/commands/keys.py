@@ -27,6 +27,10 @@ _COLUMNS: Final = (
     Column("NETWORK", "network"),
     Column("CREATED", "created_at"), Column("EXPIRES", "expires_at"), Column("LAST USED", "last_used_at"),
 )  # fmt: skip
+_WORKSPACE_COLUMNS: Final = (
+    Column("ID", "id"), Column("NAME", "name"), Column("ALLOWED NETWORKS", "allowed_networks"),
+    Column("SHARED WORKERS", "allow_shared"), Column("MAX OPEN RUNS", "max_open_runs"),
+)  # fmt: skip
 
 Key = Annotated[UUID, typer.Argument(help="Key ID, from `runlane key list`.")]
 
@@ -105,6 +109,10 @@ def create_workspace(
 def update_workspace(
     name: Annotated[str, typer.Argument(help="Name or ID.")],
     allow: Allow = None,
+    disallow: Annotated[
+        list[str] | None,
+        typer.Option("--disallow", metavar="CIDR", help="Remove an allowed range. Repeatable."),
+    ] = None,
     allow_shared: Annotated[
         bool | None,
         typer.Option(
@@ -120,20 +128,35 @@ def update_workspace(
     ] = None,
     as_json: JsonFlag = False,
 ) -> None:
-    """Update a workspace and show its current limits."""
-    from dataclasses import asdict
-
+    """Update a workspace and show its allowed networks and limits."""
     from runlane.workspaces import service as workspace_service
 
     changes = workspace_service.WorkspacePolicy(allow_shared, shared_share, max_open_runs)
 
-    async def change(conn: "Connection") -> workspace_service.WorkspacePolicy:
+    async def change(conn: "Connection") -> list[workspace_service.WorkspaceRow]:
         workspace_id = await workspace_service.find_workspace(conn, name)
+        await workspace_service.disallow_networks(conn, workspace_id, disallow or ())
         await workspace_service.allow_networks(conn, workspace_id, allow or ())
-        return await workspace_service.update_policy(conn, workspace_id, changes)
+        await workspace_service.update_policy(conn, workspace_id, changes)
+        return await workspace_service.list_workspaces(conn, workspace_id)
 
-    rules = asdict(asyncio.run(in_transaction(_load_settings(), change)))
-    print_resource(rules, list(rules.items()), as_json=as_json)
+    (row,) = asyncio.run(in_transaction(_load_settings(), change))
+    workspace = asdict(row) | {"id": str(row.id)}
+    fields = workspace | {"allowed_networks": ", ".join(row.allowed_networks) or None}
+    print_resource(workspace, list(fields.items()), as_json=as_json)
+
+
+@workspace_app.command("list")
+def list_workspaces(as_json: JsonFlag = False) -> None:
+    """List workspaces and the private networks that they may scan."""
+    from runlane.workspaces import service as workspace_service
+
+    rows = asyncio.run(in_transaction(_load_settings(), workspace_service.list_workspaces))
+    found = [asdict(row) | {"id": str(row.id)} for row in rows]
+    if as_json:
+        print_json({"items": found})
+    else:
+        print_rows(found, _WORKSPACE_COLUMNS)
 
 
 def _load_settings() -> "Settings":

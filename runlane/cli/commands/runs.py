@@ -37,6 +37,7 @@ from runlane.cli.output import (
     print_result,
     print_rows,
 )
+from runlane.cli.reports import CHANGE_COLUMNS, describe_summary
 from runlane.core import names
 
 app = typer.Typer(no_args_is_help=True, help="Start, watch and control scan runs.")
@@ -50,7 +51,7 @@ STEP_COLUMNS = (
     Column("STEP", "step_id"), Column("TOOL", "tool_id"), Column("STATUS", "status"),
     Column("PENDING", "jobs.pending"), Column("RUNNING", "jobs.in_progress"),
     Column("DONE", "jobs.completed"), Column("FAILED", "jobs.failed"), Column("SKIPPED", "jobs.skipped"),
-    Column("NEEDS", "needs"),
+    Column("CANCELLED", "jobs.cancelled"), Column("NEEDS", "needs"),
 )  # fmt: skip
 
 Timeout = Annotated[float | None, typer.Option("--timeout", min=0, help="Maximum time to watch, in seconds.")]
@@ -117,7 +118,7 @@ def watch(run: RunId = "@last", timeout: Timeout = None, as_json: JsonFlag = Fal
 
 @app.command("show")
 def show(run: RunId = "@last", as_json: JsonFlag = False) -> None:
-    """Show a run and its steps."""
+    """Show a run, its steps and what it did not scan."""
     with open_client() as client:
         found = client.get(f"{PATH}/{client.resolve(PATH, run)}")
     if as_json:
@@ -132,6 +133,31 @@ def show(run: RunId = "@last", as_json: JsonFlag = False) -> None:
     print_fields(fields)
     print()
     print_rows(get_field(found, "steps", list[Json]), STEP_COLUMNS)
+    if lines := list(describe_summary(found)):
+        print("", *lines, sep="\n")
+
+
+@app.command("diff")
+def diff(
+    run: RunId = "@last",
+    other: Annotated[str | None, typer.Argument(help="A second run to compare it with.")] = None,
+    as_json: JsonFlag = False,
+) -> None:
+    """Show the changes since the previous scan, or from the older to the newer of two runs."""
+    with open_client() as client:
+        query = None if other is None else {"base": client.resolve(PATH, other)}
+        found = client.get(f"{PATH}/{client.resolve(PATH, run)}/diff", query)
+        state = client.get(f"{PATH}/{found['run_id']}")
+    if as_json:
+        print_json(found)
+    elif changes := get_field(found, "changes", list[Json]):
+        print_rows(changes, CHANGE_COLUMNS)
+    else:
+        note("No changes were observed.")
+    if state["closed_at"] is None:
+        note("warning: The run has not finished.")
+    for line in describe_summary(state):
+        note(line)
 
 
 @app.command("list")

@@ -135,3 +135,11 @@ def show(target: TargetRef, as_json: JsonFlag = False) -> None:
     with open_client() as client:
         found = client.get(f"/v1/targets/{client.resolve_target(target)}")
     print_resource(found, [(column.heading, found[column.key]) for column in COLUMNS], as_json=as_json)
+
+
+@app.command("delete")
+def delete(target: TargetRef, as_json: JsonFlag = False) -> None:
+    """Delete a target and remove its results from lists and reports. This cannot be undone."""
+    with open_client() as client:
+        deleted = client.delete(f"/v1/targets/{client.resolve_target(target)}")
+    print_result(deleted, f"Deleted target {deleted['value']}.", as_json=as_json)

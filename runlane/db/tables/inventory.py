@@ -184,6 +184,23 @@ vulnerabilities = table(
     index("vulnerabilities_asset", "workspace_id, asset_id"),
 )
 
+# An asset, service or finding that a run saw, or was the first to miss.
+run_observations = table(
+    "run_observations",
+    required("workspace_id", sa.Uuid),
+    required("run_id", sa.Uuid),
+    required("entry_id", sa.Uuid),
+    required("asset_id", sa.Uuid),
+    required("kind", sa.Text),
+    required("is_present", sa.Boolean),
+    required("attributes", JSONB, default="'{}'"),
+    required("observed_at", Timestamp),
+    sa.PrimaryKeyConstraint("run_id", "entry_id"),
+    tenant_fk("run_id", "job_histories", ondelete="CASCADE"),
+    tenant_fk("asset_id", "assets", ondelete="CASCADE"),
+    index("run_observations_entry", "entry_id, observed_at"),
+)
+
 # The open ports that one job found on an asset.
 port_observations = table(
     "port_observations",
@@ -215,6 +232,7 @@ http_responses = table(
     unique("run_id", "service_id", "job_id"),
     tenant_fk("run_id", "job_histories", ondelete="CASCADE"),
     tenant_fk("service_id", "asset_services", ondelete="CASCADE"),
+    index("http_responses_service", "service_id, observed_at"),
 )
 
 # A URL that one run found.

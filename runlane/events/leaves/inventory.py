@@ -53,8 +53,8 @@ class TargetEvents(Branch):
         "target.deleted",
         admin.TargetDeleted,
         Severity.LOW,
+        "runlane.registry.targets.service",
         outbound=True,
-        reserved="targets are excluded instead of deleted",
     )
     scan: Final = _TargetScan()
 

@@ -11,7 +11,7 @@ import orjson
 from runlane.db import query
 from runlane.db.connection import Connection
 from runlane.events import Envelope
-from runlane.registry.inventory import events
+from runlane.registry.inventory import events, history
 from runlane.registry.inventory.cascade import cascade_closures
 from runlane.registry.inventory.events import asset_discovered
 from runlane.registry.inventory.observations import (
@@ -225,6 +225,7 @@ async def merge_subdomains(conn: Connection, jobs: Sequence[MergeJob], tracker: 
                 seen.append(((job.target_id, record.name), job, record))
         if seen:
             await _upsert(conn, deduplicate(seen, _rank), targets, tracker)
+            await history.record_assets(conn, seen)
             await tracker.flush()
     for workspace_id, run_id, target_ids in _by_run(jobs, targets):
         tracker.events += await ensure_primary_assets(conn, workspace_id, target_ids, run_id=run_id)

@@ -9,7 +9,7 @@ from uuid import UUID
 from runlane.db.connection import Connection
 from runlane.db.query import to_row
 from runlane.events import scrub_text
-from runlane.registry.inventory import events
+from runlane.registry.inventory import events, history
 from runlane.registry.inventory.observations import (
     MISSES_TO_CLOSE,
     CheckCoverage,
@@ -126,6 +126,7 @@ async def merge_findings(conn: Connection, jobs: Sequence[MergeJob], tracker: Me
         ]
         if seen:
             await _upsert(conn, seen, services, coverages, tracker)
+            await history.record_findings(conn, seen)
             await tracker.flush()
     await _close(conn, jobs, coverages, tracker)
 

@@ -8,6 +8,7 @@ from runlane.db.connection import Connection
 from runlane.registry.inventory.assets import add_mentioned_names, confirm_assets, merge_subdomains
 from runlane.registry.inventory.cascade import cascade_closures
 from runlane.registry.inventory.findings import merge_findings
+from runlane.registry.inventory.history import record_absences
 from runlane.registry.inventory.observations import MergeJob, MergeSummary, MergeTracker, PublishEvents
 from runlane.registry.inventory.ports import merge_ports
 from runlane.registry.inventory.screenshots import merge_screenshots
@@ -62,5 +63,7 @@ async def merge(
         await add_mentioned_names(conn, jobs, tracker)
         scanned = [(job.workspace_id, job.asset_id, job.run_id) for job in jobs if job.asset_id is not None]
         await cascade_closures(conn, scanned, tracker)
+        if kind in (Category.SUBDOMAINS, Category.PORTS_SCANNER, Category.VULNERABILITIES):
+            await record_absences(conn, jobs)
         await tracker.flush()
     return tracker.summaries()

@@ -8,7 +8,7 @@ from uuid import UUID
 
 from runlane.db.connection import Connection
 from runlane.db.query import to_row
-from runlane.registry.inventory import events
+from runlane.registry.inventory import events, history
 from runlane.registry.inventory.observations import (
     MISSES_TO_CLOSE,
     MergeJob,
@@ -190,6 +190,7 @@ async def merge_ports(conn: Connection, jobs: Sequence[MergeJob], tracker: Merge
         if seen:
             await _upsert_ports(conn, seen, tracker)
             await _upsert_services(conn, seen, hosts, tracker)
+            await history.record_ports(conn, seen)
             await tracker.flush()
     await _record_observations(conn, jobs, hosts)
     await _close(conn, jobs, hosts, tracker)

@@ -6,7 +6,7 @@ from datetime import datetime
 from typing import Any, Final
 from uuid import UUID
 
-from sqlalchemy import ColumnElement, FromClause, case, func, select
+from sqlalchemy import ColumnElement, FromClause, case, cast, func, select, true
 from sqlalchemy.dialects.postgresql import ARRAY, aggregate_order_by, array
 from sqlalchemy.types import Text
 
@@ -14,7 +14,18 @@ from runlane.db import query
 from runlane.db.connection import Connection
 from runlane.db.crud import require_found
 from runlane.db.pagination import Orders, Page, PageRequest, Statement, fetch_page
-from runlane.db.tables import asset_services, assets, screenshots, technologies, urls, vulnerabilities
+from runlane.db.tables import (
+    asset_services,
+    assets,
+    http_responses,
+    run_observations,
+    screenshots,
+    targets,
+    technologies,
+    url_observations,
+    urls,
+    vulnerabilities,
+)
 from runlane.registry.inventory.triage import FindingStatus
 from runlane.tools.addresses import Address
 from runlane.tools.records import RecordSeverity
@@ -22,6 +33,11 @@ from runlane.tools.records import RecordSeverity
 _SEVERITY_RANK: Final = case(
     *((vulnerabilities.c.severity == name, rank) for rank, name in enumerate(RecordSeverity)), else_=0
 )
+_HOST: Final = case((assets.c.value.contains(":"), "[" + assets.c.value + "]"), else_=assets.c.value)
+_LOCATION: Final = func.coalesce(
+    vulnerabilities.c.url, _HOST + ":" + cast(vulnerabilities.c.port, Text), assets.c.value
+)
+_TECHNOLOGY: Final = technologies.c.name + func.coalesce(" " + technologies.c.version, "")
 
 ASSET_ORDERS: Final[Orders] = {
     "created_at": (assets.c.id,),
@@ -52,10 +68,18 @@ class InventoryFilter:
     target_id: UUID | None = None
     asset_id: UUID | None = None
     run_id: UUID | None = None
-    """The run that first found the entry."""
+    """A run that saw the entry."""
     include_gone: bool = False
     severity: Sequence[str] = ()
     status: Sequence[str] = ()
+    host: str | None = None
+    port: Sequence[int] = ()
+    product: str | None = None
+    """Like `technology` and `title`, a case-insensitive substring. Other entries match by their services."""
+    technology: str | None = None
+    title: str | None = None
+    check: str | None = None
+    cve: str | None = None
 
 
 @dataclass(frozen=True, slots=True)
@@ -65,6 +89,7 @@ class _EntryRow:
     run_id: UUID | None
     first_seen: datetime
     last_seen: datetime
+    stale_at: datetime | None
 
 
 @dataclass(frozen=True, slots=True)
@@ -86,6 +111,10 @@ class ServiceRow(_EntryRow):
     protocol: str
     address: Address | None
     banner: str | None
+    service: str | None
+    product: str | None
+    version: str | None
+    cpe: list[str]
     is_tls: bool | None
     scheme: str | None
     url: str | None
@@ -96,6 +125,12 @@ class ServiceRow(_EntryRow):
     technologies: list[str]
     web_seen_at: datetime | None
     closed_at: datetime | None
+
+
+@dataclass(frozen=True, slots=True)
+class ServiceDetails(ServiceRow):
+    response: dict[str, object] | None
+    """The latest HTTP response, with the fields of `HttpRecord`."""
 
 
 @dataclass(frozen=True, slots=True)
@@ -119,12 +154,26 @@ class FindingRow(_EntryRow):
     check_id: str
     name: str
     severity: str
+    location: str
+    """The URL, `host:port` or host."""
     url: str | None
+    port: int | None
+    protocol: str | None
+    discriminator: str | None
+    matched_at: str | None
     description: str | None
     evidence: str | None
     remediation: str | None
     reference_urls: list[str]
+    reproduction: str | None
+    matches: list[dict[str, str | None]]
     cwe: list[str]
+    cve: list[str]
+    cvss_score: float | None
+    cvss_vector: str | None
+    epss_score: float | None
+    cpe: list[str]
+    tags: list[str]
     status: FindingStatus
     triage: dict[str, object] | None
     resolved_at: datetime | None
@@ -187,13 +236,42 @@ async def list_findings(
     conn: Connection, workspace_id: UUID, filters: InventoryFilter, page: PageRequest
 ) -> Page[FindingRow]:
     """List findings, including resolved ones unless `filters.status` excludes them."""
-    statement = _select_with_asset(vulnerabilities, FindingRow)
+    statement = _select_with_asset(vulnerabilities, FindingRow, location=_LOCATION)
     statement = statement.where(*_conditions(vulnerabilities, workspace_id, filters))
     if filters.severity:
         statement = statement.where(vulnerabilities.c.severity.in_(filters.severity))
     if filters.status:
         statement = statement.where(vulnerabilities.c.status.in_(filters.status))
+    if filters.check is not None:
+        statement = statement.where(func.lower(vulnerabilities.c.check_id) == filters.check.lower())
+    if filters.cve is not None:
+        statement = statement.where(vulnerabilities.c.cve.contains([filters.cve.upper()]))
     return await fetch_page(conn, statement, FINDING_ORDERS, page, FindingRow)
+
+
+async def get_finding(conn: Connection, workspace_id: UUID, finding_id: UUID) -> FindingRow:
+    """Return a finding, or raise `finding.not_found`."""
+    statement = _select_with_asset(vulnerabilities, FindingRow, location=_LOCATION).where(
+        vulnerabilities.c.id == finding_id, *_conditions(vulnerabilities, workspace_id, InventoryFilter())
+    )
+    row = await query.fetch_optional(conn, statement, FindingRow)
+    return require_found(row, "finding", finding_id, "See `runlane finding list`.")
+
+
+async def get_service(conn: Connection, workspace_id: UUID, service_id: UUID) -> ServiceDetails:
+    """Return an open or closed service with its latest HTTP response, or raise `service.not_found`."""
+    response = (
+        select(http_responses.c.response)
+        .where(_references(http_responses, "service_id", asset_services))
+        .order_by(http_responses.c.observed_at.desc())
+        .limit(1)
+        .scalar_subquery()
+    )
+    statement = _select_with_asset(
+        asset_services, ServiceDetails, technologies=_technologies(), response=response
+    ).where(asset_services.c.id == service_id, *_conditions(asset_services, workspace_id, InventoryFilter()))
+    row = await query.fetch_optional(conn, statement, ServiceDetails)
+    return require_found(row, "service", service_id, "See `runlane service list`.")
 
 
 async def list_screenshots(
@@ -231,23 +309,73 @@ def _references(child: FromClause, column: str, parent: FromClause) -> query.Con
 
 def _conditions(table: FromClause, workspace_id: UUID, filters: InventoryFilter) -> list[query.Condition]:
     """Build the tenant and filter conditions for a statement that includes `assets`."""
+    deleted = select(targets.c.id).where(
+        _references(assets, "target_id", targets), targets.c.deleted_at.is_not(None)
+    )
     optional = (
         (assets.c.target_id, filters.target_id),
         (assets.c.id, filters.asset_id),
-        (table.c.run_id, filters.run_id),
+        (assets.c.value, filters.host),
     )
     conditions = [column == value for column, value in optional if value is not None]
-    return [table.c.workspace_id == workspace_id, *conditions]
+    if filters.run_id is not None:
+        conditions.append(_is_seen_by(table, workspace_id, filters.run_id))
+    return [
+        table.c.workspace_id == workspace_id,
+        ~deleted.exists(),
+        *conditions,
+        *_service_conditions(table, filters),
+    ]
+
+
+def _is_seen_by(table: FromClause, workspace_id: UUID, run_id: UUID) -> query.Condition:
+    if table is screenshots:
+        return table.c.run_id == run_id
+    if table is urls:
+        seen = select(url_observations.c.url_id)
+    else:
+        seen = select(run_observations.c.entry_id).where(run_observations.c.is_present)
+    return table.c.id.in_(seen.filter_by(workspace_id=workspace_id, run_id=run_id))
+
+
+def _service_conditions(table: FromClause, filters: InventoryFilter) -> list[query.Condition]:
+    """Apply the filters on services: directly, to an entry's service, or to any open service of an asset."""
+    services = asset_services.c
+    direct: list[query.Condition] = []
+    matches: list[query.Condition] = []
+    if filters.port and table is vulnerabilities:  # A finding's port need not be a known service.
+        direct.append(table.c.port.in_(filters.port))
+    elif filters.port:
+        matches.append(services.port.in_(filters.port))
+    if filters.product is not None:
+        product = services.product + func.coalesce(" " + services.version, "")
+        matches.append(_contains(product, filters.product) | _contains(services.server, filters.product))
+    if filters.title is not None:
+        matches.append(_contains(services.title, filters.title))
+    if filters.technology is not None:
+        matches.append(
+            _select_technologies(technologies.c.id).where(_contains(_TECHNOLOGY, filters.technology)).exists()
+        )
+    if not matches or table is asset_services or table is screenshots:
+        return direct + matches
+    if table is assets:
+        matches.append(_references(asset_services, "asset_id", assets))
+        matches.append(true() if filters.include_gone else services.closed_at.is_(None))
+    else:
+        matches.append(_references(table, "service_id", asset_services))
+    return [*direct, select(services.id).where(*matches).exists()]
+
+
+def _contains(column: ColumnElement[str], text: str) -> query.Condition:
+    return column.icontains(text, autoescape=True)
+
+
+def _select_technologies(column: ColumnElement[Any]) -> Statement:
+    return select(column).where(
+        _references(technologies, "service_id", asset_services), technologies.c.gone_at.is_(None)
+    )
 
 
 def _technologies() -> ColumnElement[list[str]]:
-    label = technologies.c.name + func.coalesce(" " + technologies.c.version, "")
-    labels = func.array_agg(aggregate_order_by(label, technologies.c.name), type_=ARRAY(Text))
-    return (
-        select(func.coalesce(labels, array([], type_=Text)))
-        .where(
-            technologies.c.workspace_id == asset_services.c.workspace_id,
-            technologies.c.service_id == asset_services.c.id,
-        )
-        .scalar_subquery()
-    )
+    labels = func.array_agg(aggregate_order_by(_TECHNOLOGY, technologies.c.name), type_=ARRAY(Text))
+    return _select_technologies(func.coalesce(labels, array([], type_=Text))).scalar_subquery()

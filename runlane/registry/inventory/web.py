@@ -8,7 +8,7 @@ from uuid import UUID
 
 from runlane.db.connection import Connection
 from runlane.db.query import to_row
-from runlane.registry.inventory import events
+from runlane.registry.inventory import events, history
 from runlane.registry.inventory.observations import (
     INCONCLUSIVE_STATUSES,
     MISSES_TO_CLOSE,
@@ -122,6 +122,7 @@ async def merge_web(conn: Connection, jobs: Sequence[MergeJob], tracker: MergeTr
             services = await _upsert(conn, deduplicate(seen, _rank), assets, tracker)
             await _record_responses(conn, seen, services)
             await _upsert_technologies(conn, seen, services, tracker)
+            await history.record_responses(conn, seen)
             await tracker.flush()
             for key, job, record in seen:
                 tracker.count_accepted(job, key)

@@ -275,10 +275,15 @@ def select_runs(workspace_id: UUID, filters: RunFilter) -> Statement:
     return _RUNS.where(*conditions)
 
 
+async def get_run_summary(conn: Connection, workspace_id: UUID, run_id: UUID) -> RunSummary:
+    """Return a run without its steps, or raise `run.not_found`."""
+    row = await query.fetch_optional(conn, _RUNS.filter_by(workspace_id=workspace_id, id=run_id), RunSummary)
+    return require_found(row, "run", run_id, RUN_HINT)
+
+
 async def get_run(conn: Connection, workspace_id: UUID, run_id: UUID, cache: JobCountCache) -> RunDetails:
     """Return a run with its steps, job counts and first targets, or raise `run.not_found`."""
-    row = await query.fetch_optional(conn, _RUNS.filter_by(workspace_id=workspace_id, id=run_id), RunSummary)
-    run = require_found(row, "run", run_id, RUN_HINT)
+    run = await get_run_summary(conn, workspace_id, run_id)
     counts = await cache.count_jobs(conn, workspace_id, run_id)
     in_run = (run_targets.c.workspace_id == workspace_id, run_targets.c.run_id == run_id)
     ids = select(run_targets.c.target_id).where(*in_run).order_by(run_targets.c.target_id)

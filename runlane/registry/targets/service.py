@@ -1,5 +1,5 @@
 # ruff: noqa: S608  # SQL interpolates only constants; values are bound parameters.
-"""Scan targets: creation, bulk import, tagging and moves between internal networks."""
+"""Scan targets: creation, bulk import, tagging, deletion and moves between internal networks."""
 
 from asyncio import to_thread
 from collections.abc import Sequence
@@ -9,7 +9,7 @@ from typing import Final
 from uuid import UUID
 
 import asyncpg
-from sqlalchemy import select, update
+from sqlalchemy import delete, select, update
 from sqlalchemy.dialects.postgresql import insert
 
 from runlane.bus import outbox
@@ -20,8 +20,9 @@ from runlane.db import commands, query
 from runlane.db.connection import Connection, Record
 from runlane.db.crud import not_found, require_found
 from runlane.db.pagination import Orders, Page, PageRequest, Statement, fetch_page
-from runlane.db.tables import jobs, targets
+from runlane.db.tables import jobs, target_group_members, targets
 from runlane.events import EVENT_CATALOG, Actor, envelope
+from runlane.events.payloads.administration import TargetDeleted
 from runlane.events.payloads.inventory import TargetCreated
 from runlane.registry.definitions import trigger_queue
 from runlane.registry.lifecycle.guards import IN_PROGRESS, LIVE_JOB
@@ -303,6 +304,38 @@ async def move_target(
     )
     await record_audit(conn, audit, entry)
     return replace(target, network_id=space.network_id)
+
+
+async def delete_target(
+    conn: Connection, workspace_id: UUID, target_id: UUID, actor: Actor | None = None
+) -> TargetRow:
+    """Mark a target as deleted, which hides its inventory and removes it from groups and future runs.
+
+    Raises:
+        NotFound: `target.not_found`.
+        Conflict: `target.busy`, an unfinished run includes the target.
+    """
+    # This lock conflicts with the foreign key check of a run that is being started.
+    statement = select_targets(workspace_id).where(targets.c.id == target_id).with_for_update()
+    row = await query.fetch_optional(conn, statement, TargetRow)
+    target = require_found(row, "target", target_id, _NOT_FOUND_HINT)
+    if runs := await query.fetch_values(conn, _OPEN_RUNS, workspace_id, target_id):
+        detail = f"Target '{target.value}' is being scanned. Wait, or use `runlane run cancel {runs[0]}`."
+        raise Conflict(detail, code="target.busy")
+    mark = update(targets).filter_by(workspace_id=workspace_id, id=target_id)
+    await query.execute(conn, mark.values(deleted_at=query.clock_timestamp()))
+    await query.execute(
+        conn, delete(target_group_members).filter_by(workspace_id=workspace_id, target_id=target_id)
+    )
+    event = envelope(
+        EVENT_CATALOG.target.deleted,
+        TargetDeleted(target_id=target_id, kind=target.kind, value=target.value),
+        workspace_id=workspace_id,
+        subject=names.target_subject(target_id),
+        actor=actor,
+    )
+    await outbox.insert(conn, [event])
+    return target
 
 
 async def _lock_nowait(conn: Connection, target_id: UUID, statement: str, *args: object) -> list[Record]:

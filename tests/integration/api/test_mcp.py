@@ -15,10 +15,12 @@ import pytest_asyncio
 from mcp import Client, MCPError
 from mcp.client.streamable_http import streamable_http_client
 
+from api.mcp.tools import TOOLS
 from runlane.core import names
 from runlane.db.connection import Pool, encode_json
 from runlane.settings import Settings
 from tests.support.api_harness import ApiHarness, Caller, open_api, served
+from tests.support.api_resources import create_resources
 from tests.support.waiting import WAIT_S
 from tests.support.work.work_queue_harness import QueueHarness, item
 
@@ -206,11 +208,11 @@ async def test_tools_declare_schemas_and_read_only_hints(url: str, caller: Calle
         tools = {tool.name: tool for tool in (await client.list_tools()).tools}
 
     hints = {name: tool.annotations.read_only_hint for name, tool in tools.items() if tool.annotations}
-    assert hints == {"list_work_items": True, "get_work_item": True, "retry_work_item": False}
+    assert hints == {name: name != "retry_work_item" for name in TOOLS}
     for tool in tools.values():
         assert tool.input_schema["additionalProperties"] is False
         assert tool.output_schema
-        assert "Scope: work_items:" in (tool.description or "")
+        assert f"Scope: {TOOLS[tool.name].scope}." in (tool.description or "")
 
 
 async def test_each_tool_takes_the_scope_of_its_route(
@@ -330,3 +332,19 @@ async def test_requests_need_no_session_affinity(
         after = [await call_tool(client, "get_work_item", id=failed) for _ in range(2)]
 
     assert [entry["status"] for entry in shown + after] == ["failed"] * 4 + ["runnable"] * 2
+
+
+async def test_inventory_tools_mirror_their_routes(api: ApiHarness, url: str, caller: Caller) -> None:
+    ids = await create_resources(api, caller)
+    async with (
+        api.caller_in(caller.workspace_id, ["inventory:read"]) as reader,
+        agent(reader.key, url) as client,
+    ):
+        for noun in ("finding", "service"):
+            entry_id = ids[f"{noun}_id"]
+            listed = await call_tool(client, f"list_{noun}s", host="found.lab.test")
+            shown = await call_tool(client, f"get_{noun}", id=entry_id)
+
+            assert listed == (await reader.http.get(f"/v1/{noun}s")).json()
+            assert shown == (await reader.http.get(f"/v1/{noun}s/{entry_id}")).json()
+            assert (await call_tool(client, f"list_{noun}s", port=[1]))["items"] == []

@@ -82,13 +82,18 @@ def test_exit_code_reflects_the_run_status(
     assert capsys.readouterr().out.count("\n") == 1
 
 
-@pytest.mark.parametrize("status", ["failed", "skipped"])
+@pytest.mark.parametrize("status", ["failed", "skipped", "cancelled"])
 def test_completed_run_reports_unscanned_jobs(capsys: pytest.CaptureFixture[str], status: str) -> None:
-    step: Json = {"step_id": "ports", "status": "completed", "jobs": {"completed": 1, status: 2}}
+    subjects = [{"subject": "a.test", "detail": "No\x1b[2J"}]
+    gap = {"step_id": "ports", "status": status, "description": "Reason", "jobs": 3, "subjects": subjects}
+    state = _state("completed") | {"summary": {"warning": "Nothing.", "gaps": [gap], "rejected_records": 0}}
 
-    with ScriptedApi(_state("completed") | {"steps": [step]}) as client:
+    with ScriptedApi(state) as client:
         watch_run(client, "x", timeout_s=30, is_json=False)
 
-    (line,) = (line for line in capsys.readouterr().err.splitlines() if line.startswith("Jobs"))
-    assert line.startswith(f"Jobs {status}: 2.")
-    assert line.endswith(f"--status {status}")
+    assert capsys.readouterr().err.splitlines()[-4:] == [
+        f"  Reason (step ports, 3 jobs {status})",
+        "    a.test: No⟦ESC⟧[2J",
+        f"    and 2 more, listed by `runlane report --run {state['id']}`",
+        "warning: Nothing.",
+    ]

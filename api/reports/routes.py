@@ -1,0 +1,50 @@
+"""Routes for reports and run comparisons."""
+
+import asyncio
+from typing import Annotated
+from uuid import UUID
+
+from fastapi import APIRouter, Query, Response
+
+from api.dependencies import ReadInventory
+from api.openapi import binary_response
+from api.problems import problems
+from api.reports.schemas import ReportQuery, RunDiff
+from api.runs.routes import RunId
+from runlane.core.errors import NotFound
+from runlane.registry.inventory import history
+from runlane.reports.formats import MEDIA_TYPES, render
+from runlane.reports.model import build_report
+from runlane.workspaces.api_keys import Scope
+
+router = APIRouter(tags=["inventory"])
+
+
+@router.get(
+    "/report", response_class=Response, responses=binary_response(*MEDIA_TYPES.values()) | problems(NotFound)
+)
+async def download_report(access: ReadInventory, query: Annotated[ReportQuery, Query()]) -> Response:
+    """Download the report of a run, a target or the workspace.
+
+    A report is never truncated. Above 50,000 hosts, services or findings it fails with `report.too_large`.
+    """
+    if query.run is not None:
+        access.principal.require(Scope.RUNS_READ)
+    report = await build_report(access.conn, access.workspace_id, query.run, query.target)
+    headers = {
+        "Content-Disposition": f'attachment; filename="runlane-report.{query.format}"',
+        "Content-Security-Policy": "sandbox",
+        "X-Content-Type-Options": "nosniff",
+    }
+    body = await asyncio.to_thread(render, report, query.format)
+    return Response(body, media_type=MEDIA_TYPES[query.format], headers=headers)
+
+
+@router.get("/runs/{run_id}/diff", responses=problems(NotFound))
+async def diff_run(
+    access: ReadInventory,
+    run_id: RunId,
+    base: Annotated[UUID | None, Query(description="Another run. The older of the two is the base.")] = None,
+) -> RunDiff:
+    """List the assets, services and findings that changed since the previous scan, or between two runs."""
+    return RunDiff.model_validate(await history.diff_run(access.conn, access.workspace_id, run_id, base))

@@ -1,0 +1,103 @@
+"""The `runlane scan` and `runlane report` commands."""
+
+import sys
+from pathlib import Path
+from typing import Annotated
+
+import typer
+
+from runlane.cli.client import open_client, state_dir
+from runlane.cli.commands.local import StateDir
+from runlane.cli.options import Allow, JsonFlag
+from runlane.cli.output import escape_controls, note
+from runlane.cli.reports import download_report, infer_format, require_writable, write_report
+from runlane.reports.formats import ReportFormat
+
+
+def register(app: typer.Typer) -> None:
+    """Add the top-level commands."""
+    app.command("scan")(scan)
+    app.command("report")(report)
+
+
+def scan(
+    targets: Annotated[
+        list[str], typer.Argument(metavar="TARGET...", help="Domains, addresses, CIDRs, URLs or HOST:PORT.")
+    ],
+    allow: Allow = None,
+    ports: Annotated[
+        list[str] | None,
+        typer.Option(
+            "--ports", metavar="LIST", help="TCP ports, as in 22,8000-8100. Defaults to common ports."
+        ),
+    ] = None,
+    resolver: Annotated[
+        str | None, typer.Option("--resolver", metavar="ADDR", help="DNS server, as IP or IP:PORT.")
+    ] = None,
+    reports: Annotated[
+        list[Path] | None,
+        typer.Option(
+            "--report", metavar="FILE", help="Write a .html, .json, .csv or .sarif file. Repeatable."
+        ),
+    ] = None,
+    fail_on: Annotated[
+        str | None,
+        typer.Option(
+            "--fail-on",
+            metavar="SEVERITY",
+            help="Fail on findings at or above: info, low, medium, high, critical.",
+        ),
+    ] = None,
+    state: StateDir = None,
+    as_json: JsonFlag = False,
+) -> None:
+    """Scan hosts and show their findings and the changes since the last scan.
+
+    Uses the running installation, or starts a local one for the duration of the scan.
+    Exit codes: 0 success, 7 the scan failed or reached no host, 9 cancelled, 10 --fail-on matched.
+    """
+    from runlane.cli.scan import run_scan
+    from runlane.cli.scan_request import parse_request
+
+    request = parse_request(
+        targets,
+        allow=allow or (),
+        ports=ports or (),
+        resolver=resolver,
+        reports=reports or (),
+        fail_on=fail_on,
+    )
+    raise typer.Exit(run_scan(request, state or state_dir(), as_json=as_json))
+
+
+def report(
+    run: Annotated[
+        str | None, typer.Option("--run", help="Report on a run (ID, ID suffix or @last).")
+    ] = None,
+    target: Annotated[
+        str | None, typer.Option("--target", "-t", help="Report on a target (value or ID).")
+    ] = None,
+    output: Annotated[
+        Path | None, typer.Option("--output", "-o", metavar="FILE", help="Defaults to standard output.")
+    ] = None,
+    report_format: Annotated[
+        ReportFormat | None,
+        typer.Option("--format", case_sensitive=False, help="Defaults to the file's extension, or json."),
+    ] = None,
+) -> None:
+    """Export the report of a run, a target or the workspace."""
+    if output is not None:
+        require_writable(output)
+        report_format = report_format or infer_format(output)
+    with open_client() as client:
+        scope = {} if run is None else {"run": client.resolve("/v1/runs", run)}
+        if target is not None:
+            scope["target"] = client.resolve_target(target)
+        body = download_report(client, scope, report_format or ReportFormat.JSON)
+    if output is not None:
+        write_report(output, body)
+        note(f"Wrote {output}.")
+    elif sys.stdout.isatty():
+        print(*map(escape_controls, body.decode().splitlines()), sep="\n")
+    else:
+        sys.stdout.buffer.write(body)

@@ -1,0 +1,129 @@
+"""Report files, and the terminal views of reports, run summaries and run comparisons."""
+
+import os
+from collections.abc import Iterator
+from pathlib import Path
+from typing import Final
+
+from runlane.cli.client import ApiClient, Json, Query, get_field
+from runlane.cli.errors import CommandError, ExitCode
+from runlane.cli.output import Column, escape_controls, print_rows
+from runlane.reports.formats import ReportFormat
+
+MAX_SUBJECTS: Final = 10
+"""Hosts to print per reason for not being scanned."""
+
+CHANGE_COLUMNS: Final = (
+    Column("CHANGE", "change"), Column("TYPE", "kind"), Column("LOCATION", "location"),
+    Column("NAME", "name"), Column("DETAIL", "detail"),
+)  # fmt: skip
+SERVICE_COLUMNS: Final = (
+    Column("HOST", "host"), Column("PORT", "port"), Column("SERVICE", "service"),
+    Column("PRODUCT", "product"), Column("VERSION", "version"), Column("TECHNOLOGIES", "technologies"),
+    Column("TITLE", "title"),
+)  # fmt: skip
+_FINDING_COLUMNS: Final = (
+    Column("SEVERITY", "severity"), Column("FINDING", "name"), Column("LOCATION", "location"),
+)  # fmt: skip
+_EXTENSIONS: Final = {".sarif.json": ReportFormat.SARIF, ".htm": ReportFormat.HTML} | {
+    f".{each}": each for each in ReportFormat
+}
+
+
+def infer_format(path: Path) -> ReportFormat:
+    """Return the format that a file's extension implies, or raise `CommandError`."""
+    for extension, report_format in _EXTENSIONS.items():
+        if path.name.lower().endswith(extension):
+            return report_format
+    message = f"Cannot tell the report format of '{path}'. End its name with .html, .json, .csv or .sarif."
+    raise CommandError(message, ExitCode.USAGE)
+
+
+def require_writable(path: Path) -> None:
+    """Raise `CommandError` unless the file can be created or replaced."""
+    if os.path.isdir(path):
+        problem = "it is a directory"
+    elif not os.path.isdir(path.parent):
+        problem = f"the directory {path.parent} does not exist"
+    elif not os.access(path if os.path.exists(path) else path.parent, os.W_OK):
+        problem = "permission denied"
+    else:
+        return
+    raise CommandError(f"Cannot write {path}: {problem}. Choose another file.", ExitCode.USAGE)
+
+
+def download_report(client: ApiClient, scope: Query, report_format: ReportFormat) -> bytes:
+    """Fetch the report of the `run` or `target` in `scope`, or of the workspace if it is empty."""
+    with client.streamed("/v1/report", {**scope, "format": report_format.value}) as response:
+        return response.read()
+
+
+def write_report(path: Path, body: bytes) -> None:
+    """Create or replace a file, or raise `CommandError`."""
+    try:
+        path.write_bytes(body)
+    except OSError as error:
+        raise CommandError(f"Cannot write {path}: {error.strerror}.", ExitCode.USAGE) from error
+
+
+def describe_summary(run: Json) -> Iterator[str]:
+    """Yield the lines that explain what a finished run did not scan."""
+    if not run.get("summary"):
+        return
+    summary = get_field(run, "summary", Json)
+    yield from _describe_gaps(summary, f"runlane report --run {run['id']}")
+    if rejected := summary["rejected_records"]:
+        yield f"warning: Rejected tool records: {rejected}. `runlane job show` lists the reasons."
+    if summary["warning"]:
+        yield f"warning: {summary['warning']}"
+
+
+def _describe_gaps(summary: Json, full_list: str) -> Iterator[str]:
+    gaps = get_field(summary, "gaps", list[Json])
+    if gaps:
+        yield "Not scanned, or scanned in part"
+    for gap in gaps:
+        jobs = get_field(gap, "jobs", int)
+        status = "" if gap["status"] == "completed" else f" {gap['status']}"
+        extent = f"{_count(jobs, 'job')}{status}" if jobs else "not run"
+        yield f"  {gap['description']} (step {gap['step_id']}, {extent})"
+        subjects = get_field(gap, "subjects", list[Json])[:MAX_SUBJECTS]
+        for each in subjects:
+            yield escape_controls(
+                f"    {each['subject']}" + (f": {each['detail']}" if each["detail"] else "")
+            )
+        if jobs > len(subjects):
+            yield f"    and {jobs - len(subjects)} more, listed by `{full_list}`"
+
+
+def print_report(report: Json) -> None:
+    """Print the report of a run. The totals and warnings come last, where they stay on the screen."""
+    services, findings = (get_field(report, name, list[Json]) for name in ("services", "findings"))
+    diff = get_field(report, "diff", Json)
+    changes = get_field(diff, "changes", list[Json]) if diff["previous_run_id"] else []
+    for heading, rows, columns in (
+        ("Services", services, SERVICE_COLUMNS),
+        ("Findings", findings, _FINDING_COLUMNS),
+        ("Changes since the last scan", changes, CHANGE_COLUMNS),
+    ):
+        if rows:
+            print(f"\n{heading}")
+            print_rows(rows, [column for column in columns if any(row[column.key] for row in rows)])
+    if lines := list(_describe_gaps(get_field(report, "summary", Json), "--report FILE.html")):
+        print("", *lines, sep="\n")
+    print()
+    if services or findings:
+        severities = get_field(report, "severities", dict[str, int])
+        counts = ", ".join(f"{count} {name}" for name, count in severities.items() if count)
+        totals = f"{_count(len(services), 'service')}, {_count(len(findings), 'finding')}"
+        print(f"{totals} ({counts})." if counts else f"{totals}.")
+        if not changes:
+            print("No changes since the last scan." if diff["previous_run_id"] else "This is the first scan.")
+    if suppressed := get_field(report, "suppressed", list[Json]):
+        print(f"Not shown: {_count(len(suppressed), 'finding')} triaged as accepted or false positive.")
+    for warning in get_field(report, "warnings", list[str]):
+        print(f"warning: {escape_controls(warning)}")
+
+
+def _count(number: int, noun: str) -> str:
+    return f"{number} {noun}{'' if number == 1 else 's'}"

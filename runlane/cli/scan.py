@@ -1,0 +1,242 @@
+"""Run one scan from start to report, on a running installation or on a temporary local one."""
+
+import asyncio
+import fcntl
+import json
+import os
+import re
+import shlex
+import sys
+import textwrap
+from collections.abc import AsyncIterator, Iterable, Sequence
+from contextlib import asynccontextmanager, suppress
+from ipaddress import ip_network
+from pathlib import Path
+from typing import TextIO
+from uuid import UUID
+
+from runlane.cli.client import (
+    PROFILE_FILE,
+    ApiClient,
+    ClientProfile,
+    Json,
+    as_object,
+    get_field,
+    load_profile,
+    read_profile,
+)
+from runlane.cli.errors import Cause, CommandError, ExitCode
+from runlane.cli.output import note, print_json
+from runlane.cli.platform import PlatformOptions, open_platform, until_interrupted
+from runlane.cli.reports import download_report, print_report, write_report
+from runlane.cli.scan_request import ALL_NETWORKS, ScanRequest
+from runlane.cli.watch import POLL_S, open_view
+from runlane.db.connection import open_pool
+from runlane.embedded.state import StackState, prepare_folder
+from runlane.embedded.urls import running_environment
+from runlane.logs import configure
+from runlane.registry.lifecycle.states import OUT_OF_SCOPE, RUNS, RunStatus
+from runlane.reports.formats import ReportFormat
+from runlane.tools.addresses import is_network_allowed
+from runlane.workspaces.service import allow_networks
+
+
+def run_scan(request: ScanRequest, state_dir: Path, *, as_json: bool) -> ExitCode:
+    """Scan, print the results and write the reports. SIGINT and SIGTERM cancel the run.
+
+    Raises:
+        CommandError: The scan could not be started or was interrupted.
+    """
+    result = asyncio.run(until_interrupted(_scan(request, state_dir)))
+    if result is None:
+        raise CommandError("The scan was interrupted.", ExitCode.INTERRUPTED)
+    report = as_object(json.loads(result[ReportFormat.JSON]))
+    try:
+        for path, report_format in request.reports.items():
+            write_report(path, result[report_format])
+    finally:  # A full disk must not lose the results, nor a closed pipe the files.
+        (print_json if as_json else print_report)(report)
+        sys.stdout.flush()
+    if as_json:
+        for warning in get_field(report, "warnings", list[str]):
+            note(f"warning: {warning}")
+    if networks := _missing_networks(_refused_addresses(report), request.allow):
+        note(f"To include the private addresses, run: {_allow_command(networks)}")
+    if request.reports:
+        note(f"Wrote {', '.join(map(str, request.reports))}.")
+    elif report["findings"] and not as_json:
+        note("For evidence and remediation, add --report report.html.")
+    return exit_code(report, request.failing_severities)
+
+
+def exit_code(report: Json, failing_severities: Sequence[str]) -> ExitCode:
+    """Return the exit code for a run's report. A failed scan takes precedence over its findings."""
+    if get_field(report, "run", Json)["status"] == RunStatus.CANCELLED:
+        return ExitCode.RUN_CANCELLED
+    if get_field(report, "summary", Json)["warning"]:
+        return ExitCode.RUN_FAILED
+    counts = get_field(report, "severities", dict[str, int])
+    if matches := sum(counts[severity] for severity in failing_severities):
+        note(f"Findings that match --fail-on {failing_severities[0]}: {matches}.")
+        return ExitCode.CHECK_FAILED
+    return ExitCode.OK
+
+
+async def _scan(request: ScanRequest, state_dir: Path) -> dict[ReportFormat, bytes]:
+    async with _open_installation(request, state_dir) as profile:
+        with ApiClient(profile) as client:
+            client.get("/v1/findings", {"limit": 1})  # Do not scan with a key that cannot read the results.
+            target_ids = [
+                await asyncio.to_thread(_ensure_target, client, value, request) for value in request.targets
+            ]
+            body: Json = {
+                "definition": "domain_discovery",
+                "name": textwrap.shorten(f"Scan of {', '.join(request.targets)}", 100, placeholder=" …"),
+                "targets": target_ids,
+                "config": request.config,
+            }
+            # This call blocks, so that an interrupt cannot arrive before the ID to cancel is known.
+            run_id = str(client.post("/v1/runs", body, idempotent=True)["run_id"])
+            await _watch(client, run_id)
+            return {
+                each: await asyncio.to_thread(download_report, client, {"run": run_id}, each)
+                for each in {ReportFormat.JSON, *request.reports.values()}
+            }
+
+
+async def _watch(client: ApiClient, run_id: str) -> None:
+    try:
+        with open_view(is_json=False) as show:
+            while True:
+                run = await asyncio.to_thread(client.get, f"/v1/runs/{run_id}")
+                show(run)
+                if run["status"] in RUNS.terminal:
+                    return
+                await asyncio.sleep(POLL_S)
+    except BaseException:
+        # Runs are durable, so this one would otherwise resume when the installation next starts.
+        try:
+            client.post(f"/v1/runs/{run_id}/cancel", {"reason": "The scan command was interrupted."})
+            note(f"Cancelled run {run_id}.")
+        except CommandError as error:
+            note(f"warning: Run {run_id} was not cancelled. {error.message}")
+        raise
+
+
+def _ensure_target(client: ApiClient, value: str, request: ScanRequest) -> str:
+    if not any(client.items("/v1/targets", {"value": value}, limit=1)):
+        try:
+            return str(client.post("/v1/targets", {"value": value})["id"])
+        except CommandError as error:
+            if error.cause.code == "target.address_refused":
+                raise _not_allowed(
+                    _missing_networks(request.targets, () if _is_remote() else request.allow)
+                ) from error
+            if error.cause.code != "target.duplicate":
+                raise
+    return client.resolve_target(value)
+
+
+def _is_remote() -> bool:
+    return any(os.environ.get(name) for name in ("RUNLANE_API_URL", "RUNLANE_PROFILE"))
+
+
+@asynccontextmanager
+async def _open_installation(request: ScanRequest, state_dir: Path) -> AsyncIterator[ClientProfile]:
+    if _is_remote():
+        if request.allow:
+            note("warning: --allow is ignored, because only the server can change its allowed networks.")
+        yield load_profile()
+        return
+    # An existing installation may have allowed the addresses earlier, which only its API can tell.
+    if read_profile(state_dir / PROFILE_FILE) is None and (
+        networks := _missing_networks(request.targets, request.allow)
+    ):
+        raise _not_allowed(networks)
+    configure("console", "warning")
+    with (prepare_folder(state_dir) / "scan.lock").open("w") as lock:
+        # A scan that starts the installation also stops it, so other scans must not share it.
+        await _acquire(lock)
+        if profile := _running_profile(state_dir):
+            lock.close()
+            if request.allow:
+                await _allow(state_dir, UUID(profile.workspace_id), request.allow)
+            yield profile
+            return
+        note(f"Starting Runlane in {state_dir}…")
+        async with open_platform(
+            PlatformOptions(state_dir, request.allow, guarded=True), os.environ
+        ) as platform:
+            try:
+                yield platform.profile
+            finally:
+                note("Stopping Runlane. The results are kept for the next scan and for `runlane up`.")
+
+
+async def _acquire(lock: TextIO) -> None:
+    is_waiting = False
+    while True:
+        with suppress(BlockingIOError):
+            fcntl.flock(lock, fcntl.LOCK_EX | fcntl.LOCK_NB)
+            return
+        if not is_waiting:
+            is_waiting = True
+            note("Waiting for another scan. To scan in parallel, start Runlane with `runlane up`.")
+        await asyncio.sleep(POLL_S)
+
+
+def _running_profile(state_dir: Path) -> ClientProfile | None:
+    api = StackState.load(state_dir).processes.get("api") if running_environment(state_dir) else None
+    return read_profile(state_dir / PROFILE_FILE) if api is not None and api.is_alive() else None
+
+
+async def _allow(state_dir: Path, workspace_id: UUID, networks: Sequence[str]) -> None:
+    """Allow networks through the database, since an API key may not widen its own workspace's scope."""
+    url = running_environment(state_dir)["RUNLANE_DATABASE_SYSTEM_URL"]
+    pool = await open_pool(url, size=1, name="runlane-cli")
+    try:
+        async with pool.acquire() as conn, conn.transaction():
+            await allow_networks(conn, workspace_id, networks)
+    finally:
+        await pool.close()
+
+
+def _refused_addresses(report: Json) -> list[str]:
+    """Return the address-like words of the workers' refusals. Only a worker knows what a name resolves to."""
+    return [
+        word.rstrip(".")
+        for gap in get_field(get_field(report, "summary", Json), "gaps", list[Json])
+        if gap["reason"] == OUT_OF_SCOPE
+        for subject in get_field(gap, "subjects", list[Json])
+        for word in re.findall(r"[\w.:]+", str(subject["detail"]))
+    ]
+
+
+def _missing_networks(values: Iterable[str], allow: Sequence[str]) -> list[str]:
+    """Return the CIDRs to allow for the addresses and networks among `values`."""
+    missing = []
+    for value in dict.fromkeys(values):
+        with suppress(ValueError):
+            network = ip_network(value)
+            if not is_network_allowed(network, allow) and is_network_allowed(network, ALL_NETWORKS):
+                missing.append(str(network))
+    return missing
+
+
+def _not_allowed(networks: Sequence[str]) -> CommandError:
+    return CommandError(
+        f"Private addresses must be allowed explicitly: {', '.join(networks)}.",
+        ExitCode.REFUSED,
+        cause=Cause("target.address_refused"),
+        hint=_allow_command(networks),
+    )
+
+
+def _allow_command(networks: Sequence[str]) -> str:
+    options = " ".join(f"--allow {network}" for network in networks)
+    if _is_remote():
+        return f"runlane workspace update WORKSPACE {options}  # On the server"
+    if "MAKELEVEL" in os.environ and "TARGET" in os.environ:
+        arguments = f"{os.environ.get('ARGS', '')} {options}".strip()
+        return f"make scan TARGET={shlex.quote(os.environ['TARGET'])} ARGS={shlex.quote(arguments)}"
+    return f"runlane {shlex.join(sys.argv[1:])} {options}"

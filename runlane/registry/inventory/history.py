@@ -1,0 +1,308 @@
+# ruff: noqa: S608  # SQL interpolates only constants; values are bound parameters.
+"""What each run saw, and the differences between runs.
+
+The inventory tables hold only the current state. `run_observations` records the assets, services and findings
+that each run saw, and those that it was the first to miss. An entry that a run did not check has no row, so
+an unreachable host or a narrower port list never looks like a change.
+"""
+
+from collections.abc import Iterable, Mapping, Sequence
+from dataclasses import dataclass
+from datetime import datetime
+from enum import StrEnum
+from typing import Any, Final, TypeAlias
+from uuid import UUID
+
+from runlane.core.errors import Invalid
+from runlane.db.connection import Connection, Record
+from runlane.db.crud import require_found
+from runlane.registry.inventory.observations import MergeJob, columns
+from runlane.registry.inventory.triage import IS_OPEN
+from runlane.tools.hosts import format_endpoint
+from runlane.tools.records import FindingRecord, HttpRecord, PortRecord, SubdomainRecord
+
+MAX_CHANGES: Final = 150_000
+
+Attributes: TypeAlias = dict[str, Any]
+"""The values that runs are compared by, named like the fields of the entry's row in `queries`."""
+
+
+class EntryKind(StrEnum):
+    ASSET = "asset"
+    SERVICE = "service"
+    FINDING = "finding"
+
+
+class ChangeType(StrEnum):
+    """`gone` is reported by the first scan that misses an entry; the inventory closes it on the second."""
+
+    NEW = "new"
+    RETURNED = "returned"
+    CHANGED = "changed"
+    GONE = "gone"
+
+
+@dataclass(frozen=True, slots=True)
+class Change:
+    change: ChangeType
+    kind: EntryKind
+    id: UUID
+    location: str
+    name: str | None
+    severity: str | None
+    detail: str | None
+    """For example `version: 9.2 → 9.6`."""
+
+
+@dataclass(frozen=True, slots=True)
+class RunDiff:
+    run_id: UUID
+    previous_run_id: UUID | None
+    """The base of the comparison, or else the latest earlier scan of any of the targets."""
+    changes: list[Change]
+
+
+def _record_sql(kind: EntryKind, asset_id: str, lookup: str) -> str:
+    """Build the upsert for the entries `e` that `lookup` finds by parent and key, and for their assets."""
+    return f"""
+WITH seen AS (
+  SELECT r.workspace_id, r.run_id, e.id, e.asset_id, r.attributes, r.observed_at
+  FROM unnest($1::uuid[], $2::uuid[], $3::timestamptz[], $4::uuid[], $5::text[], $6::jsonb[])
+    AS r (workspace_id, run_id, observed_at, parent_id, key, attributes)
+  CROSS JOIN LATERAL (
+    SELECT e.id, {asset_id} AS asset_id FROM {lookup} AND e.workspace_id = r.workspace_id OFFSET 0) e
+)
+INSERT INTO run_observations AS o (workspace_id, run_id, entry_id, asset_id, kind, is_present, attributes,
+                                   observed_at)
+SELECT DISTINCT ON (run_id, entry.id)
+  workspace_id, run_id, entry.id, asset_id, entry.kind, true, entry.attributes, observed_at
+FROM seen, LATERAL (VALUES (id, '{kind}', attributes), (asset_id, 'asset', '{{}}'))
+  AS entry (id, kind, attributes)
+ORDER BY run_id, entry.id, entry.attributes DESC
+ON CONFLICT (run_id, entry_id) DO UPDATE SET
+  is_present = true, attributes = o.attributes || excluded.attributes,
+  observed_at = GREATEST(o.observed_at, excluded.observed_at)
+"""
+
+
+_RECORD_ASSETS: Final = _record_sql(
+    EntryKind.ASSET, "e.id", "assets e WHERE e.target_id = r.parent_id AND e.value = r.key"
+)
+_RECORD_SERVICES: Final = _record_sql(
+    EntryKind.SERVICE,
+    "e.asset_id",
+    """asset_services e WHERE e.asset_id = r.parent_id
+    AND e.port = split_part(r.key, '/', 1)::int AND e.protocol = split_part(r.key, '/', 2)""",
+)
+_RECORD_FINDINGS: Final = _record_sql(
+    EntryKind.FINDING, "e.asset_id", "vulnerabilities e WHERE e.fingerprint = decode(r.key, 'hex')"
+)
+
+# An entry is missing if it, its service or its asset has been missed. A sighting in the same run wins.
+_RECORD_ABSENCES: Final = """
+INSERT INTO run_observations (workspace_id, run_id, entry_id, asset_id, kind, is_present, observed_at)
+SELECT job.workspace_id, job.run_id, entry.id, a.id, entry.kind, false, job.observed_at
+FROM unnest($1::uuid[], $2::uuid[], $3::timestamptz[], $4::uuid[], $5::uuid[])
+  AS job (workspace_id, run_id, observed_at, target_id, asset_id)
+CROSS JOIN LATERAL (
+  SELECT id, missed > 0 OR gone_at IS NOT NULL AS is_missing FROM assets
+  WHERE workspace_id = job.workspace_id AND id = job.asset_id
+  UNION ALL
+  SELECT id, true FROM assets
+  WHERE job.asset_id IS NULL AND workspace_id = job.workspace_id AND target_id = job.target_id
+    AND (missed > 0 OR gone_at IS NOT NULL)
+) a
+CROSS JOIN LATERAL (
+  SELECT a.id, 'asset' AS kind WHERE a.is_missing
+  UNION ALL
+  SELECT s.id, 'service' FROM asset_services s
+  WHERE s.workspace_id = job.workspace_id AND s.asset_id = a.id
+    AND (a.is_missing OR s.missed > 0 OR s.closed_at IS NOT NULL)
+  UNION ALL
+  SELECT v.id, 'finding' FROM vulnerabilities v LEFT JOIN asset_services s ON s.id = v.service_id
+  WHERE v.workspace_id = job.workspace_id AND v.asset_id = a.id
+    AND (a.is_missing OR s.missed > 0 OR v.missed > 0 OR v.resolved_at IS NOT NULL AND v.triage IS NULL)
+) entry
+WHERE (SELECT o.is_present AND o.observed_at < job.observed_at FROM run_observations o
+       WHERE o.entry_id = entry.id ORDER BY o.observed_at DESC LIMIT 1)
+ON CONFLICT (run_id, entry_id) DO NOTHING
+"""
+
+
+async def record_assets(conn: Connection, seen: Iterable[tuple[object, MergeJob, SubdomainRecord]]) -> None:
+    """Record a chunk of merged names."""
+    rows = []
+    for _, job, record in seen:
+        attributes = {"addresses": sorted(record.addresses)} if record.addresses else {}
+        rows.append(_row(job, job.target_id, record.name, attributes))
+    await conn.execute(_RECORD_ASSETS, *columns(rows))
+
+
+async def record_ports(conn: Connection, seen: Iterable[tuple[object, MergeJob, PortRecord]]) -> None:
+    """Record a chunk of merged ports."""
+    rows = []
+    for _, job, record in seen:
+        attributes = {"product": record.product, "version": record.version} if record.product else {}
+        rows.append(_row(job, job.asset_id, f"{record.port}/{record.protocol}", attributes))
+    await conn.execute(_RECORD_SERVICES, *columns(rows))
+
+
+async def record_responses(conn: Connection, seen: Iterable[tuple[object, MergeJob, HttpRecord]]) -> None:
+    """Record a chunk of merged HTTP responses."""
+    rows = []
+    for _, job, record in seen:
+        labels = sorted(f"{each.name} {each.version or ''}".strip() for each in record.technologies)
+        attributes = {"status": record.status, "title": record.title, "server": record.server}
+        rows.append(_row(job, job.asset_id, f"{record.port}/tcp", {**attributes, "technologies": labels}))
+    await conn.execute(_RECORD_SERVICES, *columns(rows))
+
+
+async def record_findings(conn: Connection, seen: Iterable[tuple[bytes, MergeJob, FindingRecord]]) -> None:
+    """Record a chunk of merged findings, each with its fingerprint."""
+    rows = [_row(job, None, key.hex(), {"severity": record.severity.value}) for key, job, record in seen]
+    await conn.execute(_RECORD_FINDINGS, *columns(rows))
+
+
+async def record_absences(conn: Connection, jobs: Sequence[MergeJob]) -> None:
+    """Record the entries that these jobs were the first to miss. Call it at the end of their merge."""
+    await conn.execute(_RECORD_ABSENCES, *columns([_row(job, job.target_id, job.asset_id) for job in jobs]))
+
+
+def _row(job: MergeJob, *values: object) -> tuple[object, ...]:
+    return (job.workspace_id, job.run_id, job.observed_at, *values)
+
+
+_ATTRIBUTES: Final = """
+SELECT entry_id, attributes FROM run_observations
+WHERE workspace_id = $1 AND run_id = $2 AND entry_id = ANY ($3::uuid[])
+"""
+
+
+async def get_attributes(
+    conn: Connection, workspace_id: UUID, run_id: UUID, entry_ids: Sequence[UUID]
+) -> dict[UUID, Attributes]:
+    """Return the attributes of entries as a run saw them."""
+    rows = await conn.fetch(_ATTRIBUTES, workspace_id, run_id, entry_ids)
+    return {row["entry_id"]: row["attributes"] for row in rows}
+
+
+_UNCHECKED: Final = f"""
+SELECT count(*) FROM run_targets r
+JOIN job_histories h ON h.id = r.run_id AND h.kind <> 'import'
+JOIN assets a ON a.workspace_id = $1 AND a.target_id = r.target_id
+JOIN vulnerabilities v ON v.workspace_id = $1 AND v.asset_id = a.id
+WHERE r.workspace_id = $1 AND r.run_id = $2 AND v.{IS_OPEN}
+  AND NOT EXISTS (SELECT FROM run_observations o WHERE o.run_id = $2 AND o.entry_id = v.id)
+  AND (SELECT o.is_present FROM run_observations o WHERE o.entry_id = v.id AND o.observed_at < h.created_at
+       ORDER BY o.observed_at DESC LIMIT 1)
+"""
+
+
+async def count_unchecked_findings(conn: Connection, workspace_id: UUID, run_id: UUID) -> int:
+    """Count the earlier, still open findings on a run's targets that it neither saw nor missed."""
+    return int(await conn.fetchval(_UNCHECKED, workspace_id, run_id))
+
+
+# An import's observations can be much older than its run.
+_OBSERVED_AT: Final = """
+SELECT coalesce((SELECT max(o.observed_at) FROM run_observations o WHERE o.run_id = h.id), h.created_at)
+FROM job_histories h WHERE h.workspace_id = $1 AND h.id = $2
+"""
+
+_PREVIOUS_RUN: Final = """
+SELECT h.id FROM job_histories h
+WHERE h.workspace_id = $1 AND h.kind <> 'import'
+  AND h.created_at < (SELECT created_at FROM job_histories WHERE workspace_id = $1 AND id = $2)
+  AND EXISTS (SELECT FROM run_targets theirs JOIN run_targets ours USING (target_id)
+              WHERE theirs.run_id = h.id AND ours.run_id = $2)
+ORDER BY h.created_at DESC
+LIMIT 1
+"""
+
+
+def _state_sql(run: str, until: str, other_run: str) -> str:
+    """Build the query for an entry's observation by `run`, or else its latest one up to `until`."""
+    return f"""
+  SELECT * FROM (
+    SELECT 0 AS rank, o.* FROM run_observations o WHERE o.entry_id = e.entry_id AND o.run_id = {run}
+    UNION ALL
+    (SELECT 1, o.* FROM run_observations o
+     WHERE o.entry_id = e.entry_id AND o.observed_at <= {until} AND o.run_id IS DISTINCT FROM {other_run}
+     ORDER BY o.observed_at DESC LIMIT 1)
+  ) candidates ORDER BY rank LIMIT 1"""
+
+
+_DIFF: Final = f"""
+SELECT e.entry_id, after.kind, before.is_present AS was_present, after.is_present,
+  coalesce(before.attributes, '{{}}') AS before, after.attributes AS after,
+  a.value AS host, coalesce(v.port, s.port) AS port, s.protocol, v.url, v.name, v.discriminator
+FROM (SELECT DISTINCT entry_id FROM run_observations WHERE workspace_id = $1 AND run_id IN ($2, $4)) e
+CROSS JOIN LATERAL ({_state_sql("$2", "$3", "NULL")}) after
+LEFT JOIN LATERAL ({_state_sql("$4", "coalesce($5, after.observed_at)", "$2")}) before ON true
+JOIN assets a ON a.workspace_id = $1 AND a.id = after.asset_id
+JOIN targets t ON t.id = a.target_id AND t.deleted_at IS NULL
+LEFT JOIN asset_services s ON s.id = e.entry_id
+LEFT JOIN vulnerabilities v ON v.id = e.entry_id
+WHERE after.is_present <> coalesce(before.is_present, false)
+   OR before.attributes || after.attributes <> after.attributes || before.attributes
+ORDER BY a.value, port NULLS FIRST, v.name NULLS FIRST, e.entry_id
+LIMIT $6
+"""
+
+
+async def diff_run(
+    conn: Connection, workspace_id: UUID, run_id: UUID, base_run_id: UUID | None = None
+) -> RunDiff:
+    """Compare each entry that a run checked with its previous observation. Later scans have no effect.
+
+    With `base_run_id`, compare the state at the older of the two runs with the state at the newer one.
+
+    Raises:
+        NotFound: `run.not_found`.
+        Invalid: `diff.too_large`.
+    """
+    until, since = await _observed_at(conn, workspace_id, run_id), None
+    if base_run_id is not None:
+        since = await _observed_at(conn, workspace_id, base_run_id)
+        (since, base_run_id), (until, run_id) = sorted([(since, base_run_id), (until, run_id)])
+    rows = await conn.fetch(_DIFF, workspace_id, run_id, until, base_run_id, since, MAX_CHANGES + 1)
+    if len(rows) > MAX_CHANGES:
+        detail = f"Run '{run_id}' has more than {MAX_CHANGES} changes. Filter the lists by run instead."
+        raise Invalid(detail, code="diff.too_large")
+    changes = sorted(map(_to_change, rows), key=lambda each: list(ChangeType).index(each.change))
+    return RunDiff(run_id, base_run_id or await conn.fetchval(_PREVIOUS_RUN, workspace_id, run_id), changes)
+
+
+async def _observed_at(conn: Connection, workspace_id: UUID, run_id: UUID) -> datetime:
+    moment: datetime | None = await conn.fetchval(_OBSERVED_AT, workspace_id, run_id)
+    return require_found(moment, "run", run_id, "See `runlane run list`.")
+
+
+def _to_change(row: Record) -> Change:
+    if not row["is_present"]:
+        change = ChangeType.GONE
+    elif row["was_present"] is None:
+        change = ChangeType.NEW
+    else:
+        change = ChangeType.CHANGED if row["was_present"] else ChangeType.RETURNED
+    attributes = row["before"] | row["after"]
+    suffix = "/udp" if row["protocol"] == "udp" else ""
+    name = f"{row['name']} ({row['discriminator']})" if row["discriminator"] else row["name"]
+    return Change(
+        change=change,
+        kind=EntryKind(row["kind"]),
+        id=row["entry_id"],
+        location=row["url"] or format_endpoint(row["host"], row["port"]) + suffix,
+        name=name or attributes.get("product") or attributes.get("server"),
+        severity=attributes.get("severity"),
+        detail=_describe(row["before"], row["after"]) or None,
+    )
+
+
+def _describe(before: Mapping[str, object], after: Mapping[str, object]) -> str:
+    changed = sorted(name for name in before.keys() & after.keys() if before[name] != after[name])
+    return "; ".join(f"{name}: {_format(before[name])} → {_format(after[name])}" for name in changed)
+
+
+def _format(value: object) -> str:
+    return ", ".join(value) if value and isinstance(value, list) else str(value or "none")

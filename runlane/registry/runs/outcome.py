@@ -1,0 +1,158 @@
+# ruff: noqa: S608  # SQL interpolates only constants; values are bound parameters.
+"""The summary of what a run did not scan, and why. A completed run may still have reached no host."""
+
+from dataclasses import dataclass
+from typing import Final
+from uuid import UUID
+
+from runlane.db.connection import Connection, Record
+from runlane.db.crud import require_found
+from runlane.registry.lifecycle.guards import is_rerun
+from runlane.registry.lifecycle.states import (
+    OUT_OF_SCOPE,
+    QUARANTINED,
+    RUNS,
+    JobStatus,
+    RunStatus,
+    StepStatus,
+)
+from runlane.registry.runs.lookups import RUN_HINT
+from runlane.tools import Category
+from runlane.tools.hosts import format_endpoint
+from runlane.tools.outcomes import JobReason
+
+MAX_SUBJECTS: Final = 20
+
+_DESCRIPTIONS: Final[dict[str, str]] = {
+    JobReason.UNREACHABLE: "The host did not respond",
+    JobReason.UNRESOLVED: "The name did not resolve",
+    JobReason.RATE_LIMITED: "The server limited the request rate",
+    JobReason.SERVER_ERROR: "The server returned errors",
+    JobReason.TLS_REJECTED: "The server rejected the TLS handshake",
+    JobReason.NO_SCREENSHOT: "The page could not be captured",
+    JobReason.INCOMPLETE: "The result is incomplete",
+    OUT_OF_SCOPE: "Excluded, or outside the allowed networks",
+    QUARANTINED: "The job repeatedly crashed its worker",
+    "fatal": "The tool failed with a permanent error",
+    "budget": "The tool failed on every attempt",
+    "merge": "The result could not be stored",
+    "infrastructure": "The job was interrupted too often",
+    "upstream_failed": "An earlier step did not complete",
+}
+
+
+@dataclass(frozen=True, slots=True)
+class GapSubject:
+    """A host or service that was not fully scanned. `detail` is the tool's message or the cancel reason."""
+
+    job_id: UUID
+    subject: str
+    detail: str | None
+
+
+@dataclass(frozen=True, slots=True)
+class CoverageGap:
+    """The jobs of one step that share a status and a reason. `jobs` is 0 if the step never started."""
+
+    step_id: str
+    status: str
+    reason: str
+    description: str
+    jobs: int
+    subjects: list[GapSubject]
+
+
+@dataclass(frozen=True, slots=True)
+class RunOutcome:
+    warning: str | None
+    """Why the results as a whole are unreliable. None if the run completed and reached a host."""
+    gaps: list[CoverageGap]
+    rejected_records: int
+
+
+# A name server can answer for a host that is down, so only port scans count if the run has any.
+_RUN: Final = f"""
+SELECT h.status, h.jobs_pruned_at IS NOT NULL AS is_pruned,
+  EXISTS (
+    SELECT FROM jobs j
+    WHERE j.workspace_id = $1 AND j.run_id = $2 AND j.status = '{JobStatus.COMPLETED}'
+      AND coalesce(j.reason, '') NOT IN ('{JobReason.UNREACHABLE}', '{JobReason.UNRESOLVED}')
+      AND (j.category = '{Category.PORTS_SCANNER}' OR NOT EXISTS (
+        SELECT FROM run_steps s JOIN tools t ON t.id = s.tool_id
+        WHERE s.workspace_id = $1 AND s.run_id = $2 AND t.category = '{Category.PORTS_SCANNER}'))
+  ) AS has_reached,
+  (SELECT coalesce(sum((a.summary ->> 'rejected')::int), 0)
+   FROM jobs j JOIN job_attempts a ON a.job_id = j.id AND a.attempt = j.attempt
+   WHERE j.workspace_id = $1 AND j.run_id = $2) AS rejected_records
+FROM job_histories h
+WHERE h.workspace_id = $1 AND h.id = $2
+"""
+
+# The reason of a cancelled job is free text, so it becomes the detail.
+_GAPS: Final = f"""
+WITH ended AS (
+  SELECT j.id, j.attempt, j.step_id, j.status, j.spec,
+    CASE j.status WHEN '{JobStatus.CANCELLED}' THEN j.status ELSE coalesce(j.reason, j.status) END AS reason,
+    CASE j.status WHEN '{JobStatus.CANCELLED}' THEN j.reason END AS detail
+  FROM jobs j
+  WHERE j.workspace_id = $1 AND j.run_id = $2 AND j.completed_at IS NOT NULL
+    AND (j.status <> '{JobStatus.COMPLETED}' OR j.reason IS NOT NULL) AND NOT {is_rerun("j")}
+), ranked AS (
+  SELECT *, count(*) OVER gap AS jobs, row_number() OVER (gap ORDER BY id) AS rank
+  FROM ended WINDOW gap AS (PARTITION BY step_id, status, reason)
+)
+SELECT s.step_id, coalesce(j.status, s.status) AS status, coalesce(j.jobs, 0) AS jobs, j.id AS job_id,
+  coalesce(j.reason, CASE s.status WHEN '{StepStatus.SKIPPED}' THEN 'upstream_failed' END, s.status)
+    AS reason,
+  j.spec ->> 'host' AS host, (j.spec ->> 'port')::int AS port, j.spec ->> 'address' AS address,
+  coalesce(
+    j.detail,
+    (SELECT a.summary ->> 'note' FROM job_attempts a WHERE a.job_id = j.id AND a.attempt = j.attempt),
+    (SELECT e.message FROM job_error_logs e
+     WHERE e.workspace_id = $1 AND e.job_id = j.id AND e.attempt = j.attempt
+     ORDER BY e.last_occurred_at DESC LIMIT 1)) AS detail
+FROM run_steps s
+LEFT JOIN ranked j ON j.step_id = s.step_id AND j.rank <= $3
+WHERE s.workspace_id = $1 AND s.run_id = $2
+  AND (j.id IS NOT NULL OR s.status IN ('{StepStatus.SKIPPED}', '{StepStatus.CANCELLED}'))
+ORDER BY s.position, j.status, j.reason, j.rank
+"""
+
+
+async def get_run_outcome(
+    conn: Connection, workspace_id: UUID, run_id: UUID, max_subjects: int = MAX_SUBJECTS
+) -> RunOutcome:
+    """Group a run's failed, cancelled, skipped and inconclusive jobs by step and reason.
+
+    Each gap counts all of its jobs and lists the first `max_subjects`. Jobs replaced by a rerun are ignored.
+
+    Raises:
+        NotFound: `run.not_found`.
+    """
+    run = require_found(await conn.fetchrow(_RUN, workspace_id, run_id), "run", run_id, RUN_HINT)
+    gaps: dict[tuple[str, str, str], CoverageGap] = {}
+    for row in await conn.fetch(_GAPS, workspace_id, run_id, max_subjects):
+        key = (row["step_id"], row["status"], row["reason"])
+        if key not in gaps:
+            description = _DESCRIPTIONS.get(row["reason"]) or row["reason"].replace("_", " ").capitalize()
+            gaps[key] = CoverageGap(*key, description, row["jobs"], [])
+        if row["job_id"] is not None:
+            gaps[key].subjects.append(GapSubject(row["job_id"], _format_subject(row), row["detail"]))
+    return RunOutcome(_warning(run), list(gaps.values()), run["rejected_records"])
+
+
+def _format_subject(row: Record) -> str:
+    endpoint = format_endpoint(row["host"] or "", row["port"])
+    return endpoint if row["address"] in (None, row["host"]) else f"{endpoint} ({row['address']})"
+
+
+def _warning(run: Record) -> str | None:
+    if run["status"] not in RUNS.terminal:
+        return "The run has not finished, so its results are incomplete."
+    if run["status"] == RunStatus.CANCELLED:
+        return "The run was cancelled, so its results are incomplete."
+    if run["status"] == RunStatus.FAILED:
+        return "The run failed, so its results are incomplete."
+    if run["is_pruned"]:
+        return "The run's jobs are past their retention period, so its coverage is unknown."
+    return None if run["has_reached"] else "No host was reached, so nothing was scanned."

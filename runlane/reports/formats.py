@@ -1,0 +1,107 @@
+"""Rendering of reports. Scanned hosts control much of the text, so each format escapes all of it.
+
+Renderers import their dependencies lazily, because the CLI loads this module at startup.
+"""
+
+import csv
+import io
+import re
+from collections import defaultdict
+from datetime import datetime
+from enum import StrEnum
+from functools import cache
+from typing import TYPE_CHECKING, Final
+
+if TYPE_CHECKING:
+    from jinja2 import Template
+
+    from runlane.reports.model import Report
+
+
+class ReportFormat(StrEnum):
+    """The values are also the file extensions."""
+
+    HTML = "html"
+    JSON = "json"
+    CSV = "csv"
+    SARIF = "sarif"
+
+
+MEDIA_TYPES: Final = {
+    ReportFormat.HTML: "text/html",
+    ReportFormat.JSON: "application/json",
+    ReportFormat.CSV: "text/csv",
+    ReportFormat.SARIF: "application/sarif+json",
+}
+
+_CSV_COLUMNS: Final = (
+    "severity", "name", "check_id", "status", "location", "host", "port", "protocol", "url", "matched_at",
+    "discriminator", "cve", "cwe", "cvss_score", "cvss_vector", "epss_score", "cpe", "tags", "description",
+    "evidence", "reproduction", "remediation", "reference_urls", "tool_id", "first_seen", "last_seen",
+    "stale_at", "id",
+)  # fmt: skip
+_FORMULA_START: Final = re.compile(r"(?:^|(?<=[;\t\r\n]))(?=[ \"\xa0\ufeff]*[-=+@＝＋－＠])|^(?=[\t\r\n])")
+"""Includes positions inside a value, where a spreadsheet that expects another delimiter starts a new cell."""
+
+
+def render(report: "Report", report_format: ReportFormat) -> bytes:
+    """Return the report as UTF-8. This is CPU-bound, so servers should call it in a thread."""
+    match report_format:
+        case ReportFormat.HTML:
+            return _render_html(report)
+        case ReportFormat.JSON:
+            return _render_json(report)
+        case ReportFormat.CSV:
+            return _render_csv(report)
+        case ReportFormat.SARIF:
+            from runlane.reports.sarif import build_sarif
+
+            return _render_json(build_sarif(report))
+
+
+def _render_json(value: object) -> bytes:
+    import orjson
+
+    options = orjson.OPT_INDENT_2 | orjson.OPT_UTC_Z | orjson.OPT_APPEND_NEWLINE
+    return orjson.dumps(value, default=str, option=options)
+
+
+def _render_csv(report: "Report") -> bytes:
+    output = io.StringIO()
+    writer = csv.writer(output)
+    writer.writerow(_CSV_COLUMNS)
+    for finding in (*report.findings, *report.suppressed):
+        writer.writerow(csv_cell(getattr(finding, column)) for column in _CSV_COLUMNS)
+    return output.getvalue().encode()
+
+
+def csv_cell(value: object) -> str:
+    """Format a value, with an apostrophe before anything that could be a formula. Source: CWE-1236."""
+    if value is None:
+        return ""
+    if isinstance(value, datetime):
+        return value.isoformat(timespec="seconds")
+    return _FORMULA_START.sub("'", " ".join(value) if isinstance(value, list) else str(value))
+
+
+def _render_html(report: "Report") -> bytes:
+    # Findings that differ only in location and evidence share one section.
+    groups = defaultdict(list)
+    for row in report.findings:
+        groups[row.severity, row.check_id, row.name, row.description, row.remediation].append(row)
+    return _load_template().render(report=report, groups=list(groups.values())).encode()
+
+
+@cache
+def _load_template() -> "Template":
+    import jinja2
+
+    environment = jinja2.Environment(
+        loader=jinja2.PackageLoader("runlane.reports", "."),
+        autoescape=True,
+        undefined=jinja2.StrictUndefined,
+        finalize=lambda value: "" if value is None else value,
+        trim_blocks=True,
+        lstrip_blocks=True,
+    )
+    return environment.get_template("report.html")

@@ -1,0 +1,96 @@
+"""Conversion of a report to SARIF. Source: OASIS Static Analysis Results Interchange Format 2.1.0."""
+
+import hashlib
+import re
+from collections.abc import Iterator
+from importlib.metadata import version
+from typing import Final
+from urllib.parse import quote
+
+from runlane.registry.inventory.queries import FindingRow
+from runlane.reports.model import Report
+from runlane.tools.hosts import format_endpoint
+
+_SCHEMA: Final = "https://docs.oasis-open.org/sarif/sarif/v2.1.0/errata01/os/schemas/sarif-schema-2.1.0.json"
+_LEVELS: Final = {"critical": "error", "high": "error", "medium": "warning", "low": "note", "info": "note"}
+_SCORES: Final = {"critical": "9.5", "high": "8.0", "medium": "5.5", "low": "2.0", "info": "0.0"}
+"""SARIF has only three levels, so consumers derive the severity from a score in the matching CVSS range."""
+
+_PROPERTIES: Final = (
+    "severity", "status", "cve", "cwe", "cvss_score", "cvss_vector", "epss_score", "cpe", "matched_at",
+    "evidence", "reproduction",
+)  # fmt: skip
+
+
+def build_sarif(report: Report) -> dict[str, object]:
+    """Return a log with a rule per check, a result per finding and a notification per coverage gap."""
+    rules: dict[str, object] = {}
+    for finding in (*report.findings, *report.suppressed):
+        if finding.check_id not in rules:
+            rules[finding.check_id] = _rule(finding)
+    results = [_result(finding) | {"suppressions": []} for finding in report.findings]
+    for finding in report.suppressed:
+        reason = (finding.triage or {}).get("reason") or finding.status
+        suppression = {"kind": "external", "status": "accepted", "justification": reason}
+        results.append(_result(finding) | {"suppressions": [suppression]})
+    invocation = {
+        "executionSuccessful": report.summary is None or report.summary.warning is None,
+        "toolExecutionNotifications": [
+            {"level": "warning", "message": _message(text)} for text in _notifications(report)
+        ],
+    }
+    driver = {"name": "Runlane", "version": version("runlane"), "rules": list(rules.values())}
+    run = {"tool": {"driver": driver}, "invocations": [invocation], "results": results}
+    return {"$schema": _SCHEMA, "version": "2.1.0", "runs": [run]}
+
+
+def _rule(finding: FindingRow) -> dict[str, object]:
+    tags = {"security", *finding.tags, *(f"external/cwe/{cwe.lower()}" for cwe in finding.cwe)}
+    return {
+        "id": finding.check_id,
+        "shortDescription": {"text": finding.name},
+        "fullDescription": {"text": finding.description or finding.name},
+        "help": {"text": "\n".join([finding.remediation or finding.name, *finding.reference_urls])},
+        "defaultConfiguration": {"level": _LEVELS[finding.severity]},
+        "properties": {"tags": sorted(tags), "security-severity": _SCORES[finding.severity]},
+    }
+
+
+def _result(finding: FindingRow) -> dict[str, object]:
+    uri = _uri(finding)
+    # Database IDs would change with every scan on a fresh CI machine, and queries may hold random payloads.
+    identity = "\n".join([finding.check_id, uri.partition("?")[0], finding.discriminator or ""])
+    evidence = f"\nEvidence: {finding.evidence}" if finding.evidence else ""
+    return {
+        "ruleId": finding.check_id,
+        "level": _LEVELS[finding.severity],
+        "message": _message(f"{finding.name} at {finding.location}{evidence}"),
+        "locations": [{"physicalLocation": {"artifactLocation": {"uri": uri}}}],
+        "partialFingerprints": {"runlane/v1": hashlib.sha256(identity.encode()).hexdigest()},
+        "properties": {name: value for name in _PROPERTIES if (value := getattr(finding, name)) is not None},
+    }
+
+
+def _uri(finding: FindingRow) -> str:
+    if finding.url is not None:
+        *origin, path = finding.url.split("/", 3)
+        path = re.sub("%(?![0-9A-Fa-f]{2})", "%25", path)
+        return "/".join([*origin, quote(path, safe="/?%:@!$&'()*+,;=")])
+    if finding.port is not None:
+        return f"{finding.protocol or 'tcp'}://{format_endpoint(finding.host, finding.port)}"
+    return quote(finding.host)
+
+
+def _message(text: str) -> dict[str, str]:
+    """Escape placeholders and embedded links, which viewers interpret even in plain text (3.11.5, 3.11.6)."""
+    text = text.replace("{", "{{").replace("}", "}}")
+    return {"text": re.sub(r"[\\\[\]]", r"\\\g<0>", text) if "](" in text else text}
+
+
+def _notifications(report: Report) -> Iterator[str]:
+    yield from report.warnings
+    for gap in report.summary.gaps if report.summary else ():
+        subjects = ", ".join(each.subject for each in gap.subjects)
+        yield f"Step {gap.step_id}: {gap.description}." + (
+            f" Jobs ({gap.jobs}): {subjects}" if subjects else ""
+        )
