@@ -19,6 +19,7 @@ from runlane.db import tables
 from runlane.db.commands import CommandKind
 from runlane.db.migrate import _config, upgrade
 from runlane.embedded.supervisor import Stack
+from runlane.tools.records import digest, parse_finding_record
 from tests.support.databases import Database, database_url
 
 pytestmark = pytest.mark.integration
@@ -234,3 +235,30 @@ async def test_stored_values_are_renamed(unmigrated: Database) -> None:
     assert await fetch(unmigrated, values) == [
         ("transient_failure", "redrive_requested", "manual", "integer")
     ]
+
+
+ROWS_OF_OLD_FINDINGS = """
+INSERT INTO workspaces (name) VALUES ('acme');
+INSERT INTO targets (workspace_id, kind, value) SELECT id, 'domain', 'a.test' FROM workspaces;
+INSERT INTO assets (workspace_id, target_id, value, first_seen, last_seen, gone_at)
+SELECT workspace_id, id, value, 'epoch', 'epoch', now() FROM targets;
+INSERT INTO vulnerabilities (workspace_id, asset_id, check_id, name, severity, url, fingerprint, first_seen,
+                             last_seen)
+SELECT workspace_id, id, 'xss', 'XSS', 'low', url, sha256(url::bytea), 'epoch', 'epoch'
+FROM assets, unnest(ARRAY['https://a.test/p?q=1', 'https://a.test/p?q=2', 'http://[::1]:81/?q']) AS url;
+"""
+
+
+@pytest.mark.slow
+async def test_findings_keep_their_identity_and_close_with_their_asset(unmigrated: Database) -> None:
+    await asyncio.to_thread(command.upgrade, _config(unmigrated.owner), "0925_standard_values")
+    await execute(unmigrated.system, ROWS_OF_OLD_FINDINGS)
+
+    await upgrade(unmigrated.owner)
+
+    rows = await fetch(unmigrated, "SELECT fingerprint, asset_id, url, port, status FROM vulnerabilities")
+    assert len(rows) == 3
+    for _, asset_id, url, port, status in rows:
+        record = parse_finding_record({"check": "xss", "name": "XSS", "severity": "low", "url": url})
+        assert (port, status) == (record.port, "resolved")
+        assert digest(str(asset_id), record.key.hex()) in {row[0] for row in rows}

@@ -142,3 +142,26 @@ def test_bench_has_no_records() -> None:
 def test_rejection_reason_is_truncated_and_sanitized() -> None:
     assert len(MalformedRecord("x" * 1_000).reason) == 200
     assert MalformedRecord("a\x00").reason == "a\ufffd"
+
+
+@pytest.mark.parametrize(
+    "url",
+    ["http://a.test/a b", "http://a.test/\r\nX: y", "http://u:p@a.test/", "http://a.test/?" + "<é" * 9_000],
+    ids=["space", "line break", "credentials", "overlong"],
+)
+def test_finding_survives_an_attack_url_and_invalid_metadata(url: str) -> None:
+    record = records.parse_finding_record(FINDING | {"url": url, "cwe": ["x", "cwe-79"], "cvss_score": 11})
+
+    assert (record.host, record.port, record.matched_at) == ("a.test", 80, url[:4_096])
+    assert (record.cwe, record.cvss_score) == (("CWE-79",), None)
+
+
+def test_findings_on_a_host_a_service_and_a_url_are_distinct() -> None:
+    places: list[dict[str, object]] = [
+        {"port": None},
+        {},
+        {"protocol": "udp"},
+        {"url": "http://elsewhere.test:1"},
+    ]
+
+    assert len({records.parse_finding_record(FINDING | {"url": None} | place).key for place in places}) == 4
