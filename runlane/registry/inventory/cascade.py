@@ -36,39 +36,42 @@ RETURNING o.workspace_id, o.id, o.asset_id, o.address, o.port, o.protocol, o.clo
     for table in ("ports", "asset_services")
 )
 
+# Subqueries force one index lookup per row. With outdated statistics, a join compares every service of an
+# asset with every entry.
+_SERVICE_CLOSED_AT: Final = "(SELECT s.closed_at FROM asset_services s WHERE s.id = o.service_id)"
 
-def _children_sql(table: str, is_open: str, service_match: str) -> str:
-    """Build a query for the open rows `o`, each with the time `at` when its asset or service `s` closed."""
-    return f"""
-SELECT o.id, GREATEST(a.gone_at, s.closed_at) AS at
-FROM {_ASSETS}
-JOIN {table} o ON o.workspace_id = a.workspace_id AND o.asset_id = a.id AND o.{is_open}
-LEFT JOIN asset_services s ON s.workspace_id = a.workspace_id AND s.asset_id = a.id AND {service_match}
-WHERE o.last_seen < GREATEST(a.gone_at, s.closed_at)
-"""
-
+_PARENT_CLOSED_AT: Final = """GREATEST(a.gone_at, (
+  SELECT s.closed_at FROM asset_services s
+  WHERE s.workspace_id = o.workspace_id AND s.asset_id = o.asset_id AND s.port = o.port
+    AND s.protocol = o.protocol))"""
 
 _CLOSE_URLS: Final = f"""
-UPDATE urls u SET gone_at = c.at
-FROM ({_children_sql("urls", "gone_at IS NULL", "s.id = o.service_id")}) c
-WHERE u.id = c.id
+UPDATE urls o SET gone_at = GREATEST(a.gone_at, {_SERVICE_CLOSED_AT})
+FROM {_ASSETS}
+WHERE o.workspace_id = a.workspace_id AND o.asset_id = a.id AND o.gone_at IS NULL
+  AND o.last_seen < GREATEST(a.gone_at, {_SERVICE_CLOSED_AT})
 """
 
 # A finding that a user reopened after the closure keeps its status.
 _RESOLVE_FINDINGS: Final = f"""
-UPDATE vulnerabilities v SET status = 'resolved', resolved_at = c.at, triage = NULL
-FROM ({_children_sql("vulnerabilities", IS_OPEN, "s.port = o.port AND s.protocol = o.protocol")}) c
-WHERE v.id = c.id AND v.{IS_OPEN} AND (v.triage IS NULL OR (v.triage ->> 'at')::timestamptz < c.at)
-RETURNING v.workspace_id, v.id, v.asset_id, v.check_id, v.severity, c.at
+UPDATE vulnerabilities o SET status = 'resolved', resolved_at = {_PARENT_CLOSED_AT}, triage = NULL
+FROM {_ASSETS}
+WHERE o.workspace_id = a.workspace_id AND o.asset_id = a.id AND o.{IS_OPEN}
+  AND GREATEST(o.last_seen, (o.triage ->> 'at')::timestamptz) < {_PARENT_CLOSED_AT}
+RETURNING o.workspace_id, o.id, o.asset_id, o.check_id, o.severity, o.resolved_at AS at
 """
 
 _REMOVE_TECHNOLOGIES: Final = f"""
-UPDATE technologies t SET gone_at = s.closed_at
-FROM {_ASSETS}
-JOIN asset_services s ON s.workspace_id = a.workspace_id AND s.asset_id = a.id
-WHERE t.workspace_id = s.workspace_id AND t.service_id = s.id AND t.gone_at IS NULL
-  AND t.last_seen < s.closed_at
-RETURNING t.workspace_id, t.service_id, t.name, t.version, t.gone_at AS at
+UPDATE technologies o SET gone_at = {_SERVICE_CLOSED_AT}
+WHERE o.id = ANY (ARRAY(
+  SELECT t.id FROM {_ASSETS}
+  JOIN asset_services s ON s.workspace_id = a.workspace_id AND s.asset_id = a.id
+  CROSS JOIN LATERAL (
+    SELECT t.id FROM technologies t
+    WHERE t.workspace_id = s.workspace_id AND t.service_id = s.id AND t.gone_at IS NULL
+      AND t.last_seen < s.closed_at
+    OFFSET 0) t))
+RETURNING o.workspace_id, o.service_id, o.name, o.version, o.gone_at AS at
 """
 
 

@@ -1,4 +1,4 @@
-"""Memory use of large merges."""
+"""Memory use and query cost of large merges."""
 
 import gc
 import tracemalloc
@@ -7,9 +7,11 @@ from typing import overload
 
 import pytest
 
+from runlane.registry.inventory.merge import merge
 from runlane.tools import Category
 from runlane.tools.records import UrlRecord, digest
-from tests.support.registry.merge_harness import MergeHarness
+from tests.support.registry.merge_harness import MergeHarness, discard_events
+from tests.support.scanner.scan_records import ORIGIN, finding
 
 pytestmark = [pytest.mark.integration, pytest.mark.slow]
 
@@ -66,3 +68,26 @@ async def test_large_result_merges_in_bounded_memory(merge_harness: MergeHarness
     # The second merge emits no events, so the peak excludes the events that the harness collects.
     assert again.envelopes == []
     assert peak < MAX_PEAK_BYTES
+
+
+async def test_cascade_reads_a_linear_number_of_rows(merge_harness: MergeHarness) -> None:
+    ports, findings, count = Category.PORTS_SCANNER, Category.VULNERABILITIES, 1_000
+    raws = ({"port": 8_000 + n, "protocol": "tcp", "address": "127.7.0.3"} for n in range(count))
+    await merge_harness.merge(ports, merge_harness.job(ports, *raws))
+    await merge_harness.merge(
+        findings, merge_harness.job(findings, *(finding(url=f"{ORIGIN}{n}") for n in range(count)))
+    )
+    coverage = {"address": "127.7.0.3", "ports": "1-65535"}
+    rows_read = "SELECT sum(seq_tup_read + idx_tup_fetch) FROM pg_stat_xact_user_tables"
+
+    async with merge_harness.pool.acquire() as conn, conn.transaction():
+        before = await conn.fetchval(rows_read)
+        await merge(
+            conn,
+            ports,
+            [merge_harness.job(ports, minute=n, coverage=coverage) for n in (1, 2)],
+            discard_events,
+        )
+
+        assert await conn.fetchval(rows_read) - before < 100 * count
+        assert await conn.fetchval("SELECT count(resolved_at) FROM vulnerabilities") == count
