@@ -15,7 +15,7 @@ from runlane.scanner.children import Launcher
 from runlane.scanner.tool_detection import detect_tools
 from runlane.settings import Settings, alias_conflicts, unknown_variables
 from runlane.tools import TOOLS
-from runlane.tools.adapters import ADAPTERS, required_programs
+from runlane.tools.adapters import PROGRAMS, required_programs
 from runlane.workspaces.api_keys import MIN_PEPPER_LENGTH
 
 PACKAGES: Final = ("runlane", "workflows", "activities", "api", "lanes", "migrations")
@@ -30,7 +30,7 @@ def check_installation() -> list[CheckResult]:
 
 async def check_toolsets(_settings: Settings) -> list[CheckResult]:
     """Run the scan worker's tool detection. Toolsets are optional, so an unusable one is not a failure."""
-    slots = {str(TOOLS[name].toolset): 1 for name in ADAPTERS}
+    slots = {str(TOOLS[name].toolset): 1 for name in PROGRAMS}
     with tempfile.TemporaryDirectory(prefix="runlane-doctor-") as work_dir:
         async with Launcher() as launcher:
             tools = await detect_tools(slots, launcher, Path(work_dir))

@@ -4,7 +4,7 @@ A complete scan must find:
 
 - every name except wildcards, including aliases and zone apexes without an address, each as its own asset;
 - every open port of every asset;
-- each HTTP service's response to `GET /`, without following redirects, and its favicon hash;
+- each HTTP service's response to `GET /`, the title of the page that it redirects to, and its favicon hash;
 - every same-origin URL within `MAX_DEPTH` links of `/`, with any status, where redirects and the entries of
   robots.txt and sitemap.xml count as one link;
 - a finding for each planted page, default login (if the scan tries them), bad certificate, transferable zone,
@@ -13,8 +13,9 @@ A complete scan must find:
 
 import hashlib
 from collections import deque
-from collections.abc import Iterator
+from collections.abc import Iterator, Mapping
 from dataclasses import dataclass
+from urllib.parse import urljoin
 
 import dns.name
 
@@ -88,7 +89,7 @@ def derive_manifest(scenario: Scenario, base: BaseNetwork) -> LabManifest:
         ports=scenario.ports,
         assets=tuple(_asset(zone, name, zones[zone.origin], base) for zone, name in names),
         services=tuple(_service(endpoint) for endpoint in endpoints),
-        web=tuple(_web_service(origin, server) for origin, server in web),
+        web=tuple(_web_service(origin, dict(web)) for origin, _ in web),
         urls=tuple(url for origin, server in web for url in _crawl(origin, server)),
         findings=(
             *(finding for endpoint in endpoints for finding in _findings(endpoint)),
@@ -126,9 +127,18 @@ def _service(endpoint: _Endpoint) -> ExpectedService:
     )
 
 
-def _web_service(origin: Origin, web: WebConfig) -> ExpectedWebService:
+def _final_title(url: str, servers: Mapping[Origin, WebConfig]) -> str | None:
+    origin, path = next((origin, path) for origin in servers if (path := origin.local_path(url)))
+    response = render_response(servers[origin], origin, path)
+    if location := response.headers.get("Location"):
+        return _final_title(urljoin(url, location), servers)
+    return response.page.title if response.page.is_html else None
+
+
+def _web_service(origin: Origin, servers: Mapping[Origin, WebConfig]) -> ExpectedWebService:
+    web = servers[origin]
     root = render_response(web, origin, "/")
-    title = root.page.title if root.page.is_html else None
+    title = _final_title(origin.url("/"), servers)
     icon = render_response(web, origin, ICON_PATH)
     has_icon = icon.status == 200 and not icon.page.is_html
     return ExpectedWebService(

@@ -3,14 +3,11 @@
 import re
 from collections.abc import Mapping
 from dataclasses import dataclass
-from datetime import datetime
 from types import MappingProxyType
 from typing import Final
 from urllib.parse import unquote
 
-from runlane.probes.html import read_page
-from runlane.probes.tls import TlsSession, describe_session
-from runlane.probes.web import WebResponse
+from runlane.probes.responses import WebResponse, resolve_link
 from runlane.tools.records import RecordSeverity
 from runlane.tools.urls import Url
 
@@ -92,32 +89,29 @@ _ALL: Final = (
         ("https://owasp.org/www-project-web-security-testing-guide/",),
         ("CWE-1392",),
     ),
-    Check(
-        "tls-expired",
-        "Expired TLS certificate",
-        RecordSeverity.MEDIUM,
-        "The service's certificate has expired, so clients that verify it refuse to connect.",
-        "Renew the certificate and automate future renewals.",
-        ("https://www.rfc-editor.org/rfc/rfc5280#section-4.1.2.5",),
-        ("CWE-298",),
-    ),
-    Check(
-        "tls-self-signed",
-        "Self-signed TLS certificate",
-        RecordSeverity.LOW,
-        "The certificate is self-signed, so clients cannot distinguish the service from an impostor.",
-        "Install a certificate issued by a certificate authority that the clients trust.",
-        ("https://www.rfc-editor.org/rfc/rfc5280#section-3.2",),
-        ("CWE-295",),
-    ),
 )
 
 CHECKS: Final[Mapping[str, Check]] = MappingProxyType({check.id: check for check in _ALL})
 
-_GIT_HEAD: Final = re.compile(r"\s*ref: refs/[\w./-]{1,200}\s*", re.ASCII)
-_ENV_LINE: Final = re.compile(r"(?:export\s+)?([A-Za-z_][A-Za-z0-9_]{0,100})\s*=(.*)", re.ASCII)
-_MAX_ENV_LINES: Final = 500
-_LISTING_TITLE: Final = re.compile(r"(?:Index of|Directory listing for)\s+(/.*)", re.IGNORECASE)
+_GIT_HEAD: Final = re.compile(r"ref:\s*refs/[^\s<>]{1,250}|[0-9a-f]{40}|[0-9a-f]{64}")
+"""A branch, or the SHA-1 or SHA-256 commit of a detached checkout."""
+_ENV_STATEMENT: Final = re.compile(
+    r"""(?:export[ \t]+)?([A-Za-z_][\w.-]{0,100})[ \t]*=[ \t]*("(?:[^"\\]|\\[\s\S])*+"|'[^']*+'|`[^`]*+`)?"""
+    r"((?:\\\n|.)*+)|\S.*",
+    re.ASCII,
+)
+"""An assignment, whose value may span lines, or else the rest of a line."""
+_PEM_BODY: Final = re.compile(r"-----\n[\w+/=\n]*+-----END")
+_LISTING_TITLE: Final = re.compile(
+    r"(?:Index of|Directory listing(?: for| of)?:?|Directory:|Listing directory|\S+ -) \[?(/.*?)\]?",
+    re.IGNORECASE,
+)
+"""The titles used by Apache, nginx, lighttpd, Python, Tomcat, Jetty, Express and IIS."""
+_LISTING_DATA: Final = re.compile(
+    r'^(?:\{ "name":"([^"]*)", "type":"\w+", "mtime":"|<(?:file|directory) mtime="[^<>]*>([^<]*)<)',
+    re.MULTILINE,
+)
+"""An entry in the JSON and XML formats of nginx's autoindex."""
 _HEADERS: Final = ("content-security-policy", "x-content-type-options", "x-frame-options", "referrer-policy")
 _TLS_HEADER: Final = "strict-transport-security"
 
@@ -139,28 +133,24 @@ def find_default_login(response: WebResponse, name: str) -> str | None:
 
 
 def find_exposed_git(response: WebResponse) -> str | None:
-    """Check whether the response is a Git HEAD file."""
-    if (
-        response.status != 200
-        or response.is_html
-        or response.is_truncated
-        or not _GIT_HEAD.fullmatch(response.text)
-    ):
+    """Check whether the response is a Git HEAD file, whatever its content type."""
+    if response.status != 200 or not _GIT_HEAD.fullmatch(response.text.strip()):
         return None
     return response.text.strip()
 
 
 def find_exposed_env(response: WebResponse) -> str | None:
-    """Check whether every line is a variable assignment. The evidence masks the values."""
-    if response.status != 200 or response.is_html or response.is_truncated:
+    """Check whether at least two thirds of the statements assign variables. The evidence masks the values."""
+    if response.status != 200 or response.text.lstrip().startswith(("<", "{")):
         return None
-    lines = [line.strip() for line in response.text.splitlines()]
-    lines = [line for line in lines if line and not line.startswith("#")]
-    if not lines or len(lines) > _MAX_ENV_LINES:
-        return None
-    matches = [_ENV_LINE.fullmatch(line) for line in lines]
-    names = [match[1] for match in matches if match]
-    if len(names) < len(lines):
+    text = _PEM_BODY.sub("", "\n".join(response.text.splitlines()))
+    statements = [
+        match for match in _ENV_STATEMENT.finditer(text) if not match[0].startswith(("#", ";", "//"))
+    ]
+    assignments = [match for match in statements if match[1]]
+    # The last line of a base64 secret looks like a name without a value.
+    names = [match[1] for match in assignments if match[2] or match[3].strip("=\"' ")]
+    if not names or 3 * len(assignments) < 2 * len(statements):
         return None
     return "\n".join(f"{name}=***" for name in names)
 
@@ -168,19 +158,23 @@ def find_exposed_env(response: WebResponse) -> str | None:
 def find_listing(response: WebResponse) -> str | None:
     """Check whether the response is a listing of the requested directory.
 
-    The title is not enough, because articles can also be titled "Index of". A listing names its own path and
-    links only to its entries, its parent and sorted views of itself.
+    The title is not enough, because articles can also be titled "Index of". A listing names its own path, or
+    the end of it behind a reverse proxy, and links mostly to its entries and parents.
     """
-    if response.status != 200 or not response.is_html or not response.url.path.endswith("/"):
+    if response.status != 200 or not response.url.path.endswith("/"):
         return None
-    page = read_page(response.text)
+    if not response.is_html:
+        entries = ["".join(groups) for groups in _LISTING_DATA.findall(response.text)]
+        return f"Index of {response.url.path}: {', '.join(entries)}" if entries else None
+    page = response.page
     match = _LISTING_TITLE.fullmatch(page.title or "")
-    if match is None or unquote(match[1]).rstrip("/") != unquote(response.url.path).rstrip("/"):
+    if match is None or not unquote(response.url.path).endswith(unquote(match[1]).rstrip("/") + "/"):
         return None
     references = [tag.attributes["href"] for tag in page.tags if tag.name == "a" and "href" in tag.attributes]
-    if not references or not all(_is_entry(response.url, reference) for reference in references):
+    entries = [reference for reference in references if _is_entry(response.url, reference)]
+    if 2 * len(entries) <= len(references):
         return None
-    return f"{page.title}: {', '.join(references)}"
+    return f"{page.title}: {', '.join(entries)}"
 
 
 def find_missing_headers(response: WebResponse) -> str | None:
@@ -195,23 +189,10 @@ def find_missing_headers(response: WebResponse) -> str | None:
     return f"missing: {', '.join(missing)}" if missing else None
 
 
-def find_expired_certificate(session: TlsSession, now: datetime) -> str | None:
-    certificate = describe_session(session, now)
-    return f"not valid after {certificate['not_after']}" if certificate.get("expired") else None
-
-
-def find_self_signed_certificate(session: TlsSession, now: datetime) -> str | None:
-    certificate = describe_session(session, now)
-    if not certificate.get("self_signed"):
-        return None
-    return f"subject and issuer: {certificate.get('subject_cn')}, SHA-256 {certificate.get('sha256')}"
-
-
 def _is_entry(directory: Url, reference: str) -> bool:
-    url = directory.join(reference)
+    url = resolve_link(directory, reference)
     if url is None or url.origin != directory.origin:
         return False
-    parent = directory.path.rstrip("/").rpartition("/")[0] + "/"
     entry = url.path.removeprefix(directory.path).rstrip("/")
     is_inside = url.path.startswith(directory.path) and "/" not in entry
-    return is_inside or url.path == parent
+    return is_inside or directory.path.startswith(url.path)

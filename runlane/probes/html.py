@@ -1,7 +1,8 @@
 """Extraction of tags and the title from HTML in linear time.
 
 The standard library's parser takes minutes on 64 KB of `<a <a <a …`, so a hostile page could freeze every job
-in the process. This parser matches browsers on ordinary pages and ignores input beyond its limits.
+in the process. HTML5 tree builders are no safer: lexbor needs 170 MB for 9 KB of unclosed formatting tags.
+This tokenizer matches browsers on ordinary pages and ignores input beyond its limits.
 """
 
 import html
@@ -25,6 +26,9 @@ _BETWEEN: Final = re.compile(r"[\s/]*")
 _ATTRIBUTE_NAME: Final = re.compile(r"=?[^\s/>=]*")
 _EQUALS: Final = re.compile(r"\s*=\s*")
 _BARE_VALUE: Final = re.compile(r"[^\s>]*")
+_ENTITY: Final = re.compile(r"&(?:#\w+;?|\w+;)")
+"""In attributes, named references need their semicolon, so that `?a=1&copy=2` stays intact."""
+_REFRESH: Final = re.compile(r"url\s*=\s*['\"]?([^'\"]+)", re.IGNORECASE)
 _RAW_TEXT_ENDS: Final = {
     name: re.compile(f"</{name}", re.IGNORECASE)
     for name in ("script", "style", "textarea", "title", "noembed")
@@ -37,6 +41,14 @@ class Tag:
 
     name: str
     attributes: Mapping[str, str]
+
+    @property
+    def refresh_url(self) -> str | None:
+        """The destination of a `<meta http-equiv="refresh">` tag."""
+        if self.name != "meta" or self.attributes.get("http-equiv", "").lower() != "refresh":
+            return None
+        match = _REFRESH.search(self.attributes.get("content", ""))
+        return match[1] if match else None
 
 
 @dataclass(slots=True)
@@ -60,6 +72,11 @@ def read_page(text: str) -> HtmlPage:
             break
         position = _read_markup(text, markup.start(), page)
     return page
+
+
+def decode_entities(value: str) -> str:
+    """Decode the character references in an attribute value or XML text of up to `MAX_VALUE_LENGTH`."""
+    return _ENTITY.sub(lambda match: html.unescape(match[0]), value)
 
 
 def _read_markup(text: str, start: int, page: HtmlPage) -> int:
@@ -93,7 +110,7 @@ def _read_attributes(text: str, position: int) -> tuple[dict[str, str], int]:
         name_end = _skip(_ATTRIBUTE_NAME, text, position)
         name = text[position:name_end][:MAX_VALUE_LENGTH].lower()
         value, position = _read_value(text, name_end)
-        attributes.setdefault(name, html.unescape(value[:MAX_VALUE_LENGTH]))
+        attributes.setdefault(name, decode_entities(value[:MAX_VALUE_LENGTH]))
     return attributes, _after(text, ">", position)
 
 

@@ -10,6 +10,7 @@ from runlane.tools.addresses import is_allowed, parse_address, parse_networks
 from runlane.tools.exclusions import DenyList, parse_denied, read_denied
 from runlane.tools.headers import MalformedHeaders, read_headers
 from runlane.tools.outcomes import JobReason
+from runlane.tools.paths import PathExclusions, read_excluded_paths
 
 MAX_ERROR_LENGTH: Final = 2_000
 
@@ -74,6 +75,10 @@ class ProbeTarget:
     tls: bool | None = None
     known_names: tuple[str, ...] = ()
     """For subdomain jobs, the names already in the inventory, which are to be resolved again."""
+    domain: str | None = None
+    """The domain target that the host belongs to. Redirects and pages may lead to other names in it."""
+    known_urls: tuple[str, ...] = ()
+    """The locations of the service's unresolved `webcheck` findings, which are to be checked again."""
 
 
 @dataclass(frozen=True, slots=True)
@@ -121,6 +126,13 @@ class ProbeOptions:
         if not isinstance(value, list):
             raise BadInput(f"Invalid option '{name}': Use a list of strings.")
         return tuple(_expect_text(item, f"Each item of option '{name}'") for item in value)
+
+    def path_exclusions(self) -> PathExclusions:
+        try:
+            globs = read_excluded_paths(self.values.get("exclude_paths"))
+        except ValueError as error:
+            raise BadInput(f"Invalid option 'exclude_paths': {error}.") from error
+        return PathExclusions(globs, allows_unsafe=self.values.get("unsafe_links") is True)
 
     def headers(self) -> dict[str, str]:
         """Return the custom headers for requests to the job's own service."""
@@ -172,9 +184,6 @@ def _parse_target(raw: Mapping[str, JsonValue]) -> ProbeTarget:
         raise BadInput(f"target.port must be an integer from 1 to 65535, not {port!r:.100}.")
     if tls is not None and not isinstance(tls, bool):
         raise BadInput(f"target.tls must be true, false or null, not {tls!r:.100}.")
-    known_names = raw.get("known_names", [])
-    if not isinstance(known_names, list):
-        raise BadInput(f"target.known_names must be a list of strings, not {known_names!r:.100}.")
     return ProbeTarget(
         host=_expect_text(raw.get("host"), "target.host"),
         kind=_expect_text(raw.get("kind", "host"), "target.kind"),
@@ -182,7 +191,9 @@ def _parse_target(raw: Mapping[str, JsonValue]) -> ProbeTarget:
         port=port,
         url=None if url is None else _expect_text(url, "target.url"),
         tls=tls,
-        known_names=tuple(_expect_text(name, "Each of target.known_names") for name in known_names),
+        known_names=_expect_texts(raw.get("known_names", []), "target.known_names"),
+        domain=None if raw.get("domain") is None else _expect_text(raw["domain"], "target.domain"),
+        known_urls=_expect_texts(raw.get("known_urls", []), "target.known_urls"),
     )
 
 
@@ -220,6 +231,12 @@ def _parse_resolver(text: str | None) -> tuple[str, int] | None:
     if parse_address(address) is None or not port.isascii() or not port.isdigit() or int(port) > 65_535:
         raise BadInput("Invalid option 'resolver': Use an IP address and a port, such as 192.0.2.53:53.")
     return address, int(port)
+
+
+def _expect_texts(value: JsonValue, name: str) -> tuple[str, ...]:
+    if not isinstance(value, list):
+        raise BadInput(f"{name} must be a list of strings, not {value!r:.100}.")
+    return tuple(_expect_text(item, f"Each of {name}") for item in value)
 
 
 def _expect_text(value: JsonValue, name: str) -> str:

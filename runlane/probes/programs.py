@@ -9,7 +9,17 @@ from contextlib import suppress
 from importlib import import_module
 from typing import Final
 
-from runlane.probes import dnscheck, dnsprobe, netcheck, noop, portprobe, webcheck, webcrawl, webprobe
+from runlane.probes import (
+    dnscheck,
+    dnsprobe,
+    netcheck,
+    noop,
+    portprobe,
+    screenshot,
+    webcheck,
+    webcrawl,
+    webprobe,
+)
 from runlane.probes.job import RunJob
 from runlane.probes.stream import serve_stream
 from runlane.tools import TOOLS
@@ -25,16 +35,15 @@ PROBES: Final[Mapping[str, RunJob]] = {
     "noop": noop.run_job,
 }
 
+BROWSER_PROBE: Final = "screenshot"
+
 _LAZY_IMPORTS: Final = (
-    "anyio._backends._asyncio",
-    "anyio.streams.tls",
     "cryptography.hazmat.backends.openssl.backend",
     "dns._asyncio_backend",
     "dns.rdtypes.IN",
     *(f"dns.rdtypes.ANY.{kind}" for kind in ("CNAME", "MX", "NS", "SOA", "TXT")),
     *(f"dns.rdtypes.IN.{kind}" for kind in ("A", "AAAA")),
-    "httpcore2._async.http11",
-    "httpcore2._backends.anyio",
+    "encodings.idna",
 )
 
 _WARM_UP_RUNS: Final = 16
@@ -42,7 +51,7 @@ _WARM_UP_RUNS: Final = 16
 
 
 def warm_up() -> None:
-    """Preload lazy imports and warm the interpreter before forking. This saves 45 ms per web batch.
+    """Preload lazy imports and warm the interpreter before forking.
 
     The modules are library internals. If one disappears, forks are only slower.
     """
@@ -68,4 +77,6 @@ def _run_empty_job() -> None:
 
 def serve(tool: str) -> int:
     """Run a probe on standard input and output until input ends, and return the exit code."""
+    if tool == BROWSER_PROBE:
+        return screenshot.serve()
     return serve_stream(TOOLS[tool], PROBES[tool])

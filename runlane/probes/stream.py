@@ -10,7 +10,7 @@ import os
 import stat
 import sys
 import traceback
-from collections.abc import AsyncIterator, Mapping
+from collections.abc import AsyncIterator, Awaitable, Callable, Mapping
 from dataclasses import replace
 from itertools import count
 from typing import Final
@@ -24,24 +24,27 @@ from runlane.tools.outcomes import JobReason
 TICK_S: Final = 1.0
 """The heartbeat interval. Readers expect a tick at least every two seconds."""
 
-MAX_LINE_BYTES: Final = 1_000_000
-"""A longer record is dropped and its job's result is marked incomplete."""
-
 MAX_UNSENT_BYTES: Final = 65_536
 """The output buffer size above which jobs wait for the reader."""
 
 _CHUNK: Final = 65_536
 
 
-def serve_stream(tool: Tool, run_job: RunJob, source: int = 0, sink: int = 1) -> int:
-    """Run the jobs read from file descriptor `source` and write their output to `sink`.
+def serve_stream(
+    tool: Tool,
+    run_job: RunJob,
+    source: int = 0,
+    sink: int = 1,
+    cleanup: Callable[[], Awaitable[None]] | None = None,
+) -> int:
+    """Run the jobs read from file descriptor `source` and write their output to `sink`, then await `cleanup`.
 
     Returns:
         Exit code 0 when input has ended and all jobs are done, or 1 if the reader closed `sink`.
     """
     code = 0
     try:
-        asyncio.run(_Stream(tool, run_job, sink).run(source))
+        asyncio.run(_Stream(tool, run_job, sink).run(source, cleanup))
     except* (BrokenPipeError, ConnectionResetError):
         code = 1
     return code
@@ -53,9 +56,9 @@ class _Stream:
         self._run_job = run_job
         self._slots = asyncio.Semaphore(tool.parallelism)
         self._jobs: dict[str, asyncio.Task[None]] = {}
-        self._output = _Output(sink)
+        self._output = _Output(sink, tool.max_line_bytes)
 
-    async def run(self, source: int) -> None:
+    async def run(self, source: int, cleanup: Callable[[], Awaitable[None]] | None) -> None:
         async with asyncio.TaskGroup() as group:
             ticker = group.create_task(self._tick())
             async for line in _read_lines(source):
@@ -64,6 +67,8 @@ class _Stream:
                 await asyncio.wait(self._jobs.values())
             await self._output.drain()
             ticker.cancel()
+        if cleanup is not None:
+            await cleanup()
 
     def _accept(self, line: bytes, group: asyncio.TaskGroup) -> None:
         try:
@@ -141,8 +146,9 @@ def _classify_error(error: Exception) -> ProbeResult:
 class _Output:
     """A non-blocking line writer that batches the lines of each event loop iteration."""
 
-    def __init__(self, fd: int) -> None:
+    def __init__(self, fd: int, max_line_bytes: int) -> None:
         self._fd = fd
+        self._max_line_bytes = max_line_bytes
         self._unsent = bytearray()
         self._is_scheduled = False
         self._sent = asyncio.Event()
@@ -167,8 +173,10 @@ class _Output:
     def put(self, message: Mapping[str, object]) -> bool:
         """Queue a line without waiting. Return False if it is too long and was dropped."""
         line = json.dumps(message, separators=(",", ":")).encode() + b"\n"
-        if len(line) > MAX_LINE_BYTES:
-            sys.stderr.write(f"Dropped an output line of {len(line)} bytes; the limit is {MAX_LINE_BYTES}.\n")
+        if len(line) > self._max_line_bytes:
+            sys.stderr.write(
+                f"Dropped an output line of {len(line)} bytes; the limit is {self._max_line_bytes}.\n"
+            )
             return False
         self._unsent += line
         if not self._is_scheduled:

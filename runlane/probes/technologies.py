@@ -5,10 +5,10 @@ no nested repetition.
 """
 
 import re
+from collections.abc import Iterable
 from typing import Final
 
-from runlane.probes.html import HtmlPage
-from runlane.probes.web import WebResponse
+from runlane.probes.responses import WebResponse
 
 _MAX_TEXT: Final = 2_000
 _VERSION: Final = r"(?:[/ ]v?(\d[\w.-]{0,30}))?"
@@ -19,7 +19,7 @@ _PATTERNS: Final = (
     ("nginx", "header:server", rf"\bnginx\b{_VERSION}"),
     ("OpenResty", "header:server", rf"\bopenresty\b{_VERSION}"),
     ("Apache HTTP Server", "header:server", rf"\bApache\b(?!-Coyote){_VERSION}"),
-    ("Apache Tomcat", "header:server", rf"\bApache-Coyote\b{_VERSION}"),
+    ("Apache Tomcat", "header:server", r"\bApache-Coyote\b"),
     ("Microsoft IIS", "header:server", rf"\bMicrosoft-IIS\b{_VERSION}"),
     ("lighttpd", "header:server", rf"\blighttpd\b{_VERSION}"),
     ("Caddy", "header:server", rf"\bCaddy\b{_VERSION}"),
@@ -60,6 +60,26 @@ _PATTERNS: Final = (
     ("jQuery", "asset", r"/jquery[.-](\d+\.\d+(?:\.\d+)?)(?:\.slim)?(?:\.min)?\.js"),
     ("Bootstrap", "asset", r"/bootstrap[@/](\d+\.\d+\.\d+)/"),
     ("Next.js", "asset", r"/_next/static/"),
+    ("Nuxt", "asset", r"/_nuxt/"),
+    ("PHP", "header:server", rf"\bPHP\b{_VERSION}"),
+    ("Kestrel", "header:server", r"^Kestrel$"),
+    ("MinIO", "header:server", r"^MinIO\b"),
+    ("Webmin", "header:server", rf"^MiniServ{_VERSION}"),
+    ("Amazon S3", "header:server", r"^AmazonS3$"),
+    ("Amazon CloudFront", "header:via", r"\(CloudFront\)"),
+    ("Jenkins", "header:x-jenkins", r"^(\d[\w.-]{0,30})"),
+    ("Kibana", "header:kbn-name", r"."),
+    ("Elasticsearch", "header:x-elastic-product", r"^Elasticsearch$"),
+    ("Confluence", "header:x-confluence-request-time", r"."),
+    ("GitLab", "cookie", r"^_gitlab_session$"),
+    ("Gitea", "cookie", r"^i_like_gitea$"),
+    ("Roundcube", "cookie", r"^roundcube_sessid$"),
+    ("F5 BIG-IP", "cookie", r"^BIGipServer"),
+    ("Grafana", "title", r"^Grafana$"),
+    ("phpMyAdmin", "title", r"^phpMyAdmin$"),
+    ("RabbitMQ", "title", r"^RabbitMQ Management$"),
+    ("Swagger UI", "title", r"Swagger UI$"),
+    ("Apache Tomcat", "title", r"^Apache Tomcat/(\d[\w.-]{0,30})"),
 )
 _RULES: Final = tuple(
     (technology, source, re.compile(pattern, re.NOFLAG if source == "cookie" else re.IGNORECASE))
@@ -67,22 +87,28 @@ _RULES: Final = tuple(
 )
 
 
-def find_technologies(response: WebResponse, page: HtmlPage) -> list[dict[str, str | None]]:
+def find_technologies(responses: Iterable[WebResponse]) -> list[dict[str, str | None]]:
     """Return the detected technologies as unique `{"name", "version"}` objects, sorted by name."""
-    metas = (tag.attributes for tag in page.tags if tag.name == "meta")
-    assets = (tag.attributes.get("src") or tag.attributes.get("href") for tag in page.tags)
-    texts = {
+    found: dict[str, str | None] = {}
+    for texts in map(_texts_by_source, responses):
+        for technology, source, pattern in _RULES:
+            for text in texts.get(source, ()):
+                if match := pattern.search(text[:_MAX_TEXT]):
+                    version = match[1] if match.re.groups else None
+                    found[technology] = found.get(technology) or version
+    return [{"name": name, "version": version} for name, version in sorted(found.items())]
+
+
+def _texts_by_source(response: WebResponse) -> dict[str, list[str]]:
+    tags = response.page.tags
+    metas = (tag.attributes for tag in tags if tag.name == "meta")
+    assets = (tag.attributes.get("href" if tag.name == "link" else "src") for tag in tags)
+    return {
         **{f"header:{name}": [value] for name, value in response.headers.items()},
         "cookie": list(response.cookies),
+        "title": [response.page.title or ""],
         "generator": [
             meta.get("content", "") for meta in metas if meta.get("name", "").lower() == "generator"
         ],
         "asset": [url for url in assets if url][:500],
     }
-    found: dict[str, str | None] = {}
-    for technology, source, pattern in _RULES:
-        for text in texts.get(source, ()):
-            if match := pattern.search(text[:_MAX_TEXT]):
-                version = match[1] if match.re.groups else None
-                found[technology] = found.get(technology) or version
-    return [{"name": name, "version": version} for name, version in sorted(found.items())]

@@ -1,260 +1,272 @@
-"""The probes' HTTP client. It connects to approved addresses, limits size and time, and ignores redirects."""
+"""The probes' HTTP client. It stays in scope, limits size and time, and does not follow redirects."""
 
 import asyncio
-import codecs
+import re
+import secrets
 import ssl
-import time
-import zlib
-from collections.abc import Callable, Mapping
-from dataclasses import dataclass, field
+from collections import defaultdict
+from collections.abc import Mapping
+from contextlib import suppress
+from dataclasses import replace
 from types import MappingProxyType
 from typing import Final, Self, TypeAlias
 
-import httpx2
+from runlane.probes.egress import Egress, Scope, target_host
+from runlane.probes.http1 import MAX_HEAD_BYTES, ResponseReader
+from runlane.probes.job import BadInput, EgressDenied, ProbeJob, ProbeResult, ProbeTarget
+from runlane.probes.resolver import DnsLookupError
+from runlane.probes.responses import Inconclusive, WebResponse
+from runlane.probes.tls import permissive_context, read_session
+from runlane.tools.outcomes import JobReason
+from runlane.tools.urls import MalformedUrl, Url, parse_url
 
-from runlane.probes.egress import Egress
-from runlane.probes.tls import TlsSession, permissive_context, read_session
-from runlane.tools.urls import Url
-
-_GZIP_OR_ZLIB: Final = 32 + zlib.MAX_WBITS
-_RAW_DEFLATE: Final = -zlib.MAX_WBITS
-
-Decompressor: TypeAlias = Callable[[bytes, int], bytes]
-"""Takes a compressed chunk and the maximum number of bytes to return."""
-
-USER_AGENT: Final = "Mozilla/5.0 (compatible; Runlane)"
 MAX_BODY_BYTES: Final = 1024 * 1024
 """Maximum size of a response body after decompression."""
 
 REQUEST_TIMEOUT_S: Final = 15.0
-"""Time limit of one request, from connecting to reading the last byte."""
+"""Time limit of one request, from sending it to reading the last byte."""
 
-_TIMEOUTS: Final = {"connect": 5.0, "read": 10.0, "write": 5.0, "pool": 10.0}
-_CHARSETS: Final = frozenset(
-    codecs.lookup(name).name
-    for name in (
-        *("utf-8", "latin-1", "iso8859-2", "iso8859-5", "iso8859-9", "iso8859-15", "koi8-r", "utf-16"),
-        *("cp1250", "cp1251", "cp1252", "cp1253", "cp1254", "cp1255", "cp1256", "cp1257"),
-        *("shift_jis", "euc_jp", "iso2022_jp", "gbk", "gb2312", "gb18030", "big5", "euc_kr"),
-    )
-)
+RETRY_DELAY_S: Final = 1.0
+"""The pause before repeating a throttled request that has no Retry-After header."""
+
+TIME_BUDGET: Final = 0.85
+"""The fraction of a job's timeout after which it stops and reports what it has."""
+
+_MAX_RETRY_DELAY_S: Final = 5
+_MAX_FAILED_RETRIES: Final = 3
+_THROTTLED: Final = frozenset({429, 503})
 _HEADERS: Final = {
-    "User-Agent": USER_AGENT,
+    "User-Agent": "Mozilla/5.0 (compatible; Runlane)",
     "Accept": "*/*",
-    "Accept-Encoding": "gzip, deflate",  # the encodings that BoundedBody supports
+    "Accept-Encoding": "gzip, deflate",
     "Connection": "keep-alive",
 }
 _NO_HEADERS: Final[Mapping[str, str]] = MappingProxyType({})
+_TLS_REFUSAL: Final = re.compile(r"ALERT|TLSV1_|UNSUPPORTED_PROTOCOL")
+"""OpenSSL reasons which show that the peer speaks TLS."""
 
-
-class BoundedBody:
-    """A buffer for at most `limit` bytes of a body, counted after decompression to stop zip bombs.
-
-    A body with an unsupported Content-Encoding is stored as received.
-    """
-
-    def __init__(self, limit: int, encoding: str) -> None:
-        self._limit = limit
-        self._encoding = encoding.strip().lower()
-        self._decompressor: Decompressor | None = None
-        if self._encoding in {"gzip", "x-gzip", "deflate"}:
-            self._decompressor = zlib.decompressobj(_GZIP_OR_ZLIB).decompress
-        self._bytes = bytearray()
-        self.is_truncated = False
-        """Whether the body exceeded the limit or failed to decompress."""
-
-    def feed(self, chunk: bytes) -> bool:
-        """Add a received chunk. Return False when the caller should stop reading."""
-        try:
-            self._append(chunk if self._decompressor is None else self._inflate(self._decompressor, chunk))
-        except zlib.error:
-            self.is_truncated = True
-        return not self.is_truncated
-
-    def value(self) -> bytes:
-        return bytes(self._bytes)
-
-    def _append(self, data: bytes) -> None:
-        remaining = self._limit - len(self._bytes)
-        self._bytes += data[:remaining]
-        self.is_truncated = len(data) > remaining
-
-    def _inflate(self, decompressor: Decompressor, chunk: bytes) -> bytes:
-        remaining = self._limit - len(self._bytes) + 1
-        try:
-            return decompressor(chunk, remaining)
-        except zlib.error:
-            if self._encoding != "deflate" or self._bytes:
-                raise
-            # "deflate" means the zlib format, but some servers send raw deflate.
-            raw_deflate = zlib.decompressobj(_RAW_DEFLATE).decompress
-            self._decompressor = raw_deflate
-            return raw_deflate(chunk, remaining)
+_Connection: TypeAlias = tuple[asyncio.StreamReader, asyncio.StreamWriter]
 
 
 class NoHttpResponse(Exception):
-    """The service is unreachable, too slow or did not send a valid HTTP response."""
+    """No HTTP status line arrived."""
+
+    def __init__(self, url: Url, detail: str, reason: JobReason = JobReason.UNREACHABLE) -> None:
+        super().__init__(f"No response from {url}: {detail}")
+        self.inconclusive = Inconclusive(reason, str(self))
 
 
-@dataclass(frozen=True, slots=True)
-class WebResponse:
-    """An HTTP response with any status."""
-
-    url: Url
-    status: int
-    headers: Mapping[str, str]
-    """Names are lower-case; repeated headers are joined with commas."""
-    cookies: tuple[str, ...]
-    """The names of the cookies set."""
-    body: bytes
-    is_truncated: bool
-    elapsed_ms: int
-    """The time until the headers arrived."""
-    tls: TlsSession | None
-
-    @property
-    def content_type(self) -> str:
-        """The lower-case media type without parameters, or an empty string."""
-        return self.headers.get("content-type", "").partition(";")[0].strip().lower()
-
-    @property
-    def is_html(self) -> bool:
-        return self.content_type in {"text/html", "application/xhtml+xml"}
-
-    @property
-    def text(self) -> str:
-        """The body, decoded leniently with its declared charset if supported, otherwise as UTF-8."""
-        _, _, charset = self.headers.get("content-type", "").lower().partition("charset=")
-        try:
-            name = codecs.lookup(charset.partition(";")[0].strip(" \"'")).name
-        except (LookupError, ValueError):
-            name = "utf-8"
-        return self.body.decode(name if name in _CHARSETS else "utf-8", errors="replace")
+class RequestDropped(NoHttpResponse):
+    """The service received the request, then closed the connection or stayed silent."""
 
 
-@dataclass(frozen=True, slots=True)
-class ScopedHeaders:
-    """Custom headers, which may contain credentials, and the only host and port that may receive them."""
-
-    host: str = ""
-    port: int = 0
-    headers: Mapping[str, str] = field(default_factory=dict, repr=False)
-
-    def headers_for(self, url: Url) -> Mapping[str, str]:
-        return self.headers if (url.host, url.port) == (self.host, self.port) else _NO_HEADERS
+class OtherProtocol(NoHttpResponse):
+    """The service accepted the connection but does not speak the URL's protocol."""
 
 
-_NO_CUSTOM_HEADERS: Final = ScopedHeaders()
+def candidate_urls(target: ProbeTarget) -> list[Url]:
+    """Return the URLs to try, in order: the target's URL, or else the root URL for each possible scheme.
+
+    Raises:
+        BadInput: The target has neither a port nor a valid URL.
+    """
+    if target.url is None and target.port is None:
+        raise BadInput("The probe needs target.port or target.url, but the job has neither.")
+    host = target_host(target)
+    authority = f"[{host}]" if ":" in host else host
+    # Try HTTPS first, because many TLS servers respond to plain HTTP with an HTTP error page.
+    schemes = {True: ["https"], False: ["http"], None: ["https", "http"]}[target.tls]
+    texts = [target.url] if target.url else [f"{scheme}://{authority}:{target.port}/" for scheme in schemes]
+    try:
+        return [parse_url(text) for text in texts]
+    except MalformedUrl as error:
+        raise BadInput(f"target.url: {error}") from error
+
+
+def web_result(
+    coverage: Mapping[str, object], problem: Inconclusive | None, *, reachable: bool
+) -> ProbeResult:
+    """Build a completed job's result, which is incomplete if there was a problem."""
+    if problem is None:
+        return ProbeResult(reachable=reachable, coverage=coverage)
+    return ProbeResult(
+        error=problem.detail, reason=problem.reason, complete=False, reachable=reachable, coverage=coverage
+    )
 
 
 class WebClient:
-    """The HTTP connections of one job. Hosts that are not in `addresses` are resolved on first use."""
+    """The HTTP connections of one job. Custom headers are sent only to the job's own host and port.
 
-    def __init__(
-        self, egress: Egress, addresses: Mapping[str, str], custom: ScopedHeaders = _NO_CUSTOM_HEADERS
-    ) -> None:
-        self._egress = egress
-        self._custom = custom
-        self._addresses = dict(addresses)
+    Entering the context resolves the target, and raises `EgressDenied` if it may not be requested.
+    """
+
+    def __init__(self, job: ProbeJob) -> None:
+        self.start = candidate_urls(job.target)[0]
+        self.exclusions = job.options.path_exclusions()
+        self._target = job.target
+        self._egress = Egress(job.options)
+        self._custom_headers = job.options.headers()
         self._context = permissive_context()
-        # Keyed by host, because hosts that share an address must not share TLS connections.
-        self._transports: dict[str, httpx2.AsyncHTTPTransport] = {}
+        self._loop = asyncio.get_running_loop()
+        self._deadline = self._loop.time() + job.options.timeout_s * TIME_BUDGET
+        self._idle: dict[str, list[_Connection]] = defaultdict(list)
+        self._retry_lock = asyncio.Lock()
+        self._failed_retries = 0
+        self._scope: Scope | None = None
 
     async def __aenter__(self) -> Self:
+        self._check_path(self.start)
+        if address := await self._egress.resolve_target(self._target):
+            self._scope = Scope(self._egress, {target_host(self._target): address}, self._target.domain)
+            await self._scope.resolve(self.start.host, self.start.port)
         return self
 
     async def __aexit__(self, *exc_info: object) -> None:
-        for transport in self._transports.values():
-            await transport.aclose()
+        for connections in self._idle.values():
+            for _, writer in connections:
+                writer.transport.abort()
 
     async def get(
         self, url: Url, max_body: int = MAX_BODY_BYTES, headers: Mapping[str, str] = _NO_HEADERS
     ) -> WebResponse:
-        """Send a GET request, retrying once if a kept-alive connection was closed.
+        """Send a GET request and return as much of the response as arrives.
+
+        A throttled request is repeated once after a pause, unless it has extra `headers` such as a login.
 
         Raises:
-            NoHttpResponse: The request failed.
-            EgressDenied: The URL is excluded, or the policy forbids all addresses of its host.
-            DnsLookupError: The DNS query failed.
+            NoHttpResponse: The request failed, or the job has run out of time.
+            EgressDenied: The URL is excluded or out of scope.
         """
-        self._egress.check_exclusions(url.host, url.port)
-        address = await self._resolve(url.host)
-        await self._egress.pace()
-        try:
-            async with asyncio.timeout(REQUEST_TIMEOUT_S):
-                request = _build_request(url, address, self._custom.headers_for(url), headers)
-                return await self._send(request, url, max_body)
-        except (httpx2.TransportError, ssl.SSLError, OSError) as error:
-            raise NoHttpResponse(f"{url}: {type(error).__name__}: {error}") from error
+        self._check_path(url)
+        response = await self._send(url, max_body, headers)
+        if response.status not in _THROTTLED or headers:
+            return response
+        retry_after = response.headers.get("retry-after", "")
+        delay_s = int(retry_after) if re.fullmatch("[0-9]{1,9}", retry_after) else RETRY_DELAY_S
+        async with self._retry_lock:
+            max_delay_s = min(_MAX_RETRY_DELAY_S, self._deadline - self._loop.time())
+            if self._failed_retries < _MAX_FAILED_RETRIES and delay_s <= max_delay_s:
+                await asyncio.sleep(delay_s)
+                response = await self._send(url, max_body, headers)
+                self._failed_retries = self._failed_retries + 1 if response.status in _THROTTLED else 0
+        return response
 
-    async def _send(self, request: httpx2.Request, url: Url, max_body: int) -> WebResponse:
-        may_be_reused = url.host in self._transports
-        try:
-            return await self._exchange(request, url, max_body)
-        except (httpx2.ReadError, httpx2.WriteError, httpx2.RemoteProtocolError):
-            if not may_be_reused:
-                raise
-        await self._egress.pace()
-        return await self._exchange(request, url, max_body)
+    async def find_ban(self, response: WebResponse) -> Inconclusive | None:
+        """Tell whether a refusal applies to the whole site, rather than being a rule for one path.
 
-    async def _resolve(self, host: str) -> str:
-        if host not in self._addresses:
-            addresses = await self._egress.resolve(host)
-            if not addresses:
-                raise NoHttpResponse(f"{host} has no IP address.")
-            self._addresses[host] = addresses[0]
-        return self._egress.check_address(self._addresses[host])
+        The answer is not cached, because a firewall may ban the scanner at any point.
+        """
+        if not response.is_refusal:
+            return None
+        for path in (f"/{secrets.token_hex(12)}", "/"):
+            with suppress(NoHttpResponse, EgressDenied):
+                control = await self.get(replace(response.url, path=path, query=""))
+                if not control.is_refusal and control.inconclusive is None:
+                    return None
+        detail = f"{response.url.origin} refuses all requests with HTTP {response.status}."
+        return Inconclusive(JobReason.BLOCKED, detail)
 
-    async def _exchange(self, request: httpx2.Request, url: Url, max_body: int) -> WebResponse:
-        started = time.monotonic()
-        response = await self._transport(url.host).handle_async_request(request)
-        elapsed_ms = round((time.monotonic() - started) * 1_000)
+    def _check_path(self, url: Url) -> None:
+        if self.exclusions.covers(url):
+            raise EgressDenied(f"{url} is excluded from scanning.")
+
+    async def _send(self, url: Url, max_body: int, headers: Mapping[str, str]) -> WebResponse:
+        is_own_service = (url.host, url.port) == (self.start.host, self.start.port)
+        request = _build_request(url, self._custom_headers if is_own_service else {}, headers)
+        if self._idle[url.origin] and self._loop.time() < self._deadline:
+            await self._egress.pace()
+        if self._loop.time() >= self._deadline:
+            raise NoHttpResponse(url, "The job reached its time limit.", JobReason.INCOMPLETE)
+        if self._idle[url.origin]:
+            try:
+                return await self._exchange(self._idle[url.origin].pop(), url, request, max_body)
+            except NoHttpResponse as error:
+                # The server may have closed the idle connection, or sent more than its Content-Length.
+                if isinstance(error.__cause__, TimeoutError):
+                    raise
+        return await self._exchange(await self._connect(url), url, request, max_body)
+
+    async def _connect(self, url: Url) -> _Connection:
+        if self._scope is None:
+            raise NoHttpResponse(url, "The host has no IP address.", JobReason.UNRESOLVED)
         try:
-            tls = _tls_session(response)
-            body = BoundedBody(max_body, response.headers.get("content-encoding", ""))
-            async for chunk in response.stream:  # type: ignore[union-attr] # always an async stream
-                if not body.feed(chunk):
-                    break
+            async with asyncio.timeout_at(self._deadline):
+                sock = await self._egress.connect(await self._scope.resolve(url.host, url.port), url.port)
+        except (OSError, DnsLookupError) as error:
+            raise NoHttpResponse(url, _describe(error)) from error
+        if url.scheme == "http":
+            return await asyncio.open_connection(sock=sock, limit=MAX_HEAD_BYTES)
+        try:
+            async with self._timeout(REQUEST_TIMEOUT_S / 2):
+                return await asyncio.open_connection(
+                    sock=sock, limit=MAX_HEAD_BYTES, ssl=self._context, server_hostname=url.host
+                )
+        except OSError as error:
+            if _is_tls_refusal(error) or self._target.tls:
+                raise NoHttpResponse(url, _describe(error), JobReason.TLS_REJECTED) from error
+            raise OtherProtocol(url, _describe(error)) from error
+
+    def _timeout(self, limit_s: float) -> asyncio.Timeout:
+        return asyncio.timeout_at(min(self._deadline, self._loop.time() + limit_s))
+
+    async def _exchange(
+        self, connection: _Connection, url: Url, request: bytes, max_body: int
+    ) -> WebResponse:
+        stream, writer = connection
+        reader = ResponseReader()
+        started = answered = self._loop.time()
+        is_reusable = False
+        failure = session = None
+        try:
+            if not writer.is_closing():
+                session = read_session(writer.get_extra_info("ssl_object")) if url.scheme == "https" else None
+                writer.write(request)
+            async with self._timeout(REQUEST_TIMEOUT_S):
+                await reader.read_head(stream)
+                answered = self._loop.time()
+                is_reusable = await reader.read_body(stream, max_body)
+        except (OSError, EOFError, ValueError) as error:
+            failure = error
         finally:
-            await response.aclose()
+            if is_reusable:
+                self._idle[url.origin].append(connection)
+            else:
+                writer.transport.abort()
+        if reader.status is None:
+            if _is_tls_refusal(failure):  # TLS 1.3 rejects a client only after the handshake.
+                raise NoHttpResponse(url, _describe(failure), JobReason.TLS_REJECTED) from failure
+            kind = OtherProtocol if isinstance(failure, ValueError) else RequestDropped
+            raise kind(url, _describe(failure)) from failure
         return WebResponse(
             url=url,
-            status=response.status_code,
-            headers={name.lower(): value for name, value in response.headers.items()},
-            cookies=tuple(
-                cookie.partition("=")[0].strip() for cookie in response.headers.get_list("set-cookie")
-            ),
-            body=body.value(),
-            is_truncated=body.is_truncated,
-            elapsed_ms=elapsed_ms,
-            tls=tls,
+            status=reader.status,
+            headers=reader.headers,
+            cookies=tuple(reader.cookies),
+            body=reader.body.value(),
+            is_truncated=reader.body.is_truncated or failure is not None,
+            elapsed_ms=round((answered - started) * 1_000),
+            tls=session,
+            error=_describe(failure) if failure else None,
         )
 
-    def _transport(self, host: str) -> httpx2.AsyncHTTPTransport:
-        if host not in self._transports:
-            self._transports[host] = httpx2.AsyncHTTPTransport(
-                verify=self._context,
-                trust_env=False,
-                limits=httpx2.Limits(max_connections=10, max_keepalive_connections=10, keepalive_expiry=5.0),
-            )
-        return self._transports[host]
 
-
-def _build_request(url: Url, address: str, *added: Mapping[str, str]) -> httpx2.Request:
-    literal = f"[{address}]" if ":" in address else address
-    headers = httpx2.Headers(_HEADERS)
-    for extra in added:
-        headers.update(extra)  # case-insensitive
+def _build_request(url: Url, *added: Mapping[str, str]) -> bytes:
+    lines = {
+        name.lower(): f"{name}: {value}\r\n"
+        for headers in ({"Host": url.authority}, _HEADERS, *added)
+        for name, value in headers.items()
+    }
     target = f"{url.path}?{url.query}" if url.query else url.path
-    return httpx2.Request(
-        "GET",
-        f"{url.scheme}://{literal}:{url.port}/",
-        headers=[("Host", url.authority), *headers.items()],
-        extensions={"timeout": _TIMEOUTS, "sni_hostname": url.host, "target": target.encode()},
-    )
+    return f"GET {target} HTTP/1.1\r\n{''.join(lines.values())}\r\n".encode()
 
 
-def _tls_session(response: httpx2.Response) -> TlsSession | None:
-    stream = response.extensions.get("network_stream")
-    connection = stream.get_extra_info("ssl_object") if stream is not None else None
-    return read_session(connection) if connection is not None else None
+def _is_tls_refusal(error: Exception | None) -> bool:
+    return isinstance(error, ssl.SSLError) and _TLS_REFUSAL.search(str(error)) is not None
+
+
+def _describe(error: Exception | None) -> str:
+    if isinstance(error, TimeoutError):
+        return "The request timed out."
+    if isinstance(error, ConnectionRefusedError):
+        return "The connection was refused."
+    return str(error) or "The connection was closed."

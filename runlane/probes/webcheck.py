@@ -1,111 +1,188 @@
 """Read-only vulnerability checks for a web service, chosen for a low false positive rate.
 
+The root is checked first, then the directories of earlier findings, then those that a crawl reveals.
 Default credentials are tried only if the step sets `default_logins`, because login attempts are intrusive.
 """
 
 import base64
 import secrets
 import sys
-from collections.abc import Mapping
-from datetime import UTC, datetime
-from types import MappingProxyType
+from collections.abc import Callable, Mapping
+from dataclasses import replace
 from typing import Final
 
 from runlane.probes import checks
-from runlane.probes.egress import Egress, target_host
-from runlane.probes.job import Emit, ProbeJob, ProbeResult
+from runlane.probes.job import EgressDenied, Emit, ProbeJob, ProbeResult
+from runlane.probes.responses import Inconclusive, WebResponse, resolve_link
 from runlane.probes.stream import serve_stream
-from runlane.probes.web import NoHttpResponse, ScopedHeaders, WebClient, WebResponse
-from runlane.probes.webprobe import candidate_urls
+from runlane.probes.web import NoHttpResponse, WebClient, web_result
+from runlane.probes.webcrawl import DEFAULT_PAGES, MAX_PAGES, Crawler, Link
+from runlane.probes.webprobe import follow_redirects
 from runlane.tools import TOOLS
+from runlane.tools.outcomes import JobReason
+from runlane.tools.paths import MAX_KNOWN_URLS
 from runlane.tools.urls import Url, parse_url
 
+DEFAULT_DIRECTORIES: Final = 50
+MAX_DIRECTORIES: Final = 500
+
+_LISTING: Final = "directory-listing"
 _FILE_CHECKS: Final = {
     "exposed-git": (".git/HEAD", checks.find_exposed_git),
     "exposed-env": (".env", checks.find_exposed_env),
 }
 _MAX_BODY_BYTES: Final = 256 * 1024
-_NO_HEADERS: Final[Mapping[str, str]] = MappingProxyType({})
+_MAX_DIRECTORY_DEPTH: Final = 8
 
 
 async def run_job(job: ProbeJob, emit: Emit) -> ProbeResult:
-    egress = Egress(job.options)
-    start = parse_url(candidate_urls(job.target)[0].origin)
-    address = await egress.resolve_target(job.target)
-    if address is None:
-        return ProbeResult(complete=False, coverage={"url": start.origin, "checks": []})
-    host = target_host(job.target)
-    headers = ScopedHeaders(host, start.port, job.options.headers())
-    async with WebClient(egress, {host: address}, headers) as client:
-        may_log_in = job.options.values.get("default_logins") is True
-        checker = _Checker(client, start, emit, may_log_in=may_log_in)
-        await checker.run()
-    coverage = {"url": start.origin, "checks": checker.completed}
-    return ProbeResult(complete=checker.is_complete, reachable=bool(checker.completed), coverage=coverage)
+    async with WebClient(job) as client:
+        return await _Checker(client, job, emit).run()
 
 
 class _Checker:
-    """The checks of one service. `completed` lists those that received the responses they need."""
-
-    def __init__(self, client: WebClient, start: Url, emit: Emit, *, may_log_in: bool) -> None:
-        self.completed: list[str] = []
-        self.is_complete = True
+    def __init__(self, client: WebClient, job: ProbeJob, emit: Emit) -> None:
         self._client = client
-        self._start = start
+        self._job = job
         self._emit = emit
-        self._may_log_in = may_log_in
+        self._root = parse_url(client.start.origin)
+        self._is_reachable = False
+        self._problem: Inconclusive | None = None
+        self._covered: list[str] = []
+        """The checks that were conclusive at the root."""
+        self._settled: set[str] = set()
+        """The paths at which a check was conclusive."""
+        self._directories: set[str] = set()
 
-    async def run(self) -> None:
-        root = await self._get(self._start)
-        if root is None:
+    async def run(self) -> ProbeResult:
+        root = await self._check_directory("/")
+        if root is not None:
+            await self._check_headers(root)
+            if self._job.options.values.get("default_logins") is True:
+                await self._check_logins(root)
+        known = [url for text in self._job.target.known_urls if (url := self._root.join(text))]
+        known = [url for url in known if url.path != "/"]
+        if self._covered:
+            await self._check_subdirectories({_finding_directory(url) for url in known} - {"/"})
+        coverage: dict[str, object] = {"url": self._root.origin, "checks": self._covered}
+        if unsettled := {str(url) for url in known if url.path not in self._settled}:
+            coverage["inconclusive"] = sorted(unsettled)
+        problem = self._problem
+        if problem and self._is_reachable and problem.reason is JobReason.UNREACHABLE:
+            problem = replace(problem, reason=JobReason.INCOMPLETE)
+        # The coverage is accurate despite any problem, provided that the job lists every earlier finding.
+        is_complete = bool(self._covered) and len(self._job.target.known_urls) < MAX_KNOWN_URLS
+        return replace(web_result(coverage, problem, reachable=self._is_reachable), complete=is_complete)
+
+    async def _check_subdirectories(self, known: set[str]) -> None:
+        for path in sorted(known):
+            await self._check_directory(path)
+        limit = self._job.options.integer("max_directories", DEFAULT_DIRECTORIES, 0, MAX_DIRECTORIES)
+        if limit == 0:
             return
-        await self._report("directory-listing", root.url, checks.find_listing(root))
-        await self._report("missing-security-headers", root.url, checks.find_missing_headers(root))
-        if root.tls is not None:
-            now = datetime.now(UTC)
-            await self._report("tls-expired", root.url, checks.find_expired_certificate(root.tls, now))
-            await self._report(
-                "tls-self-signed", root.url, checks.find_self_signed_certificate(root.tls, now)
-            )
-        if self._may_log_in:
-            await self._check_logins(root)
-        await self._check_files()
+        max_pages = self._job.options.integer("max_pages", DEFAULT_PAGES, 1, MAX_PAGES)
+        crawler = Crawler(self._client, max_pages, self._collect_directories)
+        await crawler.run()
+        self._note(crawler.problem)
+        paths = sorted(self._directories, key=lambda path: (path.count("/"), path))
+        if len(paths) > limit:
+            detail = f"Only {limit} of {len(paths)} directories were checked. Raise max_directories."
+            self._note(Inconclusive(JobReason.INCOMPLETE, detail))
+        for path in paths[:limit]:
+            if path not in known:
+                await self._check_directory(path)
+
+    async def _collect_directories(self, link: Link, response: WebResponse | None) -> None:
+        urls = [link.url] if link.is_followed else []
+        for tag in response.page.tags if response else ():
+            reference = tag.attributes.get("href" if tag.name == "link" else "src")
+            if reference and (url := resolve_link(link.url, reference)) and url.origin == self._root.origin:
+                urls.append(url)
+        for url in urls:
+            path = "/"
+            for segment in url.path.split("/")[1:-1][:_MAX_DIRECTORY_DEPTH]:
+                if segment in ("", ".git") or len(self._directories) >= 10 * MAX_DIRECTORIES:
+                    break
+                path += f"{segment}/"
+                self._directories.add(path)
+
+    async def _check_directory(self, path: str) -> WebResponse | None:
+        """Look for a listing and exposed files, and return the directory's own response."""
+        index = await self._get(path)
+        if index is not None:
+            await self._report(_LISTING, index, checks.find_listing(index))
+        for check, (name, find) in _FILE_CHECKS.items():
+            await self._check_file(check, path, name, find)
+        return index
+
+    async def _check_file(
+        self, check: str, directory: str, name: str, find: Callable[[WebResponse], str | None]
+    ) -> None:
+        response = await self._get(directory + name)
+        if response is None:
+            return
+        evidence = find(response)
+        # If a random path matches too, the server has a catch-all page.
+        if evidence and (baseline := await self._get(directory + secrets.token_hex(12))) and find(baseline):
+            evidence = None
+        await self._report(check, response, evidence)
+
+    async def _check_headers(self, root: WebResponse) -> None:
+        chain, problem = await follow_redirects(self._client, root, same_origin=True)
+        page = chain[-1]
+        has_all_headers = page.error is not None and bool(page.body)
+        if problem is None or has_all_headers:
+            evidence = checks.find_missing_headers(page)
+            await self._report("missing-security-headers", replace(page, url=root.url), evidence)
+        self._note(problem)
 
     async def _check_logins(self, root: WebResponse) -> None:
-        evidence = None
-        if checks.requires_basic_auth(root):
-            for name, password in checks.DEFAULT_LOGINS:
-                token = base64.b64encode(f"{name}:{password}".encode()).decode()
-                response = await self._get(root.url, {"Authorization": f"Basic {token}"})
-                if response is None:
-                    return
-                evidence = checks.find_default_login(response, name)
-                if evidence is not None:
-                    break
-        await self._report("default-login", root.url, evidence)
+        for name, password in checks.DEFAULT_LOGINS if checks.requires_basic_auth(root) else ():
+            token = base64.b64encode(f"{name}:{password}".encode()).decode()
+            response = await self._get("/", {"Authorization": f"Basic {token}"})
+            if response is None or not await self._is_conclusive(response):
+                return
+            if evidence := checks.find_default_login(response, name):
+                await self._report("default-login", response, evidence)
+                return
+        await self._report("default-login", root, None)
 
-    async def _check_files(self) -> None:
-        # A random path is the baseline: if it matches a check, the server has a catch-all page.
-        baseline = await self._get(parse_url(f"{self._start.origin}{secrets.token_hex(12)}"))
-        if baseline is None:
-            return
-        for check, (path, find) in _FILE_CHECKS.items():
-            response = await self._get(parse_url(f"{self._start.origin}{path}"))
-            if response is not None:
-                evidence = find(response) if find(baseline) is None else None
-                await self._report(check, response.url, evidence)
-
-    async def _report(self, check: str, url: Url, evidence: str | None) -> None:
-        self.completed.append(check)
+    async def _report(self, check: str, response: WebResponse, evidence: str | None) -> None:
         if evidence is not None:
-            await self._emit(checks.CHECKS[check].finding(url, evidence))
+            await self._emit(checks.CHECKS[check].finding(response.url, evidence))
+        elif not await self._is_conclusive(response):
+            return
+        self._settled.add(response.url.path)
+        if _finding_directory(response.url) == "/":
+            self._covered.append(check)
 
-    async def _get(self, url: Url, headers: Mapping[str, str] = _NO_HEADERS) -> WebResponse | None:
+    async def _is_conclusive(self, response: WebResponse) -> bool:
+        """Return whether the response is about its URL, rather than about the server or the scanner."""
+        problem = response.inconclusive
+        if problem is None and response.redirect is not None:
+            _, problem = await follow_redirects(self._client, response, same_origin=True)
+        problem = problem or await self._client.find_ban(response)
+        self._note(problem)
+        return problem is None
+
+    async def _get(self, path: str, headers: Mapping[str, str] | None = None) -> WebResponse | None:
         try:
-            return await self._client.get(url, _MAX_BODY_BYTES, headers)
-        except NoHttpResponse:
-            self.is_complete = False
+            response = await self._client.get(replace(self._root, path=path), _MAX_BODY_BYTES, headers or {})
+        except EgressDenied:
             return None
+        except NoHttpResponse as error:
+            self._note(error.inconclusive)
+            return None
+        self._is_reachable = True
+        return response
+
+    def _note(self, problem: Inconclusive | None) -> None:
+        self._problem = self._problem or problem
+
+
+def _finding_directory(url: Url) -> str:
+    """Return the directory whose checks report findings at `url`."""
+    return url.path.removesuffix(".git/HEAD").rpartition("/")[0] + "/"
 
 
 if __name__ == "__main__":

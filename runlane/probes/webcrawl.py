@@ -1,25 +1,27 @@
 """A breadth-first crawler for one origin, starting from its root, robots.txt and sitemap.xml.
 
 Paths in robots.txt are treated as links. Forms are never submitted: the action of a GET form is requested
-without fields, and other actions are only reported.
+without fields. Other actions, excluded paths and links that change state are only reported.
 """
 
 import asyncio
 import re
 import sys
-from collections.abc import Iterable, Iterator
-from dataclasses import dataclass
+from collections.abc import Awaitable, Callable, Iterable, Iterator, Sequence
+from contextlib import suppress
+from dataclasses import dataclass, replace
 from typing import Final
 
-from runlane.probes.egress import Egress, target_host
-from runlane.probes.html import HtmlPage, read_page
+from runlane.probes.html import decode_entities
+from runlane.probes.http1 import BoundedBody
 from runlane.probes.job import EgressDenied, Emit, ProbeJob, ProbeResult
-from runlane.probes.resolver import DnsLookupError
+from runlane.probes.responses import Inconclusive, WebResponse, resolve_link
 from runlane.probes.stream import serve_stream
-from runlane.probes.web import NoHttpResponse, ScopedHeaders, WebClient, WebResponse
-from runlane.probes.webprobe import candidate_urls
+from runlane.probes.web import NoHttpResponse, WebClient, web_result
 from runlane.tools import TOOLS
-from runlane.tools.urls import Url, parse_url
+from runlane.tools.hosts import is_under
+from runlane.tools.outcomes import JobReason
+from runlane.tools.urls import Url
 
 MAX_DEPTH: Final = 3
 """Maximum link distance from the root. A redirect, robots.txt entry or sitemap entry counts as one."""
@@ -30,189 +32,233 @@ MAX_URLS: Final = 10_000
 """The limit on reported URLs, including those not requested."""
 
 _MAX_BODY_BYTES: Final = 512 * 1024
+_MAX_NAMES: Final = 200
 _CONCURRENCY: Final = 8
 _MAX_SITEMAPS: Final = 5
-_LOCATION: Final = re.compile(r"<loc>\s*([^<\s]{1,4096})\s*</loc>", re.IGNORECASE)
-_ROBOTS_LINE: Final = re.compile(r"^(allow|disallow|sitemap)\s*:\s*(\S{1,4096})", re.IGNORECASE)
-_REFRESH: Final = re.compile(r"url\s*=\s*['\"]?([^'\"]{1,4000})", re.IGNORECASE)
-_LINE_BREAKS: Final = re.compile(r"[\t\r\n]")
+_LOCATION: Final = re.compile(
+    r"<(?:\w{1,20}:)?loc>(?:\s*<!\[CDATA\[([^<>]{1,4000})\]\]>\s*|([^<]{1,4000}))</", re.IGNORECASE
+)
+_ROBOTS_LINE: Final = re.compile(r"^(allow|disallow|sitemap)\s*:\s*([^\s#]{1,4096})", re.IGNORECASE)
+_HOST: Final = re.compile(r"(?://|\\/\\/)([a-z0-9_][a-z0-9_.-]{2,252})")
+_ACTION_ATTRIBUTES: Final = ("data-method", "data-turbo-method", "data-confirm", "data-turbo-confirm")
+"""Rails, Phoenix and Yii mark links that change state with these."""
 
 
 @dataclass(frozen=True, slots=True)
-class _Link:
+class Link:
     url: Url
     source: str
     is_followed: bool = True
+    depth: int = 0
 
 
 async def run_job(job: ProbeJob, emit: Emit) -> ProbeResult:
-    egress = Egress(job.options)
-    start = candidate_urls(job.target)[0]
-    address = await egress.resolve_target(job.target)
-    coverage = {"scope": start.origin}
-    if address is None:
-        return ProbeResult(complete=False, coverage=coverage)
-    host = target_host(job.target)
-    headers = ScopedHeaders(host, start.port, job.options.headers())
-    async with WebClient(egress, {host: address}, headers) as client:
-        pages = job.options.integer("max_pages", DEFAULT_PAGES, 1, MAX_PAGES)
-        crawl = _Crawl(client, start, pages, emit)
-        await crawl.run()
-    return ProbeResult(complete=crawl.is_complete, reachable=crawl.is_reachable, coverage=coverage)
+    async def report(link: Link, response: WebResponse | None) -> None:
+        await emit(
+            {
+                "url": str(link.url),
+                "status": response.status if response else None,
+                "content_type": response.headers.get("content-type") if response else None,
+                "depth": link.depth,
+                "source": link.source,
+                "names": find_names([response], job.target.domain) if response else [],
+            }
+        )
+
+    async with WebClient(job) as client:
+        crawler = Crawler(client, job.options.integer("max_pages", DEFAULT_PAGES, 1, MAX_PAGES), report)
+        await crawler.run()
+    coverage: dict[str, object] = {"scope": client.start.origin}
+    if crawler.hidden:
+        coverage["inconclusive"] = sorted(crawler.hidden)
+    return web_result(coverage, crawler.problem, reachable=crawler.is_reachable)
 
 
-class _Crawl:
-    def __init__(self, client: WebClient, start: Url, pages: int, emit: Emit) -> None:
-        self.is_complete = True
+class Crawler:
+    """A crawl that calls `on_url` once for each URL, with None if it was not requested or did not respond."""
+
+    def __init__(
+        self, client: WebClient, max_pages: int, on_url: Callable[[Link, WebResponse | None], Awaitable[None]]
+    ) -> None:
+        self.problem: Inconclusive | None = None
+        """The first reason why links may have been missed."""
         self.is_reachable = False
+        self.hidden: set[str] = set()
+        """URLs that are excluded or need authorization. Pages below them may exist unseen."""
         self._client = client
-        self._start = start
-        self._pages_left = pages
-        self._emit = emit
-        self._found: set[str] = set()
-        self._slots = asyncio.Semaphore(_CONCURRENCY)
+        self._start = client.start
+        self._pages_left = max_pages
+        self._on_url = on_url
+        self._found = {self._start}
+        self._refusal: WebResponse | None = None
 
     async def run(self) -> None:
-        level = self._take_new([_Link(self._start, "start")])
-        for depth in range(MAX_DEPTH + 1):
-            responses = await self._visit(level)
-            if depth == 0 and responses == [None]:
-                self.is_complete = False
-                return
-            await self._report(level, responses, depth)
-            if depth == MAX_DEPTH:
-                return
-            links = await self._read_indexes() if depth == 0 else []
-            for response in responses:
-                links += find_links(response) if response is not None else ()
-            level = self._take_new(links)
+        level = [Link(self._start, "start")]
+        for depth in range(1, MAX_DEPTH + 2):
+            current, level = level, []
+            for offset in range(0, len(current), _CONCURRENCY):
+                links = await self._visit(current[offset : offset + _CONCURRENCY])
+                if depth == 1:
+                    links = await self._read_indexes() + links
+                if depth <= MAX_DEPTH:
+                    level += self._take_new(links, depth)
+        if self.problem is None and self._refusal is not None:
+            self.problem = await self._client.find_ban(self._refusal)
 
-    def _take_new(self, links: Iterable[_Link]) -> list[_Link]:
-        """Return the unseen same-origin links, up to `MAX_URLS` in total."""
-        fresh = []
+    def _note(self, reason: JobReason, detail: str) -> None:
+        self.problem = self.problem or Inconclusive(reason, detail)
+
+    def _take_new(self, links: Iterable[Link], depth: int) -> Iterator[Link]:
+        """Yield the unseen same-origin links, up to `MAX_URLS` in total."""
         for link in links:
-            if link.url.origin != self._start.origin or str(link.url) in self._found:
+            if link.url.origin != self._start.origin or link.url in self._found:
                 continue
             if len(self._found) >= MAX_URLS:
-                self.is_complete = False
+                self._note(JobReason.INCOMPLETE, f"The crawl stopped at its limit of {MAX_URLS} URLs.")
                 break
-            self._found.add(str(link.url))
-            fresh.append(link)
-        return fresh
+            self._found.add(link.url)
+            yield replace(link, depth=depth)
 
-    async def _visit(self, level: list[_Link]) -> list[WebResponse | None]:
-        """Request the links. The result has None for each one that was skipped or failed."""
-        selected = []
-        for link in level:
-            selected.append(link.is_followed and self._pages_left > 0)
-            self._pages_left -= selected[-1]
-            self.is_complete &= selected[-1] or not link.is_followed
+    async def _visit(self, links: Sequence[Link]) -> list[Link]:
+        """Request the links concurrently, report them in order and return the links on their pages."""
         async with asyncio.TaskGroup() as group:
-            visits = [
-                group.create_task(self._get(link.url)) if is_selected else None
-                for link, is_selected in zip(level, selected, strict=True)
-            ]
-        return [visit.result() if visit is not None else None for visit in visits]
+            visits = [group.create_task(self._follow(link)) for link in links]
+        found: list[Link] = []
+        for link, visit in zip(links, visits, strict=True):
+            response = visit.result()
+            if self.is_reachable:
+                await self._on_url(link, response)
+            found += find_links(response) if response else ()
+            await asyncio.sleep(0)  # Parsing large pages must not starve the other jobs.
+        return found
+
+    async def _follow(self, link: Link) -> WebResponse | None:
+        if not link.is_followed:
+            return None
+        if self._client.exclusions.covers(link.url):
+            if replace(self._client.exclusions, allows_unsafe=True).covers(link.url):
+                self.hidden.add(str(link.url))
+            return None
+        if self._pages_left <= 0:
+            self._note(JobReason.INCOMPLETE, "The crawl stopped at its page limit. Raise max_pages.")
+            return None
+        self._pages_left -= 1
+        response = await self._get(link.url)
+        if response is not None and (response.is_refusal or response.status == 401):
+            self.hidden.add(str(link.url))
+            self._refusal = response if response.is_refusal else self._refusal
+        return response
 
     async def _get(self, url: Url) -> WebResponse | None:
-        async with self._slots:
-            try:
-                response = await self._client.get(url, _MAX_BODY_BYTES)
-            except (NoHttpResponse, DnsLookupError, EgressDenied):
-                self.is_complete = False
-                return None
-            self.is_reachable = True
-            return response
+        try:
+            response = await self._client.get(url, _MAX_BODY_BYTES)
+        except EgressDenied:
+            return None
+        except NoHttpResponse as error:
+            self._note(JobReason.INCOMPLETE if self.is_reachable else error.inconclusive.reason, str(error))
+            return None
+        if self.problem and not self.is_reachable:
+            self.problem = replace(self.problem, reason=JobReason.INCOMPLETE)
+        self.is_reachable = True
+        self.problem = self.problem or response.inconclusive
+        if response.is_truncated and (response.is_html or response.content_type.endswith("/xml")):
+            self._note(JobReason.INCOMPLETE, f"Only the first {_MAX_BODY_BYTES} bytes of {url} were read.")
+        return response
 
-    async def _report(self, level: list[_Link], responses: list[WebResponse | None], depth: int) -> None:
-        for link, response in zip(level, responses, strict=True):
-            await self._emit(
-                {
-                    "url": str(link.url),
-                    "status": response.status if response else None,
-                    "content_type": response.headers.get("content-type") if response else None,
-                    "depth": depth,
-                    "source": link.source,
-                }
-            )
-
-    async def _read_indexes(self) -> list[_Link]:
+    async def _read_indexes(self) -> list[Link]:
         """Return the links from robots.txt, followed by those from sitemaps."""
-        robots = await self._get(self._url("/robots.txt"))
-        lines = _robots_lines(robots) if robots is not None and robots.status == 200 else []
-        links = [
-            _Link(url, "robots")
-            for kind, value in lines
-            if kind != "sitemap" and (url := _join(self._start, value.partition("*")[0].rstrip("$")))
-        ]
-        sitemaps = [self._url("/sitemap.xml")]
-        sitemaps += [url for kind, value in lines if kind == "sitemap" and (url := _join(self._start, value))]
-        return links + [_Link(url, "sitemap") for url in await self._read_sitemaps(sitemaps)]
+        robots = await self._get(replace(self._start, path="/robots.txt", query=""))
+        if not self.is_reachable:
+            return []
+        links, sitemaps = [], [replace(self._start, path="/sitemap.xml", query="")]
+        for kind, value in _robots_lines(robots) if robots is not None and robots.status == 200 else ():
+            if url := resolve_link(self._start, value.partition("*")[0].rstrip("$")):
+                if kind == "sitemap":
+                    sitemaps.append(url)
+                else:
+                    links.append(Link(url, "robots"))
+        return links + [Link(url, "sitemap") for url in await self._read_sitemaps(sitemaps)]
 
     async def _read_sitemaps(self, queue: list[Url]) -> list[Url]:
         found: list[Url] = []
-        seen: set[str] = set()
-        for url in queue:  # Sitemap indexes extend the queue during iteration.
-            if url.origin != self._start.origin or str(url) in seen or len(seen) >= _MAX_SITEMAPS:
+        seen: set[Url] = set()
+        for url in queue:  # Sitemap indexes and redirects extend the queue during iteration.
+            if url.origin != self._start.origin or url in seen:
                 continue
-            seen.add(str(url))
+            if len(seen) >= _MAX_SITEMAPS:
+                self._note(JobReason.INCOMPLETE, f"Only the first {_MAX_SITEMAPS} sitemaps were read.")
+                break
+            seen.add(url)
             response = await self._get(url)
-            if response is None or response.status != 200 or response.is_html:
-                continue
-            text = response.text
-            urls = [entry for match in _LOCATION.finditer(text) if (entry := _join(url, match[1]))]
-            (queue if "<sitemapindex" in text else found).extend(urls[:MAX_URLS])
+            if response is not None and response.redirect is not None:
+                queue.append(response.redirect)
+            elif response is not None and response.status == 200:
+                text = _sitemap_text(response)
+                (queue if "sitemapindex" in text[:2_000] else found).extend(_sitemap_urls(url, text))
         return found
 
-    def _url(self, path: str) -> Url:
-        return parse_url(f"{self._start.origin}{path[1:]}")
 
-
-def find_links(response: WebResponse) -> list[_Link]:
+def find_links(response: WebResponse) -> list[Link]:
     """Return the page's scripts, links and forms in document order, then any redirect target."""
-    links = list(_page_links(response.url, read_page(response.text))) if response.is_html else []
-    location = response.headers.get("location") if 300 <= response.status < 400 else None
-    if location and (url := _join(response.url, location)):
-        links.append(_Link(url, "link"))
+    links = []
+    base = response.url
+    for tag in response.page.tags:
+        attributes = tag.attributes
+        reference, source, is_followed = tag.refresh_url, "link", True
+        match tag.name:
+            case "base":
+                base = resolve_link(response.url, attributes.get("href", "")) or base
+            case "a" | "area":
+                reference = attributes.get("href")
+                is_marked = any(attributes.get(name, "get").lower() != "get" for name in _ACTION_ATTRIBUTES)
+                is_followed = not is_marked and "confirm(" not in attributes.get("onclick", "")
+            case "iframe" | "frame":
+                reference = attributes.get("src")
+            case "script":
+                reference, source = attributes.get("src"), "script"
+            case "form":
+                reference, source = attributes.get("action", ""), "form"
+                is_followed = attributes.get("method", "get").strip().lower() == "get"
+        if reference is not None and (url := resolve_link(base, reference)):
+            links.append(Link(url, source, is_followed))
+    if response.redirect is not None:
+        links.append(Link(response.redirect, "link"))
     return links
 
 
-def _page_links(url: Url, page: HtmlPage) -> Iterator[_Link]:
-    base = url
-    for tag in page.tags:
-        attributes = tag.attributes
-        match tag.name:
-            case "base":
-                base = _join(url, attributes.get("href", "")) or base
-            case "a" | "area" if "href" in attributes:
-                yield from _link(base, attributes["href"], "link")
-            case "iframe" | "frame" if "src" in attributes:
-                yield from _link(base, attributes["src"], "link")
-            case "script" if "src" in attributes:
-                yield from _link(base, attributes["src"], "script")
-            case "form":
-                is_get = attributes.get("method", "get").strip().lower() == "get"
-                yield from _link(base, attributes.get("action", ""), "form", is_followed=is_get)
-            case "meta" if attributes.get("http-equiv", "").lower() == "refresh":
-                refresh = _REFRESH.search(attributes.get("content", ""))
-                yield from _link(base, refresh[1], "link") if refresh else ()
-
-
-def _link(base: Url, reference: str, source: str, *, is_followed: bool = True) -> Iterator[_Link]:
-    if url := _join(base, reference):
-        yield _Link(url, source, is_followed)
-
-
-def _join(base: Url, reference: str) -> Url | None:
-    """Resolve a reference as browsers do. Return None if the result is not an HTTP(S) URL."""
-    return base.join(_LINE_BREAKS.sub("", reference).strip().replace(" ", "%20"))
+def find_names(responses: Sequence[WebResponse], domain: str | None) -> list[str]:
+    """Return the other host names in `domain` that occur in URLs in the headers, markup or scripts."""
+    if domain is None:
+        return []
+    names = {
+        name.rstrip(".")
+        for response in responses
+        for text in (*response.headers.values(), response.body.decode("latin-1"))
+        for name in _HOST.findall(text.lower())
+    }
+    return sorted(name for name in names - {responses[0].url.host} if is_under(name, domain))[:_MAX_NAMES]
 
 
 def _robots_lines(response: WebResponse) -> list[tuple[str, str]]:
-    if response.is_html:
+    if response.page.tags:
         return []
     matches = (_ROBOTS_LINE.match(line.strip()) for line in response.text.splitlines()[:5_000])
     return [(match[1].lower(), match[2]) for match in matches if match]
+
+
+def _sitemap_text(response: WebResponse) -> str:
+    if not response.body.startswith(b"\x1f\x8b"):
+        return response.text
+    body = BoundedBody(_MAX_BODY_BYTES, "gzip")
+    with suppress(ValueError):
+        body.feed(response.body)
+    return body.value().decode(errors="replace")
+
+
+def _sitemap_urls(base: Url, text: str) -> Iterator[Url]:
+    for literal, escaped in _LOCATION.findall(text)[:MAX_URLS]:
+        if url := resolve_link(base, literal or decode_entities(escaped)):
+            yield url
 
 
 if __name__ == "__main__":

@@ -1,127 +1,140 @@
-"""An HTTP probe that records a service's response to `GET /` and its redirect chain.
+"""An HTTP probe that records a service's response to `GET /` and the page that it redirects to.
 
 A port that does not speak HTTP gives a valid empty result.
 """
 
 import hashlib
+import re
 import sys
-from contextlib import suppress
+from dataclasses import replace
 from datetime import UTC, datetime
 from typing import Final
 
-from runlane.probes.egress import Egress, target_host
-from runlane.probes.html import HtmlPage, read_page
-from runlane.probes.job import BadInput, EgressDenied, Emit, ProbeJob, ProbeResult, ProbeTarget
-from runlane.probes.resolver import DnsLookupError
+from runlane.probes.job import EgressDenied, Emit, ProbeJob, ProbeResult
+from runlane.probes.responses import Inconclusive, WebResponse, resolve_link
 from runlane.probes.stream import serve_stream
 from runlane.probes.technologies import find_technologies
 from runlane.probes.tls import describe_session
-from runlane.probes.web import NoHttpResponse, ScopedHeaders, WebClient, WebResponse
+from runlane.probes.web import (
+    NoHttpResponse,
+    OtherProtocol,
+    RequestDropped,
+    WebClient,
+    candidate_urls,
+    web_result,
+)
+from runlane.probes.webcrawl import find_names
 from runlane.tools import TOOLS
-from runlane.tools.urls import MalformedUrl, Url, parse_url
+from runlane.tools.outcomes import JobReason
+from runlane.tools.urls import Url
 
 MAX_REDIRECTS: Final = 5
 """The egress policy checks every hop."""
 
 _MAX_ICON_BYTES: Final = 256 * 1024
-_REDIRECTS: Final = frozenset({301, 302, 303, 307, 308})
+_FALLBACK_PATH: Final = "/robots.txt"
+_NEEDS_TLS: Final = re.compile(rb"sent to HTTPS port|SSL-enabled server port|to an HTTPS server|requires TLS")
+"""The errors with which nginx, Apache, Go and Tomcat answer plain HTTP on a TLS port."""
 
 
 async def run_job(job: ProbeJob, emit: Emit) -> ProbeResult:
     """Probe one port of one host."""
-    egress = Egress(job.options)
-    host = target_host(job.target)
-    candidates = candidate_urls(job.target)
-    port = candidates[0].port
-    address = await egress.resolve_target(job.target)
-    coverage = {"host": host, "port": port}
-    if address is None:
-        return ProbeResult(coverage=coverage)
-    async with WebClient(egress, {host: address}, ScopedHeaders(host, port, job.options.headers())) as client:
-        for url in candidates:
+    async with WebClient(job) as client:
+        coverage = {"host": client.start.host, "port": client.start.port}
+        for url in candidate_urls(job.target):
             try:
-                response = await client.get(url)
-            except NoHttpResponse:
+                response = await _request_root(client, url)
+            except (OtherProtocol, RequestDropped):
                 continue
-            await emit(await _build_record(client, response))
-            return ProbeResult(reachable=True, coverage=coverage)
-    # The port does not speak HTTP, but it still counts as reachable if it accepts a connection.
-    with suppress(OSError), await egress.connect(address, port):
-        return ProbeResult(reachable=True, coverage=coverage)
-    return ProbeResult(coverage=coverage)
+            except NoHttpResponse as error:
+                is_reachable = error.inconclusive.reason is JobReason.TLS_REJECTED
+                return web_result(coverage, error.inconclusive, reachable=is_reachable)
+            chain, problem = await follow_redirects(client, response)
+            await emit(await _build_record(client, chain, job.target.domain))
+            return web_result(coverage, problem or await client.find_ban(chain[-1]), reachable=True)
+    return ProbeResult(reachable=True, coverage=coverage)
 
 
-def candidate_urls(target: ProbeTarget) -> list[Url]:
-    """Return the URLs to try, in order: the target's URL, or else the root URL for each possible scheme.
-
-    Raises:
-        BadInput: The target has neither a port nor a valid URL.
-    """
-    if target.url is None and target.port is None:
-        raise BadInput("The probe needs target.port or target.url, but the job has neither.")
-    host = target_host(target)
-    authority = f"[{host}]" if ":" in host else host
-    # Try HTTPS first, because many TLS servers respond to plain HTTP with an HTTP error page.
-    schemes = ("http",) if target.tls is False else ("https", "http")
-    texts = [target.url] if target.url else [f"{scheme}://{authority}:{target.port}/" for scheme in schemes]
+async def _request_root(client: WebClient, url: Url) -> WebResponse:
+    """Request the root. If the server drops that request, use the status and headers of another path."""
     try:
-        return [parse_url(text) for text in texts]
-    except MalformedUrl as error:
-        raise BadInput(f"target.url: {error}") from error
+        response = await client.get(url)
+    except RequestDropped:
+        fallback = replace(url, path=_FALLBACK_PATH, query="")
+        if client.exclusions.covers(fallback):
+            raise
+        note = f"The server dropped the request, so this status is that of {_FALLBACK_PATH}."
+        return replace(await client.get(fallback), url=url, body=b"", is_truncated=True, error=note)
+    if url.scheme == "http" and response.status == 400 and _NEEDS_TLS.search(response.body):
+        return await _request_root(client, replace(url, scheme="https"))
+    return response
 
 
-async def _build_record(client: WebClient, response: WebResponse) -> dict[str, object]:
-    page = read_page(response.text) if response.is_html else HtmlPage()
-    redirects, final = await _follow(client, response)
-    length = response.headers.get("content-length", "")
+async def follow_redirects(
+    client: WebClient, first: WebResponse, *, same_origin: bool = False
+) -> tuple[list[WebResponse], Inconclusive | None]:
+    """Follow redirects within scope. Return the responses, starting with `first`, and any problem."""
+    chain = [first]
+    while len(chain) <= MAX_REDIRECTS and (location := _next_location(chain[-1])) is not None:
+        if same_origin and location.origin != first.url.origin:
+            break
+        try:
+            chain.append(await client.get(location))
+        except EgressDenied:
+            break
+        except NoHttpResponse as error:
+            return chain, replace(error.inconclusive, reason=JobReason.INCOMPLETE)
+    return chain, first.inconclusive or chain[-1].inconclusive
+
+
+def _next_location(response: WebResponse) -> Url | None:
+    # Pages with content of their own use a refresh for session timeouts and <noscript> notices.
+    title = response.page.title
+    if response.redirect is None and (title is None or "redirect" in title.lower()):
+        for tag in response.page.tags:
+            if tag.refresh_url:
+                return resolve_link(response.url, tag.refresh_url)
+    return response.redirect
+
+
+async def _build_record(client: WebClient, chain: list[WebResponse], domain: str | None) -> dict[str, object]:
+    first, final = chain[0], chain[-1]
+    hops = chain if final.redirect else chain[:-1]
+    same_host = [response for response in chain if response.url.host == first.url.host]
+    same_origin = [response for response in chain if response.url.origin == first.url.origin]
+    length = first.headers.get("content-length", "")
     return {
-        "url": str(response.url),
-        "scheme": response.url.scheme,
-        "host": response.url.host,
-        "port": response.url.port,
-        "path": response.url.path,
-        "status": response.status,
-        "title": page.title,
-        "server": response.headers.get("server"),
-        "content_type": response.headers.get("content-type"),
+        "url": str(first.url),
+        "scheme": first.url.scheme,
+        "host": first.url.host,
+        "port": first.url.port,
+        "path": first.url.path,
+        "status": first.status,
+        "title": final.page.title,
+        "server": first.headers.get("server"),
+        "content_type": first.headers.get("content-type"),
         "content_length": int(length) if length.isascii() and length.isdigit() and len(length) < 19 else None,
-        "headers": dict(list(response.headers.items())[:100]),
-        "redirects": redirects,
-        "final_url": str(final),
-        "technologies": find_technologies(response, page),
-        "body_sha256": hashlib.sha256(response.body).hexdigest(),
-        "favicon_sha256": await _hash_icon(client, response, page),
-        "tls": describe_session(response.tls, datetime.now(UTC)) if response.tls else None,
-        "response_ms": response.elapsed_ms,
+        "headers": {name[:200]: value[:4_000] for name, value in list(first.headers.items())[:100]},
+        "redirects": [{"url": str(hop.url), "status": hop.status} for hop in hops[:MAX_REDIRECTS]],
+        "final_url": str(final.url),
+        "technologies": find_technologies(same_host),
+        "names": find_names(chain, domain),
+        "body_sha256": None if first.error else hashlib.sha256(first.body).hexdigest(),
+        "favicon_sha256": await _hash_icon(client, same_origin[-1]),
+        "tls": describe_session(first.tls, datetime.now(UTC)) if first.tls else None,
+        "response_ms": first.elapsed_ms,
     }
 
 
-async def _follow(client: WebClient, response: WebResponse) -> tuple[list[dict[str, object]], Url]:
-    """Follow redirects. Return the hops and the last URL that responded."""
-    hops: list[dict[str, object]] = []
-    while len(hops) < MAX_REDIRECTS and (location := _redirect_target(response)) is not None:
-        hops.append({"url": str(response.url), "status": response.status})
-        try:
-            response = await client.get(location, max_body=0)
-        except (NoHttpResponse, EgressDenied, DnsLookupError):
-            break
-    return hops, response.url
-
-
-def _redirect_target(response: WebResponse) -> Url | None:
-    location = response.headers.get("location")
-    return response.url.join(location) if location and response.status in _REDIRECTS else None
-
-
-async def _hash_icon(client: WebClient, response: WebResponse, page: HtmlPage) -> str | None:
-    links = (tag.attributes for tag in page.tags if tag.name == "link")
+async def _hash_icon(client: WebClient, response: WebResponse) -> str | None:
+    links = (tag.attributes for tag in response.page.tags if tag.name == "link")
     icons = (link.get("href", "") for link in links if "icon" in link.get("rel", "").lower().split())
-    url = response.url.join(next(icons, "/favicon.ico"))
+    url = resolve_link(response.url, next(icons, "/favicon.ico"))
     if url is None or url.origin != response.url.origin:
         return None
     try:
         favicon = await client.get(url, _MAX_ICON_BYTES)
-    except (ValueError, NoHttpResponse):
+    except (EgressDenied, NoHttpResponse):
         return None
     if favicon.status != 200 or favicon.is_html or favicon.is_truncated or not favicon.body:
         return None

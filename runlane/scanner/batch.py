@@ -114,6 +114,8 @@ class ProbeBatch(ToolBatch):
     """A batch run by one probe process. A crash fails the running jobs; a new process gets the rest."""
 
     _tracker: ProbeTracker
+    _waits_for_exit = False
+    """Whether the probe may clean up after its last job. The idle timeout still applies."""
 
     def __init__(self, launcher: Launcher, spec: BatchSpec, on_finished: Callable[[], None]) -> None:
         tracker = ProbeTracker(spec.jobs, spec.limits.job_output_bytes, spec.timeout_s, spec.tool.parallelism)
@@ -184,7 +186,9 @@ class ProbeBatch(ToolBatch):
             with call_periodically(self._check_timeouts):
                 async for line in child.lines():
                     self._handle_line(line)
-                    if self._tracker.is_done:
+                    if self._tracker.is_done and self._waits_for_exit:
+                        child.stdin.close()
+                    elif self._tracker.is_done:
                         return None  # The caller's context manager kills the child.
                 return await child.wait()
         finally:

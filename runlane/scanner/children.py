@@ -17,7 +17,7 @@ import structlog
 from runlane.core.errors import Unavailable
 from runlane.core.processes import kill_group, python_argv
 from runlane.scanner.confinement import BLANK_MARK, MARK, ResourceLimits
-from runlane.scanner.lines import LineSplitter
+from runlane.scanner.lines import MAX_LINE_BYTES, LineSplitter
 
 STDERR_TAIL_BYTES: Final = 16 * 1024
 
@@ -132,6 +132,7 @@ class ChildSpec:
     cwd: str = "/"
     output_cap_bytes: int = 64 * 1024 * 1024
     """The child is killed if it writes more."""
+    max_line_bytes: int = MAX_LINE_BYTES
     limits: ResourceLimits = field(default_factory=ResourceLimits)
 
 
@@ -178,7 +179,7 @@ class ChildProcess:
         self._ended: asyncio.Future[ExitInfo] = asyncio.get_running_loop().create_future()
         self.pid = 0
         """The process and process group ID, or 0 until the launcher reports it."""
-        self._output = LineSplitter(spec.output_cap_bytes)
+        self._output = LineSplitter(spec.output_cap_bytes, spec.max_line_bytes)
         self.truncated = False
         """Whether the child was killed for exceeding the output or line length limit."""
         self.stdin = pipes.stdin

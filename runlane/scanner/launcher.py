@@ -28,7 +28,7 @@ from pathlib import Path
 from typing import Final, NoReturn
 
 from runlane.core.processes import adopt_orphans, kill_group, kill_process
-from runlane.probes.programs import PROBES, serve, warm_up
+from runlane.probes.programs import BROWSER_PROBE, PROBES, serve, warm_up
 from runlane.scanner import confinement
 
 TERM_GRACE_S: Final = 2.0
@@ -181,6 +181,8 @@ class LauncherLoop:
             child = self._running.pop(pid, None)
             if child is not None:
                 self._handle_exit(child, os.waitstatus_to_exitcode(status))
+            else:
+                self._kill_orphans()  # The orphan's own children have just been adopted.
 
     def _handle_exit(self, child: _RunningChild, exit_code: int) -> None:
         # A process group outlives its leader, so kill any remaining members.
@@ -235,7 +237,7 @@ def _parse_request(message: dict[str, object]) -> LaunchRequest:
     request = LaunchRequest(**message, limits=limits)  # type: ignore[arg-type] # likewise
     if (request.probe is None) == (not request.argv):
         raise ValueError("Specify exactly one of probe and argv.")
-    if request.probe is not None and request.probe not in PROBES:
+    if request.probe is not None and request.probe not in (*PROBES, BROWSER_PROBE):
         raise KeyError(f"Unknown probe {request.probe}.")
     return request
 

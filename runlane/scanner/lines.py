@@ -166,14 +166,15 @@ def _abbreviate(value: object) -> object:
 class LineSplitter:
     """Incremental line splitter with limits on total size and line length."""
 
-    def __init__(self, max_bytes: int) -> None:
+    def __init__(self, max_bytes: int, max_line_bytes: int = MAX_LINE_BYTES) -> None:
+        self._max_line_bytes = max_line_bytes
         self._max_bytes = max_bytes
         self._rest = b""
         self.received_bytes = 0
 
     @property
     def limit_exceeded(self) -> bool:
-        return self.received_bytes > self._max_bytes or len(self._rest) > MAX_LINE_BYTES
+        return self.received_bytes > self._max_bytes or len(self._rest) > self._max_line_bytes
 
     def feed(self, chunk: bytes) -> list[bytes]:
         """Return the lines completed by this chunk, without newlines, or none once a limit is exceeded."""

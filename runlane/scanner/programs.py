@@ -143,7 +143,6 @@ class ProcessExecution:
         self._last_output_at = self._loop.time()
         self._is_silent = False
         self._is_killed = False
-        self._done_markers: tuple[bytes, ...] = ()
 
     @property
     def is_alive(self) -> bool:
@@ -187,7 +186,6 @@ class ProcessExecution:
         self, child: ChildProcess, command: Command, on_line: Callable[[bytes], None]
     ) -> ExitInfo:
         self._child = child
-        self._done_markers = command.done_markers
         self._last_output_at = self._loop.time()
         if self._is_killed:
             child.kill()
@@ -200,21 +198,16 @@ class ProcessExecution:
             return await child.wait()
 
     def _check(self, was_paused: bool) -> None:
-        """Kill the child if it has reported completion or has been silent for too long."""
+        """Kill the child if it has been silent for too long."""
         now = self._loop.time()
         if self._child is None:
             return
-        if self._is_done(self._child):
-            self._child.kill()
-        elif was_paused or self._child.received_bytes != self._received_bytes:
+        if was_paused or self._child.received_bytes != self._received_bytes:
             self._received_bytes = self._child.received_bytes
             self._last_output_at = now
         elif now - self._last_output_at > self._adapter.silence_s:
             self._is_silent = True
             self._child.kill()
-
-    def _is_done(self, child: ChildProcess) -> bool:
-        return any(marker in child.stderr_tail for marker in self._done_markers)
 
     def _classify_exit(self, child: ChildProcess, info: ExitInfo) -> ExecutionResult:
         stderr = child.stderr_tail.decode(errors="replace").strip()
@@ -224,8 +217,6 @@ class ProcessExecution:
             return ExecutionResult(ExitReason.LOST)
         if child.truncated:
             return ExecutionResult(ExitReason.FAILED, OUTPUT_LIMIT_ERROR, stderr=stderr)
-        if self._is_done(child):
-            return ExecutionResult(ExitReason.EXITED, code=0, stderr=stderr)
         if self._is_silent:
             return ExecutionResult(ExitReason.TIMED_OUT, NO_OUTPUT_ERROR, stderr=stderr)
         if info.wall_exceeded:

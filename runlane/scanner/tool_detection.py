@@ -9,16 +9,21 @@ from pathlib import Path
 from typing import Final
 from uuid import uuid4
 
+import structlog
+
 from runlane.core.errors import Unavailable
 from runlane.scanner.children import ChildSpec, Launcher
 from runlane.scanner.confinement import ResourceLimits
-from runlane.scanner.programs import ProcessExecution, ProgramHost, private_folder
+from runlane.scanner.programs import private_folder
 from runlane.tools import TOOLS
-from runlane.tools.adapters import ADAPTERS
-from runlane.tools.adapters.adapter import Adapter, Program, ToolContext
+from runlane.tools.adapters import PROGRAMS
+from runlane.tools.adapters.adapter import Program, ToolContext
 
-CHECK_TIMEOUT_S: Final = 20.0
-"""Time limit for one version check or self-test."""
+log = structlog.get_logger(__name__)
+
+VERSION_TIMEOUT_S: Final = 60.0
+SELF_TEST_TIMEOUT_S: Final = 20.0
+"""A self-test that takes longer is inconclusive, because the host may only be busy."""
 
 _MAX_OUTPUT_BYTES: Final = 65_536
 _MAX_VERSION_CHARS: Final = 50
@@ -45,14 +50,14 @@ async def detect_tools(slots: Mapping[str, int], launcher: Launcher, work_dir: P
     """
     detected = DetectedTools()
     for toolset, count in slots.items():
-        adapters = {name: adapter for name, adapter in ADAPTERS.items() if TOOLS[name].toolset == toolset}
+        tools = [name for name in PROGRAMS if TOOLS[name].toolset == toolset]
         paths: dict[str, str] = {}
         versions: dict[str, str] = {}
         try:
-            for name, adapter in adapters.items():
-                for program in adapter.programs:
+            for name in tools:
+                for program in PROGRAMS[name]:
                     names = (program.name, *program.aliases)
-                    path, version = await find_program(program, names, adapter, launcher, work_dir)
+                    path, version = await find_program(program, names, launcher, work_dir)
                     paths[program.name] = path
                     versions.setdefault(name, version)
         except Unavailable as error:
@@ -65,22 +70,29 @@ async def detect_tools(slots: Mapping[str, int], launcher: Launcher, work_dir: P
 
 
 async def find_program(
-    program: Program, names: Sequence[str], adapter: Adapter, launcher: Launcher, work_dir: Path
+    program: Program, names: Sequence[str], launcher: Launcher, work_dir: Path
 ) -> tuple[str, str]:
     """Return the path and version of the first working executable among `names`.
+
+    An executable whose self-test times out is accepted if no other one passes.
 
     Raises:
         Unavailable: Every candidate is missing, is a different program or fails the self-test.
     """
-    problems = []
+    problems, untested = [], []
     for path in filter(None, map(shutil.which, names)):
         try:
             version = await _read_version(program, path, launcher)
-            await _run_self_test(program, adapter, ProgramHost(launcher, work_dir, {program.name: path}))
+            await _run_self_test(program, path, launcher, work_dir)
         except Unavailable as error:
             problems.append(f"{path} is unusable. {error.detail}")
+        except TimeoutError:
+            log.warning("self_test_timed_out", path=path, timeout_s=SELF_TEST_TIMEOUT_S)
+            untested.append((path, version))
         else:
             return path, version
+    if untested:
+        return untested[0]
     if not problems:
         raise Unavailable(f"{program.name} is not on PATH. Install it and restart the worker.")
     raise Unavailable(" ".join([*problems, program.remedy]))
@@ -89,13 +101,13 @@ async def find_program(
 async def _read_version(program: Program, path: str, launcher: Launcher) -> str:
     spec = ChildSpec(
         attempt=f"version/{uuid4()}",
-        timeout_s=CHECK_TIMEOUT_S,
+        timeout_s=VERSION_TIMEOUT_S,
         argv=[path, *program.version_argv[1:]],
         output_cap_bytes=_MAX_OUTPUT_BYTES,
         limits=ResourceLimits(address_space_bytes=None),  # Some programs reserve far more than they use.
     )
     try:
-        async with asyncio.timeout(CHECK_TIMEOUT_S + 5), await launcher.launch(spec) as child:
+        async with asyncio.timeout(VERSION_TIMEOUT_S + 5), await launcher.launch(spec) as child:
             child.stdin.close()
             lines = [line async for line in child.lines()]
             await child.wait()
@@ -108,15 +120,28 @@ async def _read_version(program: Program, path: str, launcher: Launcher) -> str:
     return _NOT_PRINTABLE.sub("", match[1])[:_MAX_VERSION_CHARS]
 
 
-async def _run_self_test(program: Program, adapter: Adapter, host: ProgramHost) -> None:
+async def _run_self_test(program: Program, path: str, launcher: Launcher, work_dir: Path) -> None:
     """Run the program's self-test, if any, under the same confinement as a job."""
     if program.self_test is None:
         return
-    execution = ProcessExecution(host, adapter, f"self-test/{uuid4()}", CHECK_TIMEOUT_S, _MAX_OUTPUT_BYTES)
-    async with private_folder(host.folder) as folder:
-        result = await execution.run(program.self_test(ToolContext(str(folder))), folder, lambda _: None)
-    if result.code or not result.output:
-        fatal = re.search(r"FATAL.*", result.stderr)  # A stack trace follows the line that names the cause.
-        stderr = fatal[0][:_MAX_REASON_CHARS] if fatal else result.stderr[-_MAX_REASON_CHARS:]
-        cause = result.error or f"It exited with code {result.code} and no result."
-        raise Unavailable(f"Its self-test failed. {cause} Output: {stderr!r}.")
+    async with private_folder(work_dir) as folder:
+        command = program.self_test(ToolContext(str(folder)))
+        spec = ChildSpec(
+            attempt=f"self-test/{uuid4()}",
+            timeout_s=SELF_TEST_TIMEOUT_S,
+            argv=[path, *command.argv[1:]],
+            env={"HOME": str(folder), "TMPDIR": str(folder), **command.env},
+            cwd=str(folder),
+            limits=ResourceLimits(address_space_bytes=None),
+        )
+        async with await launcher.launch_with_retries(spec) as child:
+            child.stdin.close()
+            info = await child.wait()
+        if info.code == 0 and (folder / (command.output or "")).exists():
+            return
+    stderr = child.stderr_tail.decode(errors="replace").strip()
+    fatal = re.search(r"FATAL.*", stderr)  # A stack trace follows the line that names the cause.
+    if info.wall_exceeded and not fatal:
+        raise TimeoutError
+    output = fatal[0][:_MAX_REASON_CHARS] if fatal else stderr[-_MAX_REASON_CHARS:]
+    raise Unavailable(f"Its self-test ended with code {info.code} and no result. Output: {output!r}.")

@@ -2,17 +2,19 @@
 
 from collections.abc import Callable
 from dataclasses import dataclass
+from functools import partial
 from typing import TypeAlias
 
 from runlane.core.errors import Defect, Invalid
 from runlane.protocol import ClaimedBatch
 from runlane.scanner.batch import BatchSpec, ProbeBatch, ToolBatch
+from runlane.scanner.browser_batch import BrowserBatch
 from runlane.scanner.containers.host import ContainerHost, short_digest
 from runlane.scanner.containers.job import ContainerRunner
 from runlane.scanner.program_batches import PerJobBatch, SharedProcessBatch
 from runlane.scanner.programs import ProgramHost, ProgramRunner
-from runlane.tools import TOOLS, Tool
-from runlane.tools.adapters import ADAPTERS
+from runlane.tools import TOOLS, Tool, Toolset
+from runlane.tools.adapters import ADAPTERS, PROGRAMS
 from runlane.tools.adapters.adapter import PerBatch, PerJob
 from runlane.tools.connectors import read_manifest
 
@@ -43,13 +45,15 @@ def resolve_tool(
     tool = TOOLS.get(claimed.tool_id)
     if tool is None:
         return UnavailableTool(f"Tool {claimed.tool_id} is unknown to this worker.")
+    if tool.name in PROGRAMS and tool.name not in programs.versions:
+        return UnavailableTool(f"Tool {tool.name} is not installed on this host.")
+    if tool.toolset is Toolset.BROWSER:
+        return AvailableTool(tool, programs.versions[tool.name], partial(BrowserBatch, programs))
     adapter = ADAPTERS.get(tool.name)
     if adapter is None:
         return AvailableTool(
             tool, tool.version, lambda spec, on_finished: ProbeBatch(programs.launcher, spec, on_finished)
         )
-    if tool.name not in programs.versions:
-        return UnavailableTool(f"Tool {tool.name} is not installed on this host.")
 
     def create_batch(spec: BatchSpec, on_finished: Callable[[], None]) -> ToolBatch:
         match adapter.execution:

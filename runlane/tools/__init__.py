@@ -83,6 +83,8 @@ class Tool:
     process_mode: ProcessMode = ProcessMode.STREAM
     max_batch: int = 25
     large_max_batch: int = 100
+    max_line_bytes: int = 1_000_000
+    """For probes. A longer record is dropped and its job's result is marked incomplete."""
     heartbeat_s: float = 30.0
     """Time without a heartbeat after which the worker is considered frozen."""
     version: str = "1.0.0"
@@ -114,7 +116,7 @@ _ALL: Final = (
     Tool("netcheck", Category.VULNERABILITIES, FanOut.SERVICES, timeout_s=120, parallelism=25),
     Tool("webprobe", Category.HTTP_PROBE, FanOut.SERVICES, timeout_s=60, parallelism=10),
     Tool("webcrawl", Category.URL_DISCOVERY, FanOut.WEB_SERVICES, timeout_s=300, parallelism=5),
-    Tool("webcheck", Category.VULNERABILITIES, FanOut.WEB_SERVICES, timeout_s=120, parallelism=5),
+    Tool("webcheck", Category.VULNERABILITIES, FanOut.WEB_SERVICES, timeout_s=300, parallelism=5),
     Tool("noop", Category.BENCH, FanOut.TARGETS, timeout_s=25_200, parallelism=100),
     _per_batch("naabu", Category.PORTS_SCANNER, FanOut.ASSETS, timeout_s=300, toolset=Toolset.NAABU),
     _per_batch("httpx", Category.HTTP_PROBE, FanOut.SERVICES, timeout_s=60, toolset=Toolset.HTTPX),
@@ -124,7 +126,17 @@ _ALL: Final = (
     _per_batch("katana", Category.URL_DISCOVERY, FanOut.WEB_SERVICES, timeout_s=300, toolset=Toolset.KATANA),
     _per_job("subfinder", Category.SUBDOMAINS, FanOut.TARGETS, timeout_s=900, toolset=Toolset.SUBFINDER),
     _per_job("nmap", Category.PORTS_SCANNER, FanOut.ASSETS, timeout_s=300, toolset=Toolset.NMAP),
-    _per_job("screenshot", Category.SCREENSHOT, FanOut.WEB_SERVICES, timeout_s=60, toolset=Toolset.BROWSER),
+    Tool(
+        "screenshot",
+        Category.SCREENSHOT,
+        FanOut.WEB_SERVICES,
+        timeout_s=120,
+        parallelism=3,
+        toolset=Toolset.BROWSER,
+        max_batch=20,
+        large_max_batch=20,
+        max_line_bytes=records.MAX_PNG_BYTES * 3 // 2,
+    ),
 )
 
 TOOLS: Final[Mapping[str, Tool]] = MappingProxyType({tool.name: tool for tool in _ALL})

@@ -17,6 +17,7 @@ class JobReason(StrEnum):
     UNREACHABLE = "unreachable"
     UNRESOLVED = "unresolved"  # the name has no address
     RATE_LIMITED = "rate_limited"
+    BLOCKED = "blocked"  # a firewall or access rule refuses the scanner
     SERVER_ERROR = "server_error"
     TLS_REJECTED = "tls_rejected"
     NO_SCREENSHOT = "no_screenshot"

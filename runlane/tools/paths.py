@@ -9,6 +9,8 @@ from urllib.parse import unquote
 from runlane.tools.urls import Url
 
 MAX_EXCLUDED_PATHS: Final = 100
+MAX_KNOWN_URLS: Final = 200
+"""The limit on a job's `known_urls`. A list of this length may be partial."""
 
 _SESSION_WORDS: Final = (
     "(?:log|sign)[_-]?(?:out|off)|end[_-]?session|abmelden|ausloggen|deconnexion|cerrar[_-]?sesion"

@@ -16,15 +16,20 @@ ADAPTERS: Final[Mapping[str, Adapter]] = {
     "nuclei": nuclei.ADAPTER,
     "katana": katana.ADAPTER,
     "nmap": nmap.ADAPTER,
-    "screenshot": chromium.ADAPTER,
 }
 """Every tool that is not a built-in probe has an adapter."""
+
+PROGRAMS: Final[Mapping[str, tuple[Program, ...]]] = {
+    **{name: adapter.programs for name, adapter in ADAPTERS.items()},
+    "screenshot": (chromium.PROGRAM,),
+}
+"""The external programs of each tool that needs any."""
 
 
 def required_programs(toolset: str) -> tuple[Program, ...]:
     """Return the programs that a worker needs for a toolset. The built-in probes need none."""
-    names = [tool.name for tool in TOOLS.values() if tool.toolset == toolset and tool.name in ADAPTERS]
-    return tuple(program for name in names for program in ADAPTERS[name].programs)
+    names = [tool.name for tool in TOOLS.values() if tool.toolset == toolset and tool.name in PROGRAMS]
+    return tuple(program for name in names for program in PROGRAMS[name])
 
 
 def option_schema(tool_id: str) -> Schema:

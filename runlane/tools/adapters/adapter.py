@@ -55,8 +55,6 @@ class Command:
     """Files to create in the private folder first, for secrets that must not appear in arguments."""
     env: Mapping[str, str] = field(default_factory=dict)
     """Overrides for the environment of a local process."""
-    done_markers: tuple[bytes, ...] = ()
-    """Messages on standard error that mean the program has finished. It is then killed if it still runs."""
 
 
 @dataclass(frozen=True, slots=True)

@@ -5,7 +5,7 @@ from typing import Annotated, Final
 
 from pydantic import AfterValidator, Field
 
-from runlane.tools.adapters.options import FLAG, HEADERS, PORTS, Schema, integer, strict
+from runlane.tools.adapters.options import EXCLUDE_PATHS, FLAG, HEADERS, PORTS, Schema, integer, strict
 from runlane.tools.hosts import MalformedHost, normalize_name
 
 
@@ -15,6 +15,9 @@ def _check_word(word: str) -> str:
     except MalformedHost as error:
         raise ValueError(f"Word {word[:64]!r} is invalid. {error}") from error
 
+
+_PATH_OPTIONS: Final = {"exclude_paths": EXCLUDE_PATHS, "unsafe_links": FLAG}
+_CRAWL_OPTIONS: Final = {**_PATH_OPTIONS, "headers": HEADERS, "max_pages": integer(1, 5_000)}
 
 PROBE_OPTIONS: Final[Mapping[str, Schema]] = {
     "dnsprobe": {
@@ -26,9 +29,14 @@ PROBE_OPTIONS: Final[Mapping[str, Schema]] = {
     "dnscheck": {},
     "netcheck": {},
     "portprobe": {"ports": PORTS, "concurrency": integer(1, 300)},
-    "webprobe": {"headers": HEADERS},
-    "webcrawl": {"headers": HEADERS, "max_pages": integer(1, 5_000)},
-    "webcheck": {"headers": HEADERS, "default_logins": FLAG},
+    "webprobe": {**_PATH_OPTIONS, "headers": HEADERS},
+    "webcrawl": _CRAWL_OPTIONS,
+    "webcheck": {**_CRAWL_OPTIONS, "max_directories": integer(0, 500), "default_logins": FLAG},
+    "screenshot": {
+        **_PATH_OPTIONS,
+        **dict.fromkeys(("width", "height"), integer(200, 4_000)),
+        "page_s": integer(1, 60),
+    },
     "noop": {
         **dict.fromkeys(("sleep_ms", "freeze_ms", "linger_ms"), integer(0, 86_400_000)),
         **dict.fromkeys(("hold", "fatal"), strict(str)),

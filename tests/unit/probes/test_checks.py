@@ -4,7 +4,6 @@ import base64
 import ssl
 from collections.abc import Mapping
 from datetime import UTC, datetime, timedelta
-from pathlib import Path
 from typing import Any
 
 import pytest
@@ -19,11 +18,10 @@ from runlane.probes.checks import (
     find_listing,
     find_missing_headers,
 )
-from runlane.probes.html import HtmlPage, Tag
 from runlane.probes.job import EgressDenied
+from runlane.probes.responses import WebResponse
 from runlane.probes.technologies import find_technologies
 from runlane.probes.tls import TlsSession, describe_session
-from runlane.probes.web import WebResponse
 from runlane.tools import Category, parse_records
 from runlane.tools.records import FindingRecord
 from runlane.tools.urls import parse_url
@@ -98,7 +96,7 @@ class TestProbe:
         assert (done.complete, done.reachable) == (True, True)
         assert done.coverage == {
             "url": f"{origin}/",
-            "checks": ["directory-listing", "missing-security-headers", "exposed-git", "exposed-env"],
+            "checks": ["directory-listing", "exposed-git", "exposed-env", "missing-security-headers"],
         }
 
     @pytest.mark.parametrize("body", [GIT_HEAD, "KEY=VALUE\n"])
@@ -134,20 +132,12 @@ class TestProbe:
             return Reply(b"no", status=401, headers={"WWW-Authenticate": 'Basic realm="x"'})
 
         async with serve_http(reply) as server:
-            findings, done = await check(server, default_logins=enabled)
+            findings, done = await check(server, default_logins=enabled, max_directories=0)
 
         assert [finding.check for finding in findings] == found
         assert len(seen) == tries
         assert ("default-login" in done.coverage["checks"]) is enabled
         assert not any(token in str(finding) for finding in findings)
-
-    async def test_bad_certificates_are_found(self, tmp_path: Path) -> None:
-        context = server_context(tmp_path, days=-1)
-        async with serve_http(lambda _: page("x", COMPLETE), tls=context) as server:
-            findings, done = await check(server, scheme="https")
-
-        assert {finding.check for finding in findings} == {"tls-expired", "tls-self-signed"}
-        assert {"tls-expired", "tls-self-signed"} <= set(done.coverage["checks"])
 
     async def test_secure_service_has_no_findings(self) -> None:
         def respond(request: Request) -> Reply:
@@ -174,7 +164,7 @@ class TestProbe:
 
         assert "exposed-env" not in done.coverage["checks"]
         assert "exposed-git" in done.coverage["checks"]
-        assert (done.complete, done.reachable) == (False, True)
+        assert (done.reason, done.reachable) == ("incomplete", True)
 
     async def test_forbidden_service_is_not_contacted(self) -> None:
         async with serve_http(lambda _: page("x")) as server:
@@ -185,21 +175,46 @@ class TestProbe:
 
 
 class TestExposedFiles:
-    @pytest.mark.parametrize("body", [GIT_HEAD, "ref: refs/heads/feature/x-1", "\nref: refs/heads/main\r\n"])
+    @pytest.mark.parametrize(
+        "body",
+        [
+            GIT_HEAD,
+            "a" * 40,
+            "0" * 64,
+            "ref: refs/heads/größe+#1",
+            "ref: refs/heads/feature/x-1",
+            "\nref: refs/heads/main\r\n",
+        ],
+    )
     def test_git_head_is_detected(self, body: str) -> None:
         assert find_exposed_git(response(body, html=False)) == body.strip()
 
     @pytest.mark.parametrize(
-        "body", ["", "ref:", "about ref: refs/heads/main", GIT_HEAD + "and more", "a" * 40]
+        "body", ["", "ref:", "about ref: refs/heads/main", GIT_HEAD + "and more", "a" * 41]
     )
     def test_other_text_is_not_a_git_head(self, body: str) -> None:
         assert find_exposed_git(response(body, html=False)) is None
 
     def test_html_and_error_responses_are_ignored(self) -> None:
-        assert find_exposed_git(response(GIT_HEAD)) is None
+        assert find_exposed_git(response(f"<p>{GIT_HEAD}")) is None
         assert find_exposed_git(response(GIT_HEAD, html=False, status=403)) is None
-        assert find_exposed_env(response("A=B")) is None
+        assert find_exposed_env(response("<pre>\nA=B\nC=D\nE=F")) is None
         assert find_exposed_env(response("A=B", html=False, status=404)) is None
+
+    @pytest.mark.parametrize(
+        "body",
+        [
+            'A="one\nsecret=two \\" three\nfour"\nB=1',
+            "\ufeffA='one\r\nsecret=two'\r\nB = 1 # comment\r\n",
+            "A=-----BEGIN KEY-----\nsecret\nsecret\nsecret==\n-----END KEY-----\nB=1",
+            "A=one \\\n two \\\n three\nB=1",
+            "set -a\nA=1\nB=2\nc2VjcmV0==",
+            "A=1\nB=2\n" + "EMPTY=\n" * 600,
+        ],
+        ids=["double_quotes", "windows", "bare_key", "continuation", "stray_lines", "long"],
+    )
+    def test_environment_file_variants_are_detected(self, body: str) -> None:
+        assert find_exposed_env(response(body)) == "A=***\nB=***"
 
     def test_values_of_an_environment_file_are_masked(self) -> None:
         assert find_exposed_env(response(ENV_FILE, html=False)) == "API_KEY=***\nDB_PASSWORD=***"
@@ -212,7 +227,17 @@ class TestExposedFiles:
 
 
 class TestListing:
-    @pytest.mark.parametrize("body", [NGINX, APACHE, PYTHON])
+    @pytest.mark.parametrize(
+        "body",
+        [
+            NGINX,
+            APACHE,
+            PYTHON,
+            APACHE + '<a href="mailto:root@app.test">',
+            NGINX.replace("Index of /f/", "app.test - /f/"),
+            NGINX.replace("Index of /f/", "Directory Listing For [/f/]"),
+        ],
+    )
     def test_listings_of_common_servers_are_detected(self, body: str) -> None:
         assert find_listing(response(body)) is not None
 
@@ -308,28 +333,32 @@ def certificate_der(tmp_path_factory: pytest.TempPathFactory) -> bytes:
 
 
 @pytest.mark.parametrize(
-    ("headers", "cookies", "tags", "expected"),
+    ("headers", "cookies", "markup", "expected"),
     [
         (
             {"server": "Apache/2.4.58 (Debian) OpenSSL/3.0"},
             (),
-            [],
+            "",
             [("Apache HTTP Server", "2.4.58"), ("OpenSSL", "3.0")],
         ),
-        ({"server": "nginx"}, (), [], [("nginx", None)]),
-        ({"server": "not-an-nginxish-thing"}, (), [], []),
-        ({}, ("JSESSIONID", "x"), [], [("Java Servlet", None)]),
-        ({"x-powered-by": "PHP/8.2"}, ("PHPSESSID",), [], [("PHP", "8.2")]),
-        ({}, (), [Tag("meta", {"name": "Generator", "content": "Hugo 0.128.0"})], [("Hugo", "0.128.0")]),
-        ({}, (), [Tag("script", {"src": "/js/jquery-3.7.1.min.js"})], [("jQuery", "3.7.1")]),
-        ({}, (), [Tag("link", {"href": "/wp-content/a.css"})], [("WordPress", None)]),
+        ({"server": "nginx"}, (), "", [("nginx", None)]),
+        ({"server": "not-an-nginxish-thing"}, (), "", []),
+        ({}, ("JSESSIONID", "x"), "", [("Java Servlet", None)]),
+        ({"x-powered-by": "PHP/8.2"}, ("PHPSESSID",), "", [("PHP", "8.2")]),
+        ({}, (), '<meta name=Generator content="Hugo 0.128.0">', [("Hugo", "0.128.0")]),
+        ({}, (), "<script src=/js/jquery-3.7.1.min.js>", [("jQuery", "3.7.1")]),
+        ({}, (), "<link href=/wp-content/a.css>", [("WordPress", None)]),
+        ({}, (), "<a href=//other.test/wp-content/a.pdf>", []),
+        ({}, (), "<title>Grafana</title>", [("Grafana", None)]),
     ],
 )
 def test_technologies_are_detected_from_headers_cookies_and_markup(
-    headers: dict[str, str], cookies: tuple[str, ...], tags: list[Tag], expected: list[tuple[str, str | None]]
+    headers: dict[str, str], cookies: tuple[str, ...], markup: str, expected: list[tuple[str, str | None]]
 ) -> None:
-    sample = WebResponse(parse_url("http://a.test/"), 200, headers, cookies, b"", False, 1, None)
+    sample = WebResponse(
+        parse_url("http://a.test/"), 200, headers, cookies, f"<html>{markup}".encode(), False, 1, None
+    )
 
-    found = find_technologies(sample, HtmlPage(tags=tags))
+    found = find_technologies([sample])
 
     assert [(item["name"], item["version"]) for item in found] == expected

@@ -7,7 +7,7 @@ import pytest
 
 from runlane.probes import webcrawl
 from runlane.probes.job import EgressDenied
-from runlane.probes.web import WebResponse
+from runlane.probes.responses import WebResponse
 from runlane.probes.webcrawl import find_links
 from runlane.tools import Category, parse_records
 from runlane.tools.records import UrlRecord
@@ -183,6 +183,7 @@ async def test_forbidden_site_is_not_contacted() -> None:
         ('<a href=" /a\n/b c ">', [("http://app.test/a/b%20c", "link")]),
         ('<iframe src="//x.test/y">', [("http://x.test/y", "link")]),
         ('<meta http-equiv=Refresh content="0; URL=/next">', [("http://app.test/next", "link")]),
+        ('<a href="/x?a=1&copy=2&region=3">', [("http://app.test/x?a=1&copy=2&region=3", "link")]),
         ("<form>", [("http://app.test/dir/page", "form")]),
         ('<a href="javascript:x()"><a href="mailto:a@b"><a href="http://[">', []),
         ('<a href="http://user:pw@app.test/">', []),

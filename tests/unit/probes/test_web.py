@@ -8,12 +8,14 @@ from collections.abc import Iterator
 from pathlib import Path
 from typing import Any
 
+import brotli
 import pytest
 
 from runlane.probes import web, webprobe
-from runlane.probes.egress import Egress
-from runlane.probes.job import BadInput, EgressDenied, ProbeOptions, ProbeOutcome, ProbeTarget
-from runlane.probes.web import BoundedBody, NoHttpResponse, WebClient
+from runlane.probes.http1 import BoundedBody
+from runlane.probes.job import BadInput, EgressDenied, ProbeOutcome, ProbeTarget, parse_job
+from runlane.probes.responses import WebResponse
+from runlane.probes.web import NoHttpResponse, WebClient
 from runlane.tools import Category, parse_records
 from runlane.tools.records import HttpRecord
 from runlane.tools.urls import parse_url
@@ -33,9 +35,10 @@ from tests.support.scanner.probe_servers import (
 MIB = 1024 * 1024
 
 
-def client(**addresses: str) -> WebClient:
-    known = {host.replace("_", "."): address for host, address in addresses.items()}
-    return WebClient(Egress(ProbeOptions(60.0, tuple(LOOPBACK))), known)
+def client(**options: Any) -> WebClient:
+    target = {"host": "app.test", "address": "127.0.0.1", "port": 80, "domain": "test"}
+    fields: dict[str, Any] = {"target": target, "options": {"allow": LOOPBACK, **options}}
+    return WebClient(parse_job("job", fields, 60.0))
 
 
 def server_url(server: WebServer, path: str = "/", host: str = "app.test", scheme: str = "http") -> Any:
@@ -43,7 +46,7 @@ def server_url(server: WebServer, path: str = "/", host: str = "app.test", schem
 
 
 async def probe(server: WebServer, *, tls: bool | None = False, **options: Any) -> HttpRecord:
-    target = {"host": "app.test", "address": server.host, "port": server.port, "tls": tls}
+    target = {"host": "app.test", "address": server.host, "port": server.port, "tls": tls, "domain": "test"}
     records, done = await run_job(webprobe.run_job, target, **options)
     assert (done.outcome, done.reachable, done.complete) == (ProbeOutcome.COMPLETED, True, True)
     parsed = parse_records(Category.HTTP_PROBE, records)
@@ -55,8 +58,8 @@ async def probe(server: WebServer, *, tls: bool | None = False, **options: Any) 
 
 async def test_custom_headers_are_sent_only_to_the_target_service() -> None:
     def respond(request: Request) -> Reply:
-        if request.headers["host"].startswith("app.test"):
-            return Reply(status=302, headers={"Location": f"http://127.0.0.1:{other.port}/"})
+        if request.target == "/":
+            return Reply(status=302, headers={"Location": f"http://app.test:{other.port}/"})
         return page("x")
 
     async with serve_http(lambda _: page("x")) as other, serve_http(respond) as server:
@@ -86,7 +89,7 @@ async def test_invalid_headers_are_bad_input(headers: object) -> None:
 
 class TestClient:
     async def test_pinned_request_keeps_the_host_header(self) -> None:
-        async with serve_http(lambda _: page("x")) as server, client(app_test="127.0.0.1") as http:
+        async with serve_http(lambda _: page("x")) as server, client() as http:
             response = await http.get(server_url(server, "/a?b=%2F"))
 
         assert response.status == 200
@@ -97,7 +100,7 @@ class TestClient:
         context = server_context(tmp_path)
         async with (
             serve_http(lambda _: page("x"), tls=context) as server,
-            client(app_test="127.0.0.1") as http,
+            client() as http,
         ):
             response = await http.get(server_url(server, scheme="https"))
 
@@ -107,8 +110,11 @@ class TestClient:
         assert response.tls.certificate_der
 
     async def test_connections_are_reused_only_for_the_same_host(self) -> None:
-        known = {"app_test": "127.0.0.1", "other_test": "127.0.0.1"}
-        async with serve_http(lambda _: page("x")) as server, client(**known) as http:
+        async with (
+            serve_http(lambda _: page("x")) as server,
+            serve_dns({"other.test": {"A": ["127.0.0.1"]}}) as dns,
+            client(resolver=dns.address) as http,
+        ):
             for _ in range(3):
                 await http.get(server_url(server))
             await http.get(server_url(server, host="other.test"))
@@ -117,7 +123,7 @@ class TestClient:
 
     async def test_closed_keep_alive_connection_is_retried(self) -> None:
         replies: Iterator[Any] = iter([page("1"), b"", page("2")])
-        async with serve_http(lambda _: next(replies)) as server, client(app_test="127.0.0.1") as http:
+        async with serve_http(lambda _: next(replies)) as server, client() as http:
             await http.get(server_url(server))
             response = await http.get(server_url(server))
 
@@ -126,18 +132,17 @@ class TestClient:
     async def test_proxy_environment_variables_are_ignored(self, monkeypatch: pytest.MonkeyPatch) -> None:
         for name in ("http_proxy", "all_proxy", "HTTP_PROXY", "ALL_PROXY"):
             monkeypatch.setenv(name, "http://127.0.0.1:1")
-        async with serve_http(lambda _: page("x")) as server, client(app_test="127.0.0.1") as http:
+        async with serve_http(lambda _: page("x")) as server, client() as http:
             assert (await http.get(server_url(server))).status == 200
 
     async def test_host_resolving_to_a_private_address_is_not_contacted(self) -> None:
         async with (
-            serve_http(lambda _: page("x")) as server,
-            serve_dns({"in.test": {"A": ["127.0.0.1"]}}) as dns,
+            serve_http(lambda _: page("x"), host="127.0.0.2") as server,
+            serve_dns({"in.test": {"A": ["127.0.0.2"]}}) as dns,
+            client(resolver=dns.address, allow=["127.0.0.1/32"]) as http,
         ):
-            address, _, port = dns.address.rpartition(":")
-            async with WebClient(Egress(ProbeOptions(60.0, (), (address, int(port)))), {}) as http:
-                with pytest.raises(EgressDenied):
-                    await http.get(server_url(server, host="in.test"))
+            with pytest.raises(EgressDenied, match="may not be contacted"):
+                await http.get(server_url(server, host="in.test"))
 
         assert server.connections == 0
 
@@ -146,18 +151,16 @@ class TestClient:
         [
             b"SSH-2.0-OpenSSH_9.6\r\n",
             b"",
-            b"HTTP/1.1 200 OK\r\nContent-Length: 10\r\n\r\nshort",
-            b"HTTP/1.1 200 OK\r\nX: " + b"a" * 300_000,
             b"HTTP/1.1 999999 What\r\n\r\n",
         ],
     )
     async def test_invalid_http_raises(self, raw: bytes) -> None:
-        async with serve_http(lambda _: raw) as server, client(app_test="127.0.0.1") as http:
+        async with serve_http(lambda _: raw) as server, client() as http:
             with pytest.raises(NoHttpResponse):
                 await http.get(server_url(server))
 
     async def test_slow_response_hits_the_total_timeout(self, monkeypatch: pytest.MonkeyPatch) -> None:
-        monkeypatch.setattr(web, "REQUEST_TIMEOUT_S", 0.3)
+        monkeypatch.setattr(web, "REQUEST_TIMEOUT_S", 2.0)
 
         async def drip(reader: asyncio.StreamReader, writer: asyncio.StreamWriter) -> None:
             writer.write(b"HTTP/1.1 200 OK\r\nContent-Length: 1000000\r\n\r\n")
@@ -165,16 +168,21 @@ class TestClient:
                 writer.write(b"x")
                 await asyncio.sleep(0.02)
 
-        async with serve_tcp(drip) as port, client(app_test="127.0.0.1") as http:
-            with pytest.raises(NoHttpResponse, match="TimeoutError"):
-                await http.get(parse_url(f"http://app.test:{port}/"))
+        async with serve_tcp(drip) as port, client() as http:
+            response = await http.get(parse_url(f"http://app.test:{port}/"))
 
-    @pytest.mark.parametrize("encoding", ["gzip", "deflate"])
+        assert (response.status, response.error) == (200, "The request timed out.")
+        assert response.body.startswith(b"x")
+
+    @pytest.mark.parametrize("encoding", ["gzip", "deflate", "br"])
     async def test_zip_bomb_uses_bounded_memory(self, encoding: str) -> None:
         zeros = b"\0" * (64 * MIB)
-        bomb = gzip.compress(zeros) if encoding == "gzip" else zlib.compress(zeros)
+        if encoding == "br":
+            bomb = brotli.compress(zeros, quality=2)
+        else:
+            bomb = gzip.compress(zeros) if encoding == "gzip" else zlib.compress(zeros)
         reply = Reply(bomb, headers={"Content-Encoding": encoding})
-        async with serve_http(lambda _: reply) as server, client(app_test="127.0.0.1") as http:
+        async with serve_http(lambda _: reply) as server, client() as http:
             before = resource.getrusage(resource.RUSAGE_SELF).ru_maxrss
             response = await http.get(server_url(server))
 
@@ -190,7 +198,7 @@ class TestClient:
                 writer.write(b"x" * 65_536)
                 await writer.drain()
 
-        async with serve_tcp(flood) as port, client(app_test="127.0.0.1") as http:
+        async with serve_tcp(flood) as port, client() as http:
             response = await http.get(parse_url(f"http://app.test:{port}/"), max_body=1_000)
 
         assert response.body == b"x" * 1_000
@@ -202,7 +210,7 @@ class TestBody:
         ("encoding", "data"),
         [
             ("", b"plain"),
-            ("br", b"plain"),
+            ("br", brotli.compress(b"plain")),
             ("gzip", gzip.compress(b"plain", mtime=0)),
             ("x-gzip", gzip.compress(b"plain", mtime=0)),
             ("deflate", zlib.compress(b"plain")),
@@ -226,11 +234,11 @@ class TestBody:
         assert body.feed(gzip.compress(b"plain"))
         assert not body.is_truncated
 
-    def test_corrupt_body_is_marked_truncated(self) -> None:
+    def test_corrupt_body_raises(self) -> None:
         body = BoundedBody(100, "gzip")
 
-        assert not body.feed(b"not gzip")
-        assert body.is_truncated
+        with pytest.raises(ValueError, match="not valid gzip"):
+            body.feed(b"not gzip")
 
 
 class TestProbe:
@@ -271,6 +279,8 @@ class TestProbe:
 
     async def test_record_keeps_the_first_status_of_a_redirect_chain(self) -> None:
         def respond(request: Request) -> Reply:
+            if request.target == "/favicon.ico":
+                return Reply(status=404)
             number = int(request.target.strip("/") or 0)
             return Reply(status=302, headers={"Location": f"/{number + 1}"}) if number < 3 else page("end")
 
@@ -314,7 +324,7 @@ class TestProbe:
         ):
             reply = Reply(status=302, headers={"Location": f"http://secret.test:{secret.port}/"})
             async with serve_http(lambda _: reply) as server:
-                target = {"host": "127.0.0.1", "port": server.port, "tls": False}
+                target = {"host": "127.0.0.1", "port": server.port, "tls": False, "domain": "test"}
                 excluded = [deny.format(port=secret.port)]
                 records, _ = await run_job(webprobe.run_job, target, resolver=dns.address, deny=excluded)
 
@@ -351,12 +361,12 @@ class TestProbe:
     [
         (ProbeTarget("A.test", "host", port=8080), ["https://a.test:8080/", "http://a.test:8080/"]),
         (ProbeTarget("a.test", "host", port=80, tls=False), ["http://a.test/"]),
-        (ProbeTarget("::1", "host", port=443, tls=True), ["https://[::1]/", "http://[::1]:443/"]),
+        (ProbeTarget("::1", "host", port=443, tls=True), ["https://[::1]/"]),
         (ProbeTarget("a.test", "host", port=1, url="http://a.test:2/x"), ["http://a.test:2/x"]),
     ],
 )
 def test_candidate_urls_depend_on_port_and_tls(target: ProbeTarget, urls: list[str]) -> None:
-    assert [str(url) for url in webprobe.candidate_urls(target)] == urls
+    assert [str(url) for url in web.candidate_urls(target)] == urls
 
 
 @pytest.mark.parametrize(
@@ -370,7 +380,7 @@ def test_candidate_urls_depend_on_port_and_tls(target: ProbeTarget, urls: list[s
 )
 def test_incomplete_or_invalid_target_is_bad_input(target: ProbeTarget) -> None:
     with pytest.raises(BadInput):
-        webprobe.candidate_urls(target)
+        web.candidate_urls(target)
 
 
 @pytest.mark.parametrize(
@@ -381,11 +391,11 @@ def test_incomplete_or_invalid_target_is_bad_input(target: ProbeTarget) -> None:
         ("text/html; charset=hex", b"6869", "6869"),
         ("text/html; charset=unicode_escape", b"\\n", "\\n"),
         ("text/html; charset=\x00", b"x", "x"),
-        ("text/html", b"\xff", "\ufffd"),
+        ("text/html; charset=utf-8", b"\xff", "\ufffd"),
     ],
 )
 def test_text_is_decoded_by_known_charsets_only(content_type: str, body: bytes, text: str) -> None:
     url = parse_url("http://a.test/")
-    response = web.WebResponse(url, 200, {"content-type": content_type}, (), body, False, 1, None)
+    response = WebResponse(url, 200, {"content-type": content_type}, (), body, False, 1, None)
 
     assert response.text == text

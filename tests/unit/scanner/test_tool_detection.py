@@ -46,19 +46,19 @@ async def test_broken_browser_is_disabled_with_reason_and_remedy(
     assert "chromium-sandbox" in tools.disabled["browser"]
 
 
-async def test_hanging_browser_is_disabled(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
-    monkeypatch.setattr(tool_detection, "CHECK_TIMEOUT_S", 1.0)
+async def test_slow_browser_is_kept(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
+    monkeypatch.setattr(tool_detection, "SELF_TEST_TIMEOUT_S", 1.0)
 
     tools = await detect(tmp_path, {"chromium": VERSION + "exec /bin/sleep 600"})
 
-    assert set(tools.disabled) == {"browser"}
+    assert tools.slots == {"probe": 1, "browser": 2}
 
 
 async def test_working_browser_is_preferred_to_broken_one(tmp_path: Path) -> None:
     tools = await detect(tmp_path, {"chromium": NO_SANDBOX, "google-chrome": VERSION + "echo x > page.png"})
 
     assert tools.slots == {"probe": 1, "browser": 2}
-    assert tools.paths == {"chromium": str(tmp_path / "google-chrome")}
+    assert tools.paths == {"chromium-headless-shell": str(tmp_path / "google-chrome")}
     assert tools.versions == {"screenshot": "1.2.3"}
     assert list((tmp_path / "work").iterdir()) == []
 

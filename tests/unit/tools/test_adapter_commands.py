@@ -54,7 +54,6 @@ def test_ipv6_is_passed_in_each_programs_notation() -> None:
     assert first_command("naabu", IPV6_JOB).stdin == b"::1\n"
     assert first_command("httpx", IPV6_JOB).stdin == b"https://[::1]:8443\n"
     assert first_command("nuclei", IPV6_JOB).stdin == b"https://[::1]:8443/\n"
-    assert "--host-resolver-rules=MAP ::1 [::1],MAP * ~NOTFOUND" in first_command("screenshot", IPV6_JOB).argv
 
 
 @pytest.mark.parametrize(
@@ -112,7 +111,6 @@ def test_options_are_an_allow_list(name: str) -> None:
         ("nuclei", {"tags": "cve"}),
         ("nuclei", {"severity": ["terrible"]}),
         ("katana", {"depth": True}),
-        ("screenshot", {"width": 1}),
         ("httpx", {"resolver": "dns.example.com"}),
         ("httpx", {"resolver": "127.0.0.1:99999"}),
         ("httpx", {"allow": ["10.0.0.0/99"]}),

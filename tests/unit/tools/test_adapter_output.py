@@ -11,10 +11,10 @@ from hypothesis import strategies as st
 
 from runlane.tools import Category, parse_records, records
 from runlane.tools.adapters import chromium, httpx, katana, naabu, nuclei, subfinder
-from runlane.tools.adapters.adapter import KeyedRecord, ProcessResult, ToolContext, ToolJob
+from runlane.tools.adapters.adapter import KeyedRecord, ToolContext, ToolJob
 from runlane.tools.adapters.options import ToolOptions
 from runlane.tools.records import MalformedRecord
-from tests.support.scanner.program_jobs import APP_JOB, TOOL_CONTEXT, first_command, is_readable
+from tests.support.scanner.program_jobs import TOOL_CONTEXT, is_readable
 
 PNG = b"\x89PNG\r\n\x1a\n" + struct.pack(">I4sII", 13, b"IHDR", 1280, 800) + b"\x08\x06\x00\x00\x00"
 
@@ -229,31 +229,6 @@ def test_arbitrary_objects_do_not_crash_the_parsers(values: dict[str, Any]) -> N
             assert result is None or isinstance(result.record, dict)
 
 
-def test_browser_is_pinned_to_the_approved_address() -> None:
-    command = first_command("screenshot")
-
-    assert "--host-resolver-rules=MAP app.lab.test 127.7.0.11,MAP * ~NOTFOUND" in command.argv
-    assert "--user-data-dir=/private/profile" in command.argv
-    assert command.argv[-2:] == ("--", "http://app.lab.test:18080/")
-    assert command.output == "page.png"
-
-
-def test_browser_result_is_classified_by_its_load_error() -> None:
-    _, reader = chromium.take_screenshot(APP_JOB, ToolOptions(), TOOL_CONTEXT)
-
-    captured = reader.conclude(ProcessResult(0, "", PNG))
-    unresolved = reader.conclude(ProcessResult(1, "[x] Page load failed: net::ERR_NAME_NOT_RESOLVED\n"))
-    refused = reader.conclude(ProcessResult(1, "[x] Page load failed: net::ERR_CONNECTION_REFUSED\n"))
-
-    assert parse_records(Category.SCREENSHOT, captured.records).quarantined == 0
-    assert (unresolved.complete, unresolved.records, unresolved.failure) == (True, (), None)
-    assert refused.failure == "net::ERR_CONNECTION_REFUSED"
-    assert (
-        reader.conclude(ProcessResult(0, "", None)).failure
-        == "Chromium exited with code 0 and no screenshot."
-    )
-
-
 @pytest.mark.parametrize(
     "png",
     [
@@ -285,6 +260,6 @@ def test_large_screenshot_is_not_truncated() -> None:
 def test_browser_sandbox_is_disabled_only_for_root(monkeypatch: pytest.MonkeyPatch, user_id: int) -> None:
     monkeypatch.setattr("os.geteuid", lambda: user_id)
 
-    command, _ = chromium.take_screenshot(APP_JOB, ToolOptions(), TOOL_CONTEXT)
+    command = chromium.capture_blank_page(TOOL_CONTEXT)
 
     assert ("--no-sandbox" in command.argv) is (user_id == 0)

@@ -1,0 +1,178 @@
+"""A lenient reader of HTTP/1 responses, with limits on their size.
+
+Scans meet appliances whose responses browsers accept and HTTP libraries do not. libcurl, aiohttp and h11 all
+lose the body after a repeated status line, a header without a colon or an invalid Content-Length.
+Source: RFC 9112.
+"""
+
+import asyncio
+import re
+import zlib
+from collections.abc import Callable
+from dataclasses import dataclass, field
+from typing import Final
+
+import brotli
+
+MAX_HEAD_BYTES: Final = 256 * 1024
+
+_READ_BYTES: Final = 65_536
+_MAX_LEADING_LINES: Final = 4
+_STATUS_LINE: Final = re.compile(
+    rb"(?:\xef\xbb\xbf)?\s*HTTP/(\d(?:\.\d)?)\s+([1-9]\d\d)(?!\d)", re.IGNORECASE
+)
+_CHUNK_SIZE: Final = re.compile(rb"\s*([0-9a-fA-F]{1,16})\s*(?:;|$)")
+_LENGTH: Final = re.compile(r"[0-9]{1,18}")
+_GZIP_OR_ZLIB: Final = 32 + zlib.MAX_WBITS
+_RAW_DEFLATE: Final = -zlib.MAX_WBITS
+_UNSUPPORTED_ENCODINGS: Final = frozenset({"zstd", "compress"})
+
+
+class BoundedBody:
+    """A buffer for at most `limit` bytes of a body, counted after decompression to stop zip bombs.
+
+    A meaningless Content-Encoding, such as `utf-8`, is ignored.
+    """
+
+    def __init__(self, limit: int, encoding: str) -> None:
+        self._limit = limit
+        self._encoding = encoding.strip().lower()
+        self._decompress: Callable[[bytes, int], bytes] = lambda chunk, _: chunk
+        if self._encoding in {"gzip", "x-gzip", "deflate"}:
+            self._decompress = zlib.decompressobj(_GZIP_OR_ZLIB).decompress
+        elif self._encoding == "br":
+            decoder = brotli.Decompressor()
+            self._decompress = lambda chunk, size: decoder.process(chunk, output_buffer_limit=size)
+        self._bytes = bytearray()
+        self._received_bytes = 0
+        self.is_truncated = False
+        """Whether the body exceeded the limit."""
+
+    def feed(self, chunk: bytes) -> bool:
+        """Add a chunk, and return False once the limit is exceeded. Raises `ValueError` if undecodable."""
+        if self._encoding in _UNSUPPORTED_ENCODINGS:
+            raise ValueError(f"Content-Encoding {self._encoding} is not supported.")
+        remaining = self._limit - len(self._bytes)
+        try:
+            data = self._decode(chunk, remaining + 1)
+        except (zlib.error, brotli.error) as error:
+            raise ValueError(f"The body is not valid {self._encoding} data.") from error
+        self._bytes += data[:remaining]
+        # zlib buffers whatever follows the end of its stream, so the input needs a limit too.
+        self._received_bytes += len(chunk)
+        self.is_truncated = len(data) > remaining or self._received_bytes > self._limit + _READ_BYTES
+        return not self.is_truncated
+
+    def value(self) -> bytes:
+        return bytes(self._bytes)
+
+    def _decode(self, chunk: bytes, max_bytes: int) -> bytes:
+        try:
+            return self._decompress(chunk, max_bytes)
+        except zlib.error:
+            if self._encoding != "deflate" or self._bytes:
+                raise
+            # "deflate" means the zlib format, but some servers send raw deflate.
+            self._decompress = zlib.decompressobj(_RAW_DEFLATE).decompress
+            return self._decompress(chunk, max_bytes)
+
+
+@dataclass(slots=True)
+class ResponseReader:
+    """The parts of one response that have arrived. They remain available after an error or a timeout.
+
+    Reading raises `EOFError` if the server closes too early and `ValueError` for unusable data.
+    """
+
+    status: int | None = None
+    headers: dict[str, str] = field(default_factory=dict)
+    cookies: list[str] = field(default_factory=list)
+    body: BoundedBody = field(default_factory=lambda: BoundedBody(0, ""))
+    _is_persistent: bool = False
+    _head_bytes: int = 0
+
+    async def read_head(self, stream: asyncio.StreamReader) -> None:
+        """Read the status and headers, skipping interim responses such as 103 Early Hints."""
+        while self.status is None or (self.status < 200 and self.status != 101):
+            self.headers.clear()
+            await self._read_status(stream)
+            name = ""
+            while line := (await self._read_line(stream)).rstrip(b"\r\n").decode(errors="replace"):
+                if line[0] in " \t" and name in self.headers:
+                    self.headers[name] += f" {line.strip()}"
+                elif ":" in line:
+                    name, _, value = line.partition(":")
+                    name = name.strip().lower()
+                    self._add_header(name, value.strip())
+
+    async def read_body(self, stream: asyncio.StreamReader, max_bytes: int) -> bool:
+        """Read up to `max_bytes` of the decoded body. Return whether the connection can be reused."""
+        self.body = BoundedBody(max_bytes, self.headers.get("content-encoding", ""))
+        lengths = {part.strip() for part in self.headers.get("content-length", "").split(",")}
+        content_type = self.headers.get("content-type", "").lower()
+        if self.status in (101, 204, 304) or content_type.startswith("text/event-stream"):
+            return False
+        if "chunked" in self.headers.get("transfer-encoding", "").lower():
+            is_delimited = await self._read_chunks(stream)
+        elif all(map(_LENGTH.fullmatch, lengths)):
+            is_delimited = await self._read_exactly(stream, max(map(int, lengths)))
+        else:
+            await self._read_to_end(stream)
+            return False
+        is_closing = "close" in self.headers.get("connection", "").lower()
+        return is_delimited and self._is_persistent and not is_closing
+
+    async def _read_status(self, stream: asyncio.StreamReader) -> None:
+        for _ in range(_MAX_LEADING_LINES):
+            line = await self._read_line(stream)
+            if not line:
+                raise EOFError("The server closed the connection without a response.")
+            if match := _STATUS_LINE.match(line):
+                self._is_persistent, self.status = match[1] == b"1.1", int(match[2])
+                return
+            if line.strip():
+                break
+        raise ValueError("The response is not HTTP.")
+
+    async def _read_line(self, stream: asyncio.StreamReader) -> bytes:
+        line = await stream.readline()
+        self._head_bytes += len(line)
+        if self._head_bytes > MAX_HEAD_BYTES:
+            raise ValueError(f"The headers exceed {MAX_HEAD_BYTES} bytes.")
+        return line
+
+    def _add_header(self, name: str, value: str) -> None:
+        if name == "set-cookie":
+            self.cookies.append(value.partition("=")[0].strip())
+        if name in self.headers and name not in ("content-type", "location"):
+            value = f"{self.headers[name]}, {value}"
+        self.headers[name] = value
+
+    async def _read_chunks(self, stream: asyncio.StreamReader) -> bool:
+        while line := await stream.readline():
+            match = _CHUNK_SIZE.match(line)
+            if match is None:  # The server announced chunks but sends a plain body.
+                if self.body.feed(line):
+                    await self._read_to_end(stream)
+                return False
+            size = int(match[1], 16)
+            if not await self._read_exactly(stream, size):
+                return False
+            terminator = await stream.readline()
+            if size == 0:
+                return not terminator.strip()  # Trailers are left unread.
+        raise EOFError("The body ended before its last chunk.")
+
+    async def _read_exactly(self, stream: asyncio.StreamReader, size: int) -> bool:
+        while size:
+            data = await stream.read(min(size, _READ_BYTES))
+            if not data:
+                raise EOFError("The body is shorter than its declared length.")
+            if not self.body.feed(data):
+                return False
+            size -= len(data)
+        return True
+
+    async def _read_to_end(self, stream: asyncio.StreamReader) -> None:
+        while (data := await stream.read(_READ_BYTES)) and self.body.feed(data):
+            pass

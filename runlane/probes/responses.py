@@ -1,0 +1,175 @@
+"""Interpretation of HTTP responses: their text, and whether they are conclusive."""
+
+import codecs
+import re
+from collections.abc import Mapping
+from contextlib import suppress
+from dataclasses import dataclass
+from functools import cached_property
+from typing import Final
+
+from runlane.probes.html import HtmlPage, read_page
+from runlane.probes.tls import TlsSession
+from runlane.tools.outcomes import JobReason
+from runlane.tools.urls import Url
+
+_SNIFF_BYTES: Final = 16_384
+_REDIRECTS: Final = frozenset({301, 302, 303, 307, 308})
+_HTML_START: Final = re.compile(
+    rb"(?:\xef\xbb\xbf)?\s*(?:<\?xml[^>]*>\s*)?"
+    rb"<(?:!--|(?:!doctype html|html|head|body|title|meta|script|h1|div|a|p)\b)",
+    re.IGNORECASE,
+)
+_LINE_BREAKS: Final = re.compile(r"[\t\r\n]")
+_HEADER_CHARSET: Final = re.compile(r"""charset\s*=[\s"']*([\w-]{1,40})""", re.IGNORECASE | re.ASCII)
+_MARKUP_CHARSET: Final = re.compile(
+    r"""<(?:meta|\?xml)[^<>]{0,200}(?:charset|encoding)\s*=[\s"']*(?!utf-16)([\w-]{1,40})""",
+    re.IGNORECASE | re.ASCII,
+)
+_BYTE_ORDER_MARKS: Final = {
+    codecs.BOM_UTF8: "utf-8-sig",
+    codecs.BOM_UTF16_LE: "utf-16",
+    codecs.BOM_UTF16_BE: "utf-16",
+}
+_WEB_CODECS: Final = re.compile(r"utf-8|utf-16-.e|iso8859-\d+|cp\d+|koi8-.|euc_jp|iso2022_jp|gb18030|big5.*")
+"""Excludes Python's special codecs, such as `unicode_escape` and `punycode`."""
+_CODEC_ALIASES: Final = {
+    **dict.fromkeys(("ascii", "iso8859-1"), "cp1252"),
+    **dict.fromkeys(("gb2312", "gbk", "x-gbk"), "gb18030"),
+    **dict.fromkeys(("shift_jis", "x-sjis", "windows-31j"), "cp932"),
+    **dict.fromkeys(("tis-620", "windows-874"), "cp874"),
+    "euc_kr": "cp949",
+    "utf-16": "utf-16-le",
+}
+"""Browsers decode these charsets with a superset. Source: WHATWG Encoding Standard, "Names and labels"."""
+
+_FIREWALL_HEADERS: Final = frozenset(
+    {"cf-mitigated", "x-amzn-waf-action", "x-sucuri-block", "x-vercel-mitigated"}
+)
+_FIREWALL_PAGE: Final = re.compile(
+    rb"<title>\s*(?:Just a moment|Attention Required|Request Rejected|Checking your browser|DDoS-Guard"
+    rb"|Too Many Requests|Web Page Blocked)|Incapsula incident ID",
+    re.IGNORECASE,
+)
+_FIREWALL_ERROR: Final = re.compile(
+    rb"mod_?security|web application firewall|\bWAF\b|(?:request|been|was) blocked|rate limit|edgesuite",
+    re.IGNORECASE,
+)
+"""Applies only to error responses, because ordinary pages may use these words."""
+
+
+@dataclass(frozen=True, slots=True)
+class Inconclusive:
+    """The reason why a request does not show that something is absent."""
+
+    reason: JobReason
+    detail: str
+
+
+@dataclass(frozen=True)
+class WebResponse:
+    """An HTTP response with any status."""
+
+    url: Url
+    status: int
+    headers: Mapping[str, str]
+    """Names are lower-case; repeated headers are joined with commas."""
+    cookies: tuple[str, ...]
+    """The names of the cookies set."""
+    body: bytes
+    is_truncated: bool
+    """Whether the body is partial, because of the size limit or `error`."""
+    elapsed_ms: int
+    """The time until the headers arrived."""
+    tls: TlsSession | None
+    error: str | None = None
+    """The failure that interrupted the response after its status line."""
+
+    @property
+    def content_type(self) -> str:
+        """The lower-case media type without parameters, or an empty string."""
+        return self.headers.get("content-type", "").partition(";")[0].strip().lower()
+
+    @property
+    def is_html(self) -> bool:
+        if "/" not in self.content_type:
+            return _HTML_START.match(self.body[:_SNIFF_BYTES]) is not None
+        return self.content_type in {"text/html", "application/xhtml+xml"}
+
+    @cached_property
+    def text(self) -> str:
+        """The body, decoded by its byte order mark, declared charset or content. Never raises."""
+        return self.body.decode(self._choose_codec(), errors="replace")
+
+    @cached_property
+    def page(self) -> HtmlPage:
+        """The parsed body, which is empty unless the response is HTML."""
+        return read_page(self.text) if self.is_html else HtmlPage()
+
+    @property
+    def redirect(self) -> Url | None:
+        location = self.headers.get("location")
+        return resolve_link(self.url, location) if location and self.status in _REDIRECTS else None
+
+    @property
+    def is_refusal(self) -> bool:
+        """Whether the status is an error other than "not found" or a login prompt."""
+        return self.status >= 400 and self.status not in (401, 404, 410)
+
+    @cached_property
+    def inconclusive(self) -> Inconclusive | None:
+        """Set for rate limits, firewall blocks, server errors and interrupted responses."""
+        summary = f"{self.url} returned HTTP {self.status}"
+        if self.status in (420, 429):
+            return Inconclusive(JobReason.RATE_LIMITED, f"{summary}. Lower the scan's rate.")
+        if self._is_firewall_block():
+            return Inconclusive(JobReason.BLOCKED, f"{summary} from a firewall. Allow the scanner's address.")
+        if self.status >= 500 or self.status in (408, 421, 425):
+            return Inconclusive(JobReason.SERVER_ERROR, f"{summary}.")
+        if self.error is not None:
+            return Inconclusive(JobReason.INCOMPLETE, f"{summary} with a partial response. {self.error}")
+        return None
+
+    def _is_firewall_block(self) -> bool:
+        start = self.body[:_SNIFF_BYTES]
+        return bool(
+            _FIREWALL_HEADERS.intersection(self.headers)
+            or _FIREWALL_PAGE.search(start)
+            or (self.status in (400, 403, 405, 406, 418) and _FIREWALL_ERROR.search(start))
+        )
+
+    def _choose_codec(self) -> str:
+        for mark, name in _BYTE_ORDER_MARKS.items():
+            if self.body.startswith(mark):
+                return name
+        sample = self.body[:_SNIFF_BYTES]
+        labels = (
+            _HEADER_CHARSET.search(self.headers.get("content-type", "")),
+            _MARKUP_CHARSET.search(sample.decode("latin-1")),
+        )
+        declared = [codec for label in labels if label and (codec := _find_codec(label[1]))]
+        for name in (*declared, "utf-8"):
+            with suppress(UnicodeError):
+                codecs.getincrementaldecoder(name)().decode(self.body)  # Tolerates a cut last character.
+                return name
+        if declared:
+            return declared[0]
+        from charset_normalizer import from_bytes
+
+        guess = from_bytes(sample.rpartition(b"<")[0] or sample).best()
+        return (_find_codec(guess.encoding) if guess else None) or "cp1252"
+
+
+def _find_codec(label: str) -> str | None:
+    name = label.lower()
+    try:
+        name = codecs.lookup(_CODEC_ALIASES.get(name, name)).name
+    except LookupError:
+        return None
+    name = _CODEC_ALIASES.get(name, name)
+    return name if _WEB_CODECS.fullmatch(name) else None
+
+
+def resolve_link(base: Url, reference: str) -> Url | None:
+    """Resolve a reference as browsers do. Return None if the result is not an HTTP(S) URL."""
+    return base.join(_LINE_BREAKS.sub("", reference).strip().replace(" ", "%20"))
