@@ -77,6 +77,8 @@ class ProbeTarget:
     """For subdomain jobs, the names already in the inventory, which are to be resolved again."""
     domain: str | None = None
     """The domain target that the host belongs to. Redirects and pages may lead to other names in it."""
+    was_web: bool = False
+    """Whether the service has answered HTTP before."""
     known_urls: tuple[str, ...] = ()
     """The locations of the service's unresolved `webcheck` findings, which are to be checked again."""
 
@@ -193,6 +195,7 @@ def _parse_target(raw: Mapping[str, JsonValue]) -> ProbeTarget:
         tls=tls,
         known_names=_expect_texts(raw.get("known_names", []), "target.known_names"),
         domain=None if raw.get("domain") is None else _expect_text(raw["domain"], "target.domain"),
+        was_web=raw.get("was_web") is True,
         known_urls=_expect_texts(raw.get("known_urls", []), "target.known_urls"),
     )
 

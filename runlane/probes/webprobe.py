@@ -41,10 +41,15 @@ async def run_job(job: ProbeJob, emit: Emit) -> ProbeResult:
     """Probe one port of one host."""
     async with WebClient(job) as client:
         coverage = {"host": client.start.host, "port": client.start.port}
+        problem = None
         for url in candidate_urls(job.target):
             try:
                 response = await _request_root(client, url)
-            except (OtherProtocol, RequestDropped):
+            except OtherProtocol:
+                continue
+            except RequestDropped as error:
+                # Many other protocols also drop an HTTP request, so only a known web service has an outage.
+                problem = error.inconclusive if job.target.was_web else None
                 continue
             except NoHttpResponse as error:
                 is_reachable = error.inconclusive.reason is JobReason.TLS_REJECTED
@@ -52,7 +57,7 @@ async def run_job(job: ProbeJob, emit: Emit) -> ProbeResult:
             chain, problem = await follow_redirects(client, response)
             await emit(await _build_record(client, chain, job.target.domain))
             return web_result(coverage, problem or await client.find_ban(chain[-1]), reachable=True)
-    return ProbeResult(reachable=True, coverage=coverage)
+    return web_result(coverage, problem, reachable=True)
 
 
 async def _request_root(client: WebClient, url: Url) -> WebResponse:

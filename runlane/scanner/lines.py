@@ -153,8 +153,8 @@ class ProbeArgv:
         self._options = {name: _abbreviate(value) for name, value in options.items()}
 
     def build(self, job: ClaimedJob) -> tuple[str, ...]:
-        if "known_names" in job.target:
-            job = replace(job, target={**job.target, "known_names": _abbreviate(job.target["known_names"])})
+        for name in job.target.keys() & {"known_names", "known_urls"}:
+            job = replace(job, target={**job.target, name: _abbreviate(job.target[name])})
         return self._module, encode_jobs([job], self._options).decode().rstrip("\n")
 
 

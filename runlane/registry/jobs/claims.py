@@ -28,6 +28,7 @@ from runlane.events.payloads.scanning import JobStarted
 from runlane.registry.definitions import connectors
 from runlane.registry.inventory.assets import list_known_names
 from runlane.registry.jobs.staging import JobOutcome, ResultSubmission, stage_results
+from runlane.registry.jobs.web_context import get_web_context
 from runlane.registry.lifecycle.guards import IN_PROGRESS, PENDING, job_allows_sql
 from runlane.registry.lifecycle.retry_backoff import UNCLAIMED_DELAY
 from runlane.registry.lifecycle.states import JOBS, MAX_CLAIM_SIZE, JobVerb, Outcome
@@ -241,9 +242,10 @@ async def _build_result(
     known: Mapping[UUID, list[str]] = {}
     if rows[0]["category"] == Category.SUBDOMAINS:
         known = await list_known_names(conn, context["workspace_id"], [row["target_id"] for row in rows])
+    web = await get_web_context(conn, context["workspace_id"], tool_id, [row["id"] for row in rows])
     jobs = []
     for row in rows:
-        spec = row["spec"]
+        spec = row["spec"] | web.get(row["id"], {})
         if row["target_id"] in denied:
             spec["deny"] = denied[row["target_id"]]
         if row["target_id"] in known:

@@ -39,7 +39,9 @@ class Site:
     async def scan(self, probe: RunJob, **options: Any) -> tuple[list[Any], ProbeResult]:
         target = {"host": "app.test", "address": "127.0.0.1", "domain": "app.test", "port": self.port}
         known_urls = [self.origin + path for path in self.known]
-        return await run_job(probe, {**target, "tls": self.tls, "known_urls": known_urls}, **options)
+        return await run_job(
+            probe, {**target, "tls": self.tls, "known_urls": known_urls, "was_web": True}, **options
+        )
 
     def paths(self, records: list[Any]) -> set[str]:
         return {record["url"].removeprefix(self.origin) for record in records}
@@ -66,6 +68,7 @@ def serve(
         ("return 500;", "server_error"),
         ("location / { proxy_pass http://127.0.0.1:1; }", "server_error"),
         ("location / { return 302 /later; } location = /later { return 503; }", "server_error"),
+        ("return 444;", "unreachable"),
         ("deny all;", "blocked"),
         ("return 406;", "blocked"),
         ("return 200 '<title>Request Rejected</title>';", "blocked"),

@@ -1,0 +1,37 @@
+"""Inventory details that a claim adds to the targets of the built-in web probes."""
+
+from collections.abc import Sequence
+from typing import Final
+from uuid import UUID
+
+from runlane.db.connection import Connection
+from runlane.tools.paths import MAX_KNOWN_URLS
+
+_WEB_TOOLS: Final = frozenset({"webprobe", "webcrawl", "webcheck", "screenshot"})
+
+_CONTEXT: Final = """
+SELECT j.id, jsonb_strip_nulls(jsonb_build_object(
+  'domain', CASE WHEN t.kind = 'domain' THEN t.value END,
+  'was_web', CASE WHEN j.tool_id = 'webprobe' THEN s.web_seen_at IS NOT NULL END,
+  'known_urls', CASE WHEN j.tool_id = 'webcheck' THEN ARRAY(
+    SELECT DISTINCT v.url FROM vulnerabilities v
+    WHERE v.workspace_id = $1 AND v.asset_id = j.asset_id AND v.port = s.port AND v.tool_id = j.tool_id
+      AND v.resolved_at IS NULL AND v.url IS NOT NULL
+    ORDER BY v.url LIMIT $3
+  ) END
+)) AS context
+FROM jobs j
+JOIN targets t ON t.workspace_id = $1 AND t.id = j.target_id
+JOIN asset_services s ON s.workspace_id = $1 AND s.id = j.service_id
+WHERE j.workspace_id = $1 AND j.id = ANY ($2::uuid[])
+"""
+
+
+async def get_web_context(
+    conn: Connection, workspace_id: UUID, tool_id: str, job_ids: Sequence[UUID]
+) -> dict[UUID, dict[str, object]]:
+    """Return the `domain`, `was_web` and `known_urls` target fields by job. Empty for other tools."""
+    if tool_id not in _WEB_TOOLS:
+        return {}
+    rows = await conn.fetch(_CONTEXT, workspace_id, job_ids, MAX_KNOWN_URLS)
+    return {row["id"]: row["context"] for row in rows}
