@@ -28,6 +28,7 @@ _DESCRIPTIONS: Final[dict[str, str]] = {
     JobReason.UNRESOLVED: "The name did not resolve",
     JobReason.RATE_LIMITED: "The server limited the request rate",
     JobReason.SERVER_ERROR: "The server returned errors",
+    JobReason.BLOCKED: "A firewall or access rule refused the scanner",
     JobReason.TLS_REJECTED: "The server rejected the TLS handshake",
     JobReason.NO_SCREENSHOT: "The page could not be captured",
     JobReason.INCOMPLETE: "The result is incomplete",

@@ -1,0 +1,43 @@
+"""The inventory details that claims add to web jobs."""
+
+import pytest
+
+from runlane.registry.jobs.web_context import get_web_context
+from runlane.tools import Category
+from tests.support.registry.merge_harness import MergeHarness
+from tests.support.scanner.scan_records import ORIGIN, finding
+
+pytestmark = pytest.mark.integration
+
+INSERT_JOB = """
+WITH step AS (
+  INSERT INTO run_steps (workspace_id, run_id, step_id, position, name, tool_id, status, opened_at,
+                         scope_as_of, admitted_at, jobs_total)
+  VALUES ($1, $2, 'a', 0, 'a', $3, 'running', now(), now(), now(), 1)
+)
+INSERT INTO jobs (workspace_id, run_id, step_id, tool_id, toolset, category, target_id, asset_id, service_id,
+                  subject_id, spec)
+SELECT $1, $2, 'a', t.id, t.toolset, t.category, $4, s.asset_id, s.id, s.id, '{}'
+FROM tools t, asset_services s WHERE t.id = $3 AND s.workspace_id = $1 AND s.port = 8080
+RETURNING id
+"""
+
+
+@pytest.mark.parametrize(
+    ("tool", "fields"),
+    [("webprobe", {"was_web": True}), ("webcheck", {"known_urls": [ORIGIN + "old/.git/HEAD"]})],
+)
+async def test_web_job_gets_its_domain_and_service_history(
+    merge_harness: MergeHarness, tool: str, fields: dict[str, object]
+) -> None:
+    site = merge_harness
+    web, findings = Category.HTTP_PROBE, Category.VULNERABILITIES
+    await site.merge(web, site.job(web, {"url": ORIGIN, "status": 200}))
+    records = (finding(url=ORIGIN + "old/.git/HEAD"), finding(url="http://app.lab.test:81/.git/HEAD"))
+    await site.merge(findings, site.job(findings, *records))
+
+    async with site.pool.acquire() as conn:
+        job_id = await conn.fetchval(INSERT_JOB, site.workspace_id, site.run_id, tool, site.target_id)
+        context = await get_web_context(conn, site.workspace_id, tool, [job_id])
+
+    assert context == {job_id: {"domain": "lab.test", **fields}}
