@@ -6,7 +6,6 @@ from runlane.lab.manifest import (
     LabManifest,
     asset_key,
     finding_key,
-    finding_location,
     screenshot_key,
     service_key,
     url_key,
@@ -64,8 +63,7 @@ def read_inventory(client: ApiClient, manifest: LabManifest) -> Inventory:
     for url in client.items("/v1/urls", query):
         inventory.urls.add(url_key(str(url["url"])))
     for finding in client.items("/v1/findings", query):
-        location = finding_location(finding["url"], finding["host"], finding["port"])
-        inventory.findings.add(finding_key(str(finding["check_id"]), location))
+        inventory.findings.add(finding_key(str(finding["check_id"]), str(finding["location"])))
     if manifest.screenshots:
         for screenshot in client.items("/v1/screenshots", query):
             inventory.screenshots.add(screenshot_key(str(screenshot["url"])))

@@ -150,9 +150,5 @@ def finding_key(check: str, location: str) -> str:
     return f"finding {check} {location}"
 
 
-def finding_location(url: object, host: object, port: object) -> str:
-    return str(url or (f"{host}:{port}" if port else host))
-
-
 def screenshot_key(url: str) -> str:
     return f"screenshot {url}"

@@ -7,7 +7,7 @@ only for Host and SNI. Excluded names, addresses and ports are refused before an
 import asyncio
 import errno
 import socket
-from collections.abc import Mapping
+from collections.abc import Mapping, Sequence
 from contextlib import suppress
 from typing import Final
 
@@ -22,6 +22,8 @@ CONNECT_TIMEOUT_S: Final = 5.0
 NO_ROUTE_ERRNOS: Final = frozenset({errno.ENETUNREACH, errno.EADDRNOTAVAIL, errno.EAFNOSUPPORT})
 """Connection errors that mean that the worker has no route to the address's network."""
 
+_MAX_ADDRESS_ATTEMPTS: Final = 16
+_ADDRESS_ATTEMPT_TIMEOUT_S: Final = 2.0
 _REMEDY = "Check the exclusions and the allowed networks."
 
 
@@ -36,11 +38,20 @@ class Egress:
         self._spacing = RequestSpacer(options.rate_per_s) if options.rate_per_s else None
 
     async def resolve_target(self, target: ProbeTarget) -> str | None:
-        """Return the target's known address or the first allowed one, if any. Raises like `resolve`."""
+        """Return the target's known address or one that it resolves to, if any. Raises like `resolve`."""
         self.check_exclusions(target.host, target.port)
         if target.address is not None:
             return self.check_address(target.address)
-        return next(iter(await self.resolve(target.host)), None)
+        addresses = await self.resolve(target.host)
+        return await self.choose_address(addresses, target.port) if addresses else None
+
+    async def choose_address(self, addresses: Sequence[str], port: int | None) -> str:
+        """Return the first of a host's addresses on which the port is open, or else the first one."""
+        if port is not None and len(addresses) > 1:
+            for address in addresses[:_MAX_ADDRESS_ATTEMPTS]:
+                with suppress(OSError), await self.connect(address, port, _ADDRESS_ATTEMPT_TIMEOUT_S):
+                    return address
+        return addresses[0]
 
     async def resolve(self, host: str) -> tuple[str, ...]:
         """Return the allowed addresses of `host`, IPv4 first. Empty if it has no addresses.

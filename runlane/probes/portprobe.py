@@ -68,6 +68,8 @@ async def run_job(job: ProbeJob, emit: Emit) -> ProbeResult:
     coverage = {"ports": format_ports(ports), "protocol": "tcp", "addresses": reached}
     if inconclusive := {port for address in reached for port in unanswered[address]}:
         coverage["inconclusive"] = format_ports(sorted(inconclusive))
+    if unscanned := [address for address in addresses if address not in reached]:
+        coverage["unscanned"] = unscanned
     reason = note = None
     if missed := [address for address in unanswered if address not in reached]:
         reason = JobReason.INCOMPLETE if reached else JobReason.UNREACHABLE

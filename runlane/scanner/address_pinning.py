@@ -52,7 +52,7 @@ async def pin_address(job: ClaimedJob, adapter: Adapter, options: ToolOptions) -
         return EarlyOutcome(Outcome.TOOL_FAILED, str(error))
     if not addresses:
         return EarlyOutcome(Outcome.COMPLETED, f"{tool_job.host} has no address.")
-    return replace(tool_job, address=addresses[0])
+    return replace(tool_job, address=await egress.choose_address(addresses, tool_job.port))
 
 
 def apply_job_options(options: ToolOptions, job: ClaimedJob) -> ToolOptions:

@@ -89,6 +89,8 @@ class Tool:
     """Time without a heartbeat after which the worker is considered frozen."""
     version: str = "1.0.0"
     """Recorded with each attempt."""
+    names_only: bool = False
+    """Whether subjects that are IP addresses get no job."""
 
 
 @dataclass(frozen=True, slots=True)
@@ -112,7 +114,7 @@ _per_job = partial(Tool, process_mode=ProcessMode.PER_JOB, parallelism=3, max_ba
 _ALL: Final = (
     Tool("dnsprobe", Category.SUBDOMAINS, FanOut.TARGETS, timeout_s=120, parallelism=5),
     Tool("portprobe", Category.PORTS_SCANNER, FanOut.ASSETS, timeout_s=300, parallelism=25),
-    Tool("dnscheck", Category.VULNERABILITIES, FanOut.ASSETS, timeout_s=120, parallelism=25),
+    Tool("dnscheck", Category.VULNERABILITIES, FanOut.ASSETS, timeout_s=120, parallelism=25, names_only=True),
     Tool("netcheck", Category.VULNERABILITIES, FanOut.SERVICES, timeout_s=120, parallelism=25),
     Tool("webprobe", Category.HTTP_PROBE, FanOut.SERVICES, timeout_s=60, parallelism=10),
     Tool("webcrawl", Category.URL_DISCOVERY, FanOut.WEB_SERVICES, timeout_s=300, parallelism=5),

@@ -28,9 +28,31 @@ pytestmark = [pytest.mark.e2e, pytest.mark.slow]
 
 ZONE, OPEN_ZONE = "example.test", "open.test"
 NETWORK = f"127.40.{os.getpid() % 256}"
-LABELS = ("ns1", "www", "busy", "single", "retired", "old", "mail", "db", "multi", "second", "printer", "moved")
+LABELS = (
+    "ns1",
+    "www",
+    "busy",
+    "single",
+    "retired",
+    "old",
+    "mail",
+    "db",
+    "multi",
+    "second",
+    "printer",
+    "moved",
+)
 ADDRESS = {label: f"{NETWORK}.{number}" for number, label in enumerate(LABELS, 1)}
-HTTP, ADMIN, HTTPS, REJECTING, SSH, REDIS, DNS, PRINTER = 14080, 14081, 14443, 14444, 14022, 14379, 14053, 9106
+HTTP, ADMIN, HTTPS, REJECTING, SSH, REDIS, DNS, PRINTER = (
+    14080,
+    14081,
+    14443,
+    14444,
+    14022,
+    14379,
+    14053,
+    9106,
+)
 IPV6_PORT = 15_000 + os.getpid() % 256
 PORTS = ",".join(map(str, (HTTP, ADMIN, HTTPS, REJECTING, SSH, REDIS, PRINTER, IPV6_PORT)))
 HAS_IPV6 = has_ipv6_loopback()
@@ -144,10 +166,14 @@ def run_servers(folder: Path, *, changed: bool) -> Iterator[None]:
     write_files(folder, FILES)
     transferable = {OPEN_ZONE} if changed else {ZONE, OPEN_ZONE}
     with ExitStack() as stack:
-        stack.enter_context(run_nsd(folder, (ADDRESS["ns1"], DNS), build_zones(changed=changed), transferable))
+        stack.enter_context(
+            run_nsd(folder, (ADDRESS["ns1"], DNS), build_zones(changed=changed), transferable)
+        )
         stack.enter_context(run_nginx(folder, build_nginx_config(folder, changed=changed)))
         stack.enter_context(run_sshd(folder, (ADDRESS["db"], SSH)))
-        stack.enter_context(run_valkey(folder, (ADDRESS["db"], REDIS), "--requirepass", "x" if changed else ""))
+        stack.enter_context(
+            run_valkey(folder, (ADDRESS["db"], REDIS), "--requirepass", "x" if changed else "")
+        )
         yield
 
 
@@ -185,7 +211,9 @@ class Snapshot:
         return {finding for finding, actual in self.findings.items() if actual == status}
 
     def not_scanned(self, step: str, reason: str) -> set[str]:
-        gaps = [gap for gap in self.report["summary"]["gaps"] if (gap["step_id"], gap["reason"]) == (step, reason)]
+        gaps = [
+            gap for gap in self.report["summary"]["gaps"] if (gap["step_id"], gap["reason"]) == (step, reason)
+        ]
         return {subject["subject"].split()[0] for gap in gaps for subject in gap["subjects"]}
 
 
@@ -211,7 +239,9 @@ async def scan(installation: Installation, folder: Path, *, changed: bool) -> Sn
             assets={str(row["value"]) for row in items("/v1/assets")},
             services={f"{row['host']}:{row['port']}": row for row in items("/v1/services")},
             urls={str(row["url"]) for row in items("/v1/urls")},
-            findings={f"{row['check_id']} {row['location']}": str(row["status"]) for row in items("/v1/findings")},
+            findings={
+                f"{row['check_id']} {row['location']}": str(row["status"]) for row in items("/v1/findings")
+            },
             nmap=scan_with_nmap(changed=changed),
             access_log=(folder / "access.log").read_text(),
         )

@@ -207,16 +207,22 @@ class PortCoverage:
     protocol: str
     ports: Ranges
     inconclusive: Ranges = ()
+    unscanned: tuple[str, ...] = ()
+    """Other current addresses of the host, about which the scan says nothing."""
 
 
 def port_coverage(coverage: Mapping[str, object]) -> PortCoverage | None:
     """Parse `{"address": "192.0.2.7", "ports": "1-1024,8080"}`, or return None if it is invalid.
 
-    The optional keys are `addresses` (a list that replaces `address`), `protocol` and `inconclusive`.
+    The optional keys are `addresses` (a list that replaces `address`), `protocol`, `inconclusive` and
+    `unscanned` (a list of addresses).
     """
     addresses = coverage.get("addresses") or [coverage.get("address")]
     protocol, inconclusive = coverage.get("protocol", "tcp"), coverage.get("inconclusive")
-    if not isinstance(addresses, list) or not all(isinstance(a, str) and parse_address(a) for a in addresses):
+    unscanned = coverage.get("unscanned", [])
+    if not isinstance(addresses, list) or not isinstance(unscanned, list):
+        return None
+    if not all(isinstance(address, str) and parse_address(address) for address in addresses + unscanned):
         return None
     if not isinstance(protocol, str) or protocol not in PROTOCOLS:
         return None
@@ -224,7 +230,9 @@ def port_coverage(coverage: Mapping[str, object]) -> PortCoverage | None:
         ranges = parse_ranges(coverage.get("ports")), parse_ranges(inconclusive) if inconclusive else ()
     except MalformedPorts:
         return None
-    return PortCoverage(tuple(map(normalize_host, addresses)), protocol, *ranges)
+    return PortCoverage(
+        tuple(map(normalize_host, addresses)), protocol, *ranges, tuple(map(normalize_host, unscanned))
+    )
 
 
 def zone_coverage(coverage: Mapping[str, object]) -> str | None:

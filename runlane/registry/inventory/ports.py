@@ -100,16 +100,17 @@ WHERE excluded.observed_at >= o.observed_at
 
 
 def _close_sql(table: str, *, is_covered: str = "true", max_misses: str = "NULL") -> str:
-    """Build SQL that counts a miss for each covered row `o` not seen, and closes it after `$8` misses.
+    """Build SQL that counts a miss for each covered row `o` not seen, and closes it after `$9` misses.
 
     A scan without addresses found that the name has none. It counts only if a DNS scan agrees.
     """
     return f"""
 WITH scanned AS MATERIALIZED (
   SELECT workspace_id, asset_id, addresses::inet[] AS addresses, protocol, observed_at,
-         ports::int4multirange - inconclusive::int4multirange AS ports
-  FROM unnest($1::uuid[], $2::uuid[], $3::text[], $4::text[], $5::text[], $6::text[], $7::timestamptz[])
-    AS job (workspace_id, asset_id, addresses, protocol, ports, inconclusive, observed_at)
+         ports::int4multirange - inconclusive::int4multirange AS ports, unscanned::inet[] AS unscanned
+  FROM unnest($1::uuid[], $2::uuid[], $3::text[], $4::text[], $5::text[], $6::text[], $7::text[],
+              $8::timestamptz[])
+    AS job (workspace_id, asset_id, addresses, unscanned, protocol, ports, inconclusive, observed_at)
 ), missing AS (
   SELECT o.id, LEAST(o.missed + count(*)::int, {max_misses}) AS missed, max(scanned.observed_at) AS at
   FROM scanned
@@ -120,7 +121,7 @@ WITH scanned AS MATERIALIZED (
     AND (scanned.addresses <> '{{}}' OR a.addresses = '{{}}' AND a.records <> '{{}}')
   GROUP BY o.id
 ), counted AS (
-  UPDATE {table} o SET missed = m.missed, closed_at = CASE WHEN m.missed >= $8 THEN m.at END
+  UPDATE {table} o SET missed = m.missed, closed_at = CASE WHEN m.missed >= $9 THEN m.at END
   FROM missing m
   WHERE o.id = m.id AND o.missed < m.missed
   RETURNING o.workspace_id, o.id, o.asset_id, o.address, o.port, o.protocol, o.closed_at AS at
@@ -132,7 +133,8 @@ WHERE c.at IS NOT NULL
 
 # An asset's former addresses are never scanned again, so a scan of a current address also covers them.
 _CLOSE_PORTS: Final = _close_sql(
-    "ports", is_covered="o.address = ANY (scanned.addresses) OR o.address <> ALL (a.addresses)"
+    "ports",
+    is_covered="o.address = ANY (scanned.addresses) OR o.address <> ALL (a.addresses || scanned.unscanned)",
 )
 
 # A service stays open while its port is open on any address.
@@ -253,7 +255,7 @@ async def _close(
         host = hosts.get(job.job_id)
         for coverage in _get_coverage(job):
             if host is not None and all(map(host.accepts, coverage.addresses)):
-                where = ("{" + ",".join(coverage.addresses) + "}", coverage.protocol)
+                where = (_array(coverage.addresses), _array(coverage.unscanned), coverage.protocol)
                 ranges = (_multirange(coverage.ports), _multirange(coverage.inconclusive))
                 rows.append((job.workspace_id, host.asset_id, *where, *ranges, job.observed_at))
     if rows:
@@ -266,10 +268,14 @@ async def _close(
 
 
 def _get_coverage(job: MergeJob) -> list[PortCoverage]:
-    if job.reason is JobReason.UNRESOLVED:
+    if job.reason is JobReason.UNRESOLVED and job.complete:  # A failed lookup gives an incomplete result.
         return [PortCoverage((), protocol, ((1, MAX_PORT),)) for protocol in sorted(PROTOCOLS)]
     coverage = port_coverage(job.coverage) if can_prove_absence(job) else None
     return [coverage] if coverage else []
+
+
+def _array(addresses: Sequence[str]) -> str:
+    return "{" + ",".join(addresses) + "}"
 
 
 def _multirange(ranges: Ranges) -> str:

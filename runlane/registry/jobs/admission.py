@@ -29,8 +29,8 @@ from runlane.registry.inventory.assets import ensure_primary_assets
 from runlane.registry.lifecycle.guards import step_allows_sql
 from runlane.registry.lifecycle.states import STEPS, StepStatus, StepVerb
 from runlane.registry.policies import exclusions
-from runlane.tools import Category, FanOut
-from runlane.tools.addresses import is_internal_only
+from runlane.tools import TOOLS, Category, FanOut
+from runlane.tools.addresses import is_internal_only, parse_address
 from runlane.tools.portlists import PRINTER_PORTS
 from runlane.tools.targets import TargetKind
 
@@ -244,6 +244,8 @@ async def _insert(conn: Connection, step: Record, rows: list[Record]) -> list[Re
     subjects: Sequence[Record | dict[str, Any]] = rows
     if step["category"] == Category.PORTS_SCANNER and step["fans_out"] == FanOut.ASSETS:
         subjects = [subject for row in rows for subject in _split_by_address(row)]
+    elif step["tool_id"] in TOOLS and TOOLS[step["tool_id"]].names_only:
+        subjects = [row for row in rows if parse_address(row["spec"]["host"]) is None]
     columns = ("target_id", "asset_id", "service_id", "network_id", "subject_id", "spec")
     allowed = tuple(step["allowed_networks"])
     return await conn.fetch(

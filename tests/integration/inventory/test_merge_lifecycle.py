@@ -148,6 +148,16 @@ async def test_dangling_alias_stays_an_asset_and_loses_its_services(site: MergeH
     assert await open_entries(site) == ON_HOST
 
 
+async def test_alias_keeps_its_services_on_an_address_that_was_not_scanned(site: MergeHarness) -> None:
+    before = await open_entries(site)
+    coverage = ALL_PORTS | {"address": "192.0.2.200", "unscanned": [ALL_PORTS["address"]]}
+    for minute in (1, 2):
+        await scan(site, NAMES, {"name": HOST, "records": {"CNAME": ["pool.cloud.test."]}}, minute=minute)
+        await scan(site, PORTS, minute=minute, coverage=coverage)
+
+    assert await open_entries(site) == before
+
+
 async def test_open_port_revives_a_gone_primary_asset(site: MergeHarness) -> None:
     await site.pool.execute("UPDATE assets SET is_primary = true")
     for minute in (1, 2):

@@ -14,6 +14,7 @@ from runlane.registry.jobs.admission import admit_chunk, open_step
 from runlane.registry.runs.cancel import cancel_run
 from runlane.registry.runs.start import StartRun, start_run
 from runlane.tools import FanOut
+from tests.support.factories import insert_target
 from tests.support.query_plans import plan
 from tests.support.waiting import until
 
@@ -119,3 +120,15 @@ async def test_cancelled_run_admits_no_more(pool: Pool, workspace_id: UUID) -> N
 
     assert await admit_next(pool, run_id) == 0
     assert await pool.fetchval("SELECT count(*) FROM jobs") == 0
+
+
+async def test_dns_checks_get_no_job_for_an_address(pool: Pool, workspace_id: UUID) -> None:
+    definition = parse_definition({"name": "test", "jobs": {"only": {"run": "dnscheck"}}})
+    targets = [
+        await insert_target(pool, workspace_id, "cidr", "192.0.2.0/30"),
+        await insert_target(pool, workspace_id, "domain", "a.test"),
+    ]
+    async with pool.acquire() as conn, conn.transaction():
+        await start_run(conn, StartRun(workspace_id, definition, targets, "test"))
+
+    assert await pool.fetchval("SELECT array_agg(spec ->> 'host') FROM jobs") == ["a.test"]

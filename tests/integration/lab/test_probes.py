@@ -16,7 +16,6 @@ from runlane.lab.manifest import (
     asset_key,
     compare,
     finding_key,
-    finding_location,
     service_key,
     url_key,
     web_key,
@@ -58,7 +57,10 @@ class Scan:
             services={service_key(host, record.port, record.protocol) for host, record in self.ports},
             web={web_key(service.url, service.status) for service in self.web},
             urls={url_key(page.url) for page in self.urls},
-            findings={finding_key(f.check, finding_location(f.url, f.host, f.port)) for f in self.findings},
+            findings={
+                finding_key(f.check, f.url or (f"{f.host}:{f.port}" if f.port else f.host))
+                for f in self.findings
+            },
         )
 
 
