@@ -41,7 +41,9 @@ _HAS_DUE_ENTRIES: Final = " OR ".join(
 )
 
 _FIND: Final = f"""
-SELECT a.id FROM assets a WHERE a.id > $2 AND ({_IS_ASSET_DUE} OR {_HAS_DUE_ENTRIES}) ORDER BY a.id LIMIT $3
+SELECT a.id FROM assets a
+JOIN targets t ON t.workspace_id = a.workspace_id AND t.id = a.target_id AND t.deleted_at IS NULL
+WHERE a.id > $2 AND ({_IS_ASSET_DUE} OR {_HAS_DUE_ENTRIES}) ORDER BY a.id LIMIT $3
 """
 
 _LOAD: Final = """

@@ -206,6 +206,9 @@ async def test_unconfirmed_entries_are_stale_until_seen_again(site: MergeHarness
     soon = (datetime.now(UTC) - START) / timedelta(minutes=1) + 60
 
     assert await sweep(41) == set()
+    await site.pool.execute("UPDATE targets SET deleted_at = now()")
+    assert await sweep(30) == set()
+    await site.pool.execute("UPDATE targets SET deleted_at = NULL")
     assert await sweep(30) == await sweep(30) == EVERYTHING - {"port", "PHP"}
     assert (await site.row(ADDRESSES))[0] == []
     [data] = await site.row("SELECT data FROM outbox WHERE workspace_id = $1 AND type = 'asset.stale'")
