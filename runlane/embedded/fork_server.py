@@ -68,7 +68,7 @@ class ForkServer:
         with remote, log_path.open("wb") as log_file:
             self._process = subprocess.Popen(
                 python_argv(__name__, *modules, unbuffered=True),
-                stdin=remote,
+                stdin=remote.fileno(),
                 stdout=log_file,
                 stderr=subprocess.STDOUT,
                 env={**env, "SPT_NOENV": "1"},  # Stops setproctitle from overwriting /proc/PID/environ.
