@@ -16,6 +16,7 @@ COPY api api
 COPY lanes lanes
 COPY migrations migrations
 COPY runlane runlane
+COPY sdk/runlane_sdk sdk/runlane_sdk
 COPY workflows workflows
 RUN /build/bin/pip wheel --no-build-isolation --no-deps --wheel-dir /dist . \
     && /opt/runlane/bin/pip install --compile --no-deps --no-index /dist/*.whl

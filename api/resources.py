@@ -23,8 +23,6 @@ from runlane.notifications.feeds import BusFeed, NotificationFeed
 from runlane.registry.runs.progress import JobCountCache
 from runlane.settings import Settings
 from runlane.storage import Storage
-from runlane.work import KindRegistry
-from runlane.work.registry import load_registry
 from runlane.workspaces.api_keys import check_pepper
 
 API_POOL_SIZE: Final = 10
@@ -57,8 +55,6 @@ class Resources:
     notifications: FeedHub
     transports: Mapping[IntegrationKind, Transport]
     """Used only to validate integration settings. The API sends nothing."""
-    registry: KindRegistry
-    """Used only to validate work items. The API runs no handlers."""
     downloads: asyncio.Semaphore
     """Held while a result is read for a download."""
 
@@ -68,11 +64,10 @@ async def open_resources(settings: Settings) -> AsyncIterator[Resources]:
     """Open all resources and close them in reverse order. No backing server needs to be up yet.
 
     Raises:
-        Invalid: The pepper or an encryption key is too short, or a work kind package cannot be loaded.
+        Invalid: The pepper or an encryption key is too short.
     """
     pepper = check_pepper(settings.key_pepper.get_secret_value())
     keyring = Keyring.from_passphrases(settings.secret_key_texts)
-    registry = load_registry()
     async with AsyncExitStack() as stack:
         api_pool = await open_pool(
             settings.database_api_url, size=API_POOL_SIZE, name="runlane-api", min_size=0
@@ -117,7 +112,6 @@ async def open_resources(settings: Settings) -> AsyncIterator[Resources]:
             build_transports(
                 EgressPolicy.from_settings(settings.outbound_allowed_networks, settings.platform_urls)
             ),
-            registry,
             asyncio.Semaphore(MAX_CONCURRENT_DOWNLOADS),
         )
 

@@ -16,7 +16,7 @@ from benchmarks.report import Bound
 from benchmarks.work_loads import PACE_PER_S, LoadGenerator, Round
 from runlane.cli.platform import PlatformOptions, open_platform
 from runlane.db.connection import open_pool
-from tests.support.work.kind_packages import install_module
+from tests.support.paths import ROOT
 
 ARCHIVED: Final = 1_000_000
 ROUNDS: Final = 5
@@ -76,8 +76,8 @@ class WorkResults:
 
 
 async def measure(folder: Path, environment: Mapping[str, str]) -> WorkResults:
-    site = install_module(folder, Path(work_kinds.__file__))
-    env = {**environment, "PYTHONPATH": str(site)}
+    application = {"RUNLANE_WORK_APPS": work_kinds.__name__, "RUNLANE_WORK_APP_DIR": str(ROOT)}
+    env = {**environment, **application}
     async with _open(folder / "fresh", env, 0) as fresh, _open(folder / "grown", env, ARCHIVED) as grown:
         pairs = [(await fresh.round(), await grown.round()) for _ in range(ROUNDS)]
         _, first_p99 = percentiles(await grown.waits_ms())

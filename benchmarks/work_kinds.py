@@ -3,7 +3,7 @@
 import time
 from typing import Final
 
-from runlane.work import HandlerContext, KindRegistry, Payload, WorkKind, handler
+from runlane_sdk import HandlerContext, Payload, WorkKind, handler
 
 
 class NoopPayload(Payload):
@@ -20,8 +20,3 @@ async def noop(context: HandlerContext[NoopPayload]) -> None:
     """Record the start latency."""
     if requested_at := context.item.payload.requested_at:
         context.use(waited_ms=1000 * (time.time() - requested_at))
-
-
-def register(registry: KindRegistry) -> None:
-    registry.declare(NOOP)
-    registry.add(noop)

@@ -15,13 +15,16 @@ from activities.work import WorkActivities
 from runlane.core import names
 from runlane.core.errors import Unavailable
 from runlane.core.tasks import run_supervised
+from runlane.db.connection import open_pool
 from runlane.settings import Settings
 from runlane.work.claims import PLANNER_SETTINGS
 from runlane.work.functions import WorkerFunctions
-from runlane.work.kinds import ClaimLane
-from runlane.work.registry import load_registry
+from runlane.work.registry import register_kinds
 from runlane.work.runner.executor import ExecutorConfig, LaneWatcher, WorkerSlots, WorkExecutor
-from runlane.worker import SHUTDOWN_GRACE, connect_database, connect_temporal
+from runlane.work.runner.process import Program
+from runlane.work.runner.programs import built_in_program, load_application
+from runlane.worker import POOL_SIZE, SHUTDOWN_GRACE, connect_database, connect_temporal
+from runlane_sdk.kinds import ClaimLane
 from workflows.starters import request_poll
 
 log = structlog.get_logger(__name__)
@@ -37,32 +40,48 @@ def build_functions(settings: Settings) -> WorkerFunctions:
     return WorkerFunctions()
 
 
+async def register_application(settings: Settings) -> Program:
+    """Load the modules in `work_apps` and store their kinds, which the API then accepts.
+
+    Raises:
+        Invalid: The modules cannot be loaded (`kind.application`).
+    """
+    modules = settings.work_apps.replace(",", " ").split()
+    program = await load_application(
+        modules, settings.work_app_dir, settings.work_python, settings.work_process_limits
+    )
+    async with await connect_database(settings, "runlane-work") as pool, pool.acquire() as conn:
+        await register_kinds(conn, program.kinds)
+    return program
+
+
 async def run_queue_worker(settings: Settings, stop: asyncio.Event) -> None:
     """Process work items until `stop` is set, then drain.
 
     Raises:
-        Invalid: A handler package (`kind.package`) or the slot settings (`work.slots`) are invalid.
-        Unavailable: A handler process failed to start (`work.child`).
+        Invalid: The application (`kind.application`) or the slot settings (`work.slots`) are invalid.
     """
-    registry = load_registry()
     slots = WorkerSlots.with_defaults(settings.work_slots, settings.work_extraction_slots)
-    if not registry.leases:
-        log.warning("no_work_handlers", reason="No installed package provides a handler for any work kind.")
-        await stop.wait()
-        return
+    programs = [built_in_program()]
+    if settings.work_apps:
+        programs.append(await register_application(settings))
     client = await connect_temporal(settings)
     pool = await connect_database(settings, "runlane-work", PLANNER_SETTINGS)
-    function_pool = await connect_database(settings, "runlane-work-functions")
+    function_pool = await open_pool(
+        settings.database_system_url,
+        size=min(slots.total, POOL_SIZE),
+        name="runlane-work-functions",
+        min_size=0,
+    )
     incarnation = f"{socket.gethostname()[:60]}.{uuid4().hex[:12]}"
     config = ExecutorConfig(
         incarnation,
-        registry,
+        programs,
         slots,
-        registry.leases,
         settings.work_limits,
         functions=build_functions(settings),
         function_pool=function_pool,
-        memory_limit_mb=settings.work_memory_limit_mb,
+        process_limits=settings.work_process_limits,
     )
     queue = names.work_queue(incarnation)
 
@@ -85,7 +104,7 @@ async def run_queue_worker(settings: Settings, stop: asyncio.Event) -> None:
             )
             watcher = LaneWatcher(pool, executor, start_poll, activities.is_polling)
             async with worker:
-                log.info("worker_started", worker="work", slots=slots.total, kinds=len(registry.leases))
+                log.info("worker_started", worker="work", slots=slots.total, kinds=len(executor.kinds))
                 watch_tasks = [
                     asyncio.create_task(run_supervised(f"watch_{lane}", partial(watcher.run, lane)))
                     for lane in ClaimLane

@@ -16,16 +16,9 @@ from runlane.core import names
 from runlane.core.config import DispatchLimits, StorageConfig
 from runlane.events.redaction.scrub import Redaction
 from runlane.maintenance.model import Retention, SweepConfig
-from runlane.work.kinds import (
-    ATTEMPTS,
-    EXTRACTION_SLOTS,
-    ITEM_TIMEOUT,
-    MAX_ATTEMPTS,
-    PRIORITIES,
-    TIMEOUTS,
-    AttemptLimits,
-)
+from runlane.work.kinds import EXTRACTION_SLOTS, ITEM_TIMEOUT, MAX_ATTEMPTS, AttemptLimits, ProcessLimits
 from runlane.work.states import AgingPolicy
+from runlane_sdk.kinds import ATTEMPTS, PRIORITIES, TIMEOUTS
 
 _PREFIX = "RUNLANE_"
 
@@ -203,7 +196,25 @@ class Settings(BaseSettings):
         f"{EXTRACTION_SLOTS}, or fewer if that would leave no general slot.",
     )
     work_memory_limit_mb: int = Field(
-        2048, ge=0, description="MiB that a handler process may allocate. 0 disables the limit."
+        ProcessLimits().memory_limit_mb,
+        ge=0,
+        description="MiB that a handler process may allocate. 0 disables the limit.",
+    )
+    work_recycle_memory_mb: int = Field(
+        ProcessLimits().recycle_memory_mb,
+        ge=1,
+        description="MiB of growth since its imports after which a handler process is replaced.",
+    )
+    work_recycle_items: int = Field(
+        ProcessLimits().recycle_items, ge=1, description="Items after which a handler process is replaced."
+    )
+    work_idle_timeout_s: float = Field(
+        ProcessLimits().idle_s, ge=0, description="Seconds after which an idle handler process ends."
+    )
+    work_apps: str = Field("", description="Comma-separated modules with an application's tasks.")
+    work_app_dir: Path = Field(Path(), description="Directory from which those modules are imported and run.")
+    work_python: str = Field(
+        "", description="Interpreter for those modules. Defaults to the directory's .venv, or else Runlane's."
     )
     work_drain_timeout_s: float = Field(
         30.0,
@@ -289,6 +300,15 @@ class Settings(BaseSettings):
     def work_limits(self) -> AttemptLimits:
         """Default attempt limit and timeout for work kinds that set none."""
         return AttemptLimits(self.work_max_attempts, timedelta(seconds=self.work_item_timeout_s))
+
+    @property
+    def work_process_limits(self) -> ProcessLimits:
+        return ProcessLimits(
+            self.work_memory_limit_mb,
+            self.work_recycle_memory_mb,
+            self.work_recycle_items,
+            self.work_idle_timeout_s,
+        )
 
     @property
     def gateway_address(self) -> str:

@@ -1,6 +1,6 @@
 """Routes for work items."""
 
-from collections.abc import Sequence
+from collections.abc import Mapping, Sequence
 from datetime import timedelta
 from typing import Annotated
 
@@ -36,9 +36,10 @@ from api.work_items.schemas import (
 from runlane.core.errors import Conflict, Invalid, NotFound
 from runlane.db import idempotency
 from runlane.db.idempotency import StoredResponse
-from runlane.work import KindRegistry, admin, dead_letters, enqueue, queries
-from runlane.work.kinds import AttemptLimits
+from runlane.work import admin, dead_letters, enqueue, queries
+from runlane.work.kinds import AnyKind, AttemptLimits
 from runlane.work.model import NewItem
+from runlane.work.registry import load_kinds, require_kind, validate_payload
 from runlane.work.states import WorkStatus
 
 router = APIRouter(tags=["work items"])
@@ -55,13 +56,14 @@ async def list_work_items(access: ReadWorkItems, query: Annotated[WorkQuery, Que
 
 @router.post("/work-items", status_code=201, responses=problems(Conflict))
 async def enqueue_work_items(
-    access: WriteWorkItems, resources: AppResources, body: NewWorkItems, key: IdempotencyKey = None
+    access: WriteWorkItems, body: NewWorkItems, key: IdempotencyKey = None
 ) -> EnqueuedItems:
     """Enqueue work items and their dependencies atomically. Results are in request order."""
     conn = access.conn
 
     async def create() -> StoredResponse:
-        items = _validate_items(resources.registry, body.items, access)
+        kinds = await load_kinds(conn, {item.kind for item in body.items})
+        items = _validate_items(kinds, body.items, access)
         results = await enqueue.enqueue_with_audit(
             conn, access.workspace_id, items, access.audit_context(body.reason)
         )
@@ -82,9 +84,9 @@ async def count_work_items(access: ReadWorkItems) -> WorkCounts:
 
 
 @router.get("/work-items/kinds")
-async def list_work_kinds(_: ReadWorkItems, resources: AppResources) -> Items[WorkKindInfo]:
-    """List the registered work kinds and whether each has a handler."""
-    return Items(items=_describe_kinds(resources.registry, resources.settings.work_limits))
+async def list_work_kinds(access: ReadWorkItems, resources: AppResources) -> Items[WorkKindInfo]:
+    """List the built-in work kinds and those that queue workers have registered."""
+    return Items(items=_describe_kinds(await load_kinds(access.conn), resources.settings.work_limits))
 
 
 @router.get("/work-items/dead-letters")
@@ -141,8 +143,10 @@ async def cancel_work_item(
     return WorkItemChanged(id=item_id, status=WorkStatus.CANCELLED, changed=is_changed)
 
 
-def _validate_items(registry: KindRegistry, items: Sequence[NewWorkItem], access: Access) -> list[NewItem]:
-    """Validate requested items against the registry and convert them for enqueuing.
+def _validate_items(
+    kinds: Mapping[str, AnyKind], items: Sequence[NewWorkItem], access: Access
+) -> list[NewItem]:
+    """Validate requested items against their kinds and convert them for enqueuing.
 
     Raises:
         Invalid: With the code of the first invalid item, and the errors of all items in `fields`.
@@ -152,7 +156,7 @@ def _validate_items(registry: KindRegistry, items: Sequence[NewWorkItem], access
     errors: dict[str, str] = {}
     for index, item in enumerate(items):
         try:
-            validated.append(_new_item(registry, item, access))
+            validated.append(_new_item(kinds, item, access))
         except Invalid as error:
             first = first or error
             errors |= _item_errors(index, error)
@@ -161,30 +165,28 @@ def _validate_items(registry: KindRegistry, items: Sequence[NewWorkItem], access
     return validated
 
 
-def _describe_kinds(registry: KindRegistry, defaults: AttemptLimits) -> list[WorkKindInfo]:
-    handled = registry.leases
+def _describe_kinds(kinds: Mapping[str, AnyKind], defaults: AttemptLimits) -> list[WorkKindInfo]:
     return [
         WorkKindInfo(
             name=kind.name,
             lane=kind.lane,
             priority=kind.priority,
             lease_s=kind.lease.total_seconds(),
-            timeout_s=kind.limits(defaults).timeout.total_seconds(),
-            max_attempts=kind.limits(defaults).max_attempts,
-            has_handler=kind.name in handled,
-            payload=kind.payload.model_json_schema(),
+            timeout_s=defaults.for_kind(kind).timeout.total_seconds(),
+            max_attempts=defaults.for_kind(kind).max_attempts,
+            payload=kind.payload_schema,
         )
-        for kind in registry.kinds
+        for _, kind in sorted(kinds.items())
     ]
 
 
-def _new_item(registry: KindRegistry, item: NewWorkItem, access: Access) -> NewItem:
-    work = registry.check(item.kind, item.payload)
+def _new_item(kinds: Mapping[str, AnyKind], item: NewWorkItem, access: Access) -> NewItem:
+    kind = require_kind(kinds, item.kind)
     return NewItem(
-        kind=work.kind.name,
-        lane=work.kind.lane,
-        priority=work.kind.priority if item.priority is None else item.priority,
-        payload=work.payload,
+        kind=kind.name,
+        lane=kind.lane,
+        priority=kind.priority if item.priority is None else item.priority,
+        payload=validate_payload(kind, item.payload),
         key=item.key,
         source=item.source,
         run_after=item.run_after,

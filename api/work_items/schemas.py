@@ -12,11 +12,11 @@ from api.schemas import JsonObject, Printable, ReasonRequest, RequestModel, Resp
 from runlane.core import names
 from runlane.work.admin import CHUNK_SIZE
 from runlane.work.enqueue import MAX_ITEMS_PER_REQUEST
-from runlane.work.handlers import MAX_DEPENDENCIES, MAX_KEY_LENGTH, MAX_START_DELAY
-from runlane.work.kinds import PRIORITIES, ClaimLane
 from runlane.work.model import AttemptOutcome, ItemSelector
 from runlane.work.queries import ItemFilter
 from runlane.work.states import WorkStatus
+from runlane_sdk.effects import MAX_DEPENDENCIES, MAX_KEY_LENGTH, MAX_START_DELAY
+from runlane_sdk.kinds import PRIORITIES, ClaimLane
 
 
 def _strip_prefix(value: object) -> object:
@@ -197,7 +197,7 @@ class WorkAttempt(ResponseModel):
     ended_at: datetime | None
     outcome: AttemptOutcome | None
     error: str | None
-    usage: dict[str, float] | None
+    usage: object
 
 
 class WorkDeadLetterSummary(ResponseModel):
@@ -221,10 +221,12 @@ class WorkDeadLetter(WorkDeadLetterSummary):
 class WorkItemDetail(WorkItem):
     """A work item with its payload, history and related items."""
 
-    payload: dict[str, object]
-    provenance: dict[str, object]
-    usage: dict[str, float] = Field(description="Usage totals over all attempts.")
-    progress: dict[str, object] | None
+    # These accept any JSON, as their columns do, so that an item with a damaged value can be inspected.
+    payload: object
+    result: object = Field(description="The value that the handler returned, once the item is done.")
+    provenance: object
+    usage: object = Field(description="Usage totals over all attempts, by counter name.")
+    progress: object
     attempts: list[WorkAttempt] = Field(description="The latest 1,000 attempts, oldest first.")
     dead_letters: list[WorkDeadLetterSummary]
     dependencies: list[RelatedWorkItem]
@@ -259,5 +261,4 @@ class WorkKindInfo(ResponseModel):
     lease_s: float
     timeout_s: float
     max_attempts: int
-    has_handler: bool = Field(description="Whether a handler is installed, so that items can be enqueued.")
     payload: dict[str, object] = Field(description="JSON Schema of the payload.")

@@ -1,38 +1,44 @@
 """REST client for CLI commands, and the profile that holds its URL and API key."""
 
 import json
-import os
 import shlex
-import time
-from collections.abc import Hashable, Iterator, Mapping
-from contextlib import contextmanager, suppress
-from dataclasses import asdict, dataclass, field
+from collections.abc import Hashable, Mapping
+from contextlib import suppress
+from dataclasses import asdict
 from functools import cache
 from itertools import pairwise
 from pathlib import Path
-from types import TracebackType
-from typing import TYPE_CHECKING, Final, Self, TypeVar, cast
-from urllib.parse import urlsplit
-from uuid import UUID, uuid4
+from typing import TYPE_CHECKING, Final, TypeVar, cast
+from uuid import UUID
 
 from runlane.cli.errors import Cause, CommandError, ExitCode, exit_code_of_status
-from runlane.core import names
 from runlane.core.errors import Invalid
 from runlane.core.files import write_private
+from runlane_sdk import rest
+from runlane_sdk.errors import ApiError, NotConfigured
+from runlane_sdk.rest import PROFILE_FILE, ClientProfile, Json, Query, RestClient, parse_sse, state_dir
 
 if TYPE_CHECKING:
-    import httpx2
     from pydantic import TypeAdapter
 
 T = TypeVar("T")
-Json = dict[str, object]
-Query = Mapping[str, str | int | list[str]]
 
-_RETRY_DELAYS_S: Final = (0.2, 0.5, 1.0, 2.0)
-_STREAM_IDLE_TIMEOUT_S: Final = 60.0
-"""A stream without data or keep-alives for this long is considered broken."""
+__all__ = [
+    "PROFILE_FILE",
+    "ApiClient",
+    "ClientProfile",
+    "Json",
+    "Query",
+    "as_object",
+    "get_field",
+    "load_profile",
+    "open_client",
+    "parse_sse",
+    "read_profile",
+    "state_dir",
+    "write_profile",
+]
 
-_PAGE_SIZE: Final = 200
 _MIN_SUFFIX_LENGTH: Final = 6
 _SEARCH_LIMIT: Final = 1_000
 
@@ -63,100 +69,13 @@ _HINTS: Final = {
     ),
 }
 """Suggested remedies by API error code."""
-PROFILE_FILE: Final = "cli.json"
-DEFAULT_STATE_DIR: Final = ".runlane"
 
 
-@dataclass(frozen=True, slots=True)
-class ClientProfile:
-    """Connection details of an installation. Contains credentials, so never print it."""
-
-    api_url: str
-    api_key: str
-    workspace_id: str = ""
-    temporal_ui_url: str = ""
-    temporal_namespace: str = names.TEMPORAL_NAMESPACE
-    enrollment_key: str = ""
-    """The key that enrolls the local scan worker. Set only by `runlane up`."""
-
-
-class ApiClient:
-    """An authenticated API client that raises CommandError on any failure.
-
-    Reads and idempotent writes are retried while the API is unavailable.
-    """
+class ApiClient(RestClient):
+    """The SDK's client with lookups by name or ID suffix. It raises CommandError on any failure."""
 
     def __init__(self, profile: ClientProfile) -> None:
-        import httpx2
-
-        is_local = urlsplit(profile.api_url).hostname in {"127.0.0.1", "localhost", "::1"}
-        self._client = httpx2.Client(
-            base_url=profile.api_url,
-            headers={"Authorization": f"Bearer {profile.api_key}"},
-            timeout=httpx2.Timeout(30.0, connect=5.0),
-            trust_env=not is_local,  # Bypass configured proxies for loopback.
-        )
-
-    def __enter__(self) -> Self:
-        return self
-
-    def __exit__(
-        self, kind: type[BaseException] | None, error: BaseException | None, trace: TracebackType | None
-    ) -> None:
-        self._client.close()
-
-    def get(self, path: str, query: Query | None = None) -> Json:
-        """Fetch one resource or one page."""
-        return self._call(_Request("GET", path, query=query))
-
-    def post(self, path: str, body: Json | None = None, *, idempotent: bool = False) -> Json:
-        """Send a POST. With `idempotent`, add an Idempotency-Key and retry transient failures."""
-        return self._call(_Request("POST", path, body=body, idempotent=idempotent))
-
-    @contextmanager
-    def streamed(self, path: str, query: Query | None = None) -> Iterator["httpx2.Response"]:
-        """Stream a response body without an overall time limit.
-
-        Raises:
-            CommandError: The request was rejected or the connection failed.
-        """
-        import httpx2
-
-        timeout = httpx2.Timeout(_STREAM_IDLE_TIMEOUT_S, connect=5.0)
-        try:
-            with self._client.stream("GET", path, params=query, timeout=timeout) as response:
-                if not response.is_success:
-                    response.read()
-                    raise _response_error(response)
-                yield response
-        except httpx2.TransportError as error:
-            raise self._unreachable(error) from error
-
-    def put(self, path: str, body: Json) -> Json:
-        """Create or replace a resource, retrying transient failures."""
-        return self._call(_Request("PUT", path, body=body, idempotent=True))
-
-    def patch(self, path: str, body: Json) -> Json:
-        """Update a resource with If-Match, so that a concurrent change fails the request."""
-        found = self.get(path)
-        return self._call(_Request("PATCH", path, body=body, version=str(found["version"])))
-
-    def delete(self, path: str, reason: str | None = None) -> Json:
-        """Delete a resource and return it. `reason` is recorded in the audit log."""
-        return self._call(_Request("DELETE", path, query=None if reason is None else {"reason": reason}))
-
-    def items(self, path: str, query: Query | None = None, limit: int | None = None) -> Iterator[Json]:
-        """Yield up to `limit` rows of a collection, following pagination."""
-        remaining = limit if limit is not None else 10**9
-        params: dict[str, str | int | list[str]] = dict(query or {})
-        while remaining > 0:
-            page = self.get(path, {**params, "limit": min(remaining, _PAGE_SIZE)})
-            rows = get_field(page, "items", list[Json])
-            yield from rows
-            remaining -= len(rows)
-            if page["next"] is None:
-                return
-            params["after"] = str(page["next"])
+        super().__init__(profile.api_url, profile.api_key)
 
     def resolve(self, path: str, text: str) -> str:
         """Resolve an ID, `@last` or a unique ID suffix of at least 6 characters in a collection.
@@ -198,75 +117,23 @@ class ApiClient:
             raise CommandError(message, ExitCode.USAGE)
         return ids[0]
 
-    def _call(self, request: "_Request") -> Json:
-        delays = list(_RETRY_DELAYS_S) if request.idempotent or request.method == "GET" else []
-        while True:
-            outcome = self._attempt(request)
-            if not isinstance(outcome, CommandError):
-                return outcome
-            is_transient = (
-                outcome.exit_code is ExitCode.UNREACHABLE or outcome.cause.code == names.IN_FLIGHT_CODE
-            )
-            if not is_transient or not delays:
-                raise outcome
-            time.sleep(delays.pop(0))
-
-    def _attempt(self, request: "_Request") -> Json | CommandError:
-        import httpx2
-
-        headers = {"Idempotency-Key": request.key} if request.idempotent else {}
-        if request.version is not None:
-            headers["If-Match"] = f'"{request.version}"'
-        try:
-            response = self._client.request(
-                request.method, request.path, params=request.query, json=request.body, headers=headers
-            )
-        except httpx2.TransportError as error:
-            return self._unreachable(error)
-        return as_object(response.json()) if response.is_success else _response_error(response)
-
-    def _unreachable(self, error: "httpx2.TransportError") -> CommandError:
-        message = f"Cannot reach the API at {self._client.base_url}: {error}"
-        return CommandError(message, ExitCode.UNREACHABLE, hint="runlane doctor")
+    def _convert_error(self, error: ApiError) -> CommandError:
+        return _command_error(error)
 
 
-@dataclass(frozen=True, slots=True)
-class _Request:
-    method: str
-    path: str
-    query: Query | None = None
-    body: Json | None = None
-    idempotent: bool = False
-    version: str | None = None
-    """The resource version to send in If-Match."""
-    key: str = field(default_factory=lambda: str(uuid4()))
-    """The idempotency key, reused by every retry."""
-
-
-def _response_error(response: "httpx2.Response") -> CommandError:
-    exit_code = exit_code_of_status(response.status_code)
-    try:
-        problem = response.json()
-    except ValueError:
-        problem = None
-    if not isinstance(problem, dict):
-        return CommandError(f"The API returned HTTP {response.status_code}.", exit_code)
-    fields = problem.get("fields")
-    cause = Cause(
-        code=str(problem.get("code", "")),
-        request_id=str(problem.get("request_id", "")),
-        fields={str(k): str(v) for k, v in fields.items()} if isinstance(fields, dict) else {},
-    )
+def _command_error(error: ApiError) -> CommandError:
+    if error.status is None:
+        return CommandError(error.detail, ExitCode.UNREACHABLE, hint="runlane doctor")
+    exit_code = exit_code_of_status(error.status)
+    cause = Cause(error.code, error.request_id, error.fields)
     # "run.not_found" for /v1/runs/ID/cancel refers to the path segment after "runs".
     resource, _, reason = cause.code.partition(".")
     if reason == "not_found" and not cause.fields:
-        for collection, value in pairwise(response.url.path.split("/")):
+        for collection, value in pairwise(error.path.split("/")):
             is_id = not value.isalpha() or collection in {"connectors", "secrets", "steps"}
             if is_id and resource.replace("_", "-").removesuffix("y") in collection:
                 return _not_found(collection, value, cause)
-    return CommandError(
-        str(problem.get("detail", "")), exit_code, cause=cause, hint=_HINTS.get(cause.code, "")
-    )
+    return CommandError(error.detail, exit_code, cause=cause, hint=_HINTS.get(cause.code, ""))
 
 
 def _not_found(path: str, value: str, cause: Cause) -> CommandError:
@@ -301,44 +168,20 @@ def _adapter(expected: Hashable) -> "TypeAdapter[object]":
     return TypeAdapter(cast("type[object]", expected))
 
 
-def state_dir() -> Path:
-    """Return RUNLANE_STATE_DIR, or `.runlane` in the working directory."""
-    return Path(os.environ.get("RUNLANE_STATE_DIR") or DEFAULT_STATE_DIR)
-
-
 def load_profile() -> ClientProfile:
-    """Use RUNLANE_API_URL and RUNLANE_API_KEY, else RUNLANE_PROFILE, else the state directory.
-
-    Raises:
-        CommandError: No readable profile exists.
-    """
-    url, key = os.environ.get("RUNLANE_API_URL", ""), os.environ.get("RUNLANE_API_KEY", "")
-    if url and key:
-        return ClientProfile(
-            url.rstrip("/"),
-            key,
-            temporal_ui_url=os.environ.get("RUNLANE_TEMPORAL_UI_URL", ""),
-            temporal_namespace=os.environ.get("RUNLANE_TEMPORAL_NAMESPACE") or names.TEMPORAL_NAMESPACE,
-        )
-    path = Path(os.environ.get("RUNLANE_PROFILE") or state_dir() / PROFILE_FILE)
-    profile = read_profile(path)
-    if profile is None:
-        raise CommandError(
-            f"No API is configured in {path}. Set RUNLANE_API_URL and RUNLANE_API_KEY, or start Runlane.",
-            ExitCode.UNAUTHENTICATED,
-            hint="runlane up",
-        )
-    return profile
+    """Return the configured profile, or raise CommandError if there is none."""
+    try:
+        return rest.load_profile()
+    except NotConfigured as error:
+        raise CommandError(error.detail, ExitCode.UNAUTHENTICATED, hint="runlane up") from error
 
 
 def read_profile(path: Path) -> ClientProfile | None:
     """Read a profile file, or return None if it is missing or malformed."""
     try:
-        return ClientProfile(**json.loads(path.read_text()))
-    except (FileNotFoundError, NotADirectoryError, ValueError, TypeError):
-        return None
-    except PermissionError as error:
-        raise CommandError(f"Cannot read {path}: {error.strerror}.", ExitCode.UNAUTHENTICATED) from error
+        return rest.read_profile(path)
+    except NotConfigured as error:
+        raise CommandError(error.detail, ExitCode.UNAUTHENTICATED) from error
 
 
 def write_profile(path: Path, profile: ClientProfile) -> None:
@@ -353,15 +196,3 @@ def open_client() -> ApiClient:
         CommandError: No profile is configured.
     """
     return ApiClient(load_profile())
-
-
-def parse_sse(lines: Iterator[str]) -> Iterator[tuple[str, str, str]]:
-    """Yield the name, ID and data of each server-sent event."""
-    found = {"event": "", "id": "", "data": ""}
-    for line in lines:
-        name, _, value = line.partition(": ")
-        if name in found:
-            found[name] = value
-        elif not line:
-            yield found["event"], found["id"], found["data"]
-            found = {"event": "", "id": "", "data": ""}

@@ -1,6 +1,7 @@
 """Options and argument parsers shared by several command groups."""
 
 import json
+import os
 import sys
 from collections.abc import Mapping
 from pathlib import Path
@@ -13,6 +14,16 @@ from runlane.cli.errors import CommandError, ExitCode
 
 Reason = Annotated[str | None, typer.Option("--reason", help="Reason to record in the audit log.")]
 PriorityName = Annotated[str, typer.Argument(help="One of: critical, high, normal, low, background.")]
+Apps = Annotated[
+    list[str] | None, typer.Option("--app", metavar="MODULE", help="Module with your tasks. Repeatable.")
+]
+AppDir = Annotated[
+    Path | None,
+    typer.Option("--app-dir", exists=True, file_okay=False, help="Directory to import --app from."),
+]
+AppPython = Annotated[
+    str | None, typer.Option("--python", help="Interpreter for --app; defaults to its directory's .venv.")
+]
 JsonFlag = Annotated[bool, typer.Option("--json", help="Print the output as JSON.")]
 Limit = Annotated[int, typer.Option("--limit", min=1, max=100_000, help="Maximum number of rows.")]
 InNetwork = Annotated[
@@ -123,3 +134,9 @@ def confirm_cancel(noun: str, filters: Mapping[str, str], *, yes: bool) -> None:
             f"This cancels every {noun} with {conditions}. Confirm with --yes.", ExitCode.USAGE
         )
     typer.confirm(f"Cancel every {noun} with {conditions}?", abort=True, err=True)
+
+
+def export_app_options(apps: list[str] | None, directory: Path | None, python: str | None) -> None:
+    """Set the variables of the given application options, for this process and those that it starts."""
+    values = {"APPS": ",".join(apps or ()), "APP_DIR": directory, "PYTHON": python}
+    os.environ.update({f"RUNLANE_WORK_{name}": str(value) for name, value in values.items() if value})

@@ -113,6 +113,10 @@ async def open_platform(options: PlatformOptions, env: Mapping[str, str]) -> Asy
         url = f"http://127.0.0.1:{stack.port('api')}"
         settings = _settings(stack.environment() | {"RUNLANE_API_URL": url})
         await migrate_database(settings)
+        if settings.work_apps:  # Report import errors here, and accept the tasks as soon as the API is up.
+            from runlane.queue_worker import register_application
+
+            await register_application(settings)
         seeded = await _seed(options, settings)
         await _start_processes(stack, options, seeded)
         yield Platform(stack, settings, seeded.profile)

@@ -77,17 +77,3 @@ def kill_marked(variable: str, mark: str) -> None:
             return
         for pid in pids:
             kill_process(pid)
-
-
-def kill_descendants() -> None:
-    """Kill all descendants of this process, including adopted and unmarked ones."""
-    children: dict[int, list[int]] = {}
-    for directory in Path("/proc").glob("[0-9]*"):
-        with suppress(OSError, IndexError):  # The process has exited.
-            parent = int((directory / "stat").read_bytes().rpartition(b")")[2].split()[1])
-            children.setdefault(parent, []).append(int(directory.name))
-    pids = children.pop(os.getpid(), [])
-    while pids:
-        pid = pids.pop()
-        pids += children.pop(pid, [])
-        kill_process(pid)

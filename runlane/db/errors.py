@@ -1,6 +1,6 @@
 """Classify database errors: outages, timeouts and rejected values.
 
-Errors raised by work-item handlers are classified separately, by SQLSTATE, in `runlane.work.failures`: they
+Errors raised by work-item handlers are classified separately, by SQLSTATE, in `runlane_sdk.failures`: they
 can come from any driver or database, and that module must not import asyncpg.
 """
 

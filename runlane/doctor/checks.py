@@ -5,7 +5,14 @@ from collections.abc import Awaitable, Callable, Sequence
 
 from runlane.doctor.host import check_installation, check_machine
 from runlane.doctor.results import CheckResult
-from runlane.doctor.servers import check_bus, check_postgres, check_redis, check_s3, check_transactions
+from runlane.doctor.servers import (
+    check_bus,
+    check_postgres,
+    check_redis,
+    check_s3,
+    check_transactions,
+    check_work_queue,
+)
 from runlane.doctor.temporal import check_sweeps, check_temporal
 from runlane.settings import Settings
 
@@ -17,6 +24,7 @@ SERVER_CHECKS: tuple[Diagnostic, ...] = (
     check_transactions,
     check_redis,
     check_bus,
+    check_work_queue,
     check_s3,
     check_temporal,
     check_sweeps,

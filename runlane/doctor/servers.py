@@ -5,6 +5,7 @@ import io
 import secrets
 from collections.abc import AsyncIterator, Mapping
 from contextlib import asynccontextmanager
+from datetime import timedelta
 from typing import Final
 from urllib.parse import urlsplit
 
@@ -28,6 +29,7 @@ from runlane.maintenance.db_health import (
     oldest_transaction,
 )
 from runlane.settings import Settings
+from runlane.work.queries import find_unclaimed_kinds
 
 MINIMUM_POSTGRES: Final = 18
 """Required for uuidv7() and column lists in SET NULL."""
@@ -201,6 +203,24 @@ def evaluate_bus(bus: BusStatus) -> CheckResult:
     if problems:
         return CheckResult("event bus", CheckLevel.WARN, f"{'; '.join(problems)}. See `runlane lane status`.")
     return CheckResult("event bus", CheckLevel.OK, f"{len(bus.lanes)} lanes, {bus.last_seq} events")
+
+
+async def check_work_queue(settings: Settings) -> list[CheckResult]:
+    """Check for due work that no worker claims. Skipped if PostgreSQL is unreachable."""
+    if not settings.database_system_url:
+        return []
+    try:
+        async with _connect(settings.database_system_url) as connection:
+            kinds = await find_unclaimed_kinds(connection, timedelta(minutes=1))
+    except (*DRIVER_ERRORS, ValueError):
+        return []  # Reported by check_postgres.
+    if not kinds:
+        return [CheckResult("work queue", CheckLevel.OK, "no overdue items")]
+    detail = (
+        f"Items of {', '.join(kinds[:10])} have been due for over a minute, and none is running. "
+        "Check that a queue worker has their handlers (--app) and free slots, and read its log."
+    )
+    return [CheckResult("work queue", CheckLevel.WARN, detail)]
 
 
 async def check_transactions(settings: Settings) -> list[CheckResult]:

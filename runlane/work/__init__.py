@@ -1,11 +1,10 @@
-"""The durable work queue. This module exports the plugin API described in docs/guides/work-queue.md."""
+"""The durable work queue. Handlers are written with `runlane_sdk`."""
 
-from runlane.work.effects import Function, Writer
-from runlane.work.failures import PermanentError, TransientError
-from runlane.work.handlers import CurrentItem, FollowUp, FollowUpOptions, HandlerContext, WorkHandler, handler
-from runlane.work.kinds import ClaimLane, WorkKind
-from runlane.work.payloads import Payload, Ref, Refs
-from runlane.work.registry import KindRegistry
+from runlane.work.payloads import Ref, Refs
+from runlane_sdk.effects import FollowUp, FollowUpOptions, Function, Writer
+from runlane_sdk.errors import PermanentError, TransientError
+from runlane_sdk.handlers import CurrentItem, HandlerContext, WorkHandler, handler
+from runlane_sdk.kinds import ClaimLane, Payload, WorkKind
 
 __all__ = [
     "ClaimLane",
@@ -14,7 +13,6 @@ __all__ = [
     "FollowUpOptions",
     "Function",
     "HandlerContext",
-    "KindRegistry",
     "Payload",
     "PermanentError",
     "Ref",

@@ -23,7 +23,7 @@ from runlane.db.connection import Connection, Record
 from runlane.events import Envelope
 from runlane.work import events
 from runlane.work.enqueue import NOTIFY_WORKERS
-from runlane.work.kinds import ClaimLane, eligible_lanes
+from runlane.work.kinds import eligible_lanes
 from runlane.work.model import AttemptOutcome, ClaimedItem, WorkClaimRequest
 from runlane.work.states import (
     GRACE,
@@ -35,6 +35,7 @@ from runlane.work.states import (
     WorkVerb,
     row_allows_sql,
 )
+from runlane_sdk.kinds import ClaimLane
 
 MAX_CLAIM_SIZE: Final = 1_000
 MAX_RECOVERED_PER_CLAIM: Final = 1_000

@@ -12,7 +12,7 @@ from itertools import islice
 from typing import Final
 
 from runlane.bus import outbox
-from runlane.db.connection import Connection, Record
+from runlane.db.connection import Connection, Record, encode_json
 from runlane.work import events
 from runlane.work.enqueue import NOTIFY_WORKERS, enqueue
 from runlane.work.leases import claim_arrays
@@ -29,6 +29,7 @@ from runlane.work.model import (
     clean_usage,
 )
 from runlane.work.states import ENDED, WorkStatus, WorkVerb, row_allows_sql
+from runlane.work.usage import sum_usage
 
 # Avoids a join, which would scan the whole table if it was planned while the table was empty. This is safe
 # because ids are unique across workspaces. Index: work_item_edges_dependents.
@@ -106,11 +107,12 @@ async def complete_items(conn: Connection, reports: Sequence[AttemptSuccess]) ->
     await conn.execute(_LOCK_WITH_DEPENDENTS, workspaces, ids)
     usage = [clean_usage(report.usage) for report in reports]
     rows = await conn.fetch(_COMPLETE, workspaces, ids, tokens, usage)
-    await add_usage(conn, rows)
+    await sum_usage(conn, rows)
     await _release_dependents(conn, rows)
     await outbox.insert(conn, [events.item_done(row, is_late=row["is_late"]) for row in rows])
     is_late = {ClaimRef(row["workspace_id"], row["id"], row["lease_token"]): row["is_late"] for row in rows}
     accepted = {report.ref: report for report in reports if report.ref in is_late}
+    await _store_results(conn, accepted.values())
     enqueued = await enqueue_follow_ups(conn, accepted.values())
     rejections = await explain_rejections(conn, [ref for ref in refs if ref not in accepted])
 
@@ -178,20 +180,20 @@ def _rebase_follow_up(item: NewItem, offset: int, parent: ClaimRef) -> NewItem:
     return replace(item, after=after, provenance={"parent": str(parent.id), **item.provenance})
 
 
-_ADD_USAGE: Final = """
-UPDATE work_item_details d
-SET usage = d.usage || (
-  SELECT jsonb_object_agg(u.key, coalesce((d.usage ->> u.key)::numeric, 0) + u.value::numeric)
-  FROM jsonb_each_text(a.usage) AS u)
-FROM unnest($1::uuid[], $2::uuid[], $3::jsonb[]) AS a (workspace_id, id, usage)
-WHERE d.workspace_id = a.workspace_id AND d.item_id = a.id
+_STORE_RESULTS: Final = """
+UPDATE work_item_details d SET result = r.result::jsonb
+FROM unnest($1::uuid[], $2::uuid[], $3::text[]) AS r (workspace_id, id, result)
+WHERE d.workspace_id = r.workspace_id AND d.item_id = r.id
 """
 
 
-async def add_usage(conn: Connection, attempts: Sequence[Record]) -> None:
-    """Add the usage of ended attempts to their items' totals."""
-    if rows := [(row["workspace_id"], row["id"], row["usage"]) for row in attempts if row["usage"]]:
-        await conn.execute(_ADD_USAGE, *zip(*rows, strict=True))
+async def _store_results(conn: Connection, reports: Iterable[AttemptSuccess]) -> None:
+    if rows := [
+        (each.ref.workspace_id, each.ref.id, encode_json(each.result))
+        for each in reports
+        if each.result is not None
+    ]:
+        await conn.execute(_STORE_RESULTS, *zip(*rows, strict=True))
 
 
 # An archived item has no attempt rows, but its status is enough to explain a rejection.

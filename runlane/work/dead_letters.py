@@ -21,7 +21,7 @@ from runlane.db.pagination import Orders, Page, PageRequest, fetch_page
 from runlane.db.tables import work_dead_letters, work_items
 from runlane.events import Envelope
 from runlane.work import events
-from runlane.work.completion import add_usage, explain_rejections
+from runlane.work.completion import explain_rejections
 from runlane.work.leases import claim_arrays
 from runlane.work.model import (
     AttemptFailure,
@@ -34,6 +34,7 @@ from runlane.work.model import (
     clean_usage,
 )
 from runlane.work.states import WorkStatus, WorkVerb, row_allows_sql
+from runlane.work.usage import sum_usage
 
 ATTEMPTS_EXHAUSTED: Final = "budget"
 """Failure reason of an item that has used all its attempts."""
@@ -95,7 +96,7 @@ async def fail_attempts(conn: Connection, failures: Sequence[AttemptFailure]) ->
         [report.reason for report in failures],
         [clean_usage(report.usage) for report in failures],
     )
-    await add_usage(conn, rows)
+    await sum_usage(conn, rows)
     await outbox.insert(conn, [_failure_event(row) for row in rows])
     results = {}
     for row in rows:

@@ -3,8 +3,8 @@
 from datetime import timedelta
 from typing import cast
 
-from runlane.work.kinds import BUILT_IN_KINDS, AttemptLimits, WorkKind
-from runlane.work.payloads import Payload
+from runlane.work.kinds import BUILT_IN_KINDS, AttemptLimits
+from runlane_sdk.kinds import Payload, WorkKind
 
 
 def render_kinds() -> str:
@@ -13,7 +13,7 @@ def render_kinds() -> str:
     parts = [
         "<!-- Generated from runlane/work/kinds.py and payloads.py by `runlane docs`. Do not edit. -->",
         "# Work kinds",
-        "Runlane declares these kinds, and an installed package must provide their handlers, as\n"
+        "These kinds are built in. An application can add kinds or replace their handlers, as\n"
         "[Work queue](../guides/work-queue.md) describes. Higher priorities are claimed first.",
         "\n".join(["| kind | lane | priority | lease | attempt timeout | attempts |", "|-|-|-|-|-|-|"])
         + "".join(f"\n{_render_row(kind, defaults)}" for kind in BUILT_IN_KINDS),
@@ -24,7 +24,7 @@ def render_kinds() -> str:
 
 
 def _render_row(kind: WorkKind[Payload], defaults: AttemptLimits) -> str:
-    limits = kind.limits(defaults)
+    limits = defaults.for_kind(kind)
     suffix = " by default" if kind.timeout is None else ""
     attempts = limits.max_attempts if kind.max_attempts else f"{limits.max_attempts} by default"
     return (

@@ -20,9 +20,9 @@ from runlane.core.json_values import is_unstorable
 from runlane.db import query
 from runlane.db.connection import Connection
 from runlane.db.idempotency import hash_body
-from runlane.work.handlers import MAX_DEPENDENCIES, MAX_KEY_LENGTH
 from runlane.work.model import MAX_ITEMS, EnqueueResult, NewItem, encode_provenance
 from runlane.work.states import WorkStatus
+from runlane_sdk.effects import MAX_DEPENDENCIES, MAX_KEY_LENGTH
 
 MAX_ITEMS_PER_REQUEST: Final = 1_000
 _MAX_LISTED_IN_ERROR: Final = 20

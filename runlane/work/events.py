@@ -14,15 +14,24 @@ from runlane.events.leaf import PayloadT
 from runlane.events.payloads.work import (
     WorkItemCancelled,
     WorkItemDone,
+    WorkItemEmitted,
     WorkItemFailed,
     WorkItemReleased,
     WorkItemRetried,
 )
+from runlane.work.model import ClaimedItem
 
 
 def item_done(row: Record, *, is_late: bool) -> Envelope:
     payload = WorkItemDone(**_identify(row), is_late=is_late)
     return _event(EVENT_CATALOG.work_item.done, payload, row, row["epoch"])
+
+
+def item_emitted(item: ClaimedItem, index: int, name: str, data: dict[str, object]) -> Envelope:
+    """Build the n-th event that an item's handler emitted."""
+    payload = WorkItemEmitted(item_id=item.id, kind=item.kind, attempt=item.attempt, name=name, data=data)
+    leaf, subject = EVENT_CATALOG.work_item.emitted, names.work_item_subject(item.id)
+    return envelope(leaf, payload, workspace_id=item.workspace_id, subject=subject, ordinal=index)
 
 
 def item_failed(row: Record, reason: str, error: str) -> Envelope:

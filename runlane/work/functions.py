@@ -9,11 +9,9 @@ from dataclasses import dataclass
 from uuid import UUID
 
 from runlane.db.connection import Connection, Pool
-from runlane.work.effects import ArgsT, Function, ResultT, Writer
-from runlane.work.failures import PermanentError
-from runlane.work.handlers import AttemptEffects, FollowUp, FollowUpOptions
-from runlane.work.kinds import WorkKind
-from runlane.work.payloads import Payload
+from runlane_sdk.effects import ArgsT, AttemptEffects, FollowUp, FollowUpOptions, Function, ResultT, Writer
+from runlane_sdk.errors import PermanentError
+from runlane_sdk.kinds import Payload, WorkKind
 
 
 @dataclass(frozen=True, slots=True)
@@ -78,5 +76,6 @@ class WorkerFunctions:
     async def write(self, context: CommitContext, name: str, args: str) -> None:
         """Run a writer. Its arguments are JSON text."""
         if name not in self._writers:
-            raise PermanentError(f"The worker has no writer named {name!r}.", code="work.unknown_writer")
+            detail = f"Unknown writer or statement {name!r:.200}. Create statements at import time."
+            raise PermanentError(detail, code="work.unknown_writer")
         await self._writers[name](context, args)

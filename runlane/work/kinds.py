@@ -1,40 +1,20 @@
-"""Work kinds: the payload type, lane, priority and limits of each type of work item.
+"""The built-in work kinds, and the limits that operators set for all kinds.
 
-Handlers come from installed packages; see `runlane.work.registry`.
 Source: work queue specification, "Active Work Kinds" and "Priority".
 """
 
-from dataclasses import dataclass, fields
+from dataclasses import dataclass
 from datetime import timedelta
-from enum import StrEnum
-from typing import Annotated, Final, Generic, TypeVar
+from typing import Final, TypeAlias
 
-from pydantic import AfterValidator, Field, ValidationError
-
-from runlane.core.validation import StrictModel, to_invalid
 from runlane.work import payloads
-from runlane.work.payloads import Payload
-from runlane.work.states import LEASE
+from runlane_sdk.kinds import ClaimLane, KindSpec, Payload, WorkKind
 
-PayloadT_co = TypeVar("PayloadT_co", bound=Payload, covariant=True)
+AnyKind: TypeAlias = WorkKind[Payload] | KindSpec
 
-# Defaults
-DEFAULT_PRIORITY: Final = 5  # The middle of the specification's priorities.
 MAX_ATTEMPTS: Final = 3  # Source: work queue specification, "Retry with Exponential Backoff".
 ITEM_TIMEOUT: Final = timedelta(minutes=30)
 EXTRACTION_SLOTS: Final = 3
-
-# Values that kinds and operators may choose
-PRIORITIES: Final = range(-1_000, 1_001)
-ATTEMPTS: Final = range(1, 21)
-TIMEOUTS: Final = (timedelta(seconds=1), timedelta(days=7))
-
-
-class ClaimLane(StrEnum):
-    """A class of items for which workers can reserve capacity."""
-
-    EXTRACTION = "extraction"  # High volume and medium priority: would starve without reserved slots.
-    GENERAL = "general"
 
 
 def eligible_lanes(lane: str) -> list[str]:
@@ -49,54 +29,19 @@ class AttemptLimits:
     max_attempts: int = MAX_ATTEMPTS
     timeout: timedelta = ITEM_TIMEOUT
 
-
-@dataclass(frozen=True, slots=True, kw_only=True)
-class WorkKind(Generic[PayloadT_co]):
-    """The definition of one type of work item.
-
-    Raises:
-        Invalid: A field has the wrong type or is out of range (`kind.contract`).
-    """
-
-    name: str
-    payload: type[PayloadT_co]
-    lane: ClaimLane = ClaimLane.GENERAL
-    priority: int = DEFAULT_PRIORITY
-    """Higher priorities are claimed first, across all workspaces."""
-    lease: timedelta = LEASE
-    """How long an unresponsive worker keeps an item. A live worker renews the lease."""
-    timeout: timedelta | None = None
-    """Time limit of one attempt. None uses the operator's setting."""
-    max_attempts: int | None = None
-    """Number of transient failures after which the item fails. None uses the operator's setting."""
-
-    def __post_init__(self) -> None:
-        try:
-            _KindFields.model_validate({field.name: getattr(self, field.name) for field in fields(self)})
-        except ValidationError as error:
-            raise to_invalid(error, f"work kind {self.name!r:.80}", "kind.contract") from error
-
-    def limits(self, defaults: AttemptLimits) -> AttemptLimits:
-        """Return this kind's limits, taking unset ones from `defaults`."""
-        return AttemptLimits(self.max_attempts or defaults.max_attempts, self.timeout or defaults.timeout)
+    def for_kind(self, kind: AnyKind) -> "AttemptLimits":
+        """Return these limits, overridden by those that the kind sets."""
+        return AttemptLimits(kind.max_attempts or self.max_attempts, kind.timeout or self.timeout)
 
 
-def _require_extra_forbidden(payload: type[Payload]) -> type[Payload]:
-    if payload.model_config.get("extra") != "forbid":
-        raise ValueError('The payload class must keep extra="forbid".')
-    return payload
+@dataclass(frozen=True, slots=True)
+class ProcessLimits:
+    """A handler process's memory limit, and the growth, item count and idle time after which it ends."""
 
-
-class _KindFields(StrictModel):
-    """Runtime validation of a kind, since third-party packages may not be type-checked."""
-
-    name: str = Field(pattern=r"^[a-z][a-z0-9_]{0,63}$")
-    payload: Annotated[type[Payload], AfterValidator(_require_extra_forbidden)]
-    lane: ClaimLane
-    priority: int = Field(ge=PRIORITIES[0], le=PRIORITIES[-1])
-    lease: timedelta = Field(ge=timedelta(seconds=30), le=timedelta(hours=1))
-    timeout: timedelta | None = Field(ge=TIMEOUTS[0], le=TIMEOUTS[1])
-    max_attempts: int | None = Field(ge=ATTEMPTS[0], le=ATTEMPTS[-1])
+    memory_limit_mb: int = 2048
+    recycle_memory_mb: int = 512
+    recycle_items: int = 10_000
+    idle_s: float = 60.0
 
 
 # Ingestion

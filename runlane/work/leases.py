@@ -12,6 +12,9 @@ from runlane.work.enqueue import NOTIFY_WORKERS
 from runlane.work.model import AttemptOutcome, ClaimRef, LeaseRenewal, encode_progress
 from runlane.work.states import WorkStatus, WorkVerb, row_allows_sql
 
+LIMIT_LOCK_WAIT: Final = "SET LOCAL lock_timeout = '200ms'"
+"""For transactions over several items, which must not hold some rows while they wait for another."""
+
 # An expired lease can still be renewed until it has been recovered.
 _RENEW: Final = f"""
 WITH held AS MATERIALIZED (
@@ -25,9 +28,12 @@ WITH held AS MATERIALIZED (
   UPDATE work_items w SET lease_expires_at = greatest(w.lease_expires_at, clock_timestamp() + h.lease)
   FROM held h WHERE w.workspace_id = h.workspace_id AND w.id = h.id
   RETURNING w.id
+), reporting AS MATERIALIZED (
+  SELECT h.* FROM held h JOIN work_item_details d ON d.workspace_id = h.workspace_id AND d.item_id = h.id
+  WHERE h.progress IS NOT NULL FOR NO KEY UPDATE OF d SKIP LOCKED
 ), noted AS (
   UPDATE work_item_details d SET progress = h.progress::jsonb
-  FROM held h WHERE d.workspace_id = h.workspace_id AND d.item_id = h.id AND h.progress IS NOT NULL
+  FROM reporting h WHERE d.workspace_id = h.workspace_id AND d.item_id = h.id
 )
 SELECT id FROM renewed
 """
@@ -38,7 +44,7 @@ WITH held AS MATERIALIZED (
   FROM unnest($1::uuid[], $2::uuid[], $3::uuid[]) AS r (workspace_id, id, token)
   JOIN work_items w ON w.workspace_id = r.workspace_id AND w.id = r.id
   WHERE w.lease_token = r.token AND {row_allows_sql(WorkVerb.RELEASE)}
-  ORDER BY w.id FOR NO KEY UPDATE OF w
+  ORDER BY w.id FOR NO KEY UPDATE OF w SKIP LOCKED
 ), moved AS (
   UPDATE work_items w SET status = '{WorkStatus.RUNNABLE}', lease_expires_at = NULL, losses = 0
   FROM held h WHERE w.workspace_id = h.workspace_id AND w.id = h.id
@@ -64,7 +70,7 @@ async def renew_leases(conn: Connection, renewals: Sequence[LeaseRenewal]) -> se
     """Extend leases and store progress. Return the ids of the items that were renewed.
 
     Idempotent, and never shortens a lease. For the other items, `find_lost_claims` shows whether to stop
-    working.
+    working. Locked rows are skipped, so that one item cannot cost the others their leases.
     """
     rows = await conn.fetch(
         _RENEW,
@@ -86,7 +92,8 @@ async def find_lost_claims(conn: Connection, refs: Sequence[ClaimRef]) -> set[Cl
 async def release_leases(conn: Connection, refs: Sequence[ClaimRef]) -> set[UUID]:
     """Make items runnable again without counting a failure. Return the ids of those that were released.
 
-    The worker can still complete a released item until it is claimed again.
+    The worker can still complete a released item until it is claimed again. Locked rows are skipped, and
+    their leases expire.
     """
     rows = await conn.fetch(_RELEASE, *claim_arrays(refs))
     await outbox.insert(conn, [events.item_released(row, AttemptOutcome.RELEASED) for row in rows])

@@ -6,8 +6,8 @@ from typing import Final
 from prometheus_client.core import GaugeMetricFamily
 
 from runlane.db.connection import Connection
-from runlane.work.kinds import ClaimLane
 from runlane.work.states import RUNNABLE_WORK, RUNNING_WORK
+from runlane_sdk.kinds import ClaimLane
 
 _HELP: Final = {
     "due": "Work items that are ready to be claimed.",

@@ -11,11 +11,10 @@ from runlane.core.errors import Invalid
 from runlane.core.json_values import sanitize_json
 from runlane.db.connection import encode_json
 from runlane.events import scrub_text
-from runlane.work.handlers import MAX_AMOUNT, MAX_USAGE_COUNTERS
-from runlane.work.kinds import WorkKind
-from runlane.work.payloads import Payload
-from runlane.work.registry import encode_payload
+from runlane.work.registry import validate_payload
 from runlane.work.states import WorkStatus
+from runlane_sdk.effects import MAX_AMOUNT, MAX_USAGE_COUNTERS
+from runlane_sdk.kinds import Payload, WorkKind
 
 MAX_ITEMS: Final = 10_000
 """Maximum number of items in one enqueue call."""
@@ -122,6 +121,7 @@ class AttemptSuccess:
     ref: ClaimRef
     usage: Mapping[str, float] = field(default_factory=dict)
     follow_ups: tuple[NewItem, ...] = ()
+    result: object = None  # The handler's return value, as storable JSON values.
 
 
 @dataclass(frozen=True, slots=True)
@@ -139,6 +139,17 @@ class AttemptFailure:
     delay: timedelta = timedelta(0)
     reason: str = "permanent"
     usage: Mapping[str, float] = field(default_factory=dict)
+
+
+@dataclass(frozen=True, slots=True)
+class AttemptUsage:
+    """The usage of an attempt that is still running or was stopped."""
+
+    ref: ClaimRef
+    usage: Mapping[str, float]
+
+
+AttemptReport = AttemptSuccess | AttemptFailure | AttemptUsage
 
 
 class ReportOutcome(StrEnum):
@@ -189,7 +200,9 @@ def new_item(
     kind: WorkKind[Payload], payload: Payload, *, source: str | None = None, key: str | None = None
 ) -> NewItem:
     """Build an item with its kind's lane and priority."""
-    return NewItem(kind.name, kind.lane, kind.priority, encode_payload(kind.name, payload), key, source)
+    return NewItem(
+        kind.name, kind.lane, kind.priority, validate_payload(kind, kind.dump(payload)), key, source
+    )
 
 
 def encode_provenance(value: Mapping[str, object]) -> str:

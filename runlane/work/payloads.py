@@ -5,7 +5,9 @@ Source: work queue specification, "Active Work Kinds".
 
 from typing import Annotated, Final, Literal
 
-from pydantic import BaseModel, ConfigDict, Field, StringConstraints
+from pydantic import Field, StringConstraints
+
+from runlane_sdk.kinds import Payload
 
 MAX_REFS: Final = 1_000
 """Maximum number of ids in one list. Split larger sets across several items."""
@@ -14,14 +16,6 @@ Ref = Annotated[str, StringConstraints(pattern=r"^[\x21-\x7e]{1,200}$")]
 """A record id: printable ASCII without spaces, such as `doc_node:0192f3…`."""
 
 Refs = Annotated[tuple[Ref, ...], Field(min_length=1, max_length=MAX_REFS)]
-
-
-class Payload(BaseModel):
-    """Base class of payloads: immutable JSON with exactly the declared fields and types."""
-
-    model_config = ConfigDict(
-        extra="forbid", frozen=True, strict=True, ser_json_bytes="base64", val_json_bytes="base64"
-    )
 
 
 class SourceStub(Payload):

@@ -20,9 +20,9 @@ from runlane.db.tables import (
     work_items,
 )
 from runlane.work.dead_letters import WorkDeadLetterRow, list_item_dead_letters
-from runlane.work.handlers import MAX_DEPENDENCIES
 from runlane.work.model import ItemSelector
-from runlane.work.states import WorkStatus
+from runlane.work.states import RUNNABLE_WORK, RUNNING_WORK, WorkStatus
+from runlane_sdk.effects import MAX_DEPENDENCIES
 
 MAX_LIST_LENGTH: Final = MAX_DEPENDENCIES
 """Maximum length of each list in an item's details. It is enough for all of the item's dependencies."""
@@ -92,10 +92,12 @@ class BlockerRow:
 
 @dataclass(frozen=True)
 class WorkItemDetailRow(WorkItemRow):
-    payload: dict[str, object]
-    provenance: dict[str, object]
-    usage: dict[str, float]
-    progress: dict[str, object] | None
+    # The columns accept any JSON, and an item with a damaged value must remain inspectable.
+    payload: Any
+    result: Any
+    provenance: Any
+    usage: Any
+    progress: Any
     attempts: list[dict[str, object]]  # Rows of `work_attempts` in the JSON form that the archive stores.
     dead_letters: list[WorkDeadLetterRow]
     dependencies: list[RelatedItemRow]
@@ -209,7 +211,9 @@ async def _fetch_details(conn: Connection, workspace_id: UUID, item_id: UUID) ->
         "work_item",
         item_id,
     )
-    details = {name: row["details"][name] for name in ("payload", "provenance", "usage", "progress")}
+    details = {
+        name: row["details"].get(name) for name in ("payload", "result", "provenance", "usage", "progress")
+    }
     attempts = row["attempts"][-MAX_LIST_LENGTH:]
     for attempt in attempts:
         del attempt["token"]
@@ -235,3 +239,16 @@ def _min_uuid7(moment: datetime) -> UUID:
     """Return a lower bound for the UUIDv7 ids generated at or after a time (RFC 9562)."""
     since_1970 = max(moment - datetime(1970, 1, 1, tzinfo=UTC), timedelta(0))
     return UUID(int=since_1970 // timedelta(milliseconds=1) << 80)
+
+
+_UNCLAIMED_KINDS: Final = f"""
+SELECT w.kind FROM work_items w
+WHERE {RUNNABLE_WORK} AND greatest(w.run_after, w.created_at) < statement_timestamp() - $1::interval
+EXCEPT SELECT w.kind FROM work_items w WHERE {RUNNING_WORK} AND w.lease_expires_at > statement_timestamp()
+ORDER BY kind
+"""
+
+
+async def find_unclaimed_kinds(conn: Connection, due_for: timedelta) -> list[str]:
+    """Return the kinds, across all workspaces, that have long-due items and no running item."""
+    return await query.fetch_values(conn, _UNCLAIMED_KINDS, due_for)

@@ -1,178 +1,98 @@
-"""The registry of work kinds and handlers, and its loading from installed packages.
+"""The known work kinds, and validation of their payloads.
 
-The built-in kinds are always declared but have no handlers. Packages add handlers and further kinds. An item
-of a kind without a handler is rejected when it is enqueued, so it cannot wait forever.
+Built-in kinds are defined in code. A queue worker stores its application's kinds in `work_kinds`, so the API
+accepts them without importing the application, even while no worker is running.
 """
 
 import json
-from collections.abc import Mapping, Sequence
-from datetime import timedelta
-from importlib import import_module
-from importlib.metadata import entry_points
+from collections.abc import Collection, Iterable, Mapping
+from functools import lru_cache
 from itertools import islice
-from typing import Any, Final
+from typing import Final
 
 from pydantic import ValidationError
+from sqlalchemy import Text, select
+from sqlalchemy.dialects.postgresql import insert
 
-from runlane.core.errors import Invalid, RunlaneError
+from runlane.core.errors import Invalid
 from runlane.core.json_values import find_unstorable
 from runlane.core.validation import MAX_ERRORS, MAX_PATH_LENGTH, field_errors
-from runlane.work.failures import format_error
-from runlane.work.handlers import PayloadT, ValidatedWork, WorkHandler
-from runlane.work.kinds import BUILT_IN_KINDS, WorkKind
-from runlane.work.payloads import Payload
-
-ENTRY_POINT_GROUP: Final = "runlane.work_kinds"
-"""Entry point group of packages with kinds or handlers. Each entry is a function that takes the registry."""
+from runlane.db import query
+from runlane.db.connection import Connection
+from runlane.db.tables import work_kinds
+from runlane.work.kinds import BUILT_IN_KINDS, AnyKind
+from runlane_sdk.effects import MAX_VALUE_BYTES
+from runlane_sdk.kinds import KindSpec
 
 BUILT_IN_MODULES: Final[tuple[str, ...]] = ()
 """Modules with Runlane's own handlers. An application's handler for the same kind takes precedence."""
 
-MAX_PAYLOAD_BYTES: Final = 256 * 1024
-"""Maximum size of a payload as JSON. Store larger data elsewhere and pass a reference."""
+_BUILT_IN: Final[Mapping[str, AnyKind]] = {kind.name: kind for kind in BUILT_IN_KINDS}
+_parse_spec: Final = lru_cache(maxsize=1024)(KindSpec.model_validate_json)
 
 
-class KindRegistry:
-    """Work kinds and their handlers, by name."""
-
-    def __init__(self) -> None:
-        self._kinds: dict[str, WorkKind[Payload]] = {kind.name: kind for kind in BUILT_IN_KINDS}
-        self._handlers: dict[str, WorkHandler[Any]] = {}
-        self.built_in: list[str] = []
-
-    @property
-    def kinds(self) -> tuple[WorkKind[Payload], ...]:
-        """All kinds, sorted by name."""
-        return tuple(self._kinds[name] for name in sorted(self._kinds))
-
-    @property
-    def leases(self) -> Mapping[str, timedelta]:
-        """The lease duration of each kind that has a handler."""
-        return {name: self._kinds[name].lease for name in sorted(self._handlers)}
-
-    def declare(self, kind: WorkKind[Payload]) -> None:
-        """Register a new kind.
-
-        Raises:
-            Invalid: The name is already in use (`kind.duplicate`).
-        """
-        if kind.name in self._kinds:
-            raise Invalid(f"Work kind {kind.name} is already declared.", code="kind.duplicate")
-        self._kinds[kind.name] = kind
-
-    def add(self, handler: WorkHandler[PayloadT]) -> None:
-        """Register the handler of a declared kind.
-
-        Raises:
-            Invalid: The kind is undeclared (`kind.unknown`), differs from the declared kind of that name
-                (`kind.duplicate`), or already has a handler (`kind.duplicate_handler`).
-        """
-        name = handler.kind.name
-        if self.kind(name) != handler.kind:
-            raise Invalid(f"A different work kind is already declared as {name}.", code="kind.duplicate")
-        if other := self._handlers.get(name):
-            both = f"{_qualified_name(other)} and {_qualified_name(handler)}"
-            raise Invalid(f"Work kind {name} has two handlers: {both}", code="kind.duplicate_handler")
-        self._handlers[name] = handler
-
-    def add_built_in(self, module: str) -> None:
-        """Register a module's handlers for the kinds that have none yet."""
-        self.built_in.append(module)
-        for value in vars(import_module(module)).values():
-            for member in value if isinstance(value, list | tuple) else [value]:
-                if isinstance(member, WorkHandler):
-                    self._kinds.setdefault(member.kind.name, member.kind)
-                    self._handlers.setdefault(member.kind.name, member)
-
-    def kind(self, name: str) -> WorkKind[Payload]:
-        """Return the named kind, or raise `Invalid` with the code `kind.unknown`."""
-        if kind := self._kinds.get(name):
-            return kind
-        raise Invalid(f"Unknown work kind {name!r:.80}. See `runlane work kinds`.", code="kind.unknown")
-
-    def handler(self, name: str) -> WorkHandler[Payload]:
-        """Return a kind's handler, or raise `Invalid` with the code `kind.unknown` or `kind.no_handler`."""
-        kind = self.kind(name)
-        if handler := self._handlers.get(name):
-            return handler
-        detail = f"Work kind {kind.name} has no handler. Install a package that provides one."
-        raise Invalid(detail, code="kind.no_handler")
-
-    def check(self, name: str, payload: Payload | Mapping[str, object]) -> ValidatedWork:
-        """Check that a kind has a handler and that the payload is valid for it.
-
-        Raises:
-            Invalid: `kind.unknown`, `kind.no_handler`, or `work.payload` with the errors in `fields`.
-        """
-        kind = self.handler(name).kind
-        if isinstance(payload, Payload) and type(payload) is not kind.payload:
-            raise _invalid_payload(name, {"": f"Expected an instance of {kind.payload.__name__}."})
-        text = encode_payload(name, payload)
-        self.parse_payload(name, text)
-        return ValidatedWork(kind, text)
-
-    def parse_payload(self, name: str, payload: str) -> Payload:
-        """Parse a stored payload. One that an earlier version wrote may no longer be valid.
-
-        Raises:
-            Invalid: `kind.unknown` or `work.payload`.
-        """
-        try:
-            return self.kind(name).payload.model_validate_json(payload)
-        except ValidationError as error:
-            raise _invalid_payload(name, field_errors(error, show_values=False)) from error
+async def register_kinds(conn: Connection, kinds: Iterable[AnyKind]) -> None:
+    """Store kinds for all workspaces, replacing earlier definitions. Built-in kinds cannot be redefined."""
+    for kind in sorted(kinds, key=lambda kind: kind.name):
+        if kind.name not in _BUILT_IN:
+            spec = kind if isinstance(kind, KindSpec) else kind.spec
+            values = {"spec": json.loads(spec.model_dump_json()), "registered_at": query.clock_timestamp()}
+            statement = insert(work_kinds).values(name=kind.name, **values)
+            await query.execute(conn, statement.on_conflict_do_update(index_elements=["name"], set_=values))
 
 
-def load_registry(built_in: Sequence[str] | None = None) -> KindRegistry:
-    """Build a registry from all installed packages.
+async def load_kinds(conn: Connection, names: Collection[str] | None = None) -> dict[str, AnyKind]:
+    """Return the built-in and registered kinds by name. `names` limits the registered ones."""
+    statement = select(work_kinds.c.spec.cast(Text))
+    if names is not None:
+        statement = statement.where(query.any_of(work_kinds.c.name, list(names)))
+    specs = map(_parse_spec, await query.fetch_values(conn, statement))
+    return {**{spec.name: spec for spec in specs}, **_BUILT_IN}
+
+
+def require_kind(kinds: Mapping[str, AnyKind], name: str) -> AnyKind:
+    """Return the named kind, or raise `Invalid` with the code `kind.unknown`."""
+    if kind := kinds.get(name):
+        return kind
+    detail = f"Unknown work kind {name!r:.80}. See `runlane work kinds`, or load its module with --app."
+    raise Invalid(detail, code="kind.unknown")
+
+
+def validate_payload(kind: AnyKind, payload: object) -> str:
+    """Return a payload as JSON with sorted keys, so that equal payloads have equal text.
+
+    An application's payload is checked against its JSON Schema. Its Python validators run with the handler.
 
     Raises:
-        Invalid: A package failed to load (`kind.package`); `fields` lists each one. Skipping it would make
-            this
-            process reject work that other processes accept.
+        Invalid: `work.payload`, with the errors in `fields`.
     """
-    registry = KindRegistry()
-    errors: dict[str, str] = {}
-    for entry in sorted(entry_points(group=ENTRY_POINT_GROUP), key=lambda entry: (entry.name, entry.value)):
-        title = f"{entry.name} ({entry.dist.name} {entry.dist.version})" if entry.dist else entry.name
-        try:
-            if callable(register := entry.load()):
-                register(registry)
-            else:
-                errors[title] = f"{entry.value} must be a function that takes the registry."
-        except RunlaneError as error:
-            errors[title] = format_error(error)
-        except Exception as error:  # noqa: BLE001  # Third-party code; all failures are reported together.
-            errors[title] = f"{entry.value}: {type(error).__name__}: {error!s:.300}"
-    if errors:
-        summary = "; ".join(f"{title}: {message}" for title, message in errors.items())
-        detail = f"Cannot load work kinds. Fix or uninstall these packages: {summary}"
-        raise Invalid(detail, code="kind.package", fields=errors)
-    for module in BUILT_IN_MODULES if built_in is None else built_in:
-        registry.add_built_in(module)
-    return registry
+    text = _encode(kind.name, payload)
+    if isinstance(kind, KindSpec):
+        from runlane.work.payload_schemas import schema_errors  # jsonschema is slow to import.
 
-
-def _qualified_name(handler: WorkHandler[Any]) -> str:
-    return f"{handler.run.__module__}.{handler.run.__qualname__}"
-
-
-def encode_payload(name: str, payload: Payload | Mapping[str, object]) -> str:
-    """Serialize only the fields that were set, so that adding an optional field keeps body hashes stable."""
+        _reject(kind.name, schema_errors(kind.payload_schema, json.loads(text)))
+        return text
     try:
-        if isinstance(payload, Payload):
-            payload = payload.model_dump(mode="json", exclude_unset=True)
-        if errors := dict(islice(find_unstorable(payload), MAX_ERRORS)):
-            raise _invalid_payload(
-                name, {path[:MAX_PATH_LENGTH]: message for path, message in errors.items()}
-            )
-        text = json.dumps(payload, sort_keys=True, separators=(",", ":"), ensure_ascii=False, allow_nan=False)
-        size = len(text.encode())
-    except (TypeError, ValueError, RecursionError) as error:
-        raise _invalid_payload(name, {"": f"It is not JSON-serializable: {error!s:.200}"}) from error
-    if size > MAX_PAYLOAD_BYTES:
-        raise _invalid_payload(name, {"": f"It has {size} bytes; the limit is {MAX_PAYLOAD_BYTES}."})
+        kind.payload.model_validate_json(text)
+    except ValidationError as error:
+        _reject(kind.name, field_errors(error, show_values=False).items())
     return text
+
+
+def _encode(name: str, payload: object) -> str:
+    _reject(name, find_unstorable(payload))
+    try:
+        text = json.dumps(payload, sort_keys=True, separators=(",", ":"), ensure_ascii=False, allow_nan=False)
+    except (TypeError, ValueError) as error:
+        raise _invalid_payload(name, {"": f"It is not JSON-serializable: {error!s:.200}"}) from error
+    if (size := len(text.encode())) > MAX_VALUE_BYTES:
+        raise _invalid_payload(name, {"": f"It has {size} bytes; the limit is {MAX_VALUE_BYTES}."})
+    return text
+
+
+def _reject(name: str, errors: Iterable[tuple[str, str]]) -> None:
+    if fields := {path[:MAX_PATH_LENGTH]: message for path, message in islice(errors, MAX_ERRORS)}:
+        raise _invalid_payload(name, fields)
 
 
 def _invalid_payload(name: str, errors: dict[str, str]) -> Invalid:

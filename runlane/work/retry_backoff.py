@@ -5,10 +5,10 @@ from datetime import timedelta
 from typing import Final
 
 from runlane.core.backoff import exponential_delay
+from runlane_sdk.failures import MAX_REQUESTED_DELAY
 
 BASE_DELAY: Final = timedelta(seconds=10)
 MAX_DELAY: Final = timedelta(seconds=120)
-MAX_REQUESTED_DELAY: Final = timedelta(hours=1)  # Caps a handler's request, such as a `Retry-After` value.
 
 
 def retry_delay(failures: int, seed: str, min_delay: timedelta = timedelta(0)) -> timedelta:

@@ -57,9 +57,6 @@ WORK_ITEMS: Final = StateMachine(
 ENDED: Final = WORK_ITEMS.terminal | {WorkStatus.FAILED}
 """Statuses in which an item has an `ended_at` time and can be archived."""
 
-LEASE: Final = timedelta(seconds=300)
-"""Default lease duration. Source: work queue specification, "Lease-Based Claiming"."""
-
 GRACE: Final = timedelta(seconds=60)
 """Time between a lease's expiry and its recovery. Source: same section, "Expired Lease Recovery"."""
 

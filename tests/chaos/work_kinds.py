@@ -5,10 +5,13 @@ import fcntl
 import os
 import time
 from datetime import timedelta
+from functools import cache
 from pathlib import Path
 from typing import Final
 
-from runlane.work import HandlerContext, KindRegistry, Payload, WorkKind, handler
+import psutil
+
+from runlane_sdk import HandlerContext, Payload, WorkKind, handler
 
 EXECUTION_LOG: Final = "executions"
 """Each line has `begin`, `end` or `twice`, then the item id, attempt and worker pid."""
@@ -50,9 +53,10 @@ async def sleep(context: HandlerContext[SleepPayload]) -> None:
 def _log_execution(event: str, context: HandlerContext[SleepPayload]) -> None:
     item = context.item
     with Path(item.payload.folder, EXECUTION_LOG).open("a") as executions:
-        executions.write(f"{event} {item.id} {item.attempt} {os.getppid()}\n")
+        executions.write(f"{event} {item.id} {item.attempt} {_worker_pid()}\n")
 
 
-def register(registry: KindRegistry) -> None:
-    registry.declare(SLEEP)
-    registry.add(sleep)
+@cache
+def _worker_pid() -> int:
+    """Return the parent of this process's watchdog."""
+    return psutil.Process(os.getppid()).ppid()

@@ -22,8 +22,8 @@ from tests.chaos import work_kinds
 from tests.chaos.work_checks import LogEntry, check_work, read_execution_log
 from tests.chaos.work_kinds import EXECUTION_LOG, HOLD, SLEEP, SleepPayload
 from tests.e2e.installation import IDLE_TIMEOUT_S, remaining_problems
+from tests.support.paths import ROOT
 from tests.support.waiting import is_process_alive, until
-from tests.support.work.kind_packages import install_module
 from tests.support.work.work_queue_harness import QueueHarness
 
 ITEMS: Final = 5_000
@@ -88,10 +88,10 @@ class WorkOutcome:
 
 
 async def run_work_chaos(folder: Path, plan: WorkPlan) -> WorkOutcome:
-    site = install_module(folder, Path(work_kinds.__file__))
+    application = {"RUNLANE_WORK_APPS": work_kinds.__name__, "RUNLANE_WORK_APP_DIR": str(ROOT)}
     options = PlatformOptions(folder / "state", processes=("core", "lanes"), guarded=True)
     async with (
-        open_platform(options, {**os.environ, **SETTINGS, "PYTHONPATH": str(site)}) as platform,
+        open_platform(options, {**os.environ, **SETTINGS, **application}) as platform,
         await open_pool(platform.settings.database_system_url, size=2, name="chaos") as pool,
     ):
         argv = python_argv("runlane.cli", *PROCESSES["work"])
@@ -140,7 +140,7 @@ class _WorkChaosRun:
             await until(lambda: self._is_busy(pid), _LIMIT_S, _POLL_S)
             entry = self._log_entries(pid)[0]
             self._killed.append(await self._pool.fetchval(_WORKER_OF, entry.item_id, entry.attempt))
-        children = [child.pid for child in psutil.Process(pid).children()]
+        children = [child.pid for child in psutil.Process(pid).children(recursive=True)]
         self._stack.kill(name)
         self._outcome.kills[name] += 1
         await until(lambda: not any(map(is_process_alive, children)))

@@ -1,7 +1,7 @@
 """Fixtures shared by the integration tests."""
 
 import asyncio
-from collections.abc import AsyncIterator, Iterator
+from collections.abc import AsyncIterator
 from pathlib import Path
 from uuid import UUID
 
@@ -21,7 +21,8 @@ from tests.support.registry.run_harness import RunHarness
 from tests.support.registry.schedule_harness import ScheduleHarness, open_schedule_harness
 from tests.support.registry.sweep_harness import SweepHarness, open_sweep_harness
 from tests.support.scanner.worker_harness import WorkerHarness, open_worker_harness, run_core_services
-from tests.support.work.work_runner_harness import RunnerHarness, installed_kinds
+from tests.support.work import sample_handlers
+from tests.support.work.work_runner_harness import RunnerHarness, program_of
 
 
 @pytest_asyncio.fixture
@@ -57,10 +58,9 @@ async def delivery_harness(
 
 
 @pytest.fixture
-def work_runner(pool: Pool, workspace_id: UUID, tmp_path: Path) -> Iterator[RunnerHarness]:
+def work_runner(pool: Pool, workspace_id: UUID, tmp_path: Path) -> RunnerHarness:
     """A work queue harness with importable test handlers."""
-    with installed_kinds(tmp_path) as registry:
-        yield RunnerHarness(pool, workspace_id, registry, tmp_path)
+    return RunnerHarness(pool, workspace_id, program_of(sample_handlers), tmp_path)
 
 
 @pytest_asyncio.fixture

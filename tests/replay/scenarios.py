@@ -27,7 +27,6 @@ from runlane.maintenance.model import SweepConfig, SweepPart
 from runlane.registry.jobs import admission
 from runlane.registry.jobs.claims import ClaimedJobRow
 from runlane.registry.lifecycle.states import Outcome
-from runlane.work import KindRegistry
 from runlane.work.runner.executor import ExecutorConfig, WorkerSlots, WorkExecutor
 from tests.support.bus.receivers import LOOPBACK, sender
 from tests.support.registry.run_harness import Gate, RunHarness, graph
@@ -282,7 +281,7 @@ async def _delivered(harness: RunHarness) -> ScenarioResult:
 
 async def _lane_polled(harness: RunHarness) -> ScenarioResult:
     """One poll finds no items, and a second times out because its worker is gone."""
-    host = WorkExecutor(harness.pool, ExecutorConfig("recorder", KindRegistry(), WorkerSlots(1, 0), {}))
+    host = WorkExecutor(harness.pool, ExecutorConfig("recorder", [], WorkerSlots(1, 0)))
     queue = names.work_queue(uuid4().hex)
     worker = Worker(harness.temporal, task_queue=queue, activities=[WorkActivities(host, idle_s=0).poll])
     lane = f"recorded-{uuid4().hex}"
@@ -303,7 +302,7 @@ async def _lane_polled(harness: RunHarness) -> ScenarioResult:
 
 async def _lane_continued(harness: RunHarness) -> ScenarioResult:
     """A lane at its poll limit continues as new while a poll is still running."""
-    host = WorkExecutor(harness.pool, ExecutorConfig("recorder", KindRegistry(), WorkerSlots(1, 0), {}))
+    host = WorkExecutor(harness.pool, ExecutorConfig("recorder", [], WorkerSlots(1, 0)))
     busy, other = (names.work_queue(uuid4().hex) for _ in range(2))
     lane = f"recorded-{uuid4().hex}"
 

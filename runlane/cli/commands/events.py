@@ -117,7 +117,7 @@ def _read_stream(client: ApiClient, subscription: Subscription) -> None:
     if subscription.last_id is not None:
         query["last_event_id"] = subscription.last_id
     with client.streamed(subscription.path, query) as response:
-        for name, event_id, data in parse_sse(response.iter_lines()):
+        for name, event_id, data in parse_sse(response.iter_bytes()):
             subscription.last_id = event_id or subscription.last_id
             if name:
                 _print_event(subscription, name, json.loads(data))

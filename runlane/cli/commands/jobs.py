@@ -273,7 +273,7 @@ def tail(job: JobId, as_json: JsonFlag = False) -> None:
         with open_client() as client:
             path = f"{PATH}/{client.resolve(PATH, job)}/tail"
             with client.streamed(path) as response:
-                for name, _, value in parse_sse(response.iter_lines()):
+                for name, _, value in parse_sse(response.iter_bytes()):
                     if name:
                         _print_tail_event(name, json.loads(value), as_json=as_json)
     except KeyboardInterrupt:

@@ -8,7 +8,7 @@ import typer
 
 from runlane.cli.client import state_dir
 from runlane.cli.errors import CommandError, ExitCode
-from runlane.cli.options import Allow, JsonFlag
+from runlane.cli.options import Allow, AppDir, AppPython, Apps, JsonFlag, export_app_options
 from runlane.cli.output import escape_controls, note, print_json, print_result
 
 StateDir = Annotated[
@@ -35,10 +35,14 @@ def up(
             "--detach", help="Run in the background until `runlane down`, without automatic restarts."
         ),
     ] = False,
+    apps: Apps = None,
+    app_dir: AppDir = None,
+    python: AppPython = None,
 ) -> None:
     """Run Runlane and its servers locally until Ctrl-C."""
     from runlane.cli.up import run_up
 
+    export_app_options(apps, app_dir, python)
     asyncio.run(run_up(state or state_dir(), tuple(allow or ()), is_detached=detach))
 
 

@@ -8,8 +8,9 @@ from typing import TYPE_CHECKING, Annotated
 
 import typer
 
+from runlane.cli.client import state_dir
 from runlane.cli.errors import CommandError, ExitCode
-from runlane.cli.options import JsonFlag
+from runlane.cli.options import AppDir, AppPython, Apps, JsonFlag, export_app_options
 from runlane.cli.output import note, print_result
 
 if TYPE_CHECKING:
@@ -61,10 +62,15 @@ def results() -> None:
     _run(run_results)
 
 
-def queue() -> None:
-    """Run the work queue worker with the installed handlers."""
+def queue(apps: Apps = None, app_dir: AppDir = None, python: AppPython = None) -> None:
+    """Run the work queue worker with the built-in handlers and your own."""
+    from runlane.embedded.urls import adopt_running_stack
     from runlane.queue_worker import run_queue_worker
+    from runlane.settings import Settings
 
+    export_app_options(apps, app_dir, python)
+    if not Settings.load().database_system_url:
+        adopt_running_stack(state_dir())
     _run(run_queue_worker)
 
 

@@ -65,7 +65,6 @@ COUNTS = (
 KINDS = (
     Column("KIND", "name"), Column("LANE", "lane"), Column("PRIORITY", "priority"),
     Column("LEASE (s)", "lease_s"), Column("LIMIT (s)", "timeout_s"), Column("ATTEMPTS", "max_attempts"),
-    Column("HAS HANDLER", "has_handler"),
 )  # fmt: skip
 DEAD_LETTER_COLUMNS = (
     Column("ITEM", "item_id"), Column("KIND", "kind"), Column("EPOCH", "epoch"), Column("REASON", "reason"),
@@ -112,7 +111,9 @@ def show(item: ItemId, as_json: JsonFlag = False) -> None:
         print_json(found)
         return
     fields = [(column.heading, found[column.key]) for column in (*COLUMNS, *MORE_COLUMNS)]
-    print_fields([*fields, *((name.upper(), json.dumps(found[name])) for name in ("payload", "usage"))])
+    print_fields(
+        [*fields, *((name.upper(), json.dumps(found[name])) for name in ("payload", "result", "usage"))]
+    )
     for title, columns in SECTIONS.items():
         if rows := get_field(found, title, list[Json]):
             print(f"\n{title.replace('_', ' ')}")
@@ -130,6 +131,8 @@ def wait(
         path = f"{PATH}/{_resolve(client, item)}"
         outcome = wait_for_item(lambda: client.get(path), timeout)
     print_result(outcome.item, outcome.message, as_json=as_json)
+    if not as_json and outcome.item["result"] is not None:
+        print(json.dumps(outcome.item["result"]))
     raise typer.Exit(outcome.exit_code)
 
 

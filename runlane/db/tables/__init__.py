@@ -104,6 +104,7 @@ from runlane.db.tables.work import (
     work_item_details,
     work_item_edges,
     work_items,
+    work_kinds,
 )
 
 __all__ = [
@@ -121,6 +122,7 @@ __all__ = [
     "run_targets", "schedule_firings", "schedules", "screenshots", "secrets",
     "target_group_members", "target_groups", "target_summaries", "targets", "technologies", "tools",
     "uploads", "url_observations", "urls", "vulnerabilities", "work_attempts", "work_dead_letters",
-    "work_item_archive", "work_item_details", "work_item_edges", "work_items", "worker_losses",
+    "work_item_archive", "work_item_details", "work_item_edges", "work_items",
+    "work_kinds", "worker_losses",
     "worker_polls", "workers", "workflow_definitions", "workspaces",
 ]  # fmt: skip

@@ -78,6 +78,7 @@ work_item_details = table(
     required("provenance", JSONB, default="'{}'"),  # Origin of the item.
     required("usage", JSONB, default="'{}'"),  # Resource usage summed over all attempts.
     nullable("progress", JSONB),
+    nullable("result", JSONB),  # The value that the handler returned.
     nullable("last_error", sa.Text),
     sa.PrimaryKeyConstraint("workspace_id", "item_id"),
     tenant_fk("item_id", "work_items", ondelete="CASCADE"),
@@ -127,4 +128,13 @@ work_item_archive = table(
     required("attempts", JSONB),
     sa.PrimaryKeyConstraint("workspace_id", "item_id"),
     tenant_fk("item_id", "work_items", ondelete="CASCADE"),
+)
+
+# A work kind that a queue worker has loaded from an application.
+work_kinds = table(
+    "work_kinds",
+    required("name", sa.Text),
+    required("spec", JSONB),
+    required("registered_at", Timestamp),
+    sa.PrimaryKeyConstraint("name"),
 )

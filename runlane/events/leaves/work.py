@@ -30,3 +30,6 @@ class WorkItemEvents(Branch):
     cancelled: Final = transient(
         "work_item.cancelled", work.WorkItemCancelled, Severity.NONE, _EVENTS, batchable=True
     )
+    emitted: Final = transient(
+        "work_item.emitted", work.WorkItemEmitted, Severity.INFO, _EVENTS, outbound=True
+    )

@@ -50,3 +50,10 @@ class WorkItemCancelled(WorkItemPayload):
     """A work item was cancelled. A late result is discarded."""
 
     reason: Text | None
+
+
+class WorkItemEmitted(WorkItemPayload):
+    """An application's own event, committed with its item's completion. The handler chooses both fields."""
+
+    name: Text
+    data: dict[str, object]

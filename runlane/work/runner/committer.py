@@ -1,39 +1,63 @@
 """Completion of an item together with its handler's writes, in a transaction of their own."""
 
 import asyncio
-from collections.abc import Sequence
+import json
+from collections.abc import Collection, Mapping, Sequence
 from dataclasses import dataclass, replace
-from typing import Final
+from datetime import date, datetime, time, timedelta
+from itertools import groupby
+from typing import Any, Final
 
 import structlog
 
+from runlane.bus import outbox
 from runlane.core.tasks import new_backoff
 from runlane.db.connection import Connection, Pool
 from runlane.db.errors import DRIVER_ERRORS, is_timeout, is_unavailable
+from runlane.work import events
 from runlane.work.completion import complete_items, enqueue_follow_ups
 from runlane.work.functions import CommitContext, WorkerFunctions
-from runlane.work.handlers import AttemptEffects
-from runlane.work.model import AttemptSuccess, ReportResult
-from runlane.work.registry import KindRegistry
-from runlane.work.runner.in_flight import InFlightItem, follow_up_item
-from runlane.work.runner.ipc import WriteSpec, build_follow_up
+from runlane.work.kinds import AnyKind
+from runlane.work.model import ReportResult
+from runlane.work.registry import load_kinds
+from runlane.work.runner.in_flight import InFlightItem, follow_up_items, parse_storable, success_result
+from runlane.work.usage import record_usage
+from runlane_sdk.effects import AttemptEffects, Codec
+from runlane_sdk.protocol import FollowUpSpec, SuccessMessage, build_follow_up
 
 log = structlog.get_logger(__name__)
 
+TRANSACTION_TIMEOUT_S: Final = 300.0
 MAX_TRANSACTIONS: Final = 8
 """How often a transaction may lose a conflict or its connection before the attempt counts as failed."""
+
+_CODECS: Final[Mapping[str, Codec[Any]]] = {
+    "bytea": Codec(bytes),
+    "date": Codec(date),
+    "interval": Codec(timedelta),
+    **dict.fromkeys(("time", "timetz"), Codec(time)),
+    **dict.fromkeys(("timestamp", "timestamptz"), Codec(datetime)),
+}
+"""SQL types whose arguments arrive as JSON strings, which asyncpg does not accept for them."""
 
 
 @dataclass(frozen=True, slots=True)
 class Committer:
     pool: Pool
     functions: WorkerFunctions
-    registry: KindRegistry
+    kinds: Mapping[str, AnyKind]  # Those that this worker runs.
+
+    def is_needed(self, message: SuccessMessage) -> bool:
+        """Return whether a success needs a transaction of its own instead of a place in a batch."""
+        has_other_kinds = any(spec.kind not in self.kinds for spec in message.follow_ups)
+        return bool(message.writes or message.events or has_other_kinds)
 
     async def commit(
-        self, item: InFlightItem, success: AttemptSuccess, writes: Sequence[WriteSpec]
+        self, item: InFlightItem, message: SuccessMessage, statements: Collection[str] = ()
     ) -> ReportResult:
         """Complete an item and run its writers exactly once, waiting for the database if it is down.
+
+        `statements` is the SQL that the handler's process declared before it received any item.
 
         Raises:
             Exception: The error of a writer or follow-up. The transaction was rolled back.
@@ -44,7 +68,8 @@ class Committer:
             try:
                 async with self.pool.acquire() as conn, conn.transaction():
                     is_connected, transactions = True, transactions + 1
-                    result = await self._write(conn, replace(success, ref=ref), writes)
+                    async with asyncio.timeout(TRANSACTION_TIMEOUT_S):
+                        result = await self._write(conn, item, message, statements)
                 if ref == item.claimed.ref:  # Otherwise this worker has claimed the item again meanwhile.
                     return result
             except DRIVER_ERRORS as error:
@@ -55,16 +80,49 @@ class Committer:
                 await asyncio.sleep(backoff.next().total_seconds())
 
     async def _write(
-        self, conn: Connection, success: AttemptSuccess, writes: Sequence[WriteSpec]
+        self, conn: Connection, item: InFlightItem, message: SuccessMessage, statements: Collection[str]
     ) -> ReportResult:
+        success = success_result(item, message, await self._kinds_of(conn, message.follow_ups))
         (result,) = await complete_items(conn, [success])
         if result.rejection or result.is_repeat:
+            await record_usage(conn, [success])
             return result
-        context = CommitContext(conn, success.ref.workspace_id, success.ref.id, AttemptEffects(self.registry))
-        for write in writes:
-            await self.functions.write(context, write.name, write.args)
-        follow_ups = tuple(follow_up_item(build_follow_up(each)) for each in context.effects.follow_ups)
+        context = CommitContext(conn, success.ref.workspace_id, success.ref.id, AttemptEffects())
+        for name, writes in groupby(message.writes, key=lambda write: write.name):
+            if name in statements:
+                await _run_statement(conn, name, [json.loads(write.args) for write in writes])
+                continue
+            for write in writes:  # Only one of the branches runs.
+                await self.functions.write(context, name, write.args)
+        specs = [build_follow_up(each) for each in context.effects.follow_ups]
+        follow_ups = follow_up_items(specs, await self._kinds_of(conn, specs))
         await enqueue_follow_ups(conn, [replace(success, follow_ups=follow_ups)])
+        emitted = [
+            events.item_emitted(item.claimed, index, event.name, parse_storable(event.data, "event"))
+            for index, event in enumerate(message.events)
+        ]
+        await outbox.insert(conn, emitted)
         # If a writer swallowed a database error, COMMIT would roll back silently. This raises instead.
         await conn.execute("SELECT")
         return result
+
+    async def _kinds_of(self, conn: Connection, specs: Sequence[FollowUpSpec]) -> Mapping[str, AnyKind]:
+        others = {spec.kind for spec in specs} - self.kinds.keys()
+        return {**await load_kinds(conn, others), **self.kinds} if others else self.kinds
+
+
+async def _run_statement(conn: Connection, sql: str, rows: Sequence[Sequence[object]]) -> None:
+    statement = await conn.prepare(sql)
+    types = [parameter.name.removesuffix("[]") for parameter in statement.get_parameters()]
+    for row in rows:
+        if len(row) != len(types):
+            raise ValueError(f"The statement {sql!r:.200} takes {len(types)} arguments, not {len(row)}.")
+    await statement.executemany([list(map(_restore_type, row, types)) for row in rows])
+
+
+def _restore_type(value: object, sql_type: str) -> object:
+    if value is None or sql_type not in _CODECS:
+        return value
+    if isinstance(value, list):
+        return [_restore_type(element, sql_type) for element in value]
+    return _CODECS[sql_type].decode(json.dumps(value))

@@ -10,6 +10,7 @@ from itertools import islice
 from typing import Final
 
 import structlog
+from asyncpg import LockNotAvailableError
 
 from runlane.core.errors import RunlaneError
 from runlane.core.tasks import new_backoff
@@ -17,8 +18,10 @@ from runlane.db.connection import Connection, Pool
 from runlane.db.errors import DRIVER_ERRORS, is_data_error, is_timeout, is_transient
 from runlane.work.completion import complete_items
 from runlane.work.dead_letters import fail_attempts
-from runlane.work.model import AttemptFailure, AttemptSuccess
+from runlane.work.leases import LIMIT_LOCK_WAIT
+from runlane.work.model import AttemptFailure, AttemptReport, AttemptSuccess, AttemptUsage
 from runlane.work.runner.in_flight import InFlightItem, unwritable_result
+from runlane.work.usage import record_usage
 
 log = structlog.get_logger(__name__)
 
@@ -29,6 +32,7 @@ LINGER_S: Final = 0.02
 
 POSTPONE_S: Final = 60.0
 """Time to postpone a result that hit the statement timeout, so that others can be written first."""
+POSTPONE_LOCKED_S: Final = 2.0
 
 
 class BatchCompleter:
@@ -59,7 +63,7 @@ class BatchCompleter:
             try:
                 # Acquired here so that no item is blamed for an outage.
                 async with self._pool.acquire() as conn:
-                    for kind in (AttemptSuccess, AttemptFailure):
+                    for kind in (AttemptSuccess, AttemptFailure, AttemptUsage):
                         await self._write(conn, [item for item in batch if isinstance(item.result, kind)])
                 backoff.reset()
                 batch_size = min(2 * batch_size, MAX_BATCH_SIZE)
@@ -77,13 +81,12 @@ class BatchCompleter:
         if not items:
             return
         reports = [item.result for item in items if item.result is not None]
-        successes = [report for report in reports if isinstance(report, AttemptSuccess)]
-        failures = [report for report in reports if isinstance(report, AttemptFailure)]
         try:
             async with conn.transaction():
-                results = [*await complete_items(conn, successes), *await fail_attempts(conn, failures)]
+                outcomes = await _write_reports(conn, reports)
         except (RunlaneError, *DRIVER_ERRORS) as error:
-            if is_transient(error) and (len(items) > 1 or not is_timeout(error)):
+            is_blocked = isinstance(error, LockNotAvailableError) or (len(items) == 1 and is_timeout(error))
+            if is_transient(error) and not is_blocked:
                 raise
             if len(items) == 1:
                 self._handle_write_error(items[0], error)
@@ -92,19 +95,19 @@ class BatchCompleter:
             await self._write(conn, items[:half])
             await self._write(conn, items[half:])
         else:
-            for item, report, result in zip(items, reports, results, strict=True):
+            for item, report, outcome in zip(items, reports, outcomes, strict=True):
                 if item.result is report:  # Otherwise the item was claimed again; write it next time.
-                    outcome = result.rejection or result.outcome
                     self._log.info("work_ended", **item.outcome_log_fields(outcome))
                     self._close(item)
 
     def _handle_write_error(self, item: InFlightItem, error: Exception) -> None:
-        """Postpone a result that timed out, turn an invalid one into a failure, and abandon any other."""
+        """Postpone a result that is blocked, turn an invalid one into a failure, and abandon any other."""
         fields = {**item.log_fields, "error": type(error).__name__}
-        if is_timeout(error):
+        if is_timeout(error) or isinstance(error, LockNotAvailableError):
             self._log.warning("work_result_postponed", **fields)
             del self._waiting[item]
-            asyncio.get_running_loop().call_later(POSTPONE_S, self.put, item)
+            delay_s = POSTPONE_S if is_timeout(error) else POSTPONE_LOCKED_S
+            asyncio.get_running_loop().call_later(delay_s, self.put, item)
         elif isinstance(item.result, AttemptSuccess) and (
             isinstance(error, RunlaneError) or is_data_error(error)
         ):
@@ -117,3 +120,19 @@ class BatchCompleter:
         item.result = None
         self._waiting.pop(item, None)
         self._on_done(item)
+
+
+async def _write_reports(conn: Connection, reports: Sequence[AttemptReport]) -> list[str]:
+    """Write reports of one type and return their outcomes. Usage counts even if a report is rejected."""
+    await conn.execute(LIMIT_LOCK_WAIT)
+    if isinstance(reports[0], AttemptUsage):
+        await record_usage(conn, reports)
+        return ["stopped"] * len(reports)
+    results = [
+        *await complete_items(conn, [each for each in reports if isinstance(each, AttemptSuccess)]),
+        *await fail_attempts(conn, [each for each in reports if isinstance(each, AttemptFailure)]),
+    ]
+    await record_usage(
+        conn, [each for each, result in zip(reports, results, strict=True) if result.rejection]
+    )
+    return [result.rejection or result.outcome for result in results]

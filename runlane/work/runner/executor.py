@@ -5,8 +5,8 @@ Its lease is renewed for as long as the handler lives, even if the handler block
 """
 
 import asyncio
-from collections import deque
-from collections.abc import AsyncIterator, Awaitable, Callable, Collection, Coroutine, Mapping
+import json
+from collections.abc import AsyncIterator, Awaitable, Callable, Collection, Coroutine, Sequence
 from contextlib import asynccontextmanager, suppress
 from dataclasses import dataclass, field
 from datetime import timedelta
@@ -16,35 +16,54 @@ from typing import Any, Final, TypeVar
 import structlog
 
 from runlane.core.backoff import pause
-from runlane.core.errors import Invalid, Unavailable
+from runlane.core.errors import Invalid, RunlaneError, Unavailable
+from runlane.core.json_values import clean_text
 from runlane.core.tasks import run_supervised
-from runlane.db.connection import Pool, encode_json
+from runlane.db.connection import Pool
 from runlane.db.errors import DRIVER_ERRORS
 from runlane.work.claims import claim_items, time_until_due
 from runlane.work.functions import CallContext, WorkerFunctions
-from runlane.work.kinds import EXTRACTION_SLOTS, AttemptLimits, ClaimLane
+from runlane.work.kinds import EXTRACTION_SLOTS, AnyKind, AttemptLimits, ProcessLimits
 from runlane.work.leases import release_leases
-from runlane.work.model import AttemptFailure, AttemptOutcome, AttemptSuccess, ClaimedItem, WorkClaimRequest
-from runlane.work.registry import KindRegistry
+from runlane.work.model import (
+    AttemptOutcome,
+    AttemptReport,
+    ClaimedItem,
+    WorkClaimRequest,
+)
 from runlane.work.runner.committer import Committer
 from runlane.work.runner.completer import BatchCompleter
-from runlane.work.runner.in_flight import InFlightItem, crash_result, handler_result, timeout_result
-from runlane.work.runner.ipc import (
+from runlane.work.runner.in_flight import (
+    InFlightItem,
+    crash_result,
+    failure_result,
+    success_result,
+    timeout_result,
+    unwritable_result,
+)
+from runlane.work.runner.lease_renewal import LeaseRenewer
+from runlane.work.runner.notifier import Notifier, listen_for_work
+from runlane.work.runner.pool import ProcessPool
+from runlane.work.runner.process import HandlerProcess, HandlerProcessLost, Program
+from runlane.work.usage import record_usage
+from runlane_sdk.errors import Error
+from runlane_sdk.kinds import ClaimLane
+from runlane_sdk.protocol import (
+    AttemptMessage,
     AttemptRequest,
     CallMessage,
     ExtendMessage,
+    FailureMessage,
     ProgressMessage,
     SuccessMessage,
     build_failure,
 )
-from runlane.work.runner.lease_renewal import LeaseRenewer
-from runlane.work.runner.notifier import Notifier, listen_for_work
-from runlane.work.runner.pool import HandlerProcess, HandlerProcessLost, ProcessPool
 
 ResultT = TypeVar("ResultT")
 log = structlog.get_logger(__name__)
 
-STOP_GRACE: Final = timedelta(seconds=10)  # Time between asking a handler to stop and killing it.
+MAX_PENDING_CALLS: Final = 1_000
+STOP_GRACE: Final = timedelta(seconds=5)  # Time between asking a handler to stop and killing it.
 SHUTDOWN_TIMEOUT: Final = timedelta(seconds=10)  # Time for writing results and releasing leases at shutdown.
 CHECK_INTERVAL: Final = timedelta(seconds=30)  # Fallback for lost notifications.
 POLL_REQUEST_TIMEOUT: Final = timedelta(seconds=5)  # A poll that has not started is requested again.
@@ -72,80 +91,71 @@ class WorkerSlots:
         """Apply the default reservation if `extraction` is None, always leaving one general slot."""
         return cls(total, min(EXTRACTION_SLOTS, total - 1) if extraction is None else extraction)
 
-    def capacity(self, lane: str, extracting: int, others: int, alive: int | None = None) -> int:
-        """Return how many more items a lane may claim, given the numbers that are running.
-
-        `alive` is the number of slots that have a live process. At least one of them stays unreserved.
-        """
-        alive = self.total if alive is None else alive
-        reserved = max(0, min(self.extraction, alive - 1) - extracting)
-        free = max(0, alive - extracting - others)
+    def capacity(self, lane: str, extracting: int, others: int) -> int:
+        """Return how many more items a lane may claim, given the numbers that are running."""
+        reserved = max(0, self.extraction - extracting)
+        free = max(0, self.total - extracting - others)
         return min(reserved, free) if lane == ClaimLane.EXTRACTION else max(0, free - reserved)
 
 
 @dataclass(frozen=True, slots=True)
 class ExecutorConfig:
-    """An executor's settings. `worker` names this process; `leases` lists the kinds it can run."""
+    """An executor's settings. `worker` names this process. A kind runs in the last program that has it."""
 
     worker: str
-    registry: KindRegistry
+    programs: Sequence[Program]
     slots: WorkerSlots
-    leases: Mapping[str, timedelta]
     limits: AttemptLimits = field(default_factory=AttemptLimits)
+    process_limits: ProcessLimits = field(default_factory=ProcessLimits)
     stop_grace: timedelta = STOP_GRACE
     functions: WorkerFunctions = field(default_factory=WorkerFunctions)
     function_pool: Pool | None = None  # Keeps slow functions and writers from delaying lease renewals.
-    memory_limit_mb: int = 0
 
 
 class WorkExecutor:
-    """A runner of work items with one pre-started handler process per slot."""
+    """A runner of work items, each in a handler process of its kind's program."""
 
     def __init__(self, pool: Pool, config: ExecutorConfig) -> None:
         self.worker = config.worker
-        self.kinds = list(config.leases)
+        self.notifier = Notifier()  # Signals new work or free capacity.
         self._pool = pool
         self._config = config
         self._log = log.bind(worker=config.worker)
+        self._kinds: dict[str, AnyKind] = {}
+        self._processes: dict[str, ProcessPool] = {}
+        for program in config.programs:
+            processes = ProcessPool(program, config.process_limits, self.notifier.notify)
+            for kind in program.kinds:
+                self._kinds[kind.name], self._processes[kind.name] = kind, processes
         self._in_flight: set[InFlightItem] = set()  # Claimed, and the result is not yet written.
-        self._busy: set[InFlightItem] = set()  # Of those, the items that occupy a slot.
-        self._waiting: deque[InFlightItem] = deque()  # Of those, the items that have no process yet.
-        self._processes = ProcessPool(
-            self._on_pool_change, str(config.memory_limit_mb), *config.registry.built_in
-        )
-        self._committer = Committer(config.function_pool or pool, config.functions, config.registry)
+        self._busy: dict[InFlightItem, asyncio.Task[None]] = {}  # Of those, the items that occupy a slot.
         self._claiming = asyncio.Lock()
         self._is_draining = False
-        self._interrupted: set[InFlightItem] = set()  # Still running when the drain's grace period ended.
         self._tasks: set[asyncio.Task[Any]] = set()
+        self._committer = Committer(config.function_pool or pool, config.functions, self._kinds)
         self._completer = BatchCompleter(pool, config.worker, self._forget)
-        shortest_lease = min(config.leases.values(), default=timedelta(minutes=1))
+        shortest_lease = min((kind.lease for kind in self._kinds.values()), default=timedelta(minutes=1))
         self._renewer = LeaseRenewer(pool, self._in_flight, self._stop, shortest_lease)
-        self.notifier = Notifier()  # Signals new work or free capacity.
 
     @classmethod
     @asynccontextmanager
     async def open(cls, pool: Pool, config: ExecutorConfig) -> AsyncIterator["WorkExecutor"]:
-        """Start an executor and its processes, and kill them when the block exits.
-
-        Raises:
-            Unavailable: A handler process failed to start (`work.child`).
-        """
+        """Start an executor, and kill its handler processes when the block exits."""
         executor = cls(pool, config)
-        children = await executor._processes.start(config.slots.total)
         listen = partial(listen_for_work, pool, executor.notifier, executor._renewer.renew_now)
         executor._spawn(run_supervised("completer", executor._completer.run))
         executor._spawn(run_supervised("lease_renewer", executor._renewer.run))
         executor._spawn(run_supervised("listener", listen))
-        for child in children:
-            executor._spawn(executor._processes.supervise(child))
         try:
             yield executor
         finally:
-            for task in executor._tasks:
-                task.cancel()
-            await asyncio.gather(*executor._tasks, return_exceptions=True)
-            await executor._processes.close()
+            await _cancel(executor._tasks)
+            await asyncio.gather(*(processes.close() for processes in set(executor._processes.values())))
+
+    @property
+    def kinds(self) -> list[str]:
+        """The kinds that can be claimed now, which excludes those whose processes fail to start."""
+        return [name for name, processes in self._processes.items() if processes.is_available]
 
     @property
     def busy(self) -> int:
@@ -154,12 +164,10 @@ class WorkExecutor:
 
     def capacity(self, lane: str) -> int:
         """Return how many items a lane may claim now."""
-        if self._is_draining:
+        if self._is_draining or (self._kinds and not self.kinds):
             return 0
         extracting = sum(item.claimed.lane == ClaimLane.EXTRACTION for item in self._busy)
-        return self._config.slots.capacity(
-            lane, extracting, len(self._busy) - extracting, self._processes.alive
-        )
+        return self._config.slots.capacity(lane, extracting, len(self._busy) - extracting)
 
     async def claim(self, lane: str) -> int:
         """Claim and start items up to the lane's capacity, and return their number.
@@ -176,13 +184,13 @@ class WorkExecutor:
             async with self._claiming:
                 if not (capacity := self.capacity(lane)):
                     return 0
-                request = WorkClaimRequest(self.worker, {lane: capacity}, self._config.leases)
+                leases = {name: self._kinds[name].lease for name in self.kinds}
+                request = WorkClaimRequest(self.worker, {lane: capacity}, leases)
                 async with self._pool.acquire() as conn, conn.transaction():
                     batch = await claim_items(conn, request)
                 previous = {item.claimed.ref.id: item for item in self._in_flight} if batch else {}
                 for claimed in batch:
                     self._track(claimed, previous.get(claimed.ref.id))
-                self._start_waiting()
                 return len(batch)
         finally:
             if self._is_draining:  # drain() is waiting for this claim to finish.
@@ -193,151 +201,151 @@ class WorkExecutor:
             if previous.adopt_claim(claimed):
                 return
             self._stop(previous)
-        kind = self._config.registry.kind(claimed.kind)
-        item = InFlightItem(claimed, self._config.leases[claimed.kind], kind.limits(self._config.limits))
+        kind = self._kinds[claimed.kind]
+        item = InFlightItem(claimed, kind.lease, self._config.limits.for_kind(kind))
         self._in_flight.add(item)
-        self._busy.add(item)
-        self._waiting.append(item)
-
-    def _start_waiting(self) -> None:
-        """Assign waiting items to idle processes, or release them if the executor is draining."""
-        if self._is_draining:
-            self._release_waiting(len(self._waiting))
-        while self._waiting and (child := self._processes.acquire()):
-            item = self._waiting.popleft()
-            item.child = child
-            self._spawn(self._run_item(item, child))
-
-    def _on_pool_change(self) -> None:
-        """Start items on a new process, and release those for which no process could be started."""
-        self._start_waiting()
-        self._release_waiting(len(self._busy) - self._processes.alive)
-        self.notifier.notify()
+        self._busy[item] = self._spawn(self._run_item(item))
 
     async def drain(self, grace: timedelta) -> None:
         """Stop claiming, wait up to `grace` for the handlers, then kill the rest and release their items."""
         self._is_draining = True
-        self._start_waiting()
         await self.notifier.wait_until(lambda: not self._busy and not self._claiming.locked(), grace)
-        self._interrupted = {item for item in self._busy if item.child is not None}
+        interrupted = dict(self._busy)
         with suppress(TimeoutError):
             async with asyncio.timeout(SHUTDOWN_TIMEOUT.total_seconds()):
-                await asyncio.gather(*(self._kill_handler(item) for item in self._interrupted))
-                await self.notifier.wait_until(
-                    lambda: self._busy.isdisjoint(self._interrupted), SHUTDOWN_TIMEOUT
-                )
-                await self._release([item for item in self._interrupted if item.result is None])
+                await _cancel(interrupted.values())
+                await self._release(interrupted)
                 await self.notifier.wait_until(
                     lambda: not self._in_flight and not self._claiming.locked(), SHUTDOWN_TIMEOUT
                 )
-        self._log.info("work_drained", stopped=len(self._interrupted), unwritten=len(self._in_flight))
-
-    async def _kill_handler(self, item: InFlightItem) -> None:
-        item.is_stopped = True
-        if item.child is not None:
-            await item.child.kill()
-
-    def _release_waiting(self, count: int) -> None:
-        """Release the `count` most recently claimed items that have no process."""
-        items = [self._waiting.pop() for _ in range(min(count, len(self._waiting)))]
-        if items:
-            self._spawn(self._release(items))
+        self._log.info("work_drained", stopped=len(interrupted), unwritten=len(self._in_flight))
 
     async def _release(self, items: Collection[InFlightItem]) -> None:
         """Release leases without counting a failure, so that other workers can claim the items at once."""
         try:
-            async with self._pool.acquire() as conn, conn.transaction():
-                await release_leases(conn, [item.claimed.ref for item in items])
+            async with self._renewer.lock, self._pool.acquire() as conn, conn.transaction():
+                ids = await release_leases(conn, [item.claimed.ref for item in items])
+                await record_usage(conn, [item.usage_report() for item in items if item.claimed.id in ids])
         except DRIVER_ERRORS as error:  # The leases will expire instead.
             self._log.warning("work_release_failed", items=len(items), error=type(error).__name__)
         for item in items:
             self._log.info("work_ended", **item.outcome_log_fields(AttemptOutcome.RELEASED))
-            self._busy.discard(item)
             self._forget(item)
 
-    async def _run_item(self, item: InFlightItem, child: HandlerProcess) -> None:
-        """Run one item in a process, then return the process to the pool."""
-        clock = asyncio.get_running_loop().time
-        started_at = clock()
-        try:
-            if not item.is_stopped:
-                item.result = await self._attempt(item, child)
-        except Exception:  # A bug here must affect only this item, whose lease will expire.
-            log.exception("work_attempt_failed", worker=self.worker, **item.log_fields)
-        item.child = None
-        item.seconds = clock() - started_at
-        self._busy.discard(item)
-        self._processes.release(child)
-        if item.result is not None:
-            self._completer.put(item)
-        elif item not in self._interrupted:
-            self._log.info("work_ended", **item.outcome_log_fields("stopped"))
-            self._in_flight.discard(item)
-        self._start_waiting()
-        self.notifier.notify()
-
     def _forget(self, item: InFlightItem) -> None:
+        self._busy.pop(item, None)
         self._in_flight.discard(item)
         self.notifier.notify()
 
-    async def _attempt(
+    async def _run_item(self, item: InFlightItem) -> None:
+        """Run one item in a process, then free its slot and queue its result for writing."""
+        processes = self._processes[item.claimed.kind]
+        try:
+            if self._is_draining or (child := await processes.acquire()) is None:
+                item.is_stopped = True  # A new claim of this item must not be attached to this run.
+                await self._release([item])
+                return
+            try:
+                item.result = None if item.is_stopped else await self._attempt(item, child)
+            except BaseException:
+                await child.kill()
+                raise
+            finally:
+                processes.release(child)
+        except Exception:  # A bug here must affect only this item, whose lease will expire.
+            log.exception("work_attempt_failed", worker=self.worker, **item.log_fields)
+        if item.result is None:
+            self._forget(item)
+        else:
+            del self._busy[item]
+            self._completer.put(item)
+            self.notifier.notify()
+
+    async def _attempt(self, item: InFlightItem, child: HandlerProcess) -> AttemptReport | None:
+        """Run the handler and return the report to write, or None if the item has been committed."""
+        try:
+            message = await self._run_handler(item, child)
+        except HandlerProcessLost:
+            exit_status = await child.kill()
+            self._log.warning("work_child_lost", **item.log_fields, exit_status=exit_status)
+            return timeout_result(item) if item.is_timed_out else crash_result(item, exit_status)
+        if item.is_timed_out:
+            await child.kill()
+            return timeout_result(item)
+        if isinstance(message, FailureMessage):
+            return failure_result(item, message)
+        # A success is reported even after a stop request. The database decides whether it counts.
+        try:
+            if not self._committer.is_needed(message):
+                return success_result(item, message, self._kinds)
+            result = await self._committer.commit(item, message, child.ready.statements)
+        except Invalid as error:
+            return unwritable_result(item, error)
+        except Exception as error:  # noqa: BLE001  # A writer's error is the attempt's result.
+            return failure_result(item, build_failure(error))
+        self._log.info("work_ended", **item.outcome_log_fields(result.rejection or result.outcome))
+        return None
+
+    async def _run_handler(
         self, item: InFlightItem, child: HandlerProcess
-    ) -> AttemptSuccess | AttemptFailure | None:
-        claimed = item.claimed
+    ) -> SuccessMessage | FailureMessage:
+        claimed, loop = item.claimed, asyncio.get_running_loop()
         request = AttemptRequest(
             id=claimed.id,
             workspace_id=claimed.workspace_id,
             kind=claimed.kind,
-            payload=encode_json(claimed.payload),
+            payload=json.dumps(claimed.payload),
             attempt=claimed.attempt,
         )
+        replies: set[asyncio.Task[None]] = set()
 
-        calls: list[asyncio.Task[None]] = []
-
-        def on_message(message: ProgressMessage | ExtendMessage | CallMessage) -> None:
+        def on_message(message: AttemptMessage) -> None:
+            if isinstance(message, CallMessage | ExtendMessage):
+                if len(replies) >= MAX_PENDING_CALLS:
+                    error = Invalid(f"A handler can wait for at most {MAX_PENDING_CALLS} calls at once.")
+                    child.reply(message.id, error=build_failure(error).model_dump())
+                    return
+                replies.add(reply := self._spawn(self._reply(item, child, message)))
+                reply.add_done_callback(replies.discard)
+                return
             if isinstance(message, ProgressMessage):
                 item.progress = message.model_dump(exclude={"type"}, exclude_none=True)
-                self._renewer.renew_soon()
-            elif isinstance(message, CallMessage):
-                calls.append(self._spawn(self._call(item, child, message)))
             else:
-                self._spawn(self._extend(item, child, timedelta(seconds=message.duration_s)))
+                item.reported_usage = message.usage
+            self._renewer.renew_soon()
 
+        item.child, started_at = child, loop.time()
+        timer = loop.call_later(item.limits.timeout.total_seconds(), self._time_out, item)
         try:
-            async with asyncio.timeout(item.limits.timeout.total_seconds()):
-                message = await child.run(request, on_message)
-        except TimeoutError:
-            await child.kill()
-            return timeout_result(item)
-        except HandlerProcessLost:
-            exit_status = await child.kill()
-            self._log.warning("work_child_lost", **item.log_fields, exit_status=exit_status)
-            return crash_result(item, exit_status)
+            return await child.run(request, on_message, item.log_fields)
         finally:
-            for call in calls:
-                call.cancel()
-        result = handler_result(item, message)
-        if isinstance(result, AttemptSuccess) and isinstance(message, SuccessMessage) and message.writes:
-            try:
-                await self._committer.commit(item, result, message.writes)
-            except Exception as error:  # noqa: BLE001  # A writer's error is the attempt's result.
-                return handler_result(item, build_failure(error, message.usage))
-        return result
+            item.child, item.seconds = None, loop.time() - started_at
+            timer.cancel()
+            for reply in replies:
+                reply.cancel()
 
-    async def _call(self, item: InFlightItem, child: HandlerProcess, call: CallMessage) -> None:
-        context = CallContext(self._committer.pool, item.claimed.workspace_id, item.claimed.id)
+    async def _reply(
+        self, item: InFlightItem, child: HandlerProcess, request: CallMessage | ExtendMessage
+    ) -> None:
+        value: object
         try:
-            child.reply(call.id, value=await self._config.functions.call(context, call.name, call.args))
+            if isinstance(request, ExtendMessage):
+                value = await self._renewer.extend(item, timedelta(seconds=request.duration_s))
+            else:
+                context = CallContext(self._committer.pool, item.claimed.workspace_id, item.claimed.id)
+                value = await self._config.functions.call(context, request.name, request.args)
         except Exception as error:  # noqa: BLE001  # The error is raised in the handler.
-            child.reply(call.id, error=build_failure(error, {}).model_dump())
+            detail = {"message": clean_text(error.detail)} if isinstance(error, RunlaneError | Error) else {}
+            child.reply(request.id, error=build_failure(error).model_dump() | detail)
+        else:
+            child.reply(request.id, value=value)
 
-    async def _extend(self, item: InFlightItem, child: HandlerProcess, duration: timedelta) -> None:
-        is_held = await self._renewer.extend(item, duration)
-        if item.child is child:
-            child.reply_to_extension(is_held=is_held)
+    def _time_out(self, item: InFlightItem) -> None:
+        item.is_timed_out = True
+        self._stop(item)
 
     def _stop(self, item: InFlightItem) -> None:
-        """Ask a handler to stop because its claim is no longer valid, and kill it after the grace period."""
+        """Ask a handler to stop, and kill it after the grace period."""
         if item.is_stopped or item not in self._busy:
             return
         item.is_stopped = True
@@ -355,6 +363,12 @@ class WorkExecutor:
         self._tasks.add(task)
         task.add_done_callback(self._tasks.discard)
         return task
+
+
+async def _cancel(tasks: Collection[asyncio.Task[Any]]) -> None:
+    for task in tasks:
+        task.cancel()
+    await asyncio.gather(*tasks, return_exceptions=True)
 
 
 @dataclass(frozen=True, slots=True)

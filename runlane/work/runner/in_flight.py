@@ -1,18 +1,30 @@
 """The state of a claimed item inside a worker, and the result to write for each way an attempt can end."""
 
-from dataclasses import dataclass, replace
+import json
+from collections.abc import Iterable, Mapping
+from dataclasses import dataclass, field, replace
 from datetime import timedelta
-from typing import Final
+from typing import Any, Final
 
 from runlane.core import names
-from runlane.core.errors import RunlaneError
+from runlane.core.errors import Invalid, RunlaneError
+from runlane.core.json_values import find_unstorable
 from runlane.events import scrub_text
-from runlane.work.failures import LifecycleTimeout, TransientError, format_error
-from runlane.work.kinds import AttemptLimits
-from runlane.work.model import AttemptFailure, AttemptSuccess, ClaimedItem, LeaseRenewal, NewItem
+from runlane.work.kinds import AnyKind, AttemptLimits
+from runlane.work.model import (
+    AttemptFailure,
+    AttemptReport,
+    AttemptSuccess,
+    AttemptUsage,
+    ClaimedItem,
+    LeaseRenewal,
+    NewItem,
+)
+from runlane.work.registry import require_kind, validate_payload
 from runlane.work.retry_backoff import retry_delay
-from runlane.work.runner.ipc import FailureMessage, FollowUpSpec, SuccessMessage
-from runlane.work.runner.pool import HandlerProcess
+from runlane.work.runner.process import HandlerProcess
+from runlane_sdk.errors import TransientError
+from runlane_sdk.protocol import FailureMessage, FollowUpSpec, SuccessMessage
 
 _MAX_MESSAGE: Final = 2_000
 """Leaves space for the traceback within the stored error's size limit."""
@@ -26,10 +38,24 @@ class InFlightItem:
     lease: timedelta
     limits: AttemptLimits
     child: HandlerProcess | None = None
-    is_stopped: bool = False  # The item was cancelled or lost, and its handler was asked to stop.
+    is_stopped: bool = False  # The item was cancelled, lost or timed out, and its handler was asked to stop.
+    is_timed_out: bool = False
     progress: dict[str, object] | None = None  # The latest report, until it is written.
-    result: AttemptSuccess | AttemptFailure | None = None  # Cleared once it is written.
+    result: AttemptReport | None = None  # Cleared once it is written.
     seconds: float = 0.0  # The handler's run time.
+    reported_usage: Mapping[str, float] = field(default_factory=dict)  # The handler's totals.
+    saved_usage: Mapping[str, float] = field(default_factory=dict)  # Its totals when they were last stored.
+    _earlier_usage: Mapping[str, float] = field(
+        default_factory=dict
+    )  # Stored under this run's earlier claims.
+
+    @property
+    def usage(self) -> dict[str, float]:
+        """The usage to store under the current claim."""
+        return {name: total - self._earlier_usage.get(name, 0) for name, total in self.reported_usage.items()}
+
+    def usage_report(self) -> AttemptUsage:
+        return AttemptUsage(self.claimed.ref, self.usage)
 
     @property
     def log_fields(self) -> dict[str, object]:
@@ -54,9 +80,9 @@ class InFlightItem:
             return False
         if (claimed.failures, claimed.epoch) != (self.claimed.failures, self.claimed.epoch):
             return False  # The failure was committed, though not confirmed to us. This claim is its retry.
-        self.claimed = claimed
+        self.claimed, self._earlier_usage = claimed, self.saved_usage
         if self.result is not None:
-            self.result = replace(self.result, ref=claimed.ref)
+            self.result = replace(self.result, ref=claimed.ref, usage=self.usage)
         return True
 
     def next_renewal(self, min_lease: timedelta = timedelta(0)) -> LeaseRenewal:
@@ -65,47 +91,50 @@ class InFlightItem:
         return LeaseRenewal(self.claimed.ref, max(self.lease, min_lease), progress)
 
 
-def handler_result(
-    item: InFlightItem, message: SuccessMessage | FailureMessage
-) -> AttemptSuccess | AttemptFailure | None:
-    """Convert a handler's last message to a result. Return None if it raised after being asked to stop.
-
-    A success is reported even after a stop request, because it counts unless the item was claimed again.
-    """
-    if isinstance(message, SuccessMessage):
-        return AttemptSuccess(item.claimed.ref, message.usage, tuple(map(follow_up_item, message.follow_ups)))
-    if item.is_stopped:
-        return None
-    return _reported_failure(item, message)
+def success_result(
+    item: InFlightItem, message: SuccessMessage, kinds: Mapping[str, AnyKind]
+) -> AttemptSuccess:
+    """Validate a handler's result and follow-ups, or raise `Invalid`."""
+    follow_ups = follow_up_items(message.follow_ups, kinds)
+    return AttemptSuccess(item.claimed.ref, item.usage, follow_ups, parse_storable(message.result, "result"))
 
 
-def crash_result(item: InFlightItem, exit_status: str) -> AttemptFailure | None:
+def parse_storable(text: str, subject: str) -> Any:
+    """Parse JSON from a handler, or raise `Invalid` if PostgreSQL could not store it unchanged."""
+    value = json.loads(text)
+    for path, message in find_unstorable(value, path=subject):
+        raise Invalid(f"Cannot store {path:.200}. {message}", code=f"work.{subject}")
+    return value
+
+
+def crash_result(item: InFlightItem, exit_status: str) -> AttemptReport:
     """Treat the death of a handler process as a transient failure, since the item may have caused it."""
-    if item.is_stopped:
-        return None
     error = f"{TransientError.default_code}: The handler process exited unexpectedly ({exit_status})."
-    return _reported_failure(
-        item, FailureMessage(usage={}, message=error, code=TransientError.default_code, is_transient=True)
+    return failure_result(
+        item, FailureMessage(message=error, code=TransientError.default_code, is_transient=True)
     )
 
 
 def timeout_result(item: InFlightItem) -> AttemptFailure:
     """Treat a timeout as a permanent failure."""
-    detail = f"The handler exceeded its timeout of {item.limits.timeout.total_seconds():g} s."
-    return replace(_permanent_failure(item, f"{LifecycleTimeout.default_code}: {detail}"), reason="timeout")
+    error = f"work.timed_out: The attempt exceeded its timeout of {item.limits.timeout.total_seconds():g} s."
+    return replace(_permanent_failure(item, error), reason="timeout")
 
 
 def unwritable_result(item: InFlightItem, error: Exception) -> AttemptFailure:
     """Treat a rejected result or follow-up as a permanent failure, since a retry would produce it again."""
     if isinstance(error, RunlaneError):
-        usage = item.result.usage if item.result is not None else {}
-        return replace(_permanent_failure(item, format_error(error)), usage=usage)
+        fields = "".join(f" [{name}: {message}]" for name, message in error.fields.items())
+        return _permanent_failure(item, f"{error.code}: {error.detail}{fields}")
     return _permanent_failure(
         item, f"work.unwritable: PostgreSQL rejected the result ({type(error).__name__})."
     )
 
 
-def _reported_failure(item: InFlightItem, failure: FailureMessage) -> AttemptFailure:
+def failure_result(item: InFlightItem, failure: FailureMessage) -> AttemptReport:
+    """Convert a handler's error. One that follows a request to stop is not a failure of the item."""
+    if item.is_stopped:
+        return item.usage_report()
     claimed = item.claimed
     min_delay = timedelta(seconds=failure.delay_s)
     message = scrub_text(failure.message)[:_MAX_MESSAGE]  # Mask first: truncating can split a credential.
@@ -115,13 +144,24 @@ def _reported_failure(item: InFlightItem, failure: FailureMessage) -> AttemptFai
         failure.is_transient,
         item.limits.max_attempts,
         delay=retry_delay(claimed.failures + 1, f"{claimed.ref.id}/{claimed.attempt}", min_delay),
-        usage=failure.usage,
+        usage=item.usage,
     )
 
 
 def _permanent_failure(item: InFlightItem, error: str) -> AttemptFailure:
-    return AttemptFailure(item.claimed.ref, error, is_transient=False, max_attempts=item.limits.max_attempts)
+    return AttemptFailure(
+        item.claimed.ref, error, is_transient=False, max_attempts=item.limits.max_attempts, usage=item.usage
+    )
 
 
-def follow_up_item(follow_up: FollowUpSpec) -> NewItem:
-    return NewItem(**follow_up.model_dump(exclude={"delay_s"}), delay=timedelta(seconds=follow_up.delay_s))
+def follow_up_items(specs: Iterable[FollowUpSpec], kinds: Mapping[str, AnyKind]) -> tuple[NewItem, ...]:
+    """Validate follow-ups as the API validates new items, or raise `Invalid`."""
+    items = []
+    for spec in specs:
+        kind = require_kind(kinds, spec.kind)
+        payload = validate_payload(kind, json.loads(spec.payload))
+        fields = spec.model_dump(exclude={"delay_s", "payload"})
+        items.append(
+            NewItem(**fields, lane=kind.lane, payload=payload, delay=timedelta(seconds=spec.delay_s))
+        )
+    return tuple(items)

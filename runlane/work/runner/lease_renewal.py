@@ -1,18 +1,21 @@
 """Periodic renewal of a worker's leases in one batch, and detection of lost items."""
 
 import asyncio
-from collections.abc import Callable, Collection, Sequence
+from collections.abc import Callable, Collection, Mapping, Sequence
+from contextlib import suppress
 from datetime import timedelta
 from typing import Final
 
 import structlog
+from asyncpg import LockNotAvailableError
 
 from runlane.core.backoff import pause
-from runlane.db.connection import Pool
+from runlane.db.connection import Connection, Pool
 from runlane.db.errors import DRIVER_ERRORS, is_transient
-from runlane.work.leases import find_lost_claims, renew_leases
+from runlane.work.leases import LIMIT_LOCK_WAIT, find_lost_claims, renew_leases
 from runlane.work.model import ClaimRef
 from runlane.work.runner.in_flight import InFlightItem
+from runlane.work.usage import record_usage
 
 log = structlog.get_logger(__name__)
 
@@ -39,7 +42,7 @@ class LeaseRenewer:
         self._on_lost = on_lost
         self._interval = lease / RENEWALS_PER_LEASE
         self._wakeup = asyncio.Event()
-        self._lock = asyncio.Lock()
+        self.lock = asyncio.Lock()  # Held during a renewal, whose rows a concurrent release would skip.
         self._progress_due_at = 0.0
 
     def renew_now(self) -> None:
@@ -47,7 +50,7 @@ class LeaseRenewer:
         self._wakeup.set()
 
     def renew_soon(self) -> None:
-        """Schedule a renewal within `PROGRESS_DELAY_S`, to store a progress report."""
+        """Schedule a renewal within `PROGRESS_DELAY_S`, to store progress or usage."""
         loop = asyncio.get_running_loop()
         if loop.time() >= self._progress_due_at:
             self._progress_due_at = loop.time() + PROGRESS_DELAY_S
@@ -66,7 +69,7 @@ class LeaseRenewer:
         if not items:
             return True
         try:
-            async with self._lock:
+            async with self.lock:
                 lost = await self._renew(items)
         except DRIVER_ERRORS as error:
             log.warning("lease_renewal_failed", items=len(items), error=type(error).__name__)
@@ -83,7 +86,7 @@ class LeaseRenewer:
         count as done.
         """
         try:
-            async with self._lock:
+            async with self.lock:
                 lost = await self._renew([item], duration)
         except DRIVER_ERRORS:
             return not item.is_stopped
@@ -98,12 +101,31 @@ class LeaseRenewer:
         try:
             async with self._pool.acquire() as conn, conn.transaction():
                 ids = await renew_leases(conn, renewals)
-                renewed = {renewal.ref for renewal in renewals if renewal.ref.id in ids}
-                return await find_lost_claims(
-                    conn, [renewal.ref for renewal in renewals if renewal.ref not in renewed]
-                )
+                skipped = [renewal.ref for renewal in renewals if renewal.ref.id not in ids]
+                lost = await find_lost_claims(conn, skipped)
+                saved = await _save_usage(conn, [item for item in items if item.claimed.id in ids])
         except DRIVER_ERRORS as error:
             if is_transient(error):
                 for item, progress in unwritten.items():
                     item.progress = item.progress or progress
             raise
+        for item in items:
+            item.saved_usage = saved.get(item, item.saved_usage)
+            if item.claimed.id not in ids and item.claimed.ref not in lost:  # Its row may have been locked.
+                item.progress = item.progress or unwritten[item]
+                self.renew_soon()
+        return lost
+
+
+async def _save_usage(
+    conn: Connection, items: Sequence[InFlightItem]
+) -> dict[InFlightItem, Mapping[str, float]]:
+    """Store new usage so that it survives the worker, and return the totals that were stored."""
+    if changed := {item: item.reported_usage for item in items if item.reported_usage != item.saved_usage}:
+        reports = [item.usage_report() for item in changed]
+        with suppress(LockNotAvailableError):  # The leases matter more. The next renewal tries again.
+            async with conn.transaction():
+                await conn.execute(LIMIT_LOCK_WAIT)
+                await record_usage(conn, reports)
+            return changed
+    return {}

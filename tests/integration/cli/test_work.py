@@ -1,34 +1,22 @@
 """Output and exit codes of `runlane work` against a real API."""
 
 import json
-from collections.abc import AsyncIterator
 from uuid import UUID
 
 import pytest
-import pytest_asyncio
 
 from runlane.cli.errors import ExitCode
 from runlane.db.connection import Pool
-from runlane.settings import Settings
-from tests.support.api_harness import ApiHarness, Caller, open_api
+from tests.support.api_harness import Caller
 from tests.support.cli import Terminal
-from tests.support.work.kind_packages import Install, install_example, package_installer
+from tests.support.work.folder_kinds import register_folder_kinds
 from tests.support.work.work_queue_harness import QueueHarness, item
 
 pytestmark = pytest.mark.integration
 
 PAYLOAD = '{"folder": "mail"}'
 
-install = pytest.fixture(package_installer)
-
-
-@pytest_asyncio.fixture
-async def api(settings: Settings, pool: Pool, install: Install) -> AsyncIterator[ApiHarness]:
-    """The API of an installation with the example's kinds."""
-    install_example(install)
-    offline = settings.model_copy(update={"temporal_address": "127.0.0.1:1"})
-    async with open_api(offline, pool) as opened:
-        yield opened
+kinds = pytest.fixture(autouse=True)(register_folder_kinds)
 
 
 @pytest.fixture
@@ -96,7 +84,7 @@ async def test_items_are_enqueued_from_a_file_with_dependencies(terminal: Termin
         (("@nothing.json", "--key", "k"), ExitCode.USAGE, "Set them in the file"),
         (("seal_folder",), ExitCode.REFUSED, "code: work.payload"),
         (("paint_fence",), ExitCode.REFUSED, "code: kind.unknown"),
-        (("render_doc",), ExitCode.REFUSED, "code: kind.no_handler"),
+        (("render_doc",), ExitCode.REFUSED, "code: work.payload"),
     ],
 )
 async def test_invalid_enqueue_reports_the_reason(
@@ -154,8 +142,8 @@ async def test_counts_and_kinds_are_printed_as_tables(terminal: Terminal, queue:
         ["general", "render_doc", "pending", "1", "0"],
         ["general", "render_doc", "runnable", "1", "1"],
     ]
-    done_here = {line.split("\t")[0]: line.split("\t")[-1] for line in kinds.out.splitlines()}
-    assert (done_here["seal_folder"], done_here["render_doc"]) == ("True", "False")
+    attempts = {line.split("\t")[0]: line.split("\t")[-1] for line in kinds.out.splitlines()}
+    assert (attempts["seal_folder"], attempts["render_doc"]) == ("3", "3")
     payloads = {entry["name"]: entry["payload"] for entry in json.loads(as_json.out)["items"]}
     assert set(payloads["seal_folder"]["properties"]) == {"folder"}
 

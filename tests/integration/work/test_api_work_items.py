@@ -1,19 +1,16 @@
-"""The work item API, with the example package installed."""
+"""The work item API."""
 
-from collections.abc import AsyncIterator
+import json
 from datetime import UTC, datetime, timedelta
 from typing import Any
 from uuid import UUID, uuid4
 
 import pytest
-import pytest_asyncio
 
-from runlane.core.errors import Invalid
 from runlane.db.connection import Pool
-from runlane.settings import Settings
 from runlane.work import queries as work_queries
-from tests.support.api_harness import ApiHarness, Caller, assert_problem, open_api
-from tests.support.work.kind_packages import Install, install_example, package_installer
+from tests.support.api_harness import ApiHarness, Caller, assert_problem
+from tests.support.work.folder_kinds import register_folder_kinds
 from tests.support.work.work_queue_harness import OTHER_KIND, QueueHarness, item
 
 pytestmark = pytest.mark.integration
@@ -23,16 +20,7 @@ FILE = {"kind": "digest_file", "payload": {"folder": "mail", "name": "a.txt"}}
 FOLDER = {"kind": "seal_folder", "payload": {"folder": "mail"}}
 
 
-@pytest_asyncio.fixture
-async def api(settings: Settings, pool: Pool, install: Install) -> AsyncIterator[ApiHarness]:
-    """Start the API with the example's kinds and without Temporal."""
-    install_example(install)
-    offline = settings.model_copy(update={"temporal_address": "127.0.0.1:1"})
-    async with open_api(offline, pool) as opened:
-        yield opened
-
-
-install = pytest.fixture(package_installer)
+kinds = pytest.fixture(autouse=True)(register_folder_kinds)
 
 
 @pytest.fixture
@@ -105,7 +93,7 @@ async def test_invalid_batch_reports_the_errors_of_all_items(caller: Caller, poo
             {"kind": "seal_folder", "payload": {"folder": 2, "colour": "red"}},
             FILE,
             {"kind": "digest_file", "payload": {}},
-            {"kind": "render_doc", "payload": {}},
+            {"kind": "paint_fence", "payload": {}},
         ]
     }
 
@@ -125,7 +113,7 @@ async def test_invalid_batch_reports_the_errors_of_all_items(caller: Caller, poo
     ("items", "code"),
     [
         ([{"kind": "paint_fence"}], "kind.unknown"),
-        ([{"kind": "render_doc"}], "kind.no_handler"),
+        ([{"kind": "render_doc"}], "work.payload"),
         ([{**FOLDER, "after": [0]}], "work.dependency"),
         ([{**FOLDER, "after": [1]}, {**FOLDER, "after": [0]}], "work.cycle"),
         ([{**FOLDER, "after": [str(uuid4())]}], "work.dependency_unknown"),
@@ -314,7 +302,7 @@ async def test_counts_distinguish_due_items(caller: Caller, queue: QueueHarness)
 async def test_kinds_list_handlers_schemas_and_limits(caller: Caller) -> None:
     found = {entry["name"]: entry for entry in (await read(caller, "/kinds"))["items"]}
 
-    assert (found["seal_folder"]["has_handler"], found["render_doc"]["has_handler"]) == (True, False)
+    assert (found["seal_folder"]["priority"], found["render_doc"]["priority"]) == (6, 10)
     assert set(found["digest_file"]["payload"]["properties"]) == {"folder", "name"}
     assert (found["digest_file"]["timeout_s"], found["digest_file"]["max_attempts"]) == (600, 3)
 
@@ -434,14 +422,18 @@ async def test_work_item_routes_require_their_scopes(
         assert (await writer.http.post(f"{PATH}/{failed}/retry")).status_code == 200
 
 
-async def test_api_fails_to_start_with_a_broken_package(
-    settings: Settings, pool: Pool, install: Install
+@pytest.mark.parametrize("damaged", ["[1]", "null", '"text"', '{"a": "b"}'])
+async def test_item_with_damaged_json_can_be_inspected(
+    caller: Caller, queue: QueueHarness, damaged: str
 ) -> None:
-    install("broken-kinds", {"broken": "broken_kinds:register"}, broken_kinds="def register(registry): 1 / 0")
+    item_id = await failed_item(queue)
+    await queue.pool.execute(
+        """WITH attempts AS (UPDATE work_attempts SET usage = $1::text::jsonb)
+           UPDATE work_item_details SET payload = v, provenance = v, usage = v, progress = v
+           FROM cast($1::text AS jsonb) AS v""",
+        damaged,
+    )
 
-    with pytest.raises(Invalid) as raised:
-        async with open_api(settings, pool):
-            pass
+    detail = await read(caller, f"/{item_id}")
 
-    assert raised.value.code == "kind.package"
-    assert "ZeroDivisionError" in raised.value.detail
+    assert (detail["payload"], detail["last_error"]) == (json.loads(damaged), "it broke")

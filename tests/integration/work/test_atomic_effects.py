@@ -7,15 +7,14 @@ import pytest
 
 from runlane.core.errors import NotFound
 from runlane.db.connection import Pool
-from runlane.work import TransientError
 from runlane.work.functions import CallContext, CommitContext, WorkerFunctions
 from runlane.work.kinds import AttemptLimits
-from runlane.work.model import AttemptSuccess, new_item
-from runlane.work.registry import load_registry
+from runlane.work.model import new_item
 from runlane.work.runner.committer import Committer
 from runlane.work.runner.in_flight import InFlightItem
-from runlane.work.runner.ipc import WriteSpec
-from runlane.work.states import LEASE
+from runlane_sdk import TransientError
+from runlane_sdk.kinds import DEFAULT_LEASE
+from runlane_sdk.protocol import SuccessMessage, WriteSpec
 from tests.support.databases import Database
 from tests.support.paths import ROOT
 from tests.support.work import atomic_handlers
@@ -97,12 +96,12 @@ async def test_repeated_commit_writes_once_and_only_under_a_valid_claim(
     elif claim == "superseded":
         await queue.expire_leases()
         await queue.claim_one("w2")
-    running = InFlightItem(claimed, LEASE, AttemptLimits())
+    running = InFlightItem(claimed, DEFAULT_LEASE, AttemptLimits())
     write = WriteSpec(name=SAVE.name, args=SAVE.args.encode(Document("a", b"")))
 
     for _ in range(2):
-        await Committer(queue.pool, functions, load_registry()).commit(
-            running, AttemptSuccess(claimed.ref), [write]
+        await Committer(queue.pool, functions, {COPY.name: COPY}).commit(
+            running, SuccessMessage(writes=(write,))
         )
 
     assert await queue.pool.fetchval("SELECT count(*) FROM copies") == rows

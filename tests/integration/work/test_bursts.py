@@ -11,7 +11,7 @@ from runlane.work.completion import complete_items
 from runlane.work.dead_letters import fail_attempts
 from runlane.work.leases import find_lost_claims, release_leases, renew_leases
 from runlane.work.model import AttemptFailure, AttemptSuccess, LeaseRenewal, NewItem, WorkClaimRequest
-from runlane.work.states import LEASE
+from runlane_sdk.kinds import DEFAULT_LEASE
 from tests.support.databases import Database
 from tests.support.work.work_queue_harness import LEASES, QueueHarness, item
 
@@ -42,7 +42,7 @@ async def entries_read(conn: Connection) -> int:
             ref.ref
             for ref in await claim_items(conn, WorkClaimRequest("w", {"extraction": 1, "general": 3}, LEASES))
         ]
-        await renew_leases(conn, [LeaseRenewal(ref, LEASE, {"note": "half"}) for ref in refs])
+        await renew_leases(conn, [LeaseRenewal(ref, DEFAULT_LEASE, {"note": "half"}) for ref in refs])
         await find_lost_claims(conn, refs)
         follows = item(key=str(refs[0].id), after=(refs[1].id,))
         await complete_items(conn, [AttemptSuccess(refs[0], {"tokens": 1}, (follows,))])

@@ -10,7 +10,8 @@ import pytest
 from runlane.db.connection import Pool, encode_json
 from runlane.work.claims import claim_items
 from runlane.work.model import ReportOutcome, WorkClaimRequest
-from runlane.work.states import GRACE, LEASE, QUARANTINED
+from runlane.work.states import GRACE, QUARANTINED
+from runlane_sdk.kinds import DEFAULT_LEASE
 from tests.support.work.work_queue_harness import (
     KIND,
     LEASES,
@@ -142,7 +143,7 @@ async def test_expired_lease_is_recovered_only_after_the_grace_period(queue: Que
     await queue.expire_leases(GRACE - timedelta(seconds=5))
     assert await queue.claim(1, "w2") == []
 
-    await queue.expire_leases(timedelta(seconds=10) - LEASE)
+    await queue.expire_leases(timedelta(seconds=10) - DEFAULT_LEASE)
     (claimed,) = await queue.claim(1, "w2")
 
     assert (claimed.ref.id, claimed.attempt, claimed.failures) == (added, 2, 0)
@@ -233,4 +234,4 @@ async def test_claimed_payload_is_unchanged(queue: QueueHarness) -> None:
     (claimed,) = await queue.claim(1)
 
     assert claimed.payload == payload
-    assert LEASES[claimed.kind] == LEASE
+    assert LEASES[claimed.kind] == DEFAULT_LEASE

@@ -12,9 +12,9 @@ from runlane.core.errors import Invalid
 from runlane.db.connection import Pool
 from runlane.work.completion import complete_items
 from runlane.work.enqueue import enqueue
-from runlane.work.handlers import MAX_KEY_LENGTH
 from runlane.work.model import AttemptSuccess, NewItem
 from runlane.work.states import WorkStatus
+from runlane_sdk.effects import MAX_KEY_LENGTH
 from tests.support.waiting import until
 from tests.support.work.work_queue_harness import QueueHarness, another_workspace, claimed_ids, item
 

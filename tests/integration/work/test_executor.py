@@ -30,7 +30,7 @@ async def test_lease_is_renewed_while_a_handler_blocks_its_loop(work_runner: Run
     work_runner = RunnerHarness(
         work_runner.pool,
         work_runner.workspace_id,
-        work_runner.registry,
+        work_runner.program,
         work_runner.folder,
         lease=timedelta(seconds=0.6),
     )
@@ -261,3 +261,23 @@ async def test_closing_the_executor_kills_handlers_and_their_children(work_runne
         pids = [int(part) for part in child.split()]
         assert all(map(is_process_alive, pids))
     await until(lambda: not any(map(is_process_alive, pids)))
+
+
+@pytest.mark.parametrize("lock", ["work_items WHERE id", "work_item_details WHERE item_id"])
+async def test_locked_row_does_not_block_other_renewals_cancels_or_releases(
+    work_runner: RunnerHarness, lock: str
+) -> None:
+    cancelled, locked, renewed = [await work_runner.enqueue("linger") for _ in range(3)]
+    queue = work_runner.queue
+    async with replace(work_runner, lease=timedelta(seconds=1)).executor(total=3) as executor:
+        await executor.claim("general")
+        async with work_runner.pool.acquire() as conn, conn.transaction():
+            await conn.execute(f"SELECT FROM {lock} = $1 FOR UPDATE", locked)
+            await work_runner.wait_for_log("begin", 3)
+            before = (await queue.row(renewed))["lease_expires_at"]
+            is_renewed = "SELECT lease_expires_at - interval '1 s' > $2 FROM work_items WHERE id = $1"
+            await until(lambda: work_runner.pool.fetchval(is_renewed, renewed, before))
+            await queue.cancel(cancelled)
+            await until(lambda: executor.busy == 2)
+            await executor.drain(timedelta(0))
+    assert await queue.outcomes(renewed) == ["released"]

@@ -1,10 +1,10 @@
 """A misbehaving or killed handler process affects only its own item."""
 
+import asyncio
 import gc
 import os
 import signal
-import sys
-from collections.abc import Iterator
+from dataclasses import replace
 from pathlib import Path
 from uuid import UUID
 
@@ -13,17 +13,20 @@ from structlog.testing import capture_logs
 
 from runlane.core.errors import Unavailable
 from runlane.db.connection import Pool
+from runlane.work.kinds import ProcessLimits
+from runlane.work.runner.process import HandlerProcess
+from tests.support.paths import ROOT
 from tests.support.waiting import is_process_alive, until
+from tests.support.work import faulty_handlers
 from tests.support.work.faulty_handlers import GARBAGE
-from tests.support.work.work_runner_harness import MODULE, RunnerHarness, installed_kinds
+from tests.support.work.work_runner_harness import RunnerHarness, program_of
 
 pytestmark = [pytest.mark.integration, pytest.mark.slow]
 
 
 @pytest.fixture
-def work_runner(pool: Pool, workspace_id: UUID, tmp_path: Path) -> Iterator[RunnerHarness]:
-    with installed_kinds(tmp_path, MODULE.with_name("faulty_handlers.py")) as registry:
-        yield RunnerHarness(pool, workspace_id, registry, tmp_path)
+def work_runner(pool: Pool, workspace_id: UUID, tmp_path: Path) -> RunnerHarness:
+    return RunnerHarness(pool, workspace_id, program_of(faulty_handlers), tmp_path)
 
 
 async def first_pid(work_runner: RunnerHarness, label: str) -> int:
@@ -48,37 +51,33 @@ async def test_protocol_violation_fails_only_its_own_item(work_runner: RunnerHar
     assert await work_runner.queue.outcomes(beside) == ["done"]
 
 
-async def test_executor_leaks_nothing_when_its_processes_fail_to_start(
-    work_runner: RunnerHarness, monkeypatch: pytest.MonkeyPatch
-) -> None:
-    monkeypatch.setattr(sys, "executable", "false")
-
-    for _ in range(10):  # Repeated because the point of cancellation varies.
-        with pytest.raises(Unavailable, match="failed to start"):
-            async with work_runner.executor(total=4):
-                pass
+async def test_failed_or_cancelled_start_leaks_nothing(work_runner: RunnerHarness) -> None:
+    for steps in range(10):  # Varies the point of cancellation.
+        start = asyncio.create_task(
+            HandlerProcess.start(replace(work_runner.program, python="false"), ProcessLimits())
+        )
+        await asyncio.sleep(steps / 1000)
+        start.cancel()
+        with pytest.raises((Unavailable, asyncio.CancelledError)):
+            await start
 
     gc.collect()  # A leaked transport raises a ResourceWarning here.
 
 
-async def test_failed_process_start_reduces_capacity_without_failing_items(
-    work_runner: RunnerHarness,
-) -> None:
-    first = await work_runner.enqueue("succeed")
-    async with work_runner.executor() as executor:
+async def test_failed_process_start_stops_claims_without_failing_items(work_runner: RunnerHarness) -> None:
+    directory = work_runner.folder / "missing"
+    item = await work_runner.enqueue("succeed")
+    async with replace(
+        work_runner, program=replace(work_runner.program, directory=directory)
+    ).executor() as executor:
         await executor.claim("general")
-        await work_runner.wait_for_status(first, "done")
-        item = await work_runner.enqueue("succeed")
+        await until(lambda: executor.busy == 0)
+        assert await executor.claim("general") == 0
 
-        with capture_logs() as lines, pytest.MonkeyPatch.context() as patch:
-            patch.setattr(sys, "executable", str(work_runner.folder / "missing"))
-            os.kill(await first_pid(work_runner, "begin"), signal.SIGKILL)
-            await until(lambda: any(line["event"] == "work_child_not_started" for line in lines))
-            assert await executor.claim("general") == 0
-
+        directory.symlink_to(ROOT)
         await until(lambda: executor.claim("general"))
         await work_runner.wait_for_status(item, "done")
-    assert await work_runner.queue.outcomes(item) == ["done"]
+    assert await work_runner.queue.outcomes(item) == ["released", "done"]
 
 
 async def test_handler_process_ignores_stop_signals(work_runner: RunnerHarness) -> None:
@@ -87,7 +86,7 @@ async def test_handler_process_ignores_stop_signals(work_runner: RunnerHarness) 
         await executor.claim("general")
 
         for signum in (signal.SIGINT, signal.SIGTERM, signal.SIGHUP):
-            os.kill(await first_pid(work_runner, "begin"), signum)
+            os.killpg(os.getpgid(await first_pid(work_runner, "begin")), signum)
         work_runner.gate.touch()
 
         await work_runner.wait_for_status(item, "done")
@@ -112,34 +111,24 @@ async def test_orphan_process_is_killed_when_the_attempt_ends(
 
         orphan = await first_pid(work_runner, "orphan")
         await until(lambda: not is_process_alive(orphan))
-        assert is_process_alive(await first_pid(work_runner, "begin"))
 
 
-async def test_orphan_process_is_killed_with_its_handler_process(work_runner: RunnerHarness) -> None:
+@pytest.mark.parametrize("victim", ["handler", "watchdog"])
+async def test_orphan_process_is_killed_with_its_handler_process(
+    work_runner: RunnerHarness, victim: str
+) -> None:
     item = await work_runner.enqueue("orphan_and_block")
     async with work_runner.executor() as executor:
         await executor.claim("general")
         orphan = await first_pid(work_runner, "orphan")
         assert is_process_alive(orphan)
 
-        os.kill(await first_pid(work_runner, "begin"), signal.SIGKILL)
+        pid = await first_pid(work_runner, "begin")
+        os.kill(pid if victim == "handler" else os.getpgid(pid), signal.SIGKILL)
         await work_runner.wait_for_status(item, "failed")
         await until(lambda: executor.capacity("general"))
 
         await until(lambda: not is_process_alive(orphan))
-
-
-async def test_handler_output_goes_to_stderr(
-    work_runner: RunnerHarness, monkeypatch: pytest.MonkeyPatch, capfd: pytest.CaptureFixture[str]
-) -> None:
-    monkeypatch.delenv("PYTHONUNBUFFERED", raising=False)
-    item = await work_runner.enqueue("print")
-
-    async with work_runner.executor() as executor:
-        await executor.claim("general")
-        await work_runner.wait_for_status(item, "done")
-
-    assert "handler output" in capfd.readouterr().err
 
 
 async def test_mistyped_follow_up_is_a_permanent_failure(work_runner: RunnerHarness) -> None:

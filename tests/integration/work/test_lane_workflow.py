@@ -16,7 +16,6 @@ from activities.work import WorkActivities
 from runlane.core import names
 from runlane.db.connection import Pool
 from runlane.settings import Settings
-from runlane.work import KindRegistry
 from runlane.work.runner.executor import ExecutorConfig, WorkerSlots, WorkExecutor
 from runlane.worker import connect_temporal
 from tests.support.waiting import WAIT_S, until
@@ -48,7 +47,7 @@ class LaneHarness:
     @asynccontextmanager
     async def worker(self, idle_s: float) -> AsyncIterator[tuple[str, CountingExecutor, WorkActivities]]:
         """Run a worker whose polls end after `idle_s`."""
-        executor = CountingExecutor(self.pool, ExecutorConfig("w1", KindRegistry(), WorkerSlots(1, 0), {}))
+        executor = CountingExecutor(self.pool, ExecutorConfig("w1", [], WorkerSlots(1, 0)))
         activities = WorkActivities(executor, max_duration_s=LONG_S, idle_s=idle_s)
         queue = names.work_queue(uuid4().hex)
         async with Worker(self.temporal, task_queue=queue, activities=[activities.poll]):

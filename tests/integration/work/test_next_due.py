@@ -7,7 +7,8 @@ import pytest
 
 from runlane.db.connection import Pool
 from runlane.work.claims import time_until_due
-from runlane.work.states import GRACE, LEASE
+from runlane.work.states import GRACE
+from runlane_sdk.kinds import DEFAULT_LEASE
 from tests.support.work.work_queue_harness import KIND, OTHER_KIND, QueueHarness, item
 
 pytestmark = pytest.mark.integration
@@ -45,7 +46,7 @@ async def test_expired_lease_is_due_after_the_grace_period(pool: Pool, workspace
     await queue.claim_one()
     waits = await due(pool, kind=OTHER_KIND)
     assert waits is not None
-    assert LEASE < waits <= LEASE + GRACE
+    assert DEFAULT_LEASE < waits <= DEFAULT_LEASE + GRACE
     await queue.expire_leases()
     overdue = await due(pool, kind=OTHER_KIND)
     assert overdue is not None

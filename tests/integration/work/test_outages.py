@@ -15,7 +15,7 @@ from runlane.work.model import AttemptFailure, AttemptSuccess
 from runlane.work.runner.completer import BatchCompleter
 from runlane.work.runner.in_flight import InFlightItem
 from runlane.work.runner.lease_renewal import LeaseRenewer
-from runlane.work.states import LEASE
+from runlane_sdk.kinds import DEFAULT_LEASE
 from tests.support.databases import Database
 from tests.support.waiting import until
 from tests.support.work.work_queue_harness import QueueHarness, item
@@ -63,7 +63,7 @@ async def write(pool: Pool, items: list[InFlightItem]) -> None:
 async def finished_items(queue: QueueHarness, count: int = 1) -> list[InFlightItem]:
     await queue.add(*(item(n) for n in range(count)))
     return [
-        InFlightItem(claim, LEASE, AttemptLimits(), result=AttemptSuccess(claim.ref))
+        InFlightItem(claim, DEFAULT_LEASE, AttemptLimits(), result=AttemptSuccess(claim.ref))
         for claim in await queue.claim(count)
     ]
 
@@ -117,7 +117,7 @@ async def test_executor_recovers_from_terminated_connections(
     work_runner: RunnerHarness, worker_pool: Pool
 ) -> None:
     ends, hangs = await work_runner.enqueue("block"), await work_runner.enqueue("hang")
-    async with replace(work_runner, pool=worker_pool, lease=LEASE).executor(total=2) as executor:
+    async with replace(work_runner, pool=worker_pool, lease=DEFAULT_LEASE).executor(total=2) as executor:
         await executor.claim("general")
         await work_runner.wait_for_log("begin", 2)
 
@@ -134,18 +134,18 @@ async def test_lease_extension_fails_only_if_the_result_would_be_rejected(
     work_runner: RunnerHarness, database: Database, worker_pool: Pool
 ) -> None:
     (running_item,) = await finished_items(work_runner.queue)
-    renewer = LeaseRenewer(worker_pool, [running_item], lambda _item: None, LEASE)
+    renewer = LeaseRenewer(worker_pool, [running_item], lambda _item: None, DEFAULT_LEASE)
 
     async with refuse_connections(database):
-        assert await renewer.extend(running_item, LEASE), "the database is unavailable"
+        assert await renewer.extend(running_item, DEFAULT_LEASE), "the database is unavailable"
 
     await work_runner.queue.expire_leases()
     await work_runner.queue.claim(0)
     assert await work_runner.queue.status(running_item.claimed.ref.id) == ["runnable"]
-    assert await renewer.extend(running_item, LEASE), "recovered but not claimed again"
+    assert await renewer.extend(running_item, DEFAULT_LEASE), "recovered but not claimed again"
 
     await work_runner.queue.claim_one("w2")
-    assert not await renewer.extend(running_item, LEASE)
+    assert not await renewer.extend(running_item, DEFAULT_LEASE)
 
 
 async def test_lease_extension_tolerates_an_internal_driver_error(
@@ -157,16 +157,18 @@ async def test_lease_extension_tolerates_an_internal_driver_error(
     (running_item,) = await finished_items(work_runner.queue)
 
     async with asyncpg.create_pool(database.system, min_size=0, setup=confused) as pool:
-        assert await LeaseRenewer(pool, [running_item], lambda _item: None, LEASE).extend(running_item, LEASE)
+        assert await LeaseRenewer(pool, [running_item], lambda _item: None, DEFAULT_LEASE).extend(
+            running_item, DEFAULT_LEASE
+        )
 
 
 async def test_item_reclaimed_by_its_own_worker_is_not_restarted(work_runner: RunnerHarness) -> None:
     item_id = await work_runner.enqueue("block")
-    async with replace(work_runner, lease=LEASE).executor(total=2) as executor:
+    async with replace(work_runner, lease=DEFAULT_LEASE).executor(total=2) as executor:
         await executor.claim("general")
         await work_runner.wait_for_log("begin")
 
-        async with executor._renewer._lock:  # Block renewals, as a network partition would.
+        async with executor._renewer.lock:  # Block renewals, as a network partition would.
             await work_runner.queue.expire_leases()
             assert await executor.claim("general") == 1
         assert executor.busy == 1
@@ -204,3 +206,16 @@ async def test_unconfirmed_failure_is_not_counted_against_the_next_attempt(
     await write(work_runner.pool, [running_item])
 
     assert await work_runner.queue.status(ref.id) == ["running"]
+
+
+async def test_locked_row_does_not_block_other_results(work_runner: RunnerHarness) -> None:
+    items = await finished_items(work_runner.queue, 3)
+    first, locked, last = (each.claimed.id for each in items)
+
+    async with asyncio.TaskGroup() as group, work_runner.pool.acquire() as conn, conn.transaction():
+        await conn.execute("SELECT FROM work_items WHERE id = $1 FOR UPDATE", locked)
+        group.create_task(write(work_runner.pool, items))
+        await work_runner.wait_for_status(first, "done")
+        await work_runner.wait_for_status(last, "done")
+
+    assert await work_runner.queue.outcomes(locked) == ["done"]

@@ -8,7 +8,8 @@ from hypothesis import strategies as st
 
 from runlane.core.errors import Invalid
 from runlane.db.connection import Pool, encode_json
-from runlane.work import HandlerContext, KindRegistry, Payload, WorkKind, handler
+from runlane.work.registry import validate_payload
+from runlane_sdk import Payload, WorkKind
 from tests.support.work.work_queue_harness import QueueHarness, item
 
 pytestmark = [pytest.mark.integration, pytest.mark.slow]
@@ -33,11 +34,6 @@ class Anything(Payload):
 KIND = WorkKind(name="anything", payload=Anything)
 
 
-@handler(KIND)
-async def accept(context: HandlerContext[Anything]) -> None:
-    context.progress("accepted")
-
-
 @pytest.fixture
 def queue(pool: Pool, workspace_id: UUID) -> QueueHarness:
     return QueueHarness(pool, workspace_id)
@@ -50,19 +46,16 @@ def queue(pool: Pool, workspace_id: UUID) -> QueueHarness:
 )
 @given(VALUES)
 async def test_accepted_payload_is_claimed_unchanged(queue: QueueHarness, value: object) -> None:
-    registry = KindRegistry()
-    registry.declare(KIND)
-    registry.add(accept)
     try:
-        checked = registry.check("anything", {"value": value})
+        checked = validate_payload(KIND, {"value": value})
     except Invalid:
         return
-    (added,) = await queue.add(item(payload=checked.payload))
+    (added,) = await queue.add(item(payload=checked))
 
     (claimed,) = await queue.claim()
 
     assert claimed.ref.id == added
-    read = registry.parse_payload("anything", encode_json(claimed.payload))
+    read = KIND.parse(encode_json(claimed.payload))
     assert isinstance(read, Anything)
     assert is_same(read.value, value)
 

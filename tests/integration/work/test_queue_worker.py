@@ -13,13 +13,21 @@ import pytest_asyncio
 from temporalio.client import Client, WorkflowExecutionStatus
 
 from runlane.core import names
+from runlane.db.connection import encode_json
 from runlane.queue_worker import run_queue_worker
 from runlane.settings import Settings
 from runlane.worker import connect_temporal, run_core
-from tests.support.waiting import WAIT_S, is_process_alive, until
+from tests.support.paths import ROOT
+from tests.support.waiting import is_process_alive, until
 from tests.support.work.work_runner_harness import RunnerHarness
 
 pytestmark = pytest.mark.integration
+
+APP = {
+    "work_apps": "tests.support.work.sample_handlers,tests.support.work.ordinary_tasks",
+    "work_app_dir": ROOT,
+    "work_python": sys.executable,
+}
 
 
 @pytest_asyncio.fixture
@@ -36,7 +44,7 @@ async def core(settings: Settings) -> AsyncIterator[Client]:
 async def queue_worker(settings: Settings, **changes: object) -> AsyncIterator[None]:
     """Run a queue worker in this process."""
     stop = asyncio.Event()
-    values = {"work_slots": 2, "work_extraction_slots": 1, "work_drain_timeout_s": 0.0} | changes
+    values = {"work_slots": 2, "work_extraction_slots": 1, "work_drain_timeout_s": 0.0} | APP | changes
     running = asyncio.create_task(run_queue_worker(settings.model_copy(update=values), stop))
     try:
         yield
@@ -51,10 +59,10 @@ async def worker_process(settings: Settings) -> AsyncIterator[asyncio.subprocess
     environment = {
         "RUNLANE_DATABASE_SYSTEM_URL": settings.database_system_url,
         "RUNLANE_TEMPORAL_ADDRESS": settings.temporal_address,
-        "RUNLANE_WORK_SLOTS": "2",
+        "RUNLANE_WORK_SLOTS": "3",
         "RUNLANE_WORK_EXTRACTION_SLOTS": "1",
         "RUNLANE_WORK_DRAIN_TIMEOUT_S": "0",
-    }
+    } | {f"RUNLANE_{name.upper()}": str(value) for name, value in APP.items()}
     process = await asyncio.create_subprocess_exec(
         *(sys.executable, "-m", "runlane.cli", "worker", "queue"), env=os.environ | environment
     )
@@ -118,7 +126,7 @@ async def test_idle_lane_is_woken_only_by_its_own_due_items(
         for _ in range(20):
             await work_runner.pool.execute(f"NOTIFY {names.WORK_CHANNEL}")
         await work_runner.enqueue("succeed", delay=timedelta(days=1))
-        await work_runner.enqueue("succeed", kind="render_doc", payload='{"doc_id": "a"}')
+        await work_runner.enqueue("succeed", kind="unhandled")
         await work_runner.wait_for_status(await work_runner.enqueue("succeed"), "done")
         assert await last_execution(core, "extraction") == reading, "the idle lane must not run"
         assert (await last_execution(core, "general"))[0] != others[0]
@@ -131,11 +139,16 @@ async def test_items_of_a_killed_worker_are_completed_by_another(
     work_runner: RunnerHarness, settings: Settings, core: Client
 ) -> None:
     item = await work_runner.enqueue("block")
+    holds_gil = await work_runner.enqueue(
+        "", "wait", payload=encode_json({"log": str(work_runner.log), "how": "gil"})
+    )
     async with worker_process(settings) as process:
-        (begun,) = await work_runner.wait_for_log("begin")
+        begun = await work_runner.wait_for_log("begin", 2)
         process.kill()
         await process.wait()
-    await until(lambda: not is_process_alive(int(begun.split()[1])))
+    pids = [int(pid) for entry in begun for pid in entry.removeprefix("1 ").split()]
+    await until(lambda: not any(map(is_process_alive, pids)))
+    await work_runner.queue.cancel(holds_gil)
     work_runner.gate.touch()
     await work_runner.queue.expire_leases()
     async with queue_worker(settings):
@@ -155,11 +168,3 @@ async def test_worker_releases_its_items_on_sigterm(
         assert await process.wait() == 0
     assert await work_runner.queue.status(item) == ["runnable"]
     assert await work_runner.queue.outcomes(item) == ["released"]
-
-
-async def test_worker_without_handlers_connects_to_no_server(settings: Settings) -> None:
-    nowhere = {"temporal_address": "127.0.0.1:1", "database_system_url": "postgresql://127.0.0.1:1/none"}
-    stop = asyncio.Event()
-    running = asyncio.create_task(run_queue_worker(settings.model_copy(update=nowhere), stop))
-    stop.set()
-    await asyncio.wait_for(running, WAIT_S)

@@ -15,7 +15,7 @@ from runlane.db.connection import Pool
 from runlane.events.catalog import EVENT_CATALOG
 from runlane.work.claims import claim_items
 from runlane.work.model import ClaimRef, ReportOutcome, WorkClaimRequest
-from runlane.work.states import LEASE
+from runlane_sdk.kinds import DEFAULT_LEASE
 from tests.support.work.work_model import ModelItem
 from tests.support.work.work_overlaps import item_operations, overlap
 from tests.support.work.work_queue_harness import KIND, QueueHarness, item
@@ -48,7 +48,7 @@ class ChaosRun:
         """Process items until none is left, sometimes failing, releasing or abandoning them."""
         rng = random.Random(seed)
         while True:
-            lease = timedelta(0) if rng.random() < 0.2 else LEASE
+            lease = timedelta(0) if rng.random() < 0.2 else DEFAULT_LEASE
             refs = await self.claim(f"{seed}/{rng.random()}", lease)
             if not refs and not self.active_producers and not await self.is_work_left():
                 return

@@ -2,7 +2,7 @@
 
 from dataclasses import dataclass
 
-from runlane.work import Function, HandlerContext, Payload, WorkKind, Writer, handler
+from runlane_sdk import Function, HandlerContext, Payload, WorkKind, Writer, handler
 
 
 class Copy(Payload):

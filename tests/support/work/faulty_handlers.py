@@ -1,4 +1,4 @@
-"""Misbehaving handlers. Installed as a standalone package, so this module cannot import test code."""
+"""Misbehaving handlers."""
 
 import asyncio
 import gc
@@ -7,13 +7,13 @@ import os
 import time
 from pathlib import Path
 
-from runlane.work import FollowUpOptions, HandlerContext, KindRegistry, Payload, WorkKind, handler
-from runlane.work.runner.ipc import frame
+from runlane_sdk import FollowUpOptions, HandlerContext, Payload, WorkKind, handler
+from runlane_sdk.protocol import frame
 
 GARBAGE = {
     "no_frame": b"this is no frame",
     "no_json": frame(b"\xff{"),
-    "invalid_message": frame(b'{"type": "extend", "duration_s": 1e300}'),
+    "invalid_message": frame(b'{"type": "extend", "id": 1, "duration_s": 1e300}'),
     "unexpected_message": frame(b'{"type": "ready"}'),
 }
 
@@ -36,8 +36,6 @@ async def run_script(context: HandlerContext[Script]) -> None:
     match script.do:
         case "block":
             wait_for(Path(script.gate))
-        case "print":
-            print("handler output")  # noqa: T201
         case "orphan" | "orphan_and_block" | "orphan_without_environment":
             env = {"PATH": os.environ["PATH"]} if script.do == "orphan_without_environment" else None
             command = 'sleep 600 & echo "orphan $!" >> "$0"'
@@ -70,8 +68,3 @@ def wait_for(gate: Path) -> None:
 def write_log(script: Script, label: str, value: object) -> None:
     with Path(script.log).open("a") as log:
         log.write(f"{label} {value} {os.getpid()}\n")
-
-
-def register(registry: KindRegistry) -> None:
-    registry.declare(SCRIPT)
-    registry.add(run_script)

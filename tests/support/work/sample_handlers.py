@@ -1,4 +1,4 @@
-"""Handlers for worker tests. Installed as a standalone package, so this module cannot import test code."""
+"""Handlers for worker tests."""
 
 import asyncio
 import os
@@ -9,11 +9,10 @@ from pathlib import Path
 from typing import Literal
 from uuid import UUID
 
-from runlane.work import (
+from runlane_sdk import (
     ClaimLane,
     FollowUpOptions,
     HandlerContext,
-    KindRegistry,
     Payload,
     PermanentError,
     TransientError,
@@ -95,7 +94,4 @@ def write_log(script: Script, label: str, value: object) -> None:
         log.write(f"{label} {value} {os.getpid()}\n")
 
 
-def register(registry: KindRegistry) -> None:
-    for kind in (SCRIPT, READ, SHORT):
-        registry.declare(kind)
-        registry.add(handler(kind)(run_script))
+HANDLERS = [handler(kind)(run_script) for kind in (SCRIPT, READ, SHORT)]

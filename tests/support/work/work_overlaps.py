@@ -29,8 +29,8 @@ from runlane.work.model import (
     LeaseRenewal,
     WorkClaimRequest,
 )
-from runlane.work.states import LEASE
 from runlane.work.sweeps import archive_items
+from runlane_sdk.kinds import DEFAULT_LEASE
 from tests.support.waiting import until
 from tests.support.work.work_model import IssuedClaim, ModelItem, QueueModel
 from tests.support.work.work_queue_harness import LEASES, claimed_ids, item
@@ -125,7 +125,7 @@ def claim_operations(issued: IssuedClaim) -> dict[str, QueueOperation[Any]]:
         "transient failure": failing(is_transient=True),
         "permanent failure": failing(is_transient=False),
         "renew": QueueOperation(
-            lambda conn: renew_leases(conn, [LeaseRenewal(ref, LEASE)]),
+            lambda conn: renew_leases(conn, [LeaseRenewal(ref, DEFAULT_LEASE)]),
             lambda model, ids, _: bool(ids) == model.renew(issued),
         ),
         "release": QueueOperation(

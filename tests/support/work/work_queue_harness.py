@@ -26,13 +26,14 @@ from runlane.work.model import (
     ReportResult,
     WorkClaimRequest,
 )
-from runlane.work.states import GRACE, LEASE
+from runlane.work.states import GRACE
 from runlane.work.sweeps import archive_items, find_archivable
+from runlane_sdk.kinds import DEFAULT_LEASE
 from tests.support.factories import insert_workspace
 
 KIND: Final = "render_doc"
 OTHER_KIND: Final = "extract_assertions"
-LEASES: Final = {KIND: LEASE, OTHER_KIND: LEASE}
+LEASES: Final = {KIND: DEFAULT_LEASE, OTHER_KIND: DEFAULT_LEASE}
 
 
 def item(n: object = None, **changes: Any) -> NewItem:
@@ -78,7 +79,7 @@ class QueueHarness:
         async with self.pool.acquire() as conn, conn.transaction():
             return await fail_attempts(conn, [AttemptFailure(ref, **fields) for ref in refs])
 
-    async def renew(self, *refs: ClaimRef, lease: timedelta = LEASE, **changes: Any) -> set[UUID]:
+    async def renew(self, *refs: ClaimRef, lease: timedelta = DEFAULT_LEASE, **changes: Any) -> set[UUID]:
         async with self.pool.acquire() as conn, conn.transaction():
             return await renew_leases(conn, [LeaseRenewal(ref, lease, **changes) for ref in refs])
 
@@ -100,7 +101,7 @@ class QueueHarness:
 
     async def expire_leases(self, by: timedelta = GRACE + timedelta(seconds=1)) -> None:
         """Backdate all leases and attempts so that a fresh lease expired `by` ago."""
-        back = LEASE + by
+        back = DEFAULT_LEASE + by
         await self.pool.execute(
             """UPDATE work_items SET lease_expires_at = lease_expires_at - $1::interval
                WHERE status = 'running'""",

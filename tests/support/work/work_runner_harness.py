@@ -1,39 +1,33 @@
 """A harness for executors that run scripted handlers in real processes."""
 
 import sys
-from collections.abc import AsyncIterator, Iterator
-from contextlib import asynccontextmanager, contextmanager
-from dataclasses import dataclass
+from collections.abc import AsyncIterator
+from contextlib import asynccontextmanager
+from dataclasses import dataclass, replace
 from datetime import timedelta
 from pathlib import Path
+from types import ModuleType
 from typing import Any
 from uuid import UUID
-
-import pytest
 
 from runlane.core.backoff import pause
 from runlane.db.connection import Pool, encode_json
 from runlane.work.functions import WorkerFunctions
-from runlane.work.kinds import AttemptLimits
 from runlane.work.model import NewItem
-from runlane.work.registry import KindRegistry, load_registry
 from runlane.work.runner.executor import ExecutorConfig, WorkerSlots, WorkExecutor
+from runlane.work.runner.process import Program
+from runlane.work.runner.programs import built_in_program
+from runlane_sdk.handlers import find_handlers
+from runlane_sdk.kinds import KindSpec
+from tests.support.paths import ROOT
 from tests.support.waiting import until
-from tests.support.work.kind_packages import install_module
 from tests.support.work.work_queue_harness import QueueHarness
 
-MODULE = Path(__file__).with_name("sample_handlers.py")
 
-
-@contextmanager
-def installed_kinds(folder: Path, module: Path = MODULE) -> Iterator[KindRegistry]:
-    """Install the test handlers for this process and its children."""
-    site = install_module(folder, module)
-    with pytest.MonkeyPatch.context() as patch:
-        patch.syspath_prepend(str(site))
-        patch.setenv("PYTHONPATH", str(site))
-        yield load_registry()
-    sys.modules.pop(module.stem, None)
+def program_of(module: ModuleType) -> Program:
+    """Describe a module of test handlers as an application, without starting a process."""
+    kinds = tuple(each.kind for each in find_handlers([module.__name__]).values())
+    return Program(sys.executable, (module.__name__,), ROOT, kinds)
 
 
 @dataclass(frozen=True, slots=True)
@@ -42,7 +36,7 @@ class RunnerHarness:
 
     pool: Pool
     workspace_id: UUID
-    registry: KindRegistry
+    program: Program
     folder: Path
     lease: timedelta = timedelta(seconds=30)
 
@@ -60,7 +54,7 @@ class RunnerHarness:
         return self.folder / "gate"
 
     async def enqueue(self, do: str, kind: str = "script", **changes: Any) -> UUID:
-        known = self.registry.kind(kind)
+        known = next((each for each in self.program.kinds if each.name == kind), self.program.kinds[0])
         payload = {"do": do, "log": str(self.log), "gate": str(self.gate)}
         values: dict[str, Any] = {
             "kind": kind,
@@ -75,10 +69,11 @@ class RunnerHarness:
     async def executor(
         self, total: int = 1, extraction: int = 0, worker: str = "w1", **changes: Any
     ) -> AsyncIterator[WorkExecutor]:
-        leases = dict.fromkeys(self.registry.leases, self.lease)
-        config = ExecutorConfig(
-            worker, self.registry, WorkerSlots(total, extraction), leases, AttemptLimits(), **changes
+        specs = [kind if isinstance(kind, KindSpec) else kind.spec for kind in self.program.kinds]
+        program = replace(
+            self.program, kinds=tuple(spec.model_copy(update={"lease": self.lease}) for spec in specs)
         )
+        config = ExecutorConfig(worker, [program], WorkerSlots(total, extraction), **changes)
         async with WorkExecutor.open(self.pool, config) as executor:
             yield executor
 
@@ -105,12 +100,13 @@ class RunnerHarness:
 
 async def drain_queue(pool: Pool, functions: WorkerFunctions, slots: int = 1) -> None:
     """Run the built-in handlers until no item is due or running."""
-    registry = load_registry()
-    config = ExecutorConfig("drain", registry, WorkerSlots(slots, 0), registry.leases, functions=functions)
+    config = ExecutorConfig("drain", [built_in_program()], WorkerSlots(slots, 0), functions=functions)
     unfinished = """SELECT count(*) FROM work_items WHERE status = 'running' AND worker = 'drain'
                     OR status = 'runnable' AND run_after <= now() AND kind = ANY($1)"""
     async with WorkExecutor.open(pool, config) as executor:
+        kinds = executor.kinds
         with executor.notifier.subscribe() as changed:
-            while await executor.claim("general") or await pool.fetchval(unfinished, executor.kinds):
+            while await executor.claim("general") or await pool.fetchval(unfinished, kinds):
+                assert executor.kinds, "The handler process does not start. See the log."
                 await pause(timedelta(seconds=1), changed)
                 changed.clear()

@@ -81,7 +81,7 @@ def apply_step(step: Step, root: Path) -> None:
 @pytest.fixture
 def checkout(tmp_path: Path) -> Path:
     """Copy the source packages and the mypy cache."""
-    for folder in PACKAGES:
+    for folder in (*PACKAGES, "sdk"):
         shutil.copytree(ROOT / folder, tmp_path / folder, ignore=shutil.ignore_patterns("__pycache__"))
     shutil.copy(ROOT / "pyproject.toml", tmp_path)
     if (ROOT / ".mypy_cache").exists():

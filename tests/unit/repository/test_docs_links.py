@@ -18,7 +18,7 @@ from tests.support.paths import ROOT
 DOCS = ROOT / "docs"
 ADRS = sorted(DOCS.glob("adr/[0-9]*.md"))
 PAGES = sorted(
-    {*ROOT.glob("*.md"), *DOCS.rglob("*.md"), *ROOT.glob("examples/*/*.md"), *ROOT.glob("benchmarks/*.md")}
+    {*ROOT.glob("*.md"), *DOCS.rglob("*.md"), *ROOT.glob("sdk/*.md"), *ROOT.glob("benchmarks/*.md")}
     - set(DOCS.glob("generated/*"))
 )
 

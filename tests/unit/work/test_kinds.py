@@ -7,18 +7,16 @@ from typing import Any
 import pytest
 from pydantic import BaseModel, ConfigDict
 
-from runlane.core.errors import Invalid
-from runlane.work import ClaimLane, Payload, WorkKind
 from runlane.work.docs import render_kinds
 from runlane.work.kinds import (
     BUILT_IN_KINDS,
-    DEFAULT_PRIORITY,
     EXTRACT_ASSERTIONS,
     RECONCILE_LIVING_WIKI,
     RENDER_DOC,
     AttemptLimits,
 )
-from runlane.work.states import LEASE
+from runlane_sdk import ClaimLane, InvalidInput, Payload, WorkKind
+from runlane_sdk.kinds import DEFAULT_LEASE, DEFAULT_PRIORITY
 
 PRIORITIES = {
     "render_doc": 10,
@@ -71,15 +69,15 @@ def test_built_in_payloads_forbid_unknown_fields() -> None:
 def test_wiki_kind_overrides_the_default_timeout_and_lease() -> None:
     defaults = AttemptLimits(max_attempts=7, timeout=timedelta(minutes=5))
 
-    assert RENDER_DOC.limits(defaults) == defaults
-    assert RECONCILE_LIVING_WIKI.limits(defaults).timeout > timedelta(hours=1)
-    assert RECONCILE_LIVING_WIKI.lease > LEASE == RENDER_DOC.lease == timedelta(seconds=300)
+    assert defaults.for_kind(RENDER_DOC) == defaults
+    assert defaults.for_kind(RECONCILE_LIVING_WIKI).timeout > timedelta(hours=1)
+    assert RECONCILE_LIVING_WIKI.lease > DEFAULT_LEASE == RENDER_DOC.lease == timedelta(seconds=300)
 
 
 def test_kind_can_disable_retries() -> None:
     kind = WorkKind(name="send_letter", payload=Letter, max_attempts=1)
 
-    assert kind.limits(AttemptLimits()).max_attempts == 1
+    assert AttemptLimits().for_kind(kind).max_attempts == 1
 
 
 @pytest.mark.parametrize(
@@ -113,7 +111,7 @@ def test_kind_can_disable_retries() -> None:
 def test_invalid_kind_field_is_named_in_the_error(field: str, value: object) -> None:
     values: dict[str, Any] = {"name": "send_letter", "payload": Letter, field: value}
 
-    with pytest.raises(Invalid) as raised:
+    with pytest.raises(InvalidInput) as raised:
         WorkKind(**values)
 
     assert raised.value.code == "kind.contract"
@@ -121,7 +119,7 @@ def test_invalid_kind_field_is_named_in_the_error(field: str, value: object) -> 
 
 
 def test_all_invalid_kind_fields_are_reported_together() -> None:
-    with pytest.raises(Invalid) as raised:
+    with pytest.raises(InvalidInput) as raised:
         WorkKind(name="?", payload=Letter, priority=5_000, max_attempts=0)
 
     assert raised.value.fields.keys() == {"name", "priority", "max_attempts"}

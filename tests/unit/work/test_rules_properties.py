@@ -9,11 +9,12 @@ from hypothesis import assume, given
 from hypothesis import strategies as st
 
 from runlane.core.errors import Invalid
-from runlane.work import FollowUp, FollowUpOptions, HandlerContext, KindRegistry, Payload, WorkKind, handler
-from runlane.work.failures import classify
-from runlane.work.handlers import AttemptEffects
-from runlane.work.retry_backoff import BASE_DELAY, MAX_DELAY, MAX_REQUESTED_DELAY, retry_delay
+from runlane.work.registry import validate_payload
+from runlane.work.retry_backoff import BASE_DELAY, MAX_DELAY, retry_delay
 from runlane.work.states import WORK_ITEMS, WorkStatus, WorkVerb
+from runlane_sdk import FollowUp, FollowUpOptions, Payload, WorkKind
+from runlane_sdk.effects import AttemptEffects
+from runlane_sdk.failures import MAX_REQUESTED_DELAY, classify
 
 PHRASES = st.sampled_from(
     [
@@ -44,25 +45,6 @@ class Letter(Payload):
 
 ANYTHING = WorkKind(name="anything", payload=Anything)
 SEND = WorkKind(name="send_letter", payload=Letter)
-
-
-@handler(ANYTHING)
-async def accept(context: HandlerContext[Anything]) -> None:
-    context.progress("accepted")
-
-
-@handler(SEND)
-async def send(context: HandlerContext[Letter]) -> None:
-    context.progress("sent")
-
-
-def registry() -> KindRegistry:
-    known = KindRegistry()
-    known.declare(ANYTHING)
-    known.declare(SEND)
-    known.add(accept)
-    known.add(send)
-    return known
 
 
 @given(PHRASES, SEPARATORS, SEPARATORS, st.booleans())
@@ -124,14 +106,14 @@ def test_payload_is_stored_unchanged_or_rejected(value: object, note: str | None
     payload = {"value": value} if note is None else {"value": value, "note": note}
     if not is_storable(payload):
         with pytest.raises(Invalid, match="Invalid payload for anything"):
-            registry().check("anything", payload)
+            validate_payload(ANYTHING, payload)
         return
 
-    checked = registry().check("anything", payload)
+    checked = validate_payload(ANYTHING, payload)
 
-    assert json.loads(checked.payload) == payload
-    assert registry().check("anything", dict(reversed(payload.items()))) == checked
-    assert registry().parse_payload("anything", checked.payload) == Anything.model_validate(payload)
+    assert json.loads(checked) == payload
+    assert validate_payload(ANYTHING, dict(reversed(payload.items()))) == checked
+    assert ANYTHING.parse(checked) == Anything.model_validate(payload)
 
 
 def is_storable(value: object) -> bool:
@@ -153,7 +135,7 @@ def is_storable(value: object) -> bool:
 
 @given(st.lists(st.lists(st.integers(0, 30), max_size=4), max_size=12))
 def test_follow_ups_depend_only_on_earlier_follow_ups(dependency_lists: list[list[int]]) -> None:
-    effects = AttemptEffects(registry())
+    effects = AttemptEffects()
     for indexes in dependency_lists:
         earlier = effects.follow_ups
         after: list[FollowUp | UUID] = [earlier[n] if n < len(earlier) else UUID(int=n) for n in indexes]
@@ -172,15 +154,15 @@ def test_payload_nesting_is_limited_to_sixteen_levels(depth: int) -> None:
         value = [value]
 
     if depth == 16:
-        assert registry().check("anything", {"value": value}).payload
+        assert validate_payload(ANYTHING, {"value": value})
         return
     with pytest.raises(Invalid, match="nested deeper than 16"):
-        registry().check("anything", {"value": value})
+        validate_payload(ANYTHING, {"value": value})
 
 
 def test_every_oversized_integer_is_reported_with_its_path() -> None:
     with pytest.raises(Invalid) as raised:
-        registry().check("anything", Anything(value={"a": [1, 2**63], "b": 10**400}))
+        validate_payload(ANYTHING, {"value": {"a": [1, 2**63], "b": 10**400}})
 
     message = "Integers must fit in 64 bits."
     assert raised.value.fields == {"value.a.1": message, "value.b": message}

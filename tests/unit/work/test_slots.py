@@ -34,18 +34,3 @@ def test_out_of_range_reservation_is_rejected(total: int, extraction: int) -> No
     with pytest.raises(Invalid, match="Cannot reserve") as raised:
         WorkerSlots(total, extraction)
     assert raised.value.code == "work.slots"
-
-
-@given(total=TOTALS, data=st.data())
-def test_slots_without_a_process_add_no_capacity(total: int, data: st.DataObject) -> None:
-    slots = WorkerSlots(total, data.draw(st.integers(0, total - 1)))
-    alive, extracting = data.draw(st.integers(0, total)), data.draw(st.integers(0, total))
-    others = data.draw(st.integers(0, total - extracting))
-    capacities = [slots.capacity(lane, extracting, others, alive) for lane in ("extraction", "general")]
-    assert sum(capacities) == max(0, alive - extracting - others)
-    assert min(capacities) >= 0
-
-
-@pytest.mark.parametrize("alive", [1, 2, 3, 4])
-def test_one_live_process_always_stays_unreserved(alive: int) -> None:
-    assert WorkerSlots(8, 3).capacity("general", 0, 0, alive) == 1

@@ -3,7 +3,8 @@
 import re
 
 from runlane.cli.state_docs import render_states
-from runlane.work.states import ENDED, GRACE, LEASE, WORK_ITEMS, WorkStatus, WorkVerb
+from runlane.work.states import ENDED, GRACE, WORK_ITEMS, WorkStatus, WorkVerb
+from runlane_sdk.kinds import DEFAULT_LEASE
 
 
 def test_only_a_manual_retry_leaves_failed() -> None:
@@ -35,7 +36,7 @@ def test_every_verb_has_a_transition() -> None:
 
 
 def test_lease_and_grace_period_match_the_specification() -> None:
-    assert (LEASE.total_seconds(), GRACE.total_seconds()) == (300, 60)
+    assert (DEFAULT_LEASE.total_seconds(), GRACE.total_seconds()) == (300, 60)
 
 
 def test_state_diagram_shows_every_work_item_transition() -> None:

@@ -1,15 +1,15 @@
 """The protocol between a queue worker and its handler processes: JSON frames with a four-byte length prefix.
 
-The worker sends `{"run": request}`, `{"stop": true}` and `{"held": bool}`. The child sends `ReadyMessage`
-once. For each request it then sends any number of `ProgressMessage` and `ExtendMessage`, followed by
-`SuccessMessage` or `FailureMessage`. A handler can write anything to the pipe, so the child's messages are
-strictly validated.
+The worker sends `{"run": request}`, `{"stop": true}` and `{"reply": id, "value" or "error": …}`. The child
+first sends `ReadyMessage`, or `FailureMessage` if it cannot import its handlers. For each request it then
+sends any number of `AttemptMessage`, followed by `SuccessMessage` or `FailureMessage`. A handler can write
+anything to the pipe, so the child's messages are strictly validated.
 """
 
 import struct
 import traceback
-from collections.abc import Mapping
 from datetime import timedelta
+from functools import cache
 from pathlib import PurePath
 from types import FrameType
 from typing import Annotated, Final, Literal
@@ -17,21 +17,32 @@ from uuid import UUID
 
 from pydantic import BaseModel, Field, TypeAdapter
 
-from runlane.core.validation import StrictModel
-from runlane.work.failures import FailureClassification, PermanentError, classify
-from runlane.work.handlers import (
+from runlane_sdk.effects import (
+    EVENT_NAME,
     MAX_AMOUNT,
     MAX_DEPENDENCIES,
+    MAX_EVENT_BYTES,
+    MAX_EVENTS,
     MAX_FOLLOW_UPS,
     MAX_KEY_LENGTH,
     MAX_START_DELAY,
+    MAX_USAGE_COUNTERS,
+    MAX_VALUE_BYTES,
+    MAX_WRITES,
+    AttemptEffects,
     FollowUp,
+    to_json,
 )
-from runlane.work.kinds import PRIORITIES, ClaimLane
-from runlane.work.retry_backoff import MAX_REQUESTED_DELAY
+from runlane_sdk.errors import PermanentError
+from runlane_sdk.failures import MAX_REQUESTED_DELAY, FailureClassification, classify
+from runlane_sdk.kinds import PRIORITIES, KindSpec, Payload
 
+PROTOCOL_VERSION: Final = 1
+LOG_PREFIX: Final = "\x1e"  # Marks a `LogRecord` among the lines of the child's output.
 LENGTH_PREFIX: Final = struct.Struct(">I")
-MAX_FRAME_BYTES: Final = 128 * 1024 * 1024
+MAX_FRAME_BYTES: Final = (
+    256 * 1024 * 1024
+)  # JSON text within a message is escaped again, which can double it.
 MAX_NOTE_LENGTH: Final = 500
 MAX_COUNT: Final = 2**53  # The largest integer that every JSON parser reads exactly.
 MAX_EXTENSION_S: Final = 3600.0  # The same as the longest lease of a kind.
@@ -40,6 +51,7 @@ MAX_TRACEBACK_LINES: Final = 20  # The innermost frames are kept.
 MAX_LINE_LENGTH: Final = 300
 MAX_CODE_LENGTH: Final = 100
 _MAX_GROUP_MEMBERS: Final = 10
+_HIDDEN_MODULES: Final = ("runlane_sdk.", "asyncio.base_events", "importlib")  # Left out of tracebacks.
 
 
 class AttemptRequest(BaseModel):
@@ -84,19 +96,22 @@ class FrameDecoder:
 
 
 Text = Annotated[str, Field(max_length=MAX_KEY_LENGTH)]
+JsonText = Annotated[str, Field(max_length=MAX_VALUE_BYTES)]
 TracebackLine = Annotated[str, Field(max_length=MAX_LINE_LENGTH)]
 Ordinal = Annotated[int, Field(ge=0, lt=MAX_FOLLOW_UPS)]
 Count = Annotated[int, Field(ge=0, le=MAX_COUNT)]
 Usage = dict[str, Annotated[int | float, Field(ge=0, le=MAX_AMOUNT)]]
 
 
-class ReadyMessage(StrictModel):
-    """The child has imported all handler packages."""
+class ReadyMessage(Payload):
+    """The child has imported its handlers. Only an application describes its kinds."""
 
     type: Literal["ready"] = "ready"
+    kinds: tuple[KindSpec, ...] = ()
+    statements: frozenset[str] = frozenset()
 
 
-class ProgressMessage(StrictModel):
+class ProgressMessage(Payload):
     """A handler's progress report."""
 
     type: Literal["progress"] = "progress"
@@ -105,14 +120,22 @@ class ProgressMessage(StrictModel):
     total: Count | None = None
 
 
-class ExtendMessage(StrictModel):
+class UsageMessage(Payload):
+    """The attempt's usage totals so far."""
+
+    type: Literal["usage"] = "usage"
+    usage: Annotated[Usage, Field(max_length=MAX_USAGE_COUNTERS)]
+
+
+class ExtendMessage(Payload):
     """A request to extend the lease."""
 
     type: Literal["extend"] = "extend"
+    id: Count
     duration_s: Annotated[float, Field(ge=0, le=MAX_EXTENSION_S)]
 
 
-class CallMessage(StrictModel):
+class CallMessage(Payload):
     """A request to run a function in the worker. The reply repeats `id`."""
 
     type: Literal["call"] = "call"
@@ -121,40 +144,48 @@ class CallMessage(StrictModel):
     args: str
 
 
-class WriteSpec(StrictModel):
-    """A writer's name and its arguments as JSON text."""
+class WriteSpec(Payload):
+    """A writer's name or a statement's SQL, and its arguments as JSON text."""
 
-    name: Text
+    name: str
     args: str
 
 
-class FollowUpSpec(StrictModel):
+class EventSpec(Payload):
+    """An event's name and its data as JSON text."""
+
+    name: Annotated[str, Field(pattern=EVENT_NAME)]
+    data: Annotated[str, Field(max_length=MAX_EVENT_BYTES)]
+
+
+class FollowUpSpec(Payload):
     """A follow-up item. `after` contains item ids and indexes of its sibling follow-ups."""
 
     kind: str
-    lane: ClaimLane
     priority: Annotated[int, Field(ge=PRIORITIES[0], le=PRIORITIES[-1])]
-    payload: str
+    payload: JsonText
     key: Text | None
     source: Text | None
     delay_s: Annotated[float, Field(ge=0, le=MAX_START_DELAY.total_seconds())]
     after: Annotated[tuple[UUID | Ordinal, ...], Field(max_length=MAX_DEPENDENCIES)]
 
 
-class SuccessMessage(StrictModel):
+class SuccessMessage(Payload):
     """The handler returned."""
 
     type: Literal["success"] = "success"
-    usage: Usage
+    retire: Text = ""  # The reason why the process must be replaced, if any.
     follow_ups: Annotated[tuple[FollowUpSpec, ...], Field(max_length=MAX_FOLLOW_UPS)] = ()
-    writes: tuple[WriteSpec, ...] = ()
+    writes: Annotated[tuple[WriteSpec, ...], Field(max_length=MAX_WRITES)] = ()
+    events: Annotated[tuple[EventSpec, ...], Field(max_length=MAX_EVENTS)] = ()
+    result: JsonText = "null"
 
 
-class FailureMessage(StrictModel):
+class FailureMessage(Payload):
     """The handler raised an exception. `delay_s` is the minimum time until the next attempt."""
 
     type: Literal["failure"] = "failure"
-    usage: Usage
+    retire: Text = ""  # The reason why the process must be replaced, if any.
     message: Annotated[str, Field(max_length=MAX_MESSAGE_LENGTH)]
     traceback: Annotated[tuple[TracebackLine, ...], Field(max_length=MAX_TRACEBACK_LINES)] = ()
     code: Annotated[str, Field(max_length=MAX_CODE_LENGTH)]
@@ -162,16 +193,40 @@ class FailureMessage(StrictModel):
     delay_s: Annotated[float, Field(ge=0, le=MAX_REQUESTED_DELAY.total_seconds())] = 0.0
 
 
-ChildMessage = ReadyMessage | ProgressMessage | ExtendMessage | CallMessage | SuccessMessage | FailureMessage
+class LogRecord(Payload):
+    """A record from the handler's `logging` module."""
 
-_CHILD_MESSAGE: Final[TypeAdapter[ChildMessage]] = TypeAdapter(
-    Annotated[ChildMessage, Field(discriminator="type")]
-)
+    level: int
+    logger: str
+    message: str
+
+
+AttemptMessage = ProgressMessage | UsageMessage | ExtendMessage | CallMessage
+ChildMessage = ReadyMessage | AttemptMessage | SuccessMessage | FailureMessage
+
+
+@cache
+def _message_parser() -> TypeAdapter[ChildMessage]:
+    return TypeAdapter(Annotated[ChildMessage, Field(discriminator="type")])
 
 
 def parse_message(body: bytes) -> ChildMessage:
     """Parse a child's frame, or raise `ValueError` if it is not a valid message."""
-    return _CHILD_MESSAGE.validate_json(body)
+    return _message_parser().validate_json(body)
+
+
+def build_log_record(level: int, logger: str, message: str) -> LogRecord:
+    return LogRecord(level=level, logger=_storable(logger), message=_truncate_message(_storable(message)))
+
+
+def build_success(result: object, effects: AttemptEffects) -> SuccessMessage:
+    """Describe a successful attempt, or raise `InvalidInput` if its result cannot be stored."""
+    return SuccessMessage(
+        result=to_json(result, "result", MAX_VALUE_BYTES),
+        follow_ups=tuple(map(build_follow_up, effects.follow_ups)),
+        writes=tuple(WriteSpec(name=name, args=args) for name, args in effects.writes),
+        events=tuple(EventSpec(name=name, data=data) for name, data in effects.events),
+    )
 
 
 def build_progress(note: object, done: object, total: object) -> ProgressMessage:
@@ -183,12 +238,11 @@ def build_progress(note: object, done: object, total: object) -> ProgressMessage
 
 def build_follow_up(follow_up: FollowUp) -> FollowUpSpec:
     """Convert a validated follow-up to its wire format."""
-    kind, options = follow_up.work.kind, follow_up.options
+    kind, options = follow_up.kind, follow_up.options
     return FollowUpSpec(
         kind=kind.name,
-        lane=kind.lane,
         priority=kind.priority if options.priority is None else options.priority,
-        payload=follow_up.work.payload,
+        payload=follow_up.payload,
         key=options.key,
         source=options.source,
         delay_s=options.delay.total_seconds(),
@@ -196,12 +250,16 @@ def build_follow_up(follow_up: FollowUp) -> FollowUpSpec:
     )
 
 
-def build_failure(error: BaseException, usage: Mapping[str, float]) -> FailureMessage:
+def build_failure(error: BaseException, retire: str = "") -> FailureMessage:
     """Describe an exception by its type, message and traceback, without the values of variables."""
     classification = _classify_safely(error)
-    lines = tuple(_format_frame(frame, line) for frame, line in traceback.walk_tb(error.__traceback__))
+    lines = tuple(
+        _format_frame(frame, line)
+        for frame, line in traceback.walk_tb(error.__traceback__)
+        if not str(frame.f_globals.get("__name__")).startswith(_HIDDEN_MODULES)
+    )
     return FailureMessage(
-        usage=dict(usage),
+        retire=retire,
         message=_truncate_message(_storable(_describe(error))),
         traceback=lines[-MAX_TRACEBACK_LINES:],
         code=_storable(str(classification.code))[:MAX_CODE_LENGTH],

@@ -11,38 +11,16 @@ import re
 import socket
 import traceback
 from collections.abc import Iterator
+from contextlib import suppress
 from dataclasses import dataclass
-from datetime import timedelta
-from typing import Final
+from datetime import UTC, datetime, timedelta
+from typing import Any, Final
 
-from runlane.core.errors import RunlaneError
-from runlane.work.retry_backoff import MAX_REQUESTED_DELAY
+from runlane_sdk.errors import Error, PermanentError, TransientError
 
+MAX_REQUESTED_DELAY: Final = timedelta(hours=1)  # Caps a handler's request, such as a `Retry-After` value.
 _MAX_CAUSES: Final = 20
 _MAX_TEXT: Final = 10_000
-
-
-class TransientError(RunlaneError):
-    """The item may succeed if it is retried. `delay` is the minimum time until the next attempt."""
-
-    default_code = "work.transient"
-    retryable = True
-
-    def __init__(self, detail: str, *, code: str | None = None, delay: timedelta = timedelta(0)) -> None:
-        super().__init__(detail, code=code)
-        self.delay = delay
-
-
-class PermanentError(RunlaneError):
-    """The item will keep failing until an operator fixes the cause."""
-
-    default_code = "work.permanent"
-
-
-class LifecycleTimeout(PermanentError):
-    """The handler exceeded its kind's timeout. Reported by the worker and never retried."""
-
-    default_code = "work.timed_out"
 
 
 @dataclass(frozen=True, slots=True)
@@ -58,7 +36,7 @@ class FailureClassification:
 def classify(error: BaseException) -> FailureClassification:
     """Classify an exception raised by a handler.
 
-    Checks the types of the error and its explicit causes, then their messages, outermost first. An exception
+    Checks the types of the error and those it wraps, then their messages, outermost first. An exception
     group is transient only if all its members are.
     """
     if isinstance(error, BaseExceptionGroup):
@@ -68,12 +46,6 @@ def classify(error: BaseException) -> FailureClassification:
         if result := _classify_by_type(cause):
             return result
     return next(filter(None, map(_classify_by_message, chain)), _PERMANENT)
-
-
-def format_error(error: RunlaneError) -> str:
-    """Format an error's code, message and field errors on one line."""
-    fields = "".join(f" [{name}: {message}]" for name, message in error.fields.items())
-    return f"{error.code}: {error.detail}{fields}"
 
 
 _TRANSIENT: Final = FailureClassification(is_transient=True, code=TransientError.default_code)
@@ -86,10 +58,12 @@ def _causes(error: BaseException) -> Iterator[BaseException]:
         if cause is None:
             return
         yield cause
-        cause = cause.__cause__
+        # urllib, requests and SQLAlchemy keep the original error in an attribute.
+        wrapped = (cause.__cause__, getattr(cause, "reason", None), getattr(cause, "orig", None), *cause.args)
+        cause = next((each for each in wrapped if isinstance(each, BaseException)), None)
 
 
-def _requested_delay(error: RunlaneError) -> timedelta:
+def _requested_delay(error: BaseException) -> timedelta:
     """Return the clamped retry delay. One of the wrong type is ignored so that it cannot mask the error."""
     delay = getattr(error, "delay", None)
     if not isinstance(error, TransientError) or not isinstance(delay, timedelta):
@@ -97,27 +71,71 @@ def _requested_delay(error: RunlaneError) -> timedelta:
     return min(max(delay, timedelta(0)), MAX_REQUESTED_DELAY)
 
 
-def _classify_by_type(error: BaseException) -> FailureClassification | None:
-    if isinstance(error, RunlaneError):
+def _classify_by_http_status(error: BaseException) -> FailureClassification | None:
+    """Read the status where httpx, requests, aiohttp, urllib and most generated API clients keep it."""
+    for source in (getattr(error, "response", None), error):
+        status = getattr(source, "status_code", None) or getattr(source, "status", None)
+        if isinstance(status, int) and status in _TRANSIENT_STATUSES:
+            headers = getattr(source, "headers", None) or {}
+            delay_s = min(
+                _parse_retry_after(str(headers.get("Retry-After"))), MAX_REQUESTED_DELAY.total_seconds()
+            )
+            return FailureClassification(True, _TRANSIENT.code, timedelta(seconds=max(delay_s, 0)))
+    return None
+
+
+def _parse_retry_after(value: str) -> float:
+    """Return the seconds of a Retry-After header, or zero if it is malformed. Source: RFC 9110, 10.2.3."""
+    from email.utils import parsedate_to_datetime
+
+    with suppress(ValueError, TypeError, OverflowError):
+        if value.isdecimal():
+            return float(value)
+        return (parsedate_to_datetime(value) - datetime.now(UTC)).total_seconds()
+    return 0
+
+
+def _classify_by_type(error: Any) -> FailureClassification | None:
+    if isinstance(error, Error) or _is_named(error, _SERVER_ERRORS):
         return FailureClassification(error.retryable, error.code, _requested_delay(error))
     if isinstance(error, BaseExceptionGroup):
         return classify(error)
-    if isinstance(error, ConnectionError | TimeoutError) or _is_named(error, _TRANSIENT_NAMES):
+    if by_status := _classify_by_http_status(error):
+        return by_status
+    if str(getattr(error, "sqlite_errorname", "")).startswith(
+        ("SQLITE_BUSY", "SQLITE_LOCKED", "SQLITE_FULL")
+    ):
+        return _TRANSIENT
+    if isinstance(error, ConnectionError | TimeoutError | MemoryError) or _is_named(error, _TRANSIENT_NAMES):
         return _TRANSIENT
     if isinstance(error, OSError) and error.errno in _TRANSIENT_ERRNOS:
         return _TRANSIENT
-    if isinstance(state := getattr(error, "sqlstate", None), str):
+    if isinstance(state := getattr(error, "sqlstate", None) or getattr(error, "pgcode", None), str):
         return _TRANSIENT if state.startswith(_TRANSIENT_SQLSTATES) else _PERMANENT
+    if _is_named(error, _DATABASE_CONNECTION_ERRORS):
+        return _TRANSIENT
     return _PERMANENT if isinstance(error, _PERMANENT_TYPES) or _has_permanent_name(error) else None
 
 
+_SERVER_ERRORS: Final = frozenset({("runlane", "RunlaneError")})  # They have the same attributes as `Error`.
+_DATABASE_CONNECTION_ERRORS: Final = frozenset(
+    {("psycopg", "OperationalError"), ("psycopg2", "OperationalError")}
+)
+_TRANSIENT_STATUSES: Final = frozenset({408, 425, 429, *range(500, 600)}) - {501, 505}
 _TRANSIENT_ERRNOS: Final = frozenset(
     {errno.EHOSTUNREACH, errno.ENETUNREACH, errno.ENETDOWN, errno.EAGAIN, errno.EINTR, socket.EAI_AGAIN}
+    | {errno.ENOSPC, errno.EDQUOT, errno.ENOMEM, errno.ENOBUFS, errno.EMFILE, errno.ENFILE}
+    | {errno.EIO, errno.EBUSY, errno.ESTALE, errno.EHOSTDOWN, errno.ENETRESET, errno.EADDRNOTAVAIL}
 )
 
 _TRANSIENT_NAMES: Final = frozenset(
     {
+        ("aiohttp", "ClientConnectionError"),
+        ("aiohttp", "ClientPayloadError"),
         ("asyncio", "IncompleteReadError"),
+        ("botocore", "ConnectionError"),
+        ("concurrent", "BrokenExecutor"),
+        ("http", "IncompleteRead"),
         ("httpx", "NetworkError"),
         ("httpx", "RemoteProtocolError"),
         ("httpx", "TimeoutException"),
@@ -128,19 +146,25 @@ _TRANSIENT_NAMES: Final = frozenset(
         ("redis", "TimeoutError"),
         ("sqlalchemy", "DisconnectionError"),
         ("sqlalchemy", "TimeoutError"),
+        ("requests", "ConnectionError"),
+        ("requests", "Timeout"),
+        ("smtplib", "SMTPServerDisconnected"),
+        ("ssl", "SSLEOFError"),
+        ("urllib3", "ProtocolError"),
+        ("urllib3", "TimeoutError"),
     }
 )
 """Exceptions as (top-level package, class name), because this module must not import I/O libraries."""
 
-_TRANSIENT_SQLSTATES: Final = ("08", "40", "53", "55P03", "57014", "57P01", "57P02", "57P03")
-"""Lost connections, rollbacks, exhausted resources, lock and statement timeouts, and server restarts.
+_TRANSIENT_SQLSTATES: Final = ("08", "25006", "40", "53", "55P03", "57014", "57P01", "57P02", "57P03")
+"""Lost connections, failovers, rollbacks, exhausted resources, timeouts and server restarts.
 
 Source: PostgreSQL manual, Appendix A.
 """
 
 _PERMANENT_TYPES: Final = (
     *(ValueError, TypeError, LookupError, AttributeError, NameError, AssertionError, ArithmeticError),
-    *(NotImplementedError, RecursionError, ImportError, SyntaxError),
+    *(NotImplementedError, RecursionError, ImportError, SyntaxError, SystemExit),
     *(FileNotFoundError, FileExistsError, IsADirectoryError, NotADirectoryError, PermissionError),
 )
 """Programming and input errors. Their messages are not searched: they may name a field such as `timeout`."""
@@ -168,7 +192,7 @@ _PATTERNS: Final = (
     *(r"read or write conflict", r"transaction can be retried"),
     *(r"temporarily unavailable", r"timeout", r"timed out"),
     *(r"rate limit(?:ed|ing|s)?", r"too many requests"),
-    *(r"connection reset", r"broken pipe"),
+    *(r"connection reset", r"broken pipe", r"can't start new thread"),
     *(r"StorageError::Conflict", r"StorageError::ConnectionError", r"PipelineError::LeaseConflict"),
 )
 

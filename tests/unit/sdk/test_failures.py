@@ -3,21 +3,25 @@
 import asyncio
 import errno
 import socket
+import urllib.error
 from collections.abc import Iterator
+from concurrent.futures.process import BrokenProcessPool
 from contextlib import contextmanager
 from datetime import timedelta
+from email.message import Message
 
 import asyncpg
 import httpx2
 import pytest
 import redis
 import sqlalchemy.exc
+import urllib3
 from pydantic import BaseModel, ValidationError
 
 from runlane.core.errors import Conflict, Defect, Invalid, Unavailable
-from runlane.work import PermanentError, TransientError
-from runlane.work.failures import LifecycleTimeout, classify
 from runlane.work.retry_backoff import retry_delay
+from runlane_sdk import PermanentError, TransientError
+from runlane_sdk.failures import classify
 
 
 class Page(BaseModel):
@@ -63,7 +67,25 @@ def suppressing() -> Iterator[None]:
         raise RuntimeError("the fallback is broken")  # noqa: B904
 
 
+def status_error(status: int, retry_after: str = "") -> BaseException:
+    request = httpx2.Request("GET", "http://shop.test/")
+    with pytest.raises(httpx2.HTTPStatusError) as raised:
+        httpx2.Response(status, headers={"Retry-After": retry_after}, request=request).raise_for_status()
+    return raised.value
+
+
 TRANSIENT: list[BaseException] = [
+    *(status_error(status) for status in (408, 429, 500, 502, 503, 504)),
+    caused(RuntimeError("the model failed"), status_error(529)),
+    urllib.error.HTTPError("http://shop.test/", 503, "", Message(), None),
+    urllib.error.URLError(ConnectionRefusedError()),
+    urllib3.exceptions.ProtocolError("Connection aborted."),
+    RuntimeError(ConnectionRefusedError()),
+    *(OSError(code, "") for code in (errno.ENOSPC, errno.EDQUOT, errno.EMFILE, errno.ENOMEM)),
+    MemoryError(),
+    BrokenProcessPool(),
+    RuntimeError("can't start new thread"),
+    asyncpg.ReadOnlySQLTransactionError("failover"),
     TransientError("validation: come back later"),
     Unavailable("the bucket does not answer"),
     ConnectionResetError(),
@@ -115,7 +137,9 @@ TRANSIENT: list[BaseException] = [
 
 PERMANENT: list[BaseException] = [
     PermanentError("timeout"),
-    LifecycleTimeout("took longer than 30 minutes: timeout"),
+    *(status_error(status) for status in (400, 401, 404, 422, 501)),
+    urllib.error.URLError("unknown url type"),
+    SystemExit("timeout"),
     Invalid("rate limit must be a number"),
     Conflict("read or write conflict"),
     Defect("timed out"),
@@ -148,7 +172,6 @@ PERMANENT: list[BaseException] = [
     RuntimeError("a corporate limit"),
     RuntimeError("x" * 20_000 + " timeout"),
     RuntimeError(""),
-    OSError(errno.ENOSPC, "No space left on device"),
     SystemExit(1),
     Unprintable(),
     cyclic_causes(),
@@ -177,7 +200,6 @@ def test_classification_keeps_the_errors_code_and_delay() -> None:
     result = classify(TransientError("come back", code="model.busy", delay=timedelta(minutes=3)))
 
     assert (result.is_transient, result.code, result.delay) == (True, "model.busy", timedelta(minutes=3))
-    assert classify(LifecycleTimeout("too long")).code == "work.timed_out"
     assert classify(TimeoutError()).code == "work.transient"
     assert classify(ValueError()).code == "work.permanent"
 
@@ -209,3 +231,17 @@ def test_jitter_is_determined_by_the_seed() -> None:
 
     assert len(delays) > 90
     assert retry_delay(1, "item-1") == retry_delay(1, "item-1")
+
+
+@pytest.mark.parametrize(
+    ("header", "seconds"),
+    [
+        ("90", 90),
+        ("9" * 30, 3600),
+        ("Fri, 31 Dec 2999 23:59:59 GMT", 3600),
+        ("Fri, 31 Dec 1999 23:59:59 GMT", 0),
+        ("-1", 0),
+    ],
+)
+def test_retry_after_header_sets_the_delay(header: str, seconds: int) -> None:
+    assert classify(status_error(503, header)).delay == timedelta(seconds=seconds)

@@ -5,9 +5,8 @@ from uuid import UUID
 
 import pytest
 
-from runlane.core.errors import Invalid
-from runlane.work import FollowUp, FollowUpOptions, HandlerContext, KindRegistry, Payload, WorkKind, handler
-from runlane.work.handlers import MAX_AMOUNT, MAX_DEPENDENCIES, MAX_FOLLOW_UPS, AttemptEffects
+from runlane_sdk import FollowUp, FollowUpOptions, InvalidInput, Payload, WorkKind
+from runlane_sdk.effects import MAX_AMOUNT, MAX_DEPENDENCIES, MAX_FOLLOW_UPS, AttemptEffects
 
 OTHER = UUID(int=1)
 PLAIN = FollowUpOptions()
@@ -18,22 +17,11 @@ class Letter(Payload):
 
 
 SEND = WorkKind(name="send_letter", payload=Letter)
-BURN = WorkKind(name="burn_letter", payload=Letter)
-
-
-@handler(SEND)
-async def send(context: HandlerContext[Letter]) -> None:
-    context.use(letters=1)
 
 
 @pytest.fixture
 def effects() -> AttemptEffects:
-    """Return the effects of an attempt for which only `send_letter` has a handler."""
-    registry = KindRegistry()
-    registry.declare(SEND)
-    registry.declare(BURN)
-    registry.add(send)
-    return AttemptEffects(registry)
+    return AttemptEffects()
 
 
 def add_follow_up(
@@ -44,9 +32,9 @@ def add_follow_up(
 
 def follow_up_error(
     effects: AttemptEffects, *after: FollowUp | UUID, options: FollowUpOptions = PLAIN, to: str = "x"
-) -> Invalid:
+) -> InvalidInput:
     before = effects.follow_ups
-    with pytest.raises(Invalid) as raised:
+    with pytest.raises(InvalidInput) as raised:
         add_follow_up(effects, *after, options=options, to=to)
     assert effects.follow_ups == before
     return raised.value
@@ -76,7 +64,7 @@ def test_amounts_add_up_by_name(effects: AttemptEffects) -> None:
 def test_invalid_amount_rejects_the_whole_call(effects: AttemptEffects, amounts: dict[str, float]) -> None:
     effects.use(tokens=5)
 
-    with pytest.raises(Invalid) as raised:
+    with pytest.raises(InvalidInput) as raised:
         effects.use(calls=1, **amounts)
 
     assert raised.value.code == "work.usage"
@@ -86,7 +74,7 @@ def test_invalid_amount_rejects_the_whole_call(effects: AttemptEffects, amounts:
 def test_usage_total_cannot_exceed_the_maximum(effects: AttemptEffects) -> None:
     effects.use(tokens=MAX_AMOUNT)
 
-    with pytest.raises(Invalid):
+    with pytest.raises(InvalidInput):
         effects.use(tokens=1)
 
     assert effects.usage == {"tokens": MAX_AMOUNT}
@@ -102,19 +90,12 @@ def test_follow_ups_keep_their_order_and_dependencies(effects: AttemptEffects) -
 
 
 def test_follow_up_cannot_depend_on_another_attempts_follow_up(effects: AttemptEffects) -> None:
-    other = add_follow_up(AttemptEffects(effects.validator))
+    other = add_follow_up(AttemptEffects())
     add_follow_up(effects)
 
     error = follow_up_error(effects, other)
 
     assert (error.code, set(error.fields)) == ("work.follow_up", {"after"})
-
-
-def test_follow_up_without_a_handler_is_rejected(effects: AttemptEffects) -> None:
-    with pytest.raises(Invalid) as raised:
-        effects.follow_up(BURN, Letter(to="x"), (), PLAIN)
-
-    assert raised.value.code == "kind.no_handler"
 
 
 @pytest.mark.parametrize(
@@ -141,7 +122,7 @@ def test_follow_up_count_size_and_dependencies_are_limited(effects: AttemptEffec
         "after"
     }
 
-    large = AttemptEffects(effects.validator)
+    large = AttemptEffects()
     for _ in range(32):
         add_follow_up(large, to="x" * (256 * 1024 - 100))
     assert set(follow_up_error(large, to="x" * 256 * 100).fields) == {"payload"}

@@ -1,0 +1,60 @@
+"""Validation of payloads against the JSON Schema of an application's kind."""
+
+from collections.abc import Iterator, Mapping
+from contextlib import suppress
+from functools import lru_cache
+from typing import Any, Final
+
+import pydantic_core
+from jsonschema import Draft202012Validator, ValidationError, validators
+from pydantic_core import SchemaValidator, core_schema
+from referencing import Registry
+
+_FORMATS: Final = {
+    "date": SchemaValidator(core_schema.date_schema()),
+    "date-time": SchemaValidator(core_schema.datetime_schema()),
+    "duration": SchemaValidator(core_schema.timedelta_schema()),
+    "time": SchemaValidator(core_schema.time_schema()),
+    "uri": SchemaValidator(core_schema.url_schema()),
+    "uuid": SchemaValidator(core_schema.uuid_schema()),
+}
+
+
+@lru_cache(maxsize=1024)
+def _compile(pattern: str) -> SchemaValidator | None:
+    """Compile with pydantic's linear-time engine. Patterns that it rejects are left to the handler."""
+    with suppress(pydantic_core.SchemaError):
+        return SchemaValidator(core_schema.str_schema(pattern=pattern))
+    return None
+
+
+def _check_text(parser: SchemaValidator | None, value: object) -> Iterator[ValidationError]:
+    if parser is not None and isinstance(value, str) and not parser.isinstance_python(value):
+        yield ValidationError("mismatch")
+
+
+_Validator: Final = validators.extend(
+    Draft202012Validator,
+    {
+        "pattern": lambda _, pattern, value, _schema: _check_text(_compile(pattern), value),
+        "format": lambda _, name, value, _schema: _check_text(_FORMATS.get(name), value),
+        # Left to the handler, because hostile input makes the first two slow and the third rounds floats.
+        **dict.fromkeys(("patternProperties", "uniqueItems", "multipleOf"), lambda *_: ()),
+    },
+)
+
+
+def schema_errors(schema: Mapping[str, Any], payload: object) -> Iterator[tuple[str, str]]:
+    """Yield the dotted path and a message for each error. Messages omit the values, which may be secret."""
+    for error in _Validator(schema, registry=Registry()).iter_errors(payload):  # Fetches no remote $ref.
+        path = [str(part) for part in error.absolute_path]
+        if error.validator == "required":
+            for name in error.validator_value:
+                if name not in error.instance:
+                    yield ".".join([*path, name]), "Field required"
+        elif error.validator == "additionalProperties":
+            for name in error.instance:
+                if name not in error.schema.get("properties", ()):
+                    yield ".".join([*path, name]), "Extra inputs are not permitted"
+        else:
+            yield ".".join(path), f"Input should match {error.validator}: {error.validator_value!s:.200}"

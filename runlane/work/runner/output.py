@@ -1,0 +1,69 @@
+"""Forwarding of a handler process's output to the worker's log, tagged with the current item."""
+
+import logging
+import time
+from collections.abc import Mapping
+from contextlib import suppress
+from typing import Final
+
+import structlog
+
+from runlane_sdk.protocol import LOG_PREFIX, LogRecord, build_log_record
+
+log = structlog.get_logger(__name__)
+
+MAX_LINES_PER_SECOND: Final = 500  # Keeps a noisy handler from delaying lease renewals.
+_MAX_BYTES_PER_SECOND: Final = 1024 * 1024
+_MAX_LINE_BYTES: Final = 256 * 1024
+
+
+class OutputForwarder:
+    """Logs each line as a `handler_log` event with the fields in `tags`."""
+
+    def __init__(self) -> None:
+        self.tags: Mapping[str, object] = {}
+        self.last_line = ""
+        self._partial = b""
+        self._window_ends_at = 0.0
+        self._lines = self._bytes = self._dropped = 0
+
+    def feed(self, data: bytes) -> None:
+        if (now := time.monotonic()) >= self._window_ends_at:
+            self._report_dropped()
+            self._window_ends_at, self._lines, self._bytes = now + 1, 0, 0
+        *lines, rest = (self._partial + data).split(b"\n")
+        self._partial = rest[:_MAX_LINE_BYTES]
+        for index, line in enumerate(lines):
+            if self._lines >= MAX_LINES_PER_SECOND or self._bytes >= _MAX_BYTES_PER_SECOND:
+                self._dropped += len(lines) - index
+                break
+            self._lines, self._bytes = self._lines + 1, self._bytes + len(line)
+            self._forward(line.decode(errors="replace"))
+
+    def flush(self) -> None:
+        """Log an unterminated last line and the number of dropped lines."""
+        if self._partial:
+            self.feed(b"\n")
+        self._report_dropped()
+
+    def _forward(self, line: str) -> None:
+        text, prefix, encoded = line.partition(LOG_PREFIX)
+        try:
+            records = [LogRecord.model_validate_json(encoded)] if prefix else []
+        except ValueError:
+            text, records = line, []
+        if text.strip():
+            records.insert(0, build_log_record(logging.INFO, "output", text))
+            self.last_line = records[0].message
+        for record in records:
+            level = min(max(record.level // 10 * 10, logging.DEBUG), logging.CRITICAL)
+            self._log(level, "handler_log", source=record.logger, message=record.message)
+
+    def _report_dropped(self) -> None:
+        if self._dropped:
+            self._log(logging.WARNING, "handler_log_dropped", lines=self._dropped)
+            self._dropped = 0
+
+    def _log(self, level: int, event: str, **fields: object) -> None:
+        with suppress(OSError):  # A full log must not fail the item.
+            log.log(level, event, **self.tags, **fields)

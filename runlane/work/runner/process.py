@@ -1,0 +1,223 @@
+"""The worker's handle to one handler process."""
+
+import asyncio
+import json
+import os
+from collections.abc import Callable, Mapping
+from contextlib import suppress
+from dataclasses import dataclass
+from pathlib import Path
+from typing import Final, cast
+from uuid import uuid4
+
+import orjson
+import structlog
+
+from runlane.core import names
+from runlane.core.errors import Unavailable
+from runlane.core.processes import kill_group, kill_marked, python_argv
+from runlane.work.kinds import AnyKind, ProcessLimits
+from runlane.work.runner.output import OutputForwarder
+from runlane_sdk.protocol import (
+    PROTOCOL_VERSION,
+    AttemptMessage,
+    AttemptRequest,
+    ChildMessage,
+    FailureMessage,
+    FrameDecoder,
+    ReadyMessage,
+    SuccessMessage,
+    frame,
+    parse_message,
+)
+
+log = structlog.get_logger(__name__)
+START_TIMEOUT_S: Final = 60.0
+_SETTINGS_PREFIX: Final = "RUNLANE_"
+_OUTPUT_GRACE_S: Final = 1.0
+_KILL_TIMEOUT_S: Final = 5.0
+_STDIN, _STDOUT, _STDERR = 0, 1, 2
+
+
+@dataclass(frozen=True, slots=True, eq=False)
+class Program:
+    """An interpreter and the handler modules that it imports. Only an application has a directory."""
+
+    python: str
+    modules: tuple[str, ...]
+    directory: Path | None = None
+    kinds: tuple[AnyKind, ...] = ()
+
+
+class HandlerProcessLost(Exception):
+    """A handler process exited or violated the protocol."""
+
+
+class HandlerProcess(asyncio.SubprocessProtocol):
+    """A handler process and its watchdog, which run in their own session."""
+
+    ready: ReadyMessage
+
+    def __init__(self) -> None:
+        loop = asyncio.get_running_loop()
+        self.is_alive = True
+        self.attempts = 0
+        self._marker = uuid4().hex
+        self._exited: asyncio.Future[None] = loop.create_future()
+        self._frames = FrameDecoder()
+        self._output = OutputForwarder()
+        self._started: asyncio.Future[ReadyMessage | FailureMessage | None] = loop.create_future()
+        self._result: asyncio.Future[SuccessMessage | FailureMessage | None] | None = None
+        self._on_message: Callable[[AttemptMessage], None] = lambda _: None
+        self._killing: asyncio.Task[str] | None = None
+
+    @classmethod
+    async def start(cls, program: Program, limits: ProcessLimits) -> "HandlerProcess":
+        """Start a process and wait until it has imported its handlers.
+
+        It does not inherit the `RUNLANE_*` variables, which contain addresses and secrets.
+
+        Raises:
+            Unavailable: The process cannot be created, fails, or is not ready in time (`work.child`).
+        """
+        child = cls()
+        config = {
+            "version": PROTOCOL_VERSION,
+            "modules": program.modules,
+            "is_application": program.directory is not None,
+            "memory_limit_mb": limits.memory_limit_mb,
+            "recycle_memory_mb": limits.recycle_memory_mb,
+        }
+        env = {name: value for name, value in os.environ.items() if not name.startswith(_SETTINGS_PREFIX)}
+        # Children are always killed, which would discard buffered output.
+        _, *arguments = python_argv("runlane_sdk.runner", json.dumps(config), unbuffered=True)
+        try:
+            await asyncio.get_running_loop().subprocess_exec(
+                lambda: child,
+                program.python,
+                *arguments,
+                stdin=asyncio.subprocess.PIPE,
+                stdout=asyncio.subprocess.PIPE,
+                stderr=asyncio.subprocess.PIPE,
+                cwd=program.directory,
+                start_new_session=True,
+                env=env | {names.HANDLER_MARKER_ENV: child._marker},
+            )
+        except (OSError, RuntimeError) as error:  # Includes a lack of memory, processes or threads.
+            raise Unavailable(f"Cannot create a handler process: {error}", code="work.child") from error
+        try:
+            is_in_time, _pending = await asyncio.wait({child._started}, timeout=START_TIMEOUT_S)
+        except asyncio.CancelledError:
+            await child.kill()
+            raise
+        message = child._started.result() if is_in_time else None
+        if isinstance(message, ReadyMessage):
+            child.ready = message
+            return child
+        exit_status = await child.kill()
+        if message is not None:
+            reason = "\n  ".join([message.message, *message.traceback])
+        elif is_in_time:
+            reason = f"{exit_status}. {child._output.last_line}"
+        else:
+            reason = f"its imports took more than {START_TIMEOUT_S:g} s."
+        raise Unavailable(f"A handler process failed to start: {reason}", code="work.child")
+
+    async def run(
+        self,
+        request: AttemptRequest,
+        on_message: Callable[[AttemptMessage], None],
+        tags: Mapping[str, object],
+    ) -> SuccessMessage | FailureMessage:
+        """Run one attempt, passing its messages to `on_message` and logging its output with `tags`.
+
+        Raises:
+            HandlerProcessLost: The process ended before the handler did.
+        """
+        self.attempts += 1
+        self._on_message, self._output.tags = on_message, tags
+        self._result = asyncio.get_running_loop().create_future()
+        self._write({"run": request.model_dump(mode="json")})
+        if not self.is_alive or (message := await self._result) is None:
+            raise HandlerProcessLost
+        self._result = None
+        self._output.flush()
+        if message.retire:
+            self._mark_lost()
+            log.info("work_child_replaced", **tags, reason=message.retire)
+        return message
+
+    def request_stop(self) -> None:
+        self._write({"stop": True})
+
+    def reply(self, request_id: int, **outcome: object) -> None:
+        """Answer a call or lease extension with a `value` or an `error`."""
+        self._write({"reply": request_id, **outcome})
+
+    async def kill(self) -> str:
+        """Kill the process and its descendants, and describe its exit status. Idempotent."""
+        self._mark_lost()
+        self._killing = self._killing or asyncio.create_task(self._kill())
+        return await asyncio.shield(self._killing)
+
+    async def _kill(self) -> str:
+        if not self._stdin.is_closing():
+            self._stdin.abort()  # The watchdog now kills all its descendants.
+        await asyncio.wait({self._exited}, timeout=_KILL_TIMEOUT_S)
+        # The rest matters only if the watchdog itself was killed or stopped.
+        kill_group(self._transport.get_pid())
+        with suppress(OSError):  # Reading /proc needs a file descriptor.
+            kill_marked(names.HANDLER_MARKER_ENV, self._marker)
+        await asyncio.wait({self._exited}, timeout=_KILL_TIMEOUT_S)
+        code = self._transport.get_returncode()
+        self._transport.close()
+        self._output.flush()
+        if code is None:
+            return "still running after SIGKILL"
+        return f"signal {-code}" if code < 0 else f"exit code {code}"
+
+    def connection_made(self, transport: asyncio.BaseTransport) -> None:
+        self._transport = cast("asyncio.SubprocessTransport", transport)
+        self._stdin = cast("asyncio.WriteTransport", self._transport.get_pipe_transport(_STDIN))
+
+    def pipe_data_received(self, fd: int, data: bytes | str) -> None:
+        """Dispatch the child's messages. Invalid data, which a handler can write, marks the child as lost."""
+        if fd == _STDERR:
+            self._output.feed(cast("bytes", data))
+            return
+        try:
+            for body in self._frames.feed(cast("bytes", data)):
+                self._dispatch(parse_message(body))
+        except ValueError:
+            self._mark_lost()
+
+    def pipe_connection_lost(self, fd: int, exc: Exception | None) -> None:
+        if fd == _STDOUT:
+            self._mark_lost()
+
+    def process_exited(self) -> None:
+        """Wait briefly for remaining output. A descendant may keep the pipe open, so EOF may never come."""
+        if not self._exited.done():
+            self._exited.set_result(None)
+        asyncio.get_running_loop().call_later(_OUTPUT_GRACE_S, self._mark_lost)
+
+    def _dispatch(self, message: ChildMessage) -> None:
+        result = self._result
+        if isinstance(message, ReadyMessage | FailureMessage) and not self._started.done():
+            self._started.set_result(message)
+        elif isinstance(message, ReadyMessage) or result is None or result.done():
+            raise ValueError(f"Unexpected {message.type} message from a handler process.")
+        elif isinstance(message, SuccessMessage | FailureMessage):
+            result.set_result(message)
+        else:
+            self._on_message(message)
+
+    def _mark_lost(self) -> None:
+        self.is_alive = False
+        for waiting in (self._started, self._result):
+            if waiting is not None and not waiting.done():
+                waiting.set_result(None)
+
+    def _write(self, message: dict[str, object]) -> None:
+        if self.is_alive and not self._stdin.is_closing():
+            self._stdin.write(frame(orjson.dumps(message)))

@@ -1,0 +1,51 @@
+"""The two sources of handlers: Runlane's built-in modules and an application's."""
+
+import sys
+from collections.abc import Sequence
+from dataclasses import replace
+from pathlib import Path
+
+from runlane.core.errors import Invalid, Unavailable
+from runlane.work import registry
+from runlane.work.kinds import ProcessLimits
+from runlane.work.runner.process import HandlerProcess, Program
+from runlane_sdk.handlers import find_handlers
+
+
+def built_in_program() -> Program:
+    """Describe the built-in handlers without starting a process."""
+    handlers = find_handlers(registry.BUILT_IN_MODULES).values()
+    return Program(sys.executable, registry.BUILT_IN_MODULES, kinds=tuple(each.kind for each in handlers))
+
+
+async def load_application(
+    modules: Sequence[str], directory: Path, python: str, limits: ProcessLimits
+) -> Program:
+    """Import an application's modules in a short-lived process to learn their kinds.
+
+    If `python` is empty, the interpreter is that of `directory/.venv`, or else this process's.
+
+    Raises:
+        Invalid: The modules cannot be loaded (`kind.application`).
+    """
+    names = tuple(".".join(Path(module).parts).removesuffix(".py") for module in modules)
+    program = Program(_find_python(directory, python), names, directory)
+    try:
+        child = await HandlerProcess.start(program, limits)
+    except Unavailable as error:
+        detail = f"Cannot load {', '.join(modules)} with {program.python}. {error.detail}"
+        if "No module named" in detail:
+            detail += (
+                "\nCheck --app-dir, and that this interpreter (--python) has the SDK and your dependencies."
+            )
+        raise Invalid(detail, code="kind.application") from error
+    await child.kill()
+    return replace(program, kinds=child.ready.kinds)
+
+
+def _find_python(directory: Path, python: str) -> str:
+    # Links are not resolved, because that would leave the virtual environment.
+    if python:
+        return str(Path(python).absolute()) if "/" in python else python
+    own = directory.absolute() / ".venv/bin/python"
+    return str(own) if own.exists() else sys.executable

@@ -1,0 +1,45 @@
+"""Usage counters. Each attempt stores its own totals, and an item's usage is their sum."""
+
+from collections.abc import Sequence
+from typing import Final
+
+from runlane.db.connection import Connection, Record
+from runlane.work.leases import claim_arrays
+from runlane.work.model import AttemptReport, clean_usage
+
+_RECORD: Final = """
+WITH held AS MATERIALIZED (
+  SELECT r.* FROM unnest($1::uuid[], $2::uuid[], $3::uuid[], $4::jsonb[])
+    AS r (workspace_id, id, token, usage)
+  JOIN work_items w ON w.workspace_id = r.workspace_id AND w.id = r.id
+  ORDER BY w.id FOR NO KEY UPDATE OF w
+)
+UPDATE work_attempts a SET usage = h.usage
+FROM held h WHERE a.workspace_id = h.workspace_id AND a.item_id = h.id AND a.token = h.token
+RETURNING h.workspace_id, h.id, h.usage
+"""
+
+_SUM: Final = """
+UPDATE work_item_details d
+SET usage = (
+  SELECT jsonb_object_agg(t.key, t.total) FROM (
+    SELECT u.key, sum(u.value::numeric) AS total
+    FROM work_attempts a, jsonb_each(CASE jsonb_typeof(a.usage) WHEN 'object' THEN a.usage END) AS u
+    WHERE a.workspace_id = d.workspace_id AND a.item_id = d.item_id AND jsonb_typeof(u.value) = 'number'
+    GROUP BY u.key) AS t)
+FROM unnest($1::uuid[], $2::uuid[]) AS i (workspace_id, id)
+WHERE d.workspace_id = i.workspace_id AND d.item_id = i.id
+"""
+
+
+async def record_usage(conn: Connection, reports: Sequence[AttemptReport]) -> None:
+    """Store the totals of attempts, even if their claims are no longer valid. Idempotent."""
+    if used := [report for report in reports if report.usage]:
+        totals = [clean_usage(report.usage) for report in used]
+        await sum_usage(conn, await conn.fetch(_RECORD, *claim_arrays([each.ref for each in used]), totals))
+
+
+async def sum_usage(conn: Connection, attempts: Sequence[Record]) -> None:
+    """Recompute the totals of the items whose attempts reported usage. The items must be locked."""
+    if rows := [(row["workspace_id"], row["id"]) for row in attempts if row["usage"]]:
+        await conn.execute(_SUM, *zip(*rows, strict=True))

@@ -1,0 +1,57 @@
+"""Background tasks and an API client for Runlane. Names are imported on first use, for a fast start-up."""
+
+from importlib import import_module
+from typing import TYPE_CHECKING
+
+__all__ = [
+    "ApiError",
+    "ClaimLane",
+    "Client",
+    "CurrentItem",
+    "Error",
+    "EventsMissed",
+    "FollowUp",
+    "FollowUpOptions",
+    "Function",
+    "HandlerContext",
+    "InvalidInput",
+    "ItemHandle",
+    "NotConfigured",
+    "Payload",
+    "PermanentError",
+    "Statement",
+    "Task",
+    "TransientError",
+    "WorkFailed",
+    "WorkHandler",
+    "WorkKind",
+    "Writer",
+    "current_context",
+    "handler",
+    "task",
+]
+
+if TYPE_CHECKING:
+    from runlane_sdk.client import Client, ItemHandle
+    from runlane_sdk.effects import FollowUp, FollowUpOptions, Function, Statement, Writer
+    from runlane_sdk.errors import (
+        ApiError,
+        Error,
+        EventsMissed,
+        InvalidInput,
+        NotConfigured,
+        PermanentError,
+        TransientError,
+        WorkFailed,
+    )
+    from runlane_sdk.handlers import CurrentItem, HandlerContext, WorkHandler, current_context, handler
+    from runlane_sdk.kinds import ClaimLane, Payload, WorkKind
+    from runlane_sdk.tasks import Task, task
+else:
+
+    def __getattr__(name):
+        if name in __all__:
+            for module in ("errors", "kinds", "effects", "handlers", "client", "tasks"):
+                if value := getattr(import_module(f"{__name__}.{module}"), name, None):
+                    return value
+        raise AttributeError(f"module {__name__!r} has no attribute {name!r}")

@@ -1,0 +1,201 @@
+"""A typed client for work items, runs, findings and events."""
+
+import json
+import math
+import time
+from collections.abc import Callable, Iterator, Mapping, Sequence
+from contextlib import suppress
+from dataclasses import dataclass, field
+from datetime import timedelta
+from typing import Any, Final, Generic, Protocol, TypedDict, TypeVar, Unpack
+from uuid import UUID
+
+from runlane_sdk.effects import Codec, FollowUp, to_json
+from runlane_sdk.errors import ApiError, EventsMissed, InvalidInput, WorkFailed
+from runlane_sdk.handlers import WorkHandler
+from runlane_sdk.kinds import Payload
+from runlane_sdk.models import Event, Finding, Run, WorkItem
+from runlane_sdk.rest import Query, RestClient, load_profile, parse_sse
+
+T = TypeVar("T")
+
+_MIN_POLL_S: Final = 0.05
+_MAX_POLL_S: Final = 1.0
+_UNSUCCESSFUL: Final = ("failed", "cancelled")
+
+
+class EnqueueOptions(TypedDict, total=False):
+    """Optional settings of an item. All except `after` are described in `FollowUpOptions`."""
+
+    after: Sequence["ItemHandle[Any] | FollowUp | UUID"]
+    """Items that must be done first. Only follow-ups can depend on follow-ups."""
+    key: str
+    source: str
+    priority: int
+    delay: timedelta
+
+
+class Queue(Protocol):
+    """The part of `Client` that tasks use."""
+
+    def enqueue(
+        self, kind: WorkHandler[Any], payload: Payload, **options: Unpack[EnqueueOptions]
+    ) -> "ItemHandle[Any]": ...
+
+    def result(self, item_id: UUID, timeout: float | None = None) -> Any: ...
+
+
+@dataclass(frozen=True)
+class ItemHandle(Generic[T]):
+    """An enqueued item."""
+
+    id: UUID
+    _queue: Queue = field(repr=False, compare=False)
+    _codec: Codec[T] | None = field(default=None, repr=False, compare=False)
+
+    def result(self, timeout: float | None = None) -> T:
+        """Wait like `Client.result`, and convert the result to the task's return type."""
+        value: T = self._queue.result(self.id, timeout)
+        return value if self._codec is None else self._codec.decode(json.dumps(value))
+
+
+class Client(RestClient):
+    """A blocking, thread-safe client. All methods raise `ApiError`; `filters` are the API's query parameters.
+
+    Without arguments, it uses RUNLANE_API_URL and RUNLANE_API_KEY, or the profile that `runlane up` wrote.
+    """
+
+    def __init__(self, api_url: str | None = None, api_key: str | None = None) -> None:
+        if api_url is None and api_key is None:
+            profile = load_profile()
+            api_url, api_key = profile.api_url, profile.api_key
+        if not api_url or not api_key:
+            raise InvalidInput("Pass both api_url and api_key, or neither.")
+        super().__init__(api_url, api_key)
+
+    def enqueue(
+        self,
+        kind: WorkHandler[Any] | str,
+        payload: Payload | Mapping[str, object] | None = None,
+        **options: Unpack[EnqueueOptions],
+    ) -> ItemHandle[Any]:
+        """Enqueue an item for a handler or a named kind. A retried request creates no duplicate."""
+        if isinstance(kind, WorkHandler):
+            payload = kind.kind.dump(payload) if isinstance(payload, Payload) else payload
+            kind = kind.kind.name
+        after = [each.id if isinstance(each, ItemHandle) else each for each in options.pop("after", ())]
+        if any(isinstance(each, FollowUp) for each in after):
+            raise InvalidInput("Only a follow-up can depend on another follow-up. Use follow_up().")
+        delay_s = options.pop("delay", timedelta(0)).total_seconds()
+        item = {"kind": kind, "payload": payload or {}, "after": after, "delay_s": delay_s, **options}
+        body = json.loads(to_json({"items": [item]}, "payload"))
+        response: Any = self.post("/v1/work-items", body, idempotent=True)
+        return ItemHandle(UUID(response["items"][0]["id"]), self)
+
+    def get_item(self, item_id: UUID | str) -> WorkItem:
+        return WorkItem.model_validate(self.get(f"/v1/work-items/{item_id}"))
+
+    def cancel_item(self, item_id: UUID | str) -> None:
+        self.post(f"/v1/work-items/{item_id}/cancel")
+
+    def retry_item(self, item_id: UUID | str) -> None:
+        self.post(f"/v1/work-items/{item_id}/retry")
+
+    def result(self, item_id: UUID | str, timeout: float | None = None) -> Any:
+        """Wait up to `timeout` seconds for an item, and return its result as JSON values.
+
+        Raises:
+            WorkFailed: The item or one of its dependencies failed or was cancelled.
+            TimeoutError: The item has not ended. It stays in the queue.
+        """
+        for item in _poll(lambda: self.get_item(item_id), timeout):
+            if item.status == "done":
+                return item.result
+            subject = f"Item {item.id} ({item.kind})"
+            if item.status in _UNSUCCESSFUL:
+                outcome = f"failed: {item.last_error}" if item.status == "failed" else "was cancelled."
+                raise WorkFailed(f"{subject} {outcome}", item)
+            for other in item.blocked_by:
+                if other.status in _UNSUCCESSFUL:
+                    raise WorkFailed(f"{subject} is blocked by {other.status} {other.kind} {other.id}.", item)
+        raise TimeoutError(f"Item {item_id} did not end within {timeout} s.")
+
+    def start_run(self, *targets: UUID | str, definition: str = "domain_discovery", **fields: object) -> Run:
+        """Start a scan of existing targets, given by id or value. `fields` are those of POST /v1/runs."""
+        body = {
+            "targets": [self._target_id(target) for target in targets],
+            "definition": definition,
+            **fields,
+        }
+        return self.get_run(str(self.post("/v1/runs", body, idempotent=True)["run_id"]))
+
+    def get_run(self, run_id: UUID | str) -> Run:
+        return Run.model_validate(self.get(f"/v1/runs/{run_id}"))
+
+    def cancel_run(self, run_id: UUID | str) -> None:
+        self.post(f"/v1/runs/{run_id}/cancel")
+
+    def wait_for_run(self, run_id: UUID | str, timeout: float | None = None) -> Run:
+        """Return a run once it has ended in any way, or raise `TimeoutError` after `timeout` seconds."""
+        for run in _poll(lambda: self.get_run(run_id), timeout):
+            if run.status in ("completed", *_UNSUCCESSFUL):
+                return run
+        raise TimeoutError(f"Run {run_id} did not end within {timeout} s.")
+
+    def runs(self, limit: int | None = None, **filters: object) -> Iterator[Run]:
+        return map(Run.model_validate, self.items("/v1/runs", _query(filters), limit))
+
+    def findings(self, limit: int | None = None, **filters: object) -> Iterator[Finding]:
+        return map(Finding.model_validate, self.items("/v1/findings", _query(filters), limit))
+
+    def events(self, limit: int | None = None, **filters: object) -> Iterator[Event]:
+        return map(Event.model_validate, self.items("/v1/events", _query(filters), limit))
+
+    def stream_events(self, *types: str, after: int | None = None) -> Iterator[Event]:
+        """Yield new events, or those after a sequence number, forever. `types` may be prefixes.
+
+        Reconnects without gaps or duplicates, or raises `EventsMissed` if the server cannot replay enough.
+        """
+        while True:
+            query = _query({"type": types, "last_event_id": after})
+            try:
+                with self.streamed("/v1/events/stream", query) as response:
+                    for name, position, data in parse_sse(response.iter_bytes()):
+                        if name == "resync":
+                            raise EventsMissed(f"Cannot replay the events after {after}. List them instead.")
+                        after = int(position) if position else after
+                        if name == "event":
+                            yield Event.model_validate({**json.loads(data), "sequence": after})
+            except ApiError as error:
+                if not error.retryable or after is None:
+                    raise
+            time.sleep(_MAX_POLL_S)
+
+    def _target_id(self, target: UUID | str) -> str:
+        with suppress(ValueError):
+            return str(UUID(str(target)))
+        ids = [str(row["id"]) for row in self.items("/v1/targets", {"value": str(target).lower()}, limit=2)]
+        if len(ids) != 1:
+            problem = "exists in several networks. Pass its id" if ids else "not found. Create it first"
+            raise InvalidInput(f"Target {target!r} {problem}.")
+        return ids[0]
+
+
+def _poll(read: Callable[[], T], timeout: float | None) -> Iterator[T]:
+    """Read at growing intervals until the timeout. After the first response, outages are waited out."""
+    deadline = time.monotonic() + (math.inf if timeout is None else timeout)
+    interval = _MIN_POLL_S
+    yield read()
+    while (remaining := deadline - time.monotonic()) > 0:
+        time.sleep(min(interval, remaining))
+        interval = min(1.5 * interval, _MAX_POLL_S)
+        try:
+            yield read()
+        except ApiError as error:
+            if not error.retryable:
+                raise
+
+
+def _query(filters: Mapping[str, object]) -> Query:
+    query: Query = json.loads(to_json({k: v for k, v in filters.items() if v is not None}, "filter"))
+    return query

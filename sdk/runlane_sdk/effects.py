@@ -1,0 +1,257 @@
+"""Operations that the queue worker performs for a handler, and the buffer of one attempt's effects."""
+
+import json
+import re
+from collections.abc import Mapping, Sequence
+from dataclasses import dataclass, field
+from datetime import timedelta
+from functools import cached_property
+from types import GenericAlias, MappingProxyType
+from typing import Any, ClassVar, Final, Generic, TypeVar
+from uuid import UUID
+
+from pydantic import ConfigDict, TypeAdapter
+from pydantic_core import to_jsonable_python
+
+from runlane_sdk.errors import InvalidInput
+from runlane_sdk.kinds import PRIORITIES, Payload, WorkKind
+
+ArgsT = TypeVar("ArgsT")
+ResultT = TypeVar("ResultT")
+
+MAX_FOLLOW_UPS: Final = 1_000
+MAX_FOLLOW_UP_BYTES: Final = 8 * 1024 * 1024  # Total of all payloads, which share one transaction.
+MAX_DEPENDENCIES: Final = 1_000
+MAX_KEY_LENGTH: Final = 255  # Applies to idempotency keys and sources.
+MAX_START_DELAY: Final = timedelta(days=366)
+MAX_AMOUNT: Final = 1e15  # A float represents every integer up to this exactly.
+MAX_USAGE_COUNTERS: Final = 50
+_COUNTER_NAME: Final = re.compile(r"[a-z][a-z0-9_]{0,63}")
+MAX_VALUE_BYTES: Final = 256 * 1024  # Of a payload or result, as JSON.
+MAX_WRITES: Final = 10_000
+MAX_EVENTS: Final = 100
+MAX_EVENT_BYTES: Final = 16 * 1024
+EVENT_NAME: Final = r"^[a-z][a-z0-9_.]{0,63}$"
+
+MAX_TRANSFER_BYTES: Final = 100 * 1024 * 1024
+"""Maximum JSON size of one call's arguments, its result, or an attempt's writes: 16 MiB, fully escaped."""
+
+_CONFIG: Final = ConfigDict(
+    ser_json_bytes="base64", val_json_bytes="base64", ser_json_inf_nan="constants", hide_input_in_errors=True
+)
+
+
+def to_json(value: object, subject: str, max_bytes: int = MAX_TRANSFER_BYTES) -> str:
+    """Serialize anything that pydantic can, or raise `InvalidInput` with the code `work.<subject>`."""
+    try:
+        plain = to_jsonable_python(value, bytes_mode="base64", by_alias=True, round_trip=True)
+        text = json.dumps(plain, separators=(",", ":"), ensure_ascii=False, allow_nan=False)
+        size = len(text.encode())
+    except ValueError as error:
+        raise InvalidInput(f"The {subject} is not valid JSON: {error}", code=f"work.{subject}") from None
+    if size > max_bytes:
+        detail = f"The {subject} has {size} bytes; the limit is {max_bytes}. Pass a reference to the data."
+        raise InvalidInput(detail, code=f"work.{subject}")
+    return text
+
+
+class Codec(Generic[ArgsT]):
+    """Converts values of one type to and from JSON text. Both directions raise `ValueError`."""
+
+    def __init__(self, annotation: Any) -> None:
+        self._annotation = annotation
+
+    @cached_property
+    def _adapter(self) -> TypeAdapter[tuple[ArgsT]]:
+        # pydantic accepts a configuration for a dataclass only if it is nested in another type.
+        annotation: Any = GenericAlias(tuple, (self._annotation,))
+        return TypeAdapter(annotation, config=_CONFIG)
+
+    def encode(self, value: ArgsT) -> str:
+        data = self._adapter.dump_json((value,), warnings="error", by_alias=True)[1:-1]
+        if len(data) > MAX_TRANSFER_BYTES:
+            raise ValueError(f"The value has {len(data)} bytes as JSON; the limit is {MAX_TRANSFER_BYTES}.")
+        return data.decode()
+
+    def decode(self, text: str) -> ArgsT:
+        return self._adapter.validate_json(f"[{text}]")[0]
+
+
+class Function(Generic[ArgsT, ResultT]):
+    """The name and signature of a function that runs in the worker. See `HandlerContext.call`."""
+
+    def __init__(self, name: str, args: type[ArgsT], result: type[ResultT]) -> None:
+        self.name = name
+        self.args = Codec[ArgsT](args)
+        self.result = Codec[ResultT](result)
+
+
+class Writer(Generic[ArgsT]):
+    """The name and argument type of a database write. See `HandlerContext.commit`."""
+
+    def __init__(self, name: str, args: type[ArgsT]) -> None:
+        self.name = name
+        self.args = Codec[ArgsT](args)
+
+
+class Statement(Writer[Sequence[Any]]):
+    """One SQL statement with the parameters $1, $2, …, for `HandlerContext.commit`.
+
+    Create statements at import time. The worker refuses all others, so a payload cannot inject SQL.
+    """
+
+    declared: ClassVar[set[str]] = set()
+
+    def __init__(self, sql: str) -> None:
+        self.name = sql
+        self.args = Codec(Any)
+        self.declared.add(sql)
+
+
+@dataclass(frozen=True, slots=True, kw_only=True)
+class FollowUpOptions:
+    """Optional settings of a follow-up item."""
+
+    source: str | None = None
+    """A label for the item's subject, by which items can be listed."""
+    key: str | None = None
+    """Idempotency key. Enqueuing the same key and body again in the workspace returns the existing item."""
+    priority: int | None = None
+    """Defaults to the kind's priority."""
+    delay: timedelta = timedelta(0)
+    """Minimum time between enqueuing the item and running it."""
+
+
+@dataclass(frozen=True, slots=True)
+class FollowUp:
+    """An item that is enqueued when its parent completes."""
+
+    index: int
+    """Position among the parent's follow-ups. Dependencies have lower indexes, which rules out cycles."""
+    kind: WorkKind[Payload]
+    payload: str  # JSON
+    after: tuple["FollowUp | UUID", ...]
+    options: FollowUpOptions
+
+
+@dataclass(slots=True)
+class AttemptEffects:
+    """The usage, follow-ups, writes and events of one attempt. Arguments and data are JSON text."""
+
+    writes: list[tuple[str, str]] = field(default_factory=list)
+    events: list[tuple[str, str]] = field(default_factory=list)
+    _write_bytes: int = 0
+    _usage: dict[str, float] = field(default_factory=dict)
+    _follow_ups: list[FollowUp] = field(default_factory=list)
+    _bytes: int = 0
+
+    @property
+    def usage(self) -> Mapping[str, float]:
+        return MappingProxyType(self._usage)
+
+    @property
+    def follow_ups(self) -> Sequence[FollowUp]:
+        return tuple(self._follow_ups)
+
+    def use(self, **amounts: float) -> None:
+        """Add to the usage counters. If any amount is invalid, none is added.
+
+        Raises:
+            InvalidInput: A name is malformed, or an amount is negative or too large (`work.usage`).
+        """
+        errors = {
+            name[:80]: error
+            for name, amount in amounts.items()
+            if (error := self._amount_error(name, amount))
+        }
+        if len(self._usage.keys() | amounts.keys()) > MAX_USAGE_COUNTERS:
+            errors[""] = f"An attempt can report at most {MAX_USAGE_COUNTERS} usage counters."
+        if errors:
+            raise InvalidInput("The reported usage is not valid.", code="work.usage", fields=errors)
+        for name, amount in amounts.items():
+            self._usage[name] = self._usage.get(name, 0) + amount
+
+    def follow_up(
+        self,
+        kind: WorkKind[Payload],
+        payload: Payload,
+        after: Sequence[FollowUp | UUID],
+        options: FollowUpOptions,
+    ) -> FollowUp:
+        """Validate and buffer a follow-up.
+
+        Raises:
+            InvalidInput: The payload (`work.payload`) or an option (`work.follow_up`) is not valid.
+        """
+        text = to_json(kind.dump(payload), "payload", MAX_VALUE_BYTES)
+        size = len(text.encode())
+        if errors := self._follow_up_errors(size, after, options):
+            raise InvalidInput(
+                f"The {kind.name} follow-up is not valid.", code="work.follow_up", fields=errors
+            )
+        follow_up = FollowUp(len(self._follow_ups), kind, text, tuple(dict.fromkeys(after)), options)
+        self._follow_ups.append(follow_up)
+        self._bytes += size
+        return follow_up
+
+    def commit(self, writer: Writer[ArgsT], args: ArgsT) -> None:
+        """Buffer a write, or raise `InvalidInput` with the code `work.write`."""
+        if isinstance(writer, Statement) and not isinstance(args, list | tuple):
+            detail = f"Pass a statement's arguments as a list or tuple, not a {type(args).__name__}."
+            raise InvalidInput(detail, code="work.write")
+        text = writer.args.encode(args)
+        size = self._write_bytes + len(writer.name) + len(text.encode())
+        if len(self.writes) >= MAX_WRITES or size > MAX_TRANSFER_BYTES:
+            detail = f"An attempt can commit at most {MAX_WRITES} writes and {MAX_TRANSFER_BYTES} bytes."
+            raise InvalidInput(detail, code="work.write")
+        self._write_bytes = size
+        self.writes.append((writer.name, text))
+
+    def emit(self, name: str, data: Mapping[str, object]) -> None:
+        """Buffer an event, or raise `InvalidInput` with the code `work.event`."""
+        if not re.fullmatch(EVENT_NAME, name):
+            raise InvalidInput(f"The event name {name!r:.80} must match {EVENT_NAME}.", code="work.event")
+        if len(self.events) >= MAX_EVENTS:
+            raise InvalidInput(f"An attempt can emit at most {MAX_EVENTS} events.", code="work.event")
+        self.events.append((name, to_json(dict(data), "event", MAX_EVENT_BYTES)))
+
+    def _follow_up_errors(
+        self, size: int, after: Sequence[FollowUp | UUID], options: FollowUpOptions
+    ) -> dict[str, str]:
+        errors = _option_errors(options)
+        if len(self._follow_ups) >= MAX_FOLLOW_UPS:
+            errors[""] = f"An item can have at most {MAX_FOLLOW_UPS} follow-ups."
+        if self._bytes + size > MAX_FOLLOW_UP_BYTES:
+            errors["payload"] = f"All follow-up payloads must fit in {MAX_FOLLOW_UP_BYTES} bytes."
+        if len(after) > MAX_DEPENDENCIES:
+            errors["after"] = f"An item can have at most {MAX_DEPENDENCIES} dependencies, not {len(after)}."
+        elif not all(isinstance(dep, UUID) or self._contains(dep) for dep in after):
+            errors["after"] = "Dependencies must be item ids or earlier follow-ups of the same attempt."
+        return errors
+
+    def _amount_error(self, name: str, amount: float) -> str:
+        if not _COUNTER_NAME.fullmatch(name):
+            return "Use up to 64 characters from a-z, 0-9 and _, starting with a letter."
+        is_number = isinstance(amount, int | float) and not isinstance(amount, bool)
+        if not is_number or not 0 <= amount <= MAX_AMOUNT or self._usage.get(name, 0) + amount > MAX_AMOUNT:
+            return f"The amount and its total must be numbers from 0 to {MAX_AMOUNT:g}."
+        return ""
+
+    def _contains(self, other: object) -> bool:
+        return (
+            isinstance(other, FollowUp)
+            and other.index < len(self._follow_ups)
+            and self._follow_ups[other.index] is other
+        )
+
+
+def _option_errors(options: FollowUpOptions) -> dict[str, str]:
+    errors = {}
+    for name, text in (("key", options.key), ("source", options.source)):
+        if text is not None and not (1 <= len(text) <= MAX_KEY_LENGTH and text.isprintable()):
+            errors[name] = f"The {name} must have 1 to {MAX_KEY_LENGTH} printable characters."
+    if options.priority is not None and options.priority not in PRIORITIES:
+        errors["priority"] = f"The priority must be from {PRIORITIES[0]} to {PRIORITIES[-1]}."
+    if not timedelta(0) <= options.delay <= MAX_START_DELAY:
+        errors["delay"] = f"The delay must be from 0 to {MAX_START_DELAY.days} days, not {options.delay}."
+    return errors

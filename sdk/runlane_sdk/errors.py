@@ -1,0 +1,96 @@
+"""Exceptions that handlers and the client raise."""
+
+from collections.abc import Mapping
+from datetime import timedelta
+from typing import TYPE_CHECKING, ClassVar, Self
+
+if TYPE_CHECKING:
+    from pydantic import ValidationError
+
+    from runlane_sdk.models import WorkItem
+
+
+class Error(Exception):
+    """Base class of SDK errors. `code` is machine-readable; `fields` has a message per invalid field."""
+
+    default_code: ClassVar[str] = ""
+    retryable: bool = False
+
+    def __init__(
+        self, detail: str, *, code: str | None = None, fields: Mapping[str, str] | None = None
+    ) -> None:
+        super().__init__(detail)
+        self.detail = detail
+        self.code = code or self.default_code
+        self.fields = dict(fields or {})
+
+    def __str__(self) -> str:
+        messages = (f"{path}: {text}" if path else text for path, text in self.fields.items())
+        return str(self.detail) + "".join(f" [{message}]" for message in messages)
+
+
+class TransientError(Error):
+    """The item may succeed if it is retried. `delay` is the minimum time until the next attempt."""
+
+    default_code = "work.transient"
+    retryable = True
+
+    def __init__(self, detail: str, *, code: str | None = None, delay: timedelta = timedelta(0)) -> None:
+        super().__init__(detail, code=code)
+        self.delay = delay
+
+
+class PermanentError(Error):
+    """The item will keep failing until an operator fixes the cause."""
+
+    default_code = "work.permanent"
+
+
+class InvalidInput(PermanentError):
+    """A definition, argument or payload is not valid."""
+
+    @classmethod
+    def from_validation(cls, error: "ValidationError", subject: str, code: str) -> Self:
+        """Convert pydantic's error without quoting the input, which may be secret."""
+        fields = {".".join(map(str, each["loc"]))[:200]: each["msg"] for each in error.errors()[:50]}
+        return cls(f"Invalid {subject}.", code=code, fields=fields)
+
+
+class NotConfigured(Error):
+    """No API URL and key were found."""
+
+
+class ApiError(Error):
+    """A request failed. `status` is the HTTP status, or None if the API was unreachable."""
+
+    def __init__(
+        self,
+        detail: str,
+        *,
+        status: int | None = None,
+        path: str = "",
+        code: str = "",
+        fields: Mapping[str, str] | None = None,
+        request_id: str = "",
+    ) -> None:
+        super().__init__(detail, code=code, fields=fields)
+        self.status = status
+        self.path = path
+        self.request_id = request_id
+        self.retryable = status is None or status >= 500 or status == 429 or code == "idempotency.in_flight"
+
+
+class WorkFailed(Error):
+    """An awaited item has no result, because it or one of its dependencies failed or was cancelled."""
+
+    default_code = "work.failed"
+
+    def __init__(self, detail: str, item: "WorkItem") -> None:
+        super().__init__(detail)
+        self.item = item
+
+
+class EventsMissed(Error):
+    """An event stream cannot continue without a gap."""
+
+    default_code = "events.missed"

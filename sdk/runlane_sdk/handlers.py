@@ -1,0 +1,184 @@
+"""The `@handler` decorator, the context that a handler receives, and the discovery of handlers."""
+
+import asyncio
+import inspect
+from collections.abc import Callable, Iterable, Iterator, Mapping, Sequence
+from concurrent.futures import Future
+from contextlib import contextmanager
+from contextvars import ContextVar
+from dataclasses import dataclass
+from datetime import timedelta
+from importlib import import_module
+from itertools import count
+from typing import Any, Final, Generic, Protocol
+from uuid import UUID
+
+from runlane_sdk.effects import ArgsT, AttemptEffects, FollowUp, FollowUpOptions, Function, ResultT, Writer
+from runlane_sdk.errors import InvalidInput
+from runlane_sdk.kinds import Payload, PayloadT, PayloadT_co, WorkKind
+from runlane_sdk.protocol import (
+    MAX_EXTENSION_S,
+    CallMessage,
+    ExtendMessage,
+    ProgressMessage,
+    UsageMessage,
+    build_progress,
+)
+
+_REQUEST_IDS: Final = count()
+_CURRENT: Final[ContextVar["HandlerContext[Payload]"]] = ContextVar("runlane_context")
+
+
+@dataclass(frozen=True, slots=True)
+class CurrentItem(Generic[PayloadT_co]):
+    """The work item that a handler is processing."""
+
+    id: UUID
+    workspace_id: UUID
+    kind: str
+    payload: PayloadT_co
+    attempt: int
+    """Increases with every claim, so it can serve as a fencing token for external writes."""
+
+
+class WorkerLink(Protocol):
+    """An attempt's connection to the worker, or to its stand-in in tests."""
+
+    is_stopped: bool
+
+    def send(self, message: ProgressMessage | UsageMessage) -> None: ...
+
+    def request(self, message: ExtendMessage | CallMessage) -> Future[Any]: ...
+
+
+class HandlerContext(Generic[PayloadT_co]):
+    """A handler's interface to the queue.
+
+    `follow_up`, `commit` and `emit` take effect in the transaction that completes the item: exactly once, and
+    not at all if the attempt fails. They raise `InvalidInput` if a limit is exceeded.
+    """
+
+    def __init__(self, item: CurrentItem[PayloadT_co], link: WorkerLink, effects: AttemptEffects) -> None:
+        self.item: Final = item
+        self._link = link
+        self._effects = effects
+
+    @property
+    def is_cancelled(self) -> bool:
+        """Whether the item was cancelled, timed out or was lost. If so, the result will be rejected."""
+        return self._link.is_stopped
+
+    def progress(self, note: str, done: int | None = None, total: int | None = None) -> None:
+        """Report progress, on a best-effort basis. Only the latest report is stored."""
+        self._link.send(build_progress(note, done, total))
+
+    def use(self, **amounts: float) -> None:
+        """Add to the item's usage counters, as in `use(tokens=812)`. It counts however the attempt ends."""
+        self._effects.use(**amounts)
+        self._link.send(UsageMessage(usage=dict(self._effects.usage)))
+
+    def follow_up(
+        self,
+        kind: WorkKind[Payload],
+        payload: Payload,
+        *,
+        after: Sequence[FollowUp | UUID] = (),
+        options: FollowUpOptions = FollowUpOptions(),  # noqa: B008  # frozen
+    ) -> FollowUp:
+        """Enqueue another item. It runs once all items in `after` are done."""
+        return self._effects.follow_up(kind, payload, after, options)
+
+    def commit(self, writer: Writer[ArgsT], args: ArgsT) -> None:
+        """Write to Runlane's database. Writes run in order, and an error in one fails the attempt."""
+        self._effects.commit(writer, args)
+
+    def emit(self, name: str, data: Mapping[str, object] | None = None) -> None:
+        """Publish a `work_item.emitted` event with a name such as `invoice.sent` and JSON data."""
+        self._effects.emit(name, data or {})
+
+    async def call(self, function: Function[ArgsT, ResultT], args: ArgsT) -> ResultT:
+        """Run a function in the worker. Its errors are raised as `TransientError` or `PermanentError`."""
+        request = CallMessage(id=next(_REQUEST_IDS), name=function.name, args=function.args.encode(args))
+        return function.result.decode(await asyncio.wrap_future(self._link.request(request)))
+
+    async def extend_lease(self, duration: timedelta) -> bool:
+        """Keep the lease for at least `duration` from now. Return whether the worker still holds it.
+
+        Leases are renewed automatically. Use this if the worker may be unresponsive for longer than a lease.
+        """
+        seconds = min(max(duration.total_seconds(), 0.0), MAX_EXTENSION_S)
+        request = ExtendMessage(id=next(_REQUEST_IDS), duration_s=seconds)
+        return bool(await asyncio.wrap_future(self._link.request(request)))
+
+
+def current_context() -> HandlerContext[Payload]:
+    """Return the running handler's context, or raise `RuntimeError` outside a handler."""
+    if (context := _CURRENT.get(None)) is None:
+        raise RuntimeError("No handler is running in this thread. Enqueue the task instead of calling it.")
+    return context
+
+
+@contextmanager
+def use_context(context: HandlerContext[Payload]) -> Iterator[None]:
+    """Make `current_context` return a context for the duration of the block."""
+    token = _CURRENT.set(context)
+    try:
+        yield
+    finally:
+        _CURRENT.reset(token)
+
+
+HandlerFunction = Callable[[HandlerContext[PayloadT]], Any]
+
+
+class WorkHandler(Generic[PayloadT]):
+    """A kind and the function that processes its items. `run` returns the result or an awaitable of it."""
+
+    def __init__(self, kind: WorkKind[PayloadT], run: HandlerFunction[PayloadT]) -> None:
+        self.kind = kind
+        self.run = run
+
+
+def handler(kind: WorkKind[PayloadT]) -> Callable[[HandlerFunction[PayloadT]], WorkHandler[PayloadT]]:
+    """Declare a sync or async function as a kind's handler. Its return value is stored as JSON.
+
+    Handlers run at least once, so their external effects must be idempotent.
+
+    Raises:
+        InvalidInput: The function does not take exactly one argument (`kind.handler`).
+    """
+
+    def bind(run: HandlerFunction[PayloadT]) -> WorkHandler[PayloadT]:
+        if not callable(run) or len(inspect.signature(run).parameters) != 1:
+            detail = f"The handler of {kind.name} must be a function with one argument, the context."
+            raise InvalidInput(detail, code="kind.handler")
+        return WorkHandler(kind, run)
+
+    return bind
+
+
+def find_handlers(modules: Iterable[str]) -> dict[str, WorkHandler[Any]]:
+    """Import modules and return, by kind, the handlers in their top-level variables, lists and tuples.
+
+    Raises:
+        InvalidInput: A module has no handler (`kind.no_handler`), or a kind has two (`kind.duplicate`).
+    """
+    handlers: dict[str, WorkHandler[Any]] = {}
+    places: dict[str, str] = {}
+    for module in modules:
+        found = [
+            (f"{module}.{variable}", member)
+            for variable, value in vars(import_module(module)).items()
+            for member in (value if type(value) in (list, tuple) else [value])
+            if issubclass(type(member), WorkHandler)  # isinstance() would evaluate lazy proxies.
+        ]
+        if not found:
+            detail = f"Module {module} has no handlers. Define or import a @task function in it."
+            raise InvalidInput(detail, code="kind.no_handler")
+        for place, member in found:
+            name = member.kind.name
+            if handlers.setdefault(name, member) is not member:
+                detail = f"Work kind {name} has two handlers, {places[name]} and {place}. Rename one kind."
+                raise InvalidInput(detail, code="kind.duplicate")
+            places[name] = place
+    return handlers

@@ -1,0 +1,121 @@
+"""Work kinds: the payload type, lane, priority and limits of each type of work item."""
+
+from dataclasses import dataclass, fields
+from datetime import timedelta
+from enum import StrEnum
+from typing import Annotated, Any, Final, Generic, TypeVar
+
+from pydantic import AfterValidator, BaseModel, ConfigDict, Field, ValidationError
+
+from runlane_sdk.errors import InvalidInput
+
+DEFAULT_PRIORITY: Final = 5  # The middle of the specification's priorities.
+DEFAULT_LEASE: Final = timedelta(seconds=300)  # Source: work queue specification, "Lease-Based Claiming".
+
+# Values that kinds and operators may choose
+PRIORITIES: Final = range(-1_000, 1_001)
+ATTEMPTS: Final = range(1, 21)
+TIMEOUTS: Final = (timedelta(seconds=1), timedelta(days=7))
+
+
+class Payload(BaseModel):
+    """Base class of payloads: immutable JSON with exactly the declared fields and types."""
+
+    model_config = ConfigDict(
+        extra="forbid",
+        frozen=True,
+        strict=True,
+        ser_json_bytes="base64",
+        val_json_bytes="base64",
+        hide_input_in_errors=True,
+        defer_build=True,
+    )
+
+
+PayloadT = TypeVar("PayloadT", bound=Payload)
+PayloadT_co = TypeVar("PayloadT_co", bound=Payload, covariant=True)
+
+
+class ClaimLane(StrEnum):
+    """A class of items for which workers can reserve capacity."""
+
+    EXTRACTION = "extraction"  # High volume and medium priority: would starve without reserved slots.
+    GENERAL = "general"
+
+
+class _KindSettings(Payload):
+    name: str = Field(pattern=r"^[a-z][a-z0-9_]{0,63}$")
+    lane: ClaimLane
+    priority: int = Field(ge=PRIORITIES[0], le=PRIORITIES[-1])
+    lease: timedelta = Field(ge=timedelta(seconds=30), le=timedelta(hours=1))
+    timeout: timedelta | None = Field(ge=TIMEOUTS[0], le=TIMEOUTS[1])
+    max_attempts: int | None = Field(ge=ATTEMPTS[0], le=ATTEMPTS[-1])
+
+
+class KindSpec(_KindSettings):
+    """A kind as the server sees it, with a JSON Schema instead of the payload class."""
+
+    payload_schema: dict[str, Any]
+
+
+def _require_extra_forbidden(payload: type[Payload]) -> type[Payload]:
+    if payload.model_config.get("extra") != "forbid":
+        raise ValueError('The payload class must keep extra="forbid".')
+    return payload
+
+
+class _KindFields(_KindSettings):
+    payload: Annotated[type[Payload], AfterValidator(_require_extra_forbidden)]
+
+
+@dataclass(frozen=True, slots=True, kw_only=True)
+class WorkKind(Generic[PayloadT_co]):
+    """The definition of one type of work item.
+
+    Raises:
+        InvalidInput: A field has the wrong type or is out of range (`kind.contract`).
+    """
+
+    name: str
+    payload: type[PayloadT_co]
+    lane: ClaimLane = ClaimLane.GENERAL
+    priority: int = DEFAULT_PRIORITY
+    """Higher priorities are claimed first, across all workspaces."""
+    lease: timedelta = DEFAULT_LEASE
+    """How long an unresponsive worker keeps an item. A live worker renews the lease."""
+    timeout: timedelta | None = None
+    """Time limit of one attempt. None uses the operator's setting."""
+    max_attempts: int | None = None
+    """Number of transient failures after which the item fails. None uses the operator's setting."""
+
+    def __post_init__(self) -> None:
+        try:
+            _KindFields.model_validate({field.name: getattr(self, field.name) for field in fields(self)})
+        except ValidationError as error:
+            raise InvalidInput.from_validation(
+                error, f"work kind {self.name!r:.80}", "kind.contract"
+            ) from None
+
+    @property
+    def payload_schema(self) -> dict[str, Any]:
+        return self.payload.model_json_schema()
+
+    @property
+    def spec(self) -> KindSpec:
+        return KindSpec(**{name: getattr(self, name) for name in KindSpec.model_fields})
+
+    def parse(self, text: str) -> PayloadT_co:
+        """Parse a payload's JSON text, or raise `InvalidInput` with the code `work.payload`."""
+        try:
+            return self.payload.model_validate_json(text)
+        except ValidationError as error:
+            raise InvalidInput.from_validation(error, f"payload for {self.name}", "work.payload") from None
+
+    def dump(self, payload: Payload) -> dict[str, Any]:
+        """Convert the fields that were set to JSON values, so that a new default keeps item keys valid."""
+        if type(payload) is not self.payload:
+            detail = f"{self.name} takes a {self.payload.__name__}, not a {type(payload).__name__}."
+            raise InvalidInput(detail, code="work.payload")
+        return payload.model_dump(
+            mode="json", by_alias=True, round_trip=True, include=payload.model_fields_set
+        )

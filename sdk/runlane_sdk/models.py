@@ -1,0 +1,59 @@
+"""API resources. The most used fields are typed, and all others are kept as extra attributes."""
+
+from datetime import datetime
+from typing import Any
+from uuid import UUID
+
+from pydantic import AliasChoices, BaseModel, ConfigDict, Field
+
+
+class Resource(BaseModel):
+    model_config = ConfigDict(extra="allow", frozen=True, defer_build=True)
+
+
+class WorkItemSummary(Resource):
+    id: UUID
+    kind: str
+    status: str  # pending, runnable, running, done, failed or cancelled
+    reason: str | None
+
+
+class WorkItem(WorkItemSummary):
+    attempt: int
+    payload: Any
+    result: Any
+    usage: Any
+    progress: Any
+    last_error: str | None
+    blocked_by: list[WorkItemSummary]
+
+
+class Run(Resource):
+    id: UUID
+    name: str
+    status: str  # accepted, running, completed, failed or cancelled
+    created_at: datetime
+    closed_at: datetime | None
+
+
+class Finding(Resource):
+    id: UUID
+    check_id: str
+    name: str
+    severity: str
+    status: str
+    host: str
+    url: str | None
+    evidence: str | None
+    remediation: str | None
+    first_seen: datetime
+    last_seen: datetime
+
+
+class Event(Resource):
+    id: UUID = Field(validation_alias=AliasChoices("id", "event_id"))
+    sequence: int
+    type: str
+    subject: str
+    time: datetime = Field(validation_alias=AliasChoices("time", "occurred_at"))
+    data: dict[str, Any]

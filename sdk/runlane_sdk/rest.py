@@ -1,0 +1,230 @@
+"""The HTTP layer shared by `Client` and the `runlane` command. It imports no library until it is used."""
+
+import json
+import os
+import time
+from collections.abc import Iterable, Iterator, Mapping
+from contextlib import contextmanager, suppress
+from dataclasses import dataclass
+from pathlib import Path
+from typing import TYPE_CHECKING, Any, Final, Self, cast
+from urllib.parse import urlsplit
+from uuid import uuid4
+
+from runlane_sdk.errors import ApiError, NotConfigured
+
+if TYPE_CHECKING:
+    import httpx2
+
+Json = dict[str, object]
+Query = Mapping[str, str | int | list[str]]
+
+_RETRY_DELAYS_S: Final = (0.2, 0.5, 1.0, 2.0)
+_STREAM_IDLE_TIMEOUT_S: Final = 60.0
+"""A stream without data or keep-alives for this long is considered broken."""
+
+_PAGE_SIZE: Final = 200
+_DEFAULT_NAMESPACE: Final = "default"
+PROFILE_FILE: Final = "cli.json"
+DEFAULT_STATE_DIR: Final = ".runlane"
+
+
+@dataclass(frozen=True, slots=True)
+class ClientProfile:
+    """Connection details of an installation. Contains credentials, so never print it."""
+
+    api_url: str
+    api_key: str
+    workspace_id: str = ""
+    temporal_ui_url: str = ""
+    temporal_namespace: str = _DEFAULT_NAMESPACE
+    enrollment_key: str = ""
+    """The key that enrolls the local scan worker. Set only by `runlane up`."""
+
+
+class RestClient:
+    """An authenticated API client that raises ApiError on any failure.
+
+    Reads and idempotent writes are retried while the API is unavailable.
+    """
+
+    def __init__(self, api_url: str, api_key: str) -> None:
+        import httpx2
+
+        is_local = urlsplit(api_url).hostname in {"127.0.0.1", "localhost", "::1"}
+        self._client = httpx2.Client(
+            base_url=api_url,
+            headers={"Authorization": f"Bearer {api_key}"},
+            timeout=httpx2.Timeout(30.0, connect=5.0),
+            trust_env=not is_local,  # Bypass configured proxies for loopback.
+        )
+
+    def __enter__(self) -> Self:
+        return self
+
+    def __exit__(self, *_: object) -> None:
+        self.close()
+
+    def close(self) -> None:
+        self._client.close()
+
+    def get(self, path: str, query: Query | None = None) -> Json:
+        """Fetch one resource or one page."""
+        return self.request("GET", path, params=query)
+
+    def post(self, path: str, body: Json | None = None, *, idempotent: bool = False) -> Json:
+        """Send a POST. With `idempotent`, add an Idempotency-Key and retry transient failures."""
+        return self.request("POST", path, json=body, idempotent=idempotent)
+
+    @contextmanager
+    def streamed(self, path: str, query: Query | None = None) -> Iterator["httpx2.Response"]:
+        """Stream a response body without an overall time limit.
+
+        Raises:
+            ApiError: The request was rejected or the connection failed.
+        """
+        import httpx2
+
+        timeout = httpx2.Timeout(_STREAM_IDLE_TIMEOUT_S, connect=5.0)
+        try:
+            with self._client.stream("GET", path, params=query, timeout=timeout) as response:
+                if not response.is_success:
+                    response.read()
+                    raise self._convert_error(_response_error(response))
+                yield response
+        except httpx2.TransportError as error:
+            raise self._convert_error(self._unreachable(error)) from error
+
+    def put(self, path: str, body: Json) -> Json:
+        """Create or replace a resource, retrying transient failures."""
+        return self.request("PUT", path, json=body, idempotent=True)
+
+    def patch(self, path: str, body: Json) -> Json:
+        """Update a resource with If-Match, so that a concurrent change fails the request."""
+        version = self.get(path)["version"]
+        return self.request("PATCH", path, json=body, headers={"If-Match": f'"{version}"'})
+
+    def delete(self, path: str, reason: str | None = None) -> Json:
+        """Delete a resource and return it. `reason` is recorded in the audit log."""
+        return self.request("DELETE", path, params=None if reason is None else {"reason": reason})
+
+    def items(self, path: str, query: Query | None = None, limit: int | None = None) -> Iterator[Json]:
+        """Yield up to `limit` rows of a collection, following pagination."""
+        remaining = limit if limit is not None else 10**9
+        params: dict[str, str | int | list[str]] = dict(query or {})
+        while remaining > 0:
+            page = self.get(path, {**params, "limit": min(remaining, _PAGE_SIZE)})
+            rows = cast("list[Json]", page["items"])
+            yield from rows
+            remaining -= len(rows)
+            if page["next"] is None:
+                return
+            params["after"] = str(page["next"])
+
+    def request(self, method: str, path: str, *, idempotent: bool = False, **options: Any) -> Json:
+        """Send any request and return its JSON object. `options` are those of `httpx2.Client.request`."""
+        if idempotent:
+            options["headers"] = {"Idempotency-Key": str(uuid4()), **options.get("headers", {})}
+        delays = list(_RETRY_DELAYS_S) if idempotent or method == "GET" else []
+        while isinstance(outcome := self._attempt(method, path, options), ApiError):
+            if not outcome.retryable or not delays:
+                raise self._convert_error(outcome)
+            time.sleep(delays.pop(0))
+        return outcome
+
+    def _attempt(self, method: str, path: str, options: Mapping[str, Any]) -> Json | ApiError:
+        import httpx2
+
+        try:
+            response = self._client.request(method, path, **options)
+        except httpx2.TransportError as error:
+            return self._unreachable(error)
+        body = _json_object(response)
+        return body if response.is_success and body is not None else _response_error(response)
+
+    def _unreachable(self, error: Exception) -> ApiError:
+        return ApiError(f"Cannot reach the API at {self._client.base_url}: {error}")
+
+    def _convert_error(self, error: ApiError) -> Exception:
+        """Return the exception to raise for a failed request. Subclasses may use their own type."""
+        return error
+
+
+def _json_object(response: "httpx2.Response") -> Json | None:
+    with suppress(ValueError):
+        if isinstance(body := response.json(), dict):
+            return body
+    return None
+
+
+def _response_error(response: "httpx2.Response") -> ApiError:
+    problem = _json_object(response) or {}
+    fields = problem.get("fields")
+    return ApiError(
+        str(
+            problem.get("detail") or f"The API returned HTTP {response.status_code} with an unexpected body."
+        ),
+        status=response.status_code,
+        path=response.url.path,
+        code=str(problem.get("code", "")),
+        request_id=str(problem.get("request_id", "")),
+        fields={str(k): str(v) for k, v in fields.items()} if isinstance(fields, dict) else {},
+    )
+
+
+def state_dir() -> Path:
+    """Return RUNLANE_STATE_DIR, or `.runlane` in the working directory."""
+    return Path(os.environ.get("RUNLANE_STATE_DIR") or DEFAULT_STATE_DIR)
+
+
+def load_profile() -> ClientProfile:
+    """Use RUNLANE_API_URL and RUNLANE_API_KEY, else RUNLANE_PROFILE, else the state directory.
+
+    Raises:
+        NotConfigured: No readable profile exists.
+    """
+    url, key = os.environ.get("RUNLANE_API_URL", ""), os.environ.get("RUNLANE_API_KEY", "")
+    if url and key:
+        return ClientProfile(
+            url.rstrip("/"),
+            key,
+            temporal_ui_url=os.environ.get("RUNLANE_TEMPORAL_UI_URL", ""),
+            temporal_namespace=os.environ.get("RUNLANE_TEMPORAL_NAMESPACE") or _DEFAULT_NAMESPACE,
+        )
+    path = Path(os.environ.get("RUNLANE_PROFILE") or state_dir() / PROFILE_FILE)
+    profile = read_profile(path)
+    if profile is None:
+        raise NotConfigured(
+            f"No API is configured in {path}. Set RUNLANE_API_URL and RUNLANE_API_KEY, or start Runlane.",
+        )
+    return profile
+
+
+def read_profile(path: Path) -> ClientProfile | None:
+    """Read a profile file, or return None if it is missing or malformed."""
+    try:
+        return ClientProfile(**json.loads(path.read_text()))
+    except (FileNotFoundError, NotADirectoryError, ValueError, TypeError):
+        return None
+    except PermissionError as error:
+        raise NotConfigured(f"Cannot read {path}: {error.strerror}.") from error
+
+
+def parse_sse(chunks: Iterable[bytes]) -> Iterator[tuple[str, str, str]]:
+    """Yield the name, ID and data of each server-sent event."""
+    found = {"event": "", "id": "", "data": ""}
+    for line in _lines(chunks):
+        name, _, value = line.partition(": ")
+        if name in found:
+            found[name] = value
+        elif not line:
+            yield found["event"], found["id"], found["data"]
+            found = {"event": "", "id": "", "data": ""}
+
+
+def _lines(chunks: Iterable[bytes]) -> Iterator[str]:
+    """Split only at line feeds. Unicode line separators may occur within an event's data."""
+    rest = b""
+    for chunk in chunks:
+        *lines, rest = (rest + chunk).split(b"\n")
+        yield from (line.removesuffix(b"\r").decode() for line in lines)

@@ -1,0 +1,302 @@
+"""The handler process, which runs one attempt at a time in its main thread.
+
+Async handlers share one event loop, so they can share clients. Sync handlers run while that loop is paused.
+The process is never partly reset: if an attempt leaves anything running, it asks to be replaced.
+"""
+
+import asyncio
+import inspect
+import json
+import logging
+import os
+import resource
+import signal
+import sys
+import threading
+import time
+import traceback
+from concurrent.futures import Future
+from contextlib import suppress
+from datetime import timedelta
+from importlib.machinery import PathFinder
+from importlib.util import module_from_spec
+from typing import Any, BinaryIO, Final
+
+from runlane_sdk.effects import AttemptEffects, Statement
+from runlane_sdk.errors import Error, PermanentError, TransientError
+from runlane_sdk.handlers import CurrentItem, HandlerContext, WorkHandler, find_handlers, use_context
+from runlane_sdk.protocol import (
+    LENGTH_PREFIX,
+    LOG_PREFIX,
+    PROTOCOL_VERSION,
+    AttemptMessage,
+    AttemptRequest,
+    CallMessage,
+    ChildMessage,
+    ExtendMessage,
+    FailureMessage,
+    ReadyMessage,
+    SuccessMessage,
+    build_failure,
+    build_log_record,
+    build_success,
+    frame,
+)
+from runlane_sdk.runner.signals import ignore_stop_signals, restore_signals_in_forks
+
+_STDIN, _STDOUT, _STDERR = 0, 1, 2
+_MIB: Final = 1024 * 1024
+_INTERRUPT: Final = signal.SIGUSR2
+_SETTLE_S: Final = 0.25  # Time for threads and tasks that are already finishing.
+_SERVER_PACKAGES: Final = ("activities", "api", "lanes", "migrations", "workflows")
+
+
+class Channel:
+    """The pipes to and from the worker."""
+
+    def __init__(self, reader: BinaryIO, writer: BinaryIO) -> None:
+        self._reader = reader
+        self._writer = writer
+        self._lock = threading.Lock()
+
+    def send(self, message: ChildMessage) -> None:
+        """Send a message. Thread-safe, and ignores a closed pipe because the listener handles that case."""
+        data = frame(message.model_dump_json().encode())
+        with self._lock, suppress(ConnectionError):
+            self._writer.write(data)
+            self._writer.flush()
+
+    def receive(self) -> dict[str, Any] | None:
+        """Block until the next message arrives. Return None if the worker is gone."""
+        head = self._reader.read(LENGTH_PREFIX.size)
+        if len(head) < LENGTH_PREFIX.size:
+            return None
+        (size,) = LENGTH_PREFIX.unpack(head)
+        body = self._reader.read(size)
+        if len(body) < size:
+            return None
+        message: dict[str, Any] = json.loads(body)
+        return message
+
+
+class Attempt:
+    """One run of a handler. The listener thread calls `stop` and `resolve`."""
+
+    def __init__(self, request: AttemptRequest, channel: Channel, loop: asyncio.AbstractEventLoop) -> None:
+        self.is_stopped = False
+        self._request = request
+        self._channel = channel
+        self._loop = loop
+        self._lock = threading.Lock()
+        self._task: asyncio.Future[Any] | None = None
+        self._is_in_sync_code = False
+        self._has_ended = False
+        self._replies: dict[int, Future[Any]] = {}
+
+    def send(self, message: AttemptMessage) -> None:
+        """Send a message unless the attempt has ended, when it would be attributed to the next attempt."""
+        with self._lock:
+            if not self._has_ended:
+                self._channel.send(message)
+
+    def request(self, message: ExtendMessage | CallMessage) -> Future[Any]:
+        reply = self._replies[message.id] = Future()
+        self.send(message)
+        return reply
+
+    def resolve(self, message: dict[str, Any]) -> None:
+        """Deliver the worker's reply to a request, unless the handler has stopped waiting for it."""
+        reply = self._replies.pop(message["reply"], None)
+        if reply is None or not reply.set_running_or_notify_cancel():
+            return
+        if (error := message.get("error")) is None:
+            reply.set_result(message["value"])
+        elif error["is_transient"]:
+            delay = timedelta(seconds=error["delay_s"])
+            reply.set_exception(TransientError(error["message"], code=error["code"], delay=delay))
+        else:
+            reply.set_exception(PermanentError(error["message"], code=error["code"]))
+
+    def stop(self) -> None:
+        """Raise `CancelledError` in the handler, so that its cleanup code runs."""
+        self.is_stopped = True
+        if self._is_in_sync_code:
+            signal.pthread_kill(threading.main_thread().ident or 0, _INTERRUPT)
+        self._loop.call_soon_threadsafe(lambda: self._task and self._task.cancel())
+
+    def run(self, handlers: dict[str, WorkHandler[Any]]) -> SuccessMessage | FailureMessage:
+        effects = AttemptEffects()
+        try:
+            return build_success(self._call(handlers, effects), effects)
+        except BaseException as error:  # noqa: BLE001  # Any exception from the handler is its result.
+            traceback.clear_frames(error.__traceback__)  # Frees memory for reporting a MemoryError.
+            was_cancelled = self.is_stopped and self._task is not None and self._task.cancelled()
+            is_expected = was_cancelled or isinstance(error, Error)
+            return build_failure(error, retire="" if is_expected else "unexpected error")
+        finally:
+            with self._lock:
+                self._has_ended = True
+
+    def _call(self, handlers: dict[str, WorkHandler[Any]], effects: AttemptEffects) -> object:
+        request = self._request
+        if (handler := handlers.get(request.kind)) is None:
+            raise TransientError(f"The application no longer handles {request.kind}. Restart the worker.")
+        payload = handler.kind.parse(request.payload)
+        item = CurrentItem(request.id, request.workspace_id, request.kind, payload, request.attempt)
+        context = HandlerContext(item, self, effects)
+        signal.signal(_INTERRUPT, self._raise_if_stopped)
+        with use_context(context):
+            try:
+                self._is_in_sync_code = True
+                self._raise_if_stopped()
+                value = handler.run(context)
+            finally:
+                self._is_in_sync_code = False
+            if not inspect.isawaitable(value):
+                return value
+            self._task = asyncio.ensure_future(value, loop=self._loop)
+            return self._loop.run_until_complete(self._task)
+
+    def _raise_if_stopped(self, *_: object) -> None:
+        if self.is_stopped and self._is_in_sync_code:
+            self._is_in_sync_code = False
+            raise asyncio.CancelledError
+
+
+class Baseline:
+    """The process's state after its imports, against which it is compared after each attempt."""
+
+    def __init__(self, loop: asyncio.AbstractEventLoop, max_growth_mb: int) -> None:
+        self._loop = loop
+        self._directory = os.getcwd()
+        self._threads = self._busy_threads()
+        self._tasks = asyncio.all_tasks(loop)
+        self._max_memory = _peak_memory() + max_growth_mb * _MIB
+
+    def restore(self) -> str:
+        """Prepare for the next attempt. Return the reason to replace the process, if there is one."""
+        ignore_stop_signals()
+        asyncio.set_event_loop(self._loop)  # A handler's own asyncio.run() unsets it.
+        try:
+            os.chdir(self._directory)
+        except OSError:
+            return "working directory removed"
+        if self._loop.is_closed():
+            return "event loop closed"
+        if _peak_memory() > self._max_memory:
+            return "memory growth"
+        with suppress(ChildProcessError):
+            os.waitpid(-1, os.WNOHANG)
+            return "subprocesses left running"
+        deadline = time.monotonic() + _SETTLE_S
+        while self._busy_threads() - self._threads or asyncio.all_tasks(self._loop) - self._tasks:
+            if time.monotonic() > deadline:
+                return "threads or tasks left running"
+            self._loop.run_until_complete(asyncio.sleep(0.002))
+        return ""
+
+    @staticmethod
+    def _busy_threads() -> set[int]:
+        """Return all threads except those that a `ThreadPoolExecutor` keeps waiting for work."""
+        return {
+            ident
+            for ident, top in sys._current_frames().items()
+            if (top.f_globals.get("__name__"), top.f_code.co_name) != ("concurrent.futures.thread", "_worker")
+        }
+
+
+def _peak_memory() -> int:
+    return resource.getrusage(resource.RUSAGE_SELF).ru_maxrss * (1 if sys.platform == "darwin" else 1024)
+
+
+class _RecordFormatter(logging.Formatter):
+    """Writes each record as one line from which the worker restores its level and logger."""
+
+    def format(self, record: logging.LogRecord) -> str:
+        line = build_log_record(record.levelno, record.name, super().format(record))
+        return LOG_PREFIX + json.dumps(line.model_dump())
+
+
+def _listen(channel: Channel, loop: asyncio.AbstractEventLoop, attempts: "asyncio.Queue[Attempt]") -> None:
+    current: Attempt | None = None
+    try:
+        while (message := channel.receive()) is not None:
+            if "run" in message:
+                current = Attempt(AttemptRequest.model_validate(message["run"]), channel, loop)
+                loop.call_soon_threadsafe(attempts.put_nowait, current)
+            elif current is not None and "reply" in message:
+                current.resolve(message)
+            elif current is not None and "stop" in message:
+                current.stop()
+    except Exception:  # noqa: BLE001  # For example, a reply does not fit within the memory limit.
+        traceback.print_exc()
+    finally:
+        os._exit(1)
+
+
+def open_channel() -> Channel:
+    """Take over stdin and stdout for the channel. Handlers get /dev/null and stderr instead."""
+    reader, writer = os.dup(_STDIN), os.dup(_STDOUT)
+    devnull = os.open(os.devnull, os.O_RDONLY)
+    os.dup2(devnull, _STDIN)
+    os.dup2(_STDERR, _STDOUT)
+    os.close(devnull)
+    return Channel(os.fdopen(reader, "rb"), os.fdopen(writer, "wb"))
+
+
+def _add_to_path(directory: str) -> None:
+    """Make an application importable, ahead of the server's packages if they share an environment."""
+    sys.path.insert(0, directory)
+    for name in _SERVER_PACKAGES:
+        # A folder without __init__.py would lose to a regular package anywhere on the path.
+        if (spec := PathFinder.find_spec(name, [directory])) and spec.origin is None:
+            installed = PathFinder.find_spec(name)
+            root = (
+                os.path.dirname(os.path.dirname(installed.origin)) if installed and installed.origin else ""
+            )
+            if root and os.path.isdir(os.path.join(root, "runlane")):
+                sys.modules[name] = module_from_spec(spec)
+
+
+def _load(config: dict[str, Any]) -> dict[str, WorkHandler[Any]]:
+    if config["version"] != PROTOCOL_VERSION:
+        raise PermanentError(
+            "This runlane-sdk does not match the server. Reinstall it from the server's sdk/."
+        )
+    if limit := config["memory_limit_mb"] * _MIB:
+        with suppress(ValueError):  # The inherited limit is already lower.
+            resource.setrlimit(resource.RLIMIT_DATA, (limit, limit))
+    output = logging.StreamHandler()
+    output.setFormatter(_RecordFormatter())
+    logging.basicConfig(level=logging.INFO, handlers=[output])
+    logging.captureWarnings(True)
+    if config["is_application"]:
+        _add_to_path(os.getcwd())
+    return find_handlers(config["modules"])
+
+
+def serve(config_json: str) -> None:
+    """Import the handlers, then run attempts until the process is killed."""
+    config = json.loads(config_json)
+    channel = open_channel()
+    restore_signals_in_forks()
+    loop = asyncio.new_event_loop()
+    asyncio.set_event_loop(loop)
+    try:
+        handlers = _load(config)
+        kinds = tuple(each.kind.spec for each in handlers.values()) if config["is_application"] else ()
+    except BaseException as error:  # noqa: BLE001  # Application code can raise anything.
+        channel.send(build_failure(error))
+        os._exit(1)
+    asyncio.set_event_loop(loop)
+    attempts: asyncio.Queue[Attempt] = asyncio.Queue()
+    listener = threading.Thread(target=_listen, args=(channel, loop, attempts), daemon=True)
+    listener.start()
+    baseline = Baseline(loop, config["recycle_memory_mb"])
+    channel.send(ReadyMessage(kinds=kinds, statements=frozenset(Statement.declared)))
+    retire = ""
+    while not retire:
+        outcome = loop.run_until_complete(attempts.get()).run(handlers)
+        retire = outcome.retire or baseline.restore()
+        channel.send(outcome.model_copy(update={"retire": retire}))
+    listener.join()

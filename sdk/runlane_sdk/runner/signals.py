@@ -1,0 +1,44 @@
+"""Signal handling of handler processes and their forks."""
+
+import os
+import signal
+import threading
+from types import FrameType
+from typing import Final
+
+_STOP_SIGNALS: Final = (signal.SIGINT, signal.SIGTERM, signal.SIGHUP)
+
+
+def ignore_stop_signals() -> None:
+    """Ignore stop signals, which service managers send to all processes, so that the worker can drain.
+
+    Uses a no-op handler, because programs that handlers start would inherit SIG_IGN.
+    """
+    for signum in _STOP_SIGNALS:
+        signal.signal(signum, _ignore_signal)
+
+
+def _ignore_signal(_signal: int, _frame: FrameType | None) -> None:
+    pass
+
+
+def restore_signals_in_forks() -> None:
+    """Restore default signal handling in forks, or `multiprocessing` could not terminate them.
+
+    Signals are blocked during the fork so that an early one is not lost.
+    """
+    forking = threading.local()
+
+    def block() -> None:
+        forking.mask = signal.pthread_sigmask(signal.SIG_BLOCK, _STOP_SIGNALS)
+
+    def unblock() -> None:
+        signal.pthread_sigmask(signal.SIG_SETMASK, forking.mask)
+
+    def restore_defaults() -> None:
+        for signum in _STOP_SIGNALS:
+            if signal.getsignal(signum) is _ignore_signal:
+                signal.signal(signum, signal.SIG_DFL)
+        unblock()
+
+    os.register_at_fork(before=block, after_in_parent=unblock, after_in_child=restore_defaults)

@@ -1,0 +1,136 @@
+"""A pytest plugin that runs handlers in the test's process, without a server."""
+
+import asyncio
+import inspect
+import json
+from collections.abc import Awaitable, Callable, Iterator
+from concurrent.futures import Future, ThreadPoolExecutor
+from contextvars import copy_context
+from dataclasses import dataclass, field
+from typing import Any, Unpack
+from uuid import UUID, uuid4
+
+import pytest
+
+from runlane_sdk.client import EnqueueOptions, ItemHandle
+from runlane_sdk.effects import ArgsT, AttemptEffects, Function, ResultT, to_json
+from runlane_sdk.handlers import CurrentItem, HandlerContext, WorkHandler, use_context
+from runlane_sdk.kinds import Payload
+from runlane_sdk.protocol import CallMessage, ExtendMessage, ProgressMessage, UsageMessage, build_success
+from runlane_sdk.tasks import QUEUE_OVERRIDES
+
+
+@dataclass
+class RecordedAttempt:
+    """A successful attempt. Payloads, arguments and results are JSON values."""
+
+    id: UUID
+    kind: str
+    payload: dict[str, Any]
+    options: EnqueueOptions
+    result: Any
+    usage: dict[str, float]
+    progress: list[tuple[str, int | None, int | None]]
+    follow_ups: list[tuple[str, Any]]  # Kind and payload.
+    events: list[tuple[str, Any]]  # Name and data.
+    writes: list[tuple[str, Any]]  # SQL or writer name, and arguments.
+
+
+@dataclass
+class _Link:
+    functions: dict[str, Callable[[str], str]]
+    progress: list[tuple[str, int | None, int | None]] = field(default_factory=list)
+    is_stopped: bool = False
+
+    def send(self, message: ProgressMessage | UsageMessage) -> None:
+        if isinstance(message, ProgressMessage):
+            self.progress.append((message.note, message.done, message.total))
+
+    def request(self, message: ExtendMessage | CallMessage) -> Future[Any]:
+        reply: Future[Any] = Future()
+        if isinstance(message, ExtendMessage):
+            reply.set_result(True)
+        elif message.name in self.functions:
+            reply.set_result(self.functions[message.name](message.args))
+        else:
+            raise LookupError(f"Provide the function {message.name} with runlane_queue.stub().")
+        return reply
+
+
+class InlineQueue:
+    """A queue that runs each item as it is enqueued, passing its payload and result through JSON.
+
+    A handler's exception is raised by `enqueue`. Follow-ups, events and writes are only recorded.
+    """
+
+    def __init__(self, wait: Callable[[Awaitable[Any]], Any]) -> None:
+        self.attempts: list[RecordedAttempt] = []
+        self._wait = wait
+        self._workspace_id = uuid4()
+        self._functions: dict[str, Callable[[str], str]] = {}
+
+    def stub(self, function: Function[ArgsT, ResultT], run: Callable[[ArgsT], ResultT]) -> None:
+        """Answer a handler's `context.call` with `run`."""
+        self._functions[function.name] = lambda args: function.result.encode(run(function.args.decode(args)))
+
+    def enqueue(
+        self, kind: WorkHandler[Any], payload: Payload, **options: Unpack[EnqueueOptions]
+    ) -> ItemHandle[Any]:
+        for earlier in self.attempts:
+            if "key" in options and earlier.options.get("key") == options["key"]:
+                return ItemHandle(earlier.id, self)
+        text = to_json(kind.kind.dump(payload), "payload")
+        item = CurrentItem(uuid4(), self._workspace_id, kind.kind.name, kind.kind.parse(text), attempt=1)
+        link, effects = _Link(self._functions), AttemptEffects()
+        context = HandlerContext(item, link, effects)
+        with use_context(context):
+            value = kind.run(context)
+            success = build_success(self._wait(value) if inspect.isawaitable(value) else value, effects)
+        self.attempts.append(
+            RecordedAttempt(
+                item.id,
+                item.kind,
+                json.loads(text),
+                options,
+                result=json.loads(success.result),
+                usage=dict(effects.usage),
+                progress=link.progress,
+                follow_ups=[(each.kind, json.loads(each.payload)) for each in success.follow_ups],
+                events=[(each.name, json.loads(each.data)) for each in success.events],
+                writes=[(each.name, json.loads(each.args)) for each in success.writes],
+            )
+        )
+        return ItemHandle(item.id, self)
+
+    def result(self, item_id: UUID, timeout: float | None = None) -> Any:
+        return {attempt.id: attempt.result for attempt in self.attempts}[item_id]
+
+
+@pytest.fixture(scope="session")
+def runlane_event_loop() -> Iterator[asyncio.AbstractEventLoop]:
+    """One loop for all async handlers, as in a worker, so that they can share clients."""
+    loop = asyncio.new_event_loop()
+    yield loop
+    loop.close()
+
+
+@pytest.fixture
+def runlane_queue(runlane_event_loop: asyncio.AbstractEventLoop) -> Iterator[InlineQueue]:
+    """Redirect every task's `enqueue` to an `InlineQueue`."""
+
+    async def resolve(awaitable: Awaitable[Any]) -> Any:
+        return await awaitable
+
+    def wait(awaitable: Awaitable[Any]) -> Any:
+        # The shared loop is busy if an async handler enqueues another. The test's thread may have a loop too.
+        run: Callable[[Any], Any] = (
+            asyncio.run if runlane_event_loop.is_running() else runlane_event_loop.run_until_complete
+        )
+        context = copy_context()
+        with ThreadPoolExecutor(1) as thread:
+            return thread.submit(lambda: context.run(run, resolve(awaitable))).result()
+
+    queue = InlineQueue(wait)
+    QUEUE_OVERRIDES.append(queue)
+    yield queue
+    QUEUE_OVERRIDES.remove(queue)

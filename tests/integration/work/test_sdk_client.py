@@ -1,0 +1,91 @@
+"""The SDK's client against the real API."""
+
+from asyncio import to_thread
+from collections.abc import AsyncIterator
+from dataclasses import dataclass
+from datetime import date, timedelta
+
+import pytest
+
+from api.inventory import schemas
+from runlane.db.connection import Pool
+from runlane.work.registry import register_kinds
+from runlane_sdk import ApiError, Client, InvalidInput, WorkFailed, task
+from runlane_sdk.models import Finding
+from tests.support.api_harness import ApiHarness, Caller, served
+from tests.support.work.work_queue_harness import QueueHarness
+
+pytestmark = pytest.mark.integration
+
+
+@dataclass
+class Rendered:
+    day: date
+
+
+@task
+def render_doc(doc_id: str) -> Rendered:
+    return Rendered(date.fromisoformat(doc_id))
+
+
+@task(priority=7)
+def remind(day: date) -> None: ...
+
+
+@pytest.fixture
+async def client(api: ApiHarness, caller: Caller) -> AsyncIterator[Client]:
+    async with served(api.app) as url:
+        with Client(url, caller.key) as opened:
+            yield opened
+
+
+async def test_result_is_typed_and_survives_archiving(client: Client, pool: Pool, caller: Caller) -> None:
+    queue = QueueHarness(pool, caller.workspace_id)
+    first = await to_thread(lambda: render_doc.using(client).enqueue("a"))
+    second = await to_thread(lambda: render_doc.using(client, after=[first]).enqueue("b"))
+    with pytest.raises(TimeoutError):
+        await to_thread(first.result, 0.01)
+
+    await queue.fail(await queue.claim_one())
+    with pytest.raises(WorkFailed, match="failed: it broke"):
+        await to_thread(first.result)
+    with pytest.raises(WorkFailed, match=f"blocked by failed render_doc {first.id}"):
+        await to_thread(second.result)
+
+    await to_thread(client.retry_item, first.id)
+    await queue.complete(await queue.claim_one(), result={"day": "2026-01-02"})
+    await to_thread(client.cancel_item, second.id)
+    assert await queue.archive() == 2
+    assert await to_thread(first.result) == Rendered(date(2026, 1, 2))
+    with pytest.raises(WorkFailed, match="was cancelled"):
+        await to_thread(second.result)
+
+
+async def test_running_api_accepts_a_kind_once_it_is_registered(client: Client, pool: Pool) -> None:
+    configured = remind.using(client, key="once", delay=timedelta(days=1))
+    with pytest.raises(ApiError, match="--app") as unknown:
+        await to_thread(lambda: configured.enqueue(date.min))
+    assert (unknown.value.status, unknown.value.code) == (422, "kind.unknown")
+
+    async with pool.acquire() as conn:
+        await register_kinds(conn, [remind.kind])
+
+    first, again = [await to_thread(lambda: configured.enqueue(date.min)) for _ in range(2)]
+    assert first == again
+    assert await pool.fetchval("SELECT priority FROM work_items WHERE run_after > now()") == 7
+    with pytest.raises(ApiError, match="day: Input should match format: date"):
+        await to_thread(client.enqueue, "remind", {"day": "tomorrow"})
+
+
+async def test_run_is_started_listed_and_cancelled(client: Client) -> None:
+    with pytest.raises(InvalidInput, match="not found"):
+        await to_thread(client.start_run, "shop.example.com")
+    await to_thread(client.post, "/v1/targets", {"value": "shop.example.com"})
+
+    run = await to_thread(client.start_run, "shop.example.com", name="ours")
+    await to_thread(client.cancel_run, run.id)
+
+    assert (await to_thread(client.wait_for_run, run.id, 60)).status == "cancelled"
+    assert await to_thread(lambda: [each.name for each in client.runs(since=run.created_at)]) == ["ours"]
+    assert await to_thread(lambda: list(client.findings(run=run.id, severity="high"))) == []
+    assert Finding.model_fields.keys() <= schemas.Finding.model_fields.keys()

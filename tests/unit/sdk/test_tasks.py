@@ -1,0 +1,130 @@
+"""The decorators, handler discovery and the pytest helper."""
+
+import asyncio
+import re
+import subprocess
+import sys
+from datetime import date
+from types import ModuleType
+from typing import Annotated, Any, assert_type
+from uuid import UUID, uuid4
+
+import pytest
+from pydantic import BaseModel, Field
+
+from runlane_sdk import InvalidInput, Payload, WorkKind, current_context, handler, task, testing
+from runlane_sdk.handlers import find_handlers
+from runlane_sdk.rest import parse_sse
+from runlane_sdk.testing import InlineQueue
+from tests.support.paths import ROOT
+from tests.support.work import atomic_handlers
+
+runlane_queue, runlane_event_loop = testing.runlane_queue, testing.runlane_event_loop
+
+
+class Order(BaseModel):
+    id: UUID = Field(default_factory=uuid4)
+    day: date
+
+
+@task
+def echo(
+    order: Order, /, json: bytes = b"", *, copy: Annotated[int, Field(gt=0)] = 1
+) -> tuple[Order, bytes, int]:
+    return order, json, copy
+
+
+@task(name="renamed")
+async def loop_id() -> int:
+    current_context().progress("half", 1, 2)
+    return id(asyncio.get_running_loop())
+
+
+def test_arguments_and_results_keep_their_types(runlane_queue: InlineQueue) -> None:
+    order = Order(day=date.min)
+
+    result = assert_type(echo.enqueue(order, b"\xff").result(), tuple[Order, bytes, int])
+
+    assert result == echo(order, b"\xff") == (order, b"\xff", 1)
+    assert runlane_queue.attempts[0].payload.keys() == {"order", "json"}
+
+
+def test_invalid_argument_is_named() -> None:
+    with pytest.raises(InvalidInput, match="copy: Input should be greater than 0"):
+        echo.enqueue(Order(day=date.min), copy=0)
+
+
+async def test_async_tasks_share_a_loop_in_an_async_test(runlane_queue: InlineQueue) -> None:
+    assert assert_type(loop_id.enqueue().result(), int) == loop_id.enqueue().result()
+    assert [(each.kind, each.progress) for each in runlane_queue.attempts] == [
+        ("renamed", [("half", 1, 2)])
+    ] * 2
+
+
+def test_worker_functions_can_be_stubbed(runlane_queue: InlineQueue) -> None:
+    runlane_queue.stub(atomic_handlers.LOAD, lambda args: atomic_handlers.Document(args.name, b"abc"))
+
+    runlane_queue.enqueue(atomic_handlers.copy, atomic_handlers.Copy(name="a"))
+
+    assert runlane_queue.attempts[0].writes == [("save", {"name": "a", "body": "Y2Jh"})]
+
+
+def test_examples_in_the_guide_run(runlane_queue: InlineQueue) -> None:
+    page = (ROOT / "docs/guides/work-queue.md").read_text()
+    names: dict[str, Any] = {}
+    exec("".join(re.findall(r"^```python\n(.*?)^```$", page, re.DOTALL | re.MULTILINE)), names)  # noqa: S102
+
+    names["bill"].enqueue("ada", 5)
+
+    (attempt,) = runlane_queue.attempts
+    assert attempt.follow_ups == [("send_letter", {"to": "ada"})]
+    assert attempt.events == [("invoice.created", {"customer": "ada"})]
+    assert attempt.writes[0][1][1:] == ["ada", 5]
+
+
+def test_unusable_functions_are_rejected() -> None:
+    functions: list[Any] = [lambda *args: None, lambda **kwargs: None, lambda: (yield)]
+    for function in functions:
+        with pytest.raises(InvalidInput, match=r"cannot take|not yield"):
+            task(name="a")(function)
+    functions = [lambda: None, lambda a, b: None, 7]
+    for function in functions:
+        with pytest.raises(InvalidInput, match="one argument"):
+            handler(WorkKind(name="a", payload=Payload))(function)
+
+
+def test_kind_with_two_handlers_is_rejected(monkeypatch: pytest.MonkeyPatch) -> None:
+    monkeypatch.setitem(sys.modules, "shop", shop := ModuleType("shop"))
+    vars(shop).update(first=echo, alias=[echo])
+    assert find_handlers(["shop", "shop"]) == {"echo": echo}
+
+    vars(shop).update(second=task(name="echo")(lambda: None))
+    with pytest.raises(InvalidInput, match=r"shop\.alias and shop\.second"):
+        find_handlers(["shop"])
+
+
+def test_event_data_may_span_chunks_and_contain_unicode_line_separators() -> None:
+    stream = "event: event\r\nid: 7\ndata: a\u2028b\n\n".encode()
+
+    assert list(parse_sse(bytes([byte]) for byte in stream)) == [("event", "7", "a\u2028b")]
+
+
+def test_built_in_handler_process_imports_no_server_library() -> None:
+    from runlane.work.registry import BUILT_IN_MODULES
+
+    imports = ", ".join(["sys", "runlane_sdk.runner.child", *BUILT_IN_MODULES])
+    program = f"import {imports}; from runlane_sdk import *; print(*sys.modules)"
+
+    modules = subprocess.check_output([sys.executable, "-c", program], text=True).split()
+
+    assert {"sqlalchemy", "asyncpg", "temporalio", "httpx2", "structlog"} & set(modules) == set()
+
+
+def test_server_never_requires_the_unpublished_sdk() -> None:
+    for path in (
+        ROOT / "pyproject.toml",
+        ROOT / "Dockerfile",
+        *ROOT.glob("*.lock"),
+        *ROOT.glob("deploy/*.lock"),
+    ):
+        assert "runlane-sdk" not in path.read_text(), path
