@@ -179,3 +179,9 @@ def test_subfinder_refuses_internal_networks() -> None:
 
     with pytest.raises(BadTarget, match="internal names"):
         first_command("subfinder", APP_JOB, bound)
+
+
+def test_invalid_screenshot_options_are_rejected() -> None:
+    config = {"width": 1, "height": 600, "exclude_paths": ["admin"]}
+
+    assert set(config_errors("screenshot", config)) == {"width", "exclude_paths"}
