@@ -22,8 +22,8 @@ from api.health.routes import router as health
 from api.integrations.routes import router as integrations
 from api.inventory.routes import router as inventory
 from api.jobs.routes import router as jobs
+from api.lazy_app import LazyApp
 from api.limits.routes import router as limits
-from api.mcp.lazy_endpoint import LazyMcpEndpoint
 from api.middleware import BodyLimitMiddleware, RequestIdMiddleware
 from api.networks.routes import router as networks
 from api.notifications.routes import router as notifications
@@ -67,9 +67,11 @@ def create_app(settings: Settings) -> FastAPI:
     app.add_middleware(RequestIdMiddleware)
     app.include_router(health)
     app.include_router(_build_v1_router())
-    mcp = LazyMcpEndpoint(limit_bytes=settings.body_limit_bytes)
+    mcp = LazyApp("api.mcp.server:McpEndpoint", limit_bytes=settings.body_limit_bytes)
     app.router.routes.append(Route(names.MCP_PATH, mcp, methods=["POST"]))
-    app.add_route("/", lambda _request: RedirectResponse("docs"), include_in_schema=False)
+    for path in ("/", names.CONSOLE_PATH):
+        app.add_route(path, lambda _: RedirectResponse(f"{names.CONSOLE_PATH}/"), include_in_schema=False)
+    app.mount(names.CONSOLE_PATH, LazyApp("api.console.app:create_console"))
     openapi.install(app)
     return app
 

@@ -62,7 +62,7 @@ def get_principal(request: Request) -> Principal:
     caller = request.scope.get("state", {}).get("caller")
     if not isinstance(caller, Principal):
         raise _missing_key()
-    structlog.contextvars.bind_contextvars(key_id=str(caller.key_id), workspace_id=str(caller.workspace_id))
+    structlog.contextvars.bind_contextvars(key_id=str(caller.id), workspace_id=str(caller.workspace_id))
     return caller
 
 

@@ -45,7 +45,7 @@ class Access:
     @property
     def actor(self) -> Actor:
         """The caller as recorded in events."""
-        return Actor(str(self.principal.key_id), "api_key", self.traceparent)
+        return Actor(str(self.principal.id), self.principal.actor_type, self.traceparent)
 
     def audit_context(self, reason: str | None) -> AuditContext:
         return AuditContext(self.actor, self.principal.name, reason)
@@ -60,7 +60,9 @@ class PlatformAccess:
     workspace_id: None = None
 
     def audit_context(self, reason: str | None) -> AuditContext:
-        return AuditContext(Actor(str(self.principal.key_id), "api_key"), self.principal.name, reason)
+        return AuditContext(
+            Actor(str(self.principal.id), self.principal.actor_type), self.principal.name, reason
+        )
 
 
 def get_traceparent(request: Request) -> str | None:

@@ -53,6 +53,8 @@ class Resources:
     tails: TailHub
     events: FeedHub
     notifications: FeedHub
+    console_events: FeedHub
+    """Separate from `events`, so that open browser tabs cannot use up the streams of API clients."""
     transports: Mapping[IntegrationKind, Transport]
     """Used only to validate integration settings. The API sends nothing."""
     downloads: asyncio.Semaphore
@@ -92,6 +94,8 @@ async def open_resources(settings: Settings) -> AsyncIterator[Resources]:
         events, notifications = FeedHub(pool, BusFeed()), FeedHub(pool, NotificationFeed())
         stack.push_async_callback(events.close)
         stack.push_async_callback(notifications.close)
+        console_events = FeedHub(pool, BusFeed())
+        stack.push_async_callback(console_events.close)
         storage = Storage(settings.storage)
         yield Resources(
             settings,
@@ -109,6 +113,7 @@ async def open_resources(settings: Settings) -> AsyncIterator[Resources]:
             tails,
             events,
             notifications,
+            console_events,
             build_transports(
                 EgressPolicy.from_settings(settings.outbound_allowed_networks, settings.platform_urls)
             ),

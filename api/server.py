@@ -47,4 +47,5 @@ class _Server(uvicorn.Server):
         resources.tails.begin_shutdown()
         resources.events.begin_shutdown()
         resources.notifications.begin_shutdown()
+        resources.console_events.begin_shutdown()
         await super().shutdown(sockets)

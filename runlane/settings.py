@@ -84,6 +84,20 @@ class Settings(BaseSettings):
         25, ge=1, le=100, description="Maximum live log tails per workspace, out of 100 per API process."
     )
 
+    # Console
+    public_url: str = Field(
+        "",
+        pattern=r"^(https?://[^/?#\s]+/?)?$",
+        description="URL at which browsers reach the API, without a path. Must use HTTPS unless it is on "
+        "loopback. Defaults to the API URL.",
+    )
+    session_idle_minutes: int = Field(
+        60, ge=5, le=43_200, description="Minutes of inactivity after which a console session ends."
+    )
+    session_max_hours: int = Field(
+        12, ge=1, le=720, description="Maximum age of a console session, in hours."
+    )
+
     # Secrets and local state
     state_dir: Path = Field(
         Path(".runlane"), description="Directory for embedded server data and the worker credential."
@@ -309,6 +323,11 @@ class Settings(BaseSettings):
             self.work_recycle_items,
             self.work_idle_timeout_s,
         )
+
+    @property
+    def browser_url(self) -> str:
+        """URL at which browsers reach the API, without a trailing slash."""
+        return (self.public_url or self.api_url or f"http://127.0.0.1:{self.api_port}").rstrip("/")
 
     @property
     def gateway_address(self) -> str:

@@ -21,7 +21,7 @@ SearchText = Annotated[Printable, StringConstraints(min_length=1, max_length=253
 class TriageDecision(ResponseModel):
     """The most recent manual status change of a finding."""
 
-    by: str | None = Field(description="The name of the API key that made the change.")
+    by: str | None = Field(description="The name of the member or API key that made the change.")
     reason: str | None
     at: datetime
 
@@ -204,6 +204,7 @@ class ScopeQuery(PageQuery):
     port: list[Annotated[int, Field(ge=1, le=65_535)]] = Field(
         [], max_length=100, description="Filter by port. May be repeated."
     )
+    search: SearchText | None = Field(None, description="Part of a host, address, URL, name or banner.")
     product: SearchText | None = Field(None, description="Part of the service's product or `Server` header.")
     technology: SearchText | None = Field(None, description="Part of a technology's name and version.")
     title: SearchText | None = Field(None, description="Part of the service's page title.")
@@ -219,6 +220,7 @@ class ScopeQuery(PageQuery):
             product=self.product,
             technology=self.technology,
             title=self.title,
+            search=self.search,
         )
 
 

@@ -124,7 +124,7 @@ class FeedStream:
 
     async def _is_key_active(self) -> bool:
         async with self.resources.system_pool.acquire() as conn:
-            return await api_keys.is_key_active(conn, self.principal.key_id)
+            return await api_keys.is_key_active(conn, self.principal.id)
 
     def _encode(self, item: FeedItem) -> bytes:
         return format_sse_event(event=self.hub.feed.name, id=str(item.position), data_str=item.body.decode())

@@ -192,7 +192,7 @@ def _new_item(kinds: Mapping[str, AnyKind], item: NewWorkItem, access: Access) -
         run_after=item.run_after,
         delay=timedelta(seconds=item.delay_s),
         after=tuple(item.after),
-        provenance={"api_key": str(access.principal.key_id)},
+        provenance={access.principal.actor_type: str(access.principal.id)},
     )
 
 

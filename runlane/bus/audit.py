@@ -53,6 +53,8 @@ class AuditAction(StrEnum):
     LANE_RESUME = "lane.resume"
     LIMIT = "limit.set"
     LIMIT_REMOVE = "limit.remove"
+    MEMBER_REQUEST_REFUSED = "member.request_refused"
+    MEMBER_SIGN_IN = "member.sign_in"
     NETWORK = "network.save"
     NETWORK_CREATE = "network.create"
     NETWORK_DELETE = "network.delete"

@@ -12,7 +12,7 @@ from typing import Final
 from uuid import UUID
 
 import structlog
-from sqlalchemy import Update, bindparam, delete, select, update
+from sqlalchemy import Text, Update, bindparam, delete, select, update
 from sqlalchemy.dialects.postgresql import insert
 
 from runlane.bus import outbox
@@ -24,7 +24,7 @@ from runlane.db.connection import Connection
 from runlane.db.crud import require_found
 from runlane.db.pagination import Orders, Page, PageRequest, Statement, fetch_page
 from runlane.db.status_guards import status_in
-from runlane.db.tables import dead_letters
+from runlane.db.tables import dead_letters, members
 from runlane.events import EVENT_CATALOG, Actor, envelope
 from runlane.events.payloads.delivery import DeadLetterCreated, DeadLetterRedriven
 
@@ -209,6 +209,8 @@ async def finish_redrive(conn: Connection, row: DeadLetterRow, error: str | None
     redrives = await query.fetch_value(conn, statement.returning(dead_letters.c.redrives))
     if redrives is None:
         return
+    requester = (members.c.workspace_id == row.workspace_id, members.c.id.cast(Text) == row.requested_by)
+    actor_type = "member" if await query.exists(conn, members, *requester) else "api_key"
     payload = DeadLetterRedriven(
         letter_id=row.id,
         lane=row.lane,
@@ -224,7 +226,7 @@ async def finish_redrive(conn: Connection, row: DeadLetterRow, error: str | None
         workspace_id=row.workspace_id,
         subject=names.dead_letter_subject(row.id),
         ordinal=redrives,
-        actor=Actor(row.requested_by, "api_key") if row.requested_by else None,
+        actor=Actor(row.requested_by, actor_type) if row.requested_by else None,
     )
     await outbox.insert(conn, [event])
 

@@ -8,7 +8,7 @@ if TYPE_CHECKING:
     from typer._click import Command, Context, HelpFormatter
 
 SECTIONS: Final = {
-    "Getting started": ("scan", "demo", "up", "down", "doctor"),
+    "Getting started": ("scan", "demo", "up", "sign-in", "down", "doctor"),
     "Targets": ("target", "group", "network", "project"),
     "Scans": ("run", "step", "job", "operation", "schedule"),
     "Results": ("report", "finding", "asset", "service", "url", "screenshot", "summary", "stats"),

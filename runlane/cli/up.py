@@ -13,11 +13,13 @@ from rich.table import Table
 from rich.text import Text
 
 from runlane.cli.client import PROFILE_FILE
+from runlane.cli.commands.keys import LOCAL_MEMBER, create_sign_in_link
 from runlane.cli.errors import Cause, CommandError, ExitCode
 from runlane.cli.output import note
 from runlane.cli.platform import Platform, PlatformOptions, open_platform, until_interrupted
 from runlane.core.errors import Conflict
 from runlane.logs import configure
+from runlane.workspaces.members import OPERATORS
 
 if TYPE_CHECKING:
     from runlane.embedded.process_monitor import ProcessStatus
@@ -45,15 +47,18 @@ async def run_up(state_dir: Path, networks: tuple[str, ...], *, is_detached: boo
 async def _run(options: PlatformOptions, *, is_detached: bool) -> None:
     note(f"Starting servers and processes in {options.state_dir}…")
     async with open_platform(options, os.environ) as platform:
-        _print_endpoints(platform)
+        await _print_endpoints(platform)
         if is_detached:
             platform.stack.detach()
         else:
             await _show(platform)
 
 
-def _print_endpoints(platform: Platform) -> None:
+async def _print_endpoints(platform: Platform) -> None:
     profile = platform.profile
+    link = await create_sign_in_link(platform.settings, profile.workspace_id, LOCAL_MEMBER, OPERATORS)
+    note(f"Console       {link}")
+    note("              The link works once. Get another with `runlane sign-in`.")
     note(f"API           {profile.api_url}/v1")
     note(f"CLI profile   {platform.settings.state_dir / PROFILE_FILE}")
     note(f"Temporal UI   {profile.temporal_ui_url}")

@@ -5,6 +5,7 @@ Each is defined only here, so that its producers and consumers are easy to find.
 
 from collections.abc import Callable
 from typing import Final
+from urllib.parse import quote
 from uuid import UUID, uuid5
 
 from runlane.core.errors import Invalid
@@ -76,6 +77,7 @@ WORKER_INCARNATION_HEADER: Final = "X-Runlane-Incarnation"
 GATEWAY_INCARNATION_KEY: Final = "runlane-incarnation"
 """The gRPC metadata equivalent of `WORKER_INCARNATION_HEADER`."""
 REQUEST_ID_HEADER: Final = "X-Request-Id"
+CONSOLE_PATH: Final = "/console"
 MCP_PATH: Final = "/mcp/full"
 """The MCP endpoint. Source: work queue specification, "Inspect and retry failed work"."""
 WORKER_PROTOCOL: Final = 1
@@ -123,6 +125,11 @@ def _is_uuid(name: str) -> bool:
     except ValueError:
         return False
     return True
+
+
+def run_workflow_url(ui_url: str, namespace: str, run_id: UUID) -> str:
+    """Return the run's page in the Temporal Web UI."""
+    return f"{ui_url.rstrip('/')}/namespaces/{namespace}/workflows/{quote(run_workflow_id(run_id), safe='')}"
 
 
 def run_workflow_id(run_id: UUID) -> str:
@@ -181,6 +188,7 @@ def _subject_builder(prefix: str) -> Callable[[UUID | str], str]:
 
 
 # CloudEvents subjects: `job_subject(job_id)` returns "job/<id>".
+member_subject: Final = _subject_builder("member/")
 api_key_subject: Final = _subject_builder("api_key/")
 asset_subject: Final = _subject_builder("asset/")
 blackout_subject: Final = _subject_builder("blackout/")

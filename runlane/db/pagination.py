@@ -9,7 +9,7 @@ from typing import Any, Final, Generic, TypeAlias
 from uuid import UUID
 
 import orjson
-from sqlalchemy import ColumnElement, Select, tuple_
+from sqlalchemy import BigInteger, ColumnElement, Select, tuple_
 
 from runlane.core.errors import Invalid
 from runlane.db import query
@@ -18,7 +18,6 @@ from runlane.db.query import RowT
 
 MAX_LIMIT: Final = 200
 _MAX_CURSOR: Final = 2_000
-_MAX_INTEGER: Final = 2**31
 _YEARS: Final = range(1970, 9000)
 
 
@@ -112,10 +111,11 @@ def _read_value(value: object, column: SortKey) -> object:
         if moment.tzinfo is None or moment.year not in _YEARS:
             raise ValueError("The timestamp has no time zone or is out of range.")
         return moment
+    maximum = 2**63 if isinstance(column.type, BigInteger) else 2**31
     match value:
         case str() if kind is str and "\0" not in value:
             return value
-        case int() if kind is int and not isinstance(value, bool) and abs(value) < _MAX_INTEGER:
+        case int() if kind is int and not isinstance(value, bool) and abs(value) < maximum:
             return value
         case _:
             raise TypeError("The value does not match the column's type.")

@@ -97,7 +97,10 @@ SELECT w.id AS workspace_id, k.name
 FROM unnest($1::uuid[]) u (id)
 JOIN workspaces w ON w.id = u.id AND w.deleted_at IS NULL
 CROSS JOIN LATERAL (
-  SELECT DISTINCT name FROM api_keys
+  SELECT m.subject AS name FROM members m JOIN permission_groups g ON g.id = m.permission_group_id
+  WHERE m.workspace_id = w.id AND m.removed_at IS NULL AND g.scopes && $2::text[]
+  UNION
+  SELECT name FROM api_keys
   WHERE workspace_id = w.id AND scopes && $2::text[] AND revoked_at IS NULL
     AND (expires_at IS NULL OR expires_at > clock_timestamp())
 ) k
@@ -157,7 +160,9 @@ async def save_rule(conn: Connection, rule: NewRule, audit: AuditContext) -> Rul
     groups = await pin_groups(conn, workspace_id, [rule.group] if rule.group is not None else [])
     eligible = {row["name"] for row in await conn.fetch(_RECIPIENTS, [workspace_id], RECIPIENT_SCOPES)}
     if unknown := sorted(set(rule.recipients) - eligible):
-        detail = f"Unknown recipient {unknown[0]!r}. Use the name of an active key with `notifications:read`."
+        detail = (
+            f"Unknown recipient {unknown[0]!r}. Use the name of a member or key with `notifications:read`."
+        )
         raise Invalid(detail, code="notification.recipient", fields={"recipients": detail})
     await RULE_QUOTA.reserve(conn, workspace_id, notification_rules.c.name != rule.name)
     values = {

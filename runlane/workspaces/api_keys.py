@@ -12,7 +12,7 @@ from collections.abc import Collection
 from dataclasses import asdict, dataclass, replace
 from datetime import datetime, timedelta
 from enum import StrEnum
-from typing import Final
+from typing import Final, Literal
 from uuid import UUID
 
 from sqlalchemy import and_, bindparam, func, or_, select, update
@@ -25,7 +25,7 @@ from runlane.db import query
 from runlane.db.connection import Connection
 from runlane.db.crud import require_found
 from runlane.db.tables import api_keys, internal_networks, workspaces
-from runlane.events import EVENT_CATALOG, Leaf, envelope
+from runlane.events import EVENT_CATALOG, Actor, Leaf, envelope
 from runlane.events.leaf import PayloadT
 from runlane.events.payloads.administration import ApiKeyCreated, ApiKeyRevoked, ApiKeyRotated
 
@@ -57,6 +57,7 @@ class Scope(StrEnum):
     INTEGRATIONS_WRITE = "integrations:write"
     WORK_ITEMS_READ = "work_items:read"
     WORK_ITEMS_WRITE = "work_items:write"
+    WORKSPACE_ADMIN = "workspace:admin"
     WORKER_JOIN = "worker:join"
     PLATFORM_ADMIN = "platform:admin"
 
@@ -124,22 +125,39 @@ class ApiKeyRow:
 
 @dataclass(frozen=True, slots=True)
 class Principal:
-    """The authenticated key behind a request."""
+    """The API key or member behind a request."""
 
-    key_id: UUID
+    id: UUID
     workspace_id: UUID | None
     name: str
     scopes: frozenset[str]
     network_id: UUID | None = None
     """The network that workers enrolled with this key are bound to."""
+    actor_type: Literal["api_key", "member"] = "api_key"
 
     def has(self, scope: Scope) -> bool:
         return scope in self.scopes or (ALL_SCOPES in self.scopes and scope not in _EXPLICIT_SCOPES)
 
     def require(self, scope: Scope) -> None:
-        """Raise `key.scope` unless the key has the scope."""
-        if not self.has(scope):
-            raise Forbidden(f"This request needs an API key with the scope '{scope}'.", code="key.scope")
+        """Raise `key.scope` or `member.scope` unless the caller has the scope."""
+        if self.has(scope):
+            return
+        if self.actor_type == "member":
+            detail = f"You need the permission '{scope}'. Ask an administrator to grant it."
+            raise Forbidden(detail, code="member.scope")
+        raise Forbidden(f"This request needs an API key with the scope '{scope}'.", code="key.scope")
+
+    @property
+    def grantable_scopes(self) -> list[str]:
+        """The scopes that the caller may give to a key or member: those that they have themselves."""
+        held = [s for s in Scope if self.has(Scope.WORKERS_WRITE if s is Scope.WORKER_JOIN else s)]
+        return [*self.scopes & {ALL_SCOPES}, *held]
+
+    def require_grantable(self, scopes: Collection[str]) -> None:
+        """Raise `scope.not_grantable` unless all scopes are in `grantable_scopes`."""
+        if missing := sorted(set(scopes).difference(self.grantable_scopes)):
+            detail = f"You cannot manage the scope {missing[0][:64]!r}, because you do not have it."
+            raise Forbidden(detail, code="scope.not_grantable", fields={"scopes": detail})
 
 
 def hash_secret(secret: str, pepper: bytes) -> bytes:
@@ -155,7 +173,7 @@ def check_pepper(pepper: str) -> bytes:
     return pepper.encode()
 
 
-async def create_key(conn: Connection, key: NewKey, pepper: bytes) -> CreatedKey:
+async def create_key(conn: Connection, key: NewKey, pepper: bytes, actor: Actor | None = None) -> CreatedKey:
     """Create a key in the caller's transaction. Not idempotent.
 
     Raises:
@@ -182,7 +200,7 @@ async def create_key(conn: Connection, key: NewKey, pepper: bytes) -> CreatedKey
     if key.workspace_id is not None and not set(scopes).isdisjoint(RECIPIENT_SCOPES):
         await _check_recipient_limit(conn, key.workspace_id)
     payload = ApiKeyCreated(key_id=key_id, name=key.name, scopes=tuple(scopes))
-    await _emit(conn, EVENT_CATALOG.api_key.created, payload, key.workspace_id, key_id)
+    await _emit(conn, EVENT_CATALOG.api_key.created, payload, key.workspace_id, key_id, actor)
     return CreatedKey(key_id, plaintext)
 
 
@@ -218,7 +236,9 @@ async def is_key_active(conn: Connection, key_id: UUID) -> bool:
     return await query.fetch_value(conn, _ACTIVE_KEY_BY_ID, key_id=key_id) is not None
 
 
-async def rotate_key(conn: Connection, key_id: UUID, overlap_s: float, pepper: bytes) -> CreatedKey:
+async def rotate_key(
+    conn: Connection, key_id: UUID, overlap_s: float, pepper: bytes, actor: Actor | None = None
+) -> CreatedKey:
     """Create a successor with the same scopes and lifetime, and expire the old key after `overlap_s` seconds.
 
     Not idempotent. Runs in the caller's transaction and raises `key.not_found` unless the key is active.
@@ -234,7 +254,9 @@ async def rotate_key(conn: Connection, key_id: UUID, overlap_s: float, pepper: b
     row = await conn.fetchrow(*query.to_sql(statement))
     row = require_found(row, "key", key_id, "List active keys with `runlane key list`.")
     expires_at = None if row["lifetime"] is None else row["now"] + row["lifetime"]
-    successor = await create_key(conn, replace(query.to_row(row, NewKey), expires_at=expires_at), pepper)
+    successor = await create_key(
+        conn, replace(query.to_row(row, NewKey), expires_at=expires_at), pepper, actor
+    )
     payload = ApiKeyRotated(
         key_id=key_id,
         name=row["name"],
@@ -242,12 +264,12 @@ async def rotate_key(conn: Connection, key_id: UUID, overlap_s: float, pepper: b
         expires_at=row["expires_at"].isoformat(),
     )
     leaf = EVENT_CATALOG.workspace.api_key.rotated
-    await _emit(conn, leaf, payload, row["workspace_id"], key_id, ordinal=str(successor.key_id))
+    await _emit(conn, leaf, payload, row["workspace_id"], key_id, actor, ordinal=str(successor.key_id))
     return successor
 
 
-async def list_keys(conn: Connection) -> list[ApiKeyRow]:
-    """List the active keys of all workspaces and the platform, oldest first."""
+async def list_keys(conn: Connection, workspace_id: UUID | None = None) -> list[ApiKeyRow]:
+    """List the active keys of one workspace, or by default of all and the platform, oldest first."""
     workspace = func.coalesce(workspaces.c.name, "(platform)")
     columns = query.columns(api_keys, ApiKeyRow, workspace=workspace, network=internal_networks.c.name)
     statement = (
@@ -255,16 +277,18 @@ async def list_keys(conn: Connection) -> list[ApiKeyRow]:
         .with_only_columns(*columns)
         .order_by(api_keys.c.created_at, api_keys.c.id)
     )
+    if workspace_id is not None:
+        statement = statement.where(api_keys.c.workspace_id == workspace_id)
     return await query.fetch_all(conn, statement, ApiKeyRow)
 
 
-async def revoke_key(conn: Connection, key_id: UUID) -> bool:
+async def revoke_key(conn: Connection, key_id: UUID, actor: Actor | None = None) -> bool:
     """Revoke a key in the caller's transaction. Return False if it is unknown or already revoked."""
     revoke = update(api_keys).filter_by(id=key_id, revoked_at=None).values(revoked_at=query.clock_timestamp())
     rows = await query.fetch_records(conn, revoke.returning(api_keys.c.workspace_id, api_keys.c.name))
     for workspace_id, name in rows:
         payload = ApiKeyRevoked(key_id=key_id, name=name)
-        await _emit(conn, EVENT_CATALOG.api_key.revoked, payload, workspace_id, key_id)
+        await _emit(conn, EVENT_CATALOG.api_key.revoked, payload, workspace_id, key_id, actor)
     return bool(rows)
 
 
@@ -283,11 +307,14 @@ async def _emit(
     payload: PayloadT,
     workspace_id: UUID | None,
     key_id: UUID,
+    actor: Actor | None,
     *,
     ordinal: int | str = 0,
 ) -> None:
     """Emit an event about a key. Platform keys have no events, because every event needs a workspace."""
     if workspace_id is not None:
         subject = names.api_key_subject(key_id)
-        event = envelope(leaf, payload, workspace_id=workspace_id, subject=subject, ordinal=ordinal)
+        event = envelope(
+            leaf, payload, workspace_id=workspace_id, subject=subject, ordinal=ordinal, actor=actor
+        )
         await outbox.insert(conn, [event])

@@ -1,4 +1,4 @@
-"""Commands for API keys and workspaces. They connect directly to the database and need no API key."""
+"""Commands for API keys, sign-in links and workspaces. They use the database and need no API key."""
 
 import asyncio
 from collections.abc import Awaitable, Callable
@@ -9,7 +9,7 @@ from uuid import UUID
 
 import typer
 
-from runlane.cli.client import state_dir
+from runlane.cli.client import PROFILE_FILE, read_profile, state_dir
 from runlane.cli.errors import CommandError, ExitCode
 from runlane.cli.options import Allow, JsonFlag
 from runlane.cli.output import Column, print_created, print_json, print_resource, print_result, print_rows
@@ -31,6 +31,9 @@ _WORKSPACE_COLUMNS: Final = (
     Column("ID", "id"), Column("NAME", "name"), Column("ALLOWED NETWORKS", "allowed_networks"),
     Column("SHARED WORKERS", "allow_shared"), Column("MAX OPEN RUNS", "max_open_runs"),
 )  # fmt: skip
+
+LOCAL_MEMBER: Final = "admin"
+"""The member that `runlane up` creates."""
 
 Key = Annotated[UUID, typer.Argument(help="Key ID, from `runlane key list`.")]
 
@@ -157,6 +160,39 @@ def list_workspaces(as_json: JsonFlag = False) -> None:
         print_json({"items": found})
     else:
         print_rows(found, _WORKSPACE_COLUMNS)
+
+
+def sign_in(
+    member: Annotated[str, typer.Argument(help="The member's email address or user name.")] = LOCAL_MEMBER,
+    workspace: Annotated[str, typer.Option("--workspace", "-w", help="Name or ID.")] = "default",
+    group: Annotated[
+        str | None,
+        typer.Option("--group", help="Put the member in this group: viewers, analysts, admins or operators."),
+    ] = None,
+    as_json: JsonFlag = False,
+) -> None:
+    """Print a one-time link that signs a member in to the web console."""
+    settings = _load_settings()
+    if not settings.api_url and (profile := read_profile(state_dir() / PROFILE_FILE)):
+        settings = settings.model_copy(update={"api_url": profile.api_url})
+    url = asyncio.run(create_sign_in_link(settings, workspace, member, group))
+    print_created({"url": url}, url, "The link works once and expires in one hour.", as_json=as_json)
+
+
+async def create_sign_in_link(settings: "Settings", workspace: str, subject: str, group: str | None) -> str:
+    """Return a sign-in link for a member. With a `group`, first add or move the member to it."""
+    from runlane.workspaces import api_keys, members, sessions
+    from runlane.workspaces import service as workspace_service
+
+    async def operation(conn: "Connection") -> str:
+        pepper = api_keys.check_pepper(settings.key_pepper.get_secret_value())
+        workspace_id = await workspace_service.find_workspace(conn, workspace)
+        if group is not None:
+            await members.save_member(conn, workspace_id, subject, group)
+        member = await members.find_member(conn, workspace_id, subject)
+        return await sessions.create_link(conn, member, settings.browser_url, pepper)
+
+    return await in_transaction(settings, operation)
 
 
 def _load_settings() -> "Settings":

@@ -1,7 +1,6 @@
 """The `runlane run` commands."""
 
 from typing import Annotated
-from urllib.parse import quote
 from uuid import UUID
 
 import typer
@@ -359,6 +358,4 @@ def _temporal_url(run_id: str) -> str | None:
     profile = load_profile()
     if not profile.temporal_ui_url:
         return None
-    workflow_id = quote(names.run_workflow_id(UUID(run_id)), safe="")
-    base_url = profile.temporal_ui_url.rstrip("/")
-    return f"{base_url}/namespaces/{profile.temporal_namespace}/workflows/{workflow_id}"
+    return names.run_workflow_url(profile.temporal_ui_url, profile.temporal_namespace, UUID(run_id))

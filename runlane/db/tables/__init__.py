@@ -95,6 +95,8 @@ from runlane.db.tables.tenancy import (
     members,
     permission_groups,
     secrets,
+    sessions,
+    sign_in_links,
     workspaces,
 )
 from runlane.db.tables.work import (
@@ -120,6 +122,7 @@ __all__ = [
     "project_assets", "project_scopes", "projects", "rate_shares", "rate_waiters", "rates", "run_needs",
     "run_observations", "run_shards", "run_steps",
     "run_targets", "schedule_firings", "schedules", "screenshots", "secrets",
+    "sessions", "sign_in_links",
     "target_group_members", "target_groups", "target_summaries", "targets", "technologies", "tools",
     "uploads", "url_observations", "urls", "vulnerabilities", "work_attempts", "work_dead_letters",
     "work_item_archive", "work_item_details", "work_item_edges", "work_items",

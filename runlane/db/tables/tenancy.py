@@ -4,8 +4,10 @@ import sqlalchemy as sa
 from sqlalchemy.dialects.postgresql import ARRAY, CIDR, JSONB
 
 from runlane.db.tables.base import (
+    NOW,
     Timestamp,
     created_at,
+    index,
     nullable,
     required,
     table,
@@ -53,6 +55,34 @@ members = table(
     unique("workspace_id", "id"),
     unique("workspace_id", "subject"),
     tenant_fk("permission_group_id", "permission_groups", ondelete="SET NULL"),
+)
+
+# A member's sign-in to the console.
+sessions = table(
+    "sessions",
+    uuid_pk(),
+    workspace_id(),
+    required("member_id", sa.Uuid),
+    required("digest", sa.LargeBinary),  # HMAC-SHA256 of the cookie's token.
+    created_at(),
+    required("active_at", Timestamp, default=NOW),  # The last request, not counting live updates.
+    required("expires_at", Timestamp),
+    unique("digest"),
+    tenant_fk("member_id", "members", ondelete="CASCADE"),
+    index("sessions_by_member", "workspace_id, member_id"),
+)
+
+# A one-time sign-in link, deleted when it is used.
+sign_in_links = table(
+    "sign_in_links",
+    uuid_pk(),
+    workspace_id(),
+    required("member_id", sa.Uuid),
+    required("digest", sa.LargeBinary),
+    required("expires_at", Timestamp),
+    unique("digest"),
+    tenant_fk("member_id", "members", ondelete="CASCADE"),
+    index("sign_in_links_by_member", "workspace_id, member_id"),
 )
 
 # An API key of a workspace or of the platform.

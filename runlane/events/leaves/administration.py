@@ -107,5 +107,5 @@ class ReportEvents(Branch):
 
 class AuditEvents(Branch):
     exported: Final = audited(
-        "audit.exported", admin.AuditExported, Severity.LOW, reserved="the audit log is only archived"
+        "audit.exported", admin.AuditExported, Severity.LOW, "runlane.workspaces.audit_trail"
     )

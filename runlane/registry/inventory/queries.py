@@ -39,6 +39,10 @@ _LOCATION: Final = func.coalesce(
 )
 _TECHNOLOGY: Final = technologies.c.name + func.coalesce(" " + technologies.c.version, "")
 
+_SEARCHED: Final = frozenset(
+    {"addresses", "address", "url", "name", "check_id", "cve", "title", "banner", "product", "server"}
+)
+
 ASSET_ORDERS: Final[Orders] = {
     "created_at": (assets.c.id,),
     "last_seen": (assets.c.last_seen, assets.c.id),
@@ -80,6 +84,8 @@ class InventoryFilter:
     title: str | None = None
     check: str | None = None
     cve: str | None = None
+    search: str | None = None
+    """A case-insensitive part of the host name or of the entry's columns in `_SEARCHED`."""
 
 
 @dataclass(frozen=True, slots=True)
@@ -318,6 +324,11 @@ def _conditions(table: FromClause, workspace_id: UUID, filters: InventoryFilter)
         (assets.c.value, filters.host),
     )
     conditions = [column == value for column, value in optional if value is not None]
+    if filters.search is not None:
+        searched = (column for column in table.c if column.name in _SEARCHED)
+        conditions.append(
+            _contains(func.concat_ws(" ", assets.c.value, *searched, type_=Text), filters.search)
+        )
     if filters.run_id is not None:
         conditions.append(_is_seen_by(table, workspace_id, filters.run_id))
     return [

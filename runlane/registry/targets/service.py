@@ -125,6 +125,16 @@ async def create_target(
     return query.to_row(rows[0], TargetRow)
 
 
+async def find_target(
+    conn: Connection, workspace_id: UUID, value: str, network: str | None = None
+) -> TargetRow | None:
+    """Return the target that `value` normalizes to, if any. Rejects the same values as `create_target`."""
+    space = await get_address_space(conn, workspace_id, network)
+    parsed = parse_target(value, space.cidrs, is_bound=space.is_bound)
+    matches = (targets.c.value == parsed.value, targets.c.network_id == space.network_id)
+    return await query.fetch_optional(conn, select_targets(workspace_id).where(*matches), TargetRow)
+
+
 async def get_target(conn: Connection, workspace_id: UUID, target_id: UUID) -> TargetRow:
     """Return a target, or raise `target.not_found`."""
     statement = select_targets(workspace_id).where(targets.c.id == target_id)

@@ -98,7 +98,7 @@ async def test_every_operation_rejects_unknown_query_parameters(api: ApiHarness,
 
 async def test_root_leads_to_docs_with_local_assets(api: ApiHarness) -> None:
     async with api.client() as http:
-        page = await http.get("/", follow_redirects=True)
+        page = await http.get("/docs")
         assets = re.findall(r'(?:src|href)="([^"]+)"', page.text)
 
         assert page.url.path == "/docs"

@@ -1,0 +1,178 @@
+"""The console's ASGI application. It checks the session, permission and CSRF token for every route."""
+
+from dataclasses import replace
+from functools import partial
+from http import HTTPStatus
+from importlib import import_module
+from pkgutil import iter_modules
+
+import structlog
+from fastapi import Request, Response
+from starlette.exceptions import HTTPException
+from starlette.middleware.exceptions import ExceptionMiddleware
+from starlette.routing import Route, Router
+from starlette.types import ASGIApp
+
+from api.console import forms, pages, security
+from api.console.components import View
+from api.console.forms import Done, Form
+from api.console.rendering import get_path, read_values, redirect, render, serve_static
+from api.console.routing import ROUTES, ConsoleRoute, Context, find_parent
+from api.console.sign_in import ask_to_sign_in, sign_in
+from api.dependencies import Access, get_resources
+from api.middleware import get_request_id
+from api.notifications.routes import count_unread_notifications
+from api.problems import to_problem
+from api.schemas import RequestModel
+from runlane.bus.audit import AuditAction
+from runlane.core.errors import Forbidden, Invalid, Refused
+from runlane.db.connection import workspace_transaction
+from runlane.events import scrub_text
+from runlane.workspaces import sessions
+from runlane.workspaces.api_keys import Scope
+
+
+def load_routes() -> list[ConsoleRoute]:
+    """Import all page modules and return the routes that they register."""
+    for module in iter_modules(pages.__path__):
+        import_module(f"{pages.__name__}.{module.name}")
+    return ROUTES
+
+
+def create_console() -> ASGIApp:
+    """Build the application, to be mounted in the API."""
+    routes = [Route("/static/{name}", serve_static), Route("/sign-in", sign_in, methods=["GET", "POST"])]
+    routes += [
+        Route(route.path, partial(_dispatch, route), methods=["GET", "POST"] if route.is_action else ["GET"])
+        for route in load_routes()
+    ]
+    handlers = dict.fromkeys((HTTPException, Exception), _show_error)
+    return security.SecurityHeadersMiddleware(ExceptionMiddleware(Router(routes), handlers))
+
+
+async def _dispatch(route: ConsoleRoute, request: Request) -> Response:
+    resources = get_resources(request)
+    await resources.schema.require()
+    session = await security.load_session(request, is_activity=not security.is_background(request))
+    if session is None:
+        return await ask_to_sign_in(request)
+    request.state.session = session
+    structlog.contextvars.bind_contextvars(
+        member_id=str(session.member_id), workspace_id=str(session.workspace_id)
+    )
+    values = await read_values(request)
+    async with workspace_transaction(resources.api_pool, session.workspace_id) as conn:
+        context = Context(request, session, Access(conn, session.workspace_id, session.principal), values)
+        result = await _handle(route, context)
+    response = await result() if callable(result) and not isinstance(result, Response) else result
+    if not isinstance(response, Response):
+        raise TypeError(f"The handler of {route.path} returned {type(response).__name__}.")
+    return response
+
+
+async def _handle(route: ConsoleRoute, context: Context) -> object:
+    request = context.request
+    try:
+        if request.method == "POST" or security.is_background(request):
+            security.require_same_origin(request)
+        if route.scope:
+            context.access.principal.require(route.scope)
+    except Forbidden as error:
+        await _audit_refusal(route, context, error)
+        return await _show_error(request, error)
+    result = await route.handler(context, **request.path_params)
+    if isinstance(result, Form):
+        result = await (_submit if request.method == "POST" else _show_form)(route, context, result)
+    elif not context.is_query_parsed:
+        context.query(RequestModel)
+    if isinstance(result, View):
+        return await _show(
+            context, "page.html", view=result, is_live=result.is_live and request.method == "GET"
+        )
+    return result
+
+
+async def _submit(route: ConsoleRoute, context: Context, form: Form) -> Response | View:
+    request, values = context.request, context.values
+    try:
+        security.require_csrf_token(request, _value(context, "_csrf"))
+        # The count of a running scan changes, so compare with the number that the form showed.
+        shown = _value(context, "_count") or str(form.count)
+        if form.needs_typed_count and _value(context, "_typed").replace(",", "").strip() != shown:
+            raise forms.invalid_fields({"_typed": f"Type {form.count} to confirm."})
+        body = forms.parse(form.model, {field.name: values.get(field.name, ()) for field in form.fields})
+        async with context.access.conn.transaction():  # A savepoint, so that a rejected form changes nothing.
+            result = await form.submit(body)
+    except Refused as error:
+        await _audit_refusal(route, context, error)
+        return await _show_form(route, context, form, error)
+    if isinstance(result, Response | View):
+        return result
+    done = result if isinstance(result, Done) else Done(form.message)
+    response = redirect(done.path or _return_path(context))
+    response.background = context.background
+    security.set_cookie(request, response, "flash", done.message[:300], max_age_s=60)
+    return response
+
+
+async def _show_form(
+    route: ConsoleRoute, context: Context, form: Form, error: Refused | None = None
+) -> Response:
+    request = context.request
+    fields = [forms.describe(form.model, field) for field in form.fields]
+    if form.needs_typed_count:
+        fields.append(
+            forms.Field("_typed", "Count", f"Type {form.count} to confirm.", kind="text", is_required=True)
+        )
+    errors = forms.assign_errors(fields, error.fields) if error else {}
+    return await _show(
+        context,
+        "form.html",
+        error.status if error else HTTPStatus.OK,
+        route=route,
+        form=form,
+        fields=fields,
+        values=context.values,
+        error=scrub_text(error.detail) if error else "",
+        errors={name: scrub_text(message) for name, message in errors.items()},
+        back=_return_path(context),
+        csrf=security.csrf_token(request, security.get_cookie(request, security.SESSION_COOKIE)),
+    )
+
+
+async def _show(context: Context, template: str, status: int = 200, **variables: object) -> Response:
+    request = context.request
+    if context.can(Scope.NOTIFICATIONS_READ):
+        variables["unread"] = (await count_unread_notifications(context.access)).unread
+    flash = "" if security.is_background(request) else security.get_cookie(request, "flash")
+    response = render(request, template, status, flash=flash, **variables)
+    if flash:
+        security.set_cookie(request, response, "flash", "")
+    return response
+
+
+async def _show_error(request: Request, error: Exception) -> Response:
+    problem = to_problem(error, request.url.path)
+    if isinstance(error, Invalid) and request.method == "GET":
+        problem = replace(problem, status=HTTPStatus.BAD_REQUEST)
+    response = render(
+        request, "error.html", problem.status, problem=problem.as_json(get_request_id(request.scope))
+    )
+    response.headers.update(problem.headers)
+    return response
+
+
+async def _audit_refusal(route: ConsoleRoute, context: Context, error: Refused) -> None:
+    if isinstance(error, Forbidden) and context.request.method == "POST":
+        member, value = context.session.member, f"{route.label} ({error.code})"
+        await sessions.record_member_action(
+            context.access.conn, member, AuditAction.MEMBER_REQUEST_REFUSED, value
+        )
+
+
+def _value(context: Context, name: str) -> str:
+    return context.values.get(name, [""])[0]
+
+
+def _return_path(context: Context) -> str:
+    return security.safe_return_path(_value(context, "_back"), find_parent(get_path(context.request)))

@@ -1,0 +1,206 @@
+"""The building blocks of pages. Each class is rendered by the macro of the same name in `components.html`.
+
+Paths are relative to the console's root. Links and actions that the member may not open are not rendered.
+A cell may hold text, a number, a time, None, one of the cell classes below, or a list of those.
+"""
+
+from collections.abc import Callable, Mapping, Sequence
+from dataclasses import KW_ONLY, dataclass, field
+from datetime import datetime
+from operator import attrgetter
+from typing import Any, Literal, TypeAlias
+
+from pydantic import BaseModel
+
+Tone: TypeAlias = Literal["idle", "busy", "good", "warn", "bad", "off"]
+
+_STATUSES: dict[Tone, str] = {
+    "busy": "running in_progress redrive_requested unread open new",
+    "good": "completed done online ok active resolved delivered redriven ran passed fixed",
+    "warn": "paused draining lagging timed_out lost missed blocking retry stale returned confirmed",
+    "bad": "failed failing down fatal tool_failed merge_failed offline blocked",
+    "off": "cancelled skipped revoked disabled false_positive gone closed deleted",
+}
+_TONES = {status: tone for tone, statuses in _STATUSES.items() for status in statuses.split()}
+
+
+@dataclass(frozen=True)
+class Link:
+    """A cell that links to a console page."""
+
+    text: object
+    path: str
+
+
+@dataclass(frozen=True)
+class ExternalLink:
+    """A cell that links to another site. Anything but an HTTP(S) URL is shown as text."""
+
+    url: str
+    text: str = ""
+
+
+@dataclass(frozen=True)
+class Status:
+    """A cell that shows a state by symbol, word and color."""
+
+    value: str
+
+    @property
+    def tone(self) -> Tone:
+        return _TONES.get(self.value, "idle")
+
+
+@dataclass(frozen=True)
+class Severity:
+    """A cell for a severity from `info` to `critical`."""
+
+    value: str
+
+
+@dataclass(frozen=True)
+class Mono:
+    """A cell for an identifier or command."""
+
+    text: object
+
+
+@dataclass(frozen=True)
+class Column:
+    """A table column. `value` is an attribute path or a function of the row."""
+
+    label: str
+    value: str | Callable[[Any], object]
+    size: Literal["xs", "s", "m", "auto"] = "auto"
+    sort: str | None = None
+
+    def cell(self, row: object) -> object:
+        return attrgetter(self.value)(row) if isinstance(self.value, str) else self.value(row)
+
+
+STATUS = Column("Status", lambda row: Status(row.status), "s")
+
+
+class Block:
+    """A section of a page."""
+
+
+@dataclass(frozen=True)
+class Table(Block):
+    """Rows in columns. Live updates match rows by `key`, which `bulk` actions receive as `ids`."""
+
+    rows: Sequence[Any]
+    columns: Sequence[Column]
+    _: KW_ONLY
+    title: str = ""
+    empty: str = ""
+    """The text to show without rows. A table that has neither is omitted."""
+    more: Link | None = None
+    key: str = "id"
+    bulk: Sequence[str] = ()
+    actions: Callable[[Any], Sequence[str]] | None = None
+    wrap: bool = False
+
+
+@dataclass(frozen=True)
+class Filters(Block):
+    """Controls for some fields of the page's query model. Other active filters appear as removable chips."""
+
+    model: type[BaseModel]
+    names: Sequence[str]
+    labels: Mapping[str, str] = field(default_factory=dict)
+
+
+@dataclass(frozen=True)
+class Pager(Block):
+    """Links to the first page and to the page at a keyset cursor."""
+
+    next: str | None
+
+
+@dataclass(frozen=True)
+class Facts(Block):
+    """Labeled cells. Empty ones are omitted."""
+
+    cells: Mapping[str, object]
+    title: str = "Details"
+
+
+@dataclass(frozen=True)
+class Text(Block):
+    """Prose, or preformatted text with a copy button. Other values appear as JSON, unless empty."""
+
+    title: str
+    value: object
+    is_prose: bool = False
+
+
+@dataclass(frozen=True)
+class Notice(Block):
+    text: object
+    tone: Tone = "idle"
+
+
+@dataclass(frozen=True)
+class Stat:
+    label: object
+    value: int
+    path: str
+
+
+@dataclass(frozen=True)
+class Stats(Block):
+    stats: Sequence[Stat]
+
+
+@dataclass(frozen=True)
+class Chart(Block):
+    """A bar chart of values by label."""
+
+    title: str
+    points: Mapping[str, int]
+
+
+@dataclass(frozen=True)
+class Row(Block):
+    """Blocks side by side."""
+
+    blocks: Sequence[Block]
+
+
+@dataclass(frozen=True)
+class Picture:
+    path: str
+    caption: Link
+    taken_at: datetime
+
+
+@dataclass(frozen=True)
+class Gallery(Block):
+    pictures: Sequence[Picture]
+    empty: str = ""
+
+
+@dataclass(frozen=True)
+class Output(Block):
+    """The live output of a job, streamed from `path`."""
+
+    path: str
+
+
+@dataclass(frozen=True)
+class View:
+    """A page. `actions` holds the paths of its buttons, whose labels come from their routes."""
+
+    title: str
+    blocks: Sequence[Block | None]
+    _: KW_ONLY
+    badges: Sequence[object] = ()
+    actions: Sequence[str | None] = ()
+    tabs: Sequence[Link] = ()
+    is_live: bool = True
+
+
+def id_link(collection: str, resource_id: object) -> Link | None:
+    """Link to a resource by the end of its id, because time-ordered ids all start alike."""
+    return Link(Mono(f"…{str(resource_id)[-8:]}"), f"{collection}/{resource_id}") if resource_id else None

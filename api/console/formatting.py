@@ -1,0 +1,64 @@
+"""Text formatting for pages."""
+
+import re
+from datetime import UTC, datetime
+from typing import Final
+from urllib.parse import urlencode
+
+import orjson
+
+# Control, zero-width and bidirectional characters, with which scanned content could disguise itself.
+_INVISIBLE: Final = re.compile(
+    r"[\x00-\x08\x0b\x0c\x0e-\x1f\x7f-\x9f\u061c\u200b\u200e\u200f\u202a-\u202e\u2060-\u2069\ufeff]"
+)
+_UNITS: Final = ((86_400, "d"), (3_600, "h"), (60, "min"))
+
+
+def reveal_controls(text: str) -> str:
+    return _INVISIBLE.sub(lambda match: f"⟦U+{ord(match[0]):04X}⟧", text)
+
+
+def clip(value: object, max_length: int) -> str:
+    text = str(value)
+    return text if len(text) <= max_length else f"{text[:max_length]}… ({len(text):,} characters)"
+
+
+def humanize(name: str) -> str:
+    """Turn an identifier such as `false_positive` into a label."""
+    return name.replace("_", " ").capitalize()
+
+
+def plural(count: int, noun: str) -> str:
+    return f"{count:,} {noun}{'' if count == 1 else 's'}"
+
+
+def duration(seconds: float) -> str:
+    size, unit = next(((size, unit) for size, unit in _UNITS if seconds >= 2 * size), (1, "s"))
+    return f"{seconds / size:.0f} {unit}"
+
+
+def elapsed(start: datetime | None, end: datetime | None) -> str | None:
+    """Format the time from `start` until `end`, or until now."""
+    return duration(max(0, ((end or datetime.now(UTC)) - start).total_seconds())) if start else None
+
+
+def relative_time(moment: datetime) -> str:
+    age_s = (datetime.now(UTC) - moment).total_seconds()
+    if -1 < age_s < 10:
+        return "just now"
+    return f"{duration(age_s)} ago" if age_s > 0 else f"in {duration(-age_s)}"
+
+
+def absolute_time(moment: datetime) -> str:
+    return f"{moment.astimezone(UTC):%Y-%m-%d %H:%M:%S} UTC"
+
+
+def as_text(value: object) -> str:
+    """Return text unchanged, and any other value as indented JSON."""
+    return value if isinstance(value, str) else orjson.dumps(value, str, orjson.OPT_INDENT_2).decode()
+
+
+def with_query(path: str, /, **parameters: object) -> str:
+    """Append the parameters that are not None. A list repeats its parameter."""
+    text = urlencode({name: value for name, value in parameters.items() if value is not None}, doseq=True)
+    return f"{path}?{text}" if text else path

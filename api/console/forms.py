@@ -1,0 +1,185 @@
+"""Forms and filters, whose controls and validation come from the REST API's pydantic models."""
+
+import re
+from collections.abc import Awaitable, Callable, Mapping, Sequence
+from dataclasses import KW_ONLY, dataclass, replace
+from functools import cache
+from typing import Annotated, Any, Final, TypeAlias, TypeVar
+from uuid import UUID
+
+import pydantic
+from pydantic import BaseModel, ValidationError
+
+from api.console.components import Block
+from api.console.formatting import humanize, plural
+from api.schemas import ReasonRequest
+from runlane.core.errors import Invalid
+from runlane.db.pagination import MAX_LIMIT
+
+ModelT = TypeVar("ModelT", bound=BaseModel)
+Values: TypeAlias = Mapping[str, Sequence[str]]
+"""Submitted values by field name."""
+
+MAX_UNTYPED_COUNT: Final = 1_000
+"""An action on more rows than this is confirmed by typing their number."""
+
+_NAIVE_TIME: Final = re.compile(r"\d{4}-\d\d-\d\dT[\d:.]+")
+_INPUT_TYPES: Final = {"boolean": "checkbox", "integer": "number", "date-time": "datetime-local"}
+
+
+@dataclass(frozen=True)
+class Field:
+    """A form control. Attributes that are not set are derived from the model's field of the same name."""
+
+    name: str
+    label: str = ""
+    help: str | None = None
+    _: KW_ONLY
+    kind: str = ""
+    """`select`, `checks`, `textarea` or the type of an `<input>`."""
+    choices: Mapping[str, str] | None = None
+    """Labels by value."""
+    default: object = None
+    is_required: bool = False
+
+
+REASON: Final = Field("reason", help="Recorded in the audit log.")
+IDS: Final = Field("ids", "Selection", kind="hidden")
+
+
+@dataclass(frozen=True)
+class Done:
+    """The outcome of an action: a message, shown on the page at `path` or else where the action started."""
+
+    message: str
+    path: str | None = None
+
+
+@dataclass(frozen=True)
+class Form:
+    """An action's confirmation or input form. `text` says what will happen.
+
+    `submit` receives a validated `model`. It may return `Done`, a `View` or a `Response`; for any other
+    result, `message` is shown. The names of fields that hold credentials must start with `secret`.
+    """
+
+    text: str
+    submit: Callable[[Any], Awaitable[object]]
+    message: str = ""
+    _: KW_ONLY
+    model: type[BaseModel] = ReasonRequest
+    fields: Sequence[Field] = (REASON,)
+    count: int = 0
+    """The number of rows that a destructive action affects."""
+    preview: Block | None = None
+
+    @property
+    def needs_typed_count(self) -> bool:
+        return self.count > MAX_UNTYPED_COUNT
+
+
+@cache
+def _properties(model: type[BaseModel]) -> dict[str, dict[str, Any]]:
+    """Return each field's JSON Schema, with references and optional types resolved."""
+    schema = model.model_json_schema()
+
+    def flatten(node: dict[str, Any]) -> dict[str, Any]:
+        if "anyOf" in node:
+            return flatten(node["anyOf"][0]) | node
+        if "$ref" in node:
+            return {**schema["$defs"][node["$ref"].rpartition("/")[2]], "description": "", **node}
+        return node | {"enum": flatten(node["items"]).get("enum")} if "items" in node else node
+
+    return {name: flatten(node) for name, node in schema["properties"].items()}
+
+
+def describe(model: type[BaseModel], field: Field) -> Field:
+    """Complete a field from the model."""
+    schema = _properties(model)[field.name]
+    choices = field.choices or {value: humanize(value) for value in schema.get("enum") or ()}
+    kind = _INPUT_TYPES.get(schema.get("format") or schema.get("type", ""), "text")
+    if choices:
+        kind = "checks" if schema.get("type") == "array" else "select"
+    return replace(
+        field,
+        label=field.label or humanize(field.name) + (" (UTC)" if kind == "datetime-local" else ""),
+        help=schema.get("description", "").replace("`", "") if field.help is None else field.help,
+        kind=field.kind or kind,
+        choices=choices,
+        default=schema.get("default") if field.default is None else field.default,
+        is_required=field.is_required or model.model_fields[field.name].is_required(),
+    )
+
+
+def parse(model: type[ModelT], values: Values) -> ModelT:
+    """Validate submitted values. Blank ones are unset, lists may be comma-separated and times default to UTC.
+
+    Raises:
+        Invalid: With a message for each invalid or unknown field.
+    """
+    data: dict[str, object] = {}
+    errors = {}
+    for name, submitted in values.items():
+        schema = _properties(model).get(name)
+        texts = [text for text in submitted if text.strip()]
+        if schema is None:
+            errors[name[:64]] = "Unknown parameter."
+        elif texts and schema.get("type") == "array":
+            data[name] = [part.strip() for text in texts for part in re.split("[,\n]", text) if part.strip()]
+        elif len(texts) > 1:
+            errors[name] = "Give only one value."
+        elif texts:
+            is_naive = schema.get("format") == "date-time" and _NAIVE_TIME.fullmatch(texts[0])
+            data[name] = f"{texts[0]}Z" if is_naive else texts[0].strip(" ")
+    if errors:
+        raise invalid_fields(errors)
+    return validate(model, data)
+
+
+def validate(model: type[ModelT], data: Mapping[str, object]) -> ModelT:
+    """Build a model from user input, or raise `Invalid` with a message for each invalid field."""
+    try:
+        return model.model_validate(data)
+    except ValidationError as error:
+        messages = {
+            str(item["loc"][0]) if item["loc"] else "": (
+                "This is required."
+                if item["type"] == "missing"
+                else item["msg"].removeprefix("Value error, ")
+            )
+            for item in error.errors()
+        }
+        raise invalid_fields(messages) from error
+
+
+def invalid_fields(messages: dict[str, str]) -> Invalid:
+    return Invalid("Some values are invalid.", code="request.invalid", fields=messages)
+
+
+def assign_errors(fields: Sequence[Field], errors: Mapping[str, str]) -> dict[str, str]:
+    """Key errors such as `config.url` by the form field that they belong to, if there is one."""
+    names = {field.name for field in fields}
+    return {
+        next((name for name in (path.replace(".", "_"), *path.split(".")) if name in names), path): message
+        for path, message in errors.items()
+    }
+
+
+class Selection(ReasonRequest):
+    """The rows that are checked in a table."""
+
+    ids: Annotated[list[UUID], pydantic.Field(max_length=MAX_LIMIT)]
+
+
+def get_selection(values: Values) -> list[UUID]:
+    """Return the distinct ids of the checked rows, or raise `Invalid` if there are none."""
+    ids = parse(Selection, {"ids": values["ids"]}).ids if "ids" in values else []
+    if not ids:
+        raise Invalid("Nothing is selected. Go back and select at least one row.", code="selection.empty")
+    return list(dict.fromkeys(ids))
+
+
+def report_bulk(verb: str, changed: int, selected: int, noun: str, requirement: str) -> Done:
+    """Report a bulk action, including the selected rows that it did not apply to."""
+    skipped = f" Skipped {selected - changed} (not {requirement})." if changed < selected else ""
+    return Done(f"{verb} {plural(changed, noun)}.{skipped}")

@@ -1,0 +1,1 @@
+"""Pages and actions by topic. Every module in this package is imported, which registers its routes."""

@@ -1,0 +1,67 @@
+"""The member's own permissions, theme and sign-out."""
+
+from typing import Final, Literal
+
+from fastapi import Response
+
+from api.console import security
+from api.console.components import Column, ExternalLink, Facts, Mono, Table, View
+from api.console.forms import Field, Form
+from api.console.rendering import redirect
+from api.console.routing import Context, action, page
+from api.schemas import RequestModel
+from runlane.workspaces import sessions
+from runlane.workspaces.api_keys import Scope
+
+_THEME_MAX_AGE_S: Final = 365 * 86_400
+
+
+class ThemeForm(RequestModel):
+    theme: Literal["system", "light", "dark"]
+
+
+class SignOutForm(RequestModel):
+    everywhere: bool = False
+
+
+@page("/account", None, "Account")
+async def show_account(context: Context) -> View:
+    session = context.session
+    facts = {
+        "Member": session.subject,
+        "Workspace": session.workspace,
+        "Permission group": session.group,
+        "REST API": ExternalLink(f"{context.resources.settings.browser_url}/docs", "Reference"),
+    }
+    columns = [Column("Scope", Mono), Column("Granted", context.can)]
+    return View(
+        "Account",
+        [Facts(facts), Table(list(Scope), columns, title="Permissions")],
+        actions=["/account/theme", "/account/sign-out"],
+    )
+
+
+@action("/account/theme", None, "Change theme")
+async def change_theme(context: Context) -> Form:
+    async def submit(body: ThemeForm) -> Response:
+        response = redirect("/account")
+        security.set_cookie(context.request, response, "theme", body.theme, _THEME_MAX_AGE_S)
+        return response
+
+    theme = Field("theme", default=security.get_cookie(context.request, "theme") or "system")
+    return Form("The theme applies to this browser.", submit, model=ThemeForm, fields=[theme])
+
+
+@action("/account/sign-out", None, "Sign out")
+async def sign_out(context: Context) -> Form:
+    async def submit(body: SignOutForm) -> Response:
+        conn, session = context.access.conn, context.session
+        await sessions.close_session(conn, session)
+        if body.everywhere:
+            await sessions.close_all_sessions(conn, session.workspace_id, session.member_id)
+        response = redirect("/sign-in")
+        security.set_cookie(context.request, response, security.SESSION_COOKIE, "")
+        return response
+
+    everywhere = Field("everywhere", "Also sign out of all other browsers")
+    return Form("Running scans continue.", submit, model=SignOutForm, fields=[everywhere])

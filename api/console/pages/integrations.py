@@ -1,0 +1,233 @@
+"""Integrations and their deliveries."""
+
+from dataclasses import replace
+from functools import partial
+from typing import Final, Literal
+from uuid import UUID
+
+import pydantic
+from fastapi import Response
+
+from api.console.components import Column, Facts, Link, Pager, Severity, Status, Table, Text, View, id_link
+from api.console.formatting import humanize
+from api.console.forms import Done, Field, Form, validate
+from api.console.pages.audit import subject_link
+from api.console.pages.keys import show_secret
+from api.console.routing import Context, action, page
+from api.dependencies import PageQuery
+from api.integrations import routes as rest
+from api.integrations.schemas import Events, Integration, IntegrationName, NewIntegration
+from api.schemas import ReasonRequest, RequestModel
+from runlane.db.crud import require_found
+from runlane.integrations.model import IntegrationKind
+from runlane.workspaces.api_keys import Scope
+
+_TOKEN: Final = Field("secrets_token", "API token", kind="password")
+_SETTINGS: Final = {
+    "webhook": [Field("config_url", "URL")],
+    "slack": [Field("secrets_url", "Incoming webhook URL", kind="password")],
+    "telegram": [Field("config_chat_id", "Chat ID", "A number or @channel.", kind="text"), _TOKEN],
+    "github": [Field("config_repository", "Repository", "As owner/name."), _TOKEN],
+    "jira": [
+        Field("config_url", "Site URL"),
+        Field("config_email", "Email"),
+        Field("config_project", "Project key"),
+        _TOKEN,
+    ],
+    "linear": [Field("config_team_id", "Team ID"), _TOKEN],
+}
+"""The required settings of each kind, named after their place in `NewIntegration`."""
+
+
+class KindForm(RequestModel):
+    kind: IntegrationKind = IntegrationKind.WEBHOOK
+
+
+class IntegrationForm(RequestModel):
+    name: IntegrationName
+    events: Events = pydantic.Field(default_factory=list)
+    min_severity: Literal["info", "low", "medium", "high", "critical"] = "info"
+    config_url: str = ""
+    config_chat_id: int | str = pydantic.Field("", union_mode="left_to_right")
+    config_repository: str = ""
+    config_email: str = ""
+    config_project: str = ""
+    config_team_id: str = ""
+    secrets_url: str = ""
+    secrets_token: str = ""
+
+    def to_request(self, kind: str) -> NewIntegration:
+        nested: dict[str, dict[str, object]] = {"config": {}, "secrets": {}}
+        for field in _SETTINGS[kind]:
+            section, _, name = field.name.partition("_")
+            nested[section][name] = getattr(self, field.name)
+        return validate(
+            NewIntegration,
+            {"kind": kind, **nested, **self.model_dump(include=set(NewIntegration.model_fields))},
+        )
+
+
+def _status(integration: Integration) -> Status:
+    return Status(
+        "failing" if integration.failures and integration.status == "active" else integration.status
+    )
+
+
+def _kind_label(kind: str) -> str:
+    return "GitHub" if kind == "github" else humanize(kind)
+
+
+@page("/integrations", Scope.INTEGRATIONS_READ, "Integrations")
+async def list_integrations(context: Context) -> View:
+    found = await rest.list_integrations(context.access, context.query(PageQuery))
+    columns = [
+        Column("Status", _status, "s"),
+        Column("Integration", lambda row: Link(row.name, f"/integrations/{row.id}"), sort="name"),
+        Column("Kind", lambda row: _kind_label(row.kind), "s"),
+        Column("Events", lambda row: row.events or "All"),
+        Column("Last delivery", "delivered_at", "s"),
+    ]
+    table = Table(
+        found.items, columns, empty="No integrations yet. Send findings to chat, a tracker or a webhook."
+    )
+    return View("Integrations", [table, Pager(found.next)], actions=["/integrations/new"])
+
+
+@page("/integrations/{integration_id:uuid}", Scope.INTEGRATIONS_READ)
+async def show_integration(context: Context, integration_id: UUID) -> View:
+    integration = await rest.get_integration(context.access, integration_id, Response())
+    deliveries = await rest.list_deliveries(context.access, integration_id, context.query(PageQuery))
+    facts = {
+        "Kind": _kind_label(integration.kind),
+        **{humanize(name): value for name, value in integration.config.items()},
+        "Events": integration.events or "All",
+        "Minimum severity": Severity(integration.min_severity),
+        "Last delivery": integration.delivered_at,
+        "Failing since": integration.failing_since,
+        "Paused until": integration.paused_until or integration.held_until,
+        "Disabled because": integration.disabled_reason,
+    }
+    columns = [
+        Column("Status", lambda delivery: Status(delivery.state), "s"),
+        Column("Event", lambda delivery: Link(delivery.type, f"/integrations/deliveries/{delivery.id}")),
+        Column("Result", lambda delivery: delivery.error or delivery.ticket or delivery.status),
+        Column("Attempts", "attempts", "xs"),
+        Column("Created", "created_at", "s"),
+    ]
+    table = Table(deliveries.items, columns, title="Deliveries", empty="Nothing has been sent yet.")
+    verbs = ("test", "disable", "delete") if integration.status == "active" else ("enable", "delete")
+    actions = [f"/integrations/{integration_id}/{verb}" for verb in verbs]
+    return View(
+        integration.name,
+        [Facts(facts), table, Pager(deliveries.next)],
+        badges=[_status(integration)],
+        actions=actions,
+    )
+
+
+@page("/integrations/deliveries/{delivery_id:uuid}", Scope.INTEGRATIONS_READ)
+async def show_delivery(context: Context, delivery_id: UUID) -> View:
+    delivery = await rest.get_delivery(context.access, delivery_id)
+    facts = {
+        "Integration": id_link("/integrations", delivery.integration_id),
+        "Subject": subject_link(delivery.subject),
+        "Created": delivery.created_at,
+        "Next attempt": None if delivery.ended_at else delivery.due_at,
+        "Ticket": delivery.ticket,
+    }
+    columns = [
+        Column("Outcome", lambda attempt: Status(attempt.outcome), "s"),
+        Column("Time", "ended_at", "m"),
+        Column("HTTP status", "status", "xs"),
+        Column("Error", "error"),
+        Column("Response", "excerpt"),
+    ]
+    blocks = [
+        Facts(facts),
+        Table(delivery.attempt_history, columns, title="Attempts", wrap=True),
+        Text("Body", delivery.body),
+    ]
+    actions = [f"/integrations/deliveries/{delivery_id}/resend"] if delivery.ended_at else []
+    return View(delivery.type, blocks, badges=[Status(delivery.state)], actions=actions)
+
+
+@action("/integrations/deliveries/{delivery_id:uuid}/resend", Scope.INTEGRATIONS_WRITE, "Resend")
+async def resend_delivery(context: Context, delivery_id: UUID) -> Form:
+    delivery = await rest.get_delivery(context.access, delivery_id)
+
+    async def submit(body: ReasonRequest) -> Done:
+        replay = await rest.replay_delivery(context.access, delivery_id, body)
+        return Done("Delivery queued.", f"/integrations/deliveries/{replay.id}")
+
+    return Form(f"Send this {delivery.type} event again, with the same event ID?", submit)
+
+
+@action("/integrations/new", Scope.INTEGRATIONS_WRITE, "Add integration", "primary")
+async def choose_kind(_context: Context) -> Form:
+    async def submit(body: KindForm) -> Done:
+        return Done("", f"/integrations/new/{body.kind}")
+
+    kind = Field("kind", choices={kind: _kind_label(kind) for kind in _SETTINGS})
+    return Form("Choose where to send events. Its settings come next.", submit, model=KindForm, fields=[kind])
+
+
+@action("/integrations/new/{kind}", Scope.INTEGRATIONS_WRITE, "Add integration")
+async def create_integration(context: Context, kind: str) -> Form:
+    settings = require_found(_SETTINGS.get(kind), "integration_kind", kind[:64])
+
+    async def submit(body: IntegrationForm) -> Done | View:
+        created = await rest.create_integration(
+            context.access, context.resources, body.to_request(kind), Response()
+        )
+        path = f"/integrations/{created.id}"
+        if created.signing_key:
+            return show_secret(
+                "Webhook signing key", created.signing_key, Link("Go to the integration", path)
+            )
+        return Done("Integration added.", path)
+
+    fields = [
+        Field("name"),
+        *(replace(field, is_required=True) for field in settings),
+        Field("events"),
+        Field("min_severity", "Minimum severity"),
+    ]
+    return Form(f"Enter the {_kind_label(kind)} settings.", submit, model=IntegrationForm, fields=fields)
+
+
+@action("/integrations/{integration_id:uuid}/test", Scope.INTEGRATIONS_WRITE, "Send test")
+async def send_test(context: Context, integration_id: UUID) -> Form:
+    integration = await rest.get_integration(context.access, integration_id, Response())
+    text = f"Send a test message to “{integration.name}”? The result appears under Deliveries."
+    return Form(
+        text, lambda _: rest.send_test_delivery(context.access, integration_id), "Test queued.", fields=[]
+    )
+
+
+@action("/integrations/{integration_id:uuid}/disable", Scope.INTEGRATIONS_WRITE, "Disable")
+async def disable_integration(context: Context, integration_id: UUID) -> Form:
+    integration = await rest.get_integration(context.access, integration_id, Response())
+    text = f"Deliveries to “{integration.name}” will be skipped until you enable it."
+    return Form(
+        text, partial(rest.disable_integration, context.access, integration_id), "Integration disabled."
+    )
+
+
+@action("/integrations/{integration_id:uuid}/enable", Scope.INTEGRATIONS_WRITE, "Enable")
+async def enable_integration(context: Context, integration_id: UUID) -> Form:
+    integration = await rest.get_integration(context.access, integration_id, Response())
+    text = f"“{integration.name}” will receive new events again."
+    return Form(
+        text, partial(rest.enable_integration, context.access, integration_id), "Integration enabled."
+    )
+
+
+@action("/integrations/{integration_id:uuid}/delete", Scope.INTEGRATIONS_WRITE, "Delete", "danger")
+async def delete_integration(context: Context, integration_id: UUID) -> Form:
+    integration = await rest.get_integration(context.access, integration_id, Response())
+
+    async def submit(body: ReasonRequest) -> Done:
+        await rest.delete_integration(context.access, integration_id, body.reason)
+        return Done("Integration deleted.", "/integrations")
+
+    return Form(f"Delete “{integration.name}” and its credentials? Pending deliveries are skipped.", submit)

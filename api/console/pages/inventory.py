@@ -1,0 +1,195 @@
+"""Assets, services, URLs and screenshots."""
+
+from datetime import datetime
+from typing import Final
+from uuid import UUID
+
+from fastapi import Response
+
+from api.console.components import (
+    Block,
+    Column,
+    ExternalLink,
+    Facts,
+    Filters,
+    Gallery,
+    Link,
+    Pager,
+    Picture,
+    Status,
+    Table,
+    Text,
+    View,
+    id_link,
+)
+from api.console.formatting import with_query
+from api.console.forms import validate
+from api.console.pages.findings import FINDING_COLUMNS
+from api.console.routing import Context, page
+from api.dependencies import PageQuery
+from api.inventory import routes as rest
+from api.inventory.schemas import FindingQuery, InventoryQuery, ScopeQuery, Screenshot, Service
+from runlane.db.crud import require_found
+from runlane.tools.hosts import format_endpoint
+from runlane.workspaces.api_keys import Scope
+
+_SEARCH_FIELDS: Final = ("search", "port", "product", "technology")
+_EMPTY: Final = "Nothing has been found yet. Start a scan to build the inventory."
+
+
+def _presence(gone_at: datetime | None, stale_at: datetime | None) -> Status:
+    return Status("gone" if gone_at else "stale" if stale_at else "active")
+
+
+def _endpoint(service: Service) -> str:
+    return format_endpoint(service.host, service.port) + ("/udp" if service.protocol == "udp" else "")
+
+
+def _product(service: Service) -> str | None:
+    return f"{service.product} {service.version or ''}" if service.product else service.server
+
+
+_PRESENCE: Final = Column("Status", lambda entry: _presence(entry.gone_at, entry.stale_at), "xs")
+_SEEN: Final = (
+    Column("First seen", "first_seen", "xs", sort="created_at"),
+    Column("Last seen", "last_seen", "xs"),
+)
+_SERVICE_COLUMNS: Final = (
+    Column("Status", lambda service: _presence(service.closed_at, service.stale_at), "xs"),
+    Column("Service", lambda service: Link(_endpoint(service), f"/inventory/services/{service.id}")),
+    Column("Protocol", lambda service: service.scheme or service.service, "xs"),
+    Column("Product", _product),
+    Column("Title or banner", lambda service: service.title or service.banner),
+    *_SEEN,
+)
+
+
+def _list_view(context: Context, table: Table, cursor: str | None) -> View:
+    filters = {name: values for name, values in context.values.items() if name not in PageQuery.model_fields}
+    paths = {"Assets": "/inventory", "Services": "/inventory/services", "URLs": "/inventory/urls"}
+    tabs = [Link(label, with_query(path, **filters)) for label, path in paths.items()]
+    return View(
+        "Inventory",
+        [Filters(InventoryQuery, [*_SEARCH_FIELDS, "gone"], {"gone": "Include gone"}), table, Pager(cursor)],
+        tabs=tabs,
+    )
+
+
+@page("/inventory", Scope.INVENTORY_READ, "Inventory")
+async def list_assets(context: Context) -> View:
+    found = await rest.list_assets(context.access, context.query(InventoryQuery))
+    name = Column("Asset", lambda asset: Link(asset.value, f"/inventory/assets/{asset.id}"), sort="value")
+    columns = [_PRESENCE, name, Column("Addresses", "addresses"), *_SEEN]
+    return _list_view(context, Table(found.items, columns, empty=_EMPTY), found.next)
+
+
+@page("/inventory/services", Scope.INVENTORY_READ)
+async def list_services(context: Context) -> View:
+    found = await rest.list_services(context.access, context.query(InventoryQuery))
+    return _list_view(context, Table(found.items, _SERVICE_COLUMNS, empty=_EMPTY), found.next)
+
+
+@page("/inventory/urls", Scope.INVENTORY_READ)
+async def list_urls(context: Context) -> View:
+    found = await rest.list_urls(context.access, context.query(InventoryQuery))
+    columns = [
+        _PRESENCE,
+        Column("URL", "url"),
+        Column("HTTP status", "status", "xs"),
+        Column("Content type", "content_type", "s"),
+        *_SEEN,
+    ]
+    return _list_view(context, Table(found.items, columns, empty=_EMPTY), found.next)
+
+
+@page("/inventory/assets/{asset_id:uuid}", Scope.INVENTORY_READ)
+async def show_asset(context: Context, asset_id: UUID) -> View:
+    query = validate(InventoryQuery, {"asset": asset_id, "gone": True, "limit": 20})
+    asset = require_found(
+        next(iter((await rest.list_assets(context.access, query)).items), None), "asset", asset_id
+    )
+    services = await rest.list_services(context.access, query.model_copy(update={"sort": "port"}))
+    facts = {
+        "Addresses": asset.addresses,
+        **{f"{kind} records": values for kind, values in asset.records.items() if kind not in ("A", "AAAA")},
+        "Target": id_link("/targets", asset.target_id),
+        "First seen": asset.first_seen,
+        "Last seen": asset.last_seen,
+        "Gone since": asset.gone_at,
+    }
+    more = Link("All services", f"/inventory/services?asset={asset_id}")
+    table = Table(services.items, _SERVICE_COLUMNS, title="Services", empty="No open ports found.", more=more)
+    blocks = [Facts(facts), table, *await _load_related(context, asset=asset_id)]
+    return View(asset.value, blocks, badges=[_presence(asset.gone_at, asset.stale_at)])
+
+
+@page("/inventory/services/{service_id:uuid}", Scope.INVENTORY_READ)
+async def show_service(context: Context, service_id: UUID) -> View:
+    service = await rest.get_service(context.access, service_id)
+    response, tls = service.response, service.tls or {}
+    facts = {
+        "Asset": Link(service.host, f"/inventory/assets/{service.asset_id}"),
+        "Address": service.address,
+        "Protocol": service.scheme or service.service,
+        "Product": _product(service),
+        "CPE": service.cpe,
+        "URL": service.url and ExternalLink(service.url),
+        "HTTP status": service.status,
+        "Redirects to": response.final_url if response and response.redirects else None,
+        "Title": service.title,
+        "Technologies": [
+            Link(name, with_query("/inventory/services", technology=name)) for name in service.technologies
+        ],
+        "First seen": service.first_seen,
+        "Last seen": service.last_seen,
+        "Closed": service.closed_at,
+    }
+    certificate = {
+        "Subject": "subject_cn",
+        "Issuer": "issuer_cn",
+        "Names": "san",
+        "Expires": "not_after",
+        "Self-signed": "self_signed",
+        "Version": "version",
+        "Cipher": "cipher",
+    }
+    blocks = [
+        Facts(facts),
+        Facts({label: tls.get(key) for label, key in certificate.items()}, "TLS certificate")
+        if tls
+        else None,
+        Text("Banner", service.banner),
+        Text("Response headers", response and "\n".join(map(": ".join, response.headers.items()))),
+        *await _load_related(context, asset=service.asset_id, port=[service.port]),
+    ]
+    return View(_endpoint(service), blocks, badges=[_presence(service.closed_at, service.stale_at)])
+
+
+async def _load_related(context: Context, **filters: object) -> list[Block]:
+    findings = await rest.list_findings(
+        context.access, validate(FindingQuery, {**filters, "sort": "-severity", "limit": 20})
+    )
+    screenshots = await rest.list_screenshots(context.access, validate(ScopeQuery, {**filters, "limit": 3}))
+    more = Link("All findings", with_query("/findings", **filters))
+    return [
+        Table(findings.items, FINDING_COLUMNS, title="Findings", more=more),
+        Gallery([_picture(each) for each in screenshots.items]),
+    ]
+
+
+def _picture(screenshot: Screenshot) -> Picture:
+    caption = Link(screenshot.url, f"/inventory/services/{screenshot.service_id}")
+    return Picture(f"/screenshots/{screenshot.id}", caption, screenshot.observed_at)
+
+
+@page("/screenshots", Scope.INVENTORY_READ, "Screenshots")
+async def list_screenshots(context: Context) -> View:
+    found = await rest.list_screenshots(context.access, context.query(ScopeQuery))
+    empty = "No screenshots yet. They need a scan with a screenshot step and a worker with Chromium."
+    gallery = Gallery([_picture(each) for each in found.items], empty)
+    return View("Screenshots", [Filters(ScopeQuery, _SEARCH_FIELDS), gallery, Pager(found.next)])
+
+
+@page("/screenshots/{screenshot_id:uuid}", Scope.INVENTORY_READ)
+async def show_screenshot(context: Context, screenshot_id: UUID) -> Response:
+    return await rest.download_screenshot(context.access, context.resources, screenshot_id)

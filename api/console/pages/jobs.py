@@ -1,0 +1,146 @@
+"""Jobs, with their attempts, output and pending reasons."""
+
+import shlex
+from functools import partial
+from typing import Final
+from uuid import UUID
+
+from fastapi import Response
+
+from api.console.components import (
+    STATUS,
+    Column,
+    Facts,
+    Filters,
+    Link,
+    Mono,
+    Notice,
+    Output,
+    Pager,
+    Status,
+    Table,
+    Text,
+    View,
+    id_link,
+)
+from api.console.formatting import as_text, elapsed, humanize
+from api.console.forms import REASON, Done, Field, Form
+from api.console.routing import Context, Deferred, action, page
+from api.dependencies import JobReader
+from api.jobs import routes as rest
+from api.jobs.schemas import AttemptDetail, Job, JobQuery, RerunJob, ResultQuery
+from api.runs.reruns import RerunResponder
+from runlane.registry.lifecycle.states import JOBS, MAX_FAILURES, Priority
+from runlane.tools.hosts import format_endpoint
+from runlane.workspaces.api_keys import Scope
+
+_MAX_ERRORS: Final = 3
+
+
+def _subject(job: Job) -> str:
+    return format_endpoint(job.host, job.port) if job.host else str(job.id)
+
+
+JOB_COLUMNS: Final = (
+    STATUS,
+    Column("Subject", lambda job: Link(_subject(job), f"/jobs/{job.id}")),
+    Column("Step", lambda job: Link(job.step_id, f"/runs/{job.run_id}"), "s"),
+    Column("Tool", "tool_id", "xs"),
+    Column("Note", lambda job: humanize(job.reason or ""), "s"),
+    Column("Attempts", "attempt", "xs"),
+    Column("Created", "created_at", "xs", sort="created_at"),
+)
+
+
+def rerun_responder(context: Context) -> RerunResponder:
+    return RerunResponder(Response(), context.background, context.resources)
+
+
+@page("/jobs", Scope.JOBS_READ, "Jobs")
+async def list_jobs(context: Context) -> View:
+    found = await rest.list_jobs(context.access, context.query(JobQuery))
+    table = Table(found.items, JOB_COLUMNS, empty="No jobs yet. A scan creates one for each tool and host.")
+    return View("Jobs", [Filters(JobQuery, ["tool", "status", "retried"]), table, Pager(found.next)])
+
+
+@page("/jobs/{job_id:uuid}", Scope.JOBS_READ)
+async def show_job(context: Context, job_id: UUID) -> View:
+    access, path = context.access, f"/jobs/{job_id}"
+    job = await rest.get_job(access, job_id)
+    diagnosis = await rest.get_job_pending_reasons(access, context.resources, job_id)
+    attempts = (await rest.list_job_attempts(access, job_id)).items
+    is_open = job.status not in JOBS.terminal
+    facts = {
+        "Run": id_link("/runs", job.run_id),
+        "Step": Link(job.step_id, f"/jobs?run={job.run_id}&step={job.step_id}"),
+        "Priority": humanize(list(Priority)[job.priority]),
+        "Failures": f"{job.failures} of {MAX_FAILURES} allowed",
+        "Created": job.created_at,
+        "Finished": job.completed_at,
+        "Rerun of": id_link("/jobs", job.retry_of),
+        "ID": Mono(job.id),
+    }
+    attempt_columns = [
+        Column("Attempt", "attempt", "xs"),
+        Column("Outcome", lambda attempt: Status(attempt.outcome or "running"), "s"),
+        Column("Worker", lambda attempt: attempt.worker or "Shared worker", "s"),
+        Column("Started", "claimed_at", "m"),
+        Column("Duration", lambda attempt: elapsed(attempt.claimed_at, attempt.ended_at), "xs"),
+        Column("Result", _describe_result),
+    ]
+    check_columns = [
+        Column("Result", lambda check: Status("blocking" if check.is_blocking else "passed"), "s"),
+        Column("Check", "text"),
+    ]
+    blocks = [
+        Notice(diagnosis.text, Status(job.status).tone),
+        Facts(facts),
+        Table(attempts, attempt_columns, title="Attempts", key="attempt", wrap=True),
+        Table(
+            diagnosis.explanation.checks if diagnosis.explanation else [],
+            check_columns,
+            title="Why this job is waiting",
+            wrap=True,
+        ),
+        Output(f"{path}/output") if is_open else None,
+        *(
+            Text(f"Error in attempt {error.attempt}", f"{error.message}\n\n{error.partial or ''}".strip())
+            for error in job.errors[::-1][:_MAX_ERRORS]
+        ),
+        Text("Command", attempts and shlex.join(attempts[0].argv or ())),
+        Text("Input", job.spec),
+    ]
+    result = f"{path}/result" if any(attempt.result_bytes for attempt in attempts) else None
+    actions = [result, f"{path}/{'cancel' if is_open else 'rerun'}"]
+    return View(f"{job.tool_id} on {_subject(job)}", blocks, badges=[Status(job.status)], actions=actions)
+
+
+def _describe_result(attempt: AttemptDetail) -> object:
+    return attempt.staged_error or [
+        f"{name}: {as_text(value)}" for name, value in (attempt.summary or {}).items() if value
+    ]
+
+
+@page("/jobs/{job_id:uuid}/result", Scope.JOBS_READ, "Download result")
+async def download_result(context: Context, job_id: UUID) -> Deferred:
+    reader = JobReader(context.resources, context.access.workspace_id)
+    return partial(rest.download_job_result, reader, job_id, context.query(ResultQuery))
+
+
+@action("/jobs/{job_id:uuid}/cancel", Scope.JOBS_WRITE, "Cancel job", "danger")
+async def cancel_job(context: Context, job_id: UUID) -> Form:
+    job = await rest.get_job(context.access, job_id)
+    text = f"Stop {job.tool_id} on {_subject(job)} and discard its result? The run's other jobs continue."
+    return Form(text, partial(rest.cancel_job, context.access, job_id), "Job cancelled.")
+
+
+@action("/jobs/{job_id:uuid}/rerun", Scope.RUNS_WRITE, "Run again", "primary")
+async def rerun_job(context: Context, job_id: UUID) -> Form:
+    job = await rest.get_job(context.access, job_id)
+
+    async def submit(body: RerunJob) -> Done:
+        rerun = await rest.rerun_job(context.access, job_id, rerun_responder(context), body)
+        return Done("Job queued." if rerun.changed else "A rerun is in progress.", f"/jobs/{rerun.job_id}")
+
+    fields = [Field("follow", "Also run the dependent steps", ""), REASON]
+    return Form(f"Run {job.tool_id} on {_subject(job)} again.", submit, model=RerunJob, fields=fields)

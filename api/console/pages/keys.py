@@ -1,0 +1,116 @@
+"""API keys. Members can manage only keys whose scopes they have themselves."""
+
+from datetime import UTC, datetime, timedelta
+from typing import Annotated, Final
+from uuid import UUID
+
+import pydantic
+
+from api.console.components import Column, Link, Mono, Notice, Table, Text, View
+from api.console.forms import (
+    Field,
+    Form,
+)
+from api.console.routing import Context, action, page
+from api.schemas import Name, ReasonRequest, RequestModel
+from runlane.db.crud import require_found
+from runlane.workspaces import api_keys
+from runlane.workspaces.api_keys import ALL_SCOPES, ApiKeyRow, NewKey, Scope
+
+
+class KeyForm(RequestModel):
+    name: Annotated[Name, pydantic.Field(max_length=100)]
+    scopes: list[str] = pydantic.Field(min_length=1, max_length=100)
+    days: int | None = pydantic.Field(None, ge=1, le=3650)
+
+
+class RotationForm(RequestModel):
+    hours: int = pydantic.Field(24, ge=0, le=720)
+
+
+def show_secret(title: str, secret: str, next_page: Link) -> View:
+    """Show a new credential in the response to the POST that created it."""
+    return View(
+        title,
+        [
+            Notice("Copy this key now. It cannot be shown again.", "warn"),
+            Text("Key", secret),
+            Notice(next_page),
+        ],
+    )
+
+
+_BACK: Final = Link("Back to API keys", "/keys")
+
+
+@page("/keys", Scope.WORKSPACE_ADMIN, "API keys")
+async def list_keys(context: Context) -> View:
+    keys = await api_keys.list_keys(context.access.conn, context.access.workspace_id)
+    columns = [
+        Column("Name", "name", "m"),
+        Column("Scopes", lambda key: ["All" if scope == ALL_SCOPES else Mono(scope) for scope in key.scopes]),
+        Column("Created", "created_at", "xs"),
+        Column("Last used", lambda key: key.last_used_at or "Never", "xs"),
+        Column("Expires", lambda key: key.expires_at or "Never", "xs"),
+    ]
+    table = Table(
+        keys,
+        columns,
+        empty="No API keys yet. Create one for the command line, a script or a scan worker.",
+        actions=lambda key: [f"/keys/{key.id}/rotate", f"/keys/{key.id}/revoke"],
+    )
+    return View("API keys", [table], actions=["/keys/new"])
+
+
+@action("/keys/new", Scope.WORKSPACE_ADMIN, "Create key", "primary")
+async def create_key(context: Context) -> Form:
+    access = context.access
+
+    async def submit(body: KeyForm) -> View:
+        access.principal.require_grantable(body.scopes)
+        expires_at = datetime.now(UTC) + timedelta(days=body.days) if body.days else None
+        key = NewKey(body.name, access.workspace_id, body.scopes, expires_at)
+        created = await api_keys.create_key(access.conn, key, context.resources.pepper, access.actor)
+        return show_secret("API key created", created.plaintext, _BACK)
+
+    scopes = {
+        scope: "All workspace scopes" if scope == ALL_SCOPES else scope
+        for scope in access.principal.grantable_scopes
+    }
+    fields = [
+        Field("name"),
+        Field("scopes", choices=scopes),
+        Field("days", "Days until it expires", "Leave empty for a key that never expires.", default=90),
+    ]
+    return Form("Grant only the scopes that the key needs.", submit, model=KeyForm, fields=fields)
+
+
+@action("/keys/{key_id:uuid}/rotate", Scope.WORKSPACE_ADMIN, "Rotate")
+async def rotate_key(context: Context, key_id: UUID) -> Form:
+    access, key = context.access, await _get_key(context, key_id)
+
+    async def submit(body: RotationForm) -> View:
+        access.principal.require_grantable(key.scopes)
+        created = await api_keys.rotate_key(
+            access.conn, key_id, body.hours * 3600, context.resources.pepper, access.actor
+        )
+        return show_secret("API key rotated", created.plaintext, _BACK)
+
+    fields = [Field("hours", "Hours until the old key expires")]
+    return Form(f"Replace “{key.name}” with a new key.", submit, model=RotationForm, fields=fields)
+
+
+@action("/keys/{key_id:uuid}/revoke", Scope.WORKSPACE_ADMIN, "Revoke", "danger")
+async def revoke_key(context: Context, key_id: UUID) -> Form:
+    access, key = context.access, await _get_key(context, key_id)
+
+    async def submit(_body: ReasonRequest) -> None:
+        access.principal.require_grantable(key.scopes)
+        await api_keys.revoke_key(access.conn, key_id, access.actor)
+
+    return Form(f"Revoke “{key.name}”? It stops working immediately.", submit, "Key revoked.", fields=[])
+
+
+async def _get_key(context: Context, key_id: UUID) -> ApiKeyRow:
+    keys = await api_keys.list_keys(context.access.conn, context.access.workspace_id)
+    return require_found(next((key for key in keys if key.id == key_id), None), "key", key_id)

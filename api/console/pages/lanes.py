@@ -1,0 +1,141 @@
+"""The event bus's lanes and their dead letters."""
+
+from uuid import UUID
+
+from api.console.components import Column, Facts, Filters, Link, Mono, Pager, Status, Table, Text, View
+from api.console.formatting import duration, plural
+from api.console.forms import IDS, REASON, Done, Form, get_selection, report_bulk
+from api.console.routing import Context, action, page
+from api.events import routes as rest
+from api.events.schemas import DeadLetterSelection, DeadLettersQuery
+from api.schemas import ReasonRequest
+from runlane.db.crud import require_found
+from runlane.workspaces.api_keys import Scope
+
+
+@page("/lanes", Scope.PLATFORM_ADMIN, "Lanes")
+async def list_lanes(context: Context) -> View:
+    async with context.platform() as platform:
+        bus = await rest.list_lanes(platform)
+    columns = [
+        Column("Health", lambda lane: Status(lane.health), "xs"),
+        Column("Lane", "lane", "s"),
+        Column("Lag", lambda lane: f"{plural(lane.lag_events, 'event')}, {duration(lane.lag_s)}"),
+        Column(
+            "Dead letters",
+            lambda lane: Link(lane.dead_letters, f"/dead-letters?status=open&lane={lane.lane}"),
+            "xs",
+        ),
+        Column("Heartbeat", "heartbeat_at", "xs"),
+        Column("Note", lambda lane: lane.pause_reason if lane.paused_at else lane.last_error),
+    ]
+    table = Table(
+        bus.lanes,
+        columns,
+        title="Event consumers of all workspaces",
+        empty="No lane has started yet. Run “runlane lanes”.",
+        key="lane",
+        actions=lambda lane: [f"/lanes/{lane.lane}/{'resume' if lane.paused_at else 'pause'}"],
+    )
+    outbox = {
+        "Published events": bus.published_seq,
+        "Waiting to be published": bus.unpublished,
+        "Longest wait": duration(bus.oldest_unpublished_s),
+    }
+    return View("Lanes", [table, Facts(outbox, "Outbox")])
+
+
+@action("/lanes/{lane}/pause", Scope.PLATFORM_ADMIN, "Pause")
+async def pause_lane(context: Context, lane: str) -> Form:
+    await _require_lane(context, lane)
+
+    async def submit(body: ReasonRequest) -> None:
+        async with context.platform() as platform:
+            await rest.pause_lane(platform, lane, body)
+
+    text = f"Pause the {lane} lane for all workspaces? Resume it within 7 days, or it will lose events."
+    return Form(text, submit, "Lane paused.")
+
+
+@action("/lanes/{lane}/resume", Scope.PLATFORM_ADMIN, "Resume")
+async def resume_lane(context: Context, lane: str) -> Form:
+    await _require_lane(context, lane)
+
+    async def submit(body: ReasonRequest) -> None:
+        async with context.platform() as platform:
+            await rest.resume_lane(platform, lane, body)
+
+    return Form(f"The {lane} lane will continue where it stopped.", submit, "Lane resumed.")
+
+
+async def _require_lane(context: Context, name: str) -> None:
+    async with context.platform() as platform:
+        lanes = {lane.lane: lane for lane in (await rest.list_lanes(platform)).lanes}
+    require_found(lanes.get(name), "lane", name[:64])
+
+
+@page("/dead-letters", Scope.EVENTS_READ, "Dead letters")
+async def list_dead_letters(context: Context) -> View:
+    found = await rest.list_dead_letters(context.access, context.query(DeadLettersQuery))
+    columns = [
+        Column("Status", lambda letter: Status(letter.status), "m"),
+        Column("Event", lambda letter: Link(letter.type, f"/dead-letters/{letter.id}"), "m"),
+        Column("Lane", "lane", "s"),
+        Column("Error", lambda letter: letter.redrive_error or letter.error),
+        Column("Failed", "created_at", "xs", sort="created_at"),
+    ]
+    empty = "No dead letters. Events that a lane fails to handle appear here."
+    table = Table(found.items, columns, empty=empty, bulk=["/dead-letters/redrive", "/dead-letters/purge"])
+    return View(
+        "Dead letters", [Filters(DeadLettersQuery, ["type", "lane", "status"]), table, Pager(found.next)]
+    )
+
+
+@page("/dead-letters/{letter_id:uuid}", Scope.EVENTS_READ)
+async def show_dead_letter(context: Context, letter_id: UUID) -> View:
+    letter = await rest.get_dead_letter(context.access, letter_id)
+    facts = {
+        "Lane": letter.lane,
+        "Subject": Mono(letter.subject),
+        "Attempts": letter.attempts,
+        "First failure": letter.first_failed_at,
+        "Redrives": letter.redrives,
+        "Redriven": letter.redriven_at,
+    }
+    blocks = [
+        Facts(facts),
+        Text("Redrive error", letter.redrive_error),
+        Text("Error", letter.error),
+        Text("Event", letter.fields),
+    ]
+    redrive = f"/dead-letters/redrive?ids={letter_id}" if letter.status == "open" else None
+    return View(
+        letter.type,
+        blocks,
+        badges=[Status(letter.status)],
+        actions=[redrive, f"/dead-letters/purge?ids={letter_id}"],
+    )
+
+
+@action("/dead-letters/redrive", Scope.EVENTS_WRITE, "Redrive")
+async def redrive_dead_letters(context: Context) -> Form:
+    ids = get_selection(context.values)
+
+    async def submit(body: DeadLetterSelection) -> Done:
+        result = await rest.redrive_dead_letters(context.access, body)
+        return report_bulk("Redriving", result.count, len(ids), "dead letter", "open")
+
+    text = f"Retry {plural(len(ids), 'event')}? Only the lane that failed handles an event again."
+    return Form(text, submit, model=DeadLetterSelection, fields=[IDS, REASON])
+
+
+@action("/dead-letters/purge", Scope.EVENTS_WRITE, "Delete", "danger")
+async def purge_dead_letters(context: Context) -> Form:
+    ids = get_selection(context.values)
+
+    async def submit(body: DeadLetterSelection) -> Done:
+        result = await rest.purge_dead_letters(context.access, body)
+        return Done(f"Deleted {plural(result.count, 'dead letter')}.", "/dead-letters")
+
+    text = f"Delete {plural(len(ids), 'dead letter')}? A deleted event cannot be redriven."
+    return Form(text, submit, model=DeadLetterSelection, fields=[IDS, REASON])

@@ -1,0 +1,81 @@
+"""Server-sent events: a signal for pages to refresh, and the output of running jobs."""
+
+import asyncio
+import time
+from collections.abc import AsyncGenerator
+from contextlib import aclosing
+from typing import Final
+from uuid import UUID
+
+from fastapi import Request, Response
+from fastapi.sse import format_sse_event
+
+from api.console import security
+from api.console.routing import Context, Deferred, page
+from api.dependencies import JobReader
+from api.streaming.feed_hub import FeedHub
+from api.streaming.sse import EventStreamResponse
+from api.streaming.tail_stream import TailStream
+from runlane.core.errors import Unavailable
+from runlane.db.errors import DRIVER_ERRORS, is_unavailable
+from runlane.notifications.feeds import FeedFilter
+from runlane.workspaces.api_keys import Scope
+
+HEARTBEAT_INTERVAL_S: Final = 2.0
+SESSION_CHECK_INTERVAL_S: Final = 1.5
+
+
+@page("/live", None)
+async def stream_changes(context: Context) -> Response:
+    return _respond(
+        context.request, _signal_changes(context.resources.console_events, context.access.workspace_id)
+    )
+
+
+@page("/jobs/{job_id:uuid}/output", Scope.JOBS_READ)
+async def stream_output(context: Context, job_id: UUID) -> Deferred:
+    stream = TailStream(JobReader(context.resources, context.access.workspace_id), job_id)
+
+    async def respond() -> Response:
+        await stream.fetch_job()
+        context.resources.tails.check_capacity(context.access.workspace_id)
+        return _respond(context.request, stream.events())
+
+    return respond
+
+
+async def _signal_changes(hub: FeedHub, workspace_id: UUID) -> AsyncGenerator[bytes, None]:
+    """Yield `changed` or `idle`, or `busy` if the hub is full. No data is sent, so no scope is needed."""
+    async with hub.subscribe(FeedFilter(workspace_id)) as subscriber:
+        # Start with a change, to cover everything that happened while the browser was not connected.
+        yield format_sse_event(data_str="busy" if subscriber.is_closed else "changed", retry=500)
+        while not subscriber.is_closed:
+            try:
+                async with asyncio.timeout(HEARTBEAT_INTERVAL_S):
+                    await subscriber.items.get()
+            except TimeoutError:
+                yield format_sse_event(data_str="idle")
+                continue
+            while not subscriber.items.empty():
+                subscriber.items.get_nowait()
+            yield format_sse_event(data_str="changed")
+
+
+def _respond(request: Request, events: AsyncGenerator[bytes, None]) -> Response:
+    async def while_signed_in() -> AsyncGenerator[bytes, None]:
+        checked_at = time.monotonic()
+        try:
+            async with aclosing(events):
+                async for event in events:
+                    if time.monotonic() - checked_at >= SESSION_CHECK_INTERVAL_S:
+                        # A change of permissions also ends the stream and makes the page reload.
+                        if await security.load_session(request) != request.state.session:
+                            yield format_sse_event(event="signed-out", data_str="{}")
+                            return
+                        checked_at = time.monotonic()
+                    yield event
+        except (Unavailable, *DRIVER_ERRORS) as error:  # The browser reconnects after an outage.
+            if not isinstance(error, Unavailable) and not is_unavailable(error):
+                raise
+
+    return EventStreamResponse(while_signed_in(), on_timeout=b"")

@@ -1,0 +1,102 @@
+"""Run comparisons and report downloads."""
+
+from functools import partial
+from typing import Final
+from uuid import UUID
+
+import pydantic
+
+from api.console.components import (
+    Column,
+    Filters,
+    Link,
+    Notice,
+    Pager,
+    Severity,
+    Stat,
+    Stats,
+    Status,
+    Table,
+    View,
+)
+from api.console.formatting import humanize, with_query
+from api.console.forms import Field, Form
+from api.console.pages.runs import run_tabs
+from api.console.routing import Context, action, page
+from api.reports import routes as rest
+from api.reports.schemas import ReportQuery
+from api.runs.routes import get_run
+from api.schemas import RequestModel
+from runlane.registry.inventory.history import ChangeType, EntryKind
+from runlane.reports.formats import ReportFormat
+from runlane.workspaces.api_keys import Scope
+
+_PAGE_SIZE: Final = 50
+_COLLECTIONS: Final = {"asset": "/inventory/assets", "service": "/inventory/services", "finding": "/findings"}
+
+
+class ChangesQuery(RequestModel):
+    change: ChangeType | None = None
+    kind: EntryKind | None = None
+    base: UUID | None = None
+    after: int = pydantic.Field(0, ge=0)
+
+
+@page("/runs/{run_id:uuid}/changes", Scope.INVENTORY_READ)
+async def show_changes(context: Context, run_id: UUID) -> View:
+    query = context.query(ChangesQuery)
+    run = await get_run(context.access, context.resources, run_id)
+    diff = await rest.diff_run(context.access, run_id, query.base)
+    of_kind = [change for change in diff.changes if query.kind in (None, change.kind)]
+    stats = [
+        Stat(
+            Status(name),
+            sum(change.change is name for change in of_kind),
+            with_query(f"/runs/{run_id}/changes", change=name, kind=query.kind, base=query.base),
+        )
+        for name in ChangeType
+    ]
+    changes, end = (
+        [change for change in of_kind if query.change in (None, change.change)],
+        query.after + _PAGE_SIZE,
+    )
+    columns = [
+        Column("Change", lambda change: Status(change.change), "s"),
+        Column("Kind", lambda change: humanize(change.kind), "xs"),
+        Column("Location", lambda change: Link(change.location, f"{_COLLECTIONS[change.kind]}/{change.id}")),
+        Column("Severity", lambda change: change.severity and Severity(change.severity), "xs"),
+        Column("Details", lambda change: [text for text in (change.name, change.detail) if text]),
+    ]
+    compared = [
+        Link("Compared with an earlier run", f"/runs/{diff.previous_run_id}"),
+        "counting only what was checked again.",
+    ]
+    blocks = [
+        Notice(compared if diff.previous_run_id else "This is the first scan of these targets."),
+        Stats(stats),
+        Filters(ChangesQuery, ["change", "kind", "base"], {"base": "Compare with run ID"}),
+        Table(changes[query.after : end], columns, empty="Nothing has changed.", wrap=True),
+        Pager(str(end) if end < len(changes) else None),
+    ]
+    # A comparison reads all of the run's observations, which is too costly to repeat on every event.
+    return View(
+        run.name,
+        blocks,
+        badges=[Status(run.status)],
+        actions=[f"/report?run={run_id}"],
+        tabs=run_tabs(run_id),
+        is_live=False,
+    )
+
+
+@action("/report", Scope.INVENTORY_READ, "Download report")
+async def download_report(context: Context) -> Form:
+    subject = next((name for name in ("run", "target") if name in context.values), "workspace")
+    formats = Field("format", help="", choices={name: name.upper() for name in ReportFormat}, default="html")
+    fields = [formats, Field("run", kind="hidden"), Field("target", kind="hidden")]
+    return Form(
+        f"The report covers the findings and inventory of this {subject}.",
+        partial(rest.download_report, context.access),
+        model=ReportQuery,
+        fields=fields,
+    )

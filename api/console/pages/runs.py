@@ -1,0 +1,212 @@
+"""Runs, with their step graph and controls."""
+
+from functools import partial
+from typing import Final
+from uuid import UUID
+
+from api.console.components import (
+    Block,
+    Column,
+    ExternalLink,
+    Facts,
+    Filters,
+    Link,
+    Mono,
+    Notice,
+    Pager,
+    Status,
+    Table,
+    View,
+    id_link,
+)
+from api.console.formatting import duration, elapsed, humanize, plural
+from api.console.forms import REASON, Done, Field, Form, validate
+from api.console.pages.jobs import JOB_COLUMNS, rerun_responder
+from api.console.routing import Context, action, page
+from api.console.step_graph import lay_out
+from api.jobs.routes import get_run_pending_reasons, list_jobs
+from api.jobs.schemas import JobQuery, StepQuery
+from api.pauses.routes import list_pauses
+from api.runs import routes as rest
+from api.runs.schemas import NewPriority, RerunRun, Run, RunDetail, RunQuery
+from runlane.core import names
+from runlane.registry.lifecycle.states import JOBS, RUNS, Priority
+from runlane.registry.runs.outcome import RunOutcome, get_run_outcome
+from runlane.workspaces.api_keys import Scope
+
+
+def _status(run: Run) -> Status:
+    return Status("blocked" if run.blocked_reason and not run.closed_at else run.status)
+
+
+def _count_unfinished(run: RunDetail) -> int:
+    return sum(count for status, count in run.jobs.items() if status not in JOBS.terminal)
+
+
+RUN_COLUMNS: Final = (
+    Column("Status", _status, "s"),
+    Column("Run", lambda run: Link(run.name, f"/runs/{run.id}")),
+    Column("Started by", lambda run: run.created_by or run.trigger, "m"),
+    Column("Created", "created_at", "s", sort="created_at"),
+    Column("Duration", lambda run: elapsed(run.started_at, run.closed_at), "xs"),
+)
+
+
+@page("/runs", Scope.RUNS_READ, "Runs")
+async def list_runs(context: Context) -> View:
+    found = await rest.list_runs(context.access, context.query(RunQuery))
+    table = Table(found.items, RUN_COLUMNS, empty="No runs yet. Start a scan to see its progress here.")
+    return View(
+        "Runs",
+        [Filters(RunQuery, ["name", "status", "since"]), table, Pager(found.next)],
+        actions=["/runs/new"],
+    )
+
+
+def run_tabs(run_id: UUID) -> list[Link]:
+    return [
+        Link("Progress", f"/runs/{run_id}"),
+        Link("Changes", f"/runs/{run_id}/changes"),
+        Link("Findings", f"/findings?run={run_id}"),
+        Link("Services", f"/inventory/services?run={run_id}"),
+        Link("Screenshots", f"/screenshots?run={run_id}"),
+        Link("Jobs", f"/jobs?run={run_id}"),
+    ]
+
+
+@page("/runs/{run_id:uuid}", Scope.RUNS_READ)
+async def show_run(context: Context, run_id: UUID) -> View:
+    access, path, jobs_path = context.access, f"/runs/{run_id}", f"/jobs?run={run_id}"
+    run = await rest.get_run(access, context.resources, run_id)
+    is_open = run.status not in RUNS.terminal
+    is_paused = is_open and any(pause.run_id == run_id for pause in (await list_pauses(access)).items)
+    outcome = None if is_open else await get_run_outcome(access.conn, access.workspace_id, run_id, 5)
+    # Blocks whose height changes come last, so that live updates do not move the others.
+    blocks: list[Block] = [
+        await _describe_progress(context, run, outcome),
+        lay_out(run.steps, jobs_path),
+        _describe_run(context, run),
+    ]
+    if context.can(Scope.JOBS_READ):
+        jobs = await list_jobs(access, validate(JobQuery, {"run": run_id, "limit": 5}))
+        blocks.append(Table(jobs.items, JOB_COLUMNS, title="Latest jobs", more=Link("All jobs", jobs_path)))
+    if outcome is None:
+        blocks.append(await _explain_waiting(context, run_id))
+        actions = [f"{path}/priority", f"{path}/{'resume' if is_paused else 'pause'}", f"{path}/cancel"]
+    else:
+        blocks.append(_explain_gaps(outcome))
+        actions = [f"/report?run={run_id}", f"{path}/rerun"]
+    status = Status("paused") if is_paused else _status(run)
+    return View(run.name, blocks, badges=[status], actions=actions, tabs=run_tabs(run_id))
+
+
+async def _describe_progress(context: Context, run: RunDetail, outcome: RunOutcome | None) -> Notice:
+    if outcome and outcome.warning:
+        return Notice(outcome.warning, "warn")
+    total = sum(run.jobs.values())
+    parts: list[object] = [f"{total - _count_unfinished(run):,} of {plural(total, 'job')} finished"]
+    parts += [
+        Link(f"{count:,} {humanize(status).lower()}", f"/jobs?run={run.id}&status={status}")
+        for status, count in run.jobs.items()
+        if count and status != "completed"
+    ]
+    if run.status not in RUNS.terminal:
+        left_s = (await rest.get_run_progress(context.access, context.resources, run.id)).estimate.left_s
+        if run.blocked_reason:
+            parts.append(f"blocked: {run.blocked_reason}")
+        elif left_s:
+            parts.append(f"about {duration(left_s)} left")
+    if outcome and outcome.rejected_records:
+        parts.append(f"{plural(outcome.rejected_records, 'result')} rejected")
+    if outcome and outcome.gaps:
+        return Notice([*parts, "not everything was scanned (see below)"], "warn")
+    return Notice(parts, _status(run).tone)
+
+
+def _explain_gaps(outcome: RunOutcome) -> Table:
+    columns = [
+        Column("Step", "step_id", "s"),
+        Column("Jobs", "jobs", "xs"),
+        Column("Reason", "description"),
+        Column("Examples", lambda gap: [Link(each.subject, f"/jobs/{each.job_id}") for each in gap.subjects]),
+    ]
+    return Table(outcome.gaps, columns, title="Not fully scanned", wrap=True)
+
+
+def _describe_run(context: Context, run: RunDetail) -> Facts:
+    targets: list[object] = [
+        Link(value, f"/targets/{key}") for key, value in zip(run.targets, run.target_values, strict=False)
+    ]
+    if unlisted := run.targets_total - len(targets):
+        targets.append(f"and {unlisted:,} more")
+    facts = {
+        "Targets": targets,
+        "Started by": run.created_by or run.trigger,
+        "Created": run.created_at,
+        "Duration": elapsed(run.started_at, run.closed_at) or "Not started",
+        "Priority": humanize(list(Priority)[run.priority]),
+        "Rerun of": id_link("/runs", run.rerun_of),
+        "ID": Mono(run.id),
+    }
+    settings = context.resources.settings
+    if settings.temporal_ui_url and context.can(Scope.PLATFORM_ADMIN):  # Temporal's UI shows all tenants.
+        url = names.run_workflow_url(settings.temporal_ui_url, settings.temporal_namespace, run.id)
+        facts["Workflow"] = ExternalLink(url, "Open in Temporal")
+    return Facts(facts)
+
+
+async def _explain_waiting(context: Context, run_id: UUID) -> Table:
+    diagnosis = await get_run_pending_reasons(context.access, context.resources, run_id, StepQuery(step=None))
+    rows = [(step.step_id, group) for step in diagnosis.steps for group in step.groups if group.jobs]
+    columns = [
+        Column("Step", lambda row: row[0], "s"),
+        Column("Jobs", lambda row: row[1].jobs, "xs"),
+        Column("Reason", lambda row: row[1].explanation.text),
+    ]
+    return Table(rows, columns, title="Why jobs are waiting", wrap=True)
+
+
+@action("/runs/{run_id:uuid}/cancel", Scope.RUNS_WRITE, "Cancel run", "danger")
+async def cancel_run(context: Context, run_id: UUID) -> Form:
+    run = await rest.get_run(context.access, context.resources, run_id)
+    count = _count_unfinished(run)
+    text = f"Cancel “{run.name}” and its {plural(count, 'unfinished job')}? This cannot be undone."
+    return Form(text, partial(rest.cancel_run, context.access, run_id), "Run cancelled.", count=count)
+
+
+@action("/runs/{run_id:uuid}/pause", Scope.RUNS_WRITE, "Pause")
+async def pause_run(context: Context, run_id: UUID) -> Form:
+    run = await rest.get_run(context.access, context.resources, run_id)
+    text = f"Running jobs of “{run.name}” will finish. No new ones start until you resume it."
+    return Form(text, partial(rest.pause_run, context.access, run_id), "Run paused.")
+
+
+@action("/runs/{run_id:uuid}/resume", Scope.RUNS_WRITE, "Resume", "primary")
+async def resume_run(context: Context, run_id: UUID) -> Form:
+    run = await rest.get_run(context.access, context.resources, run_id)
+    return Form(f"Resume “{run.name}”?", partial(rest.resume_run, context.access, run_id), "Run resumed.")
+
+
+@action("/runs/{run_id:uuid}/priority", Scope.RUNS_WRITE, "Set priority")
+async def set_priority(context: Context, run_id: UUID) -> Form:
+    run = await rest.get_run(context.access, context.resources, run_id)
+    return Form(
+        f"The priority applies to the unfinished and future jobs of “{run.name}”.",
+        partial(rest.set_run_priority, context.access, run_id),
+        "Priority changed.",
+        model=NewPriority,
+        fields=[Field("priority", default=list(Priority)[run.priority]), REASON],
+    )
+
+
+@action("/runs/{run_id:uuid}/rerun", Scope.RUNS_WRITE, "Run again", "primary")
+async def rerun_run(context: Context, run_id: UUID) -> Form:
+    run = await rest.get_run(context.access, context.resources, run_id)
+
+    async def submit(body: RerunRun) -> Done:
+        rerun = await rest.rerun_run(context.access, run_id, rerun_responder(context), body)
+        return Done("Scan started." if rerun.changed else "A rerun is in progress.", f"/runs/{rerun.run_id}")
+
+    steps = Field("from_step", choices={step.step_id: step.step_id for step in run.steps})
+    text = f"Repeat “{run.name}” on {plural(run.targets_total, 'target')}."
+    return Form(text, submit, model=RerunRun, fields=[steps, REASON])

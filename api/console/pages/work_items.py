@@ -1,0 +1,111 @@
+"""Work items, with their attempts and dependencies."""
+
+from functools import partial
+from typing import Final
+from uuid import UUID
+
+from api.console.components import (
+    STATUS,
+    Column,
+    Facts,
+    Filters,
+    Link,
+    Mono,
+    Pager,
+    Status,
+    Table,
+    Text,
+    View,
+)
+from api.console.formatting import elapsed, plural
+from api.console.forms import IDS, REASON, Done, Form, get_selection, report_bulk
+from api.console.routing import Context, action, page
+from api.work_items import routes as rest
+from api.work_items.schemas import RetryWorkItemsRequest, WorkQuery
+from runlane.work.states import ENDED, WorkStatus
+from runlane.workspaces.api_keys import Scope
+
+_KIND: Final = Column("Kind", lambda item: Link(item.kind, f"/work-items/{item.id}"), "m")
+
+
+@page("/work-items", Scope.WORK_ITEMS_READ, "Work items")
+async def list_items(context: Context) -> View:
+    found = await rest.list_work_items(context.access, context.query(WorkQuery))
+    columns = [
+        STATUS,
+        _KIND,
+        Column("Source", "source"),
+        Column("Last error", "last_error"),
+        Column("Attempts", "attempt", "xs"),
+        Column("Created", "created_at", "xs", sort="created_at"),
+    ]
+    empty = "No work items yet. Background work from Runlane and your applications appears here."
+    table = Table(found.items, columns, empty=empty, bulk=["/work-items/retry"])
+    return View(
+        "Work items", [Filters(WorkQuery, ["kind", "source", "status", "lane"]), table, Pager(found.next)]
+    )
+
+
+@page("/work-items/{item_id:uuid}", Scope.WORK_ITEMS_READ)
+async def show_item(context: Context, item_id: UUID) -> View:
+    item = await rest.get_work_item(context.access, item_id)
+    facts = {
+        "Reason": item.reason,
+        "Lane": item.lane,
+        "Priority": item.priority,
+        "Source": item.source,
+        "Idempotency key": item.key,
+        "Created": item.created_at,
+        "Due": None if item.ended_at else item.run_after,
+        "Lease expires": item.lease_expires_at,
+        "Finished": item.ended_at,
+        "ID": Mono(item.id),
+    }
+    attempt_columns = [
+        Column("Attempt", "attempt", "xs"),
+        Column("Outcome", lambda attempt: Status(attempt.outcome or "running"), "s"),
+        Column("Worker", "worker", "m"),
+        Column("Started", "claimed_at", "xs"),
+        Column("Duration", lambda attempt: elapsed(attempt.claimed_at, attempt.ended_at), "xs"),
+        Column("Error", "error"),
+    ]
+    related = [STATUS, _KIND, Column("ID", lambda row: Mono(row.id))]
+    blocks = [
+        Facts(facts),
+        Text("Last error", item.last_error),
+        Table(item.blocked_by, related, title="Blocked by"),
+        Table(item.attempts[::-1], attempt_columns, title="Attempts", key="attempt"),
+        Table(item.dependencies, related, title="Depends on"),
+        Table(item.dependents, related, title="Needed by"),
+        Text("Progress", item.progress),
+        Text("Payload", item.payload),
+    ]
+    retry = f"/work-items/{item_id}/retry" if item.status is WorkStatus.FAILED else None
+    cancel = None if item.status in ENDED else f"/work-items/{item_id}/cancel"
+    return View(item.kind, blocks, badges=[Status(item.status)], actions=[retry, cancel])
+
+
+@action("/work-items/retry", Scope.WORK_ITEMS_WRITE, "Retry")
+async def retry_items(context: Context) -> Form:
+    ids = get_selection(context.values)
+
+    async def submit(body: RetryWorkItemsRequest) -> Done:
+        result = await rest.retry_work_items(context.access, body)
+        return report_bulk("Queued", result.items, len(ids), "work item", "failed")
+
+    text = f"Retry {plural(len(ids), 'work item')}? Only failed items run again."
+    return Form(text, submit, model=RetryWorkItemsRequest, fields=[IDS, REASON])
+
+
+@action("/work-items/{item_id:uuid}/retry", Scope.WORK_ITEMS_WRITE, "Retry", "primary")
+async def retry_item(context: Context, item_id: UUID) -> Form:
+    item = await rest.get_work_item(context.access, item_id)
+    text = f"Run this {item.kind} item again? Its failure count is reset."
+    return Form(text, partial(rest.retry_work_item, context.access, item_id), "Work item queued.")
+
+
+@action("/work-items/{item_id:uuid}/cancel", Scope.WORK_ITEMS_WRITE, "Cancel item", "danger")
+async def cancel_item(context: Context, item_id: UUID) -> Form:
+    item = await rest.get_work_item(context.access, item_id)
+    text = f"Cancel this {item.kind} item? Items that depend on it will stay pending."
+    return Form(text, partial(rest.cancel_work_item, context.access, item_id), "Work item cancelled.")

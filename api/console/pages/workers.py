@@ -1,0 +1,159 @@
+"""Scan workers, the job backlog and pauses."""
+
+from functools import partial
+from uuid import UUID
+
+from api.console.components import (
+    STATUS,
+    Column,
+    Facts,
+    Link,
+    Mono,
+    Pager,
+    Status,
+    Table,
+    View,
+    id_link,
+)
+from api.console.formatting import duration, humanize, plural
+from api.console.forms import REASON, Field, Form
+from api.console.routing import Context, action, page
+from api.dependencies import PageQuery
+from api.jobs.routes import get_backlog
+from api.pauses import routes as pauses
+from api.pauses.schemas import Pause, PauseRequest
+from api.workers import routes as rest
+from api.workers.schemas import Worker
+from runlane.db.crud import require_found
+from runlane.workspaces.api_keys import Scope
+
+
+def _slots(worker: Worker) -> list[str]:
+    return [f"{toolset} × {count}" for toolset, count in worker.slots.items()]
+
+
+@page("/workers", Scope.WORKERS_READ, "Workers")
+async def list_workers(context: Context) -> View:
+    found = await rest.list_workers(context.access, context.query(PageQuery))
+    columns = [
+        STATUS,
+        Column("Worker", lambda worker: Link(worker.name, f"/workers/{worker.id}"), sort="name"),
+        Column("Slots", _slots),
+        Column("Version", "version", "xs"),
+        Column("Last heartbeat", "heartbeat_at", "s"),
+    ]
+    empty = "No scan workers yet. Create an API key with the scope worker:join and run “runlane worker scan”."
+    return View("Workers", [Table(found.items, columns, empty=empty), Pager(found.next)])
+
+
+@page("/workers/{worker_id:uuid}", Scope.WORKERS_READ)
+async def show_worker(context: Context, worker_id: UUID) -> View:
+    worker = await rest.get_worker(context.access, worker_id)
+    facts = {
+        "Running jobs": worker.jobs,
+        "Slots": _slots(worker),
+        "Not polling": worker.not_polling,
+        "Programs": [f"{name} {version}" for name, version in worker.tools.items()],
+        "Version": worker.version,
+        "Last heartbeat": worker.heartbeat_at,
+        "Joined": worker.joined_at,
+        "Drained": worker.drained_at,
+        "Token issued": worker.token_issued_at,
+        "ID": Mono(worker.id),
+    }
+    verbs = [] if worker.status == "revoked" else ["undrain" if worker.drained_at else "drain", "revoke"]
+    if worker.status in ("offline", "revoked") and not worker.deleted_at:
+        verbs.append("delete")
+    status = Status("deleted" if worker.deleted_at else worker.status)
+    return View(
+        worker.name,
+        [Facts(facts)],
+        badges=[status],
+        actions=[f"/workers/{worker_id}/{verb}" for verb in verbs],
+    )
+
+
+@action("/workers/{worker_id:uuid}/drain", Scope.WORKERS_WRITE, "Drain")
+async def drain_worker(context: Context, worker_id: UUID) -> Form:
+    worker = await rest.get_worker(context.access, worker_id)
+    text = f"“{worker.name}” will finish its {plural(worker.jobs, 'running job')} and claim no more."
+    return Form(text, partial(rest.drain_worker, context.access, worker_id), "Worker is draining.")
+
+
+@action("/workers/{worker_id:uuid}/undrain", Scope.WORKERS_WRITE, "Resume")
+async def undrain_worker(context: Context, worker_id: UUID) -> Form:
+    worker = await rest.get_worker(context.access, worker_id)
+    text = f"“{worker.name}” will claim jobs again."
+    return Form(text, partial(rest.undrain_worker, context.access, worker_id), "Worker resumed.")
+
+
+@action("/workers/{worker_id:uuid}/revoke", Scope.WORKERS_WRITE, "Revoke", "danger")
+async def revoke_worker(context: Context, worker_id: UUID) -> Form:
+    worker = await rest.get_worker(context.access, worker_id)
+    text = f"Permanently revoke “{worker.name}”? Other workers take over its {plural(worker.jobs, 'job')}."
+    return Form(text, partial(rest.revoke_worker, context.access, worker_id), "Worker revoked.")
+
+
+@action("/workers/{worker_id:uuid}/delete", Scope.WORKERS_WRITE, "Delete", "danger")
+async def delete_worker(context: Context, worker_id: UUID) -> Form:
+    worker = await rest.get_worker(context.access, worker_id)
+    text = f"Delete “{worker.name}”? Its past attempts are kept."
+    return Form(
+        text, lambda body: rest.delete_worker(context.access, worker_id, body.reason), "Worker deleted."
+    )
+
+
+@page("/backlog", Scope.JOBS_READ, "Backlog")
+async def show_backlog(context: Context) -> View:
+    entries = (await get_backlog(context.access)).items
+    columns = [
+        Column("Toolset", "toolset"),
+        Column("Priority", lambda entry: humanize(entry.priority)),
+        Column("Longest wait", lambda entry: duration(entry.waited_s)),
+        Column("Step", lambda entry: Link(entry.step_id, f"/runs/{entry.run_id}")),
+        Column("Oldest job", lambda entry: Link("Why is it waiting?", f"/jobs/{entry.job_id}")),
+    ]
+    active = (await pauses.list_pauses(context.access)).items if context.can(Scope.RUNS_READ) else []
+    pause_columns = [
+        Column(
+            "Applies to",
+            lambda pause: id_link("/runs", pause.run_id) or pause.toolset or humanize(pause.scope),
+        ),
+        Column("Reason", "reason"),
+        Column("Paused by", "created_by"),
+        Column("Since", "created_at", "s"),
+    ]
+    blocks = [
+        Table(
+            entries,
+            columns,
+            title="Waiting jobs",
+            empty="No jobs are waiting.",
+            more=Link("All pending jobs", "/jobs?status=pending"),
+        ),
+        Table(active, pause_columns, title="Pauses", actions=_pause_actions),
+    ]
+    return View("Backlog", blocks, actions=["/backlog/pause"])
+
+
+def _pause_actions(pause: Pause) -> list[str]:
+    return [] if pause.scope == "platform" else [f"/backlog/pauses/{pause.id}/end"]
+
+
+@action("/backlog/pause", Scope.RUNS_WRITE, "Pause scanning")
+async def create_pause(context: Context) -> Form:
+    return Form(
+        "Running jobs will finish. No new ones start until you end the pause.",
+        partial(pauses.create_pause, context.access),
+        "Scanning paused.",
+        model=PauseRequest,
+        fields=[Field("toolset"), REASON],
+    )
+
+
+@action("/backlog/pauses/{pause_id:uuid}/end", Scope.RUNS_WRITE, "End pause")
+async def end_pause(context: Context, pause_id: UUID) -> Form:
+    active = {pause.id: pause for pause in (await pauses.list_pauses(context.access)).items}
+    pause = require_found(active.get(pause_id), "pause", pause_id)
+    text = f"End this {pause.scope} pause? Jobs start again unless another pause applies."
+    return Form(text, lambda body: pauses.delete_pause(context.access, pause_id, body.reason), "Pause ended.")

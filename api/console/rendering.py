@@ -1,0 +1,100 @@
+"""Templates, static files and the reading of submitted values."""
+
+import hashlib
+from http import HTTPStatus
+from pathlib import Path
+from typing import Final
+from urllib.parse import parse_qs
+
+from fastapi import Request, Response
+from fastapi.responses import HTMLResponse, RedirectResponse
+from jinja2 import Environment, PackageLoader, StrictUndefined
+
+from api.console import formatting, forms, security
+from api.console.routing import NAVIGATION, ConsoleRoute, find_route
+from runlane.core.errors import NotFound, Refused
+from runlane.core.names import CONSOLE_PATH
+from runlane.workspaces.sessions import Session
+
+MAX_FIELDS: Final = 1_100
+_MEDIA_TYPES: Final = {
+    "console.css": "text/css",
+    "console.js": "text/javascript",
+    "icon.svg": "image/svg+xml",
+}
+_STATIC: Final = {name: (Path(__file__).with_name("static") / name).read_bytes() for name in _MEDIA_TYPES}
+
+_templates = Environment(
+    loader=PackageLoader("api.console"),
+    autoescape=True,
+    undefined=StrictUndefined,
+    trim_blocks=True,
+    lstrip_blocks=True,
+    auto_reload=False,
+)
+_templates.filters.update(
+    absolute_time=formatting.absolute_time,
+    as_text=formatting.as_text,
+    clip=formatting.clip,
+    humanize=formatting.humanize,
+    relative_time=formatting.relative_time,
+    type_name=lambda value: type(value).__name__,
+)
+_templates.globals.update(
+    root=CONSOLE_PATH,
+    navigation=NAVIGATION,
+    static_version=hashlib.sha256(b"".join(_STATIC.values())).hexdigest()[:12],
+    describe=lambda model, name, label: forms.describe(model, forms.Field(name, label)),
+)
+
+
+def get_path(request: Request) -> str:
+    """Return the request's path relative to the console's root."""
+    return request.url.path.removeprefix(CONSOLE_PATH)
+
+
+async def read_values(request: Request) -> dict[str, list[str]]:
+    """Return the non-empty fields of a POST, or else the query parameters."""
+    encoded = await request.body() if request.method == "POST" else request.scope["query_string"]
+    try:
+        return parse_qs(encoded.decode(), max_num_fields=MAX_FIELDS)
+    except ValueError as error:
+        detail = f"The request is not valid UTF-8 or has more than {MAX_FIELDS} fields."
+        raise Refused(detail, code="request.malformed") from error
+
+
+def render(request: Request, template: str, status: int = 200, **variables: object) -> Response:
+    """Render a template, in which all values are escaped and invisible characters are made visible."""
+    session: Session | None = getattr(request.state, "session", None)
+    path = get_path(request)
+    query = parse_qs(request.url.query)
+
+    def allowed(url: str | None) -> ConsoleRoute | None:
+        route = find_route(url) if url else None
+        return (
+            route if route and session and (not route.scope or session.principal.has(route.scope)) else None
+        )
+
+    html = _templates.get_template(template).render(
+        session=session,
+        path=path,
+        query=query,
+        allowed=allowed,
+        here=lambda **changes: formatting.with_query(path, **query | changes),
+        theme=security.get_cookie(request, "theme"),
+        **variables,
+    )
+    return HTMLResponse(formatting.reveal_controls(html), status)
+
+
+def redirect(path: str) -> Response:
+    return RedirectResponse(CONSOLE_PATH + path, HTTPStatus.SEE_OTHER)
+
+
+async def serve_static(request: Request) -> Response:
+    """Serve a static file. Pages request it with a content hash, so it can be cached indefinitely."""
+    name = request.path_params["name"]
+    if name not in _STATIC:
+        raise NotFound("This file does not exist.")
+    headers = {"Cache-Control": "public, max-age=31536000, immutable"}
+    return Response(_STATIC[name], media_type=_MEDIA_TYPES[name], headers=headers)

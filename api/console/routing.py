@@ -1,0 +1,120 @@
+"""The registry of pages and actions, and the context that their handlers receive."""
+
+import re
+from collections.abc import AsyncIterator, Awaitable, Callable
+from contextlib import asynccontextmanager
+from dataclasses import dataclass, field
+from functools import cached_property
+from typing import Final, TypeAlias, TypeVar
+
+from fastapi import BackgroundTasks, Request, Response
+from starlette.routing import compile_path
+
+from api.console.components import View
+from api.console.forms import Form, ModelT, Values, parse
+from api.dependencies import Access, PlatformAccess, get_resources
+from api.resources import Resources
+from runlane.workspaces.api_keys import Scope
+from runlane.workspaces.sessions import Session
+
+Deferred: TypeAlias = Callable[[], Awaitable[Response]]
+"""A response to build after the request's database connection has been released."""
+
+_PageT = TypeVar("_PageT", bound=Callable[..., Awaitable[View | Response | Deferred]])
+_ActionT = TypeVar("_ActionT", bound=Callable[..., Awaitable[Form]])
+
+NAVIGATION: Final = {
+    "": ("/", "/notifications"),
+    "Results": ("/findings?status=open,confirmed", "/inventory", "/screenshots"),
+    "Scanning": ("/targets", "/runs", "/jobs", "/schedules"),
+    "Operations": ("/workers", "/backlog", "/work-items", "/lanes", "/dead-letters"),
+    "Settings": ("/integrations", "/keys", "/audit"),
+}
+
+
+@dataclass(slots=True)
+class Context:
+    """A signed-in member's request, with an open transaction in `access`."""
+
+    request: Request
+    session: Session
+    access: Access
+    values: Values
+    """The query parameters of a GET, or the fields of a POST."""
+    background: BackgroundTasks = field(default_factory=BackgroundTasks)
+    is_query_parsed: bool = False
+
+    @property
+    def resources(self) -> Resources:
+        return get_resources(self.request)
+
+    def can(self, scope: Scope) -> bool:
+        return self.access.principal.has(scope)
+
+    def query(self, model: type[ModelT]) -> ModelT:
+        """Validate the query parameters. A page that does not call this accepts none."""
+        self.is_query_parsed = True
+        return parse(model, self.values)
+
+    @asynccontextmanager
+    async def platform(self) -> AsyncIterator[PlatformAccess]:
+        """Open a transaction across workspaces, or raise `member.scope`."""
+        self.access.principal.require(Scope.PLATFORM_ADMIN)
+        async with self.resources.system_pool.acquire() as conn, conn.transaction():
+            yield PlatformAccess(conn, self.access.principal)
+
+
+@dataclass(frozen=True)
+class ConsoleRoute:
+    """A page or action. With a `scope` of None, every member may open it."""
+
+    path: str
+    scope: Scope | None
+    label: str
+    handler: Callable[..., Awaitable[object]]
+    is_action: bool = False
+    style: str = ""
+
+    @cached_property
+    def pattern(self) -> re.Pattern[str]:
+        return compile_path(self.path)[0]
+
+
+ROUTES: Final[list[ConsoleRoute]] = []
+
+
+def page(path: str, scope: Scope | None, label: str = "") -> Callable[[_PageT], _PageT]:
+    """Register a GET handler, which takes a `Context` and the path parameters."""
+
+    def register(handler: _PageT) -> _PageT:
+        ROUTES.append(ConsoleRoute(path, scope, label, handler))
+        return handler
+
+    return register
+
+
+def action(path: str, scope: Scope | None, label: str, style: str = "") -> Callable[[_ActionT], _ActionT]:
+    """Register a handler that returns a `Form`, which GET shows and POST submits.
+
+    The handler itself must change nothing. `style` is the look of its button: `primary` or `danger`.
+    """
+
+    def register(handler: _ActionT) -> _ActionT:
+        ROUTES.append(ConsoleRoute(path, scope, label, handler, is_action=True, style=style))
+        return handler
+
+    return register
+
+
+def find_route(url: str) -> ConsoleRoute | None:
+    """Return the route of a console-relative URL."""
+    path = url.partition("?")[0]
+    return next((route for route in ROUTES if route.pattern.fullmatch(path)), None)
+
+
+def find_parent(path: str) -> str:
+    """Return the closest page above a path."""
+    while path := path.rpartition("/")[0]:
+        if (route := find_route(path)) and not route.is_action:
+            return path
+    return "/"

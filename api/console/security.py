@@ -1,0 +1,152 @@
+"""Session cookies, CSRF protection and security headers."""
+
+import hmac
+from datetime import timedelta
+from ipaddress import ip_address
+from typing import Final
+from urllib.parse import quote, unquote
+
+from fastapi import Request, Response
+from starlette.datastructures import MutableHeaders
+from starlette.types import ASGIApp, Message, Receive, Scope, Send
+
+from api.console.routing import find_route
+from api.dependencies import get_resources
+from runlane.core.errors import Forbidden
+from runlane.workspaces import sessions
+from runlane.workspaces.api_keys import hash_secret
+from runlane.workspaces.sessions import Session
+
+SESSION_COOKIE: Final = "session"
+MAX_RETURN_PATH_LENGTH: Final = 3_500
+"""Keeps a redirect within the 4 KiB that proxies commonly allow for response headers."""
+
+HEADERS: Final = {
+    "Content-Security-Policy": (
+        "default-src 'none'; script-src 'self'; style-src 'self'; img-src 'self'; connect-src 'self'; "
+        "form-action 'self'; base-uri 'none'; frame-ancestors 'none'; require-trusted-types-for 'script'; "
+        "trusted-types 'none'"
+    ),
+    "X-Content-Type-Options": "nosniff",
+    "X-Frame-Options": "DENY",
+    "Referrer-Policy": "same-origin",  # With no-referrer, browsers would post `Origin: null`.
+    "Cross-Origin-Opener-Policy": "same-origin",
+    "Cross-Origin-Resource-Policy": "same-origin",
+    "Permissions-Policy": "camera=(), microphone=(), geolocation=()",
+    "X-Robots-Tag": "noindex",
+    "Cache-Control": "no-store",
+}
+
+
+class SecurityHeadersMiddleware:
+    """Middleware that adds the `HEADERS` that a response does not set itself."""
+
+    def __init__(self, app: ASGIApp) -> None:
+        self._app = app
+
+    async def __call__(self, scope: Scope, receive: Receive, send: Send) -> None:
+        async def send_with_headers(message: Message) -> None:
+            if message["type"] == "http.response.start":
+                headers = MutableHeaders(scope=message)
+                for name, value in HEADERS.items():
+                    headers.setdefault(name, value)
+            await send(message)
+
+        await self._app(scope, receive, send_with_headers)
+
+
+def _is_https(request: Request) -> bool:
+    return request.url.scheme == "https" or get_resources(request).settings.browser_url.startswith("https:")
+
+
+def require_secure_transport(request: Request) -> None:
+    """Raise `console.insecure` for plain HTTP, except on loopback."""
+    host = request.url.hostname or ""
+    try:
+        is_loopback = ip_address(host).is_loopback
+    except ValueError:
+        is_loopback = host == "localhost"
+    if not (is_loopback or _is_https(request)):
+        raise Forbidden(
+            f"Signing in at '{host}' requires HTTPS. Use a TLS proxy and set RUNLANE_PUBLIC_URL to its URL.",
+            code="console.insecure",
+        )
+
+
+def _cookie_name(request: Request, name: str) -> str:
+    # Browsers share cookies between ports, so local installations would otherwise sign each other out.
+    port = get_resources(request).settings.api_port
+    return f"__Host-runlane-{name}" if _is_https(request) else f"runlane-{port}-{name}"
+
+
+def get_cookie(request: Request, name: str) -> str:
+    return unquote(request.cookies.get(_cookie_name(request, name), ""))
+
+
+def set_cookie(
+    request: Request, response: Response, name: str, value: str, max_age_s: int | None = None
+) -> None:
+    """Set a cookie that scripts cannot read. An empty value deletes it."""
+    response.set_cookie(
+        _cookie_name(request, name),
+        quote(value, safe=""),
+        max_age=max_age_s if value else 0,
+        secure=_is_https(request),
+        httponly=True,
+        samesite="lax",
+    )
+
+
+def is_background(request: Request) -> bool:
+    """Return whether the request is a live update, which does not keep the session alive."""
+    return "x-live-update" in request.headers or request.headers.get("accept") == "text/event-stream"
+
+
+async def load_session(request: Request, *, is_activity: bool = False) -> Session | None:
+    resources = get_resources(request)
+    if not (token := get_cookie(request, SESSION_COOKIE)):
+        return None
+    idle_timeout = timedelta(minutes=resources.settings.session_idle_minutes)
+    async with resources.system_pool.acquire() as conn:
+        return await sessions.find_session(
+            conn, token, resources.pepper, idle_timeout=idle_timeout, is_activity=is_activity
+        )
+
+
+def csrf_token(request: Request, cookie_value: str) -> str:
+    """Derive the token that forms must send together with a cookie."""
+    return hash_secret(f"csrf/{cookie_value}", get_resources(request).pepper).hex()
+
+
+def require_same_origin(request: Request) -> None:
+    """Raise `console.cross_origin` if the browser reports that another site made the request."""
+    scheme = "https" if _is_https(request) else "http"
+    origins = (None, f"{scheme}://{request.url.netloc}", get_resources(request).settings.browser_url)
+    site = request.headers.get("sec-fetch-site", "same-origin")
+    if site != "same-origin" or request.headers.get("origin") not in origins:
+        raise Forbidden(
+            "The request came from another site. If Runlane is behind a proxy, check RUNLANE_PUBLIC_URL.",
+            code="console.cross_origin",
+        )
+
+
+def require_csrf_token(request: Request, submitted: str, cookie: str = SESSION_COOKIE) -> None:
+    """Raise `console.csrf` unless the submitted token belongs to the browser's cookie."""
+    value = get_cookie(request, cookie)
+    if not value or not hmac.compare_digest(submitted.encode(), csrf_token(request, value).encode()):
+        raise Forbidden("This form has expired. Check it and submit it again.", code="console.csrf")
+
+
+def safe_return_path(path: str, default: str = "/") -> str:
+    """Return `path` if it is a console route, so that redirects never leave the console."""
+    is_safe = len(path) <= MAX_RETURN_PATH_LENGTH and path.isprintable() and "\\" not in path
+    return path if is_safe and find_route(path) else default
+
+
+def download(body: bytes, media_type: str, filename: str) -> Response:
+    """Build a file response that browsers save and never render. `filename` must not come from input."""
+    headers = {
+        "Content-Disposition": f'attachment; filename="{filename}"',
+        "Content-Security-Policy": "sandbox",
+    }
+    return Response(body, media_type=media_type, headers=headers)

@@ -1,0 +1,82 @@
+"""The layout of a run's steps as a left-to-right graph. Coordinates are CSS pixels."""
+
+from collections import defaultdict
+from collections.abc import Sequence
+from dataclasses import dataclass
+from graphlib import TopologicalSorter
+from typing import Final
+
+from api.console.components import Block, Status
+from api.runs.schemas import Step
+from runlane.registry.lifecycle.states import JOBS
+
+NODE_WIDTH: Final = 184
+NODE_HEIGHT: Final = 64
+_GAP_X: Final = 32
+_GAP_Y: Final = 16
+
+
+@dataclass(frozen=True)
+class Node:
+    step: Step
+    x: int
+    y: int
+    width: int = NODE_WIDTH
+    height: int = NODE_HEIGHT
+
+    @property
+    def status(self) -> Status:
+        return Status(self.step.status)
+
+    @property
+    def total(self) -> int:
+        return sum(self.step.jobs.values())
+
+    @property
+    def finished(self) -> int:
+        return sum(count for status, count in self.step.jobs.items() if status in JOBS.terminal)
+
+
+@dataclass(frozen=True)
+class Graph(Block):
+    """Nodes in dependency order and their edges as SVG paths. Each node links to `jobs_path` for its step."""
+
+    nodes: Sequence[Node]
+    edges: Sequence[str]
+    width: int
+    height: int
+    jobs_path: str
+
+
+def lay_out(steps: Sequence[Step], jobs_path: str) -> Graph:
+    """Place each step one column after its latest dependency, in the first free row at or below theirs."""
+    by_id = {step.step_id: step for step in steps}
+    nodes: dict[str, Node] = {}
+    occupied: defaultdict[int, set[int]] = defaultdict(set)
+    edges = []
+    for step_id in TopologicalSorter({step.step_id: step.needs for step in steps}).static_order():
+        if step_id not in by_id:  # A partial rerun omits earlier steps.
+            continue
+        needs = [nodes[name] for name in by_id[step_id].needs if name in nodes]
+        x = max((need.x + NODE_WIDTH + _GAP_X for need in needs), default=1)
+        y = min((need.y for need in needs), default=1)
+        while y in occupied[x]:
+            y += NODE_HEIGHT + _GAP_Y
+        occupied[x].add(y)
+        nodes[step_id] = Node(by_id[step_id], x, y)
+        edges += [_route_edge(need, nodes[step_id]) for need in needs]
+    width = max((node.x for node in nodes.values()), default=0) + NODE_WIDTH + 1
+    height = max((node.y for node in nodes.values()), default=0) + NODE_HEIGHT + _GAP_Y
+    return Graph(list(nodes.values()), edges, width, height, jobs_path)
+
+
+def _route_edge(source: Node, target: Node) -> str:
+    def curve(drop: int) -> str:
+        return f"c{_GAP_X // 2} 0 {_GAP_X // 2} {drop} {_GAP_X} {drop}"
+
+    start, drop = f"M{source.x + NODE_WIDTH} {source.y + NODE_HEIGHT // 2}", target.y - source.y
+    if target.x - source.x == NODE_WIDTH + _GAP_X:
+        return start + curve(drop)
+    # A longer edge runs between two rows, so that it passes behind no node.
+    detour = (NODE_HEIGHT + _GAP_Y) // 2
+    return f"{start}{curve(detour)}H{target.x - _GAP_X}{curve(drop - detour)}"

@@ -1,0 +1,138 @@
+"""Search and export of a workspace's audit log, with the names of its actors."""
+
+import asyncio
+import csv
+import io
+from collections.abc import Sequence
+from dataclasses import asdict, dataclass, fields
+from datetime import datetime
+from typing import Final, Literal, TypeAlias
+from uuid import UUID, uuid4
+
+import orjson
+from sqlalchemy import Text, cast, func, or_, select, union_all
+
+from runlane.bus import outbox
+from runlane.core import names
+from runlane.core.errors import Invalid
+from runlane.db import query
+from runlane.db.connection import Connection, encode_json
+from runlane.db.pagination import Orders, Page, PageRequest, fetch_page
+from runlane.db.tables import api_keys, audit_events, members
+from runlane.events import EVENT_CATALOG, Actor, envelope
+from runlane.events.payloads.administration import AuditExported
+
+MAX_EXPORT_EVENTS: Final = 50_000
+_EXPORT_PAGE_SIZE: Final = 1_000
+_ORDERS: Final[Orders] = {"recorded_at": (audit_events.c.audit_id,)}
+
+ExportFormat: TypeAlias = Literal["csv", "ndjson"]
+
+
+@dataclass(frozen=True, slots=True)
+class AuditFilter:
+    """Conditions on audit records. `action` is a prefix of the action or event type; `actor` is a name."""
+
+    action: str | None = None
+    actor: str | None = None
+    subject: str | None = None
+    since: datetime | None = None
+    until: datetime | None = None
+
+
+@dataclass(frozen=True, slots=True)
+class AuditRecord:
+    """An audited event. `actor` is the name of a member or API key, and None for Runlane itself."""
+
+    sequence: int
+    occurred_at: datetime
+    type: str
+    action: str
+    subject: str
+    actor: str | None
+    actor_type: str | None
+    actor_id: str | None
+    data: dict[str, object]
+
+
+async def list_records(
+    conn: Connection, workspace_id: UUID, filters: AuditFilter, page: PageRequest
+) -> Page[AuditRecord]:
+    """List records that are not archived yet, newest first. Index: `audit_events_list`."""
+    events = audit_events.c
+    actors = union_all(
+        *(
+            select(cast(table.c.id, Text).label("id"), table.c[name].label("name")).where(
+                table.c.workspace_id == workspace_id
+            )
+            for table, name in ((members, "subject"), (api_keys, "name"))
+        )
+    ).cte("actors")
+    action = func.coalesce(events.data["action"].as_string(), events.type)
+    name = select(actors.c.name).where(actors.c.id == events.actor_id).scalar_subquery()
+    actor = func.coalesce(name, events.actor_id)
+    conditions = [events.workspace_id == workspace_id]
+    if filters.action is not None:
+        conditions.append(
+            or_(*(c.startswith(filters.action, autoescape=True) for c in (action, events.type)))
+        )
+    if filters.actor is not None:
+        conditions.append(events.actor_id.in_(select(actors.c.id).where(actors.c.name == filters.actor)))
+    if filters.subject is not None:
+        conditions.append(events.subject == filters.subject)
+    if filters.since is not None:
+        conditions.append(events.occurred_at >= filters.since)
+    if filters.until is not None:
+        conditions.append(events.occurred_at < filters.until)
+    columns = query.columns(audit_events, AuditRecord, sequence=events.bus_seq, action=action, actor=actor)
+    return await fetch_page(conn, select(*columns).where(*conditions), _ORDERS, page, AuditRecord)
+
+
+async def export_records(
+    conn: Connection, workspace_id: UUID, filters: AuditFilter, file_format: ExportFormat, actor: Actor
+) -> bytes:
+    """Return the matching records as a UTF-8 file, oldest first, and publish `audit.exported`.
+
+    Raises:
+        Invalid: `audit.empty`; `audit.too_many` for more than `MAX_EXPORT_EVENTS` records.
+    """
+    records: list[AuditRecord] = []
+    cursor = None
+    while True:
+        request = PageRequest(_EXPORT_PAGE_SIZE, cursor, "recorded_at")
+        page = await list_records(conn, workspace_id, filters, request)
+        records += page.items
+        if len(records) > MAX_EXPORT_EVENTS:
+            detail = f"More than {MAX_EXPORT_EVENTS:,} events match. Export a shorter period."
+            raise Invalid(detail, code="audit.too_many")
+        if (cursor := page.next) is None:
+            break
+    if not records:
+        raise Invalid("No events match. Remove a filter or choose a longer period.", code="audit.empty")
+    times = [record.occurred_at for record in records]
+    event = envelope(
+        EVENT_CATALOG.audit.exported,
+        AuditExported(first_at=min(times).isoformat(), last_at=max(times).isoformat(), events=len(records)),
+        workspace_id=workspace_id,
+        subject=names.workspace_subject(workspace_id),
+        ordinal=str(uuid4()),
+        actor=actor,
+    )
+    await outbox.insert(conn, [event])
+    return await asyncio.to_thread(_encode, records, file_format)
+
+
+def _encode(records: Sequence[AuditRecord], file_format: ExportFormat) -> bytes:
+    if file_format == "ndjson":
+        return b"".join(orjson.dumps(record) + b"\n" for record in records)
+    output = io.StringIO()
+    writer = csv.writer(output, quoting=csv.QUOTE_ALL)
+    writer.writerow(field.name for field in fields(AuditRecord))
+    for record in records:
+        row = asdict(record) | {
+            "occurred_at": record.occurred_at.isoformat(),
+            "data": encode_json(record.data),
+        }
+        # The apostrophe keeps spreadsheets from evaluating a cell as a formula.
+        writer.writerow(f"'{v}" if str(v).startswith(tuple("=+-@\t\r")) else v for v in row.values())
+    return output.getvalue().encode()

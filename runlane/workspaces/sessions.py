@@ -1,0 +1,131 @@
+"""Console sessions and one-time sign-in links. As with API keys, only an HMAC of each token is stored."""
+
+import secrets
+from dataclasses import dataclass
+from datetime import timedelta
+from typing import Final
+from uuid import UUID
+
+from sqlalchemy import Table, delete, insert, update
+
+from runlane.bus.audit import AuditAction, AuditContext, AuditEntry, record_audit
+from runlane.core import names
+from runlane.core.errors import Unauthenticated
+from runlane.db import query
+from runlane.db.connection import Connection
+from runlane.db.tables import members, sessions, sign_in_links
+from runlane.events import Actor
+from runlane.workspaces.api_keys import Principal, hash_secret
+from runlane.workspaces.members import MemberRow
+
+LINK_LIFETIME: Final = timedelta(hours=1)
+
+
+@dataclass(frozen=True, slots=True)
+class Session:
+    """A signed-in member, with the current scopes of their permission group."""
+
+    id: UUID
+    workspace_id: UUID
+    workspace: str
+    member_id: UUID
+    subject: str
+    group: str | None
+    scopes: frozenset[str]
+
+    @property
+    def member(self) -> MemberRow:
+        return MemberRow(self.member_id, self.workspace_id, self.subject)
+
+    @property
+    def principal(self) -> Principal:
+        return Principal(self.member_id, self.workspace_id, self.subject, self.scopes, actor_type="member")
+
+
+_FIND: Final = """
+SELECT s.id, s.workspace_id, w.name AS workspace, s.member_id, m.subject, g.name AS "group",
+       coalesce(g.scopes, '{}') AS scopes, s.active_at < clock_timestamp() - interval '1 minute' AS is_stale
+FROM sessions s
+JOIN members m ON m.id = s.member_id AND m.removed_at IS NULL
+JOIN workspaces w ON w.id = s.workspace_id AND w.deleted_at IS NULL
+LEFT JOIN permission_groups g ON g.id = m.permission_group_id
+WHERE s.digest = $1 AND s.expires_at > clock_timestamp() AND s.active_at > clock_timestamp() - $2::interval
+"""
+
+
+async def create_link(
+    conn: Connection, member: MemberRow, base_url: str, pepper: bytes, lifetime: timedelta = LINK_LIFETIME
+) -> str:
+    """Return a URL under `base_url` that signs the member in once, within `lifetime`."""
+    token = await _issue_token(conn, sign_in_links, member, lifetime, pepper)
+    return f"{base_url}{names.CONSOLE_PATH}/sign-in?token={token}"
+
+
+async def redeem_link(conn: Connection, token: str, pepper: bytes) -> MemberRow:
+    """Use up a sign-in link and return its member, or raise `sign_in.invalid`. Needs the system role."""
+    statement = delete(sign_in_links).where(
+        sign_in_links.c.digest == hash_secret(token, pepper),
+        sign_in_links.c.expires_at > query.clock_timestamp(),
+        members.c.id == sign_in_links.c.member_id,
+        members.c.removed_at.is_(None),
+    )
+    member = await query.fetch_optional(
+        conn, statement.returning(*query.columns(members, MemberRow)), MemberRow
+    )
+    if member is None:
+        detail = "This sign-in link is invalid, expired or already used. Request a new one."
+        raise Unauthenticated(detail, code="sign_in.invalid")
+    return member
+
+
+async def open_session(conn: Connection, member: MemberRow, lifetime: timedelta, pepper: bytes) -> str:
+    """Start a session for an authenticated member, audit the sign-in and return the session's token."""
+    await record_member_action(conn, member, AuditAction.MEMBER_SIGN_IN)
+    return await _issue_token(conn, sessions, member, lifetime, pepper)
+
+
+async def find_session(
+    conn: Connection, token: str, pepper: bytes, *, idle_timeout: timedelta, is_activity: bool
+) -> Session | None:
+    """Return a token's session, or None if it has ended. Needs the system role.
+
+    With `is_activity`, the idle timeout restarts, with a precision of one minute.
+    """
+    row = await conn.fetchrow(_FIND, hash_secret(token, pepper), idle_timeout)
+    if row is None:
+        return None
+    if is_activity and row["is_stale"]:
+        touch = update(sessions).filter_by(id=row["id"]).values(active_at=query.clock_timestamp())
+        await query.execute(conn, touch)
+    return query.to_row(row, Session)
+
+
+async def close_session(conn: Connection, session: Session) -> None:
+    await query.execute(conn, delete(sessions).filter_by(workspace_id=session.workspace_id, id=session.id))
+
+
+async def close_all_sessions(conn: Connection, workspace_id: UUID, member_id: UUID) -> None:
+    """End all of a member's sessions and invalidate their unused sign-in links."""
+    for table in (sign_in_links, sessions):
+        await query.execute(conn, delete(table).filter_by(workspace_id=workspace_id, member_id=member_id))
+
+
+async def record_member_action(
+    conn: Connection, member: MemberRow, action: AuditAction, value: str | None = None
+) -> None:
+    """Audit an action whose actor and subject are the member."""
+    entry = AuditEntry(action, member.workspace_id, names.member_subject(member.id), None, value=value)
+    await record_audit(conn, AuditContext(Actor(str(member.id), "member"), member.subject), entry)
+
+
+async def _issue_token(
+    conn: Connection, table: Table, member: MemberRow, lifetime: timedelta, pepper: bytes
+) -> str:
+    """Store a new token. Deleting the member's expired ones here keeps the table small without a sweep."""
+    owner, now = {"workspace_id": member.workspace_id, "member_id": member.id}, query.clock_timestamp()
+    await query.execute(conn, delete(table).filter_by(**owner).where(table.c.expires_at < now))
+    token = secrets.token_urlsafe(32)
+    await query.execute(
+        conn, insert(table).values(**owner, digest=hash_secret(token, pepper), expires_at=now + lifetime)
+    )
+    return token

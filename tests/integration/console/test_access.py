@@ -1,0 +1,152 @@
+"""Authentication, permission, CSRF and tenant checks, generated for all console routes."""
+
+import re
+from typing import Final
+
+import pytest
+
+from api.console.app import load_routes
+from runlane.workspaces.api_keys import Scope
+from tests.support.api_harness import ApiHarness, Caller
+from tests.support.console.client import (
+    ORIGIN,
+    ConsoleClient,
+    anonymous,
+    form_values,
+    select,
+    signed_in,
+    text_of,
+)
+from tests.support.console.seed import fill_path
+
+pytestmark = pytest.mark.integration
+ROUTES: Final = load_routes()
+SELECTIONS: Final = {
+    "/work-items/retry": "item_id",
+    "/dead-letters/redrive": "letter_id",
+    "/dead-letters/purge": "letter_id",
+    "/notifications/read": "notification_id",
+    "/findings/triage": "finding_id",
+}
+"""The row to select for each bulk action."""
+_CHANGES: Final = """
+SELECT (SELECT count(*) FROM outbox WHERE workspace_id = $1 AND subject NOT LIKE 'member/%'),
+       (SELECT count(read_at) FROM notifications WHERE workspace_id = $1),
+       (SELECT count(*) FROM deliveries WHERE workspace_id = $1)
+"""
+_REFUSALS: Final = "SELECT count(*) FROM outbox WHERE data ->> 'action' = 'member.request_refused'"
+
+
+def any_path(path: str) -> str:
+    return re.sub(r"\{.*?\}", lambda match: "0" * 32 if "uuid" in match[0] else "1", path)
+
+
+def selection(path: str, ids: dict[str, str]) -> dict[str, str]:
+    return {"ids": ids[SELECTIONS[path]]} if path in SELECTIONS else {}
+
+
+async def csrf_of(client: ConsoleClient) -> dict[str, list[str]]:
+    return {"_csrf": form_values(await client.open("/account/theme"))["_csrf"]}
+
+
+def test_only_personal_routes_need_no_scope_and_changes_need_a_write_scope() -> None:
+    assert {route.path for route in ROUTES if not route.scope} == {
+        "/",
+        "/live",
+        "/account",
+        "/account/theme",
+        "/account/sign-out",
+    }
+    assert {route.path for route in ROUTES if route.is_action and str(route.scope).endswith(":read")} == {
+        "/audit/export",
+        "/report",
+        "/notifications/read",
+        "/notifications/read-all",
+    }
+
+
+async def test_every_route_needs_a_session(api: ApiHarness, caller: Caller) -> None:
+    async with anonymous(api) as client:
+        client.http.headers["Authorization"] = f"Bearer {caller.key}"
+        for route in ROUTES:
+            response = await client.http.get(any_path(route.path), follow_redirects=False)
+            assert response.headers["location"].startswith("/console/sign-in"), route.path
+            response = await client.http.post(any_path(route.path))
+            assert response.status_code == (401 if route.is_action else 405), route.path
+
+
+async def test_every_route_needs_its_scope(api: ApiHarness, console: ConsoleClient) -> None:
+    csrf = await csrf_of(console)
+    for route in (route for route in ROUTES if route.scope):
+        await api.pool.execute("UPDATE permission_groups SET scopes = $1", list(set(Scope) - {route.scope}))
+        for method in ("GET", "POST") if route.is_action else ("GET",):
+            response = await console.http.request(method, any_path(route.path), data=csrf)
+            assert response.status_code == 403, route.path
+            assert f"'{route.scope}'" in text_of(response)
+    assert await api.pool.fetchval(_REFUSALS) == sum(route.is_action for route in ROUTES if route.scope)
+
+
+@pytest.mark.slow
+async def test_forged_requests_are_refused_and_audited(
+    api: ApiHarness, caller: Caller, console: ConsoleClient, ids: dict[str, str]
+) -> None:
+    async with signed_in(api, caller.workspace_id) as other:
+        own, foreign = await csrf_of(console), await csrf_of(other)
+    forgeries = [
+        ({}, {}),
+        (foreign, {}),
+        (own, {"Origin": "http://evil.test"}),
+        (own, {"Sec-Fetch-Site": "cross-site"}),
+    ]
+    actions = [route.path for route in ROUTES if route.is_action]
+    before = await api.pool.fetchrow(_CHANGES, caller.workspace_id)
+    for action in actions:
+        path, values = fill_path(action, ids), selection(action, ids)
+        assert select(await console.http.get(path, params={**values, **own}), "#action"), action
+        for csrf, headers in forgeries:
+            response = await console.http.post(path, data={**values, **csrf}, headers=headers)
+            assert response.status_code == 403, (action, headers)
+    assert await api.pool.fetchrow(_CHANGES, caller.workspace_id) == before
+    assert await api.pool.fetchval(_REFUSALS) == len(actions) * len(forgeries)
+
+
+@pytest.mark.slow
+async def test_other_workspaces_see_and_change_nothing(
+    api: ApiHarness, caller: Caller, ids: dict[str, str]
+) -> None:
+    before = await api.pool.fetchrow(_CHANGES, caller.workspace_id)
+    async with api.caller("theirs") as theirs, signed_in(api, theirs.workspace_id, subject="eve") as client:
+        values = {**await csrf_of(client), "reason": "test", "status": "resolved"}
+        for route in ROUTES:
+            path = fill_path(route.path, ids)
+            if ":" in route.path:
+                for method in ("GET", "POST") if route.is_action else ("GET",):
+                    response = await client.http.request(method, path, data=values)
+                    assert response.status_code == 404, route.path
+            elif path in SELECTIONS:
+                response = await client.http.post(path, data={**values, **selection(path, ids)})
+                assert response.status_code in (200, 404), path
+            elif path != "/live":
+                assert not re.search(r"acme\.test|alert\(1\)|job\.failed", (await client.open(path)).text), (
+                    path
+                )
+    assert await api.pool.fetchrow(_CHANGES, caller.workspace_id) == before
+
+
+async def test_session_cookie_is_not_accepted_by_the_rest_api(console: ConsoleClient) -> None:
+    response = await console.http.get(f"{ORIGIN}/v1/targets")
+    assert "session" in response.request.headers["cookie"]
+    assert response.status_code == 401
+
+
+async def test_members_cannot_gain_scopes_through_keys_or_scans(
+    api: ApiHarness, console: ConsoleClient
+) -> None:
+    await api.pool.execute("UPDATE permission_groups SET scopes = '{workspace:admin,runs:write}'")
+    for scope in ("*", "platform:admin", "worker:join", "secrets:write"):
+        assert (await console.submit("/keys/new", {"name": "k", "scopes": scope})).status_code == 403
+    key_id = await api.pool.fetchval("SELECT id FROM api_keys")
+    for verb in ("rotate", "revoke"):
+        assert (await console.submit(f"/keys/{key_id}/{verb}")).status_code == 403
+    assert "targets:write" in text_of(await console.submit("/runs/new", {"hosts": "new.test"}))
+    assert not select(await console.open("/"), ".stats, .chart, table")

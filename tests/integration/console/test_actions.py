@@ -1,0 +1,172 @@
+"""Every console action, submitted through its form."""
+
+import csv
+from typing import Final
+
+import pytest
+
+from api.console.app import load_routes
+from api.console.routing import find_route
+from tests.support.api_harness import ApiHarness, Caller
+from tests.support.console.client import (
+    MEMBER,
+    ConsoleClient,
+    form_values,
+    select,
+    signed_in,
+    text_of,
+)
+from tests.support.console.seed import HOSTILE, fill_path, run_lanes
+from tests.support.factories import insert_pending_run
+
+pytestmark = pytest.mark.integration
+STEPS: Final[list[tuple[str, dict[str, str], str]]] = [
+    (
+        "/findings/triage?ids={finding_id}&ids={other_finding_id}&_back=/findings/{finding_id}",
+        {"status": "false_positive", "reason": "Decoy"},
+        f"False positive Triage Triaged by {MEMBER}",
+    ),
+    ("/targets/new", {"text": "acme.test\nnew.test,blue"}, "new.test domain blue"),
+    ("/targets/{target_id}/tags", {"add": "production, eu"}, "Tags eu, production Added"),
+    ("/runs/new", {"hosts": "ACME.test\r\nother.test"}, "Targets acme.test , other.test"),
+    ("/runs/{open_run_id}/priority", {"priority": "high"}, "Priority High"),
+    ("/runs/{open_run_id}/pause", {}, "Release check ! Paused"),
+    ("/runs/{open_run_id}/resume", {}, "Release check ◐ Running"),
+    ("/jobs/{pending_job_id}/cancel", {}, "– Cancelled"),
+    ("/runs/{open_run_id}/cancel", {"reason": "Wrong target"}, "Release check – Cancelled"),
+    ("/jobs/{job_id}/rerun", {}, "Rerun of"),
+    ("/runs/{run_id}/rerun", {"from_step": "http"}, "Rerun of"),
+    ("/schedules/new", {"name": "Blue", "tags": "blue"}, "Tags blue"),
+    ("/schedules/{schedule_id}/edit", {"time_zone": "Asia/Tokyo"}, "17:00:00 UTC"),
+    ("/schedules/{schedule_id}/run", {}, "Scan started."),
+    ("/schedules/{schedule_id}/pause", {}, "! Paused"),
+    ("/schedules/{schedule_id}/resume", {}, "✓ Active"),
+    ("/schedules/{schedule_id}/delete", {}, "not Nightly scan"),
+    ("/backlog/pause", {"reason": "Change freeze"}, f"Workspace Change freeze {MEMBER}"),
+    ("/backlog/pauses/{pause_id}/end", {}, "not Firewall maintenance"),
+    ("/workers/{worker_id}/drain", {}, "Drained"),
+    ("/workers/{worker_id}/undrain", {}, "not Drained"),
+    ("/workers/{worker_id}/revoke", {}, "– Revoked"),
+    ("/workers/{worker_id}/delete", {}, "– Deleted"),
+    ("/work-items/{item_id}/retry", {}, "Runnable"),
+    ("/work-items/retry?ids={item_id}&ids={other_item_id}", {}, "Queued 1 work item. Skipped 1"),
+    ("/work-items/{item_id}/cancel", {}, "– Cancelled"),
+    ("/lanes/audit/pause", {}, "Paused audit"),
+    ("/lanes/audit/resume", {}, "not Paused audit"),
+    ("/dead-letters/redrive?ids={letter_id}", {}, "Redrive requested job.failed"),
+    ("/dead-letters/purge?ids={letter_id}", {}, "Deleted 1 dead letter."),
+    ("/notifications/read?ids={notification_id}", {}, "○ Read"),
+    ("/notifications/read-all", {}, "not ◐ Unread"),
+    ("/integrations/new", {"kind": "jira"}, "Project key"),
+    ("/integrations/new/webhook", {"name": "w", "config_url": "https://example.com/"}, "whsec_"),
+    ("/integrations/new/slack", {"name": "s", "secrets_url": "https://example.com/"}, "Kind Slack"),
+    (
+        "/integrations/new/telegram",
+        {"name": "t", "config_chat_id": "-100", "secrets_token": "123456:" + "a" * 35},
+        "Kind Telegram",
+    ),
+    ("/integrations/new/github", {"name": "g", "config_repository": "a/b", "secrets_token": "t"}, "a/b"),
+    (
+        "/integrations/new/jira",
+        {
+            "name": "j",
+            "config_url": "https://example.com",
+            "config_email": MEMBER,
+            "config_project": "SEC",
+            "secrets_token": "t",
+        },
+        "Project SEC",
+    ),
+    ("/integrations/new/linear", {"name": "l", "config_team_id": "{run_id}", "secrets_token": "t"}, "Team"),
+    ("/integrations/{integration_id}/test", {}, "Pending"),
+    ("/integrations/deliveries/{delivery_id}/resend", {}, "Pending"),
+    ("/integrations/{integration_id}/disable", {}, "– Disabled"),
+    ("/integrations/{integration_id}/enable", {}, "✓ Active"),
+    ("/integrations/{integration_id}/delete", {}, "not SIEM"),
+    ("/keys/new", {"name": "reader", "scopes": "runs:read"}, "rl_"),
+    ("/keys/{key_id}/rotate", {}, "rl_"),
+    ("/keys/{key_id}/revoke", {}, "not in 24 h"),
+    ("/account/theme", {"theme": "dark"}, "Account"),
+    ("/account/sign-out", {}, "Sign-in link"),
+]
+"""In order: a form, its input, and text that the resulting page has or, after `not`, lacks."""
+DOWNLOADS: Final = {"/audit/export", "/report"}
+
+
+async def test_every_action_takes_effect_as_the_member(
+    api: ApiHarness, console: ConsoleClient, ids: dict[str, str]
+) -> None:
+    await api.pool.execute("UPDATE deliveries SET state = 'skipped', ended_at = now()")
+    report = await console.submit(f"/report?run={ids['run_id']}")
+    assert report.headers["content-disposition"].startswith("attachment")
+    assert "Environment file exposed" in report.text
+    for path, values, expected in STEPS:
+        response = await console.submit(
+            fill_path(path, ids), {name: fill_path(value, ids) for name, value in values.items()}
+        )
+        text = text_of(response)
+        assert response.status_code == 200, (path, text)
+        assert (expected.removeprefix("not ") in text) != expected.startswith("not "), (path, text)
+    assert select(response, "html[data-theme=dark]")
+    actors = await api.pool.fetch(
+        """SELECT DISTINCT attributes ->> 'actortype', m.subject
+           FROM outbox LEFT JOIN members m ON m.id::text = attributes ->> 'actorid'
+           WHERE bus_seq IS NULL AND (attributes ? 'actorid' OR type LIKE '%api_key%')"""
+    )
+    assert [tuple(row) for row in actors] == [("member", MEMBER)]
+    covered = [find_route(fill_path(path, ids)) for path, _, _ in STEPS]
+    assert {route.path for route in load_routes() if route.is_action and route not in covered} == DOWNLOADS
+
+
+async def test_invalid_forms_keep_their_input_name_the_field_and_change_nothing(
+    api: ApiHarness, console: ConsoleClient
+) -> None:
+    for path, values, field in [
+        ("/runs/new", {"hosts": "good.test\n10.0.0.1", "priority": "low"}, "hosts"),
+        ("/runs/new", {"priority": "low"}, "hosts"),
+        ("/targets/new", {"text": f"good.test\n{HOSTILE}"}, "text"),
+        ("/schedules/new", {"name": "n", "hosts": "good.test", "cron": "often"}, "cron"),
+        ("/schedules/new", {"name": "n", "hosts": "good.test", "time_zone": "Mars"}, "time_zone"),
+        ("/keys/new", {"name": "k", "scopes": "runs:read", "days": "0"}, "days"),
+        ("/integrations/new/webhook", {"name": "w", "config_url": "ftp://x"}, "config_url"),
+        (
+            "/integrations/new/webhook",
+            {"name": "w", "config_url": "https://example.com", "events": "x"},
+            "events",
+        ),
+    ]:
+        response = await console.submit(path, values)
+        assert response.status_code == 422, values
+        assert [node.attributes["name"] for node in select(response, "[aria-invalid]")] == [field], text_of(
+            response
+        )
+        assert {name: form_values(response)[name][0] for name in values} == values
+    assert not await api.pool.fetch("SELECT FROM targets")
+
+
+async def test_cancelling_over_a_thousand_jobs_needs_their_number(
+    api: ApiHarness, caller: Caller, console: ConsoleClient
+) -> None:
+    run_id = await insert_pending_run(api.pool, caller.workspace_id, 1_001)
+    refused = await console.submit(f"/runs/{run_id}/cancel", {"_typed": "1000"})
+    assert "Type 1001" in text_of(refused, "[role=alert]")
+    assert await api.pool.fetchval("SELECT status FROM job_histories") == "running"
+    assert "Cancelled" in text_of(await console.submit(refused, {"_typed": "1,001"}), ".badges")
+
+
+async def test_audit_export_is_filtered_escaped_bounded_and_audited(
+    api: ApiHarness, caller: Caller, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    monkeypatch.setattr("runlane.workspaces.audit_trail._EXPORT_PAGE_SIZE", 1)
+    async with signed_in(api, caller.workspace_id, subject="=1+1") as client:
+        await client.submit("/backlog/pause")
+        await run_lanes(api)
+        response = await client.submit("/audit/export", {"actor": "=1+1"})
+        assert response.headers["content-disposition"].startswith("attachment")
+        rows = [(row["action"], row["actor"]) for row in csv.DictReader(response.text.splitlines())]
+        assert rows == [("member.sign_in", "'=1+1"), ("pause.set", "'=1+1")]
+        await run_lanes(api)
+        exported = (await client.submit("/audit/export?action=audit.", {"format": "ndjson"})).json()
+        assert (exported["actor"], exported["data"]["events"]) == ("=1+1", 2)
+        monkeypatch.setattr("runlane.workspaces.audit_trail.MAX_EXPORT_EVENTS", 2)
+        assert "shorter period" in text_of(await client.submit("/audit/export"))

@@ -1,0 +1,141 @@
+"""The content, links, escaping, filters and paging of console pages."""
+
+import re
+from typing import Final
+
+import httpx2
+import pytest
+
+from api.console import security
+from api.console.app import load_routes
+from api.console.routing import find_route
+from tests.support.api_harness import ApiHarness, Caller
+from tests.support.console.client import MEMBER, ConsoleClient, links_of, select, signed_in, text_of
+from tests.support.console.seed import HOSTILE, fill_path
+
+pytestmark = pytest.mark.integration
+CONTENT: Final = {
+    "/": "2 work items failed",
+    "/account": "Permission group operators",
+    "/notifications": "https://shop.acme.test/.env",
+    "/findings": "Last seen Critical Environment file exposed",
+    "/findings/{finding_id}": f"Server: nginx/1.18.0{HOSTILE}",
+    "/inventory": "shop.acme.test 127.9.0.2",
+    "/inventory/services": "ssh OpenSSH 9.2p1",
+    "/inventory/urls": "https://shop.acme.test/login 200",
+    "/inventory/assets/{asset_id}": "shop.acme.test:22",
+    "/inventory/services/{service_id}": "Issuer Acme CA",
+    "/screenshots": "https://files.acme.test/",
+    "/runs/{run_id}/changes?kind=finding": "New 8",
+    "/targets": "127.8.0.0/28",
+    "/targets/{target_id}": "Critical 1 High 1 Medium 1 Low 4 Info 1 Assets 4 Services 8",
+    "/runs": "Running Release check",
+    "/runs/{run_id}": "urls (webcrawl): completed, 4 of 4 jobs finished, 1 failed",
+    "/runs/{open_run_id}": "Why jobs are waiting",
+    "/jobs?status=failed": "Failed ci.acme.test:443",
+    "/jobs/{job_id}": f"The server reset the connection.{HOSTILE}",
+    "/jobs/{pending_job_id}": "Why this job is waiting",
+    "/schedules": "0 2 * * * (UTC)",
+    "/schedules/{schedule_id}": "02:00:00 UTC",
+    "/workers": f"Online edge-01{HOSTILE}",
+    "/workers/{worker_id}": "probe × 8",
+    "/backlog": "nmap Firewall maintenance",
+    "/work-items": "The PDF is encrypted.",
+    "/work-items/{pending_item_id}": "Blocked by",
+    "/lanes": "projection",
+    "/dead-letters": "job.failed integrations ValueError: no",
+    "/dead-letters/{letter_id}": "Attempts 5",
+    "/integrations": "Active SIEM",
+    "/integrations/{integration_id}": "https://siem.example.com/hook",
+    "/integrations/deliveries/{delivery_id}": "Next attempt",
+    "/keys": "CI pipeline",
+    "/audit": f"member.sign_in {MEMBER}",
+    "/audit/{sequence}": "All events of this subject",
+}
+SEARCHES: Final = {
+    "/findings?search=GIT+repo": 1,
+    "/findings?severity=high,low&search=ci.": 2,
+    "/inventory?search=9.0.3": 1,
+    "/inventory?search=%25": 0,
+    "/inventory/services?search=openssh": 4,
+    "/inventory/services?technology=nginx&port=443": 2,
+    "/screenshots?search=shop": 1,
+}
+NOT_HTML: Final = {
+    "/live",
+    "/jobs/{job_id:uuid}/output",
+    "/jobs/{job_id:uuid}/result",
+    "/screenshots/{screenshot_id:uuid}",
+}
+
+
+def assert_safe(response: httpx2.Response) -> None:
+    assert {name: response.headers[name] for name in security.HEADERS} == security.HEADERS
+    assert not select(response, "body script, style, [style], [onerror], [onload], [href^=javascript]")
+    assert not re.search("[\u202e\x1b]", response.text)
+
+
+async def test_every_page_shows_its_data_as_text(console: ConsoleClient, ids: dict[str, str]) -> None:
+    for path, expected in CONTENT.items():
+        response = await console.open(fill_path(path, ids))
+        assert expected in text_of(response), path
+        assert_safe(response)
+    assert (await console.open(f"/screenshots/{ids['screenshot_id']}")).content.startswith(b"\x89PNG")
+    for path, rows in SEARCHES.items():
+        assert len(select(await console.open(path), "tbody tr, figure")) == rows, path
+    covered = [find_route(fill_path(path, ids)) for path in CONTENT]
+    assert {route.path for route in load_routes() if not route.is_action and route not in covered} == NOT_HTML
+
+
+@pytest.mark.slow
+async def test_every_link_that_a_member_sees_works(
+    api: ApiHarness, caller: Caller, ids: dict[str, str]
+) -> None:
+    for group in ("operators", "viewers"):
+        async with signed_in(api, caller.workspace_id, group) as client:
+            pending, seen = ["/"], set()
+            while pending:
+                path = pending.pop(0)
+                shape = re.sub(r"[0-9a-f-]{36}|\d+$|(?<!sort)=[^&]*", "", path)
+                if shape not in seen and "&sort" not in shape:
+                    seen.add(shape)
+                    response = await client.open(path)
+                    if response.headers["content-security-policy"] != "sandbox":
+                        assert_safe(response)
+                        pending += links_of(response)
+            assert ("/runs//cancel" in seen) == (group == "operators")
+            assert bool(select(await client.open("/work-items"), "#bulk")) == (group == "operators")
+
+
+async def test_unusable_filters_are_named(console: ConsoleClient) -> None:
+    cases = {
+        f"{path.partition('?')[0]}?colour=red": "colour"
+        for path in links_of(await console.open("/"), "#navigation a")
+    }
+    cases |= {
+        "/runs?status=sleepy": "status",
+        "/runs?since=soon": "since",
+        "/runs?name=a&name=b": "name",
+        "/runs?name=%00": "name",
+        "/jobs?after=x": "after",
+        "/jobs?sort=size": "sort",
+        "/audit?limit=0": "limit",
+    }
+    for path, name in cases.items():
+        response = await console.http.get(path)
+        assert (response.status_code, text_of(response, ".notice strong")) == (400, f"{name}:"), path
+    for path in ("/nowhere", "/runs/1", f"/audit/{10**30}", "/lanes/%00/pause", "/static/app.py"):
+        response = await console.http.get(path)
+        assert response.status_code == 404, path
+        assert_safe(response)
+
+
+async def test_paging_keeps_filters_and_order(console: ConsoleClient) -> None:
+    await console.submit("/targets/new", {"text": "\r\n".join(f"h{n}.test,t{n % 2}" for n in range(10))})
+    pages, following = [], ["/targets?tag=t1&value=&sort=value&limit=2"]
+    while following:
+        response = await console.open(following[0])
+        pages.append(text_of(response, "td[data-label=Target]"))
+        following = links_of(response, "[rel=next]")
+    assert pages == ["h1.test h3.test", "h5.test h7.test", "h9.test"]
+    assert "Nothing matches" in text_of(await console.open("/runs?since=2031-01-01T00:00"))

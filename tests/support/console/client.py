@@ -1,0 +1,89 @@
+"""A signed-in HTTP client that submits console forms as a browser without JavaScript does."""
+
+from collections.abc import AsyncIterator, Mapping
+from contextlib import asynccontextmanager
+from dataclasses import dataclass
+from typing import Final
+from uuid import UUID
+
+import httpx2
+from selectolax.lexbor import LexborHTMLParser, LexborNode
+
+from runlane.workspaces import members, sessions
+from tests.support.api_harness import ApiHarness
+
+ORIGIN: Final = "http://localhost"
+MEMBER: Final = "ana@acme.test"
+
+
+def select(response: httpx2.Response, selector: str) -> list[LexborNode]:
+    return LexborHTMLParser(response.text).css(selector)
+
+
+def text_of(response: httpx2.Response, selector: str = "main") -> str:
+    """Return the text of all matching elements, with whitespace collapsed."""
+    return " ".join(word for node in select(response, selector) for word in node.text(separator=" ").split())
+
+
+def links_of(response: httpx2.Response, selector: str = "a") -> list[str]:
+    """Return the console-relative paths that matching links lead to."""
+    urls = (node.attributes.get("href") or "" for node in select(response, selector))
+    return [url.removeprefix("/console") for url in urls if url.startswith("/console/")]
+
+
+def form_values(response: httpx2.Response) -> dict[str, list[str]]:
+    """Return the values that the page's form would submit."""
+    values: dict[str, list[str]] = {}
+    for node in select(response, "#action [name]"):
+        if node.attributes.get("type") != "checkbox" or "checked" in node.attributes:
+            source = (node.css("option[selected]") or node.css("option") or [node])[0]
+            value = node.text() if node.tag == "textarea" else source.attributes.get("value")
+            values.setdefault(str(node.attributes["name"]), []).append(value or "")
+    return values
+
+
+@dataclass(frozen=True, slots=True)
+class ConsoleClient:
+    """One browser. Paths are relative to the console, and redirects are followed."""
+
+    http: httpx2.AsyncClient
+
+    async def open(self, path: str) -> httpx2.Response:
+        response = await self.http.get(path)
+        assert response.status_code == 200, (path, text_of(response))
+        return response
+
+    async def submit(
+        self, form: str | httpx2.Response, values: Mapping[str, object] | None = None
+    ) -> httpx2.Response:
+        """Fill in and submit the form at a path, or on a page that is already open."""
+        page = await self.open(form) if isinstance(form, str) else form
+        action = str(select(page, "#action")[0].attributes["action"]).removeprefix("/console")
+        return await self.http.post(action, data={**form_values(page), **(values or {})})
+
+
+async def create_link(
+    api: ApiHarness, workspace_id: UUID, group: str = "operators", subject: str = MEMBER, origin: str = ORIGIN
+) -> str:
+    """Put a member in a group and return a sign-in link."""
+    async with api.pool.acquire() as conn, conn.transaction():
+        member = await members.save_member(conn, workspace_id, subject, group)
+        return await sessions.create_link(conn, member, origin, api.app.state.resources.pepper)
+
+
+@asynccontextmanager
+async def anonymous(api: ApiHarness, origin: str = ORIGIN) -> AsyncIterator[ConsoleClient]:
+    async with httpx2.AsyncClient(
+        transport=httpx2.ASGITransport(api.app), base_url=f"{origin}/console", follow_redirects=True
+    ) as http:
+        yield ConsoleClient(http)
+
+
+@asynccontextmanager
+async def signed_in(
+    api: ApiHarness, workspace_id: UUID, group: str = "operators", subject: str = MEMBER
+) -> AsyncIterator[ConsoleClient]:
+    async with anonymous(api) as client:
+        response = await client.submit(await create_link(api, workspace_id, group, subject))
+        assert text_of(response, "h1") == "Overview", text_of(response)
+        yield client

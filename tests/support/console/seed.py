@@ -1,0 +1,263 @@
+"""Realistic data for every console page, written by the real dispatch and merge code."""
+
+import base64
+import re
+import struct
+import zlib
+from collections.abc import Collection, Mapping
+from dataclasses import dataclass
+from itertools import count
+from typing import Any, Final
+from uuid import UUID
+
+from activities.runs import CloseRunInput, RunActivities, StepRef
+from runlane.bus import audit_log, checkpoints, outbox
+from runlane.core import names
+from runlane.events import EVENT_POLICY
+from runlane.registry.jobs.dispatch import DispatchRequest
+from runlane.registry.jobs.finalization import BatchEnding
+from runlane.registry.lifecycle.states import Outcome
+from runlane.registry.runs.service import adopt_run
+from runlane.statistics.model import PROJECTED_EVENTS
+from runlane.workspaces import members
+from tests.support.api_harness import ApiHarness, Caller
+from tests.support.bus.inboxes import add_key, notify, sequence_events
+from tests.support.bus.projections import project_events, refresh_summaries
+from tests.support.console.client import MEMBER
+from tests.support.factories import INSERT_DEAD_LETTERS
+from tests.support.registry.dispatched_run import OWNER
+from tests.support.registry.run_driver import RunDriver
+from tests.support.scanner.scan_host import FakeResult, FakeScanWorker, enroll
+from tests.support.work.work_queue_harness import QueueHarness, item
+
+HOSTILE: Final = '"><script>alert(1)</script><img src=x onerror=alert(1)><svg onload=alert(1)>'
+
+_STEPS: Final = {
+    "subdomains": {"run": "dnsprobe"},
+    "ports": {"run": "portprobe", "needs": ["subdomains"]},
+    "http": {"run": "webprobe", "needs": ["ports"]},
+    "urls": {"run": "webcrawl", "needs": ["http"], "tolerance": "50%"},
+    "findings": {"run": "webcheck", "needs": ["http"]},
+    "screenshots": {"run": "screenshot", "needs": ["http"]},
+}
+_SITES: Final = {
+    "acme.test": ("Acme Corporation", "nginx", "1.26.2", "info", "Server version disclosed", "/"),
+    "shop.acme.test": ("Acme Shop", "nginx", "1.18.0", "critical", "Environment file exposed", "/.env"),
+    "ci.acme.test": ("Build dashboard", "Jetty", "9.4.43", "high", "Git repository exposed", "/.git/HEAD"),
+    "files.acme.test": ("Index of /", "Apache", "2.4.49", "medium", "Directory listing enabled", "/backup/"),
+}
+"""By host: page title, product, version, and a finding's severity, name and path."""
+_CALLS: Final = count(1_000_000)
+
+_HISTORY: Final = """
+INSERT INTO daily_statistics (workspace_id, metric, day, value)
+SELECT $1, metric, current_date - age, 1 + abs(hashtext(metric || age)) % 7
+FROM unnest('{findings.detected.low,findings.resolved.low,assets.discovered}'::text[]) metric,
+     generate_series(1, 29) age
+WHERE hashtext(age || metric) % 4 <> 0
+"""
+_LOOKUPS: Final = {
+    "job_id": "jobs WHERE status = 'failed'",
+    "pending_job_id": "jobs WHERE status = 'pending'",
+    "finding_id": "vulnerabilities WHERE severity = 'critical'",
+    "other_finding_id": "vulnerabilities WHERE severity = 'high'",
+    "asset_id": "assets WHERE value = 'shop.acme.test'",
+    "service_id": "asset_services WHERE title LIKE 'Acme Shop%'",
+    "screenshot_id": "screenshots WHERE true",
+    "letter_id": "dead_letters WHERE true",
+    "key_id": "api_keys WHERE name LIKE 'CI%'",
+    "notification_id": f"notifications WHERE recipient = '{MEMBER}'",
+}
+
+
+def fill_path(path: str, ids: Mapping[str, str]) -> str:
+    """Replace the parameters of a route's path."""
+    return re.sub(r"\{(\w+)(:\w+)?\}", lambda match: ids[match[1]], path)
+
+
+async def seed_workspace(api: ApiHarness, caller: Caller, suffix: str = "") -> dict[str, str]:
+    """Fill the caller's workspace and return ids by path parameter name.
+
+    `run_id` is a finished run and `open_run_id` a running one. `suffix`, such as `HOSTILE`, is appended to
+    scanned text and, without its unprintable characters, to names.
+    """
+    pool, workspace_id = api.pool, caller.workspace_id
+    label = "".join(filter(str.isprintable, suffix))[:80]
+
+    async def post(path: str, **body: object) -> str:
+        response = await caller.http.post(f"/v1{path}", json=body)
+        assert response.is_success, response.text
+        return str(response.json().get("id") or response.json().get("run_id"))
+
+    async with pool.acquire() as conn, conn.transaction():
+        await members.save_member(conn, workspace_id, MEMBER, members.OPERATORS)
+        for lane in ("audit", "integrations", "notifications", "projection"):
+            await checkpoints.ensure(conn, lane, from_oldest=True)
+    await add_key(pool, api.settings, workspace_id, f"CI pipeline{label}", ["runs:read", "runs:write"])
+    target = await post("/targets", value="acme.test")
+    await post("/targets/tags", targets=[target], add=["production", "external"])
+    await post("/targets", value="127.8.0.0/28")
+    worker = await enroll(pool, workspace_id)
+    await pool.execute(
+        "UPDATE workers SET name = $2, toolsets = '{probe,browser}', slots = $3 WHERE id = $1",
+        worker.worker_id,
+        f"edge-01{label}",
+        {"probe": 8, "browser": 1},
+    )
+    scan = {"definition": {"name": "perimeter", "jobs": _STEPS}, "targets": [target]}
+    ids = {"target_id": target, "worker_id": str(worker.worker_id), "lane": "audit", "kind": "webhook"}
+    scanner = FakeScanner(api, worker, suffix)
+    ids["run_id"] = await post("/runs", name=f"Weekly perimeter scan{label}", **scan)
+    await scanner.run(ids["run_id"], _STEPS)
+    ids["open_run_id"] = await post("/runs", name="Release check", **scan)
+    await scanner.run(ids["open_run_id"], ["subdomains"])
+    ids["schedule_id"] = await post("/schedules", name=f"Nightly scan{label}", cron="0 2 * * *", **scan)
+    ids["pause_id"] = await post("/pauses", toolset="nmap", reason=f"Firewall maintenance{label}")
+    ids["integration_id"] = await post(
+        "/integrations", kind="webhook", name=f"SIEM{label}", config={"url": "https://siem.example.com/hook"}
+    )
+    ids["delivery_id"] = await post(f"/integrations/{ids['integration_id']}/test")
+    queue = QueueHarness(pool, workspace_id)
+    failed = await queue.add(
+        item(1, source=f"advisories/openssh.pdf{label}"), item(2, source="advisories/nginx.pdf")
+    )
+    await queue.fail(*(claim.ref for claim in await queue.claim(2)), error=f"The PDF is encrypted.{suffix}")
+    (waiting,) = await queue.add(item(3, after=(failed[0],)))
+    ids |= {"item_id": str(failed[0]), "other_item_id": str(failed[1]), "pending_item_id": str(waiting)}
+    await pool.execute(INSERT_DEAD_LETTERS, workspace_id, "integrations", "job.failed", 2)
+    await pool.execute(_HISTORY, workspace_id)
+    await run_lanes(api)
+    for name, source in _LOOKUPS.items():
+        statement = f"SELECT id FROM {source} AND workspace_id = $1 ORDER BY id DESC"  # noqa: S608
+        found = await pool.fetchval(statement, workspace_id)
+        assert found, name
+        ids[name] = str(found)
+    sequence = await pool.fetchval(
+        "SELECT max(bus_seq) FROM audit_events WHERE workspace_id = $1", workspace_id
+    )
+    return ids | {"sequence": str(sequence)}
+
+
+async def run_lanes(api: ApiHarness) -> None:
+    """Sequence new events, which wakes live pages, and write their audit, notification and summary rows."""
+    async with api.pool.acquire() as conn:
+        first = await checkpoints.get_last_sequence(conn) + 1
+        await sequence_events(api.pool)
+        events = await outbox.read(conn, first, await checkpoints.get_last_sequence(conn), 10_000)
+        await audit_log.append(conn, [event for event in events if EVENT_POLICY[event.envelope.type].persist])
+    envelopes = [event.envelope for event in events]
+    await notify(api.pool, envelopes)
+    await project_events(api.pool, [event for event in envelopes if event.type in PROJECTED_EVENTS])
+    await refresh_summaries(api.pool)
+
+
+@dataclass(frozen=True, slots=True)
+class FakeScanner:
+    """A stand-in for a run's workflow and scan worker, with results from `_SITES`."""
+
+    api: ApiHarness
+    worker: FakeScanWorker
+    suffix: str = ""
+
+    async def run(self, run_id: str, steps: Collection[str]) -> None:
+        """Finish `steps`. Then open the next step, or complete the run if there is none."""
+        activities = RunActivities(self.api.pool, heartbeat_s=30)
+        async with self.api.pool.acquire() as conn, conn.transaction():
+            await adopt_run(conn, UUID(run_id), OWNER)
+        for step in _STEPS:
+            await activities.open_step(StepRef(run_id, step))
+            await activities.admit_chunk(StepRef(run_id, step))
+            if step not in steps:
+                return
+            await self._run_jobs(activities, UUID(run_id), step)
+            assert await activities.close_step(StepRef(run_id, step)) == "completed", step
+        await activities.close_run(CloseRunInput(run_id, "complete"))
+
+    async def _run_jobs(self, activities: RunActivities, run_id: UUID, step: str) -> None:
+        worker = self.worker
+        driver = RunDriver(self.api.pool, self.api.app.state.resources.storage, worker.workspace_id, run_id)
+        request = DispatchRequest(
+            run_id=run_id,
+            workspace_id=worker.workspace_id,
+            workflow_id=names.run_workflow_id(run_id),
+            workflow_run_id=OWNER.workflow_run_id,
+            owner=OWNER.workflow_run_id,
+            call_number=next(_CALLS),
+            max_batches={step: 10},
+            min_batch_size=20,
+        )
+        dispatches = [UUID(batch.dispatch_id) for batch in (await activities.next_batches(request)).batches]
+        for dispatch in dispatches:
+            results = [(job, self._scan(step, job.spec)) for job in await driver.claim(worker, dispatch)]
+            await worker.stage(await worker.delivery(dispatch, results))
+        await driver.finalize(dispatches, BatchEnding.ENDED)
+
+    def _scan(self, step: str, spec: Mapping[str, Any]) -> FakeResult:
+        host, suffix = spec["host"], self.suffix
+        title, product, version, severity, name, path = _SITES[host]
+        origin, addresses = f"https://{host}", {site: f"127.9.0.{n}" for n, site in enumerate(_SITES, 1)}
+        if spec.get("port") == 22:
+            return FakeResult()
+        if (step, host) == ("urls", "ci.acme.test"):
+            return FakeResult(Outcome.FATAL, error=f"The server reset the connection.{suffix}")
+        port = {"address": addresses[host], "protocol": "tcp"}
+        ssh = {
+            "service": "ssh",
+            "product": "OpenSSH",
+            "version": "9.2p1",
+            "banner": f"SSH-2.0-OpenSSH_9.2p1{suffix}",
+        }
+        response = {
+            "url": origin,
+            "status": 200,
+            "title": title + suffix,
+            "server": f"{product}/{version}",
+            "headers": {"server": f"{product}/{version}{suffix}", "content-type": "text/html"},
+            "technologies": [{"name": product, "version": version}],
+            "tls": {"subject_cn": host, "issuer_cn": f"Acme CA{suffix}", "not_after": "2031-03-01T00:00:00Z"},
+        }
+        finding = {
+            "check": name.lower().replace(" ", "-"),
+            "name": name + suffix,
+            "severity": severity,
+            "url": origin + path,
+            "description": f"Anyone can read {path} without signing in.{suffix}",
+            "evidence": f"GET {path}\nHTTP/1.1 200 OK\nServer: {product}/{version}{suffix}",
+            "remediation": "Deny access to this path, and replace any credentials that it revealed.",
+            "reproduction": f"curl -i {origin}{path}",
+            "cwe": ["CWE-200"],
+            "references": ["javascript:alert(1)" if suffix else "https://example.com/hardening"],
+        }
+        hsts = {"check": "missing-hsts", "name": "HSTS header missing", "severity": "low", "url": origin}
+        records: dict[str, list[object]] = {
+            "subdomains": [
+                {"name": site, "records": {"A": [address]}} for site, address in addresses.items()
+            ],
+            "ports": [{**port, "port": 443, "tls": True}, {**port, "port": 22, **ssh}],
+            "http": [response],
+            "urls": [
+                {
+                    "url": f"{origin}/login",
+                    "status": 200,
+                    "content_type": "text/html",
+                    "depth": 1,
+                    "source": "link",
+                }
+            ],
+            "findings": [finding, hsts],
+            "screenshots": [{"url": origin, "png": _draw_page(host)}],
+        }
+        return FakeResult(records=records[step])
+
+
+def _draw_page(host: str) -> str:
+    """Return a 160 × 100 PNG of a page with a colored header and lines of text, in base64."""
+
+    def chunk(body: bytes) -> bytes:
+        return struct.pack(">I", len(body) - 4) + body + struct.pack(">I", zlib.crc32(body))
+
+    header, line = zlib.crc32(host.encode()).to_bytes(4)[:3] * 160, (b"\xd8" * 360).center(480, b"\xff")
+    rows = [header] * 16 + ([b"\xff" * 480] * 9 + [line] * 3) * 7
+    pixels = zlib.compress(b"".join(b"\0" + row for row in rows))
+    chunks = (b"IHDR" + struct.pack(">II5B", 160, 100, 8, 2, 0, 0, 0), b"IDAT" + pixels, b"IEND")
+    return base64.b64encode(b"\x89PNG\r\n\x1a\n" + b"".join(map(chunk, chunks))).decode()
