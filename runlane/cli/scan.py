@@ -130,7 +130,7 @@ def _ensure_target(client: ApiClient, value: str, request: ScanRequest) -> str:
         except CommandError as error:
             if error.cause.code == "target.address_refused":
                 raise _not_allowed(
-                    _missing_networks(request.targets, () if _is_remote() else request.allow)
+                    _missing_networks(request.destinations, () if _is_remote() else request.allow)
                 ) from error
             if error.cause.code != "target.duplicate":
                 raise
@@ -150,7 +150,7 @@ async def _open_installation(request: ScanRequest, state_dir: Path) -> AsyncIter
         return
     # An existing installation may have allowed the addresses earlier, which only its API can tell.
     if read_profile(state_dir / PROFILE_FILE) is None and (
-        networks := _missing_networks(request.targets, request.allow)
+        networks := _missing_networks(request.destinations, request.allow)
     ):
         raise _not_allowed(networks)
     configure("console", "warning")
@@ -206,8 +206,9 @@ def _refused_addresses(report: Json) -> list[str]:
     return [
         word.rstrip(".")
         for gap in get_field(get_field(report, "summary", Json), "gaps", list[Json])
-        if gap["reason"] == OUT_OF_SCOPE
         for subject in get_field(gap, "subjects", list[Json])
+        if gap["reason"] == OUT_OF_SCOPE
+        or (gap["reason"] == "fatal" and "resolver" in str(subject["detail"]))
         for word in re.findall(r"[\w.:]+", str(subject["detail"]))
     ]
 

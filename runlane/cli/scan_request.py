@@ -33,6 +33,12 @@ class ScanRequest:
     reports: Mapping[Path, ReportFormat]
     failing_severities: Sequence[str]
 
+    @property
+    def destinations(self) -> list[str]:
+        """The targets and the resolver's address, which is subject to the same egress rules."""
+        resolver = self.config.get("*", {}).get("resolver")
+        return [*self.targets, _split_host(resolver)[0]] if resolver else [*self.targets]
+
 
 def parse_request(
     targets: Sequence[str],

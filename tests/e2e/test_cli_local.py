@@ -182,7 +182,9 @@ async def test_scan_keeps_its_history_between_installations(tmp_path: Path) -> N
         async with _command(state, "up") as process, Lab.open(BASE) as lab:
             await _wait_for(process, "Temporal UI")
             second = await _run(state, *scan)
-            nothing = await _run(state, "scan", "typo.lab.test", "app.lab.test", "--resolver", lab.resolver)
+            by_name = ("scan", "typo.lab.test", "app.lab.test", "--resolver", lab.resolver)
+            refused = await _run(state, *by_name)
+            nothing = await _run(state, *by_name, "--allow", "127.21.0.1/32")
             async with _command(
                 state, "scan", "127.21.1.0/28", "--allow", "127.21.1.0/28", "--ports", "1-65535"
             ) as interrupted:
@@ -193,6 +195,8 @@ async def test_scan_keeps_its_history_between_installations(tmp_path: Path) -> N
 
     assert second.code == ExitCode.OK, second.err
     assert f"gone\tfinding\thttp://{address}:{port}/.env" in second.out
+    assert refused.code == ExitCode.RUN_FAILED
+    assert "--allow 127.21.0.1/32" in refused.err
     assert nothing.code == ExitCode.RUN_FAILED, nothing.err
     assert "did not resolve" in nothing.out
     assert "nothing was scanned" in nothing.out

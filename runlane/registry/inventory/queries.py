@@ -378,7 +378,8 @@ def _service_conditions(table: FromClause, filters: InventoryFilter) -> list[que
 
 
 def _contains(column: ColumnElement[str], text: str) -> query.Condition:
-    return column.icontains(text, autoescape=True)
+    condition: query.Condition = column.icontains(text, autoescape=True)
+    return condition
 
 
 def _select_technologies(column: ColumnElement[Any]) -> Statement:

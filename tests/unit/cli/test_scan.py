@@ -87,6 +87,13 @@ def test_private_address_gets_the_command_that_allows_it(
     assert not list(tmp_path.iterdir())
 
 
+def test_private_resolver_must_be_allowed(tmp_path: Path) -> None:
+    result = run_cli("scan", "a.test", "--resolver", "[::1]:54", cwd=tmp_path)
+
+    assert result.code == ExitCode.REFUSED
+    assert result.err.endswith("--allow ::1/128\n")
+
+
 @pytest.mark.parametrize(("fail_on", "code"), [(None, 0), ("critical", 0), ("HIGH", 10), ("low", 10)])
 def test_fail_on_includes_higher_severities(fail_on: str | None, code: int) -> None:
     severities = {"critical": 0, "high": 1, "medium": 0, "low": 0, "info": 0}
