@@ -200,4 +200,4 @@ async def test_scan_keeps_its_history_between_installations(tmp_path: Path) -> N
     assert nothing.code == ExitCode.RUN_FAILED, nothing.err
     assert "did not resolve" in nothing.out
     assert "nothing was scanned" in nothing.out
-    assert "--allow 127.21.0.3/32" in nothing.err
+    assert "--allow 127.21.0.11/32" in nothing.err

@@ -341,7 +341,7 @@ def _conditions(table: FromClause, workspace_id: UUID, filters: InventoryFilter)
 
 def _is_seen_by(table: FromClause, workspace_id: UUID, run_id: UUID) -> query.Condition:
     if table is screenshots:
-        return table.c.run_id == run_id
+        return screenshots.c.run_id.in_([run_id])
     if table is urls:
         seen = select(url_observations.c.url_id)
     else:
@@ -378,8 +378,7 @@ def _service_conditions(table: FromClause, filters: InventoryFilter) -> list[que
 
 
 def _contains(column: ColumnElement[str], text: str) -> query.Condition:
-    condition: query.Condition = column.icontains(text, autoescape=True)
-    return condition
+    return column.icontains(text, autoescape=True)
 
 
 def _select_technologies(column: ColumnElement[Any]) -> Statement:

@@ -90,6 +90,7 @@ WHERE h.workspace_id = $1 AND h.id = $2
 """
 
 # The reason of a cancelled job is free text, so it becomes the detail.
+# A service that this run found closed still gets jobs, but their failure to connect is not a gap.
 _GAPS: Final = f"""
 WITH ended AS (
   SELECT j.id, j.attempt, j.step_id, j.status, j.spec,
@@ -98,6 +99,10 @@ WITH ended AS (
   FROM jobs j
   WHERE j.workspace_id = $1 AND j.run_id = $2 AND j.completed_at IS NOT NULL
     AND (j.status <> '{JobStatus.COMPLETED}' OR j.reason IS NOT NULL) AND NOT {is_rerun("j")}
+    AND NOT EXISTS (
+      SELECT FROM run_observations o
+      WHERE j.status = '{JobStatus.COMPLETED}' AND o.run_id = $2 AND o.entry_id = j.service_id
+        AND NOT o.is_present)
 ), ranked AS (
   SELECT *, count(*) OVER gap AS jobs, row_number() OVER (gap ORDER BY id) AS rank
   FROM ended WINDOW gap AS (PARTITION BY step_id, status, reason)

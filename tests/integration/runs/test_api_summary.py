@@ -49,3 +49,27 @@ async def test_run_whose_jobs_all_failed_shows_their_errors(api: ApiHarness, cal
     assert summary["warning"] == "No host was reached, so nothing was scanned."
     assert summary["gaps"][0]["subjects"][0]["detail"] == "No raw sockets."
     assert sarif["runs"][0]["invocations"][0]["executionSuccessful"] is False
+
+
+@pytest.mark.breaks_invariants
+@pytest.mark.parametrize(("is_open", "reasons"), [(True, ["unreachable"]), (False, [])])
+async def test_service_found_closed_is_not_a_gap(
+    api: ApiHarness, caller: Caller, is_open: bool, reasons: list[str]
+) -> None:
+    run_id = await start_port_scan(api, caller, "127.9.0.1")
+    await api.pool.execute(
+        """INSERT INTO asset_services (workspace_id, asset_id, port, protocol, first_seen, last_seen)
+           SELECT workspace_id, id, 80, 'tcp', now(), now() FROM assets;
+           UPDATE jobs SET status = 'completed', reason = 'unreachable', attempt = 1, completed_at = now(),
+             service_id = (SELECT id FROM asset_services)"""
+    )
+    await api.pool.execute(
+        """INSERT INTO run_observations
+             (workspace_id, run_id, entry_id, asset_id, kind, is_present, observed_at)
+           SELECT workspace_id, run_id, service_id, asset_id, 'service', $1, now() FROM jobs""",
+        is_open,
+    )
+
+    report = (await caller.http.get("/v1/report", params={"run": run_id})).json()
+
+    assert [gap["reason"] for gap in report["summary"]["gaps"]] == reasons
