@@ -24,6 +24,10 @@ x-addresses: &addresses
   RUNLANE_S3_ENDPOINT: http://s3:8333
   RUNLANE_TEMPORAL_ADDRESS: temporal:7233
 
+x-model: &model
+  RUNLANE_LLM_URL: ${RUNLANE_LLM_URL:-}
+  RUNLANE_LLM_MODEL: ${RUNLANE_LLM_MODEL:-default}
+
 services:
   # --- servers
 
@@ -201,7 +205,7 @@ services:
     <<: *product
     command: [api]
     environment:
-      <<: *addresses
+      <<: [*addresses, *model]
       RUNLANE_API_HOST: 0.0.0.0
       RUNLANE_API_URL: http://api:8300
       RUNLANE_OUTBOUND_ALLOWED_NETWORKS: ${RUNLANE_OUTBOUND_ALLOWED_NETWORKS:-}
@@ -303,7 +307,8 @@ services:
     <<: *product
     command: [worker, queue]
     environment:
-      <<: *addresses
+      <<: [*addresses, *model]
+      RUNLANE_OUTBOUND_ALLOWED_NETWORKS: ${RUNLANE_OUTBOUND_ALLOWED_NETWORKS:-}
       RUNLANE_WORK_SLOTS: ${RUNLANE_WORK_SLOTS:-8}
       RUNLANE_WORK_EXTRACTION_SLOTS: ${RUNLANE_WORK_EXTRACTION_SLOTS:-}
     secrets: [runlane_database_system_url]

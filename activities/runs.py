@@ -17,6 +17,7 @@ from activities.failures import translate_errors
 from activities.heartbeats import send_heartbeats
 from runlane.bus.audit import AuditContext
 from runlane.db.connection import Connection, Pool
+from runlane.knowledge import exposures
 from runlane.registry.jobs import admission, dispatch
 from runlane.registry.jobs.admission import AdmissionResult
 from runlane.registry.lifecycle.states import RunVerb
@@ -200,6 +201,8 @@ class RunActivities:
     @activity.defn
     async def close_run(self, request: CloseRunInput) -> str:
         """Close a run without pending or running jobs, and return its status."""
+        async with self._transaction() as conn:  # First, so that a closed run's report is complete.
+            await exposures.refresh_run(conn, UUID(request.run_id))
         async with self._transaction() as conn:
             return await run_service.close_run(conn, UUID(request.run_id), RunVerb(request.verb))
 

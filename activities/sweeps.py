@@ -26,6 +26,7 @@ from runlane.core.errors import RunlaneError, Unavailable
 from runlane.db.connection import Connection, Pool
 from runlane.db.errors import is_unavailable
 from runlane.integrations import deliveries
+from runlane.knowledge import maintenance as knowledge
 from runlane.maintenance import recovery, retention, workers
 from runlane.maintenance.model import SweepConfig, SweepCounts, SweepPart
 from runlane.registry.automation import firings
@@ -117,6 +118,8 @@ class SweepActivities:
             SweepPart.OUTBOX_DAYS: self._prune_outbox,
             SweepPart.OLD_ROWS: self._prune_rows,
             SweepPart.WAITING_WORK: paged(sweeps.find_overdue, sweeps.raise_priorities, policy=config.aging),
+            SweepPart.EXPOSURES: partial(self._each_knowledge_base, knowledge.refresh_exposures),
+            SweepPart.KNOWLEDGE: partial(self._each_knowledge_base, knowledge.start_sweeps),
             SweepPart.ENDED_WORK: paged(sweeps.find_archivable, sweeps.archive_items, days=periods.work_days),
         }
 
@@ -130,17 +133,17 @@ class SweepActivities:
             return await self._parts[SweepPart(request.part)](request.cursor)
 
     async def _process_pages(
-        self, find: PageFinder, action: PageAction[ResultT], cursor: str
+        self, find: PageFinder, action: PageAction[ResultT], cursor: str, page_size: int | None = None
     ) -> SweepPartResult:
         """Process pages until no rows are left or the time budget is used up."""
-        clock = asyncio.get_running_loop().time
+        clock, page_size = asyncio.get_running_loop().time, page_size or PAGE_SIZE
         started_at, counts, after = clock(), SweepCounts(), _parse_cursor(cursor)
         while True:
             async with self._pool.acquire() as conn:
-                found = await find(conn, after, PAGE_SIZE)
+                found = await find(conn, after, page_size)
             done, failed = await self._apply(found, action)
             counts += SweepCounts(len(found), len(done), failed)
-            if len(found) < PAGE_SIZE:
+            if len(found) < page_size:
                 return _to_result(counts)
             after = found[-1]
             if clock() - started_at > TIME_BUDGET_S:
@@ -171,6 +174,10 @@ class SweepActivities:
     async def _in_transaction(self, found: Sequence[UUID], action: PageAction[ResultT]) -> Sequence[ResultT]:
         async with self._pool.acquire() as conn, conn.transaction():
             return await action(conn, found)
+
+    async def _each_knowledge_base(self, action: PageAction[UUID], cursor: str) -> SweepPartResult:
+        """Process workspaces one per transaction, because each stays locked until its transaction ends."""
+        return await self._process_pages(knowledge.find_workspaces, action, cursor, page_size=1)
 
     async def _nudge(self, nudge: Callable[[Connection, int], Awaitable[int]], _: str) -> SweepPartResult:
         async with self._pool.acquire() as conn, conn.transaction():

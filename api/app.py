@@ -22,6 +22,7 @@ from api.health.routes import router as health
 from api.integrations.routes import router as integrations
 from api.inventory.routes import router as inventory
 from api.jobs.routes import router as jobs
+from api.knowledge.routes import router as knowledge
 from api.lazy_app import LazyApp
 from api.limits.routes import router as limits
 from api.middleware import BodyLimitMiddleware, RequestIdMiddleware
@@ -99,6 +100,7 @@ def _build_v1_router() -> APIRouter:
         exclusions,
         blackouts,
         inventory,
+        knowledge,
         reports,
         statistics,
         events,

@@ -154,6 +154,8 @@ WriteEvents = Annotated[Access, Depends(_access(Scope.EVENTS_WRITE), scope="func
 WriteSecrets = Annotated[Access, Depends(_access(Scope.SECRETS_WRITE), scope="function")]
 ReadInventory = Annotated[Access, Depends(_access(Scope.INVENTORY_READ), scope="function")]
 WriteInventory = Annotated[Access, Depends(_access(Scope.INVENTORY_WRITE), scope="function")]
+ReadKnowledge = Annotated[Access, Depends(_access(Scope.KNOWLEDGE_READ), scope="function")]
+WriteKnowledge = Annotated[Access, Depends(_access(Scope.KNOWLEDGE_WRITE), scope="function")]
 ReadNotifications = Annotated[Access, Depends(_access(Scope.NOTIFICATIONS_READ), scope="function")]
 WriteNotifications = Annotated[Access, Depends(_access(Scope.NOTIFICATIONS_WRITE), scope="function")]
 ReadWorkers = Annotated[Access, Depends(_access(Scope.WORKERS_READ), scope="function")]

@@ -11,7 +11,9 @@ from starlette.types import ASGIApp, Message, Receive, Scope, Send
 
 from runlane.core import names
 from runlane.core.errors import TooLarge
+from runlane.knowledge.model import MAX_DOCUMENT_BYTES
 
+_UPLOAD_LIMITS: Final = {"/v1/knowledge/uploads": MAX_DOCUMENT_BYTES}
 _REQUEST_ID: Final = re.compile(r"[A-Za-z0-9._-]{8,64}\Z")
 
 
@@ -57,14 +59,15 @@ class BodyLimitMiddleware:
         if not ("content-length" in headers or "transfer-encoding" in headers):
             await self._app(scope, receive, send)
             return
-        body = await self._read(headers.get("content-length", ""), receive)
+        limit_bytes = _UPLOAD_LIMITS.get(scope["path"], self._limit_bytes)
+        body = await self._read(headers.get("content-length", ""), receive, limit_bytes)
         if body is not None:
             await self._app(scope, _replay(body, receive), send)
 
-    async def _read(self, length: str, receive: Receive) -> bytes | None:
+    async def _read(self, length: str, receive: Receive, limit_bytes: int) -> bytes | None:
         """Return the body, or None if the client disconnected."""
-        too_large = TooLarge(f"The request body exceeds {self._limit_bytes} bytes. Send a smaller request.")
-        if length.isascii() and length.isdigit() and int(length[:20]) > self._limit_bytes:
+        too_large = TooLarge(f"The request body exceeds {limit_bytes} bytes. Send a smaller request.")
+        if length.isascii() and length.isdigit() and int(length[:20]) > limit_bytes:
             raise too_large
         parts: list[bytes] = []
         size = 0
@@ -74,7 +77,7 @@ class BodyLimitMiddleware:
                 return None
             parts.append(message.get("body", b""))
             size += len(parts[-1])
-            if size > self._limit_bytes:
+            if size > limit_bytes:
                 raise too_large
             if not message.get("more_body"):
                 return b"".join(parts)

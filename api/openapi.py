@@ -31,6 +31,7 @@ TAGS: Final = {
     "blackouts": "Time windows in which scanning is not allowed.",
     "workers": "Inspect, drain and revoke scan workers.",
     "inventory": "Assets, services, URLs, findings and screenshots found by scans.",
+    "knowledge": "Advisories, their reconciled facts, and the services that they affect.",
     "statistics": "Time series and summaries for workspaces and targets.",
     "events": "The event log, its consumer lanes and their dead letters.",
     "notifications": "The caller's inbox, notification rules and mutes.",

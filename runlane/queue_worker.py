@@ -16,6 +16,8 @@ from runlane.core import names
 from runlane.core.errors import Unavailable
 from runlane.core.tasks import run_supervised
 from runlane.db.connection import open_pool
+from runlane.integrations.transports.egress_policy import EgressPolicy
+from runlane.knowledge import worker as knowledge
 from runlane.settings import Settings
 from runlane.work.claims import PLANNER_SETTINGS
 from runlane.work.functions import WorkerFunctions
@@ -37,7 +39,10 @@ MAX_CONCURRENT_POLLS: Final = 2 * len(ClaimLane)
 
 def build_functions(settings: Settings) -> WorkerFunctions:
     """Return the functions and writers that the built-in handlers use."""
-    return WorkerFunctions()
+    functions = WorkerFunctions()
+    policy = EgressPolicy.from_settings(settings.outbound_allowed_networks, settings.platform_urls)
+    knowledge.register(functions, policy, settings.llm, settings.outbound_ca_file)
+    return functions
 
 
 async def register_application(settings: Settings) -> Program:

@@ -15,6 +15,7 @@ from pydantic_settings import BaseSettings, InitSettingsSource, PydanticBaseSett
 from runlane.core import names
 from runlane.core.config import DispatchLimits, StorageConfig
 from runlane.events.redaction.scrub import Redaction
+from runlane.knowledge.model import ModelConfig
 from runlane.maintenance.model import Retention, SweepConfig
 from runlane.work.kinds import EXTRACTION_SLOTS, ITEM_TIMEOUT, MAX_ATTEMPTS, AttemptLimits, ProcessLimits
 from runlane.work.states import AgingPolicy
@@ -172,7 +173,7 @@ class Settings(BaseSettings):
     # Event bus and integrations
     outbound_allowed_networks: str = Field(
         "",
-        description="Non-public networks that integrations may send to, including over plain HTTP. CIDR "
+        description="Non-public networks for integrations and advisory URLs, also over plain HTTP. CIDR "
         "ranges separated by commas or spaces.",
     )
     outbound_ca_file: str = Field(
@@ -249,6 +250,20 @@ class Settings(BaseSettings):
         le=PRIORITIES[-1],
         description="Highest priority that a work item can reach through aging.",
     )
+
+    # Knowledge pipeline
+    llm_url: str = Field(
+        "",
+        pattern=r"^(https?://[^\s@]+)?$",
+        description="Base URL of an OpenAI-compatible API, such as http://127.0.0.1:8080/v1. It receives "
+        "sentences from ingested documents. Empty disables the model.",
+    )
+    llm_model: str = Field("default", min_length=1, description="Name of the model to request.")
+    llm_api_key: SecretStr = Field(SecretStr(""), description="Bearer token for the model's API.")
+    llm_daily_tokens: int = Field(
+        1_000_000, ge=0, le=2_000_000_000, description="Model tokens that each workspace may use per UTC day."
+    )
+    llm_timeout_s: float = Field(120.0, gt=0, le=1_800, description="Seconds to wait for a model's answer.")
 
     # Retention
     inventory_stale_days: int = Field(
@@ -328,6 +343,14 @@ class Settings(BaseSettings):
     def browser_url(self) -> str:
         """URL at which browsers reach the API, without a trailing slash."""
         return (self.public_url or self.api_url or f"http://127.0.0.1:{self.api_port}").rstrip("/")
+
+    @property
+    def llm(self) -> ModelConfig | None:
+        """The language model, if one is configured."""
+        if not self.llm_url:
+            return None
+        key = self.llm_api_key.get_secret_value().strip()
+        return ModelConfig(self.llm_url, self.llm_model, key, self.llm_daily_tokens, self.llm_timeout_s)
 
     @property
     def gateway_address(self) -> str:

@@ -10,6 +10,7 @@ from api.inventory.schemas import (
     Asset,
     BulkTriageRequest,
     Finding,
+    FindingDetail,
     FindingQuery,
     InventoryQuery,
     ScopeQuery,
@@ -24,6 +25,7 @@ from api.openapi import binary_response
 from api.problems import problems
 from api.schemas import PageOf
 from runlane.core.errors import Conflict, NotFound
+from runlane.knowledge.queries import find_subjects
 from runlane.registry.inventory import queries
 from runlane.registry.inventory.triage import set_finding_status
 from runlane.storage import CorruptObject
@@ -75,9 +77,11 @@ async def list_findings(access: ReadInventory, query: Annotated[FindingQuery, Qu
 @router.get("/findings/{finding_id}", responses=problems(NotFound))
 async def get_finding(
     access: ReadInventory, finding_id: Annotated[UUID, Path(description="The finding's ID.")]
-) -> Finding:
-    """Get a finding with its evidence and remediation."""
-    return Finding.model_validate(await queries.get_finding(access.conn, access.workspace_id, finding_id))
+) -> FindingDetail:
+    """Get a finding with its evidence, remediation and what advisories say about its CVEs."""
+    row = await queries.get_finding(access.conn, access.workspace_id, finding_id)
+    advisories = await find_subjects(access.conn, access.workspace_id, row.cve)
+    return FindingDetail(**dict(Finding.model_validate(row)), advisories=advisories)
 
 
 @router.post("/findings/status", responses=problems(NotFound))

@@ -10,6 +10,7 @@ from pydantic import AfterValidator, Field, StringConstraints
 
 from api.dependencies import PageQuery
 from api.schemas import Printable, RequestModel, ResponseModel
+from runlane.knowledge.queries import SubjectRow
 from runlane.registry.inventory.queries import InventoryFilter
 from runlane.registry.inventory.triage import MAX_FINDINGS, FindingStatus
 from runlane.tools.hosts import normalize_host
@@ -173,6 +174,12 @@ class Finding(_AssetEntry):
         description="The manual triage decision. Null if a scan set the status."
     )
     resolved_at: datetime | None
+
+
+class FindingDetail(Finding):
+    """A finding, and the knowledge base's view of its CVEs. The finding keeps the scanner's severity."""
+
+    advisories: list[SubjectRow]
 
 
 class Screenshot(ResponseModel):

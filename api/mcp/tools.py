@@ -13,8 +13,11 @@ from pydantic import BaseModel, Field
 
 from api.dependencies import Access
 from api.inventory.schemas import Finding, FindingQuery, InventoryQuery, Service, ServiceDetail
+from api.knowledge.schemas import Exposure, ExposureQuery, SearchQuery
 from api.schemas import PageOf, ReasonRequest, RequestModel, ResponseModel
 from api.work_items.schemas import ItemId, WorkItem, WorkItemChanged, WorkItemDetail, WorkQuery
+from runlane.knowledge import exposures
+from runlane.knowledge import queries as knowledge
 from runlane.registry.inventory import queries as inventory
 from runlane.work import admin, queries
 from runlane.work.states import WorkStatus
@@ -23,6 +26,7 @@ from runlane.workspaces.api_keys import Scope
 MAX_PAGE_SIZE: Final = 50
 MAX_ENTRIES: Final = 10  # Lists inside an item keep their last entries.
 MAX_TEXT_LENGTH: Final = 500
+MAX_ARTICLE_LENGTH: Final = 10_000
 MAX_OBJECT_BYTES: Final = 4096  # Larger objects, such as payloads, are replaced by {}.
 
 _QUEUED: Final = (
@@ -84,6 +88,20 @@ class GetEntryArguments(RequestModel):
     """The finding or service to fetch."""
 
     id: UUID
+
+
+class ListExposuresArguments(ExposureQuery):
+    """Filters and pagination for listing exposures."""
+
+    limit: int = Field(20, ge=1, le=MAX_PAGE_SIZE, description="Maximum number of exposures per page.")
+
+
+class SearchResult(ResponseModel):
+    """Matching subjects and passages."""
+
+    subjects: list[knowledge.SubjectRow]
+    passages: list[knowledge.Passage]
+    article: str | None = Field(description="The wiki article, if exactly one subject matches.")
 
 
 @dataclass(frozen=True, slots=True)
@@ -167,6 +185,31 @@ async def get_service(access: Access, arguments: GetEntryArguments) -> ServiceDe
     )
 
 
+async def list_exposures(access: Access, arguments: ListExposuresArguments) -> PageOf[Exposure]:
+    """List scanned services whose version an advisory lists as affected, exploited and severe ones first.
+
+    Matches rest on version numbers, so a distribution may have backported the fix. Pass an exposure's subject
+    to search_knowledge for the details.
+    """
+    page = await exposures.list_exposures(access.conn, access.workspace_id, arguments.filters, arguments.page)
+    return PageOf[Exposure].model_validate(page)
+
+
+async def search_knowledge(access: Access, arguments: SearchQuery) -> SearchResult:
+    """Search the ingested advisories by words or by ID.
+
+    An ID such as CVE-2024-7347 also returns its article, with severity, versions, dissent and citations.
+    """
+    found = await knowledge.search(access.conn, access.workspace_id, arguments.q, arguments.limit)
+    matches = [row for row in found.subjects if row.subject == arguments.q.upper()] or found.subjects
+    text = None
+    if len(matches) == 1:
+        subject = await knowledge.get_subject(access.conn, access.workspace_id, matches[0].subject)
+        if subject.article and len(text := subject.article.markdown) > MAX_ARTICLE_LENGTH:
+            text = f"{text[:MAX_ARTICLE_LENGTH]}…"
+    return SearchResult(subjects=found.subjects, passages=found.passages, article=text)
+
+
 _TOOLS: Final[tuple[AgentTool[Any], ...]] = (
     AgentTool("List work items", Scope.WORK_ITEMS_READ, ListItemsArguments, ListItemsResult, list_work_items),
     AgentTool("Show a work item", Scope.WORK_ITEMS_READ, GetItemArguments, GetItemResult, get_work_item),
@@ -178,6 +221,10 @@ _TOOLS: Final[tuple[AgentTool[Any], ...]] = (
         retry_work_item,
         is_read_only=False,
     ),
+    AgentTool(
+        "List exposures", Scope.INVENTORY_READ, ListExposuresArguments, PageOf[Exposure], list_exposures
+    ),
+    AgentTool("Search advisories", Scope.KNOWLEDGE_READ, SearchQuery, SearchResult, search_knowledge),
     AgentTool("List findings", Scope.INVENTORY_READ, ListFindingsArguments, PageOf[Finding], list_findings),
     AgentTool("Show a finding", Scope.INVENTORY_READ, GetEntryArguments, Finding, get_finding),
     AgentTool("List services", Scope.INVENTORY_READ, ListServicesArguments, PageOf[Service], list_services),

@@ -16,11 +16,13 @@ from runlane.cli.commands import (
     definitions,
     events,
     exclusions,
+    exposures,
     groups,
     integrations,
     inventory,
     jobs,
     keys,
+    knowledge,
     lanes,
     limits,
     local,
@@ -85,6 +87,8 @@ app.add_typer(sweeps.app, name="sweep")
 app.add_typer(events.app, name="event")
 app.add_typer(dead_letters.app, name="dlq")
 app.add_typer(lanes.app, name="lane")
+app.add_typer(knowledge.app, name="knowledge")
+app.add_typer(exposures.app, name="exposure")
 app.add_typer(work.app, name="work")
 app.command("sign-in")(keys.sign_in)
 app.add_typer(keys.key_app, name="key")

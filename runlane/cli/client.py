@@ -44,6 +44,7 @@ _SEARCH_LIMIT: Final = 1_000
 
 _RESOURCES: Final = {
     "blackouts": ("Blackout window", "blackout list"),
+    "claims": ("Claim", "knowledge claims"),
     "config-profiles": ("Configuration profile", "config-profile list"),
     "dead-letters": ("Dead letter", "dlq list"),
     "deliveries": ("Delivery", "integration deliveries INTEGRATION"),
@@ -51,6 +52,8 @@ _RESOURCES: Final = {
     "mutes": ("Mute", "notification mutes"),
     "rate-limits": ("Rate limit", "rate list"),
     "rules": ("Notification rule", "notification rule list"),
+    "sources": ("Source", "knowledge sources"),
+    "subjects": ("Subject", "knowledge search WORDS"),
     "steps": ("Step", "run show RUN"),
     "target-groups": ("Target group", "group list"),
     "work-items": ("Work item", "work list"),

@@ -1,15 +1,17 @@
-"""Scan the local lab network and compare the results with its expected inventory."""
+"""Scan the local lab network, match its services with advisories, and check the results."""
 
 import asyncio
 import os
 import shutil
 import time
+from collections import Counter
 from dataclasses import asdict, dataclass
 from pathlib import Path
 from typing import Final
 
 from runlane.bus.queries import count_events, count_unpublished
 from runlane.cli.client import ApiClient, Json, get_field
+from runlane.cli.commands.knowledge import add_sources
 from runlane.cli.errors import CommandError, ExitCode
 from runlane.cli.lab_scan import has_browser, read_inventory, start_scan
 from runlane.cli.output import note, print_json
@@ -18,6 +20,7 @@ from runlane.cli.watch import Show, open_view
 from runlane.db.connection import Connection, open_pool
 from runlane.embedded.shutdown import down
 from runlane.embedded.supervisor import stop_requested
+from runlane.lab.advisory_files import ADVISORIES, EXPECTED_EXPOSURES
 from runlane.lab.manifest import Inventory, LabManifest, compare
 from runlane.lab.network import parse_base
 from runlane.lab.server import Lab
@@ -27,6 +30,7 @@ from runlane.registry.lifecycle.states import RUNS, RunStatus
 POLL_S: Final = 0.25
 RUN_TIMEOUT_S: Final = 600.0
 DRAIN_TIMEOUT_S: Final = 15.0
+SHOWN_EVENTS: Final = ("asset.discovered", "vulnerability.detected", "exposure.opened")
 
 
 @dataclass(frozen=True, slots=True)
@@ -58,10 +62,13 @@ class DemoResult:
     missing: list[str]
     unexpected: list[str]
     events: dict[str, int]
+    work_items: dict[str, int]
+    """Completed items by kind."""
+    exposures: list[Json]
 
     @property
     def succeeded(self) -> bool:
-        """Whether the run completed and found exactly the expected inventory."""
+        """Whether the run completed and found exactly the expected inventory and exposures."""
         return self.status == RunStatus.COMPLETED and not self.missing and not self.unexpected
 
 
@@ -126,6 +133,10 @@ class _Demo:
         self.found = Inventory()
 
     async def run(self, *, is_json: bool) -> DemoResult:
+        note("Ingesting invented advisories through the work queue…")
+        sources = await asyncio.to_thread(add_sources, self._client, [str(ADVISORIES)], {}, RUN_TIMEOUT_S)
+        for name, source in sources.items():
+            note(f"  {source['status']} {Path(name).name} {source['reason'] or ''}".rstrip())
         started_at = time.monotonic()
         if self.manifest is self._lab.manifest:
             note("No usable browser, so screenshots are skipped. Run `runlane doctor` for the reason.")
@@ -136,6 +147,8 @@ class _Demo:
         seconds = time.monotonic() - started_at
         self.found = await asyncio.to_thread(read_inventory, self._client, self.manifest)
         difference = compare(self.manifest, self.found)
+        exposures, items = await self._list("/v1/exposures"), await self._list("/v1/work-items")
+        exposed = {"{subject} on {host}:{port}".format_map(each) for each in exposures}
         return DemoResult(
             run_id=run_id,
             status=str(state["status"]),
@@ -148,10 +161,15 @@ class _Demo:
             urls=len(self.found.urls),
             findings=len(self.found.findings),
             screenshots=len(self.found.screenshots),
-            missing=difference.missing,
-            unexpected=difference.unexpected,
+            missing=difference.missing + sorted(EXPECTED_EXPOSURES - exposed),
+            unexpected=difference.unexpected + sorted(exposed - EXPECTED_EXPOSURES),
             events=await self._events(),
+            work_items=dict(Counter(str(item["kind"]) for item in items if item["status"] == "done")),
+            exposures=exposures,
         )
+
+    async def _list(self, path: str) -> list[Json]:
+        return await asyncio.to_thread(lambda: list(self._client.items(path)))
 
     async def _watch(self, run_id: str, show: Show) -> Json:
         deadline = time.monotonic() + RUN_TIMEOUT_S
@@ -189,8 +207,18 @@ def _print_report(result: DemoResult, found: Inventory, manifest: LabManifest) -
     note(f"  {'':<12} {'found':>6} {'expected':>9}")
     for name in ("assets", "services", "web", "urls", "findings", "screenshots"):
         note(f"  {name:<12} {len(getattr(found, name)):>6} {len(getattr(expected, name)):>9}")
-    note(f"  {'jobs':<12} {', '.join(f'{number} {status}' for status, number in result.jobs.items())}")
-    note(f"  {'events':<12} {sum(result.events.values())} of {len(result.events)} types")
+    note(f"  {'exposures':<12} {len(result.exposures):>6} {len(EXPECTED_EXPOSURES):>9}")
+    note(f"Job registry: {', '.join(f'{n} jobs {status}' for status, n in result.jobs.items())}")
+    note(f"Event bridge: {sum(result.events.values())} events of {len(result.events)} types, including")
+    note(f"  {', '.join(f'{result.events.get(name, 0)} {name}' for name in SHOWN_EVENTS)}")
+    note(f"Work queue: {sum(result.work_items.values())} items of {len(result.work_items)} kinds. Exposures:")
+    for exposure in result.exposures:
+        sources = ", ".join(get_field(exposure, "publishers", list[str]))
+        exploited = ", exploited" if exposure["exploitation"] == "active" else ""
+        note(
+            "  {host}:{port} runs {product} {version}: {subject}, {severity}".format_map(exposure) + exploited
+        )
+        note(f"    fixed in {exposure['fixed_in']}; sources: {sources}")
     for each in result.missing:
         note(f"  missing     {each}")
     for each in result.unexpected:

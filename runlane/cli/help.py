@@ -14,6 +14,7 @@ SECTIONS: Final = {
     "Results": ("report", "finding", "asset", "service", "url", "screenshot", "summary", "stats"),
     "Scan configuration": ("definition", "config-profile", "connector", "secret"),
     "Scan policies": ("exclusion", "blackout", "limit", "rate", "pause"),
+    "Known vulnerabilities": ("knowledge", "exposure"),
     "Events and work queue": ("event", "notification", "integration", "lane", "dlq", "work"),
     "Administration": ("workspace", "key", "migrate", "sweep", "docs"),
     "Server processes": ("api", "gateway", "lanes", "worker"),
@@ -45,6 +46,7 @@ event tail --severity high
 exclusion create --host printer.lab.test --reason 'Fragile device'
 finding list --run @last --cve CVE-2021-44228
 finding show FINDING_ID
+exposure list --target lab.test --exploited
 finding triage false_positive FINDING_ID --reason 'Test page'
 gateway
 group create production --tag prod
@@ -58,6 +60,13 @@ job explain @last
 job result @last --output result.ndjson
 job cancel --run @last --step ports --yes
 key create dashboard --scope runs:read --days 90
+knowledge add advisories/ https://vendor.example.test/security.html
+knowledge search request smuggling
+knowledge show CVE-2024-7347
+knowledge pin CVE-2024-7347 severity low --reason 'The module is disabled'
+knowledge bind product 'NGINX OSS' nginx
+knowledge claims --status proposed
+knowledge configure --pack products.yaml
 lane status
 lane pause integrations --reason Maintenance
 lanes

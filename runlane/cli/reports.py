@@ -22,6 +22,12 @@ SERVICE_COLUMNS: Final = (
     Column("PRODUCT", "product"), Column("VERSION", "version"), Column("TECHNOLOGIES", "technologies"),
     Column("TITLE", "title"),
 )  # fmt: skip
+EXPOSURE_COLUMNS: Final = (
+    Column("HOST", "host"), Column("PORT", "port"), Column("PRODUCT", "product"),
+    Column("VERSION", "version"), Column("ID", "subject"), Column("SEVERITY", "severity"),
+    Column("EXPLOITED", "exploitation"), Column("VERDICT", "verdict"), Column("FIX", "fixed_in"),
+    Column("SOURCES", "publishers"),
+)  # fmt: skip
 _FINDING_COLUMNS: Final = (
     Column("SEVERITY", "severity"), Column("FINDING", "name"), Column("LOCATION", "location"),
 )  # fmt: skip
@@ -99,11 +105,13 @@ def _describe_gaps(summary: Json, full_list: str) -> Iterator[str]:
 def print_report(report: Json) -> None:
     """Print the report of a run. The totals and warnings come last, where they stay on the screen."""
     services, findings = (get_field(report, name, list[Json]) for name in ("services", "findings"))
+    exposures = get_field(report, "exposures", list[Json])
     diff = get_field(report, "diff", Json)
     changes = get_field(diff, "changes", list[Json]) if diff["previous_run_id"] else []
     for heading, rows, columns in (
         ("Services", services, SERVICE_COLUMNS),
         ("Findings", findings, _FINDING_COLUMNS),
+        ("Exposures", exposures, EXPOSURE_COLUMNS),
         ("Changes since the last scan", changes, CHANGE_COLUMNS),
     ):
         if rows:
@@ -117,6 +125,8 @@ def print_report(report: Json) -> None:
         counts = ", ".join(f"{count} {name}" for name, count in severities.items() if count)
         totals = f"{_count(len(services), 'service')}, {_count(len(findings), 'finding')}"
         print(f"{totals} ({counts})." if counts else f"{totals}.")
+        if exposures:
+            print(f"{_count(len(exposures), 'exposure')} to known vulnerabilities, judged by version alone.")
         if not changes:
             print("No changes since the last scan." if diff["previous_run_id"] else "This is the first scan.")
     if suppressed := get_field(report, "suppressed", list[Json]):

@@ -11,7 +11,7 @@ from typing import Final
 
 from runlane.core.errors import UnknownEvent
 from runlane.events.leaf import EVENT_NAME_PATTERN, Branch, Leaf
-from runlane.events.leaves import administration, automation, delivery, inventory, scanning, work
+from runlane.events.leaves import administration, automation, delivery, inventory, knowledge, scanning, work
 from runlane.events.payloads.base import Payload
 from runlane.events.policy import AUDIT_ACTIONS, EXTRA_AUDIT_ACTIONS, EventPolicy
 
@@ -38,6 +38,8 @@ class _Catalog(Branch):
     project: Final = automation.ProjectEvents()
     statistic: Final = automation.StatisticEvents()
     work_item: Final = work.WorkItemEvents()
+    exposure: Final = knowledge.ExposureEvents()
+    knowledge: Final = knowledge.KnowledgeEvents()
     notification: Final = delivery.NotificationEvents()
     integration: Final = delivery.IntegrationEvents()
     dead_letter: Final = delivery.DeadLetterEvents()

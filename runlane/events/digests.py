@@ -29,9 +29,9 @@ def count_individual(events: int, recent: int, *, is_bulk: bool, is_digest_open:
 
 
 def get_severity(event_type: str, data: Mapping[str, object]) -> Severity:
-    """Return the finding's severity for a vulnerability event, and otherwise that of the event's policy."""
+    """Return the severity of an event's finding or exposure, and otherwise that of the event's policy."""
     severity = data.get("severity")
-    if event_type.startswith("vulnerability.") and severity in get_args(FindingSeverity):
+    if event_type.startswith(("vulnerability.", "exposure.")) and severity in get_args(FindingSeverity):
         return Severity(str(severity))
     policy = EVENT_POLICY.get(event_type)
     return policy.severity if policy else Severity.NONE

@@ -40,11 +40,11 @@ SUBSCRIPTIONS: Final[Mapping[Lane, frozenset[str] | None]] = {
     Lane.PROJECTION: frozenset({"target", "asset", "vulnerability", "job", "scan", "workflow", "statistic"}),
     Lane.NOTIFICATIONS: frozenset(
         {"target", "asset", "vulnerability", "issue", "network", "job", "scan", "workflow", "project"}
-        | {"worker", "integration", "dead_letter", "work_item"}
+        | {"worker", "integration", "dead_letter", "work_item", "exposure"}
     ),
     Lane.INTEGRATIONS: frozenset(
         {"target", "asset", "vulnerability", "issue", "job", "scan", "workflow", "project", "integration"}
-        | {"work_item"}
+        | {"work_item", "exposure"}
     ),
     Lane.PROJECTS: frozenset({"target", "asset", "asset_group", "vulnerability", "project"}),
 }

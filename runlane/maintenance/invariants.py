@@ -413,6 +413,37 @@ INVARIANTS: Final = (
         """,
         InvariantScope.AT_REST,
     ),
+    Invariant(
+        "K1.claims_are_cited",
+        "A claim that is not superseded cites a node of a current document.",
+        """
+        SELECT c.id AS offender FROM knowledge_claims c WHERE c.superseded_at IS NULL AND NOT EXISTS (
+          SELECT FROM knowledge_nodes n JOIN knowledge_revisions r ON r.id = n.revision_id
+          JOIN knowledge_docs d ON d.id = r.doc_id WHERE n.id = c.node_id AND d.id = c.doc_id AND d.is_current
+        )
+        """,
+    ),
+    Invariant(
+        "K2.facts_are_supported",
+        "Every value of a settled fact is pinned or supported by a claim.",
+        """
+        SELECT s.id AS offender FROM knowledge_slots s, unnest(s.accepted) AS a (value)
+        WHERE NOT s.is_pending AND a.value IS DISTINCT FROM s.pin AND NOT EXISTS (
+          SELECT FROM knowledge_claims c WHERE c.workspace_id = s.workspace_id AND c.slot_id = s.id
+            AND c.value = a.value AND c.superseded_at IS NULL AND c.status <> 'retracted'
+        )
+        """,
+    ),
+    Invariant(
+        "K3.exposures_have_a_range",
+        "An open exposure of a settled subject has an affected range for its product.",
+        """
+        SELECT e.id AS offender FROM exposures e WHERE e.closed_at IS NULL AND NOT EXISTS (
+          SELECT FROM knowledge_slots s WHERE s.workspace_id = e.workspace_id AND s.subject = e.subject
+            AND (s.is_pending OR s.predicate = 'affected' AND s.product = e.product AND s.state <> 'empty')
+        )
+        """,
+    ),
 )
 
 

@@ -38,6 +38,8 @@ class SweepPart(StrEnum):
     OLD_ROWS = "old_rows"
     WAITING_WORK = "waiting_work"
     ENDED_WORK = "ended_work"
+    EXPOSURES = "exposures"
+    KNOWLEDGE = "knowledge"
 
 
 @dataclass(frozen=True, slots=True)
@@ -88,6 +90,8 @@ _ALL: Final = (
     Sweep("outbox", HOUR, (SweepPart.OUTBOX_DAYS,), "Drop outbox partitions that all lanes have read."),
     Sweep("uploads", 10 * MINUTE, (SweepPart.UPLOADS,), "Delete expired uploads that were never staged."),
     Sweep("inventory", DAY, (SweepPart.STALE_INVENTORY,), "Mark unconfirmed entries as stale.", at=2 * HOUR),
+    Sweep("exposures", 10 * MINUTE, (SweepPart.EXPOSURES,), "Match changed services with advisories."),
+    Sweep("knowledge", DAY, (SweepPart.KNOWLEDGE,), "Flag stale facts and refetch advisories.", at=2 * HOUR),
     Sweep("jobs", DAY, (SweepPart.OLD_JOBS,), "Delete old finished jobs.", at=3 * HOUR),
     Sweep(
         "results",

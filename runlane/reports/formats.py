@@ -89,7 +89,11 @@ def _render_html(report: "Report") -> bytes:
     groups = defaultdict(list)
     for row in report.findings:
         groups[row.severity, row.check_id, row.name, row.description, row.remediation].append(row)
-    return _load_template().render(report=report, groups=list(groups.values())).encode()
+    exposures = defaultdict(list)
+    for each in report.exposures:
+        exposures[each.subject, each.product, each.version].append(each)
+    template = _load_template()
+    return template.render(report=report, groups=list(groups.values()), exposures=exposures.values()).encode()
 
 
 @cache

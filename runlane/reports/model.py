@@ -13,6 +13,7 @@ from runlane.db import query
 from runlane.db.connection import Connection
 from runlane.db.pagination import Page, PageRequest
 from runlane.db.tables import run_targets, targets
+from runlane.knowledge.exposures import ExposureFilter, ExposureRow, list_exposures
 from runlane.registry.inventory import history, queries
 from runlane.registry.inventory.history import RunDiff
 from runlane.registry.inventory.queries import AssetRow, FindingRow, InventoryFilter, ServiceRow
@@ -45,6 +46,8 @@ class Report:
     """Most severe first."""
     suppressed: list[FindingRow]
     """Accepted risks and false positives."""
+    exposures: list[ExposureRow]
+    """The current exposures of `services`, exploited and severe ones first."""
     services: list[ServiceRow]
     assets: list[AssetRow]
     """All host names, and the addresses that have a service or a finding."""
@@ -121,6 +124,7 @@ async def _read_inventory(conn: Connection, workspace_id: UUID, filters: Invento
         severities={name: sum(row.severity == name for row in active) for name in _SEVERITIES},
         findings=active,
         suppressed=[row for row in findings if row.status in _SUPPRESSED],
+        exposures=await _read_exposures(conn, workspace_id, filters, services),
         services=sorted(services, key=lambda row: (_host_order(row.host), row.port)),
         assets=sorted(hosts, key=lambda row: _host_order(row.value)),
     )
@@ -135,14 +139,27 @@ async def _read_all(
 ) -> list[_EntryT]:
     page = await list_entries(conn, workspace_id, filters, PageRequest(MAX_ENTRIES))
     if page.next is not None:
-        raise Invalid(
-            f"The report has more than {MAX_ENTRIES} {noun}. Report on one target, or use the lists.",
-            code="report.too_large",
-        )
+        raise _too_large(noun)
     if filters.run_id is None:
         return page.items
     seen = await history.get_attributes(conn, workspace_id, filters.run_id, [row.id for row in page.items])
     return [replace(row, **seen.get(row.id, {})) for row in page.items]
+
+
+async def _read_exposures(
+    conn: Connection, workspace_id: UUID, filters: InventoryFilter, services: list[ServiceRow]
+) -> list[ExposureRow]:
+    scope = ExposureFilter(target_id=filters.target_id, run_id=filters.run_id)
+    page = await list_exposures(conn, workspace_id, scope, PageRequest(MAX_ENTRIES))
+    if page.next is not None:
+        raise _too_large("exposures")
+    reported = {row.id for row in services}
+    return [row for row in page.items if row.service_id in reported]
+
+
+def _too_large(noun: str) -> Invalid:
+    detail = f"The report has more than {MAX_ENTRIES} {noun}. Report on one target, or use the lists."
+    return Invalid(detail, code="report.too_large")
 
 
 def _is_in_scope(workspace_id: UUID, filters: InventoryFilter) -> query.Condition:

@@ -22,14 +22,18 @@ class SourceStub(Payload):
     """A source that has been discovered but not yet ingested."""
 
     source_id: Ref
-    """The id of the record to create, chosen in advance so that retries are idempotent."""
+    """The UUID of the record to create, chosen in advance so that retries are idempotent."""
     uri: Annotated[str, StringConstraints(min_length=1, max_length=2_000)]
+    doc_id: Ref | None = None
+    """An uploaded document. Without one, `uri` is downloaded."""
 
 
 class Source(Payload):
     """An existing source record."""
 
     source_id: Ref
+    doc_id: Ref | None = None
+    """The version of the source's content. Defaults to the latest."""
 
 
 class ModeUpgrade(Payload):
@@ -37,6 +41,8 @@ class ModeUpgrade(Payload):
 
     source_id: Ref
     mode: Literal["retrieval", "graph"]
+    doc_id: Ref | None = None
+    """The version of the source's content. Defaults to the latest."""
 
 
 class Document(Payload):
@@ -65,7 +71,7 @@ class ArtifactBundle(Payload):
 
 
 class ResolutionPatches(Payload):
-    """Patches for the legacy resolution path."""
+    """An analyst's corrections, which are applied together."""
 
     patch_ids: Refs
 
@@ -98,7 +104,10 @@ class StaleSlots(Payload):
 
 
 class WholeWorkspace(Payload):
-    """An empty payload for work that covers the whole workspace."""
+    """Work that covers the whole workspace."""
+
+    after: Ref | None = None
+    """The last slot of the previous page. Omit it to start from the beginning."""
 
 
 class ReprocessJob(Payload):

@@ -24,7 +24,7 @@ from runlane.work.kinds import BUILT_IN_KINDS, AnyKind
 from runlane_sdk.effects import MAX_VALUE_BYTES
 from runlane_sdk.kinds import KindSpec
 
-BUILT_IN_MODULES: Final[tuple[str, ...]] = ()
+BUILT_IN_MODULES: Final[tuple[str, ...]] = ("runlane.knowledge.handlers",)
 """Modules with Runlane's own handlers. An application's handler for the same kind takes precedence."""
 
 _BUILT_IN: Final[Mapping[str, AnyKind]] = {kind.name: kind for kind in BUILT_IN_KINDS}

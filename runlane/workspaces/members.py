@@ -21,7 +21,14 @@ OPERATORS: Final = "operators"
 _READ: Final = tuple(scope for scope in Scope if scope.endswith(":read"))
 BUILT_IN_GROUPS: Final[Mapping[str, tuple[str, ...]]] = {
     "viewers": _READ,
-    "analysts": (*_READ, Scope.TARGETS_WRITE, Scope.RUNS_WRITE, Scope.JOBS_WRITE, Scope.INVENTORY_WRITE),
+    "analysts": (
+        *_READ,
+        Scope.TARGETS_WRITE,
+        Scope.RUNS_WRITE,
+        Scope.JOBS_WRITE,
+        Scope.INVENTORY_WRITE,
+        Scope.KNOWLEDGE_WRITE,
+    ),
     "admins": (ALL_SCOPES,),
     OPERATORS: (ALL_SCOPES, Scope.PLATFORM_ADMIN),
 }

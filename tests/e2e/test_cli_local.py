@@ -23,7 +23,7 @@ pytestmark = [pytest.mark.e2e, pytest.mark.slow]
 BASE = "127.21.0.0/24"
 DEMO_KEYS = [
     "run_id", "status", "seconds", "jobs", "assets", "services", "urls", "findings", "screenshots", "missing",
-    "unexpected", "events",
+    "unexpected", "events", "work_items", "exposures",
 ]  # fmt: skip
 
 
@@ -123,6 +123,8 @@ async def test_demo_matches_the_lab_and_leaves_nothing_running(tmp_path: Path) -
     assert (result["status"], result["missing"], result["unexpected"]) == ("completed", [], [])
     assert result["jobs"].keys() == {"completed"}
     assert result["events"]["job.completed"] == sum(result["jobs"].values())
+    assert result["events"]["exposure.opened"] == len(result["exposures"])
+    assert "fixed in 2.2.34; sources: LABDB, lab-vendor" in demo.err
     assert "Temporal Web UI" not in demo.err  # The server stops with the demo.
     assert ("cannot capture a login prompt" in demo.err) == (result["screenshots"] == 16)
     assert folder.is_dir()

@@ -47,6 +47,7 @@ CREATE_REQUESTS: Mapping[str, tuple[str, str, dict[str, object]]] = {
         "/v1/projects",
         {"name": "tenants", "rules": [{"kind": "domain", "value": "x.test"}]},
     ),
+    "source_id": ("POST", "/v1/knowledge/sources", {"uri": "https://vendor.example.com/tenants"}),
     "operation_id": ("POST", "/v1/jobs/cancel", {"tool": "nmap"}),
     "pause_id": ("POST", "/v1/pauses", {"toolset": "nmap"}),
 }
@@ -81,6 +82,7 @@ async def _insert_internal_resources(harness: ApiHarness, workspace_id: UUID, ru
     )
     ids = {"worker_id": str(worker), "screenshot_id": str(uuid4())}
     ids |= await _insert_findings(harness, workspace_id)
+    ids |= await _insert_subject(harness, workspace_id)
     ids |= await _insert_failed_items(harness, workspace_id)
     return ids | await _insert_event_and_dead_letter(harness, workspace_id)
 
@@ -106,6 +108,19 @@ async def _insert_findings(harness: ApiHarness, workspace_id: UUID) -> dict[str,
         one,
     )
     return {"finding_id": one, "other_finding_id": other, "service_id": str(service)}
+
+
+async def _insert_subject(harness: ApiHarness, workspace_id: UUID) -> dict[str, str]:
+    await harness.pool.execute(
+        """WITH slot AS (
+             INSERT INTO knowledge_slots (workspace_id, subject, predicate, product, accepted, state)
+             VALUES ($1, $2, 'severity', '', '{low}', 'agreed')
+           ), article AS (INSERT INTO knowledge_articles VALUES ($1, $2, 1, 'text'))
+           INSERT INTO knowledge_subjects VALUES ($1, $2, 'Title', false)""",
+        workspace_id,
+        "CVE-2099-4242",
+    )
+    return {"subject": "CVE-2099-4242", "revision": "1"}
 
 
 async def _insert_failed_items(harness: ApiHarness, workspace_id: UUID) -> dict[str, str]:

@@ -148,6 +148,11 @@ def show_finding(
     for name in ("description", "evidence", "reproduction", "remediation", "triage"):
         _print_section(name.capitalize(), found[name])
     _print_section("References", found["reference_urls"])
+    for each in get_field(found, "advisories", list[Json]):
+        _print_section(
+            f"Advisories on {each['subject']}",
+            {key: each[key] for key in ("title", "severity", "exploitation")},
+        )
 
 
 def show_service(

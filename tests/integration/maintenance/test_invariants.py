@@ -155,6 +155,23 @@ VIOLATIONS = {
         INSERT INTO project_assets (workspace_id, project_id, asset_id) SELECT '{w}', p.id, a.id FROM p, a
         """,
     "I9.tools": "UPDATE tools SET workspace_id = '{other}' WHERE id = 'dnsprobe'",
+    "K1.claims_are_cited": """
+        INSERT INTO knowledge_sources (id, workspace_id, uri, is_fetched) VALUES ('{w}', '{w}', 'a', false);
+        INSERT INTO knowledge_slots (id, workspace_id, subject, predicate, product)
+          VALUES ('{w}', '{w}', 'A', 'severity', '');
+        INSERT INTO knowledge_claims (workspace_id, slot_id, source_id, node_id, rank, status, stated_at,
+                                      lineage, fingerprint, publisher, method, value, title, locator, quote)
+          VALUES ('{w}', '{w}', '{w}', '{w}', 'prose', 'active', now(), '', '', '', '', '', '', '', '')""",
+    "K2.facts_are_supported": """
+        INSERT INTO knowledge_slots (workspace_id, subject, predicate, product, accepted, state, is_pending)
+          VALUES ('{w}', 'A', 'severity', '', ARRAY['low'], 'agreed', false)""",
+    "K3.exposures_have_a_range": """
+        INSERT INTO assets (id, workspace_id, target_id, value, first_seen, last_seen)
+          VALUES ('{w}', '{w}', '{target}', 'exposed.lab.test', now(), now());
+        INSERT INTO asset_services (id, workspace_id, asset_id, port, protocol, first_seen, last_seen)
+          VALUES ('{w}', '{w}', '{w}', 80, 'tcp', now(), now());
+        INSERT INTO exposures (workspace_id, service_id, subject, product, version, verdict, title, sources)
+          VALUES ('{w}', '{w}', 'A', 'nginx', '1.0.0', 'affected', '', '[]')""",
 }
 WORK_VIOLATIONS = {
     "I10.one_holder": """

@@ -1,0 +1,1 @@
+"""Routes for the knowledge base and exposures."""

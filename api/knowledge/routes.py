@@ -1,0 +1,203 @@
+"""Routes for the knowledge base and exposures."""
+
+from typing import Annotated, Final
+from uuid import UUID
+
+from fastapi import APIRouter, Path, Query, Request
+
+from api.dependencies import Access, AppResources, ReadInventory, ReadKnowledge, WriteKnowledge
+from api.knowledge.schemas import (
+    ClaimQuery,
+    Exposure,
+    ExposureQuery,
+    KnowledgePack,
+    KnowledgeSettingsRequest,
+    PatchRequest,
+    QueuedWork,
+    SearchQuery,
+    SourceQuery,
+    SourceRequest,
+    SubjectQuery,
+    UpgradeRequest,
+)
+from api.problems import problems
+from api.schemas import Name, PageOf, ReasonQuery
+from runlane.core.errors import Conflict, Invalid, NotFound
+from runlane.integrations.transports.egress_policy import EgressPolicy, ForbiddenEndpoint
+from runlane.knowledge import exposures, patches, queries, service
+from runlane.knowledge.pack import default_pack_text
+from runlane.knowledge.queries import (
+    ArticleRow,
+    ClaimRow,
+    SearchResults,
+    SourceRow,
+    SubjectDetail,
+    SubjectRow,
+)
+from runlane.knowledge.service import KnowledgeStatus, NewSource
+from runlane.knowledge.session import Session, read_session, write_session
+
+router = APIRouter(tags=["knowledge"])
+
+SourceId = Annotated[UUID, Path(description="The source's ID.")]
+SubjectName = Annotated[Name, Path(description="Any of the subject's IDs, such as a CVE or GHSA ID.")]
+
+_FILE: Final = {"content": {"application/octet-stream": {"schema": {"type": "string", "format": "binary"}}}}
+
+
+async def _lock(access: Access) -> Session:
+    return await write_session(access.conn, access.workspace_id)
+
+
+async def _add(access: Access, new: NewSource) -> SourceRow:
+    source_id = await service.add_source(await _lock(access), new, access.audit_context(None))
+    return await get_source(access, source_id)
+
+
+@router.get("/exposures")
+async def list_exposures(access: ReadInventory, query: Annotated[ExposureQuery, Query()]) -> PageOf[Exposure]:
+    """List services that run affected versions, sorted by `priority`, `severity`, `opened_at` or `host`."""
+    page = await exposures.list_exposures(access.conn, access.workspace_id, query.filters, query.page)
+    return PageOf[Exposure].model_validate(page)
+
+
+@router.get("/knowledge")
+async def get_knowledge_status(access: ReadKnowledge, resources: AppResources) -> KnowledgeStatus:
+    """Get the settings, token usage and the amount of queued work."""
+    return await service.get_status(access.conn, access.workspace_id, resources.settings.llm)
+
+
+@router.post("/knowledge/settings")
+async def change_knowledge_settings(
+    access: WriteKnowledge, body: KnowledgeSettingsRequest, resources: AppResources
+) -> KnowledgeStatus:
+    """Change settings. A new pack reprocesses all documents in the background."""
+    changes = body.model_dump(exclude_unset=True, exclude={"reason"})
+    await service.configure(await _lock(access), changes, access.audit_context(body.reason))
+    return await get_knowledge_status(access, resources)
+
+
+@router.get("/knowledge/pack")
+async def get_pack(access: ReadKnowledge) -> KnowledgePack:
+    """Get the pack that defines subjects, products and predicates."""
+    session = await read_session(access.conn, access.workspace_id)
+    return KnowledgePack(yaml=session.settings.pack or default_pack_text())
+
+
+@router.post(
+    "/knowledge/uploads", status_code=202, responses=problems(Conflict), openapi_extra={"requestBody": _FILE}
+)
+async def upload_source(
+    access: WriteKnowledge, query: Annotated[SourceRequest, Query()], request: Request
+) -> SourceRow:
+    """Ingest the request body, up to 16 MiB. Poll the source until its status is no longer `processing`."""
+    return await _add(access, query.to_source(await request.body()))
+
+
+@router.post("/knowledge/sources", status_code=202, responses=problems(Conflict))
+async def add_source(access: WriteKnowledge, body: SourceRequest, resources: AppResources) -> SourceRow:
+    """Download and ingest a URL, now and then daily."""
+    settings = resources.settings
+    try:
+        EgressPolicy.from_settings(settings.outbound_allowed_networks, settings.platform_urls).validate_url(
+            body.uri
+        )
+    except ForbiddenEndpoint as error:
+        raise Invalid(str(error), code="knowledge.uri", fields={"uri": str(error)}) from error
+    return await _add(access, body.to_source(None))
+
+
+@router.get("/knowledge/sources")
+async def list_sources(access: ReadKnowledge, query: Annotated[SourceQuery, Query()]) -> PageOf[SourceRow]:
+    """List sources, most recently submitted first."""
+    page = await queries.list_sources(
+        access.conn, access.workspace_id, query.page, status=query.status, uri=query.uri
+    )
+    return PageOf[SourceRow].model_validate(page)
+
+
+@router.get("/knowledge/sources/{source_id}", responses=problems(NotFound))
+async def get_source(access: ReadKnowledge, source_id: SourceId) -> SourceRow:
+    """Get a source with the result of its latest submission."""
+    return await queries.get_source(access.conn, access.workspace_id, source_id)
+
+
+@router.post(
+    "/knowledge/sources/{source_id}/upgrade", status_code=202, responses=problems(NotFound, Conflict)
+)
+async def upgrade_source(access: WriteKnowledge, source_id: SourceId, body: UpgradeRequest) -> SourceRow:
+    """Raise a source's ingestion mode."""
+    await service.upgrade_source(await _lock(access), source_id, body.mode, access.audit_context(None))
+    return await get_source(access, source_id)
+
+
+@router.delete("/knowledge/sources/{source_id}", responses=problems(NotFound))
+async def delete_source(access: WriteKnowledge, source_id: SourceId, reason: ReasonQuery = None) -> SourceRow:
+    """Delete a source with its documents and claims. Facts and exposures are updated in the background."""
+    source = await get_source(access, source_id)
+    await service.remove_source(await _lock(access), source_id, access.audit_context(reason))
+    return source
+
+
+@router.get("/knowledge/search")
+async def search_knowledge(access: ReadKnowledge, query: Annotated[SearchQuery, Query()]) -> SearchResults:
+    """Search subjects and the text of documents."""
+    return await queries.search(access.conn, access.workspace_id, query.q, query.limit)
+
+
+@router.get("/knowledge/subjects")
+async def list_subjects(access: ReadKnowledge, query: Annotated[SubjectQuery, Query()]) -> PageOf[SubjectRow]:
+    """List the subjects that have facts."""
+    page = await queries.list_subjects(
+        access.conn,
+        access.workspace_id,
+        query.page,
+        text=query.q or "",
+        only_conflicts=query.conflicts,
+        only_stale=query.stale,
+    )
+    return PageOf[SubjectRow].model_validate(page)
+
+
+@router.get("/knowledge/subjects/{subject}", responses=problems(NotFound))
+async def get_subject(access: ReadKnowledge, subject: SubjectName) -> SubjectDetail:
+    """Get a subject's facts, cited claims and latest wiki article."""
+    return await queries.get_subject(access.conn, access.workspace_id, subject)
+
+
+@router.get("/knowledge/subjects/{subject}/articles/{revision}", responses=problems(NotFound))
+async def get_article(
+    access: ReadKnowledge, subject: SubjectName, revision: Annotated[int, Path(ge=1, lt=2**31)]
+) -> ArticleRow:
+    """Get one revision of a wiki article."""
+    return await queries.get_article(access.conn, access.workspace_id, subject, revision)
+
+
+@router.get("/knowledge/claims")
+async def list_claims(access: ReadKnowledge, query: Annotated[ClaimQuery, Query()]) -> PageOf[ClaimRow]:
+    """List the claims of current documents. Those with status `proposed` await review."""
+    page = await queries.list_claims(
+        access.conn, access.workspace_id, query.page, subject=query.subject, status=query.status
+    )
+    return PageOf[ClaimRow].model_validate(page)
+
+
+@router.post("/knowledge/patches", status_code=202, responses=problems(NotFound, Conflict))
+async def submit_patches(access: WriteKnowledge, body: PatchRequest) -> QueuedWork:
+    """Accept or retract claims, pin facts or bind names."""
+    item_id = await patches.submit(await _lock(access), body.patches, access.audit_context(body.reason))
+    return QueuedWork(item_id=item_id)
+
+
+@router.post("/knowledge/refresh", status_code=202)
+async def refresh_knowledge(access: WriteKnowledge) -> QueuedWork:
+    """Run the daily freshness sweep now."""
+    item_id = await service.start_maintenance(await _lock(access), "refresh", access.audit_context(None))
+    return QueuedWork(item_id=item_id)
+
+
+@router.post("/knowledge/reprocess", status_code=202)
+async def reprocess_knowledge(access: WriteKnowledge) -> QueuedWork:
+    """Read all stored documents again with the current pack and model."""
+    item_id = await service.start_maintenance(await _lock(access), "reprocess", access.audit_context(None))
+    return QueuedWork(item_id=item_id)

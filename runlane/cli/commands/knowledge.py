@@ -1,0 +1,431 @@
+"""The `runlane knowledge` commands."""
+
+import os
+import time
+from collections import Counter
+from collections.abc import Iterator, Mapping, Sequence
+from pathlib import Path
+from typing import Annotated, Final, Literal
+from urllib.parse import quote
+
+import typer
+
+from runlane.cli.client import ApiClient, Json, get_field, open_client
+from runlane.cli.errors import CommandError, ExitCode
+from runlane.cli.options import JsonFlag, Limit, Reason, without_none
+from runlane.cli.output import (
+    Column,
+    Listing,
+    escape_controls,
+    note,
+    print_json,
+    print_list,
+    print_resource,
+    print_result,
+    print_rows,
+)
+from runlane.knowledge.model import MAX_DOCUMENT_BYTES, SourceRank
+
+app = typer.Typer(no_args_is_help=True, help="Ingest advisories, search them and correct their facts.")
+
+PATH: Final = "/v1/knowledge"
+SOURCES: Final = f"{PATH}/sources"
+CLAIMS: Final = f"{PATH}/claims"
+POLL_S: Final = 0.5
+PROGRESS_EVERY_S: Final = 10.0
+DEFAULT_TIMEOUT_S: Final = 1_800.0
+
+SOURCE_COLUMNS: Final = (
+    Column("ID", "id"), Column("STATUS", "status"), Column("FORMAT", "format"), Column("MODE", "mode"),
+    Column("CLAIMS", "claims"), Column("SOURCE", "uri"), Column("REASON", "reason"),
+)  # fmt: skip
+SUBJECT_COLUMNS: Final = (
+    Column("ID", "subject"), Column("SEVERITY", "severity"), Column("EXPLOITED", "exploitation"),
+    Column("TITLE", "title"),
+)  # fmt: skip
+FACT_COLUMNS: Final = (
+    Column("PREDICATE", "predicate"), Column("PRODUCT", "product"), Column("VALUE", "accepted"),
+    Column("DISSENT", "dissent"), Column("STATE", "state"),
+)  # fmt: skip
+CLAIM_COLUMNS: Final = (
+    Column("ID", "id"), Column("SUBJECT", "subject"), Column("PREDICATE", "predicate"),
+    Column("PRODUCT", "product"), Column("VALUE", "value"), Column("STATUS", "status"),
+    Column("PUBLISHER", "publisher"), Column("QUOTE", "quote"),
+)  # fmt: skip
+
+Subject = Annotated[str, typer.Argument(help="A CVE, GHSA or other ID.")]
+SourceName = Annotated[str, typer.Argument(help="The source's path, URL, ID or ID suffix.")]
+ClaimIds = Annotated[list[str], typer.Argument(help="Claim IDs or ID suffixes.")]
+Predicate = Annotated[str, typer.Argument(help="For example severity, exploitation, affected or fixed_in.")]
+Product = Annotated[str | None, typer.Option(help="The product, for affected and fixed_in.")]
+NameType = Annotated[Literal["subject", "product"], typer.Argument(metavar="subject|product")]
+Wait = Annotated[bool, typer.Option("--wait/--no-wait", help="Wait until the work has finished.")]
+
+
+@app.command("add")
+def add(
+    locations: Annotated[list[str], typer.Argument(metavar="PATH|URL...", help="Files, folders or URLs.")],
+    publisher: Annotated[str | None, typer.Option(help="Who to cite if a document names nobody.")] = None,
+    rank: Annotated[
+        SourceRank | None, typer.Option(help="The highest rank that the claims may have.")
+    ] = None,
+    mode: Annotated[
+        Literal["metadata", "retrieval", "graph"] | None,
+        typer.Option(help="Store only the title, also index the text, or also extract claims (default)."),
+    ] = None,
+    wait: Wait = True,
+    timeout: Annotated[float, typer.Option(min=0, help="Seconds to wait.")] = DEFAULT_TIMEOUT_S,
+    as_json: JsonFlag = False,
+) -> None:
+    """Ingest CVE, OSV or KEV records, Markdown, HTML, PDF or text. Exits with 10 if a document fails."""
+    options = without_none(publisher=publisher, rank=rank, mode=mode)
+    with open_client() as client:
+        results = add_sources(client, locations, options, timeout if wait else None)
+        exposures = client.get(PATH)["exposures"] if wait else None
+    if as_json:
+        print_json({"items": list(results.values())})
+    else:
+        for name, source in results.items():
+            _print_source(name, source)
+    counts = Counter(str(source["status"]) for source in results.values())
+    note(f"{', '.join(f'{count} {status}' for status, count in counts.most_common())}.")
+    if exposures:
+        note(f"Open exposures: {exposures}. See `runlane exposure list`.")
+    if counts["failed"]:
+        raise typer.Exit(ExitCode.CHECK_FAILED)
+
+
+def add_sources(
+    client: ApiClient, locations: Sequence[str], options: Mapping[str, str], timeout_s: float | None
+) -> dict[str, Json]:
+    """Submit documents and return their sources by name. With a timeout, wait for the final results."""
+    names = dict.fromkeys(name for location in locations for name in _expand(location))
+    results = {name: _submit(client, name, options) for name in names}
+    if timeout_s is None:
+        return results
+    _wait_until_idle(client, timeout_s)
+    return {
+        name: client.get(f"{SOURCES}/{each['id']}") if "id" in each else each
+        for name, each in results.items()
+    }
+
+
+def _expand(location: str) -> list[str]:
+    """Return a URL or file itself, or the files below a folder except hidden ones."""
+
+    def walk() -> Iterator[str]:
+        unreadable: list[OSError] = []
+        for folder, folders, files in os.walk(location, onerror=unreadable.append):
+            folders[:] = sorted(name for name in folders if not name.startswith("."))
+            yield from (str(Path(folder, name)) for name in sorted(files) if not name.startswith("."))
+        yield from (error.filename for error in unreadable)  # Reported as failures.
+
+    names = [location] if "://" in location or os.path.isfile(location) else []
+    if not (names := names or (list(walk()) if os.path.isdir(location) else [])):
+        raise CommandError(f"{location!r} is not a file, a folder with files or a URL.", ExitCode.USAGE)
+    return names
+
+
+def _uri(name: str) -> str:
+    return name.partition("#")[0] if "://" in name else escape_controls(os.path.abspath(name))
+
+
+def _submit(client: ApiClient, name: str, options: Mapping[str, str]) -> Json:
+    """Submit one document. If it is rejected, return a failed result so that the others continue."""
+    request = {"uri": _uri(name), **options}
+    try:
+        if "://" in name:
+            return client.post(SOURCES, {**request})
+        if not Path(name).is_file():
+            reason = "It is not a readable, regular file."
+        elif (size := Path(name).stat().st_size) > MAX_DOCUMENT_BYTES:
+            reason = f"It has {size} bytes, but the limit is {MAX_DOCUMENT_BYTES}. Split it."
+        else:
+            return client.request("POST", f"{PATH}/uploads", content=Path(name).read_bytes(), params=request)
+    except OSError as error:
+        reason = f"It cannot be read: {error.strerror}."
+    except CommandError as error:
+        if error.cause.code != "knowledge.uri" and "uri" not in error.cause.fields:
+            raise
+        reason = error.cause.fields.get("uri", error.message)
+    return {"uri": request["uri"], "status": "failed", "reason": reason, "warnings": [], "claims": 0}
+
+
+def _print_source(name: str, source: Json) -> None:
+    status, details = str(source["status"]), [source["reason"]]
+    claims = "1 claim" if source["claims"] == 1 else f"{source['claims']} claims"
+    if status == "ingested":
+        details.insert(0, f"{source['format']}, {claims if source['mode'] == 'graph' else source['mode']}.")
+    elif status == "withdrawn":
+        details.append("The publisher has withdrawn it, so it makes no claims.")
+    elif status in ("failed", "skipped") and source["claims"]:
+        details.append(f"Kept {claims} from the version in effect.")
+    text = " ".join(str(detail) for detail in details if detail)
+    print(escape_controls(f"{status:<10} {name}{': ' if text else ''}{text}"), flush=True)
+    for warning in get_field(source, "warnings", list[str]) if status == "ingested" else ():
+        print(escape_controls(f"{'':<12} warning: {warning}"), flush=True)
+
+
+def _wait_until_idle(client: ApiClient, timeout_s: float) -> Json:
+    """Wait until the workspace has no queued knowledge work, and return its status."""
+    started_at = reported_at = time.monotonic()
+    while queued := (status := client.get(PATH))["queued_items"]:
+        if time.monotonic() - started_at > timeout_s:
+            message = (
+                f"{queued} work items are still queued after {timeout_s:g} s. Is a queue worker running?"
+            )
+            raise CommandError(message, ExitCode.TIMED_OUT, hint="runlane knowledge sources")
+        if time.monotonic() - reported_at > PROGRESS_EVERY_S:
+            note(f"Waiting for the queue worker: {queued} items are queued, running or due for a retry.")
+            reported_at = time.monotonic()
+        time.sleep(POLL_S)
+    return status
+
+
+def _run(path: str, body: Json | None, done: str, *, wait: bool, as_json: bool) -> None:
+    """Start background work. After waiting, report the items that have failed in the meantime."""
+    with open_client() as client:
+        earlier = get_field(client.get(PATH), "recent_failures", list[Json]) if wait else []
+        result = client.post(path, body)
+        if wait:
+            result = _wait_until_idle(client, DEFAULT_TIMEOUT_S)
+            failed = [
+                each for each in get_field(result, "recent_failures", list[Json]) if each not in earlier
+            ]
+            if failed:
+                message = "\n".join(f"{each['kind']} failed: {each['reason']}" for each in failed)
+                raise CommandError(message, ExitCode.CHECK_FAILED, hint="runlane work list --status failed")
+    print_result(result, done if wait else "Queued.", as_json=as_json)
+
+
+def _patch(patches: list[Json], reason: str | None, done: str, as_json: bool) -> None:
+    _run(f"{PATH}/patches", {"patches": patches, "reason": reason}, done, wait=True, as_json=as_json)
+
+
+def _source_path(name: str) -> str:
+    with open_client() as client:
+        found = next(client.items(SOURCES, {"uri": _uri(name)}), None)
+        return f"{SOURCES}/{found['id'] if found else client.resolve(SOURCES, name)}"
+
+
+@app.command("search")
+def search(
+    words: Annotated[list[str], typer.Argument(help="Words or an ID.")],
+    limit: Annotated[int, typer.Option(min=1, max=50, help="Maximum number of subjects and passages.")] = 10,
+    as_json: JsonFlag = False,
+) -> None:
+    """Search subjects and the text of all documents."""
+    with open_client() as client:
+        found = client.get(f"{PATH}/search", {"q": " ".join(words), "limit": limit})
+    if as_json:
+        print_json(found)
+        return
+    subjects, passages = (get_field(found, key, list[Json]) for key in ("subjects", "passages"))
+    if subjects:
+        print_rows(subjects, SUBJECT_COLUMNS)
+    for each in passages:
+        place = f"{each['uri']}, page {each['page']}" if each["page"] else each["uri"]
+        heading, excerpt = escape_controls(f"{each['heading']} ({place})"), escape_controls(each["excerpt"])
+        print(f"\n{heading}\n  {excerpt}")
+    if not subjects and not passages:
+        note("No matches.")
+    elif limit in (len(subjects), len(passages)):
+        note(f"Showing the first {limit} matches. Increase --limit or add words.")
+
+
+@app.command("show")
+def show(
+    subject: Subject,
+    revision: Annotated[int | None, typer.Option(min=1, help="An earlier revision of the article.")] = None,
+    as_json: JsonFlag = False,
+) -> None:
+    """Show a subject's wiki article: its facts, dissent and sources."""
+    path = f"{PATH}/subjects/{quote(subject, safe='')}"
+    with open_client() as client:
+        found = client.get(f"{path}/articles/{revision}" if revision else path)
+        has_article = revision or (found["article"] and client.get(PATH)["wiki"])
+    if as_json:
+        print_json(found)
+    elif has_article:
+        article = found if revision else get_field(found, "article", Json)
+        print("\n".join(map(escape_controls, str(article["markdown"]).splitlines())))
+    else:
+        print_rows(get_field(found, "facts", list[Json]), FACT_COLUMNS)
+
+
+@app.command("list")
+def list_subjects(
+    conflicts: Annotated[
+        bool, typer.Option("--conflicts", help="Only those whose sources disagree.")
+    ] = False,
+    stale: Annotated[bool, typer.Option("--stale", help="Only those with a stale fact.")] = False,
+    limit: Limit = 50,
+    as_json: JsonFlag = False,
+) -> None:
+    """List subjects."""
+    print_list(
+        Listing(f"{PATH}/subjects", SUBJECT_COLUMNS, limit, None, as_json),
+        {"conflicts": conflicts, "stale": stale},
+    )
+
+
+@app.command("sources")
+def list_sources(
+    status: Annotated[str | None, typer.Option(help="For example failed, skipped or processing.")] = None,
+    limit: Limit = 50,
+    as_json: JsonFlag = False,
+) -> None:
+    """List files and URLs with the result of their latest ingestion."""
+    print_list(Listing(SOURCES, SOURCE_COLUMNS, limit, None, as_json), without_none(status=status))
+
+
+@app.command("claims")
+def list_claims(
+    subject: Annotated[str | None, typer.Argument(help="Only claims about this subject.")] = None,
+    status: Annotated[str | None, typer.Option(help="active, proposed (by the model) or retracted.")] = None,
+    limit: Limit = 50,
+    as_json: JsonFlag = False,
+) -> None:
+    """List what each source says."""
+    print_list(
+        Listing(CLAIMS, CLAIM_COLUMNS, limit, None, as_json), without_none(subject=subject, status=status)
+    )
+
+
+@app.command("upgrade")
+def upgrade(
+    source: SourceName,
+    mode: Annotated[Literal["retrieval", "graph"], typer.Option(help="The new mode.")] = "graph",
+    wait: Wait = True,
+    as_json: JsonFlag = False,
+) -> None:
+    """Index a source's text or extract its claims, if it was added with a lower mode."""
+    _run(f"{_source_path(source)}/upgrade", {"mode": mode}, f"Upgraded {source}.", wait=wait, as_json=as_json)
+
+
+@app.command("delete")
+def delete(source: SourceName, reason: Reason = None, wait: Wait = True, as_json: JsonFlag = False) -> None:
+    """Delete a source and its claims."""
+    with open_client() as client:
+        deleted = client.delete(_source_path(source), reason)
+        if wait:
+            _wait_until_idle(client, DEFAULT_TIMEOUT_S)
+    print_result(deleted, f"Deleted {deleted['uri']}.", as_json=as_json)
+
+
+def _review(action: str, claims: list[str], reason: str | None, as_json: bool) -> None:
+    with open_client() as client:
+        patches: list[Json] = [
+            {"action": action, "claim_id": client.resolve(CLAIMS, each)} for each in claims
+        ]
+    _patch(patches, reason, f"{action.capitalize()}ed {', '.join(claims)}.", as_json)
+
+
+@app.command("accept")
+def accept(claims: ClaimIds, reason: Reason = None, as_json: JsonFlag = False) -> None:
+    """Put proposed or retracted claims into effect."""
+    _review("accept", claims, reason, as_json)
+
+
+@app.command("retract")
+def retract(claims: ClaimIds, reason: Reason = None, as_json: JsonFlag = False) -> None:
+    """Ignore claims, even if later versions of their documents repeat them."""
+    _review("retract", claims, reason, as_json)
+
+
+@app.command("pin")
+def pin(
+    subject: Subject,
+    predicate: Predicate,
+    value: str,
+    product: Product = None,
+    reason: Reason = None,
+    as_json: JsonFlag = False,
+) -> None:
+    """Set a fact, whatever the sources say."""
+    slot: Json = {"subject": subject, "predicate": predicate, "product": product}
+    _patch([{"action": "pin", **slot, "value": value}], reason, f"Pinned {predicate} of {subject}.", as_json)
+
+
+@app.command("unpin")
+def unpin(
+    subject: Subject,
+    predicate: Predicate,
+    product: Product = None,
+    reason: Reason = None,
+    as_json: JsonFlag = False,
+) -> None:
+    """Let the sources decide a fact again."""
+    slot: Json = {"subject": subject, "predicate": predicate, "product": product}
+    _patch([{"action": "pin", **slot, "value": None}], reason, f"Unpinned {predicate} of {subject}.", as_json)
+
+
+@app.command("bind")
+def bind(kind: NameType, name: str, target: str, reason: Reason = None, as_json: JsonFlag = False) -> None:
+    """Declare NAME as another name for the subject or product TARGET."""
+    patch: Json = {"action": "bind", "type": kind, "name": name, "target": target}
+    _patch([patch], reason, f"Bound {name} to {target}.", as_json)
+
+
+@app.command("unbind")
+def unbind(kind: NameType, name: str, reason: Reason = None, as_json: JsonFlag = False) -> None:
+    """Undo a binding, and reprocess the documents."""
+    _patch(
+        [{"action": "bind", "type": kind, "name": name, "target": None}], reason, f"Unbound {name}.", as_json
+    )
+
+
+@app.command("refresh")
+def refresh(wait: Wait = True, as_json: JsonFlag = False) -> None:
+    """Flag stale facts and download URLs last fetched over 12 hours ago. This also runs daily."""
+    _run(f"{PATH}/refresh", None, "Refreshed the knowledge base.", wait=wait, as_json=as_json)
+
+
+@app.command("reprocess")
+def reprocess(wait: Wait = True, as_json: JsonFlag = False) -> None:
+    """Read all stored documents again with the current pack and model."""
+    _run(f"{PATH}/reprocess", None, "Reprocessed all documents.", wait=wait, as_json=as_json)
+
+
+@app.command("status")
+def show_status(as_json: JsonFlag = False) -> None:
+    """Show the settings, token usage and queued work."""
+    with open_client() as client:
+        found = client.get(PATH)
+    counted = found | {"recent_failures": len(get_field(found, "recent_failures", list[Json]))}
+    fields = [(key.replace("_", " ").upper(), value) for key, value in counted.items()]
+    print_resource(found, fields, as_json=as_json)
+
+
+@app.command("pack")
+def show_pack() -> None:
+    """Print the pack: the YAML that defines subjects, products and predicates."""
+    with open_client() as client:
+        print("\n".join(map(escape_controls, str(client.get(f"{PATH}/pack")["yaml"]).splitlines())))
+
+
+@app.command("configure")
+def configure(
+    pack: Annotated[
+        str | None, typer.Option(metavar="FILE", help="A pack, or `security` for the default.")
+    ] = None,
+    trust_model: Annotated[bool | None, typer.Option(help="Apply the model's output without review.")] = None,
+    daily_tokens: Annotated[int | None, typer.Option(min=0, help="Token budget per UTC day.")] = None,
+    wiki: Annotated[bool | None, typer.Option(help="Keep the articles up to date.")] = None,
+    reason: Reason = None,
+    wait: Wait = True,
+    as_json: JsonFlag = False,
+) -> None:
+    """Change the workspace's settings. A new pack reprocesses all documents."""
+    given = {"trust_model": trust_model, "daily_tokens": daily_tokens, "wiki": wiki}
+    changes: Json = {name: value for name, value in given.items() if value is not None}
+    if pack is not None:
+        try:
+            changes["pack"] = None if pack == "security" else Path(pack).read_text(encoding="utf-8")
+        except (OSError, UnicodeError) as error:
+            raise CommandError(f"Cannot read the pack {pack}: {error}.", ExitCode.USAGE) from error
+    if not changes:
+        raise CommandError("Specify --pack, --trust-model, --daily-tokens or --wiki.", ExitCode.USAGE)
+    _run(
+        f"{PATH}/settings", {**changes, "reason": reason}, "Updated the settings.", wait=wait, as_json=as_json
+    )

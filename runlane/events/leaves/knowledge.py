@@ -1,0 +1,30 @@
+"""Event types for the knowledge pipeline and exposures."""
+
+from typing import Final
+
+from runlane.events.leaf import Branch, transient
+from runlane.events.payloads.knowledge import DocumentCommitted, ExposureChanged, FactChanged
+from runlane.events.policy import Severity
+
+_EXPOSURES: Final = "runlane.knowledge.exposures"
+
+
+class KnowledgeEvents(Branch):
+    committed: Final = transient(
+        "knowledge.committed", DocumentCommitted, Severity.NONE, "runlane.knowledge.claims", batchable=True
+    )
+    changed: Final = transient(
+        "knowledge.changed", FactChanged, Severity.NONE, "runlane.knowledge.truth", batchable=True
+    )
+
+
+class ExposureEvents(Branch):
+    opened: Final = transient(
+        "exposure.opened", ExposureChanged, Severity.MEDIUM, _EXPOSURES, outbound=True, batchable=True
+    )
+    changed: Final = transient(
+        "exposure.changed", ExposureChanged, Severity.LOW, _EXPOSURES, outbound=True, batchable=True
+    )
+    closed: Final = transient(
+        "exposure.closed", ExposureChanged, Severity.INFO, _EXPOSURES, outbound=True, batchable=True
+    )

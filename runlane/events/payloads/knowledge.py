@@ -1,0 +1,45 @@
+"""Payloads of knowledge and exposure events."""
+
+from typing import Literal
+from uuid import UUID
+
+from runlane.events.payloads.base import Count, Payload, Text
+
+
+class DocumentCommitted(Payload):
+    """A document became current, and its claims replaced those of its previous version."""
+
+    source_id: UUID
+    doc_id: UUID
+    title: Text
+    claims: Count
+    is_withdrawn: bool
+
+
+class FactChanged(Payload):
+    """The reconciled value of a fact changed. `value` and `previous` are comma-separated lists."""
+
+    name: Text
+    predicate: Text
+    product: Text
+    state: Text
+    value: Text
+    previous: Text
+
+
+class ExposureChanged(Payload):
+    """A service runs, or no longer runs, a version that the advisory `name` lists as affected."""
+
+    host: Text
+    port: Count
+    name: Text
+    product: Text
+    version: Text
+    verdict: Literal["affected", "disputed"]
+    severity: Text | None
+    exploitation: Text | None
+    fixed_in: Text | None
+    exposure_id: UUID
+    target_id: UUID
+    asset_id: UUID
+    service_id: UUID

@@ -1,0 +1,218 @@
+"""Replacement of a document's claims, and the alternative names that decide which slots they belong to."""
+
+import asyncio
+from collections.abc import Iterable, Mapping
+from pathlib import PurePosixPath
+from typing import Final, Literal
+from urllib.parse import urlsplit
+from uuid import UUID, uuid4
+
+from sqlalchemy import select
+from sqlalchemy.dialects.postgresql import insert
+
+from runlane.bus import outbox
+from runlane.db import query
+from runlane.db.tables import knowledge_claims as claims
+from runlane.db.tables import knowledge_docs as docs
+from runlane.db.tables import knowledge_names as names
+from runlane.db.tables import knowledge_slots as slots
+from runlane.events import EVENT_CATALOG, envelope
+from runlane.events.payloads.knowledge import DocumentCommitted
+from runlane.knowledge.documents import Document, Source, get_source, update_document
+from runlane.knowledge.extraction import merge_ranges
+from runlane.knowledge.model import (
+    MAX_CLAIMS,
+    Bundle,
+    ClaimStatus,
+    ExtractionMethod,
+    MalformedDocument,
+    SourceStatus,
+    digest,
+)
+from runlane.knowledge.session import ArtifactType, Session
+from runlane.knowledge.truth import Slot
+from runlane.work import kinds, payloads
+
+NameType = Literal["subject", "product"]
+SlotKey = tuple[str, str, str]
+"""A subject, predicate and product."""
+
+_ENSURE_SLOTS: Final = """
+INSERT INTO knowledge_slots (workspace_id, subject, predicate, product)
+SELECT $1, * FROM unnest($2::text[], $3::text[], $4::text[])
+ON CONFLICT (workspace_id, subject, predicate, product) DO UPDATE SET is_pending = true
+RETURNING id, subject, predicate, product
+"""
+
+# Reading the same document again without the model ($4) keeps what the model found earlier.
+_SUPERSEDE: Final = """
+UPDATE knowledge_claims SET superseded_at = clock_timestamp()
+WHERE workspace_id = $1 AND lineage = $2 AND superseded_at IS NULL
+  AND (doc_id <> $3 OR $4 OR method <> 'model')
+RETURNING slot_id
+"""
+
+# A repeated claim keeps its ID and status, so an analyst's decision outlives new versions of the document.
+_UPSERT: Final = """
+INSERT INTO knowledge_claims AS c (workspace_id, source_id, doc_id, lineage, stated_at, slot_id, fingerprint,
+  publisher, rank, method, value, title, node_id, locator, quote, status)
+VALUES ($1, $2, $3, $4, coalesce($5::timestamptz, $6), $7, $8, $9, $10, $11, $12, $13, $14, $15, $16, $17)
+ON CONFLICT (workspace_id, slot_id, fingerprint) DO UPDATE SET
+  source_id = $2, doc_id = $3, rank = $10, title = $13, node_id = $14, locator = $15, quote = $16,
+  stated_at = CASE WHEN c.doc_id = $3 THEN c.stated_at ELSE excluded.stated_at END, superseded_at = NULL
+"""
+
+# If both slots have the same claim, the superseded copy is deleted.
+_DELETE_DUPLICATES: Final = """
+DELETE FROM knowledge_claims WHERE workspace_id = $1 AND id IN (
+  SELECT (array_agg(id ORDER BY superseded_at, id))[1] FROM knowledge_claims
+  WHERE workspace_id = $1 AND slot_id IN ($2, $3) GROUP BY fingerprint HAVING count(*) > 1
+)
+"""
+
+
+async def activate(
+    session: Session, doc: Document, bundles: Mapping[UUID, Bundle], *, used_model: bool = False
+) -> None:
+    """Make a document current, and replace the claims of its previous version with `bundles` (by node).
+
+    A document that is older than the current version, or comes from a lower-ranked source, is skipped.
+    """
+    source = await get_source(session, doc.source_id)
+    same_record = (docs.c.lineage == doc.lineage, docs.c.is_current, docs.c.id != doc.id)
+    for current in await session.find(docs, Document, *same_record):
+        if problem := _find_objection(doc, source, current):
+            reason = f"{problem}: {(await get_source(session, current.source_id)).uri}."
+            await update_document(session, doc.id, outcome=SourceStatus.SKIPPED, reason=reason)
+            return
+        reason = f"Replaced by {source.uri}."
+        await update_document(
+            session, current.id, is_current=False, outcome=SourceStatus.SKIPPED, reason=reason
+        )
+    outcome = SourceStatus.WITHDRAWN if doc.is_withdrawn else SourceStatus.INGESTED
+    await update_document(
+        session, doc.id, is_current=True, outcome=outcome, rank=source.rank, publisher=source.publisher
+    )
+    if (total := sum(len(each.candidates) + len(each.aliases) for each in bundles.values())) > MAX_CLAIMS:
+        raise MalformedDocument(
+            f"The document makes {total} claims, but the limit is {MAX_CLAIMS}. Split it."
+        )
+
+    changed = set()
+    aliases = {name: subject for bundle in bundles.values() for name, subject in bundle.aliases.items()}
+    for name, subject in aliases.items():
+        known = await resolve_names(session, "subject", [name, subject])
+        if known[name] == name != known[subject]:  # A document never overrides an existing binding.
+            changed |= await bind_name(session, "subject", name, known[subject])
+    changed.update(
+        await query.fetch_values(
+            session.conn, _SUPERSEDE, session.workspace_id, doc.lineage, doc.id, used_model
+        )
+    )
+    written = await _write_claims(session, source, doc, bundles)
+    changed.update(written)
+
+    payload = DocumentCommitted(
+        source_id=source.id,
+        doc_id=doc.id,
+        title=doc.title or "",
+        claims=len(written),
+        is_withdrawn=doc.is_withdrawn,
+    )
+    event = envelope(
+        EVENT_CATALOG.knowledge.committed,
+        payload,
+        workspace_id=session.workspace_id,
+        subject=f"source/{source.id}",
+        ordinal=str(uuid4()),
+    )
+    await outbox.insert(session.conn, [event])
+    # The slots are stored under the event's ID, because outbox rows expire and are limited in size.
+    await session.stage(ArtifactType.EVENT, sorted(map(str, changed)), str(event.id))
+    if changed:
+        await session.update(slots, query.any_of(slots.c.id, changed), is_pending=True)
+        detect = payloads.OutboxEvents(event_ids=(str(event.id),))
+        await session.enqueue(kinds.TM_DETECT_CONFLICTS, [detect], source.id)
+
+
+def _find_objection(doc: Document, source: Source, current: Document) -> str | None:
+    if current.source_id != source.id and current.rank and current.rank is not source.rank:
+        is_outranked = current.rank.authority > source.rank.authority
+        return "A higher-ranked source provides this record" if is_outranked else None
+    if doc.modified_at and current.modified_at and doc.modified_at != current.modified_at:
+        is_older = doc.modified_at < current.modified_at
+    else:
+        is_older = doc.confirmed_at < current.confirmed_at
+    return "A newer version has been ingested" if is_older else None
+
+
+async def _write_claims(
+    session: Session, source: Source, doc: Document, bundles: Mapping[UUID, Bundle]
+) -> list[UUID]:
+    """Store each distinct candidate with its first citation. Return one slot ID per claim."""
+    node_ids = [node_id for node_id, bundle in bundles.items() for _ in bundle.candidates]
+    if not node_ids:
+        return []
+    found = [candidate for bundle in bundles.values() for candidate in bundle.candidates]
+    found = await asyncio.to_thread(merge_ranges, found, session.pack)
+    subjects = await resolve_names(session, "subject", (each.subject for each in found))
+    products = await resolve_names(session, "product", (each.product for each in found))
+    keys = [(subjects[each.subject], each.predicate, products[each.product]) for each in found]
+    slot_ids = await ensure_slots(session, keys)
+    origin = (session.workspace_id, source.id, doc.id, doc.lineage, doc.modified_at, doc.confirmed_at)
+    unnamed = urlsplit(source.uri).hostname if source.is_fetched else PurePosixPath(source.uri).name
+    rows: dict[tuple[UUID, str], tuple[object, ...]] = {}
+    for key, node_id, each in zip(keys, node_ids, found, strict=True):
+        publisher = each.publisher or source.publisher or unnamed
+        rank = min(each.rank, source.rank, key=lambda rank: rank.authority)
+        status = ClaimStatus.PROPOSED if each.method is ExtractionMethod.MODEL else ClaimStatus.ACTIVE
+        rows.setdefault(
+            (slot_ids[key], digest(doc.lineage, publisher, each.method, each.value)),
+            (publisher, rank, each.method, each.value, each.title, node_id, each.locator, each.quote, status),
+        )
+    await session.conn.executemany(_UPSERT, [(*origin, *identity, *row) for identity, row in rows.items()])
+    return [slot_id for slot_id, _ in rows]
+
+
+async def ensure_slots(session: Session, keys: Iterable[SlotKey]) -> dict[SlotKey, UUID]:
+    """Create missing slots and mark all as pending. The caller must have them recomputed."""
+    rows = await session.conn.fetch(_ENSURE_SLOTS, session.workspace_id, *zip(*set(keys), strict=True))
+    return {(row["subject"], row["predicate"], row["product"]): row["id"] for row in rows}
+
+
+async def find_slots(session: Session, source_id: UUID) -> list[UUID]:
+    """Return the slots about which a source has made claims."""
+    statement = select(claims.c.slot_id).where(session.owns(claims), claims.c.source_id == source_id)
+    return await query.fetch_values(session.conn, statement.distinct())
+
+
+async def resolve_names(session: Session, kind: NameType, wanted: Iterable[str]) -> dict[str, str]:
+    """Map each name to the one that it is bound to, or else to itself."""
+    resolved = {name: name for name in wanted}
+    statement = select(names.c.name, names.c.target).where(
+        session.owns(names), names.c.type == kind, query.any_of(names.c.name, resolved)
+    )
+    return resolved | {
+        row["name"]: row["target"] for row in await query.fetch_records(session.conn, statement)
+    }
+
+
+async def bind_name(session: Session, kind: NameType, name: str, target: str) -> set[UUID]:
+    """Bind an unbound name and move its claims and pins to `target`. Return the slots to recompute."""
+    await session.update(names, names.c.type == kind, names.c.target == name, target=target)
+    binding = insert(names).values(workspace_id=session.workspace_id, type=kind, name=name, target=target)
+    await query.execute(session.conn, binding)
+    changed = set()
+    for old in await session.find(slots, Slot, slots.c[kind] == name):
+        key = (
+            (target, old.predicate, old.product)
+            if kind == "subject"
+            else (old.subject, old.predicate, target)
+        )
+        new_id = (await ensure_slots(session, [key]))[key]
+        await session.conn.execute(_DELETE_DUPLICATES, session.workspace_id, old.id, new_id)
+        await session.update(claims, claims.c.slot_id == old.id, slot_id=new_id)
+        await session.update(slots, slots.c.id == new_id, slots.c.pin.is_(None), pin=old.pin)
+        await session.update(slots, slots.c.id == old.id, pin=None)
+        changed |= {old.id, new_id}
+    return changed

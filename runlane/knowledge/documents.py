@@ -1,0 +1,114 @@
+"""Stored sources and documents."""
+
+from dataclasses import dataclass
+from datetime import datetime
+from hashlib import sha256
+from typing import Final
+from uuid import UUID
+
+from sqlalchemy.dialects.postgresql import insert
+
+from runlane.core.errors import Conflict
+from runlane.db import query
+from runlane.db.crud import Quota
+from runlane.db.tables import knowledge_docs as docs
+from runlane.db.tables import knowledge_sources as sources
+from runlane.knowledge.model import DocumentFormat, IngestMode, SourceRank
+from runlane.knowledge.session import Session
+
+QUOTA: Final = Quota("source", sources, 50_000)
+
+
+@dataclass(frozen=True, slots=True)
+class Source:
+    id: UUID
+    uri: str
+    is_fetched: bool
+    publisher: str | None
+    rank: SourceRank
+    mode: IngestMode | None
+    doc_id: UUID | None
+
+
+@dataclass(frozen=True, slots=True)
+class Document:
+    id: UUID
+    source_id: UUID
+    sha256: bytes
+    generation: int
+    format: DocumentFormat | None
+    mode: IngestMode | None
+    title: str | None
+    lineage: str | None
+    modified_at: datetime | None
+    revision_id: UUID | None
+    is_current: bool
+    is_withdrawn: bool
+    publisher: str | None
+    rank: SourceRank | None
+    confirmed_at: datetime
+
+
+async def get_source(session: Session, ref: object) -> Source:
+    return await session.get(sources, Source, "source", ref)
+
+
+async def get_document(session: Session, ref: object) -> Document:
+    return await session.get(docs, Document, "document", ref)
+
+
+async def get_source_document(session: Session, source_ref: object, doc_ref: object = None) -> Document:
+    """Return one of a source's documents, by default its latest.
+
+    Raises:
+        NotFound: The source or document does not exist.
+        Conflict: Nothing has been downloaded yet (`knowledge.no_document`).
+    """
+    source = await get_source(session, source_ref)
+    if source.doc_id is None:
+        raise Conflict(f"{source.uri} has not been downloaded. Add it again.", code="knowledge.no_document")
+    return await session.get(
+        docs, Document, "document", doc_ref or source.doc_id, docs.c.source_id == source.id
+    )
+
+
+async def update_document(session: Session, doc_id: UUID, **values: object) -> None:
+    await session.update(docs, docs.c.id == doc_id, **values)
+
+
+async def resubmit(session: Session, source_id: UUID, **values: object) -> None:
+    """Start a new submission, so that earlier failures no longer determine the source's status."""
+    await session.update(sources, sources.c.id == source_id, submitted_at=query.clock_timestamp(), **values)
+
+
+async def ensure_source(session: Session, uri: str, new_id: UUID | None = None) -> UUID:
+    """Return the ID of the source with this URI. A new one is a URL source with default options."""
+    if existing := await session.find(sources, Source, sources.c.uri == uri):
+        return existing[0].id
+    await QUOTA.reserve(session.conn, session.workspace_id)
+    statement = insert(sources).values(workspace_id=session.workspace_id, uri=uri, is_fetched=True)
+    statement = (statement.values(id=new_id) if new_id else statement).on_conflict_do_nothing()
+    created: UUID | None = await query.fetch_value(session.conn, statement.returning(sources.c.id))
+    if created is None:
+        raise Conflict(f"Source ID {new_id} is not available. Use a new UUID.", code="source.duplicate")
+    return created
+
+
+async def store_content(session: Session, source_id: UUID, content: bytes) -> UUID:
+    """Make `content` the source's latest document, and return that document's ID."""
+    statement = (
+        insert(docs)
+        .values(
+            workspace_id=session.workspace_id,
+            source_id=source_id,
+            sha256=sha256(content).digest(),
+            content=content,
+        )
+        .on_conflict_do_update(
+            index_elements=["workspace_id", "sha256", "source_id"],
+            set_={"confirmed_at": query.clock_timestamp()},
+        )
+    )
+    doc_id: UUID = await query.fetch_value(session.conn, statement.returning(docs.c.id))
+    await session.update(sources, sources.c.id == source_id, doc_id=doc_id)
+    return doc_id

@@ -1,0 +1,88 @@
+"""Size-limited downloads through the SSRF guard, and the classification of HTTP failures."""
+
+import asyncio
+import ssl
+import zlib
+from collections.abc import AsyncIterator
+from contextlib import asynccontextmanager
+from datetime import timedelta
+from typing import Final
+from urllib.parse import urldefrag, urljoin
+
+import httpcore2
+import httpx2
+
+from runlane.integrations.transports.egress_policy import EgressPolicy, ForbiddenEndpoint
+from runlane.integrations.transports.ssrf_guard import open_client
+from runlane.integrations.transports.transport import DeliveryRejected
+from runlane.knowledge.model import MAX_DOCUMENT_BYTES
+from runlane_sdk.errors import PermanentError, TransientError
+
+DOWNLOAD_TIMEOUT_S: Final = 120.0
+MAX_REDIRECTS: Final = 5
+
+_CODE: Final = "knowledge.http"
+_NETWORK_ERRORS: Final = (
+    httpx2.TransportError,
+    httpcore2.NetworkError,
+    httpcore2.TimeoutException,
+    httpcore2.ProtocolError,
+    ssl.SSLError,
+)
+
+
+@asynccontextmanager
+async def network_deadline(peer: str, timeout_s: float) -> AsyncIterator[None]:
+    """Limit the total time of an exchange with `peer`, and report network errors as transient."""
+    try:
+        async with asyncio.timeout(timeout_s):
+            yield
+    except TimeoutError:
+        raise TransientError(f"{peer} did not finish within {timeout_s:g} s.", code=_CODE) from None
+    except _NETWORK_ERRORS as error:
+        raise TransientError(
+            f"{peer} is unreachable: {str(error) or type(error).__name__}", code=_CODE
+        ) from None
+
+
+async def read_body(response: httpx2.Response, peer: str, max_bytes: int) -> bytes:
+    """Read the body of a streamed response.
+
+    Raises:
+        TransientError: The status is 408, 429 or 5xx.
+        PermanentError: It is any other status but 200, or the body is too large or badly compressed.
+    """
+    status, retry_after = response.status_code, response.headers.get("retry-after", "")
+    if status in (408, 429) or status >= 500:
+        delay = timedelta(seconds=int(retry_after[:6]) if retry_after.isdecimal() else 0)
+        raise TransientError(f"{peer} returned HTTP {status}.", code=_CODE, delay=delay)
+    if status != 200:
+        raise PermanentError(f"{peer} returned HTTP {status}. Check the URL and access rights.", code=_CODE)
+    body = bytearray()
+    async for chunk in response.aiter_raw():
+        body += chunk
+        if len(body) > max_bytes:
+            break
+    if len(body) <= max_bytes and response.headers.get("content-encoding") == "gzip":  # Sent unasked by some.
+        try:
+            body = bytearray(zlib.decompressobj(wbits=31).decompress(body, max_bytes + 1))
+        except zlib.error as error:
+            raise PermanentError(f"{peer} sent invalid gzip data.", code=_CODE) from error
+    if len(body) > max_bytes:
+        raise PermanentError(f"{peer} sent more than the limit of {max_bytes} bytes.", code=_CODE)
+    return bytes(body)
+
+
+async def download(url: str, policy: EgressPolicy, ca_file: str = "") -> bytes:
+    """Download a document, checking every redirect against the policy. See `read_body` for the errors."""
+    try:
+        async with network_deadline("The server", DOWNLOAD_TIMEOUT_S), open_client(policy, ca_file) as client:
+            for _ in range(MAX_REDIRECTS + 1):
+                policy.validate_url(url)
+                async with client.stream("GET", url, timeout=httpx2.Timeout(60, connect=10)) as response:
+                    if not response.has_redirect_location:
+                        return await read_body(response, "The server", MAX_DOCUMENT_BYTES)
+                    url = urldefrag(urljoin(url, response.headers["location"])).url
+    except (ForbiddenEndpoint, DeliveryRejected) as error:
+        raise PermanentError(f"The download was refused. {error}", code="knowledge.uri") from None
+    raise PermanentError(f"The server redirected more than {MAX_REDIRECTS} times.", code=_CODE)

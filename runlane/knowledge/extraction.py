@@ -1,0 +1,258 @@
+"""Extraction of candidates from prose, and validation of all candidates.
+
+Code finds every value, its position, subject and product. A model only says what a value means.
+"""
+
+import re
+from collections import defaultdict
+from collections.abc import Iterable, Iterator, Sequence
+from dataclasses import dataclass, replace
+from datetime import UTC, datetime, timedelta
+from functools import cached_property
+from typing import Final
+
+import orjson
+
+from runlane.knowledge import readers
+from runlane.knowledge.model import (
+    AFFECTED,
+    FIXED_IN,
+    MAX_CLAIMS,
+    MAX_NAME_LENGTH,
+    Bundle,
+    Candidate,
+    DocumentFormat,
+    DocumentTopic,
+    ExtractionMethod,
+    MalformedDocument,
+    Node,
+    Question,
+    limit_warnings,
+    one_line,
+)
+from runlane.knowledge.pack import Pack, QuestionTemplate, compile_pattern, normalize_product
+from runlane.knowledge.versions import VersionRange
+
+MAX_CLOCK_SKEW: Final = timedelta(days=1)
+
+_SUBJECT: Final = re.compile(rf"\w[\w.:+@ -]{{0,{MAX_NAME_LENGTH - 1}}}")
+_SENTENCE_END: Final = re.compile(r"(?<=[.!?])(?<!\.[a-z]\.)\s+|\n(?=\n|[\w ]{1,30}:|[A-Z]+-\d)")
+_NEGATION: Final = re.compile(
+    r"(?:\b(?:not|never|no|nor|neither|partially|incompletely)|n't)\s(?:\w+\s){0,2}$"
+)
+
+
+@dataclass(frozen=True, slots=True)
+class OpenQuestion:
+    """A question for the model, and the candidate that each answer yields."""
+
+    question: Question
+    candidates: dict[str, Candidate]
+
+
+def find_subjects(text: str, pack: Pack) -> set[str]:
+    """Return the IDs found by the first of the pack's subject patterns that finds any."""
+    for pattern in pack.subjects:
+        if found := {match[0].upper() for match in compile_pattern(pattern).finditer(text)}:
+            return found
+    return set()
+
+
+def find_products(text: str, pack: Pack) -> set[str]:
+    """Return the products that a text names. An empty string stands for a lookalike, such as NGINX Plus."""
+    for pattern in pack.lookalikes:
+        text = compile_pattern(pattern).sub("\0", text)
+    names = compile_pattern(pack.product_pattern).findall(text) if pack.products else []
+    return {pack.find_product(name) or "" for name in names} | ({""} if "\0" in text else set())
+
+
+def _nearest(scopes: Iterable[set[str]], default: str = "") -> str:
+    """Return the name in the first scope that has any, or nothing if that scope has several."""
+    found = next(filter(None, scopes), {default})
+    return next(iter(found)) if len(found) == 1 else ""
+
+
+def find_topic(nodes: Sequence[Node], pack: Pack) -> DocumentTopic:
+    text = "\n\n".join(part for node in nodes if node.data is None for part in (*node.headings, node.text))
+    return DocumentTopic(_nearest([find_subjects(text, pack)]), _nearest([find_products(text, pack)]))
+
+
+def build_question(template: QuestionTemplate, sentence: str, value: str) -> Question:
+    def prompt(text: str, about: str) -> str:
+        return f"{one_line(text, 1_000)}\n{template.prompt.replace('{value}', about)}"
+
+    examples = tuple((prompt(text, about), answer) for text, about, answer in template.examples)
+    return Question(template.instruction, prompt(sentence, value), tuple(template.answers), examples)
+
+
+@dataclass
+class _ProseReader:
+    node: Node
+    pack: Pack
+    topic: DocumentTopic
+
+    @cached_property
+    def _breaks(self) -> list[int]:
+        return [0, *(match.end() for match in _SENTENCE_END.finditer(self.node.text)), len(self.node.text)]
+
+    def sentence(self, match: re.Match[str]) -> str:
+        start = max(at for at in self._breaks if at <= match.start())
+        return self.node.text[start : min(at for at in self._breaks if at >= match.end())]
+
+    def paragraph(self, match: re.Match[str]) -> str:
+        before, after = self.node.text[: match.start()], self.node.text[match.end() :]
+        return before.rpartition("\n\n")[2] + match[0] + after.partition("\n\n")[0]
+
+    def attribute(self, match: re.Match[str], predicate: str, *, is_list: bool = False) -> Candidate:
+        """Attribute a match to the nearest subject and product. Either is left empty if it is ambiguous.
+
+        A section's heading outranks the IDs in its paragraphs, which are usually cross-references. In a list
+        of advisories (`is_list`), a paragraph without an ID does not borrow its neighbor's.
+        """
+        node, pack = self.node, self.pack
+        sentence, paragraph, headings = self.sentence(match), self.paragraph(match), node.headings[:0:-1]
+        scopes = [*headings[:1], sentence] if node.data else [sentence, *headings, paragraph]
+        scopes += [] if is_list else [node.text]
+        subject = _nearest(
+            (find_subjects(text, pack) for text in scopes), "" if is_list else self.topic.subject
+        )
+        product = ""
+        if pack.predicates[predicate].per_product:
+            scopes = [match[0], sentence, paragraph, *reversed(node.headings), node.text]
+            product = _nearest((find_products(text, pack) for text in scopes), self.topic.product)
+        titles = (text for text in (*reversed(node.headings), paragraph) if subject in text.upper())
+        return Candidate(
+            subject=subject,
+            predicate=predicate,
+            value=match["value"] or "",
+            locator=f"{match.start()}-{match.end()}",
+            quote=one_line(sentence, 300),
+            product=product,
+            title=next(titles, node.headings[0]).partition("\n")[0],
+            method=ExtractionMethod.PATTERN,
+        )
+
+    def read_patterns(self) -> Iterator[Candidate]:
+        for name, predicate in self.pack.predicates.items():
+            for pattern in predicate.patterns:
+                matches = list(compile_pattern(pattern).finditer(self.node.text))
+                is_list = any(find_subjects(self.paragraph(match), self.pack) for match in matches)
+                for match in matches:
+                    lead = self.node.text[max(0, match.start() - 60) : match.start()]
+                    if not match[0][:1].isupper() and _NEGATION.search(lead.lower()):
+                        continue
+                    found = self.attribute(match, name, is_list=is_list)
+                    values = [found.value]
+                    if predicate.type in ("version", "range"):
+                        values = compile_pattern(f"{{{predicate.type}}}").findall(found.value) or values
+                    yield from (replace(found, value=value) for value in values)
+
+    def find_questions(self, explained: Sequence[Candidate]) -> Iterator[OpenQuestion]:
+        spans = [range(*map(int, candidate.locator.split("-"))) for candidate in explained]
+        for template in self.pack.questions:
+            for match in compile_pattern(template.pattern).finditer(self.node.text):
+                if any(match.start() in span for span in spans):
+                    continue
+                candidates = {
+                    answer: replace(self.attribute(match, predicate), method=ExtractionMethod.MODEL)
+                    for answer, predicate in template.answers.items()
+                    if predicate is not None
+                }
+                if all(
+                    each.subject and (each.product or not self.pack.predicates[each.predicate].per_product)
+                    for each in candidates.values()
+                ):
+                    question = build_question(template, self.sentence(match), match["value"] or "")
+                    yield OpenQuestion(question, candidates)
+
+
+def extract(node: Node, kind: DocumentFormat, pack: Pack, topic: DocumentTopic) -> Bundle:
+    """Return the candidates that readers and patterns find in a node."""
+    if kind.is_structured:
+        return readers.read_claims(node, kind, pack)
+    return Bundle(list(_ProseReader(node, pack, topic).read_patterns()))
+
+
+def find_questions(node: Node, pack: Pack, topic: DocumentTopic, found: Bundle) -> list[OpenQuestion]:
+    """Return questions about unexplained values in prose, or in a record's description if it has no range."""
+    if node.data and (not node.headings or any(each.product for each in found.candidates)):
+        return []
+    return list(_ProseReader(node, pack, topic).find_questions([] if node.data else found.candidates))
+
+
+def validate(bundle: Bundle, node: Node | None, pack: Pack) -> Bundle:
+    """Normalize the candidates, and replace those with a bad subject, value or citation with warnings.
+
+    Raises:
+        MalformedDocument: There are too many candidates, or the modification time is in the future, which
+            would block all later versions.
+    """
+    modified_at = bundle.metadata and bundle.metadata.modified_at
+    if modified_at and modified_at > datetime.now(UTC) + MAX_CLOCK_SKEW:
+        raise MalformedDocument(f"The modification time {modified_at:%Y-%m-%d} is in the future.")
+    if node is None:
+        return bundle
+    if (total := len(bundle.candidates) + len(bundle.aliases)) > MAX_CLAIMS:
+        raise MalformedDocument(f"A section makes {total} claims, but the limit is {MAX_CLAIMS}.")
+    entries = orjson.loads(node.data or "{}")
+    valid, warnings = [], list(bundle.warnings)
+    for candidate in bundle.candidates:
+        try:
+            valid.append(_validate_candidate(candidate, node, entries, pack))
+        except ValueError as error:
+            place = candidate.locator if node.data else repr(one_line(candidate.quote, 80))
+            warnings.append(f"Ignored {candidate.predicate[:64]} at {place}: {error}.")
+    if unknown := sorted({each.product for each in valid} - {"", *pack.products}):
+        warnings.append(f"Not in the pack, so not matched with services: {', '.join(unknown)}.")
+    aliases = {name.upper(): subject for name, subject in bundle.aliases.items() if _SUBJECT.fullmatch(name)}
+    return Bundle(valid, aliases, limit_warnings(warnings))
+
+
+def _validate_candidate(found: Candidate, node: Node, entries: dict[str, object], pack: Pack) -> Candidate:
+    if not found.subject:
+        raise ValueError("it cannot be attributed to exactly one subject")
+    if not _SUBJECT.fullmatch(found.subject.upper()):
+        raise ValueError(f"{found.subject[:80]!r} is not a valid subject")
+    if found.method is ExtractionMethod.READER:
+        is_cited = readers.resolve_pointer(entries, found.locator) is not None
+    else:
+        start, end = map(int, found.locator.split("-"))
+        is_cited = found.value in node.text[start:end]
+    if not is_cited:
+        raise ValueError("the citation does not resolve")
+    product = pack.find_product(found.product) or normalize_product(found.product)
+    return replace(
+        found,
+        subject=found.subject.upper(),
+        product=product,
+        value=pack.normalize_value(found.predicate, product, found.value),
+        title=one_line(found.title),
+        publisher=one_line(found.publisher, MAX_NAME_LENGTH),
+    )
+
+
+def merge_ranges(candidates: Sequence[Candidate], pack: Pack) -> list[Candidate]:
+    """Give all of a publisher's ranges for one subject and product their combined value, keeping the order.
+
+    Prose often states one range and lists backports separately ("Vulnerable: 1.5-1.27.0. Not vulnerable:
+    1.26.2+"), so the rest of each fixed branch is removed from it.
+    """
+    groups: dict[tuple[str, ...], list[str]] = defaultdict(list)
+    keys = [(each.predicate, each.product, each.method, each.subject, each.publisher) for each in candidates]
+    for key, candidate in zip(keys, candidates, strict=True):
+        groups[key].append(candidate.value)
+    merged = {}
+    for (predicate, product, method, *rest), values in groups.items():
+        if pack.predicates[predicate].type != "range" or method == ExtractionMethod.MODEL:
+            continue
+        scheme = pack.scheme(product)
+        whole = VersionRange.union(scheme, (VersionRange.parse(value, scheme) for value in set(values)))
+        if predicate == AFFECTED and method == ExtractionMethod.PATTERN:
+            for fix in groups.get((FIXED_IN, product, method, *rest), ()):
+                if branch := re.fullmatch(r"(\d+(?:\.\d+)+)\.\d+", fix):
+                    remainder = whole - VersionRange.parse(f">={fix} <={branch[1]}.*", scheme)
+                    whole = remainder if remainder.intervals else whole
+        merged[predicate, product, method, *rest] = str(whole)
+    return [
+        replace(each, value=merged.get(key, each.value)) for key, each in zip(keys, candidates, strict=True)
+    ]

@@ -1,0 +1,222 @@
+"""Handlers of the 18 built-in work kinds.
+
+They run in handler processes, which have no credentials, and do everything that parses untrusted input. Each
+ends with one write that commits together with the item's completion and follow-ups. Parsers are imported on
+first use, because every handler process loads this module.
+
+Source: work queue specification, "Active Work Kinds".
+"""
+
+import signal
+from collections.abc import Iterator
+from contextlib import contextmanager
+from datetime import timedelta
+from typing import Any, Final
+
+from runlane.knowledge import operations as ops
+from runlane.knowledge.model import Bundle, DocumentFormat, MalformedDocument, Question
+from runlane.work import kinds, payloads
+from runlane_sdk.errors import PermanentError, TransientError
+from runlane_sdk.handlers import HandlerContext, handler
+
+MAX_PARSE_CPU: Final = timedelta(seconds=60)
+
+
+class _CpuLimitExceeded(BaseException):
+    """Not an `Exception`, so that lenient parsers do not swallow it."""
+
+
+@contextmanager
+def parsing(cpu_limit: timedelta = MAX_PARSE_CPU) -> Iterator[None]:
+    """Limit CPU time and make every failure permanent, since the same input would fail again."""
+
+    def interrupt(*_: object) -> None:
+        raise _CpuLimitExceeded
+
+    previous = signal.signal(signal.SIGPROF, interrupt)
+    signal.setitimer(signal.ITIMER_PROF, cpu_limit.total_seconds())
+    try:
+        yield
+    except MalformedDocument:
+        raise
+    except _CpuLimitExceeded:
+        detail = f"Reading the document took more than {cpu_limit.total_seconds():g} CPU seconds. Split it."
+        raise MalformedDocument(detail) from None
+    except Exception as error:
+        raise MalformedDocument(f"The document cannot be read: {error!r:.300}") from error
+    finally:
+        signal.setitimer(signal.ITIMER_PROF, 0)
+        signal.signal(signal.SIGPROF, previous)
+
+
+def _require_format(document: ops.LoadedDocument) -> DocumentFormat:
+    if document.format is None:
+        raise MalformedDocument(f"{document.uri} has not passed triage. Add it again in a supported format.")
+    return document.format
+
+
+async def _ask(context: HandlerContext[Any], question: Question) -> str:
+    answer = await context.call(ops.ASK_MODEL, question)
+    context.use(model_calls=1, prompt_tokens=answer.prompt_tokens, completion_tokens=answer.completion_tokens)
+    if answer.choice is None:
+        raise TransientError("The model's answer does not match the JSON schema.", code="knowledge.model")
+    return answer.choice
+
+
+@handler(kinds.INGEST_SOURCE_STUB)
+async def ingest_source_stub(context: HandlerContext[payloads.SourceStub]) -> None:
+    """Record a source and take its uploaded or downloaded content."""
+    context.commit(ops.RECEIVE, await context.call(ops.FETCH, context.item.payload))
+
+
+@handler(kinds.TRIAGE_SOURCE)
+async def triage_source(context: HandlerContext[payloads.Source]) -> None:
+    """Detect the format and choose the ingestion mode."""
+    from runlane.knowledge import planning
+
+    document = await context.call(ops.LOAD_SOURCE, context.item.payload)
+    with parsing():
+        context.commit(ops.SAVE_TRIAGE, planning.triage(document))
+
+
+@handler(kinds.INGEST_METADATA)
+async def ingest_metadata(context: HandlerContext[payloads.Source]) -> None:
+    """Stage the title, record ID, modification time and withdrawal."""
+    from runlane.knowledge import renderers
+
+    document = await context.call(ops.LOAD_SOURCE, context.item.payload)
+    with parsing():
+        metadata = renderers.read_metadata(document.content, _require_format(document))
+    context.commit(ops.STAGE_BUNDLE, ops.NewBundle(document.id, Bundle(metadata=metadata)))
+
+
+@handler(kinds.UPGRADE_INGEST_MODE)
+async def upgrade_ingest_mode(context: HandlerContext[payloads.ModeUpgrade]) -> None:
+    """Continue a document into retrieval or graph processing."""
+    context.commit(ops.UPGRADE_MODE, context.item.payload)
+
+
+@handler(kinds.RENDER_DOC)
+async def render_doc(context: HandlerContext[payloads.Document]) -> None:
+    """Render a document into a searchable tree of nodes."""
+    from runlane.knowledge import renderers
+
+    document = await context.call(ops.LOAD_DOCUMENT, context.item.payload)
+    with parsing():
+        nodes = renderers.render(document.content, _require_format(document))
+    context.commit(ops.SAVE_REVISION, ops.Rendering(document.id, renderers.RENDERER_VERSION, nodes))
+
+
+@handler(kinds.PLAN_EXTRACTION)
+async def plan_extraction(context: HandlerContext[payloads.Revision]) -> None:
+    """Select the nodes to extract from and estimate their token cost."""
+    from runlane.knowledge import planning
+
+    revision = await context.call(ops.LOAD_REVISION, context.item.payload)
+    with parsing():
+        context.commit(ops.SAVE_PLAN, planning.plan(revision))
+
+
+@handler(kinds.EXTRACT_ASSERTIONS)
+async def extract_assertions(context: HandlerContext[payloads.PlannedNode]) -> None:
+    """Stage the cited candidates that readers, patterns and the model find in a node."""
+    from runlane.knowledge import extraction
+    from runlane.knowledge.pack import load_pack
+
+    loaded = await context.call(ops.LOAD_NODE, context.item.payload)
+    if loaded.is_extracted:
+        return
+    plan, pack = loaded.plan, load_pack(loaded.pack)
+    with parsing():
+        bundle = extraction.extract(loaded.node, plan.format, pack, plan.topic)
+        questions = extraction.find_questions(loaded.node, pack, plan.topic, bundle) if plan.model else []
+    try:
+        for each in questions:
+            if candidate := each.candidates.get(await _ask(context, each.question)):
+                bundle.candidates.append(candidate)
+    except PermanentError as error:
+        if error.code != ops.BUDGET_EXCEEDED:
+            raise
+        bundle.warnings.append(error.detail)
+    context.commit(ops.STAGE_BUNDLE, ops.NewBundle(plan.doc_id, bundle, loaded.plan_id, loaded.node_id))
+
+
+@handler(kinds.VALIDATE_ARTIFACTS)
+async def validate_artifacts(context: HandlerContext[payloads.ArtifactBundle]) -> None:
+    """Check staged metadata, or each candidate's subject, predicate, value and citation."""
+    from runlane.knowledge import extraction
+    from runlane.knowledge.pack import load_pack
+
+    loaded = await context.call(ops.LOAD_BUNDLE, context.item.payload)
+    with parsing():
+        bundle = extraction.validate(loaded.bundle, loaded.node, load_pack(loaded.pack))
+    context.commit(ops.MARK_VALID, ops.ValidBundle(context.item.payload.bundle_id, bundle))
+
+
+@handler(kinds.COMMIT_ARTIFACTS)
+async def commit_artifacts(context: HandlerContext[payloads.ArtifactBundle]) -> None:
+    """Commit a bundle. A plan's last bundle replaces the document's earlier claims."""
+    context.commit(ops.COMMIT_BUNDLE, context.item.payload)
+
+
+@handler(kinds.VALIDATE_RESOLUTION_PATCHES)
+async def validate_resolution_patches(context: HandlerContext[payloads.ResolutionPatches]) -> None:
+    """Check an analyst's corrections."""
+    context.commit(ops.VALIDATE_PATCHES, context.item.payload)
+
+
+@handler(kinds.COMMIT_RESOLUTION_PATCHES)
+async def commit_resolution_patches(context: HandlerContext[payloads.ResolutionPatches]) -> None:
+    """Apply all of an analyst's corrections, or none."""
+    context.commit(ops.COMMIT_PATCHES, context.item.payload)
+
+
+@handler(kinds.TM_DETECT_CONFLICTS)
+async def tm_detect_conflicts(context: HandlerContext[payloads.OutboxEvents]) -> None:
+    """Group new claims by value, commit those that agree and queue the conflicts."""
+    context.commit(ops.DETECT_CONFLICTS, context.item.payload)
+
+
+@handler(kinds.TM_RESOLVE_SLOT)
+async def tm_resolve_slot(context: HandlerContext[payloads.ClaimSet]) -> None:
+    """Resolve a conflict by the model's verdict or the predicate's policy."""
+    conflict = await context.call(ops.LOAD_CONFLICT, context.item.payload)
+    choice = failure = None
+    try:
+        answers = {await _ask(context, question) for question in conflict.questions}
+        choice = answers.pop() if len(answers) == 1 else None
+    except (PermanentError, TransientError) as error:
+        failure = error.detail
+    context.commit(
+        ops.SAVE_RESOLUTION, ops.Verdict(context.item.payload, conflict.input_hash, choice, failure)
+    )
+
+
+@handler(kinds.TM_COMMIT)
+async def tm_commit(context: HandlerContext[payloads.ResolvedSlot]) -> None:
+    """Store a resolution, unless the slot's claims have changed since."""
+    context.commit(ops.COMMIT_RESOLUTION, context.item.payload)
+
+
+@handler(kinds.TM_RECOMPUTE)
+async def tm_recompute(context: HandlerContext[payloads.StaleSlots]) -> None:
+    """Recompute slots from their current claims, without calling the model."""
+    context.commit(ops.RECOMPUTE, context.item.payload)
+
+
+@handler(kinds.FRESHNESS_SWEEP)
+async def freshness_sweep(context: HandlerContext[payloads.WholeWorkspace]) -> None:
+    """Flag stale facts and download URL sources again."""
+    context.commit(ops.SWEEP_FRESHNESS, context.item.payload)
+
+
+@handler(kinds.EXECUTE_REPROCESS_JOB)
+async def execute_reprocess_job(context: HandlerContext[payloads.ReprocessJob]) -> None:
+    """Read the stored documents again with the current pack and model."""
+    context.commit(ops.REPROCESS, context.item.payload)
+
+
+@handler(kinds.RECONCILE_LIVING_WIKI)
+async def reconcile_living_wiki(context: HandlerContext[payloads.WikiGrant]) -> None:
+    """Rewrite the articles of changed subjects."""
+    context.commit(ops.RECONCILE_WIKI, context.item.payload)

@@ -1,0 +1,157 @@
+"""The functions and writers that the handlers invoke in the queue worker. `worker` binds them."""
+
+from dataclasses import dataclass
+from typing import Final
+from uuid import UUID
+
+from runlane.knowledge.model import Bundle, DocumentFormat, DocumentTopic, IngestMode, Node, Question
+from runlane.work import payloads
+from runlane_sdk.effects import Function, Writer
+
+
+@dataclass(frozen=True, slots=True)
+class Environment:
+    """A workspace's pack (None for the built-in one), the model's name, if any, and today's budget."""
+
+    pack: str | None
+    model: str | None
+    tokens_left: int
+
+
+@dataclass(frozen=True, slots=True)
+class Received:
+    stub: payloads.SourceStub
+    content: bytes | None  # None for an upload, which is already stored.
+
+
+@dataclass(frozen=True, slots=True)
+class LoadedDocument:
+    id: UUID
+    uri: str
+    content: bytes
+    format: DocumentFormat | None
+    requested_mode: IngestMode | None
+    environment: Environment
+
+
+@dataclass(frozen=True, slots=True)
+class Triage:
+    doc_id: UUID
+    format: DocumentFormat | None
+    mode: IngestMode
+    reason: str | None = None
+
+
+@dataclass(frozen=True, slots=True)
+class Rendering:
+    doc_id: UUID
+    renderer_version: int
+    nodes: list[Node]
+
+
+@dataclass(frozen=True, slots=True)
+class LoadedRevision:
+    doc_id: UUID
+    generation: int
+    format: DocumentFormat
+    nodes: dict[UUID, Node]
+    environment: Environment
+
+
+@dataclass(frozen=True, slots=True)
+class Plan:
+    """The nodes to extract from. It is void once the document's generation or the pack changes."""
+
+    doc_id: UUID
+    generation: int
+    format: DocumentFormat
+    pack_digest: str
+    model: str | None
+    estimated_tokens: int
+    topic: DocumentTopic
+    node_ids: list[UUID]
+    warnings: list[str]
+
+
+@dataclass(frozen=True, slots=True)
+class LoadedNode:
+    plan_id: UUID
+    node_id: UUID
+    plan: Plan
+    node: Node
+    pack: str | None
+    is_extracted: bool
+
+
+@dataclass(frozen=True, slots=True)
+class NewBundle:
+    doc_id: UUID
+    bundle: Bundle
+    plan_id: UUID | None = None  # None for metadata.
+    node_id: UUID | None = None
+
+
+@dataclass(frozen=True, slots=True)
+class LoadedBundle:
+    bundle: Bundle
+    node: Node | None
+    pack: str | None
+
+
+@dataclass(frozen=True, slots=True)
+class ValidBundle:
+    bundle_id: str
+    bundle: Bundle
+
+
+@dataclass(frozen=True, slots=True)
+class Answer:
+    choice: str | None  # None if the model did not give one of the choices.
+    prompt_tokens: int
+    completion_tokens: int
+
+
+@dataclass(frozen=True, slots=True)
+class Conflict:
+    """`questions` presents a conflict in both orders. It is empty if the model is not needed."""
+
+    input_hash: str
+    questions: list[Question]
+
+
+@dataclass(frozen=True, slots=True)
+class Verdict:
+    claims: payloads.ClaimSet
+    input_hash: str
+    choice: str | None  # The value that the model chose in both orders.
+    error: str | None
+
+
+BUDGET_EXCEEDED: Final = "knowledge.budget"
+
+FETCH: Final = Function("knowledge.fetch", payloads.SourceStub, Received)
+LOAD_SOURCE: Final = Function("knowledge.load_source", payloads.Source, LoadedDocument)
+LOAD_DOCUMENT: Final = Function("knowledge.load_document", payloads.Document, LoadedDocument)
+LOAD_REVISION: Final = Function("knowledge.load_revision", payloads.Revision, LoadedRevision)
+LOAD_NODE: Final = Function("knowledge.load_node", payloads.PlannedNode, LoadedNode)
+LOAD_BUNDLE: Final = Function("knowledge.load_bundle", payloads.ArtifactBundle, LoadedBundle)
+LOAD_CONFLICT: Final = Function("knowledge.load_conflict", payloads.ClaimSet, Conflict)
+ASK_MODEL: Final = Function("knowledge.ask_model", Question, Answer)
+
+RECEIVE: Final = Writer("knowledge.receive", Received)
+SAVE_TRIAGE: Final = Writer("knowledge.save_triage", Triage)
+UPGRADE_MODE: Final = Writer("knowledge.upgrade_mode", payloads.ModeUpgrade)
+SAVE_REVISION: Final = Writer("knowledge.save_revision", Rendering)
+SAVE_PLAN: Final = Writer("knowledge.save_plan", Plan)
+STAGE_BUNDLE: Final = Writer("knowledge.stage_bundle", NewBundle)
+MARK_VALID: Final = Writer("knowledge.mark_valid", ValidBundle)
+COMMIT_BUNDLE: Final = Writer("knowledge.commit_bundle", payloads.ArtifactBundle)
+VALIDATE_PATCHES: Final = Writer("knowledge.validate_patches", payloads.ResolutionPatches)
+COMMIT_PATCHES: Final = Writer("knowledge.commit_patches", payloads.ResolutionPatches)
+DETECT_CONFLICTS: Final = Writer("knowledge.detect_conflicts", payloads.OutboxEvents)
+SAVE_RESOLUTION: Final = Writer("knowledge.save_resolution", Verdict)
+COMMIT_RESOLUTION: Final = Writer("knowledge.commit_resolution", payloads.ResolvedSlot)
+RECOMPUTE: Final = Writer("knowledge.recompute", payloads.StaleSlots)
+SWEEP_FRESHNESS: Final = Writer("knowledge.sweep_freshness", payloads.WholeWorkspace)
+REPROCESS: Final = Writer("knowledge.reprocess", payloads.ReprocessJob)
+RECONCILE_WIKI: Final = Writer("knowledge.reconcile_wiki", payloads.WikiGrant)

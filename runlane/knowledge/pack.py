@@ -1,0 +1,221 @@
+"""Packs: YAML documents that define a workspace's subjects, products and predicates.
+
+A workspace can supply its own pack, so its regular expressions are only ever run in handler processes.
+"""
+
+import re
+from datetime import date
+from functools import cached_property, lru_cache
+from importlib.resources import files
+from typing import Annotated, Any, Final, Literal, Self
+
+import orjson
+from pydantic import AfterValidator, Field, ValidationError, model_validator
+
+from runlane.core.documents import DocumentError, load_document
+from runlane.core.errors import Invalid
+from runlane.core.json_values import find_unstorable
+from runlane.core.validation import StrictModel, raise_nested, to_invalid
+from runlane.knowledge.model import MAX_NAME_LENGTH, DocumentFormat, IngestMode, digest, one_line
+from runlane.knowledge.versions import Scheme, VersionRange, parse_version
+
+MAX_PACK_BYTES: Final = 128 * 1024
+MAX_TEXT_VALUE: Final = 500
+
+VERSION_PATTERN: Final = r"v?\d+(?:\.\d+)+(?:\.x|-?(?:rc|alpha|beta)\.?\d*|[a-z]{1,2}\d*)?(?!\.?\w)"
+_INTERVAL_PATTERN: Final = (
+    r"(?:from |before |prior to |earlier than |through |up to (?:and including )?|[<>]=? ?)?{version}"
+    r"(?:(?: ?[-–] ?| to | through | before | prior to |,? ?<=? ?){version}"
+    r"| (?:and|or) (?:earlier|older|below|prior|later|newer|above))?"
+)
+LIST_SEPARATOR: Final = r"(?:,? (?:and|or) |[,;] ?|\n+)"
+
+
+@lru_cache(maxsize=500)
+def compile_pattern(pattern: str) -> re.Pattern[str]:
+    """Compile a pack's pattern, expanding `{version}`, `{versions}`, `{range}` and `{ranges}`."""
+    for name, expansion in (
+        ("{ranges}", f"{{range}}(?:{LIST_SEPARATOR}{{range}})*"),
+        ("{versions}", rf"{{version}}(?:\+?{LIST_SEPARATOR}{{version}})*"),
+        ("{range}", _INTERVAL_PATTERN),
+        ("{version}", VERSION_PATTERN),
+    ):
+        pattern = pattern.replace(name, expansion.replace(" ", r"\s"))
+    try:
+        return re.compile(pattern, re.IGNORECASE | re.MULTILINE)
+    except (re.error, RecursionError, OverflowError) as error:
+        raise ValueError(f"The pattern is not a valid regular expression: {error}") from error
+
+
+def _check_pattern(pattern: str) -> str:
+    if len(pattern) > 500 or len(re.findall(r"\{[a-z]+\}", pattern)) > 3:
+        raise ValueError("A pattern may have at most 500 characters and 3 placeholders.")
+    compile_pattern(pattern)
+    return pattern
+
+
+def _check_value_group(pattern: str) -> str:
+    if "value" not in compile_pattern(pattern).groupindex:
+        raise ValueError("The pattern needs a group named value: (?P<value>…).")
+    return pattern
+
+
+_Name = Annotated[str, Field(pattern=r"^[a-z][a-z0-9_.-]{0,63}$")]
+_Pattern = Annotated[str, AfterValidator(_check_pattern)]
+_ValuePattern = Annotated[_Pattern, AfterValidator(_check_value_group)]
+
+
+def normalize_product(name: str) -> str:
+    """Make `HTTP_Server` and `http server` equal."""
+    return re.sub(r"[\s_-]+", "-", one_line(name, MAX_NAME_LENGTH).lower())
+
+
+class Product(StrictModel):
+    aliases: tuple[str, ...] = ()
+    scheme: Scheme = "server"
+    version_parts: int = Field(2, ge=1, le=5)
+    """A scanned version with fewer parts, as in `Apache/2.4`, is too vague to match."""
+
+
+class Predicate(StrictModel):
+    """One kind of fact about a subject."""
+
+    title: str = Field(min_length=1, max_length=100)
+    type: Literal["text", "enum", "date", "version", "range"]
+    policy: Literal["union", "parallel", "rank", "newest", "highest", "review"]
+    per_product: bool = False
+    values: tuple[_Name, ...] = ()  # Of an enum, lowest first.
+    synonyms: dict[_Name, _Name] = Field(default_factory=dict)
+    half_life_days: int = Field(90, ge=1, le=36_500)
+    patterns: tuple[_ValuePattern, ...] = Field((), max_length=10)
+
+    @model_validator(mode="after")
+    def _check_enum(self) -> Self:
+        if (self.type == "enum") != bool(self.values):
+            raise ValueError("An enum needs `values`, and other types must not have them.")
+        if unknown := set(self.synonyms.values()) - set(self.values):
+            raise ValueError(f"Synonyms refer to unknown values: {', '.join(sorted(unknown))}.")
+        return self
+
+
+class QuestionTemplate(StrictModel):
+    """Asks the model what a value found by `pattern` means. `answers` maps each answer to a predicate."""
+
+    pattern: _ValuePattern
+    instruction: str = Field(max_length=1_000)
+    prompt: str = Field(max_length=500)
+    answers: dict[_Name, _Name | None] = Field(min_length=2, max_length=10)
+    examples: tuple[tuple[str, str, str], ...] = Field((), max_length=10)  # Sentence, value and answer.
+
+
+class Pack(StrictModel):
+    name: _Name
+    subjects: tuple[_Pattern, ...] = Field(min_length=1, max_length=20)
+    """Patterns that find subject IDs in prose, most preferred first."""
+    predicates: dict[_Name, Predicate] = Field(min_length=1, max_length=30)
+    products: dict[_Name, Product] = Field(default_factory=dict)
+    lookalikes: tuple[_Pattern, ...] = Field((), max_length=20)
+    """Patterns for other products whose names contain an alias."""
+    questions: tuple[QuestionTemplate, ...] = Field((), max_length=5)
+    modes: dict[DocumentFormat, IngestMode] = Field(default_factory=dict)
+    skip_unknown_products: bool = False
+
+    @model_validator(mode="after")
+    def _check_references(self) -> Self:
+        errors = {
+            f"questions.{index}.answers": f"Predicate {name!r} is not defined."
+            for index, question in enumerate(self.questions)
+            for name in question.answers.values()
+            if name is not None and name not in self.predicates
+        }
+        errors |= {
+            f"products.{name}": f"The name {alias!r} also belongs to {self.find_product(alias)}."
+            for name, product in self.products.items()
+            for alias in (name, *product.aliases)
+            if self.find_product(alias) != name
+        }
+        raise_nested(errors)
+        return self
+
+    @cached_property
+    def digest(self) -> str:
+        return digest(self.model_dump(mode="json"))
+
+    @cached_property
+    def aliases(self) -> dict[str, str]:
+        """Products by normalized name."""
+        return {
+            normalize_product(alias): name
+            for name, product in self.products.items()
+            for alias in (name, *product.aliases)
+        }
+
+    @cached_property
+    def product_pattern(self) -> str:
+        """Finds the longest alias in prose."""
+        names = "|".join(map(re.escape, sorted(self.aliases, key=len, reverse=True)))
+        return r"(?<![\w./-])(?:" + names.replace(r"\-", r"[\s_-]") + r")(?!\w|-[a-z])"
+
+    def find_product(self, name: str) -> str | None:
+        return self.aliases.get(normalize_product(name))
+
+    def scheme(self, product: str) -> Scheme:
+        return self.products[product].scheme if product in self.products else "server"
+
+    def normalize_value(self, name: str, product: str, value: str) -> str:
+        """Return the canonical form of a value of the named predicate.
+
+        Raises:
+            ValueError: The predicate is unknown, or the product or value does not fit it.
+        """
+        if (predicate := self.predicates.get(name)) is None:
+            raise ValueError(f"predicate {name[:80]!r} is not one of {', '.join(self.predicates)}")
+        if predicate.per_product != bool(product):
+            raise ValueError(f"{name} {'needs a' if predicate.per_product else 'takes no'} product")
+        if predicate.type == "range":
+            return str(VersionRange.parse(value, self.scheme(product)))
+        text = one_line(value, MAX_TEXT_VALUE)
+        if not text or len(value) > MAX_TEXT_VALUE:
+            raise ValueError(f"a value must have 1 to {MAX_TEXT_VALUE} characters")
+        if predicate.type == "version":
+            parse_version(text, self.scheme(product))
+            return text.removeprefix("v")
+        if predicate.type == "date":
+            return date.fromisoformat(text).isoformat()
+        if predicate.type == "enum":
+            text = predicate.synonyms.get(text.lower(), text.lower())
+            if text not in predicate.values:
+                raise ValueError(f"{value[:80]!r} is not one of {', '.join(predicate.values)}")
+        return text
+
+
+def default_pack_text() -> str:
+    return (files("runlane.knowledge") / "packs" / "security.yaml").read_text(encoding="utf-8")
+
+
+@lru_cache(maxsize=32)
+def load_pack(text: str | None = None) -> Pack:
+    """Parse a pack, or the built-in one for None. With `extends: security`, it adds to the built-in pack.
+
+    Raises:
+        Invalid: `knowledge.pack`.
+    """
+    try:
+        source = default_pack_text() if text is None else text
+        document: dict[str, Any] = dict(load_document(source, "a pack", MAX_PACK_BYTES))
+        if fields := dict(find_unstorable(document)):
+            raise Invalid("The pack contains invalid values.", code="knowledge.pack", fields=fields)
+        if (base := document.pop("extends", None)) not in (None, "security"):
+            raise Invalid(f"A pack can only extend 'security', not {base!r:.80}.", code="knowledge.pack")
+        for key, inherited in load_pack().model_dump(mode="json").items() if base else ():
+            if key not in document:
+                document[key] = inherited
+            elif isinstance(inherited, dict) and isinstance(document[key], dict):
+                document[key] = inherited | document[key]
+            elif isinstance(inherited, list) and isinstance(document[key], list):
+                document[key] = inherited + document[key]
+        return Pack.model_validate_json(orjson.dumps(document))
+    except DocumentError as error:
+        raise Invalid(str(error), code="knowledge.pack") from error
+    except ValidationError as error:
+        raise to_invalid(error, "pack", "knowledge.pack") from error

@@ -1,0 +1,89 @@
+"""Decisions about how much work a document gets: its ingestion mode and its extraction plan."""
+
+from runlane.knowledge import extraction, readers, renderers
+from runlane.knowledge.model import AFFECTED, ARTICLE_MARKER, MAX_PLANNED_NODES, IngestMode, MalformedDocument
+from runlane.knowledge.operations import LoadedDocument, LoadedRevision, Plan, Triage
+from runlane.knowledge.pack import load_pack
+
+
+def triage(document: LoadedDocument) -> Triage:
+    """Choose the requested mode or the pack's. Prose that only the model can read needs enough budget."""
+    environment, pack = document.environment, load_pack(document.environment.pack)
+    kind = renderers.detect_format(document.content, document.uri)
+
+    def skip(reason: str) -> Triage:
+        return Triage(document.id, None, IngestMode.SKIP, reason)
+
+    if kind is None:
+        return skip("Unsupported format. Use CVE 5, OSV, KEV or claims JSON, Markdown, HTML, PDF or text.")
+    mode = document.requested_mode or pack.modes.get(kind, IngestMode.GRAPH)
+    if mode is IngestMode.SKIP:
+        return skip(f"The pack skips {kind} documents.")
+    nodes = renderers.render(document.content, kind)
+    if kind.is_structured:
+        if pack.skip_unknown_products and document.requested_mode is None:
+            found = [each for node in nodes for each in readers.read_claims(node, kind, pack).candidates]
+            products = sorted({each.product for each in found if each.product})
+            if products and not any(map(pack.find_product, products)):
+                return skip(f"The pack names none of its products: {', '.join(products[:10])}.")
+    elif any(ARTICLE_MARKER in node.text for node in nodes):
+        return skip("This is a generated wiki article, which cannot be used as evidence.")
+    elif environment.model and mode is IngestMode.GRAPH:
+        topic, tokens = extraction.find_topic(nodes, pack), 0
+        for node in nodes:
+            bundle = extraction.extract(node, kind, pack, topic)
+            if bundle.candidates:
+                return Triage(document.id, kind, mode)
+            questions = extraction.find_questions(node, pack, topic, bundle)
+            tokens += sum(each.question.estimated_tokens for each in questions)
+        if tokens > environment.tokens_left:
+            reason = f"Search only: {_shortfall(tokens, environment.tokens_left)} Upgrade it later."
+            return Triage(document.id, kind, IngestMode.RETRIEVAL, reason)
+    return Triage(document.id, kind, mode)
+
+
+def plan(revision: LoadedRevision) -> Plan:
+    """Select the nodes that have something to extract. The model is used only if the budget covers them all.
+
+    Raises:
+        MalformedDocument: Too many nodes were selected.
+    """
+    environment, pack = revision.environment, load_pack(revision.environment.pack)
+    topic = extraction.find_topic(list(revision.nodes.values()), pack)
+    model, tokens, warnings = environment.model, 0, []
+    readable, questioned, mentioned, with_range = set(), set(), set(), set()
+    for node_id, node in revision.nodes.items():
+        bundle = extraction.extract(node, revision.format, pack, topic)
+        if bundle.candidates or bundle.warnings or bundle.aliases:
+            readable.add(node_id)
+        if node.data is None and AFFECTED in pack.predicates:
+            mentioned |= extraction.find_subjects(node.text, pack)
+            with_range |= {each.subject for each in bundle.candidates if each.predicate == AFFECTED}
+        for each in extraction.find_questions(node, pack, topic, bundle) if model else ():
+            questioned.add(node_id)
+            tokens += each.question.estimated_tokens
+    if unmatched := sorted(mentioned - with_range):
+        warnings.append(f"No affected versions were recognized for {', '.join(unmatched)}.")
+    if tokens > environment.tokens_left:
+        warnings.append(f"Read without the model: {_shortfall(tokens, environment.tokens_left)}")
+        model, questioned = None, set()
+    selected = sorted(readable | questioned)
+    if len(selected) > MAX_PLANNED_NODES:
+        raise MalformedDocument(
+            f"{len(selected)} sections contain claims, but the limit is {MAX_PLANNED_NODES}. Split them."
+        )
+    return Plan(
+        revision.doc_id,
+        revision.generation,
+        revision.format,
+        pack.digest,
+        model,
+        tokens,
+        topic,
+        selected,
+        warnings,
+    )
+
+
+def _shortfall(needed: int, left: int) -> str:
+    return f"the model needs about {needed} tokens, but {left} remain in today's budget."

@@ -1,0 +1,418 @@
+"""Readers for CVE JSON 5, OSV, CISA's KEV catalog and plain lists of claims.
+
+A field of the wrong type makes a record malformed. A value that cannot be understood becomes a warning.
+"""
+
+import re
+from collections import defaultdict
+from collections.abc import Iterator
+from dataclasses import dataclass, field, replace
+from datetime import UTC, datetime
+from typing import Any, Final, TypeVar
+
+import orjson
+
+from runlane.knowledge import cvss
+from runlane.knowledge.model import (
+    AFFECTED,
+    CVSS,
+    EXPLOITATION,
+    FIXED_IN,
+    SEVERITY,
+    Bundle,
+    Candidate,
+    DocumentFormat,
+    MalformedDocument,
+    Metadata,
+    Node,
+    SourceRank,
+    one_line,
+)
+from runlane.knowledge.pack import Pack, normalize_product
+from runlane.knowledge.versions import Scheme, VersionRange, parse_version
+
+T = TypeVar("T")
+
+ENTRIES_PER_NODE: Final = 100
+MAX_NODE_TEXT: Final = 100_000
+
+_CVE_ID: Final = re.compile(r"CVE-\d{4}-\d{4,19}", re.ASCII)
+_RECORD_ID: Final = re.compile(r"[A-Za-z0-9][A-Za-z0-9_.:-]{0,99}")
+_UNSPECIFIED: Final = frozenset({"", "-", "*", "n/a", "unspecified", "unknown"})
+_PACKAGE_ECOSYSTEM: Final = re.compile(
+    "almalinux|alpaquita|alpine|android|azure|bellsoft|bioconductor|chainguard|cran|crates|debian|echo|github"
+    "|go$|hackage|hex|julia|mageia|maven|minimos|npm|nuget|openeuler|opensuse|packagist|photon|pub$|pypi"
+    "|red hat|rocky|rubygems|suse|swift|ubuntu|wolfi|.*:",
+    re.IGNORECASE,
+)
+"""Ecosystems with their own names or version numbers. PyPI's `redis`, for example, is not the server."""
+
+
+@dataclass(frozen=True, slots=True)
+class Json:
+    """A JSON value and its pointer. Missing values read as empty; a wrong type raises `MalformedDocument`."""
+
+    value: Any
+    pointer: str = ""
+
+    def __getitem__(self, key: str) -> "Json":
+        return Json(self._as(dict, "an object").get(key), f"{self.pointer}/{key}")
+
+    def __iter__(self) -> Iterator["Json"]:
+        return (Json(each, f"{self.pointer}/{index}") for index, each in enumerate(self._as(list, "a list")))
+
+    def __bool__(self) -> bool:
+        return bool(self.value)
+
+    @property
+    def text(self) -> str:
+        return self._as(str, "a string").strip()
+
+    @property
+    def time(self) -> datetime | None:
+        if not self.text:
+            return None
+        try:
+            moment = datetime.fromisoformat(self.text)
+            return moment.astimezone(UTC) if moment.tzinfo else moment.replace(tzinfo=UTC)
+        except (ValueError, OverflowError):
+            raise self.error("an ISO 8601 time") from None
+
+    def identifier(self, pattern: re.Pattern[str]) -> str:
+        if not pattern.fullmatch(self.text):
+            raise self.error("a valid ID")
+        return self.text
+
+    def error(self, expected: str) -> MalformedDocument:
+        found = "missing" if self.value is None else f"{self.value!r:.80}"
+        return MalformedDocument(f"{self.pointer or 'The document'} must be {expected}, but is {found}.")
+
+    def _as(self, kind: type[T], expected: str) -> T:
+        if self.value is None:
+            return kind()
+        if not isinstance(self.value, kind):
+            raise self.error(expected)
+        return self.value
+
+
+def parse_json(text: str) -> Json:
+    try:
+        return Json(orjson.loads(text))
+    except orjson.JSONDecodeError as error:
+        raise MalformedDocument(f"The document is not valid JSON: {error}.") from None
+
+
+def detect_format(root: Json) -> DocumentFormat | None:
+    """Recognize a JSON format by its top-level keys."""
+    is_list = isinstance(root.value, list) and bool(root)
+    first = root.value[0] if is_list else root.value
+    keys = set(first) if isinstance(first, dict) else set()
+    if "cveMetadata" in keys:
+        return DocumentFormat.CVE
+    if "catalogVersion" in keys:
+        return DocumentFormat.KEV
+    if "vulns" in keys or ("id" in keys and keys & {"modified", "affected"}):
+        return DocumentFormat.OSV
+    return DocumentFormat.CLAIMS if "claims" in keys or {"subject", "predicate"} <= keys else None
+
+
+def _entries(root: Json, kind: DocumentFormat) -> list[Json]:
+    if isinstance(root.value, list):
+        return list(root)
+    key = {"kev": "vulnerabilities", "osv": "vulns", "claims": "claims"}.get(kind, "")
+    if key and root[key].value is not None:
+        return list(root[key])
+    if kind is DocumentFormat.KEV:
+        raise root[key].error("a list")
+    return [root]
+
+
+def read_metadata(root: Json, kind: DocumentFormat) -> Metadata:
+    """Read the ID, title, modification time and withdrawal of a record or catalog."""
+    if isinstance(root.value, list) or root["vulns"].value is not None:
+        return Metadata("")
+    if kind is DocumentFormat.CVE:
+        header, cna = root["cveMetadata"], root["containers"]["cna"]
+        is_rejected = header["state"].text == "REJECTED"
+        if not cna and not is_rejected:
+            raise cna.error("an object")
+        modified_at = header["dateUpdated"].time or header["datePublished"].time
+        title = one_line(cna["title"].text or _description(root, kind))
+        return Metadata(title, header["cveId"].identifier(_CVE_ID), modified_at, is_rejected)
+    if kind is DocumentFormat.OSV:
+        title = one_line(root["summary"].text or root["details"].text)
+        is_withdrawn = root["withdrawn"].time is not None
+        return Metadata(title, root["id"].identifier(_RECORD_ID), root["modified"].time, is_withdrawn)
+    title = one_line(root["title"].text)
+    if kind is DocumentFormat.KEV:
+        return Metadata(title, title or "KEV", root["dateReleased"].time)
+    return Metadata(title, None, root["modified"].time)
+
+
+def _description(entry: Json, kind: DocumentFormat) -> str:
+    if kind is DocumentFormat.CVE:
+        descriptions = entry["containers"]["cna"]["descriptions"]
+        return "\n\n".join(each["value"].text for each in descriptions if each["lang"].text.startswith("en"))
+    if kind is DocumentFormat.OSV:
+        return entry["details"].text
+    keys = ("cveID", "vulnerabilityName", "shortDescription", "subject", "product", "predicate", "value")
+    return " ".join(entry[key].text for key in keys if entry[key])
+
+
+def split_nodes(root: Json, kind: DocumentFormat) -> list[Node]:
+    """Return one node per CVE or OSV record, or per 100 entries of a catalog."""
+    entries = _entries(root, kind)
+    size = 1 if kind in (DocumentFormat.CVE, DocumentFormat.OSV) else ENTRIES_PER_NODE
+    nodes = []
+    for start in range(0, len(entries), size):
+        group = entries[start : start + size]
+        headings: tuple[str, ...] = ()
+        if size == 1:
+            metadata = read_metadata(group[0], kind)
+            ids = " ".join([metadata.record_id or "", *(alias.text for alias in group[0]["aliases"])])
+            headings = (metadata.title, one_line(ids))
+        text = "\n\n".join(_description(entry, kind) for entry in group).replace("\0", "")
+        data = orjson.dumps({entry.pointer: entry.value for entry in group}).decode()
+        nodes.append(Node(text[:MAX_NODE_TEXT], headings, data=data))
+    return nodes
+
+
+def resolve_pointer(entries: dict[str, Any], pointer: str) -> object:
+    """Return the value at a document's JSON pointer, given a node's parsed `data`. None if there is none."""
+    for prefix, entry in entries.items():
+        if f"{pointer}/".startswith(f"{prefix}/"):
+            value = entry
+            try:
+                for key in pointer[len(prefix) :].split("/")[1:]:
+                    value = value[int(key) if isinstance(value, list) else key]
+            except (LookupError, TypeError, ValueError):
+                return None
+            return value
+    return None
+
+
+@dataclass(slots=True)
+class _Statements:
+    """Collects what one publisher says about one subject."""
+
+    pack: Pack
+    bundle: Bundle
+    subject: str
+    title: str
+    publisher: str
+    rank: SourceRank
+    ranges: dict[str, list[VersionRange]] = field(default_factory=lambda: defaultdict(list))
+    fixes: dict[str, list[Json]] = field(default_factory=lambda: defaultdict(list))
+
+    def add(self, predicate: str, at: Json, value: str | None = None, product: str = "") -> None:
+        self.bundle.candidates.append(
+            Candidate(
+                subject=self.subject,
+                predicate=predicate,
+                value=at.text if value is None else value,
+                locator=at.pointer,
+                quote=one_line(at.value) if isinstance(at.value, str) else "",
+                product=product,
+                title=self.title,
+                publisher=self.publisher,
+                rank=self.rank,
+            )
+        )
+
+    def reject_range(self, product: str, at: Json, reason: object) -> None:
+        self.bundle.warnings.append(f"Ignored a range of {product} at {at.pointer}: {reason}.")
+
+    def add_ranges(self, at: Json) -> None:
+        """State each product's merged range, and the fixes that no other interval contradicts."""
+        for product, ranges in self.ranges.items():
+            merged = VersionRange.union(self.pack.scheme(product), ranges)
+            if merged.intervals:
+                self.add(AFFECTED, at, str(merged), product)
+            for fix in self.fixes[product]:
+                if fix.text not in merged:
+                    self.add(FIXED_IN, fix, product=product)
+
+    def add_severity(self, labels: list[Json], vectors: list[Json]) -> None:
+        """State all vectors and one severity: the first known label, or else the rating of a vector."""
+        for vector in vectors:
+            self.add(CVSS, vector, re.sub(r"/[A-Z]+:X\b", "", vector.text))  # X means "not defined".
+        for label in labels:
+            if isinstance(label.value, str):
+                try:
+                    self.add(SEVERITY, label, self.pack.normalize_value(SEVERITY, "", label.text))
+                except ValueError as error:
+                    self.bundle.warnings.append(f"Ignored the severity at {label.pointer}: {error}.")
+                else:
+                    return
+        for vector in vectors:
+            if rating := cvss.severity(vector.text):
+                self.add(SEVERITY, vector, rating)
+                return
+        if vectors:
+            self.bundle.warnings.append(f"No severity for {vectors[0].pointer}: only CVSS 3 is scored.")
+
+
+def read_claims(node: Node, kind: DocumentFormat, pack: Pack) -> Bundle:
+    """Read the candidates in a node of a structured document."""
+    bundle = Bundle()
+    for pointer, value in orjson.loads(node.data or "{}").items():
+        entry = Json(value, pointer)
+        if kind is DocumentFormat.KEV:
+            subject, title = entry["cveID"].identifier(_CVE_ID), entry["vulnerabilityName"].text
+            out = _Statements(pack, bundle, subject, title, "KEV", SourceRank.ANALYST)
+            out.add(EXPLOITATION, entry["cveID"], "active")
+        elif kind is DocumentFormat.CLAIMS:
+            subject, title, publisher = (entry[key].text for key in ("subject", "title", "publisher"))
+            out = _Statements(pack, bundle, subject, title, publisher, SourceRank.DATABASE)
+            out.add(entry["predicate"].text, entry, entry["value"].text, entry["product"].text)
+        elif not (metadata := read_metadata(entry, kind)).is_withdrawn:
+            (_read_cve if kind is DocumentFormat.CVE else _read_osv)(entry, metadata, pack, bundle)
+    return bundle
+
+
+def _read_cve(record: Json, metadata: Metadata, pack: Pack, bundle: Bundle) -> None:
+    containers = record["containers"]
+    for index, container in enumerate([containers["cna"], *containers["adp"]]):
+        publisher = container["providerMetadata"]["shortName"].text or ("ADP" if index else "CNA")
+        rank = SourceRank.ANALYST if index else SourceRank.VENDOR
+        out = _Statements(pack, bundle, metadata.record_id or "", metadata.title, publisher, rank)
+        for affected in container["affected"]:
+            _read_cve_product(affected, out)
+        out.add_ranges(container["affected"])
+        labels, scores = [], []
+        for metric in container["metrics"]:
+            scores += [metric[key] for key in ("cvssV4_0", "cvssV3_1", "cvssV3_0", "cvssV2_0") if metric[key]]
+            kind, content = metric["other"]["type"].text.lower(), metric["other"]["content"]
+            if "severity" in kind:
+                labels += [content["text"], content["value"]]
+            elif kind == "kev":
+                out.add(EXPLOITATION, metric["other"], "active")
+            elif kind == "ssvc":
+                for option in content["options"]:
+                    if option["Exploitation"]:
+                        out.add(EXPLOITATION, option["Exploitation"])
+        labels += [score["baseSeverity"] for score in scores]
+        out.add_severity(labels, [score["vectorString"] for score in scores if score["vectorString"]])
+
+
+def _read_cve_product(affected: Json, out: _Statements) -> None:
+    names = [affected[key].text for key in ("product", "packageName")]
+    name = next((name for name in names if name.lower() not in _UNSPECIFIED), None)
+    if name is None:
+        out.bundle.warnings.append(f"{affected.pointer} names no product, so it cannot be matched.")
+        return
+    pack = out.pack
+    product = pack.find_product(f"{affected['vendor'].text}/{name}") or pack.find_product(name)
+    product = product or normalize_product(name)
+    scheme = pack.scheme(product)
+    covered = VersionRange(scheme)
+    for entry in affected["versions"]:
+        if entry["versionType"].text == "git":
+            continue
+        try:
+            whole, vulnerable, fixes = _read_cve_versions(entry, scheme)
+        except ValueError as error:
+            if entry["status"].text == "affected" or product in pack.products:
+                out.reject_range(product, entry, error)
+            continue
+        # The first entry that contains a version decides its status.
+        out.ranges[product].append(vulnerable - covered)
+        out.fixes[product] += fixes
+        covered = VersionRange.union(scheme, [covered, whole])
+    # Publishers often set this default although later releases are fixed, so it is not applied.
+    is_default_only = not any(each.intervals for each in out.ranges[product])
+    if affected["defaultStatus"].text == "affected" and is_default_only and product in pack.products:
+        out.reject_range(product, affected["defaultStatus"], "it lists no affected versions")
+
+
+def _read_cve_versions(entry: Json, scheme: Scheme) -> tuple[VersionRange, VersionRange, list[Json]]:
+    """Return the versions that an entry describes, the affected ones among them, and the fixes."""
+    text, end = entry["version"].text, entry["lessThan"] or entry["lessThanOrEqual"]
+    is_fix = bool(entry["lessThan"]) and not end.text.endswith(("*", ".x"))
+    if end.text:
+        is_open = text.lower() in _UNSPECIFIED or (is_fix and text == end.text)
+        text = ">=0" if is_open else f">={text.split()[-1]}"  # Some publishers prefix the product's name.
+        text += "" if end.text == "*" else f" {'<' if is_fix else '<='}{end.text}"
+    whole = VersionRange.parse(text, scheme)
+    is_affected = entry["status"].text == "affected"
+    vulnerable, fixes = whole if is_affected else VersionRange(scheme), []
+    for change in sorted(entry["changes"], key=lambda each: parse_version(each["at"].text, scheme)):
+        rest = VersionRange.parse(f">={change['at'].text}", scheme)
+        if is_affected and change["status"].text == "unaffected":
+            fixes.append(change["at"])
+        is_affected = change["status"].text == "affected"
+        vulnerable -= rest
+        if is_affected:
+            vulnerable = VersionRange.union(scheme, [vulnerable, whole - (whole - rest)])
+    if is_affected and is_fix:
+        parse_version(end.text, scheme)
+        fixes.append(end)
+    elif is_affected and not end and (bound := re.search(r"<(\d\S*)$", str(whole))) and bound[1] in text:
+        fixes.append(replace(entry["version"], value=bound[1]))  # As in GitHub's `>= 3.0.0, < 3.0.1`.
+    return whole, vulnerable, fixes
+
+
+def _read_osv(record: Json, metadata: Metadata, pack: Pack, bundle: Bundle) -> None:
+    ids = [metadata.record_id or "", *(alias.text for alias in record["aliases"])]
+    subjects = sorted(set(filter(_CVE_ID.fullmatch, ids))) or ids[:1]
+    if len(subjects) == 1 and _CVE_ID.fullmatch(subjects[0]):
+        bundle.aliases |= {name: subjects[0] for name in ids if not _CVE_ID.fullmatch(name.upper())}
+    for subject in subjects:
+        out = _Statements(pack, bundle, subject, metadata.title, ids[0].split("-")[0], SourceRank.DATABASE)
+        scores = list(record["severity"])
+        for affected in record["affected"]:
+            _read_osv_package(affected, out)
+            scores += affected["severity"]
+        out.add_ranges(record["affected"])
+        vectors = [score["score"] for score in scores if score["type"].text.startswith("CVSS")]
+        labels = [score["score"] for score in scores if not score["type"].text.startswith("CVSS")]
+        out.add_severity([record["database_specific"]["severity"], *labels], vectors)
+
+
+def _read_osv_package(affected: Json, out: _Statements) -> None:
+    ecosystem, name = affected["package"]["ecosystem"].text, affected["package"]["name"].text
+    if not name:
+        out.bundle.warnings.append(f"{affected.pointer} names no package, so it cannot be matched.")
+        return
+    name = f"{ecosystem}/{name}" if _PACKAGE_ECOSYSTEM.match(ecosystem) else name
+    product = out.pack.find_product(name) or normalize_product(name)
+    scheme = out.pack.scheme(product)
+    ranges = [each for each in affected["ranges"] if each["type"].text != "GIT"]
+    if not ranges and not affected["versions"]:
+        out.reject_range(product, affected, "it gives no version numbers")
+    for each in ranges:
+        try:
+            out.ranges[product].append(_read_osv_events(each["events"], scheme))
+            out.fixes[product] += [event["fixed"] for event in each["events"] if event["fixed"]]
+        except ValueError as error:
+            out.reject_range(product, each, error)
+    for version in affected["versions"]:
+        try:
+            out.ranges[product].append(VersionRange.parse(f"={version.text}", scheme))
+        except ValueError as error:
+            out.reject_range(product, version, error)
+
+
+def _read_osv_events(events: Json, scheme: Scheme) -> VersionRange:
+    """Evaluate events, which may be in any order. Source: OSV schema, "Evaluation"."""
+    operators = {"fixed": "<", "introduced": ">=", "last_affected": "<="}  # In order for equal versions.
+    timeline = sorted(
+        (event[key].text != "0", parse_version(event[key].text, scheme), order, operator + event[key].text)
+        for event in events
+        for order, (key, operator) in enumerate(operators.items())
+        if event[key]
+    )
+    intervals, start = [], ""
+    for *_, constraint in timeline:
+        if constraint.startswith(">"):
+            start = start or constraint
+        elif start:
+            intervals.append(f"{start} {constraint}")
+            start = ""
+        elif not intervals:
+            raise ValueError(f"it ends at {constraint} before it is introduced")
+    found = VersionRange.parse("|".join(filter(None, [*intervals, start])), scheme)
+    limits = [event["limit"].text for event in events if event["limit"]]
+    if limits and "*" not in limits:
+        found -= VersionRange.parse(" ".join(f">={limit}" for limit in limits), scheme)
+    return found

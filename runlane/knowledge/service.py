@@ -1,0 +1,190 @@
+"""Operations that users perform on the knowledge base. Each queues its work and returns at once."""
+
+from collections.abc import Mapping
+from dataclasses import dataclass
+from datetime import datetime
+from typing import Any, Final, Literal
+from uuid import UUID, uuid4
+
+from sqlalchemy import delete, select
+
+from runlane.bus.audit import AuditAction, AuditContext
+from runlane.core.errors import Invalid, TooLarge
+from runlane.db import query
+from runlane.db.connection import Connection
+from runlane.db.tables import knowledge_slots as slots
+from runlane.db.tables import knowledge_sources as sources
+from runlane.db.tables import work_dead_letters, work_items
+from runlane.events import scrub_text
+from runlane.knowledge import claims, documents, exposures, ingestion, maintenance, queries, truth, wiki
+from runlane.knowledge.model import MAX_DOCUMENT_BYTES, IngestMode, ModelConfig, SourceRank
+from runlane.knowledge.pack import load_pack
+from runlane.knowledge.patches import audit_change
+from runlane.knowledge.session import KnowledgeSettings, Session, find_settings
+from runlane.work import kinds, payloads
+from runlane.work.states import WorkStatus
+
+MAX_URI_BYTES: Final = 2_000
+MAX_LISTED_FAILURES: Final = 20
+
+
+@dataclass(frozen=True, slots=True)
+class NewSource:
+    """A document to ingest. Without `content`, `uri` is downloaded. Unset options keep their values."""
+
+    uri: str
+    content: bytes | None = None
+    publisher: str | None = None
+    rank: SourceRank | None = None
+    mode: IngestMode | None = None
+
+
+@dataclass(frozen=True, slots=True)
+class FailedItem:
+    id: UUID
+    kind: str
+    reason: str
+    ended_at: datetime
+
+
+@dataclass(frozen=True, slots=True)
+class KnowledgeStatus:
+    """The workspace's settings and progress. Facts and exposures are current when `queued_items` is 0."""
+
+    pack: str
+    sources: int
+    facts: int
+    exposures: int
+    queued_items: int
+    recent_failures: list[FailedItem]
+    wiki: bool
+    model: str | None
+    trust_model: bool
+    daily_tokens: int | None
+    tokens_used_today: int
+
+
+async def add_source(session: Session, new: NewSource, audit: AuditContext) -> UUID:
+    """Queue a file or URL and return its source's ID. Adding the same URI again updates that source.
+
+    Raises:
+        Invalid: The URI is too long, or a URL contains credentials (`knowledge.uri`).
+        TooLarge: The content exceeds `MAX_DOCUMENT_BYTES`.
+        Conflict: `source.too_many`.
+    """
+    if len(new.uri.encode()) > MAX_URI_BYTES:
+        raise Invalid(f"The URI must have at most {MAX_URI_BYTES} bytes.", code="knowledge.uri")
+    parameters = new.uri.partition("?")[2]
+    if scrub_text(parameters) != parameters:
+        detail = (
+            "The URL seems to contain a credential, which citations would reveal. Upload the file instead."
+        )
+        raise Invalid(detail, code="knowledge.uri")
+    if (size := len(new.content or b"")) > MAX_DOCUMENT_BYTES:
+        raise TooLarge(f"The document has {size} bytes, but the limit is {MAX_DOCUMENT_BYTES}. Split it.")
+    source_id = await documents.ensure_source(session, new.uri)
+    options = {name: value for name in ("publisher", "rank", "mode") if (value := getattr(new, name))}
+    await documents.resubmit(session, source_id, is_fetched=new.content is None, **options)
+    doc_id = (
+        None if new.content is None else str(await documents.store_content(session, source_id, new.content))
+    )
+    stub = payloads.SourceStub(source_id=str(source_id), uri=new.uri, doc_id=doc_id)
+    await session.enqueue(kinds.INGEST_SOURCE_STUB, [stub], source_id)
+    await audit_change(session, audit, AuditAction.KNOWLEDGE_ADD, new.uri)
+    return source_id
+
+
+async def upgrade_source(
+    session: Session, source_id: UUID, mode: Literal["retrieval", "graph"], audit: AuditContext
+) -> None:
+    """Process a source's latest and future documents at least up to `mode`.
+
+    Raises:
+        NotFound: The source does not exist.
+        Conflict: Its latest document was not ingested.
+    """
+    doc = await documents.get_source_document(session, source_id)
+    ingestion.require_processable(doc)
+    await documents.resubmit(session, source_id, mode=doc.mode if doc.mode is IngestMode.GRAPH else mode)
+    await documents.update_document(session, doc.id, generation=doc.generation + 1)
+    upgrade = payloads.ModeUpgrade(source_id=str(source_id), mode=mode)
+    await session.enqueue(kinds.UPGRADE_INGEST_MODE, [upgrade], source_id)
+    await audit_change(session, audit, AuditAction.KNOWLEDGE_PROCESS, f"{mode} {source_id}")
+
+
+async def remove_source(session: Session, source_id: UUID, audit: AuditContext) -> None:
+    """Delete a source with its documents and claims, or raise `NotFound`."""
+    source = await documents.get_source(session, source_id)
+    await truth.request_recompute(session, await claims.find_slots(session, source_id))
+    await query.execute(session.conn, delete(sources).where(session.owns(sources), sources.c.id == source_id))
+    await audit_change(session, audit, AuditAction.KNOWLEDGE_REMOVE, source.uri)
+
+
+async def start_maintenance(
+    session: Session, task: Literal["refresh", "reprocess"], audit: AuditContext
+) -> UUID:
+    """Queue a freshness sweep or a reprocess job, and return its work item's ID."""
+    await audit_change(session, audit, AuditAction.KNOWLEDGE_PROCESS, task)
+    return await (maintenance.request_sweep if task == "refresh" else maintenance.request_reprocessing)(
+        session
+    )
+
+
+async def configure(session: Session, changes: Mapping[str, Any], audit: AuditContext) -> None:
+    """Change any of `pack`, `trust_model`, `daily_tokens` and `wiki`, and queue the work that follows.
+
+    Raises:
+        Invalid: `knowledge.pack`.
+    """
+    before, values = session.settings, dict(changes)
+    pack = load_pack(values.get("pack", before.pack))
+    has_wiki = before.wiki_grant_id is not None
+    if values.pop("wiki", has_wiki) != has_wiki:
+        values |= {"wiki_grant_id": None if has_wiki else uuid4(), "wiki_item_id": None}
+    if values:
+        await session.change_settings(**values)
+    if not has_wiki:
+        await wiki.request_reconciliation(session)
+    if session.settings.pack != before.pack:
+        await maintenance.request_reprocessing(session)
+    if (session.settings.pack, session.settings.trust_model) != (before.pack, before.trust_model):
+        every_slot = await query.fetch_values(session.conn, select(slots.c.id).where(session.owns(slots)))
+        await truth.request_recompute(session, every_slot)
+    summary = ", ".join(f"{name} {pack.name if name == 'pack' else value}" for name, value in changes.items())
+    await audit_change(session, audit, AuditAction.KNOWLEDGE_CONFIGURE, summary)
+
+
+async def get_status(conn: Connection, workspace_id: UUID, model: ModelConfig | None) -> KnowledgeStatus:
+    stored = await find_settings(conn, workspace_id)
+    settings = stored or KnowledgeSettings()
+    own = (
+        work_items.c.workspace_id == workspace_id,
+        query.any_of(work_items.c.kind, [kind.name for kind in kinds.BUILT_IN_KINDS]),
+    )
+    # Counted first, so that the other numbers are final if this is 0.
+    is_queued = work_items.c.status.in_([WorkStatus.RUNNABLE, WorkStatus.RUNNING])
+    queued = await query.count(conn, work_items, *own, is_queued)
+    failures = (
+        select(
+            *query.columns(work_items, FailedItem, reason=queries.error_message(work_dead_letters.c.error))
+        )
+        .select_from(work_items.join(work_dead_letters))
+        .where(
+            *own, work_items.c.status == WorkStatus.FAILED, work_dead_letters.c.epoch == work_items.c.epoch
+        )
+        .order_by(work_items.c.id.desc())
+        .limit(MAX_LISTED_FAILURES)
+    )
+    return KnowledgeStatus(
+        pack=load_pack(settings.pack).name,
+        sources=await query.count(conn, sources, sources.c.workspace_id == workspace_id),
+        facts=await query.count(conn, slots, slots.c.workspace_id == workspace_id, slots.c.state != "empty"),
+        exposures=await exposures.count_exposures(conn, workspace_id, exposures.ExposureFilter()),
+        queued_items=queued,
+        recent_failures=await query.fetch_all(conn, failures, FailedItem),
+        wiki=stored is None or stored.wiki_grant_id is not None,
+        model=model.name if model else None,
+        trust_model=settings.trust_model,
+        daily_tokens=settings.token_limit(model) if model else settings.daily_tokens,
+        tokens_used_today=settings.tokens_used,
+    )

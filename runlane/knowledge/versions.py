@@ -1,0 +1,153 @@
+"""Version comparison and ranges. A range is written as `>=0 <2.3.8 | >=3.0.0 <=3.0.1`.
+
+Everything here raises `ValueError` for text that is not a version or a range.
+"""
+
+import re
+from collections.abc import Iterable
+from dataclasses import dataclass, field
+from functools import lru_cache
+from typing import Any, Final, Literal, Self
+
+Scheme = Literal["server", "openssh", "semver", "pypi", "maven", "gem"]
+
+MAX_INTERVALS: Final = 2_000
+
+_SYNTAX: Final = re.compile(r"v?(\d+(?:\.\d+)*)([A-Za-z0-9.+~_-]*)", re.ASCII)
+_NOT_A_RELEASE: Final = re.compile(r".*\.x|\d+\.[\d.]+-\d+\.\d+.*|(?=.*[a-f])[0-9a-f]{7,}", re.IGNORECASE)
+_PRERELEASE: Final = re.compile(r"^[._-]?(?=alpha|beta|rc|pre|dev|m\d)")
+_CONSTRAINT: Final = re.compile(r"(<=|>=|==|<|>|=)\s*([^\s,<>=]+)[\s,]*")
+_PHRASES: Final = (
+    (r"(?:from )?(\S+?)(?: ?[-–] ?(?=v?\d+\.)| to | through )(\S+)", r">=\1 <=\2"),
+    (r"(?:from )?(\S+) (?:before|prior to) (\S+)", r">=\1 <\2"),
+    (r"(?:before|prior to|earlier than) (\S+)", r"<\1"),
+    (r"(?:through|up to(?: and including)?) (\S+)", r"<=\1"),
+    (r"(\S+) (?:and|or) (?:earlier|older|below|prior)", r"<=\1"),
+    (r"(\S+) (?:and|or) (?:later|newer|above)", r">=\1"),
+    (r"([^\s<>=]+)", r"=\1"),
+)
+
+
+@lru_cache(maxsize=10_000)
+def parse_version(text: str, scheme: Scheme) -> Any:
+    """Return an object that can be compared with other versions of the same scheme."""
+    from univers import versions
+
+    match = _SYNTAX.fullmatch(text) if len(text) <= 64 else None
+    if match is None or _NOT_A_RELEASE.fullmatch(text):
+        raise ValueError(f"{text[:80]!r} is not a version")
+    if scheme not in ("server", "openssh"):
+        return {
+            "semver": versions.SemverVersion,
+            "pypi": versions.PypiVersion,
+            "maven": versions.MavenVersion,
+            "gem": versions.RubygemsVersion,
+        }[scheme](text)
+    # Debian's ordering handles 2.4.10, 9.3p2 and 1.1.1w. It sorts `~` before the release itself.
+    suffix = re.sub("[_-]", "+", _PRERELEASE.sub("~", match[2].lower()))
+    if scheme == "openssh" and suffix == "p1":  # The portable edition of the same release.
+        suffix = ""
+    numbers = ".".join(str(int(number)) for number in match[1].split("."))
+    return versions.DebianVersion(re.sub(r"(\.0)+$", "", numbers) + suffix)
+
+
+def natural_key(text: str) -> list[str]:
+    """Return a sort key for display, under which 2.4.9 precedes 2.4.10. Accepts any text."""
+    return [part.zfill(20) if part.isdigit() else part for part in re.split(r"(\d+)", text)]
+
+
+def next_release(version: str) -> str:
+    """Increment the last number: 2.4.59 becomes 2.4.60."""
+    return re.sub(r"\d+$", lambda number: str(int(number[0]) + 1), version)
+
+
+def grouping_key(range_text: str) -> str:
+    """Rewrite `<=2.4.59` as `<2.4.60`, so that the two do not count as a conflict. Not used for matching."""
+    return re.sub(r"<=([\d.]+)(?!\S)", lambda bound: f"<{next_release(bound[1])}", range_text)
+
+
+@dataclass(frozen=True, slots=True, order=True)
+class _Bound:
+    """A point just before or just after a version, or at either infinity."""
+
+    infinity: int
+    version: Any = None
+    is_after: bool = False
+    text: str = field(default="0", compare=False)
+
+
+_MIN: Final = _Bound(-1)
+_MAX: Final = _Bound(1)
+
+
+def _bound(text: str, scheme: Scheme, *, is_after: bool) -> _Bound:
+    text = text.removeprefix("v")
+    if text.endswith((".*", ".x")):  # A whole branch.
+        text, is_after = f"{next_release(text[:-2]) if is_after else text[:-2]}.0", False
+    if text == "0" and not is_after:
+        return _MIN
+    return _Bound(0, parse_version(text, scheme), is_after, text)
+
+
+def _parse_interval(text: str, scheme: Scheme) -> tuple[_Bound, _Bound]:
+    constraints = " ".join(text.split())
+    if not 0 < len(constraints) <= 200:
+        raise ValueError(f"{text[:80]!r} is not a version range")
+    for phrase, template in _PHRASES:
+        if constraints[0] not in "<>=" and (match := re.fullmatch(phrase, constraints, re.IGNORECASE)):
+            constraints = match.expand(template)
+    if _CONSTRAINT.sub("", constraints):
+        raise ValueError(f"{text[:80]!r} is not a version range")
+    low, high = _MIN, _MAX
+    for operator, version in _CONSTRAINT.findall(constraints):
+        if operator[0] != "<":
+            low = max(low, _bound(version, scheme, is_after=operator == ">"))
+        if operator[0] != ">":
+            high = min(high, _bound(version, scheme, is_after=operator != "<"))
+    if low >= high:
+        raise ValueError(f"{text[:80]!r} contains no version")
+    return low, high
+
+
+@dataclass(frozen=True, slots=True)
+class VersionRange:
+    """A set of versions, as sorted intervals that neither overlap nor touch."""
+
+    scheme: Scheme
+    intervals: tuple[tuple[_Bound, _Bound], ...] = ()
+
+    @classmethod
+    def parse(cls, text: str, scheme: Scheme) -> Self:
+        """Parse intervals separated by `|`: constraints, a version, or a phrase such as `1.2 through 1.4`."""
+        parts = re.split(r"\|+", text)
+        if len(parts) > MAX_INTERVALS:
+            raise ValueError(f"a range may have {MAX_INTERVALS} intervals, not {len(parts)}")
+        return cls.union(scheme, (cls(scheme, (_parse_interval(part, scheme),)) for part in parts))
+
+    @classmethod
+    def union(cls, scheme: Scheme, ranges: Iterable["VersionRange"]) -> Self:
+        merged: list[tuple[_Bound, _Bound]] = []
+        for low, high in sorted(interval for each in ranges for interval in each.intervals):
+            if merged and low <= merged[-1][1]:
+                merged[-1] = (merged[-1][0], max(high, merged[-1][1]))
+            else:
+                merged.append((low, high))
+        return cls(scheme, tuple(merged))
+
+    def __sub__(self, other: "VersionRange") -> "VersionRange":
+        rest = self.intervals
+        for start, end in other.intervals:
+            pieces = [each for low, high in rest for each in ((low, min(high, start)), (max(low, end), high))]
+            rest = tuple((low, high) for low, high in pieces if low < high)
+        return VersionRange(self.scheme, rest)
+
+    def __contains__(self, version: str) -> bool:
+        point = _bound(version, self.scheme, is_after=False)
+        return any(low <= point < high for low, high in self.intervals)
+
+    def __str__(self) -> str:
+        return " | ".join(
+            f"{'>' if low.is_after else '>='}{low.text}"
+            + ("" if high == _MAX else f" {'<=' if high.is_after else '<'}{high.text}")
+            for low, high in self.intervals
+        )

@@ -1,0 +1,151 @@
+"""The knowledge base through REST, MCP and the command line."""
+
+import shutil
+from pathlib import Path
+
+import pytest
+
+from runlane.cli.commands import knowledge
+from runlane.core import names
+from runlane.db.connection import Pool
+from runlane.knowledge.model import MAX_DOCUMENT_BYTES
+from runlane.work.kinds import BUILT_IN_KINDS
+from tests.support.api_harness import ApiHarness, Caller, assert_problem
+from tests.support.cli import Terminal
+from tests.support.knowledge.advisories import CVE, LAB_ADVISORIES, osv
+from tests.support.knowledge.pipeline import Pipeline
+
+pytestmark = pytest.mark.integration
+
+
+@pytest.fixture
+def pipeline(pool: Pool, caller: Caller) -> Pipeline:
+    return Pipeline(pool, caller.workspace_id)
+
+
+@pytest.mark.slow
+@pytest.mark.checks_route_event("POST /v1/knowledge/uploads")
+@pytest.mark.checks_route_event("POST /v1/knowledge/patches")
+@pytest.mark.checks_route_event("POST /v1/knowledge/sources/{source_id}/upgrade")
+async def test_commands_reach_every_kind(
+    pipeline: Pipeline, terminal: Terminal, tmp_path: Path, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    monkeypatch.setattr(knowledge, "POLL_S", 0.1)
+    shutil.copytree(LAB_ADVISORIES, tmp_path / "in")
+    (tmp_path / "in/bad.json").write_text("{")
+    (tmp_path / "in/logo.png").write_bytes(b"\x89PNG\0")
+    (tmp_path / "later.json").write_bytes(osv())
+    await pipeline.add_service("legacy.test", "Apache/2.2.22 (Debian)")
+
+    async def run(command: str, code: int = 0) -> str:
+        result = await terminal.run(*command.split())
+        assert result.code == code, result
+        return result.out + result.err
+
+    assert "Is a queue worker running?" in await run(
+        "knowledge add later.json --mode metadata --timeout 0", 124
+    )
+    assert "'nowhere' is not a file" in await run("knowledge add nowhere", 2)
+    async with pipeline.running():
+        added = await run("knowledge add in https://10.0.0.1/a.json", 10)
+        assert "ingested   in/bulletin.md: markdown, 6 claims." in added
+        assert "failed     in/bad.json: The document is not valid JSON" in added
+        assert "failed     https://10.0.0.1/a.json: Address 10.0.0.1 is not allowed" in added
+        assert "skipped    in/logo.png: Unsupported format" in added
+        assert "4 ingested, 2 failed, 1 skipped." in added
+        row = "2.2.22\tCVE-2099-0001\thigh\tactive\taffected\t2.2.34\tLABDB, lab-vendor"
+        assert row in await run("exposure list --target legacy.test --exploited --severity high")
+        assert "- Dissent: `critical` (LABDB [2])" in await run("knowledge show labdb-2099-1")
+        assert "CVE-2099-0002\tmedium" in await run("knowledge search openssh timing")
+        assert "escapes the document root" in await run("knowledge search escaping")
+        assert (await run("knowledge list --conflicts")).count("CVE-") == 1
+        assert (await run("knowledge sources --status failed")).count(".json") == 1
+
+        await run("knowledge upgrade later.json")
+        assert await pipeline.rows("id", "outbox", "data ->> 'action' = 'knowledge.process'")
+        claim_id = (await run(f"knowledge claims {CVE}")).splitlines()[1].split()[0]
+        await run(f"knowledge retract {claim_id[-8:]}")
+        await run(f"knowledge pin {CVE} severity low --reason unused")
+        await run(f"knowledge bind subject VENDOR-7 {CVE}")
+        assert "Pinned" in await run("knowledge show vendor-7")
+        assert "Pinned" not in await run("knowledge show vendor-7 --revision 1")
+        (tmp_path / "pack.yaml").write_text(
+            (await run("knowledge pack")).replace("name: security", "name: ours")
+        )
+        await run("knowledge configure --pack pack.yaml")
+        assert "ours" in await run("knowledge status")
+        await run("knowledge refresh")
+        await run("knowledge delete in/exploited.json")
+        assert "CVE" not in await run("exposure list --exploited")
+
+    assert set(await pipeline.rows("kind", "work_items", "status = 'done'")) == {
+        (kind.name,) for kind in BUILT_IN_KINDS
+    }
+    audited = await pipeline.rows("data ->> 'action', data ->> 'reason'", "outbox")
+    assert {("knowledge.add", None), ("knowledge.patch", "unused")} <= set(audited)
+
+
+async def test_upload_limit_and_invalid_requests(caller: Caller) -> None:
+    path, post = "/v1/knowledge/uploads?uri=a.txt", caller.http.post
+
+    assert (await post(path, content=b" " * MAX_DOCUMENT_BYTES)).json()["status"] == "processing"
+    assert_problem(await post(path, content=b" " * (MAX_DOCUMENT_BYTES + 1)), 413, "body.too_large")
+    for uri in ("file:///etc/passwd", "https://a:b@a.test/", "https://a.test/feed?token=s3cr3tvalue"):
+        assert_problem(await post("/v1/knowledge/sources", json={"uri": uri}), 422, "knowledge.uri")
+    assert_problem(await post("/v1/knowledge/settings", json={"pack": "name: [\0"}), 422, "knowledge.pack")
+
+
+async def test_exposures_are_paged_by_priority(pipeline: Pipeline, caller: Caller) -> None:
+    await pipeline.add_service("a.test", "nginx/1.24.0")
+    await pipeline.add_all({"a.json": osv(severity="critical"), "b.json": osv("DB-2", "low", aliases=[])})
+
+    first = (await caller.http.get("/v1/exposures", params={"limit": 1})).json()
+    second = (await caller.http.get("/v1/exposures", params={"after": first["next"]})).json()
+
+    assert [each["severity"] for each in first["items"] + second["items"]] == ["critical", "low"]
+
+
+@pytest.mark.slow
+async def test_mcp_tools_see_only_their_workspace(
+    pipeline: Pipeline, caller: Caller, api: ApiHarness
+) -> None:
+    await pipeline.add_service("a.test", "nginx/1.24.0")
+    await pipeline.add("a.json", osv())
+
+    async with api.caller("theirs") as stranger:
+        for tool, arguments in (("list_exposures", {}), ("search_knowledge", {"q": CVE})):
+            call = {
+                "jsonrpc": "2.0",
+                "id": 1,
+                "method": "tools/call",
+                "params": {"name": tool, "arguments": arguments},
+            }
+            ours, theirs = [
+                (await each.http.post(names.MCP_PATH, json=call)).json()["result"]
+                for each in (caller, stranger)
+            ]
+
+            assert "1.25.0" in str(ours["structuredContent"])
+            assert not any(theirs["structuredContent"].values())
+
+
+async def test_reports_and_findings_include_advisories(pipeline: Pipeline, caller: Caller) -> None:
+    await pipeline.add_service("a.test", "nginx/1.24.0")
+    patched = await pipeline.add_service("b.test", "nginx/1.26.0")
+    await pipeline.add("a.json", osv(summary="<b>Smuggling</b>"))
+    finding_id = await pipeline.pool.fetchval(
+        """INSERT INTO vulnerabilities (workspace_id, asset_id, service_id, check_id, name, severity, cve,
+                                        fingerprint, first_seen, last_seen)
+           SELECT workspace_id, asset_id, id, 'c', 'c', 'low', $1, sha256(''), now(), now()
+           FROM asset_services WHERE server = 'nginx/1.24.0' RETURNING id""",
+        [CVE],
+    )
+
+    finding = (await caller.http.get(f"/v1/findings/{finding_id}")).json()
+    (exposure,) = (await caller.http.get("/v1/report?format=json")).json()["exposures"]
+    page = (await caller.http.get("/v1/report?format=html")).text
+
+    assert (finding["severity"], finding["advisories"][0]["severity"]) == ("low", "high")
+    assert (exposure["host"], exposure["publishers"], exposure["is_confirmed"]) == ("a.test", ["DB"], True)
+    assert all(text in page for text in ("Fixed in 1.25.0", "&lt;b&gt;Smuggling", "a.test:80"))
+    assert CVE not in (await caller.http.get(f"/v1/report?format=html&target={patched}")).text

@@ -1,0 +1,116 @@
+"""One scenario through all 18 kinds: repeated, across workspaces, and in queue workers that are killed."""
+
+import asyncio
+import json
+import os
+import sys
+from contextlib import suppress
+
+import pytest
+
+from runlane.knowledge import maintenance
+from runlane.work.kinds import BUILT_IN_KINDS
+from tests.support.databases import Database
+from tests.support.factories import insert_workspace
+from tests.support.knowledge.advisories import LAB_ADVISORIES, read_files
+from tests.support.knowledge.pipeline import Pipeline
+from tests.support.paths import ROOT
+from tests.support.waiting import until
+from tests.support.work.work_queue_harness import item
+from tests.support.work.work_runner_harness import drain_queue
+
+pytestmark = [pytest.mark.integration, pytest.mark.slow]
+
+FILES = read_files(LAB_ADVISORIES, "*")
+
+WORKER = """
+import asyncio, os
+from runlane.db.connection import open_pool
+from tests.support.knowledge.pipeline import Pipeline
+from tests.support.work.work_runner_harness import drain_queue
+
+async def main():
+    pool = await open_pool(os.environ["DATABASE"], size=6, name="doomed")
+    await drain_queue(pool, Pipeline(pool, None).functions, slots=2)
+
+asyncio.run(main())
+"""
+
+
+async def queue_remaining_kinds(pipeline: Pipeline) -> None:
+    await pipeline.submit_patches(
+        {"action": "pin", "subject": "CVE-2099-0002", "predicate": "severity", "value": "low"}
+    )
+    async with pipeline.session() as session:
+        await maintenance.request_sweep(session)
+        await maintenance.request_reprocessing(session)
+
+
+async def run_scenario(pipeline: Pipeline) -> None:
+    await pipeline.add_all(FILES)
+    await queue_remaining_kinds(pipeline)
+    await pipeline.drain()
+
+
+async def kill_worker_in_transaction(pipeline: Pipeline, database: Database, table: str) -> None:
+    """Start a worker, and kill it while one of its writers is blocked on `table`."""
+    blocked = "SELECT count(*) > 0 FROM pg_locks WHERE NOT granted AND relation = $1::text::regclass"
+    async with pipeline.pool.acquire() as conn, conn.transaction():
+        await conn.execute(f"LOCK {table} IN SHARE MODE")
+        env = {**os.environ, "DATABASE": database.system}
+        worker = await asyncio.create_subprocess_exec(sys.executable, "-c", WORKER, cwd=ROOT, env=env)
+        try:
+            await until(lambda: conn.fetchval(blocked, table))
+        finally:
+            with suppress(ProcessLookupError):
+                worker.kill()
+            await worker.wait()
+    await pipeline.queue.expire_leases()
+
+
+async def test_all_kinds_reach_the_same_truth_despite_kills(pipeline: Pipeline, database: Database) -> None:
+    undisturbed = Pipeline(pipeline.pool, await insert_workspace(pipeline.pool, "undisturbed"))
+    await run_scenario(undisturbed)
+    await pipeline.add_service("legacy.test", "Apache/2.2.22")
+    for name in reversed(FILES):
+        await pipeline.submit(name, FILES[name])
+    broken = await pipeline.submit("broken.json", b'{"id": "A-1", "modified": "timed out"}')
+
+    for table in ("knowledge_claims", "exposures"):
+        await kill_worker_in_transaction(pipeline, database, table)
+    await drain_queue(pipeline.pool, pipeline.functions, slots=2)
+    await queue_remaining_kinds(pipeline)
+    await drain_queue(pipeline.pool, pipeline.functions)
+
+    assert await pipeline.truth() == await undisturbed.truth()
+    assert set(await pipeline.rows("kind", "work_items", "status = 'done'")) == {
+        (kind.name,) for kind in BUILT_IN_KINDS
+    }
+    assert await pipeline.rows("kind, status", "work_items", "status <> 'done'") == [
+        ("triage_source", "failed")
+    ]
+    assert (await pipeline.source(broken)).reason == "/modified must be an ISO 8601 time, but is 'timed out'."
+    assert len(await pipeline.rows("item_id", "work_attempts", "outcome = 'expired'")) >= 2
+    assert len(await pipeline.rows("id", "outbox", "type = 'exposure.opened'")) == 1
+
+
+async def test_every_item_can_be_repeated_but_not_by_another_workspace(pipeline: Pipeline) -> None:
+    await run_scenario(pipeline)
+    before = await pipeline.snapshot()
+    rows = await pipeline.pool.fetch(
+        "SELECT kind, payload FROM work_items JOIN work_item_details ON item_id = id"
+    )
+    copies = [item(kind=kind, payload=json.dumps(payload)) for kind, payload in rows]
+    stranger = Pipeline(pipeline.pool, await insert_workspace(pipeline.pool, "stranger"))
+
+    await pipeline.queue.add(*copies)
+    await stranger.queue.add(*copies)
+    await pipeline.drain(seed=1)
+
+    assert await pipeline.snapshot() == before
+    assert not await pipeline.rows("error", "work_dead_letters")
+    assert set(await stranger.rows("kind", "work_items", "status <> 'failed'")) == {
+        ("freshness_sweep",),
+        ("tm_recompute",),
+    }
+    assert await stranger.snapshot() == [[], [], []]
