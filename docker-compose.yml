@@ -207,6 +207,7 @@ services:
     environment:
       <<: [*addresses, *model]
       RUNLANE_API_HOST: 0.0.0.0
+      RUNLANE_PUBLIC_URL: ${RUNLANE_PUBLIC_URL:-http://127.0.0.1:8300}
       RUNLANE_API_URL: http://api:8300
       RUNLANE_OUTBOUND_ALLOWED_NETWORKS: ${RUNLANE_OUTBOUND_ALLOWED_NETWORKS:-}
       # The addresses that scan workers use. The S3 address is part of each upload signature.

@@ -1,6 +1,7 @@
 """Deferred loading of the MCP SDK and the console, which would otherwise slow down every start of the API."""
 
 import asyncio
+from collections.abc import Callable
 from pkgutil import resolve_name
 
 from starlette.types import ASGIApp, Receive, Scope, Send
@@ -10,9 +11,10 @@ class LazyApp:
     """An ASGI app that imports and calls `factory` (`module:name`) on its first request."""
 
     def __init__(self, factory: str, **options: object) -> None:
-        self._load = lambda: resolve_name(factory)(**options)
+        self._load: Callable[[], ASGIApp] = lambda: resolve_name(factory)(**options)
         self._app: ASGIApp | None = None
 
     async def __call__(self, scope: Scope, receive: Receive, send: Send) -> None:
-        app = self._app = self._app or await asyncio.to_thread(self._load)
-        await app(scope, receive, send)
+        if self._app is None:
+            self._app = await asyncio.to_thread(self._load)
+        await self._app(scope, receive, send)

@@ -204,3 +204,17 @@ class View:
 def id_link(collection: str, resource_id: object) -> Link | None:
     """Link to a resource by the end of its id, because time-ordered ids all start alike."""
     return Link(Mono(f"…{str(resource_id)[-8:]}"), f"{collection}/{resource_id}") if resource_id else None
+
+
+def run_tabs(run_id: object) -> list[Link]:
+    """Return the tabs of a run, which lists also show while they are filtered by it."""
+    if run_id is None:
+        return []
+    return [
+        Link("Progress", f"/runs/{run_id}"),
+        Link("Changes", f"/runs/{run_id}/changes"),
+        Link("Findings", f"/findings?run={run_id}"),
+        Link("Services", f"/inventory/services?run={run_id}"),
+        Link("Screenshots", f"/screenshots?run={run_id}"),
+        Link("Jobs", f"/jobs?run={run_id}"),
+    ]

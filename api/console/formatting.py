@@ -11,6 +11,7 @@ import orjson
 _INVISIBLE: Final = re.compile(
     r"[\x00-\x08\x0b\x0c\x0e-\x1f\x7f-\x9f\u061c\u200b\u200e\u200f\u202a-\u202e\u2060-\u2069\ufeff]"
 )
+_ACRONYMS: Final = frozenset({"api", "cve", "id", "tls", "url"})
 _UNITS: Final = ((86_400, "d"), (3_600, "h"), (60, "min"))
 
 
@@ -25,7 +26,11 @@ def clip(value: object, max_length: int) -> str:
 
 def humanize(name: str) -> str:
     """Turn an identifier such as `false_positive` into a label."""
-    return name.replace("_", " ").capitalize()
+    return sentence(" ".join(word.upper() if word in _ACRONYMS else word for word in re.split("[_-]", name)))
+
+
+def sentence(text: str) -> str:
+    return text[:1].upper() + text[1:]
 
 
 def plural(count: int, noun: str) -> str:

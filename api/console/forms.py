@@ -160,7 +160,9 @@ def assign_errors(fields: Sequence[Field], errors: Mapping[str, str]) -> dict[st
     """Key errors such as `config.url` by the form field that they belong to, if there is one."""
     names = {field.name for field in fields}
     return {
-        next((name for name in (path.replace(".", "_"), *path.split(".")) if name in names), path): message
+        next(
+            (name for name in (path.replace(".", "_"), *path.split(".")[::-1]) if name in names), path
+        ): message
         for path, message in errors.items()
     }
 

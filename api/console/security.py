@@ -98,8 +98,9 @@ def set_cookie(
 
 
 def is_background(request: Request) -> bool:
-    """Return whether the request is a live update, which does not keep the session alive."""
-    return "x-live-update" in request.headers or request.headers.get("accept") == "text/event-stream"
+    """Return whether the request may be part of a live update, which does not keep the session alive."""
+    is_resource = request.headers.get("accept", "").startswith(("text/event-stream", "image/"))
+    return is_resource or "x-live-update" in request.headers
 
 
 async def load_session(request: Request, *, is_activity: bool = False) -> Session | None:

@@ -16,6 +16,7 @@ from runlane.cli.errors import CommandError, ExitCode
 from runlane.cli.lab_scan import has_browser, read_inventory, start_scan
 from runlane.cli.output import note, print_json
 from runlane.cli.platform import Platform, PlatformOptions, open_platform, until_interrupted
+from runlane.cli.up import print_console_link
 from runlane.cli.watch import Show, open_view
 from runlane.db.connection import Connection, open_pool
 from runlane.embedded.shutdown import down
@@ -99,6 +100,7 @@ async def _run(options: DemoOptions) -> bool:
         if options.is_json:
             print_json(asdict(result))
         if options.keep_running:
+            await print_console_link(platform)
             note(f"Temporal Web UI: {platform.profile.temporal_ui_url}")
             note(f"Running until Ctrl-C. To use the CLI, set RUNLANE_STATE_DIR={options.state_dir}")
             await stop_requested()

@@ -98,6 +98,8 @@ screenshot download @last page.png
 secret set site-password --file password.txt
 service list --port 22 --product openssh
 service show app.lab.test:443
+sign-in
+sign-in ana@example.com --workspace acme --group analysts
 stats jobs.failed --days 90 --by week
 step cancel @last ports
 summary lab.test

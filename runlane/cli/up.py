@@ -54,11 +54,18 @@ async def _run(options: PlatformOptions, *, is_detached: bool) -> None:
             await _show(platform)
 
 
-async def _print_endpoints(platform: Platform) -> None:
-    profile = platform.profile
-    link = await create_sign_in_link(platform.settings, profile.workspace_id, LOCAL_MEMBER, OPERATORS)
+async def print_console_link(platform: Platform) -> None:
+    """Print a sign-in link for the local administrator, who is created if necessary."""
+    link = await create_sign_in_link(
+        platform.settings, platform.profile.workspace_id, LOCAL_MEMBER, OPERATORS
+    )
     note(f"Console       {link}")
     note("              The link works once. Get another with `runlane sign-in`.")
+
+
+async def _print_endpoints(platform: Platform) -> None:
+    profile = platform.profile
+    await print_console_link(platform)
     note(f"API           {profile.api_url}/v1")
     note(f"CLI profile   {platform.settings.state_dir / PROFILE_FILE}")
     note(f"Temporal UI   {profile.temporal_ui_url}")

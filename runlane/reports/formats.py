@@ -5,12 +5,12 @@ Renderers import their dependencies lazily, because the CLI loads this module at
 
 import csv
 import io
-import re
 from collections import defaultdict
-from datetime import datetime
 from enum import StrEnum
 from functools import cache
 from typing import TYPE_CHECKING, Final
+
+from runlane.core.csv_cells import csv_cell
 
 if TYPE_CHECKING:
     from jinja2 import Template
@@ -40,8 +40,6 @@ _CSV_COLUMNS: Final = (
     "evidence", "reproduction", "remediation", "reference_urls", "tool_id", "first_seen", "last_seen",
     "stale_at", "id",
 )  # fmt: skip
-_FORMULA_START: Final = re.compile(r"(?:^|(?<=[;\t\r\n]))(?=[ \"\xa0\ufeff]*[-=+@＝＋－＠])|^(?=[\t\r\n])")
-"""Includes positions inside a value, where a spreadsheet that expects another delimiter starts a new cell."""
 
 
 def render(report: "Report", report_format: ReportFormat) -> bytes:
@@ -73,15 +71,6 @@ def _render_csv(report: "Report") -> bytes:
     for finding in (*report.findings, *report.suppressed):
         writer.writerow(csv_cell(getattr(finding, column)) for column in _CSV_COLUMNS)
     return output.getvalue().encode()
-
-
-def csv_cell(value: object) -> str:
-    """Format a value, with an apostrophe before anything that could be a formula. Source: CWE-1236."""
-    if value is None:
-        return ""
-    if isinstance(value, datetime):
-        return value.isoformat(timespec="seconds")
-    return _FORMULA_START.sub("'", " ".join(value) if isinstance(value, list) else str(value))
 
 
 def _render_html(report: "Report") -> bytes:

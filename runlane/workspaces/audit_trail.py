@@ -14,6 +14,7 @@ from sqlalchemy import Text, cast, func, or_, select, union_all
 
 from runlane.bus import outbox
 from runlane.core import names
+from runlane.core.csv_cells import csv_cell
 from runlane.core.errors import Invalid
 from runlane.db import query
 from runlane.db.connection import Connection, encode_json
@@ -129,10 +130,5 @@ def _encode(records: Sequence[AuditRecord], file_format: ExportFormat) -> bytes:
     writer = csv.writer(output, quoting=csv.QUOTE_ALL)
     writer.writerow(field.name for field in fields(AuditRecord))
     for record in records:
-        row = asdict(record) | {
-            "occurred_at": record.occurred_at.isoformat(),
-            "data": encode_json(record.data),
-        }
-        # The apostrophe keeps spreadsheets from evaluating a cell as a formula.
-        writer.writerow(f"'{v}" if str(v).startswith(tuple("=+-@\t\r")) else v for v in row.values())
+        writer.writerow(map(csv_cell, (asdict(record) | {"data": encode_json(record.data)}).values()))
     return output.getvalue().encode()

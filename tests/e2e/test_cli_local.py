@@ -101,10 +101,12 @@ async def test_up_stops_cleanly_and_keeps_its_state(tmp_path: Path) -> None:
     detached = await _run(tmp_path, "up", "--detach")
     listed = await _run(tmp_path, "target", "list", "--json")
     workers = await _run(tmp_path, "worker", "list", "--json")
+    link = await _run(tmp_path, "sign-in")
     stopped = await _run(tmp_path, "down")
     again = await _run(tmp_path, "down")
 
     assert detached.code == 0, detached.err
+    assert f"Console       {link.out.partition('?')[0]}?token=" in detached.err
     assert [row["value"] for row in json.loads(listed.out)["items"]] == ["127.21.0.3"]
     assert [row["status"] for row in json.loads(workers.out)["items"]] == ["online"]
     assert "scan" in stopped.err

@@ -20,6 +20,7 @@ from api.console.components import (
     Text,
     View,
     id_link,
+    run_tabs,
 )
 from api.console.formatting import absolute_time, plural, with_query
 from api.console.forms import IDS, REASON, Done, Field, Form, get_selection, report_bulk
@@ -66,6 +67,7 @@ async def list_findings(context: Context) -> View:
         "Findings",
         [Filters(FindingQuery, ["search", "severity", "status"]), table, Pager(found.next)],
         actions=[report],
+        tabs=run_tabs(query.run),
     )
 
 

@@ -21,6 +21,7 @@ from api.console.components import (
     Text,
     View,
     id_link,
+    run_tabs,
 )
 from api.console.formatting import with_query
 from api.console.forms import validate
@@ -71,7 +72,7 @@ def _list_view(context: Context, table: Table, cursor: str | None) -> View:
     return View(
         "Inventory",
         [Filters(InventoryQuery, [*_SEARCH_FIELDS, "gone"], {"gone": "Include gone"}), table, Pager(cursor)],
-        tabs=tabs,
+        tabs=run_tabs(context.query(InventoryQuery).run) or tabs,
     )
 
 
@@ -184,12 +185,19 @@ def _picture(screenshot: Screenshot) -> Picture:
 
 @page("/screenshots", Scope.INVENTORY_READ, "Screenshots")
 async def list_screenshots(context: Context) -> View:
-    found = await rest.list_screenshots(context.access, context.query(ScopeQuery))
-    empty = "No screenshots yet. They need a scan with a screenshot step and a worker with Chromium."
+    query = context.query(ScopeQuery)
+    found = await rest.list_screenshots(context.access, query)
+    empty = "No screenshots yet. Select “Take screenshots” when you start a scan."
     gallery = Gallery([_picture(each) for each in found.items], empty)
-    return View("Screenshots", [Filters(ScopeQuery, _SEARCH_FIELDS), gallery, Pager(found.next)])
+    return View(
+        "Screenshots",
+        [Filters(ScopeQuery, _SEARCH_FIELDS), gallery, Pager(found.next)],
+        tabs=run_tabs(query.run),
+    )
 
 
 @page("/screenshots/{screenshot_id:uuid}", Scope.INVENTORY_READ)
 async def show_screenshot(context: Context, screenshot_id: UUID) -> Response:
-    return await rest.download_screenshot(context.access, context.resources, screenshot_id)
+    response = await rest.download_screenshot(context.access, context.resources, screenshot_id)
+    response.headers.update({"Cache-Control": "private, max-age=300", "Vary": "Cookie"})
+    return response

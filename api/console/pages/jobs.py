@@ -22,8 +22,9 @@ from api.console.components import (
     Text,
     View,
     id_link,
+    run_tabs,
 )
-from api.console.formatting import as_text, elapsed, humanize
+from api.console.formatting import as_text, elapsed, humanize, sentence
 from api.console.forms import REASON, Done, Field, Form
 from api.console.routing import Context, Deferred, action, page
 from api.dependencies import JobReader
@@ -33,8 +34,6 @@ from api.runs.reruns import RerunResponder
 from runlane.registry.lifecycle.states import JOBS, MAX_FAILURES, Priority
 from runlane.tools.hosts import format_endpoint
 from runlane.workspaces.api_keys import Scope
-
-_MAX_ERRORS: Final = 3
 
 
 def _subject(job: Job) -> str:
@@ -58,9 +57,14 @@ def rerun_responder(context: Context) -> RerunResponder:
 
 @page("/jobs", Scope.JOBS_READ, "Jobs")
 async def list_jobs(context: Context) -> View:
-    found = await rest.list_jobs(context.access, context.query(JobQuery))
+    query = context.query(JobQuery)
+    found = await rest.list_jobs(context.access, query)
     table = Table(found.items, JOB_COLUMNS, empty="No jobs yet. A scan creates one for each tool and host.")
-    return View("Jobs", [Filters(JobQuery, ["tool", "status", "retried"]), table, Pager(found.next)])
+    return View(
+        "Jobs",
+        [Filters(JobQuery, ["tool", "status", "retried"]), table, Pager(found.next)],
+        tabs=run_tabs(query.run),
+    )
 
 
 @page("/jobs/{job_id:uuid}", Scope.JOBS_READ)
@@ -74,7 +78,7 @@ async def show_job(context: Context, job_id: UUID) -> View:
         "Run": id_link("/runs", job.run_id),
         "Step": Link(job.step_id, f"/jobs?run={job.run_id}&step={job.step_id}"),
         "Priority": humanize(list(Priority)[job.priority]),
-        "Failures": f"{job.failures} of {MAX_FAILURES} allowed",
+        "Retryable failures": f"{job.failures} of {MAX_FAILURES} allowed",
         "Created": job.created_at,
         "Finished": job.completed_at,
         "Rerun of": id_link("/jobs", job.retry_of),
@@ -90,10 +94,10 @@ async def show_job(context: Context, job_id: UUID) -> View:
     ]
     check_columns = [
         Column("Result", lambda check: Status("blocking" if check.is_blocking else "passed"), "s"),
-        Column("Check", "text"),
+        Column("Check", lambda check: sentence(check.text)),
     ]
     blocks = [
-        Notice(diagnosis.text, Status(job.status).tone),
+        Notice(sentence(diagnosis.text), Status(job.status).tone),
         Facts(facts),
         Table(attempts, attempt_columns, title="Attempts", key="attempt", wrap=True),
         Table(
@@ -105,7 +109,7 @@ async def show_job(context: Context, job_id: UUID) -> View:
         Output(f"{path}/output") if is_open else None,
         *(
             Text(f"Error in attempt {error.attempt}", f"{error.message}\n\n{error.partial or ''}".strip())
-            for error in job.errors[::-1][:_MAX_ERRORS]
+            for error in job.errors[::-1]
         ),
         Text("Command", attempts and shlex.join(attempts[0].argv or ())),
         Text("Input", job.spec),
@@ -117,7 +121,7 @@ async def show_job(context: Context, job_id: UUID) -> View:
 
 def _describe_result(attempt: AttemptDetail) -> object:
     return attempt.staged_error or [
-        f"{name}: {as_text(value)}" for name, value in (attempt.summary or {}).items() if value
+        f"{name}: {as_text(value)}" for name, value in attempt.summary or () if value
     ]
 
 

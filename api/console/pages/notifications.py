@@ -3,7 +3,7 @@
 from functools import partial
 
 from api.console.components import Column, Filters, Link, Pager, Severity, Status, Table, View
-from api.console.formatting import plural
+from api.console.formatting import plural, sentence
 from api.console.forms import IDS, Field, Form, get_selection
 from api.console.pages.audit import subject_link
 from api.console.routing import Context, action, page
@@ -13,7 +13,7 @@ from runlane.workspaces.api_keys import Scope
 
 
 def _link(notification: Notification) -> Link:
-    text = notification.text[:1].upper() + notification.text[1:]
+    text = sentence(notification.text)
     if notification.events > 1 and notification.run_id:
         return Link(text, f"/runs/{notification.run_id}")
     return Link(text, subject_link(notification.subject).path)

@@ -27,6 +27,8 @@ from api.dependencies import PageQuery
 from api.events.routes import list_dead_letters
 from api.events.schemas import DeadLettersQuery
 from api.integrations.routes import list_integrations
+from api.inventory.routes import list_findings
+from api.inventory.schemas import FindingQuery
 from api.pauses.routes import list_pauses
 from api.runs.routes import list_runs
 from api.runs.schemas import RunQuery
@@ -112,6 +114,12 @@ async def _find_problems(context: Context) -> AsyncIterator[tuple[Status, Link] 
         count = ("At least " if len(rows) == _MAX_COUNTED else "") + plural(len(rows), noun)
         return (Status(status), Link(f"{count} {text}", path)) if rows else None
 
+    if context.can(Scope.INVENTORY_READ):
+        critical = {**limit, "status": ["open"], "severity": ["critical"], "sort": "-severity"}
+        findings = await list_findings(access, validate(FindingQuery, critical))
+        yield report(
+            findings.items, "open", "critical finding", "to triage", "/findings?status=open&severity=critical"
+        )
     if context.can(Scope.RUNS_READ):
         running = await list_runs(access, validate(RunQuery, {**limit, "status": ["running"]}))
         blocked = [run for run in running.items if run.blocked_reason]

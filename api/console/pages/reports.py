@@ -18,10 +18,10 @@ from api.console.components import (
     Status,
     Table,
     View,
+    run_tabs,
 )
 from api.console.formatting import humanize, with_query
 from api.console.forms import Field, Form
-from api.console.pages.runs import run_tabs
 from api.console.routing import Context, action, page
 from api.reports import routes as rest
 from api.reports.schemas import ReportQuery

@@ -18,8 +18,9 @@ from api.console.components import (
     Table,
     View,
     id_link,
+    run_tabs,
 )
-from api.console.formatting import duration, elapsed, humanize, plural
+from api.console.formatting import duration, elapsed, humanize, plural, sentence
 from api.console.forms import REASON, Done, Field, Form, validate
 from api.console.pages.jobs import JOB_COLUMNS, rerun_responder
 from api.console.routing import Context, action, page
@@ -61,17 +62,6 @@ async def list_runs(context: Context) -> View:
         [Filters(RunQuery, ["name", "status", "since"]), table, Pager(found.next)],
         actions=["/runs/new"],
     )
-
-
-def run_tabs(run_id: UUID) -> list[Link]:
-    return [
-        Link("Progress", f"/runs/{run_id}"),
-        Link("Changes", f"/runs/{run_id}/changes"),
-        Link("Findings", f"/findings?run={run_id}"),
-        Link("Services", f"/inventory/services?run={run_id}"),
-        Link("Screenshots", f"/screenshots?run={run_id}"),
-        Link("Jobs", f"/jobs?run={run_id}"),
-    ]
 
 
 @page("/runs/{run_id:uuid}", Scope.RUNS_READ)
@@ -161,7 +151,7 @@ async def _explain_waiting(context: Context, run_id: UUID) -> Table:
     columns = [
         Column("Step", lambda row: row[0], "s"),
         Column("Jobs", lambda row: row[1].jobs, "xs"),
-        Column("Reason", lambda row: row[1].explanation.text),
+        Column("Reason", lambda row: sentence(row[1].explanation.text)),
     ]
     return Table(rows, columns, title="Why jobs are waiting", wrap=True)
 

@@ -1,6 +1,6 @@
 """The form that starts a scan. Schedules share its fields."""
 
-from typing import Annotated
+from typing import Annotated, cast
 
 import pydantic
 from fastapi import Response
@@ -12,22 +12,26 @@ from api.definitions.routes import list_definitions
 from api.dependencies import PageQuery
 from api.runs.routes import start_run
 from api.runs.schemas import NewRun, StartQuery
-from api.schemas import NetworkRef, Printable, RequestModel
+from api.schemas import Name, NetworkRef, Printable, RequestModel
 from runlane.core.errors import Invalid
 from runlane.db.pagination import MAX_LIMIT
 from runlane.registry.definitions.model import BUILTIN
+from runlane.registry.definitions.service import find_definition
 from runlane.registry.targets import service as targets
 from runlane.workspaces.api_keys import Scope
 
 
-class HostSelection(RequestModel):
-    """Targets by value, as people know them, instead of by id."""
+class ScanOptions(RequestModel):
+    """Inputs that are translated to a run's target ids, config and definition."""
 
     hosts: list[Annotated[Printable, pydantic.Field(max_length=1000)]] = pydantic.Field([], max_length=200)
     network: NetworkRef = None
+    ports: Annotated[Printable, pydantic.Field(max_length=2000)] | None = None
+    resolver: Name | None = None
+    screenshots: bool = False
 
 
-class ScanForm(NewRun, HostSelection):
+class ScanForm(NewRun, ScanOptions):
     pass
 
 
@@ -36,16 +40,19 @@ async def load_scan_fields(context: Context) -> list[Field]:
     definitions = {name: humanize(name) for name in BUILTIN} | {each.name: each.name for each in saved.items}
     return [
         Field("hosts", "Targets", "Domains, IP addresses or CIDR ranges, one per line.", kind="textarea"),
-        Field("tags", "Targets with these tags", ""),
-        Field("groups", "Targets in these groups", ""),
+        Field("tags", "Target tags", ""),
+        Field("groups", "Target groups", ""),
         Field("network", kind="hidden"),
         Field("definition", "Scan type", "", choices=definitions, default="domain_discovery"),
         Field("priority"),
+        Field("ports", help="Such as 22,443,8000-8100."),
+        Field("resolver", "DNS server", "An IP address, optionally with a port."),
+        Field("screenshots", "Take screenshots", "Needs a scan worker with Chromium."),
     ]
 
 
-async def resolve_hosts(context: Context, body: ScanForm) -> dict[str, object]:
-    """Return the form's values with `hosts` replaced by target ids, creating the targets that are new."""
+async def resolve_scan(context: Context, body: ScanForm) -> dict[str, object]:
+    """Return the form's values as the fields of a request, creating the targets that are new."""
     if not (body.hosts or body.tags or body.groups):
         raise invalid_fields({"hosts": "Enter at least one target, tag or group."})
     access, ids = context.access, set()
@@ -60,7 +67,26 @@ async def resolve_hosts(context: Context, body: ScanForm) -> dict[str, object]:
                 access.conn, access.workspace_id, host, body.network, access.actor
             )
         ids.add(target.id)
-    return body.model_dump(exclude=set(HostSelection.model_fields)) | {"targets": sorted(ids)}
+    values: dict[str, object] = {"targets": sorted(ids)}
+    if options := body.model_dump(include={"ports", "resolver"}, exclude_none=True):
+        values["config"] = {"*": options}
+    if body.screenshots:
+        values["definition"] = await _add_screenshot_step(context, body)
+    return body.model_dump(exclude=set(ScanOptions.model_fields)) | values
+
+
+async def _add_screenshot_step(context: Context, body: ScanForm) -> object:
+    definition = (
+        await find_definition(context.access.conn, context.access.workspace_id, body.definition)
+    ).definition
+    if any(step.tool_id == "screenshot" for step in definition.steps):
+        return body.definition
+    needs = [step.step_id for step in definition.steps if step.tool_id in ("webprobe", "httpx")]
+    steps = cast("dict[str, object]", definition.as_json()["jobs"])
+    return {
+        "name": definition.name,
+        "jobs": {**steps, "screenshots": {"run": "screenshot", "needs": needs, "tolerance": "99%"}},
+    }
 
 
 @action("/runs/new", Scope.RUNS_WRITE, "Start scan", "primary")
@@ -68,7 +94,7 @@ async def start_scan(context: Context) -> Form:
     async def submit(body: ScanForm) -> object:
         first, *others = (*body.hosts, *body.tags, *body.groups) or ("",)
         name = f"{first[:150]} and {len(others)} more" if others else first[:200]
-        run = validate(NewRun, await resolve_hosts(context, body) | {"name": name})
+        run = validate(NewRun, await resolve_scan(context, body) | {"name": name})
         started = await start_run(
             context.access, run, StartQuery(), Response(), context.background, context.resources
         )

@@ -9,7 +9,7 @@ from fastapi import Response
 from api.console.components import Column, Facts, Link, Mono, Pager, Status, Table, View, id_link
 from api.console.formatting import duration, humanize
 from api.console.forms import Done, Field, Form, validate
-from api.console.pages.scan_form import ScanForm, load_scan_fields, resolve_hosts
+from api.console.pages.scan_form import ScanForm, load_scan_fields, resolve_scan
 from api.console.routing import Context, action, page
 from api.dependencies import PageQuery
 from api.etags import etag
@@ -90,7 +90,7 @@ async def show_schedule(context: Context, schedule_id: UUID) -> View:
 @action("/schedules/new", Scope.RUNS_WRITE, "Create schedule", "primary")
 async def create_schedule(context: Context) -> Form:
     async def submit(body: ScheduleForm) -> Done:
-        request = validate(NewSchedule, await resolve_hosts(context, body))
+        request = validate(NewSchedule, await resolve_scan(context, body))
         schedule = await rest.create_schedule(context.access, request, Response())
         return Done("Schedule created.", f"/schedules/{schedule.id}")
 

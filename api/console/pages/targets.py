@@ -52,7 +52,12 @@ async def show_target(context: Context, target_id: UUID) -> View:
         stats, run = summarize(summary, target_id), summary.last_run
         facts["Last successful scan"] = summary.scanned_at or "Never"
         facts["Latest run"] = run and Link(f"{run.name} ({run.status})", f"/runs/{run.run_id}")
-    actions = [f"/targets/{target_id}/tags", f"/report?target={target_id}", _scan_path(target)]
+    actions = [
+        f"/targets/{target_id}/delete",
+        f"/targets/{target_id}/tags",
+        f"/report?target={target_id}",
+        _scan_path(target),
+    ]
     return View(target.value, [stats, Facts(facts)], actions=actions)
 
 
@@ -98,4 +103,17 @@ async def edit_tags(context: Context, target_id: UUID) -> Form:
         "Tags saved.",
         model=UpdateTagsRequest,
         fields=[tags],
+    )
+
+
+@action("/targets/{target_id:uuid}/delete", Scope.TARGETS_WRITE, "Delete", "danger")
+async def delete_target(context: Context, target_id: UUID) -> Form:
+    target = await rest.get_target(context.access, target_id)
+
+    async def submit(_body: object) -> Done:
+        await rest.delete_target(context.access, target_id)
+        return Done("Target deleted.", "/targets")
+
+    return Form(
+        f"Delete {target.value}? Its assets and findings disappear from lists and reports.", submit, fields=[]
     )

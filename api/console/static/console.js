@@ -172,6 +172,7 @@ async function openDialog(href) {
 }
 
 document.addEventListener("click", async (event) => {
+  findAll(".filters details[open]").forEach((menu) => (menu.open = menu.contains(event.target)));
   const target = event.target.closest("a, button");
   if (!target || event.ctrlKey || event.metaKey || event.shiftKey) return;
   if (target.matches("[data-dialog]")) {
@@ -211,6 +212,11 @@ document.addEventListener("submit", (event) => {
 
 document.addEventListener("change", ({ target }) => {
   if (target.id === "select-all") findAll("[form=bulk]").forEach((box) => (box.checked = target.checked));
+  const menu = target.closest(".filters details");
+  if (menu) {
+    const labels = [...menu.querySelectorAll("label:has(:checked)")].map((label) => label.textContent);
+    find("summary", menu).textContent = labels.join(", ") || "Any";
+  }
   updateSelection();
 });
 
@@ -223,6 +229,7 @@ document.addEventListener("keydown", (event) => {
   const isTyping = event.target.matches("input:not([type=checkbox]), textarea, select");
   if (isTyping || dialog.open || event.ctrlKey || event.metaKey || event.altKey) return;
   const search = find(".filters [type=text]");
+  if (event.key === "Escape") find(".filters details[open]")?.removeAttribute("open");
   if (event.key === "p") indicator?.click();
   if (event.key === "/" && search) {
     event.preventDefault();

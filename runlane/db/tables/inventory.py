@@ -149,6 +149,11 @@ vulnerabilities = table(
     required("check_id", sa.Text),
     required("name", sa.Text),
     required("severity", sa.Text),
+    required(
+        "severity_rank",
+        sa.Integer,
+        sa.Computed("array_position('{info,low,medium,high,critical}'::text[], severity)", persisted=True),
+    ),
     nullable("url", sa.Text),
     required("fingerprint", sa.LargeBinary),  # SHA-256 of the asset, check, location and discriminator.
     nullable("port", sa.Integer),
@@ -181,6 +186,7 @@ vulnerabilities = table(
     tenant_fk("asset_id", "assets", ondelete="CASCADE"),
     tenant_fk("service_id", "asset_services", ondelete="SET NULL"),
     tenant_fk("run_id", "job_histories", ondelete="SET NULL"),
+    index("vulnerabilities_by_severity", "workspace_id, severity_rank, id"),
     index("vulnerabilities_asset", "workspace_id, asset_id"),
 )
 

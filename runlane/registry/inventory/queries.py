@@ -30,9 +30,6 @@ from runlane.registry.inventory.triage import FindingStatus
 from runlane.tools.addresses import Address
 from runlane.tools.records import RecordSeverity
 
-_SEVERITY_RANK: Final = case(
-    *((vulnerabilities.c.severity == name, rank) for rank, name in enumerate(RecordSeverity)), else_=0
-)
 _HOST: Final = case((assets.c.value.contains(":"), "[" + assets.c.value + "]"), else_=assets.c.value)
 _LOCATION: Final = func.coalesce(
     vulnerabilities.c.url, _HOST + ":" + cast(vulnerabilities.c.port, Text), assets.c.value
@@ -57,7 +54,7 @@ URL_ORDERS: Final[Orders] = {"created_at": (urls.c.id,), "last_seen": (urls.c.la
 FINDING_ORDERS: Final[Orders] = {
     "created_at": (vulnerabilities.c.id,),
     "last_seen": (vulnerabilities.c.last_seen, vulnerabilities.c.id),
-    "severity": (_SEVERITY_RANK, vulnerabilities.c.id),
+    "severity": (vulnerabilities.c.severity_rank, vulnerabilities.c.id),
 }
 SCREENSHOT_ORDERS: Final[Orders] = {
     "created_at": (screenshots.c.id,),
@@ -245,7 +242,8 @@ async def list_findings(
     statement = _select_with_asset(vulnerabilities, FindingRow, location=_LOCATION)
     statement = statement.where(*_conditions(vulnerabilities, workspace_id, filters))
     if filters.severity:
-        statement = statement.where(vulnerabilities.c.severity.in_(filters.severity))
+        ranks = [rank for rank, name in enumerate(RecordSeverity, 1) if name in filters.severity]
+        statement = statement.where(vulnerabilities.c.severity_rank.in_(ranks))
     if filters.status:
         statement = statement.where(vulnerabilities.c.status.in_(filters.status))
     if filters.check is not None:

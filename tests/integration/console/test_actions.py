@@ -29,6 +29,8 @@ STEPS: Final[list[tuple[str, dict[str, str], str]]] = [
     ("/targets/new", {"text": "acme.test\nnew.test,blue"}, "new.test domain blue"),
     ("/targets/{target_id}/tags", {"add": "production, eu"}, "Tags eu, production Added"),
     ("/runs/new", {"hosts": "ACME.test\r\nother.test"}, "Targets acme.test , other.test"),
+    ("/runs/new", {"tags": "blue", "ports": "80,443", "screenshots": "true"}, "screenshots (screenshot)"),
+    ("/targets/{other_target_id}/delete", {}, "not 127.8.0.0/28"),
     ("/runs/{open_run_id}/priority", {"priority": "high"}, "Priority High"),
     ("/runs/{open_run_id}/pause", {}, "Release check ! Paused"),
     ("/runs/{open_run_id}/resume", {}, "Release check ◐ Running"),
@@ -123,6 +125,8 @@ async def test_invalid_forms_keep_their_input_name_the_field_and_change_nothing(
 ) -> None:
     for path, values, field in [
         ("/runs/new", {"hosts": "good.test\n10.0.0.1", "priority": "low"}, "hosts"),
+        ("/runs/new", {"hosts": "good.test", "ports": "99999"}, "ports"),
+        ("/runs/new", {"hosts": "good.test", "resolver": "no where"}, "resolver"),
         ("/runs/new", {"priority": "low"}, "hosts"),
         ("/targets/new", {"text": f"good.test\n{HOSTILE}"}, "text"),
         ("/schedules/new", {"name": "n", "hosts": "good.test", "cron": "often"}, "cron"),

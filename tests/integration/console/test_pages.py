@@ -34,6 +34,7 @@ CONTENT: Final = {
     "/runs/{open_run_id}": "Why jobs are waiting",
     "/jobs?status=failed": "Failed ci.acme.test:443",
     "/jobs/{job_id}": f"The server reset the connection.{HOSTILE}",
+    "/jobs/{completed_job_id}": "merged: 2",
     "/jobs/{pending_job_id}": "Why this job is waiting",
     "/schedules": "0 2 * * * (UTC)",
     "/schedules/{schedule_id}": "02:00:00 UTC",
@@ -85,6 +86,7 @@ async def test_every_page_shows_its_data_as_text(console: ConsoleClient, ids: di
         assert len(select(await console.open(path), "tbody tr, figure")) == rows, path
     covered = [find_route(fill_path(path, ids)) for path in CONTENT]
     assert {route.path for route in load_routes() if not route.is_action and route not in covered} == NOT_HTML
+    assert "result" in text_of(await console.http.get(f"/jobs/{ids['job_id']}/result"), "code")
 
 
 @pytest.mark.slow

@@ -45,6 +45,7 @@ async def test_take_screenshots(settings: Settings, pool: Pool) -> None:
             await page.emulate_media(color_scheme="dark" if "dark" in modes else "light")
             await page.goto(f"{origin}/console{fill_path(path, ids)}")
             await page.locator("#live:not(.good)").wait_for(state="detached")
+            await page.evaluate("Promise.all([...document.images].map(i => (i.loading = '', i.decode())))")
             name = re.sub(r"\W+", "-", f"page{entry}").strip("-")
             await page.screenshot(path=Path(os.environ["SCREENSHOTS"], f"{name}.png"), full_page=True)
             if await page.evaluate("document.documentElement.scrollWidth") > width:

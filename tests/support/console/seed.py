@@ -58,6 +58,7 @@ WHERE hashtext(age || metric) % 4 <> 0
 """
 _LOOKUPS: Final = {
     "job_id": "jobs WHERE status = 'failed'",
+    "completed_job_id": "jobs WHERE step_id = 'findings'",
     "pending_job_id": "jobs WHERE status = 'pending'",
     "finding_id": "vulnerabilities WHERE severity = 'critical'",
     "other_finding_id": "vulnerabilities WHERE severity = 'high'",
@@ -96,7 +97,7 @@ async def seed_workspace(api: ApiHarness, caller: Caller, suffix: str = "") -> d
     await add_key(pool, api.settings, workspace_id, f"CI pipeline{label}", ["runs:read", "runs:write"])
     target = await post("/targets", value="acme.test")
     await post("/targets/tags", targets=[target], add=["production", "external"])
-    await post("/targets", value="127.8.0.0/28")
+    other_target = await post("/targets", value="127.8.0.0/28")
     worker = await enroll(pool, workspace_id)
     await pool.execute(
         "UPDATE workers SET name = $2, toolsets = '{probe,browser}', slots = $3 WHERE id = $1",
@@ -135,7 +136,7 @@ async def seed_workspace(api: ApiHarness, caller: Caller, suffix: str = "") -> d
     sequence = await pool.fetchval(
         "SELECT max(bus_seq) FROM audit_events WHERE workspace_id = $1", workspace_id
     )
-    return ids | {"sequence": str(sequence)}
+    return ids | {"sequence": str(sequence), "other_target_id": other_target}
 
 
 async def run_lanes(api: ApiHarness) -> None:

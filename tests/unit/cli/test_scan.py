@@ -8,7 +8,7 @@ from runlane.cli.client import Json
 from runlane.cli.errors import ExitCode
 from runlane.cli.scan import exit_code
 from runlane.cli.scan_request import parse_request
-from runlane.reports.formats import csv_cell
+from runlane.core.csv_cells import csv_cell
 from tests.support.cli import run_cli
 
 

@@ -1,0 +1,17 @@
+"""CSV cells that spreadsheets do not evaluate."""
+
+import re
+from datetime import datetime
+from typing import Final
+
+_FORMULA_START: Final = re.compile(r"(?:^|(?<=[;\t\r\n]))(?=[ \"\xa0\ufeff]*[-=+@＝＋－＠])|^(?=[\t\r\n])")
+"""Includes positions inside a value, where a spreadsheet that expects another delimiter starts a new cell."""
+
+
+def csv_cell(value: object) -> str:
+    """Format a value, with an apostrophe before anything that could be a formula. Source: CWE-1236."""
+    if value is None:
+        return ""
+    if isinstance(value, datetime):
+        return value.isoformat(timespec="seconds")
+    return _FORMULA_START.sub("'", " ".join(value) if isinstance(value, list) else str(value))
