@@ -140,4 +140,11 @@ async def test_limits_and_shares_are_set_on_the_command_line(
     assert put.json["max_in_progress"] == 4
     assert "probe" in listed.out
     assert removed.code == 0
-    assert rules.json == {"allow_shared": True, "shared_slot_share": 0.25, "max_open_runs": 100}
+    assert rules.json == {
+        "id": str(caller.workspace_id),
+        "name": "ours",
+        "allowed_networks": ["127.0.0.0/8"],
+        "allow_shared": True,
+        "shared_slot_share": 0.25,
+        "max_open_runs": 100,
+    }
