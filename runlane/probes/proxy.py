@@ -10,7 +10,7 @@ from contextlib import suppress
 from ipaddress import ip_address
 from typing import Final, Self
 
-from runlane.probes.egress import Egress, Scope
+from runlane.probes.egress import CONNECT_TIMEOUT_S, Egress, Scope
 from runlane.probes.job import EgressDenied
 from runlane.probes.resolver import DnsLookupError
 from runlane.tools.hosts import normalize_host
@@ -29,10 +29,19 @@ _SUCCEEDED, _NOT_ALLOWED, _UNREACHABLE, _REFUSED = 0, 2, 4, 5
 class EgressProxy:
     """A proxy to the hosts of a `Scope`, except for their excluded ports and printer ports.
 
-    Leaving the context closes all tunnels.
+    `dns_server` is reachable too, for programs that send DNS through a proxy. Leaving the context closes all
+    tunnels.
     """
 
-    def __init__(self, egress: Egress, addresses: Mapping[str, str], domain: str | None = None) -> None:
+    def __init__(
+        self,
+        egress: Egress,
+        addresses: Mapping[str, str],
+        domain: str | None = None,
+        *,
+        dns_server: tuple[str, int] | None = None,
+    ) -> None:
+        self._dns_server = dns_server
         self._egress = egress
         self._scope = Scope(egress, addresses, domain)
         self._slots = asyncio.Semaphore(MAX_CONNECTIONS)
@@ -77,6 +86,10 @@ class EgressProxy:
 
     async def _connect(self, host: str, port: int) -> tuple[int, socket.socket | None]:
         try:
+            if (host, port) == self._dns_server:
+                return _SUCCEEDED, await asyncio.to_thread(
+                    socket.create_connection, (host, port), CONNECT_TIMEOUT_S
+                )
             return _SUCCEEDED, await self._egress.connect(await self._scope.resolve(host, port), port)
         except (EgressDenied, DnsLookupError, OSError) as error:
             is_denied = isinstance(error, EgressDenied)

@@ -1,6 +1,5 @@
 """Validation and DNS resolution of a job's target before it is passed to an external program."""
 
-from collections.abc import Mapping
 from dataclasses import dataclass, replace
 
 from runlane.probes.egress import Egress
@@ -11,6 +10,8 @@ from runlane.registry.lifecycle.states import Outcome
 from runlane.tools.adapters.adapter import Adapter, BadTarget, ToolJob, read_job
 from runlane.tools.adapters.options import ToolOptions
 from runlane.tools.exclusions import read_denied
+from runlane.tools.outcomes import JobReason
+from runlane.tools.targets import TargetKind
 
 
 @dataclass(frozen=True, slots=True)
@@ -19,6 +20,7 @@ class EarlyOutcome:
 
     outcome: Outcome
     error: str
+    reason: JobReason | None = None
 
 
 async def pin_address(job: ClaimedJob, adapter: Adapter, options: ToolOptions) -> ToolJob | EarlyOutcome:
@@ -26,18 +28,14 @@ async def pin_address(job: ClaimedJob, adapter: Adapter, options: ToolOptions) -
 
     A host without an address completes with an empty result.
     """
+    if adapter.public_domains_only and job.target.get("kind") in (TargetKind.IP, TargetKind.CIDR):
+        return EarlyOutcome(Outcome.COMPLETED, "The target is not a domain, so it has no subdomains.")
+    if adapter.public_domains_only and options.is_bound:
+        return EarlyOutcome(Outcome.SKIPPED, "The tool would send internal names to third parties.")
     try:
         tool_job = read_job(job.job_id, job.target)
         options = apply_job_options(options, job)
-        egress = Egress(
-            ProbeOptions(
-                1,
-                allow=options.allow,
-                deny=options.deny,
-                resolver=_parse_resolver(options.values),
-                is_bound=options.is_bound,
-            )
-        )
+        egress = create_egress(options)
         egress.check_exclusions(tool_job.host, tool_job.port)
         if not adapter.needs_address:
             return tool_job
@@ -51,7 +49,7 @@ async def pin_address(job: ClaimedJob, adapter: Adapter, options: ToolOptions) -
     except DnsLookupError as error:
         return EarlyOutcome(Outcome.TOOL_FAILED, str(error))
     if not addresses:
-        return EarlyOutcome(Outcome.COMPLETED, f"{tool_job.host} has no address.")
+        return EarlyOutcome(Outcome.COMPLETED, f"{tool_job.host} has no address.", JobReason.UNRESOLVED)
     return replace(tool_job, address=await egress.choose_address(addresses, tool_job.port))
 
 
@@ -74,9 +72,16 @@ def get_job_rate(job: ClaimedJob) -> int | None:
     return rate if isinstance(rate, int) and rate > 0 else None
 
 
-def _parse_resolver(values: Mapping[str, object]) -> tuple[str, int] | None:
-    value = values.get("resolver")
-    if not isinstance(value, str):
+def create_egress(options: ToolOptions) -> Egress:
+    resolver = parse_resolver(options.resolver)
+    return Egress(
+        ProbeOptions(1, allow=options.allow, deny=options.deny, resolver=resolver, is_bound=options.is_bound)
+    )
+
+
+def parse_resolver(value: str | None) -> tuple[str, int] | None:
+    """Split a validated `address:port`."""
+    if value is None:
         return None
     host, _, port = value.rpartition(":")
     return host.removeprefix("[").removesuffix("]"), int(port)

@@ -12,6 +12,7 @@ from runlane.registry.lifecycle.states import Outcome
 from runlane.scanner.address_pinning import EarlyOutcome, apply_job_options, get_job_rate, pin_address
 from runlane.scanner.batch import MAX_LAUNCHER_LOSSES, BatchSpec, ToolBatch
 from runlane.scanner.lines import append_stderr
+from runlane.scanner.program_network import ProgramNetwork, open_network
 from runlane.scanner.programs import (
     ExecutionResult,
     ExitReason,
@@ -31,13 +32,11 @@ from runlane.tools.adapters.adapter import (
     ProcessResult,
     RawRecord,
     Stage,
-    ToolContext,
     ToolJob,
     ToolOutcome,
 )
 from runlane.tools.adapters.options import BadOption, ToolOptions, read_options
 from runlane.tools.exclusions import read_denied
-from runlane.tools.outcomes import JobReason
 from runlane.tools.records import MalformedRecord
 
 _FAILURE_OUTCOMES: Final = {
@@ -71,9 +70,7 @@ class ProgramBatch(ToolBatch):
 
     def _finish_early(self, job_id: str, early: EarlyOutcome) -> None:
         if early.outcome is Outcome.COMPLETED:
-            self._tracker.finish(
-                job_id, ToolOutcome(complete=True, note=early.error, reason=JobReason.UNRESOLVED)
-            )
+            self._tracker.finish(job_id, ToolOutcome(complete=True, note=early.error, reason=early.reason))
         else:
             self._tracker.fail(job_id, early.outcome, early.error)
 
@@ -173,9 +170,12 @@ class PerJobBatch(ProgramBatch):
         self, stage: Stage, attempt: _JobAttempt, parsed: Sequence[RawRecord]
     ) -> tuple[ExecutionResult, ToolOutcome]:
         job = attempt.claimed
-        async with self._runner.work_folder() as folder:
-            command, reader = stage(attempt.pinned, attempt.options, ToolContext(str(folder), tuple(parsed)))
-            self._tracker.start(job.job_id, command.argv)
+        async with (
+            self._runner.work_folder() as folder,
+            open_network(self._adapter, [attempt.pinned], attempt.options) as network,
+        ):
+            command, reader = stage(attempt.pinned, attempt.options, network.context(str(folder), parsed))
+            self._tracker.start(job.job_id, command.argv, keep_rejected=stage is not self._mode.stages[0])
             execution = self._runner.create_execution(job, max(1.0, attempt.deadline - self._loop.time()))
             self._executions[job.job_id] = execution
             if self._is_stopped or not self._tracker.is_open(job.job_id):
@@ -188,7 +188,10 @@ class PerJobBatch(ProgramBatch):
                 del self._executions[job.job_id]
         if result.reason is not ExitReason.EXITED:
             return result, ToolOutcome()
-        return result, reader.conclude(ProcessResult(result.code, result.stderr, result.output))
+        outcome = reader.conclude(ProcessResult(result.code, result.stderr, result.output))
+        return result, network.annotate(
+            attempt.pinned, outcome, has_records=self._tracker.has_records(job.job_id)
+        )
 
     def _handle_line(self, job_id: str, reader: OutputReader, line: bytes) -> None:
         if not self._tracker.is_open(job_id):
@@ -250,14 +253,18 @@ class SharedProcessBatch(ProgramBatch):
                 self._on_finished()
 
     def _group_jobs(self) -> list[list[ToolJob]]:
-        """Group the jobs that can share a command, which has one exclusion list and one rate.
+        """Group the jobs that can share a command, which has one exclusion list, rate and address per name.
 
         Rate-limited jobs run alone, because a program could spend a combined rate on a single target.
         """
         groups: dict[tuple[str, ...], list[ToolJob]] = {}
+        addresses: dict[str, str | None] = {}
         for job_id, job in self._pinned_jobs.items():
             claimed = self._claimed[job_id]
-            exclusive_key = () if get_job_rate(claimed) is None else (job_id,)
+            conflicts = (
+                self._adapter.needs_proxy and addresses.setdefault(job.host, job.address) != job.address
+            )
+            exclusive_key = (job_id,) if conflicts or get_job_rate(claimed) else ()
             groups.setdefault((*read_denied(claimed.target.get("deny")), *exclusive_key), []).append(job)
         return list(groups.values())
 
@@ -284,7 +291,8 @@ class SharedProcessBatch(ProgramBatch):
         self, jobs: Sequence[ToolJob], options: ToolOptions, deadline: float
     ) -> list[list[ToolJob]]:
         """Run one process and return the groups to retry."""
-        result = await self._run_child(jobs, options, deadline)
+        async with open_network(self._adapter, jobs, options) as network:
+            result = await self._run_child(jobs, options, network, deadline)
         if result.reason is ExitReason.LOST:
             self._losses += 1
             return [list(jobs)]
@@ -302,6 +310,7 @@ class SharedProcessBatch(ProgramBatch):
                 self._tracker.fail(job.job_id, Outcome.TOOL_FAILED, error)
             elif self._tracker.is_open(job.job_id):
                 outcome = self._mode.conclude(job, options, self._tracker.get_records(job.job_id))
+                outcome = network.annotate(job, outcome, has_records=self._tracker.has_records(job.job_id))
                 self._finish_exited(job.job_id, outcome, result)
         return []
 
@@ -310,7 +319,7 @@ class SharedProcessBatch(ProgramBatch):
         return len(open_jobs) > 1 and self._loop.time() < deadline and not self._is_stopped
 
     async def _run_child(
-        self, jobs: Sequence[ToolJob], options: ToolOptions, deadline: float
+        self, jobs: Sequence[ToolJob], options: ToolOptions, network: ProgramNetwork, deadline: float
     ) -> ExecutionResult:
         by_key: dict[str, list[str]] = defaultdict(list)
         for job in jobs:
@@ -318,7 +327,7 @@ class SharedProcessBatch(ProgramBatch):
         timeout_s = max(1.0, deadline - self._loop.time())
         output_bytes = self._spec.limits.batch_output_bytes
         async with private_folder(self._host.folder) as folder:
-            command = self._mode.command(jobs, options, ToolContext(str(folder)))
+            command = self._mode.command(jobs, options, network.context(str(folder)))
             for job in jobs:
                 self._tracker.start(job.job_id, command.argv)
             self._execution = ProcessExecution(
@@ -334,7 +343,7 @@ class SharedProcessBatch(ProgramBatch):
                 self._execution = None
 
     def _handle_line(self, by_key: Mapping[str, Sequence[str]], line: bytes) -> None:
-        """Add a record to the jobs that match its key, if any."""
+        """Add a record to the jobs that match its key. Without any, the first job counts it as rejected."""
         if not line.strip():
             return
         try:
@@ -345,7 +354,11 @@ class SharedProcessBatch(ProgramBatch):
                 for job_id in job_ids:
                     self._tracker.mark_unreadable(job_id, error.reason)
             return
-        if parsed is not None:
-            for job_id in by_key.get(parsed.key, ()):
+        if parsed is not None and parsed.key not in by_key:
+            open_ids = [job_id for ids in by_key.values() for job_id in ids if self._tracker.is_open(job_id)]
+            for job_id in open_ids[:1]:
+                self._tracker.reject(job_id, f"The record is about {parsed.key}, which was not requested.")
+        elif parsed is not None:
+            for job_id in by_key[parsed.key]:
                 self._spec.on_output(job_id, line)
                 self._tracker.add_record(job_id, parsed.record)

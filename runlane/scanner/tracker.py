@@ -89,12 +89,14 @@ class BatchTracker:
         """Discard a cancelled job and its records."""
         self._open.pop(job_id, None)
 
-    def start(self, job_id: str, argv: Sequence[str]) -> None:
+    def start(self, job_id: str, argv: Sequence[str], *, keep_rejected: bool = False) -> None:
         """Record the command line of a new process and discard the records of any earlier one."""
         entry = self._open.get(job_id)
         if entry is not None:
             truncated = tuple(argument[:MAX_ARGUMENT_CHARS] for argument in argv)
-            self._open[job_id] = _JobState(entry.job, truncated)
+            self._open[job_id] = _JobState(
+                entry.job, truncated, rejected=entry.rejected if keep_rejected else {}
+            )
 
     def add_record(self, job_id: str, raw: RawRecord | bytes) -> None:
         """Store a record, given as an object or as JSON, unless the job has reached its output limit."""
@@ -116,6 +118,13 @@ class BatchTracker:
             entry.unreadable += 1
             add_rejection(entry.rejected, reason)
             entry.first_parse_error = entry.first_parse_error or reason
+
+    def reject(self, job_id: str, reason: str) -> None:
+        """Count a record that an open job does not report. Its result stays complete."""
+        add_rejection(self._open[job_id].rejected, reason)
+
+    def has_records(self, job_id: str) -> bool:
+        return job_id in self._open and bool(self._open[job_id].records)
 
     def get_records(self, job_id: str) -> list[RawRecord]:
         return [orjson.loads(text) for text in self._open[job_id].records]

@@ -122,9 +122,7 @@ _ALL: Final = (
     Tool("noop", Category.BENCH, FanOut.TARGETS, timeout_s=25_200, parallelism=100),
     _per_batch("naabu", Category.PORTS_SCANNER, FanOut.ASSETS, timeout_s=300, toolset=Toolset.NAABU),
     _per_batch("httpx", Category.HTTP_PROBE, FanOut.SERVICES, timeout_s=60, toolset=Toolset.HTTPX),
-    _per_batch(
-        "nuclei", Category.VULNERABILITIES, FanOut.WEB_SERVICES, timeout_s=900, toolset=Toolset.NUCLEI
-    ),
+    _per_job("nuclei", Category.VULNERABILITIES, FanOut.WEB_SERVICES, timeout_s=900, toolset=Toolset.NUCLEI),
     _per_batch("katana", Category.URL_DISCOVERY, FanOut.WEB_SERVICES, timeout_s=300, toolset=Toolset.KATANA),
     _per_job("subfinder", Category.SUBDOMAINS, FanOut.TARGETS, timeout_s=900, toolset=Toolset.SUBFINDER),
     _per_job("nmap", Category.PORTS_SCANNER, FanOut.ASSETS, timeout_s=300, toolset=Toolset.NMAP),

@@ -32,7 +32,10 @@ options:
   ports: {type: ports}
   timing: {type: integer, low: 1, high: 5, default: 4}
   retries: {type: integer, low: 0, high: 10, default: 2}
-  banners: {type: flag, default: true, argv: [--script, banner, --script-args, banner.timeout=2s]}
+  banners:  # The script tries TLS on silent ports, so it leaves out those of printers.
+    type: flag
+    default: true
+    argv: [--script, banner, --script-args, "banner.timeout=2s,banner.ports='1-9099,9108-65535'"]
 limits:
   memory_mb: 256
   cpus: 1

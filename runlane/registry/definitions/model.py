@@ -472,5 +472,20 @@ BUILTIN: Final[Mapping[str, Definition]] = {
             },
         }
     ),
+    "external_tools": parse_definition(
+        {
+            "name": "external_tools",
+            "jobs": {
+                "subdomains": _builtin_step("Subdomains", "dnsprobe"),
+                "passive": _builtin_step("Passive subdomains", "subfinder", "subdomains"),
+                "ports": _builtin_step("Open ports", "nmap", "passive") | {"config": {"services": True}},
+                "http": _builtin_step("Web services", "httpx", "ports"),
+                "urls": _builtin_step("URLs", "katana", "http"),
+                "findings": _builtin_step("Vulnerabilities", "nuclei", "http"),
+                "dns_checks": _builtin_step("DNS checks", "dnscheck", "passive"),
+                "service_checks": _builtin_step("Service checks", "netcheck", "ports"),
+            },
+        }
+    ),
 }
 """The built-in definitions, by name."""

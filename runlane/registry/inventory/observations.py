@@ -270,6 +270,8 @@ class CheckCoverage:
     checks: tuple[str, ...]
     profile: str | None
     """Names the selection of checks of a tool that cannot list them."""
+    inconclusive_checks: tuple[str, ...] = ()
+    """Checks of the profile that gave no answer."""
 
     def profile_key(self, tool_id: str) -> bytes | None:
         """Identify the scan. It covers the findings that an earlier scan with the same key reported."""
@@ -280,7 +282,11 @@ def check_coverage(coverage: Mapping[str, object]) -> CheckCoverage | None:
     """Parse `url` or `host` and `port`, with `checks` or `profile`. Return None if they are invalid."""
     try:
         fields = Fields.from_raw(dict(coverage))
-        selection = fields.texts("checks", 200, MAX_CHECKS), fields.excerpt("profile", 16_384)
+        selection = (
+            fields.texts("checks", 200, MAX_CHECKS),
+            fields.excerpt("profile", 16_384),
+            fields.texts("inconclusive_checks", 200, MAX_CHECKS),
+        )
         if coverage.get("url") is None:
             port = fields.integer_or_none("port", 1, 65_535)
             return CheckCoverage(fields.host("host"), port, "/", *selection)

@@ -11,6 +11,7 @@ from enum import StrEnum
 from typing import Final
 
 from runlane.registry.lifecycle.states import MAX_FAILURES, StepStatus
+from runlane.tools.adapters import required_programs
 
 MAX_COUNTED_AHEAD: Final = 10_000
 """Jobs ahead in line are counted up to this number and then reported as "more than" it."""
@@ -171,7 +172,9 @@ def describe_no_worker(toolset: str, network: str | None = None, *, workspace_on
     """Describe a lack of workers. With `workspace_only`, shared workers are online but not eligible."""
     owner = " workspace-owned" if workspace_only else ""
     location = f" in the network {network}" if network else ""
-    return f"no live{owner} worker for the toolset {toolset}{location}"
+    programs = " and ".join(program.name for program in required_programs(toolset))
+    remedy = f": install {programs} on a scan worker's host and restart the worker" if programs else ""
+    return f"no live{owner} worker for the toolset {toolset}{location}{remedy}"
 
 
 def describe_disabled_tool(tool_id: str) -> str:

@@ -4,6 +4,7 @@ Adapters do no I/O. To prevent option injection, untrusted values go after `--` 
 validated so that they cannot start with a hyphen.
 """
 
+import math
 from collections.abc import Callable, Mapping, Sequence
 from dataclasses import dataclass, field
 from typing import Final, Protocol, TypeAlias, cast
@@ -104,6 +105,10 @@ class ToolContext:
     """A private folder that starts empty and is removed when the process exits."""
     previous_records: tuple[RawRecord, ...] = ()
     """The records of the previous stage."""
+    proxy: str | None = None
+    """The URL of the SOCKS5 proxy that enforces the egress policy, if the adapter needs one."""
+    resolver: str | None = None
+    """The step's or else the system's DNS server as `address:port`. The programs default to public ones."""
 
 
 Stage: TypeAlias = Callable[[ToolJob, ToolOptions, ToolContext], tuple[Command, OutputReader]]
@@ -162,8 +167,12 @@ class Adapter:
     schema: Schema
     """The step options accepted in addition to the common ones."""
     execution: PerJob | PerBatch
-    silence_s: float
-    """Time without output after which the process is considered hung."""
+    silence_s: float = math.inf
+    """Time without output after which the process is considered hung. Only for programs that log progress."""
+    needs_proxy: bool = False
+    """Whether the program chooses what to connect to, and must therefore use `ToolContext.proxy`."""
+    public_domains_only: bool = False
+    """Whether jobs for addresses and internal networks end without starting the program."""
     needs_address: bool = True
     """Whether to resolve and check the host first. False for tools that only contact third parties."""
     needs_home: bool = False

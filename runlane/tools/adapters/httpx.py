@@ -1,6 +1,6 @@
 """Adapter for httpx, which probes many web services in one process.
 
-httpx resolves names itself, so only its deny list and the worker's firewall restrict its connections.
+Source: httpx 1.8, `runner/types.go`.
 """
 
 import re
@@ -20,12 +20,12 @@ from runlane.tools.adapters.adapter import (
 )
 from runlane.tools.adapters.options import HEADERS, ToolOptions, integer
 from runlane.tools.adapters.projectdiscovery import (
-    DENIED_NETWORKS,
     GO_ADDRESS_SPACE,
     header_files,
     integer_or_none,
     nested,
     program,
+    proxy_arguments,
     read_object,
     resolver_arguments,
     text_list,
@@ -56,9 +56,9 @@ def build_command(jobs: Sequence[ToolJob], options: ToolOptions, context: ToolCo
         *("-rate-limit", str(options.rate("rate", 150))),
         *("-timeout", str(options.integer("request_s", 10))),
         *config_args,
-        *("-retries", "1", "-deny", DENIED_NETWORKS),
-        *resolver_arguments(options),
-        *("-stats", "-stats-interval", "5"),
+        *("-retries", "1", "-no-fallback-scheme"),
+        *proxy_arguments(context),
+        *resolver_arguments(context),
     )
     return Command(argv, "".join(f"{_input_line(job)}\n" for job in jobs).encode(), files=files)
 
@@ -66,12 +66,21 @@ def build_command(jobs: Sequence[ToolJob], options: ToolOptions, context: ToolCo
 def parse_line(line: bytes) -> KeyedRecord | None:
     """Parse one response, or return None for a line that reports a failed request."""
     fields = read_object(line)
+    record = read_response(fields)
+    return None if record is None else KeyedRecord(fields.text("input", 4_096), record)
+
+
+def read_response(fields: Fields) -> RawRecord | None:
+    """Convert a result to an HTTP record, or return None if the request failed."""
     if fields.values.get("failed") is True:
         return None
+    # Older versions write field names with hyphens.
+    fields = Fields({name.replace("-", "_"): value for name, value in fields.values.items()})
+    technologies = text_list(fields, "tech") or text_list(fields, "technologies")
     url = fields.url("url")
     length = integer_or_none(fields, "content_length")
-    record: dict[str, object] = {
-        "url": url.origin,
+    return {
+        "url": str(url),
         "status": fields.integer("status_code", 100, 999),
         "title": text_or_none(fields, "title"),
         "server": text_or_none(fields, "webserver"),
@@ -79,19 +88,16 @@ def parse_line(line: bytes) -> KeyedRecord | None:
         "content_length": length if length is not None and length >= 0 else None,
         "headers": _headers(fields),
         "final_url": text_or_none(fields, "final_url"),
-        "technologies": [_technology(text) for text in text_list(fields, "tech")],
+        "technologies": [_technology(text) for text in technologies],
         "body_sha256": text_or_none(nested(fields, "hash"), "body_sha256"),
         "tls": _tls(fields),
         "response_ms": _milliseconds(text_or_none(fields, "time") or ""),
     }
-    return KeyedRecord(fields.text("input", 4_096), record)
 
 
-def conclude(job: ToolJob, _options: ToolOptions, records: Sequence[RawRecord]) -> ToolOutcome:
+def conclude(job: ToolJob, _options: ToolOptions, _records: Sequence[RawRecord]) -> ToolOutcome:
     """Summarize a job. A port that does not speak HTTP gives a valid empty result."""
-    return ToolOutcome(
-        complete=True, reachable=bool(records), coverage={"host": job.host, "port": require_port(job)}
-    )
+    return ToolOutcome(complete=True, reachable=True, coverage={"host": job.host, "port": require_port(job)})
 
 
 def _headers(fields: Fields) -> dict[str, str]:
@@ -150,7 +156,7 @@ ADAPTER: Final = Adapter(
         "request_s": integer(1, 60),
     },
     execution=PerBatch(build_command, _input_line, parse_line, conclude),
-    silence_s=120,
+    needs_proxy=True,
     needs_home=True,
     address_space_bytes=GO_ADDRESS_SPACE,
 )

@@ -3,6 +3,7 @@
 Sample: `{"request": {"endpoint": "http://a.example.com/x", "tag": "a"}, "response": {"status_code": 200}}`.
 """
 
+import re
 from collections.abc import Mapping, Sequence
 from typing import Final
 
@@ -17,19 +18,20 @@ from runlane.tools.adapters.adapter import (
     ToolOutcome,
     require_url,
 )
-from runlane.tools.adapters.options import HEADERS, ToolOptions, integer
+from runlane.tools.adapters.options import EXCLUDE_PATHS, HEADERS, ToolOptions, integer
 from runlane.tools.adapters.projectdiscovery import (
-    DENIED_NETWORKS,
     GO_ADDRESS_SPACE,
     header_files,
     integer_or_none,
     job_origin,
     nested,
     program,
+    proxy_arguments,
     read_object,
     resolver_arguments,
     text_or_none,
 )
+from runlane.tools.paths import UNSAFE_URL_PATTERN, exclusion_pattern
 from runlane.tools.records import Fields
 
 _SOURCES: Final[Mapping[str, str]] = {
@@ -39,12 +41,16 @@ _SOURCES: Final[Mapping[str, str]] = {
     "robotstxt": "robots",
     "sitemapxml": "sitemap",
 }
-"""Record sources by katana's tag. Any other tag is a link."""
+"""Record sources by katana's tag, or by its attribute for the tag `file`. Anything else is a link."""
 
 
 def build_command(jobs: Sequence[ToolJob], options: ToolOptions, context: ToolContext) -> Command:
-    """Build the command, with one URL per line on standard input. The crawl stays on the given hosts."""
+    """Build the command, with one URL per line on standard input. The crawl stays on the given services."""
     config_args, files = header_files(options, "headers", context)
+    # The patterns go in files, because katana splits arguments at commas.
+    scope = (f"(?i)^{re.escape(job_origin(job).removesuffix('/'))}([/?#]|$)" for job in jobs)
+    excluded = (UNSAFE_URL_PATTERN, *map(exclusion_pattern, options.words("exclude_paths")))
+    files |= {"scope.txt": "\n".join(scope).encode(), "exclude.txt": "\n".join(excluded).encode()}
     argv = (
         *("katana", "-jsonl", "-silent", "-no-color", "-disable-update-check", "-omit-raw", "-omit-body"),
         *("-field-scope", "fqdn", "-disable-redirects", "-known-files", "all"),
@@ -54,8 +60,9 @@ def build_command(jobs: Sequence[ToolJob], options: ToolOptions, context: ToolCo
         *("-rate-limit", str(options.rate("rate", 50))),
         *("-timeout", str(options.integer("request_s", 10))),
         *config_args,
-        *("-exclude", DENIED_NETWORKS),
-        *resolver_arguments(options),
+        *("-crawl-scope", f"{context.folder}/scope.txt", "-crawl-out-scope", f"{context.folder}/exclude.txt"),
+        *proxy_arguments(context),
+        *resolver_arguments(context),
     )
     return Command(argv, "".join(f"{require_url(job)}\n" for job in jobs).encode(), files=files)
 
@@ -92,20 +99,22 @@ def _content_type(headers: Fields) -> str | None:
 def _source(request: Fields) -> str:
     if not text_or_none(request, "source"):
         return "start"
-    return _SOURCES.get(text_or_none(request, "tag") or "", "link")
+    field = "attribute" if text_or_none(request, "tag") == "file" else "tag"
+    return _SOURCES.get(text_or_none(request, field) or "", "link")
 
 
 ADAPTER: Final = Adapter(
     programs=(program("katana"),),
     schema={
         "headers": HEADERS,
+        "exclude_paths": EXCLUDE_PATHS,
         "depth": integer(1, 10),
         "crawl_s": integer(1, 600),
         "rate": integer(1, 1_000),
         "request_s": integer(1, 60),
     },
     execution=PerBatch(build_command, job_origin, parse_line, conclude),
-    silence_s=150,
+    needs_proxy=True,
     needs_home=True,
     address_space_bytes=GO_ADDRESS_SPACE,
 )

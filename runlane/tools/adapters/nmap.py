@@ -1,13 +1,11 @@
 """Adapter for nmap, which scans the ports of one address and writes XML.
 
-The XML is parsed incrementally, so an interrupted scan keeps its records. It includes text from scanned
-hosts, so entity declarations are rejected, sizes are limited and malformed elements are skipped individually.
+The XML is parsed incrementally, so an interrupted scan keeps its records.
 """
 
-from collections.abc import Mapping, Sequence
-from dataclasses import dataclass
+from collections.abc import Sequence
 from typing import Final
-from xml.parsers import expat
+from xml.etree.ElementTree import Element
 
 from runlane.tools.adapters.adapter import (
     Adapter,
@@ -22,15 +20,17 @@ from runlane.tools.adapters.adapter import (
     ToolOutcome,
     require_address,
 )
+from runlane.tools.adapters.nmap_xml import ElementParser, attribute, read_address, read_port
 from runlane.tools.adapters.options import FLAG, PORTS, ToolOptions, integer
-from runlane.tools.addresses import parse_address
-from runlane.tools.hosts import normalize_host
-from runlane.tools.portlists import PROTOCOLS, format_ports
+from runlane.tools.outcomes import JobReason, add_rejection
+from runlane.tools.portlists import MAX_PORT, PRINTER_PORTS, format_ports
 from runlane.tools.records import MalformedRecord
 from runlane.tools.workloads import NMAP_HOST_S, NMAP_RETRIES
 
-MAX_DEPTH: Final = 32
-"""Maximum element nesting. nmap's own output has nine levels."""
+_BANNER_ARGUMENTS: Final = (
+    f"banner.timeout=2s,banner.ports='1-{PRINTER_PORTS.start - 1},{PRINTER_PORTS.stop}-{MAX_PORT}'"
+)
+"""The script tries TLS on silent ports, which a printer would print. Version detection already skips them."""
 
 
 def scan(job: ToolJob, options: ToolOptions, _context: ToolContext) -> tuple[Command, OutputReader]:
@@ -45,7 +45,7 @@ def scan(job: ToolJob, options: ToolOptions, _context: ToolContext) -> tuple[Com
         *("--stats-every", "5s", f"-T{options.integer('timing', 4)}"),
         *("--max-retries", str(options.integer("retries", NMAP_RETRIES))),
         *("--host-timeout", f"{options.integer('host_s', NMAP_HOST_S)}s"),
-        *(("--script", "banner", "--script-args", "banner.timeout=2s") if banners else ()),
+        *(("--script", "banner", "--script-args", _BANNER_ARGUMENTS) if banners else ()),
         *(("-sV", "--version-light") if services else ()),
         *(("--max-rate", str(options.rate_per_s)) if options.rate_per_s else ()),
         *(("-6",) if ":" in address else ()),
@@ -55,32 +55,16 @@ def scan(job: ToolJob, options: ToolOptions, _context: ToolContext) -> tuple[Com
     return Command(argv), NmapXmlReader(address, ports)
 
 
-@dataclass(slots=True)
-class _Port:
-    number: str
-    protocol: str
-    is_open: bool = False
-    banner: str | None = None
-    is_tls: bool | None = None
-
-
 class NmapXmlReader:
     """An incremental parser for the XML output of one scan."""
 
     def __init__(self, address: str, ports: str) -> None:
         self._address = address
         self._ports = ports
-        self._parser = expat.ParserCreate()
-        self._parser.StartElementHandler = self._start
-        self._parser.EndElementHandler = self._end
-        self._parser.EntityDeclHandler = self._refuse_entity
-        self._depth = 0
-        self._host: str | None = None
-        self._port: _Port | None = None
+        self._parser: ElementParser | None = ElementParser(self._on_element)
         self._records: list[RawRecord] = []
-        self._is_reachable = False
         self._errors: list[str] = []
-        self._is_broken = False
+        self._is_reachable = False
         self._is_finished = False
         self._has_timed_out = False
 
@@ -90,12 +74,12 @@ class NmapXmlReader:
         Raises:
             MalformedRecord: A port is invalid, or the XML is malformed and the rest will be ignored.
         """
-        if not self._is_broken:
+        if self._parser is not None:
             try:
-                self._parser.Parse(line + b"\n")
-            except expat.ExpatError as error:
-                self._is_broken = True
-                self._errors.append(f"The XML is malformed: {expat.ErrorString(error.code)}.")
+                self._parser.feed(line + b"\n")
+            except MalformedRecord as error:
+                self._parser = None
+                self._errors.append(error.reason)
         records, self._records = self._records, []
         if self._errors and not records:
             raise MalformedRecord(self._errors.pop(0))
@@ -107,75 +91,37 @@ class NmapXmlReader:
             return ToolOutcome(failure=f"nmap exited with code {result.code}.")
         if not self._is_finished:
             return ToolOutcome(failure="The XML output is truncated.")
-        coverage = {"ports": self._ports, "protocol": "tcp", "address": self._address}
-        errors = " ".join(self._errors) or None
+        rejected: dict[str, int] = {}
+        for error in self._errors:
+            add_rejection(rejected, error)
+        is_complete = not self._has_timed_out and not rejected
         return ToolOutcome(
-            complete=not self._has_timed_out and errors is None,
+            complete=is_complete,
             reachable=self._is_reachable,
-            coverage=coverage,
-            note="The host timed out. Raise the option 'host_s'." if self._has_timed_out else errors,
+            coverage={"ports": self._ports, "protocol": "tcp", "address": self._address},
+            note="The host timed out. Raise the option 'host_s'." if self._has_timed_out else None,
+            reason=None if is_complete else JobReason.INCOMPLETE,
+            rejected=rejected,
         )
 
-    def _refuse_entity(self, *_: object) -> None:
-        self._is_broken = True
-        raise MalformedRecord("The XML declares entities, which are not allowed.")
-
-    def _start(self, name: str, attributes: Mapping[str, str]) -> None:
-        self._depth += 1
-        if self._depth > MAX_DEPTH:
-            self._is_broken = True
-            raise MalformedRecord(f"The XML is nested more than {MAX_DEPTH} levels deep.")
-        match name:
+    def _on_element(self, element: Element, ancestors: Sequence[Element]) -> None:
+        match element.tag:
             case "host":
-                self._host = None
-                self._has_timed_out |= attributes.get("timedout") == "true"
-            case "address" if attributes.get("addrtype") in {"ipv4", "ipv6"}:
-                self._host = attributes.get("addr")
-            case "port":
-                self._port = _Port(attributes.get("portid", ""), attributes.get("protocol", ""))
+                self._has_timed_out |= element.get("timedout") == "true"
             case "finished":
-                self._is_finished = attributes.get("exit", "success") == "success"
-            case _ if self._port is not None:
-                _update_port(self._port, name, attributes)
+                self._is_finished = element.get("exit", "success") == "success"
+            case "state" | "extraports":  # A refused connection also shows that the host is up.
+                self._is_reachable |= element.get("state") in {"open", "closed"}
+            case "port" if len(ancestors) > 1 and attribute(element, "state", "state") == "open":
+                try:
+                    self._records.append(self._read_port(element, ancestors[1]))
+                except MalformedRecord as error:
+                    self._errors.append(error.reason)
 
-    def _end(self, name: str) -> None:
-        self._depth -= 1
-        if name != "port" or self._port is None:
-            return
-        port, self._port = self._port, None
-        if not port.is_open:
-            return
-        try:
-            self._records.append(self._record(port))
-            self._is_reachable = True
-        except MalformedRecord as error:
-            self._errors.append(error.reason)
-
-    def _record(self, port: _Port) -> RawRecord:
-        if self._host is None or parse_address(self._host) is None:
-            raise MalformedRecord("A port was reported without a host address.")
-        if normalize_host(self._host) != self._address:
-            raise MalformedRecord(f"A port was reported for {self._host} instead of {self._address}.")
-        is_number = port.number.isascii() and port.number.isdigit() and len(port.number) <= 5
-        if not is_number or port.protocol not in PROTOCOLS:
-            raise MalformedRecord(f"Port {port.number:.20}/{port.protocol:.20} is not a TCP or UDP port.")
-        return {
-            "port": int(port.number),
-            "protocol": port.protocol,
-            "address": self._address,
-            "banner": port.banner,
-            "tls": port.is_tls,
-        }
-
-
-def _update_port(port: _Port, element: str, attributes: Mapping[str, str]) -> None:
-    match element:
-        case "state":
-            port.is_open = attributes.get("state") == "open"
-        case "script" if attributes.get("id") == "banner":
-            port.banner = attributes.get("output", "").strip() or None
-        case "service" if attributes.get("method") == "probed":
-            port.is_tls = attributes.get("tunnel") == "ssl"
+    def _read_port(self, port: Element, host: Element) -> RawRecord:
+        if (address := read_address(host)) != self._address:
+            raise MalformedRecord(f"A port was reported for {address} instead of {self._address}.")
+        return read_port(port, address)
 
 
 ADAPTER: Final = Adapter(

@@ -5,15 +5,11 @@ from typing import Final
 
 from runlane.tools.adapters.adapter import GIB, Program, ToolContext, ToolJob, require_url
 from runlane.tools.adapters.options import ToolOptions
-from runlane.tools.addresses import METADATA
 from runlane.tools.records import Fields, MalformedRecord
 from runlane.tools.urls import parse_url
 
 GO_ADDRESS_SPACE: Final = 16 * GIB
 """The Go runtime reserves far more virtual memory than it uses."""
-
-DENIED_NETWORKS: Final = ",".join(str(network) for network in METADATA)
-"""Cloud metadata networks, as a deny list argument."""
 
 _CONFIG: Final = "config.yaml"
 
@@ -40,8 +36,12 @@ def header_files(
     return ("-config", f"{context.folder}/{_CONFIG}"), {_CONFIG: json.dumps({flag: lines}).encode()}
 
 
-def resolver_arguments(options: ToolOptions) -> tuple[str, ...]:
-    return () if options.resolver is None else ("-resolvers", options.resolver)
+def proxy_arguments(context: ToolContext) -> tuple[str, ...]:
+    return ("-proxy", context.proxy) if context.proxy else ()
+
+
+def resolver_arguments(context: ToolContext, flag: str = "-resolvers") -> tuple[str, ...]:
+    return (flag, context.resolver) if context.resolver else ()
 
 
 def read_object(line: bytes) -> Fields:
@@ -59,10 +59,9 @@ def nested(fields: Fields, name: str) -> Fields:
     return Fields(value if isinstance(value, dict) else {})
 
 
-def text_or_none(fields: Fields, name: str) -> str | None:
-    """Return a non-empty string, or None for any other value."""
-    value = fields.values.get(name)
-    return value if isinstance(value, str) and value else None
+def text_or_none(fields: Fields, *names: str) -> str | None:
+    """Return the first of the fields that is a non-empty string."""
+    return next((value for value in map(fields.values.get, names) if isinstance(value, str) and value), None)
 
 
 def text_list(fields: Fields, name: str) -> list[str]:

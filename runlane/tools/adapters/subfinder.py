@@ -1,11 +1,14 @@
 """Adapter that finds subdomains in third-party sources with subfinder and keeps those that dnsx resolves."""
 
-from collections.abc import Sequence
-from typing import Final
+import secrets
+import string
+from collections import defaultdict
+from collections.abc import Mapping, Sequence
+from ipaddress import ip_network
+from typing import Final, TypeAlias
 
 from runlane.tools.adapters.adapter import (
     Adapter,
-    BadTarget,
     Command,
     OutputReader,
     PerJob,
@@ -16,22 +19,31 @@ from runlane.tools.adapters.adapter import (
     ToolOutcome,
 )
 from runlane.tools.adapters.options import PROVIDER_KEYS, ToolOptions, integer, provider_file, word_list
-from runlane.tools.adapters.projectdiscovery import GO_ADDRESS_SPACE, program, read_object, text_list
+from runlane.tools.adapters.projectdiscovery import (
+    GO_ADDRESS_SPACE,
+    program,
+    read_object,
+    resolver_arguments,
+    text_list,
+    text_or_none,
+)
+from runlane.tools.addresses import parse_address
+from runlane.tools.exclusions import parse_denied
 from runlane.tools.hosts import is_under
+from runlane.tools.outcomes import JobReason, add_rejection
 from runlane.tools.records import RECORD_TYPES, Fields, MalformedRecord
 
 _MAX_NAMES: Final = 100_000
+_MAX_WILDCARD_PARENTS: Final = 500
+_SAMPLE_ALPHABETS: Final = (string.ascii_lowercase, string.digits + "abcdef") * 3
+"""One random label per alphabet is resolved under each parent. Some wildcards only match letters."""
 _KEYS_FILE: Final = "providers.yaml"
+
+_Records: TypeAlias = Mapping[str, Sequence[str]]
 
 
 def find_names(job: ToolJob, options: ToolOptions, context: ToolContext) -> tuple[Command, OutputReader]:
-    """Build the subfinder command, with the domain on standard input and API keys in a private file.
-
-    Raises:
-        BadTarget: The worker is bound to an internal network, whose names must not leak to third parties.
-    """
-    if options.is_bound:
-        raise BadTarget("subfinder would send internal names to third parties. Use dnsprobe instead.")
+    """Build the subfinder command, with the domain on standard input and API keys in a private file."""
     sources = options.words("sources")
     keys = provider_file(options.values.get("providers"))
     argv = (
@@ -46,15 +58,29 @@ def find_names(job: ToolJob, options: ToolOptions, context: ToolContext) -> tupl
 
 
 def resolve_names(job: ToolJob, options: ToolOptions, context: ToolContext) -> tuple[Command, OutputReader]:
-    """Build the dnsx command that resolves the domain and every name found under it."""
-    names = sorted({job.host, *(str(record["name"]) for record in context.previous_records)})[:_MAX_NAMES]
+    """Build the dnsx command that resolves the found and known names, and random ones to detect wildcards."""
+    found = dict.fromkeys((job.host, *job.known_names, *(str(r["name"]) for r in context.previous_records)))
+    denied = parse_denied(options.deny)
+    allowed = [name for name in found if not denied.has_name(name)]
+    names = sorted(allowed[:_MAX_NAMES])
+    parents = sorted({_parent(name) for name in names if name != job.host}, key=len)
+    samples = frozenset(
+        f"{''.join(secrets.choice(alphabet) for _ in range(12))}.{parent}"
+        for parent in parents[:_MAX_WILDCARD_PARENTS]
+        for alphabet in _SAMPLE_ALPHABETS
+    )
+    rejected = {
+        "The name is excluded from scanning.": len(found) - len(allowed),
+        f"The domain has more than {_MAX_NAMES} names.": len(allowed) - len(names),
+    }
     argv = (
-        *("dnsx", "-json", "-silent", "-disable-update-check", "-omit-raw"),
+        *("dnsx", "-json", "-silent", "-disable-update-check"),
         *("-a", "-aaaa", "-cname", "-mx", "-ns", "-txt", "-soa"),
         *("-rate-limit", str(options.rate("rate", 200))),
-        *(("-resolver", options.resolver) if options.resolver is not None else ()),
+        *resolver_arguments(context, "-resolver"),
     )
-    return Command(argv, "".join(f"{name}\n" for name in names).encode()), _DnsxReader(job.host)
+    stdin = "".join(f"{name}\n" for name in (*names, *samples)).encode()
+    return Command(argv, stdin), _DnsxReader(job, names, samples, rejected)
 
 
 class _SubfinderReader:
@@ -72,22 +98,83 @@ class _SubfinderReader:
 
 
 class _DnsxReader:
-    def __init__(self, zone: str) -> None:
-        self._zone = zone
+    """A reader that holds back the names until the wildcard samples have been resolved too."""
+
+    def __init__(
+        self, job: ToolJob, names: Sequence[str], samples: frozenset[str], rejected: Mapping[str, int]
+    ) -> None:
+        self._zone = job.host
+        self._known = frozenset(job.known_names)
+        self._samples = samples
+        self._rejected = {reason: count for reason, count in rejected.items() if count}
+        self._answers: dict[str, _Records | None] = dict.fromkeys(names)
+        self._missing: set[str] = set()
+        self._wildcards: dict[str, set[frozenset[str]]] = defaultdict(set)
 
     def feed(self, line: bytes) -> Sequence[RawRecord]:
         fields = read_object(line)
-        records = {kind: _values(fields, kind.lower()) for kind in RECORD_TYPES}
-        present = {kind: values for kind, values in records.items() if values}
-        return [{"name": _name(fields, self._zone), "records": present}] if present else []
+        name, status = _name(fields, self._zone), text_or_none(fields, "status_code") or "NOERROR"
+        records = _read_records(fields, name)
+        if status == "NXDOMAIN":  # For an alias, the status describes its target.
+            records = {kind: values for kind, values in records.items() if kind == "CNAME"}
+            self._missing.add(name)
+        if name in self._samples:
+            if destination := _destination(records):
+                self._wildcards[_parent(name)].add(destination)
+        elif records or status in {"NOERROR", "NXDOMAIN"}:
+            self._answers[name] = records
+        return []
 
     def conclude(self, result: ProcessResult) -> ToolOutcome:
         if result.code:
             return ToolOutcome(failure=f"dnsx exited with code {result.code}.")
-        # Third parties do not know every name, so the method "passive" never closes assets.
+        found: list[RawRecord] = []
+        represented: set[str] = set()
+        # One name per wildcard is kept so that its server gets scanned, preferably the same one each time.
+        for name in sorted(self._answers, key=lambda name: (name not in self._known, len(name), name)):
+            records = self._answers[name]
+            if records is None:
+                add_rejection(self._rejected, "The DNS lookup failed.")
+            elif not records and name in self._missing and name in self._known:
+                found.append({"name": name, "absent": True})
+            elif not records:
+                add_rejection(self._rejected, "The name has no DNS records.")
+            elif (is_wildcard := self._is_wildcard(name, records)) and _parent(name) in represented:
+                add_rejection(self._rejected, "The name resolves like a wildcard.")
+            else:
+                represented.update([_parent(name)] if is_wildcard else [])
+                found.append({"name": name, "records": records})
+        failed = sum(records is None for records in self._answers.values())
+        # Third parties do not know every name, so the method "passive" never closes unreported assets.
         return ToolOutcome(
-            complete=True, reachable=True, coverage={"zone": self._zone, "method": ["passive"]}
+            complete=True,
+            reachable=True,
+            coverage={"zone": self._zone, "method": ["passive"]},
+            records=tuple(found),
+            reason=JobReason.INCOMPLETE if failed else None,
+            note=f"The DNS lookup of {failed} names failed." if failed else None,
+            rejected=self._rejected,
         )
+
+    def _is_wildcard(self, name: str, records: _Records) -> bool:
+        samples, destination = self._wildcards[_parent(name)], _destination(records)
+        if len(samples) < 2 or not destination:
+            return destination in samples
+        # A few samples do not reveal all addresses of a rotating wildcard, so their subnets are compared.
+        return set(map(_subnet, destination)) <= {_subnet(value) for sample in samples for value in sample}
+
+
+def _parent(name: str) -> str:
+    return name.partition(".")[2]
+
+
+def _destination(records: _Records) -> frozenset[str]:
+    return frozenset(records.get("CNAME") or (*records.get("A", ()), *records.get("AAAA", ())))
+
+
+def _subnet(value: str) -> str:
+    address = parse_address(value)
+    return str(ip_network((address, 24 if address.version == 4 else 64), strict=False)) if address else value
 
 
 def _name(fields: Fields, zone: str) -> str:
@@ -97,16 +184,21 @@ def _name(fields: Fields, zone: str) -> str:
     return name
 
 
-def _values(fields: Fields, name: str) -> list[str]:
-    value = fields.values.get(name)
-    if isinstance(value, list) and any(isinstance(item, dict) for item in value):
-        return [_start_of_authority(Fields(item)) for item in value if isinstance(item, dict)]
-    return text_list(fields, name)
+def _read_records(fields: Fields, name: str) -> _Records:
+    """Return the name's own records and the addresses of its CNAME chain.
 
-
-def _start_of_authority(fields: Fields) -> str:
-    names = ("ns", "mailbox", "serial", "refresh", "retry", "expire", "minttl")
-    return " ".join(str(fields.values.get(name, "")) for name in names).strip()
+    dnsx mixes the authority and additional sections into its fields. Only `all` gives each record's owner.
+    """
+    lines = (text.split(None, 4) for text in text_list(fields, "all"))
+    rows = [(row[0].lower().removesuffix("."), row[3], row[4]) for row in lines if len(row) == 5]
+    if not rows:
+        return {kind: found for kind in ("A", "AAAA", "CNAME") if (found := text_list(fields, kind.lower()))}
+    aliases = {value.lower().removesuffix(".") for _, kind, value in rows if kind == "CNAME"}
+    records: dict[str, set[str]] = defaultdict(set)
+    for owner, kind, value in rows:
+        if (owner == name and kind in RECORD_TYPES) or (owner in aliases and kind in {"A", "AAAA"}):
+            records[kind].add(value)
+    return {kind: sorted(values) for kind, values in records.items()}
 
 
 ADAPTER: Final = Adapter(
@@ -119,7 +211,7 @@ ADAPTER: Final = Adapter(
         "rate": integer(1, 10_000),
     },
     execution=PerJob((find_names, resolve_names)),
-    silence_s=600,
+    public_domains_only=True,
     needs_address=False,
     needs_home=True,
     address_space_bytes=GO_ADDRESS_SPACE,

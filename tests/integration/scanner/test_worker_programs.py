@@ -5,7 +5,7 @@ Small scripts imitate programs that may not be installed. The lab tests run the 
 
 import asyncio
 import os
-import sys
+import shutil
 from collections.abc import AsyncIterator
 from contextlib import asynccontextmanager
 from dataclasses import replace
@@ -14,38 +14,20 @@ from uuid import UUID
 
 import pytest
 
-from runlane.registry.definitions.model import parse_definition
+from runlane.registry.definitions.model import BUILTIN, Definition, parse_definition
 from runlane.registry.runs.start import StartRun, start_run
 from runlane.scanner.children import Launcher
 from runlane.scanner.enrollment import JoinFailed
 from runlane.scanner.tool_detection import detect_tools
 from runlane.scanner.worker import run_scan_worker
 from tests.support.factories import insert_target
-from tests.support.scanner.probe_servers import serve_dns
+from tests.support.scanner.fake_projectdiscovery import install
+from tests.support.scanner.probe_servers import Reply, serve_dns, serve_http
 from tests.support.scanner.worker_harness import WorkerHarness
 from tests.support.waiting import until
 
 pytestmark = [pytest.mark.integration, pytest.mark.slow]
 
-PROGRAM = """#!{python}
-import json, sys
-if "-version" in sys.argv:
-    sys.stderr.write({banner!r})
-    sys.exit(0)
-for line in sys.stdin:
-    print(json.dumps({{"ip": line.strip(), "port": 8080, "protocol": "tcp"}}))
-print('{{"ip": "127.0.0.')
-"""
-INFO = "[\x1b[34mINF\x1b[0m]"
-BANNERS = {
-    "subfinder": f"{INFO} Current Version: v9.8.7\n",
-    "dnsx": f"{INFO} Current Version: 9.8.7\n",
-    "naabu": f"{INFO} Current Version: 9.8.7\n",
-    "httpx": f"{INFO} Current Version: v9.8.7\n",
-    "nuclei": f"{INFO} Nuclei Engine Version: v9.8.7\n{INFO} Nuclei Config Directory: /home/scan\n",
-    "katana": f"{INFO} Current version: v9.8.7\n",
-}
-"""The output of `-version`, in the format of each real program."""
 SLOTS = dict.fromkeys(("subfinder", "naabu", "httpx", "nuclei", "katana"), 2)
 
 
@@ -53,10 +35,7 @@ SLOTS = dict.fromkeys(("subfinder", "naabu", "httpx", "nuclei", "katana"), 2)
 def programs(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> Path:
     """Put fake ProjectDiscovery programs first on PATH."""
     folder = tmp_path / "bin"
-    folder.mkdir()
-    for name, banner in BANNERS.items():
-        (folder / name).write_text(PROGRAM.format(python=sys.executable, banner=banner))
-        (folder / name).chmod(0o755)
+    install(folder)
     monkeypatch.setenv("PATH", f"{folder}{os.pathsep}{os.environ['PATH']}")
     return folder
 
@@ -74,10 +53,10 @@ async def worker_with(full_deployment: WorkerHarness, **toolsets: int) -> AsyncI
         await worker
 
 
-async def scan_ports(full_deployment: WorkerHarness, *addresses: str) -> UUID:
+async def scan_ports(full_deployment: WorkerHarness, ports: list[int], *addresses: str) -> UUID:
     """Start a naabu run on the given addresses."""
     definition = parse_definition(
-        {"name": "t", "jobs": {"only": {"run": "naabu", "config": {"ports": "8080"}}}}
+        {"name": "t", "jobs": {"only": {"run": "naabu", "config": {"ports": ports}}}}
     )
     async with full_deployment.pool.acquire() as conn, conn.transaction():
         targets = [
@@ -91,18 +70,70 @@ async def scan_ports(full_deployment: WorkerHarness, *addresses: str) -> UUID:
 async def test_external_program_results_reach_inventory(
     full_deployment: WorkerHarness, programs: Path
 ) -> None:
-    async with worker_with(full_deployment, probe=1, naabu=1):
-        run_id = await scan_ports(full_deployment, "127.0.0.5", "127.0.0.6")
+    with (programs / "naabu").open("a") as script:
+        script.write("""print('{"ip": "127.0.0.')""")
+    async with (
+        serve_http(lambda _: Reply(), host="127.0.0.5") as one,
+        serve_http(lambda _: Reply(), host="127.0.0.6") as other,
+        worker_with(full_deployment, probe=1, naabu=1),
+    ):
+        run_id = await scan_ports(full_deployment, [one.port, other.port], "127.0.0.5", "127.0.0.6")
 
         assert await full_deployment.wait_for_run(run_id) == "completed"
 
     ports = await full_deployment.pool.fetch("SELECT host(address) AS at, port FROM ports ORDER BY address")
-    assert [tuple(row) for row in ports] == [("127.0.0.5", 8080), ("127.0.0.6", 8080)]
+    assert [tuple(row) for row in ports] == [("127.0.0.5", one.port), ("127.0.0.6", other.port)]
     attempts = await full_deployment.pool.fetch(
         "SELECT argv[1] AS program, tool_version, is_complete, summary ->> 'note' FROM job_attempts"
     )
     unreadable = "1 part(s) of the output could not be read: An output line is not valid JSON."
     assert {tuple(row) for row in attempts} == {("naabu", "9.8.7", False, unreadable)}
+
+
+@pytest.mark.skipif(shutil.which("nmap") is None, reason="nmap is not installed")
+async def test_external_tools_definition_finds_and_resolves_findings(
+    full_deployment: WorkerHarness, programs: Path
+) -> None:
+    pool, workspace_id = full_deployment.pool, full_deployment.workspace_id
+    async with pool.acquire() as conn:
+        target_id = await insert_target(conn, workspace_id, "domain", "lab.test")
+
+    async def scan(definition: Definition) -> dict[str, str]:
+        async with pool.acquire() as conn, conn.transaction():
+            started = await start_run(conn, StartRun(workspace_id, definition, [target_id], "test"))
+            await conn.execute("UPDATE commands SET due_at = clock_timestamp()")
+        assert await full_deployment.wait_for_run(started.run_id) == "completed"
+        assert (await full_deployment.statuses(started.run_id)).keys() == {"completed"}
+        rows = await pool.fetch("SELECT check_id, status FROM vulnerabilities WHERE tool_id = 'nuclei'")
+        return {row["check_id"]: row["status"] for row in rows}
+
+    found = Reply(headers={"Server": "nginx/1.24.0"})
+    replies: dict[str, Reply | bytes] = {}
+    zone = {"lab.test": {"TXT": ["x"]}, "obscure.lab.test": {"A": ["127.0.0.5", "127.0.0.6"]}}
+    async with (
+        serve_dns(zone) as dns,
+        serve_http(lambda request: replies.get(request.target, found.wire()), host="127.0.0.6") as web,
+        worker_with(full_deployment, probe=1, nmap=1, **SLOTS),
+    ):
+        templates = [{"id": name, "type": "http", "path": f"/{name}"} for name in ("fixed", "kept", "flaky")]
+        tls = {"id": "tls", "type": "ssl", "port": web.port}
+        install(programs, labels=["obscure"], templates=[*templates, tls])
+        options = {"resolver": dns.address, "wordlist": ["www"], "ports": [web.port], "banners": False}
+        definition = BUILTIN["external_tools"].with_config({"*": options})
+        before = await scan(definition)
+
+        replies |= {"/fixed": Reply(status=404), "/flaky": b""}
+        install(programs, templates=[*templates, tls | {"port": 9100}])  # The proxy now blocks it.
+        after = [await scan(definition.with_steps({"findings"})) for _ in range(2)]
+
+    assert before == dict.fromkeys(("fixed", "kept", "flaky", "tls"), "open")
+    assert after == [before, before | {"fixed": "resolved"}]
+    (service,) = await pool.fetch(
+        "SELECT host(address), product, version, cpe[1], status FROM asset_services"
+    )
+    assert tuple(service)[:3] == ("127.0.0.6", "nginx", "1.24.0")
+    assert (service["cpe"].endswith(":nginx:1.24.0"), service["status"]) == (True, 200)
+    assert await pool.fetchval("SELECT count(*) FROM urls") == 1
 
 
 async def test_worker_reports_detected_tools_and_versions(

@@ -88,6 +88,12 @@ def make_batch(
     jobs = tuple(ClaimedJob(name, 1, {"host": f"{name}.test", "kind": "host"}) for name in names)
     tool = replace(TOOLS["nmap"], parallelism=parallelism)
     spec = BatchSpec(tool, jobs, options or {}, f"test/{uuid4()}", ScanLimits(**limits))
+    return create_batch(host, adapter, spec, on_finished)
+
+
+def create_batch(
+    host: ProgramHost, adapter: Adapter, spec: BatchSpec, on_finished: Callable[[], None] = lambda: None
+) -> PerJobBatch | SharedProcessBatch:
     match adapter.execution:
         case PerJob() as mode:
             runner = ProgramRunner(host, adapter, spec.mark, spec.limits.batch_output_bytes)

@@ -13,10 +13,10 @@ from runlane.registry.definitions.model import parse_definition
 from runlane.registry.lifecycle.states import Outcome
 from runlane.scanner.address_pinning import EarlyOutcome, pin_address
 from runlane.tools import TOOLS, ProcessMode
-from runlane.tools.adapters import ADAPTERS, config_errors
+from runlane.tools.adapters import ADAPTERS, config_errors, naabu
 from runlane.tools.adapters.adapter import BadTarget, PerJob, ToolJob, read_job
 from runlane.tools.adapters.options import PORTS, BadOption, read_options, schema_errors
-from tests.support.scanner.program_jobs import APP_JOB, IPV6_JOB, first_command
+from tests.support.scanner.program_jobs import APP_JOB, IPV6_JOB, TOOL_CONTEXT, first_command
 
 
 def test_every_external_tool_has_an_adapter_for_its_process_mode() -> None:
@@ -174,11 +174,27 @@ async def test_excluded_target_starts_no_program(deny: dict[str, list[str]]) -> 
     assert refused.outcome is (Outcome.FATAL if deny == {"target": ["?"]} else Outcome.SKIPPED)
 
 
-def test_subfinder_refuses_internal_networks() -> None:
+async def test_subfinder_refuses_internal_networks() -> None:
     bound = read_options(ADAPTERS["subfinder"].schema, {"allow": ["10.0.0.0/8"], "bound": True})
 
-    with pytest.raises(BadTarget, match="internal names"):
-        first_command("subfinder", APP_JOB, bound)
+    refused = await pin_address(ClaimedJob("job", 1, {"host": "corp.test"}), ADAPTERS["subfinder"], bound)
+
+    assert refused == EarlyOutcome(Outcome.SKIPPED, "The tool would send internal names to third parties.")
+
+
+@pytest.mark.parametrize("name", ["naabu", "httpx", "katana", "subfinder"])
+def test_program_without_progress_output_may_stay_silent(name: str) -> None:
+    assert ADAPTERS[name].silence_s > TOOLS[name].timeout_s * TOOLS[name].large_max_batch
+
+
+@pytest.mark.parametrize("hosts", [1, 10])
+def test_naabu_rate_lets_a_batch_scan_all_ports_in_time(hosts: int) -> None:
+    jobs = [ToolJob("job", "a.test", f"192.0.2.{number}") for number in range(hosts)]
+
+    argv = naabu.build_command(jobs, read_options({"ports": PORTS}, {"ports": "1-65535"}), TOOL_CONTEXT).argv
+
+    rate = int(argv[argv.index("-rate") + 1])
+    assert hosts * 65_535 * 2 / TOOLS["naabu"].timeout_s < rate <= hosts * 1_000
 
 
 def test_invalid_screenshot_options_are_rejected() -> None:

@@ -3,6 +3,8 @@
 import base64
 import json
 import struct
+from collections.abc import Sequence
+from itertools import cycle
 from typing import Any
 
 import pytest
@@ -11,10 +13,11 @@ from hypothesis import strategies as st
 
 from runlane.tools import Category, parse_records, records
 from runlane.tools.adapters import chromium, httpx, katana, naabu, nuclei, subfinder
-from runlane.tools.adapters.adapter import KeyedRecord, ToolContext, ToolJob
+from runlane.tools.adapters.adapter import KeyedRecord, ProcessResult, ToolContext, ToolJob
 from runlane.tools.adapters.options import ToolOptions
+from runlane.tools.adapters.projectdiscovery import read_object
 from runlane.tools.records import MalformedRecord
-from tests.support.scanner.program_jobs import TOOL_CONTEXT, is_readable
+from tests.support.scanner.program_jobs import APP_JOB, TOOL_CONTEXT, is_readable
 
 PNG = b"\x89PNG\r\n\x1a\n" + struct.pack(">I4sII", 13, b"IHDR", 1280, 800) + b"\x08\x06\x00\x00\x00"
 
@@ -24,14 +27,18 @@ def require(value: KeyedRecord | None) -> KeyedRecord:
     return value
 
 
+def parse_nuclei(line: bytes) -> KeyedRecord | None:
+    record = nuclei.read_finding(read_object(line))
+    return KeyedRecord("", record) if record else None
+
+
 def test_naabu_line_is_parsed() -> None:
     line = b'{"host":"app.lab.test","ip":"127.7.0.11","timestamp":"t","port":443,"protocol":"tcp","tls":true}'
 
     read = naabu.parse_line(line)
 
-    assert read == KeyedRecord(
-        "127.7.0.11", {"port": 443, "protocol": "tcp", "address": "127.7.0.11", "banner": None, "tls": True}
-    )
+    assert read.key == "127.7.0.11"
+    assert records.parse_port_record(read.record) == records.PortRecord(443, "tcp", "127.7.0.11", None, True)
     assert naabu.parse_line(b'{"ip":"0:0::1","port":22}').key == "::1"
     assert is_readable(Category.PORTS_SCANNER, read.record)
 
@@ -110,22 +117,37 @@ def test_nuclei_line_is_parsed() -> None:
         }
     ).encode()
 
-    read = require(nuclei.parse_line(line))
+    read = require(parse_nuclei(line))
 
-    assert read.key == "http://app.lab.test:18080/"
-    assert read.record["check"] == "git-config:core-section"
-    assert read.record["cwe"] == ["CWE-200"]
+    finding = records.parse_finding_record(read.record)
+    assert finding.url == "http://app.lab.test:18080/.git/config"
+    assert (finding.check, finding.discriminator, finding.cwe) == ("git-config", "core section", ("CWE-200",))
     assert is_readable(Category.VULNERABILITIES, read.record)
-    assert nuclei.parse_line(line.replace(b'"matcher-status": true', b'"matcher-status": false')) is None
-    assert nuclei.parse_line(b'{"duration":"0:00:05","requests":"12"}') is None
+    assert parse_nuclei(line.replace(b'"matcher-status": true', b'"matcher-status": false')) is None
+    assert parse_nuclei(b'{"duration":"0:00:05","requests":"12"}') is None
 
 
-def test_nuclei_match_without_a_url_uses_the_service_url() -> None:
-    line = b'{"template-id":"ssl","info":{"name":"n","severity":"unknown"},"matched-at":"[::1]:8443","url":"https://[::1]:8443"}'
+def test_nuclei_match_without_a_location_belongs_to_the_scanned_host() -> None:
+    _, reader = nuclei.scan(APP_JOB, ToolOptions(), TOOL_CONTEXT)
 
-    read = require(nuclei.parse_line(line))
+    (record,) = reader.feed(b'{"template-id":"caa","type":"dns","info":{"name":"n"}}')
 
-    assert (read.key, read.record["severity"]) == ("https://[::1]:8443/", "info")
+    assert (record["host"], record["port"]) == ("app.lab.test", None)
+
+
+@pytest.mark.parametrize(("errors", "is_complete"), [(1, True), (30, False)])
+def test_nuclei_errors_narrow_the_coverage_until_it_gives_up(errors: int, is_complete: bool) -> None:
+    _, reader = nuclei.scan(APP_JOB, ToolOptions(), TOOL_CONTEXT)
+    error = {"template": "/t/CVE-2099-1.yaml", "type": "http", "input": f"{APP_JOB.url}x", "error": "EOF"}
+    reader.feed(b"Top Status Codes:")
+    reader.feed(b"  404: 900")
+
+    outcome = reader.conclude(ProcessResult(0, "", f"{json.dumps(error)}\n".encode() * errors))
+
+    assert outcome.complete is is_complete
+    if is_complete:
+        assert outcome.coverage["inconclusive"] == [error["input"]]
+        assert outcome.coverage["inconclusive_checks"] == ["cve-2099-1"]
 
 
 def test_katana_line_is_parsed() -> None:
@@ -151,34 +173,53 @@ def test_katana_line_is_parsed() -> None:
     assert katana.parse_line(b'{"request":{"endpoint":"http://[::1]:8443/"}}').record["source"] == "start"
 
 
-def test_subfinder_names_are_passed_to_dnsx() -> None:
-    job = ToolJob("j", "lab.test")
-    command, names = subfinder.find_names(job, ToolOptions(), TOOL_CONTEXT)
-    first = names.feed(b'{"host":"App.lab.test","input":"lab.test","source":"crtsh"}')
+def resolve(answers: dict[str, dict[str, Any]], wildcard: Sequence[str] = ()) -> dict[object, object]:
+    """Answer dnsx's queries for labels under lab.test, and return the reported DNS records by label."""
+    found = tuple({"name": f"{label}.lab.test"} for label in answers)
+    command, reader = subfinder.resolve_names(
+        ToolJob("j", "lab.test"), ToolOptions(), ToolContext("/p", found)
+    )
+    addresses = cycle(wildcard)
+    for name in set(command.stdin.decode().split()) - {"lab.test"}:
+        label = name.partition(".")[0]
+        answer = answers.get(label) or ({"a": [next(addresses)]} if wildcard and label.isalpha() else {})
+        reader.feed(json.dumps({"host": name, "status_code": "NOERROR", **answer}).encode())
+    reported = reader.conclude(ProcessResult(0, "")).records
+    assert is_readable(Category.SUBDOMAINS, *reported)
+    return {str(record["name"]).partition(".")[0]: record["records"] for record in reported}
+
+
+def test_subfinder_names_outside_the_domain_are_rejected() -> None:
+    command, names = subfinder.find_names(ToolJob("j", "lab.test"), ToolOptions(), TOOL_CONTEXT)
+
+    assert command.stdin == b"lab.test\n"
+    assert names.feed(b'{"host":"App.lab.test","source":"crtsh"}') == [{"name": "app.lab.test"}]
     with pytest.raises(MalformedRecord):
         names.feed(b'{"host":"app.elsewhere.test"}')
 
-    second, resolved = subfinder.resolve_names(job, ToolOptions(), ToolContext("/p", tuple(first)))
-    records = resolved.feed(
-        b'{"host":"app.lab.test","ttl":60,"resolver":["127.0.0.1:53"],"a":["127.7.0.11"],"aaaa":["::1"],'
-        b'"soa":[{"name":"lab.test","ns":"ns1.lab.test","mailbox":"h.lab.test","serial":1,"refresh":2,"retry":3,'
-        b'"expire":4,"minttl":5}],"status_code":"NOERROR"}'
-    )
 
-    assert command.stdin == b"lab.test\n"
-    assert second.stdin == b"app.lab.test\nlab.test\n"
-    assert records == [
-        {
-            "name": "app.lab.test",
-            "records": {
-                "A": ["127.7.0.11"],
-                "AAAA": ["::1"],
-                "SOA": ["ns1.lab.test h.lab.test 1 2 3 4 5"],
-            },
-        }
-    ]
-    assert is_readable(Category.SUBDOMAINS, *records)
-    assert resolved.feed(b'{"host":"gone.lab.test","status_code":"NOERROR"}') == []
+def test_dnsx_records_of_other_owners_are_ignored() -> None:
+    extra = ["lab.test.\t60\tIN\tNS\tns.lab.test.", "ns.lab.test.\t60\tIN\tA\t192.0.2.53"]
+    answers: dict[str, dict[str, Any]] = {
+        "dead": {"status_code": "NXDOMAIN", "soa": [{"ns": "ns.lab.test"}]},
+        "empty": {"a": ["192.0.2.53"], "all": extra},
+        "broken": {"status_code": "SERVFAIL"},
+        "shop": {"status_code": "NXDOMAIN", "all": ["shop.lab.test.\t60\tIN\tCNAME\tgone.test."]},
+        "www": {"all": ["www.lab.test.\t60\tIN\tCNAME\tcdn.test.", "cdn.test.\t6\tIN\tA\t192.0.2.7", *extra]},
+    }
+
+    assert resolve(answers) == {
+        "shop": {"CNAME": ["gone.test."]},
+        "www": {"CNAME": ["cdn.test."], "A": ["192.0.2.7"]},
+    }
+
+
+@pytest.mark.parametrize("pool_size", [1, 16])
+def test_one_name_represents_a_wildcard(pool_size: int) -> None:
+    pool = [f"192.0.2.{number}" for number in range(pool_size)]
+    answers = {f"name{number}": {"a": [pool[number % pool_size]]} for number in range(20)}
+
+    assert resolve(answers | {"real": {"a": ["198.51.100.1"]}}, pool).keys() == {"name0", "real"}
 
 
 HOSTILE = [
@@ -195,7 +236,7 @@ HOSTILE = [
 
 @pytest.mark.parametrize("line", HOSTILE, ids=range(len(HOSTILE)))
 def test_hostile_lines_raise_malformed_record(line: bytes) -> None:
-    for read in (naabu.parse_line, httpx.parse_line, nuclei.parse_line, katana.parse_line):
+    for read in (naabu.parse_line, httpx.parse_line, parse_nuclei, katana.parse_line):
         with pytest.raises(MalformedRecord):
             read(line)
 
@@ -219,7 +260,7 @@ def test_arbitrary_objects_do_not_crash_the_parsers(values: dict[str, Any]) -> N
         {"request": {"endpoint": "http://a.test/"}, "response": {}},
     ]
     for read, sample in zip(
-        (naabu.parse_line, httpx.parse_line, nuclei.parse_line, katana.parse_line), samples, strict=True
+        (naabu.parse_line, httpx.parse_line, parse_nuclei, katana.parse_line), samples, strict=True
     ):
         for text in (values, sample | values, sample | dict.fromkeys(sample, values)):
             try:

@@ -57,20 +57,24 @@ def test_open_ports_are_parsed() -> None:
     records, errors, reader = read_nmap(NMAP.format(address="127.7.0.11", kind="ipv4"))
 
     assert errors == []
-    assert records == [
-        {
-            "port": 12222,
-            "protocol": "tcp",
-            "address": "127.7.0.11",
-            "banner": "SSH-2.0-OpenSSH_9.6",
-            "tls": None,
-        },
-        {"port": 18443, "protocol": "tcp", "address": "127.7.0.11", "banner": None, "tls": True},
+    assert [
+        [record[name] for name in ("port", "protocol", "address", "banner", "tls")] for record in records
+    ] == [
+        [12222, "tcp", "127.7.0.11", "SSH-2.0-OpenSSH_9.6", None],
+        [18443, "tcp", "127.7.0.11", None, True],
     ]
     assert is_readable(Category.PORTS_SCANNER, *records)
     conclusion = reader.conclude(ProcessResult(0, ""))
     assert (conclusion.complete, conclusion.failure) == (True, None)
     assert conclusion.coverage == {"ports": "12222,18080,18443", "protocol": "tcp", "address": "127.7.0.11"}
+
+
+def test_refused_connections_show_that_the_host_is_up() -> None:
+    refused = NMAP.format(address="127.7.0.11", kind="ipv4").replace('"open"', '"filtered"')
+    silent = refused.replace('"closed"', '"filtered"')
+
+    assert read_nmap(refused)[2].conclude(ProcessResult(0, "")).reachable
+    assert not read_nmap(silent)[2].conclude(ProcessResult(0, "")).reachable
 
 
 def test_ipv6_host_is_parsed() -> None:

@@ -1,0 +1,70 @@
+"""The DNS server and egress proxy that are passed to an external program."""
+
+from collections.abc import AsyncIterator, Sequence
+from contextlib import asynccontextmanager, suppress
+from dataclasses import dataclass, replace
+from typing import Final
+
+import dns.resolver
+
+from runlane.probes.proxy import EgressProxy
+from runlane.probes.resolver import DnsLookupError, Resolver
+from runlane.scanner.address_pinning import create_egress, parse_resolver
+from runlane.tools.adapters.adapter import Adapter, PerJob, RawRecord, ToolContext, ToolJob, ToolOutcome
+from runlane.tools.adapters.options import ToolOptions
+from runlane.tools.outcomes import JobReason
+
+_MAX_LISTED: Final = 5
+
+
+@dataclass(frozen=True, slots=True)
+class ProgramNetwork:
+    resolver: str | None
+    proxy: EgressProxy | None = None
+
+    def context(self, folder: str, previous_records: Sequence[RawRecord] = ()) -> ToolContext:
+        return ToolContext(
+            folder, tuple(previous_records), self.proxy.url if self.proxy else None, self.resolver
+        )
+
+    def annotate(self, job: ToolJob, outcome: ToolOutcome, *, has_records: bool) -> ToolOutcome:
+        """Add the failed and blocked connections to an outcome. The programs exit successfully after both."""
+        if self.proxy is None or outcome.failure is not None:
+            return outcome
+        notes = [outcome.note]
+        if error := self.proxy.failed.get(f"{job.host}:{job.port}"):
+            reason = JobReason.INCOMPLETE if has_records else JobReason.UNREACHABLE
+            outcome = replace(outcome, complete=False, reachable=has_records, reason=reason)
+            notes.append(f"A connection to port {job.port} failed: {error}.")
+        # katana requests http://burpsuite/ to identify its proxy.
+        if blocked := sorted(self.proxy.blocked.keys() - {"burpsuite:80"}):
+            notes.append(f"Blocked as excluded or out of scope: {', '.join(blocked[:_MAX_LISTED])}.")
+        return replace(outcome, note=" ".join(filter(None, notes)) or None)
+
+
+@asynccontextmanager
+async def open_network(
+    adapter: Adapter, jobs: Sequence[ToolJob], options: ToolOptions
+) -> AsyncIterator[ProgramNetwork]:
+    """Provide the network settings for one process. Its proxy only leads to the jobs' pinned addresses."""
+    resolver = options.resolver or _system_resolver()
+    if not adapter.needs_proxy:
+        yield ProgramNetwork(resolver)
+        return
+    addresses = {host: job.address for job in jobs if job.address for host in (job.host, job.address)}
+    dns_server = parse_resolver(resolver)
+    if isinstance(adapter.execution, PerJob):
+        # nuclei resolves the name itself for TLS templates, and may pick another of its addresses.
+        with suppress(DnsLookupError):
+            others = await Resolver(dns_server).addresses(jobs[0].host)
+            addresses |= dict.fromkeys(others, addresses[jobs[0].host])
+    async with EgressProxy(create_egress(options), addresses, dns_server=dns_server) as proxy:
+        yield ProgramNetwork(resolver, proxy)
+
+
+def _system_resolver() -> str | None:
+    try:
+        address = str(dns.resolver.get_default_resolver().nameservers[0])
+    except dns.resolver.NoResolverConfiguration:
+        return None
+    return f"[{address}]:53" if ":" in address else f"{address}:53"

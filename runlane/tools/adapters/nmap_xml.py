@@ -1,0 +1,173 @@
+"""Incremental parsing of nmap's XML output, for live scans and imported files.
+
+The XML includes text from scanned hosts, so entity declarations are rejected and nesting is limited.
+
+Source: nmap.dtd, and `nselib/vulns.lua` for the reports of vulnerability scripts.
+"""
+
+import re
+from collections.abc import Callable, Iterator, Sequence
+from typing import Final
+from xml.etree.ElementTree import Element, TreeBuilder
+from xml.parsers import expat
+
+from runlane.tools.adapters.adapter import RawRecord
+from runlane.tools.addresses import parse_address
+from runlane.tools.hosts import normalize_host
+from runlane.tools.portlists import PROTOCOLS
+from runlane.tools.records import SEVERITIES, MalformedRecord
+
+MAX_DEPTH: Final = 32
+"""Maximum element nesting. nmap's own output has nine levels."""
+MAX_HOST_ELEMENTS: Final = 500_000
+"""Enough for a host with all 65,535 ports listed."""
+
+_CVE: Final = re.compile(r"CVE-[0-9]{4}-[0-9]+")
+_SCORE: Final = re.compile(r"[0-9]{1,2}(\.[0-9]+)?")
+_CVSS_RATINGS: Final = ((9.0, "critical"), (7.0, "high"), (4.0, "medium"), (0.1, "low"), (0.0, "info"))
+
+
+class ElementParser:
+    """A parser that calls `on_element` with each completed element and its ancestors, root first.
+
+    Children of the root are discarded afterwards, so only one host is in memory at a time.
+    """
+
+    def __init__(self, on_element: Callable[[Element, Sequence[Element]], None]) -> None:
+        self._on_element = on_element
+        self._builder = TreeBuilder()
+        self._ancestors: list[Element] = []
+        self._size = 0
+        self._parser = expat.ParserCreate()
+        self._parser.StartElementHandler = self._start
+        self._parser.EndElementHandler = self._end
+        self._parser.CharacterDataHandler = self._builder.data
+        self._parser.EntityDeclHandler = self._refuse_entity
+
+    @property
+    def line(self) -> int:
+        return self._parser.CurrentLineNumber
+
+    def feed(self, data: bytes | str, *, is_final: bool = False) -> None:
+        """Parse more input. After a `MalformedRecord`, the parser cannot continue."""
+        try:
+            self._parser.Parse(data, is_final)
+        except expat.ExpatError as error:
+            raise MalformedRecord(f"The XML is malformed: {expat.ErrorString(error.code)}.") from error
+
+    def _refuse_entity(self, *_: object) -> None:
+        raise MalformedRecord("The XML declares entities, which are not allowed.")
+
+    def _start(self, name: str, attributes: dict[str, str]) -> None:
+        self._size += 1
+        if not self._ancestors and name != "nmaprun":
+            raise MalformedRecord(f"The root element is <{name:.40}>, not <nmaprun>.")
+        if len(self._ancestors) >= MAX_DEPTH:
+            raise MalformedRecord(f"The XML is nested more than {MAX_DEPTH} levels deep.")
+        if self._size > MAX_HOST_ELEMENTS:
+            raise MalformedRecord(f"A host has more than {MAX_HOST_ELEMENTS} XML elements.")
+        self._ancestors.append(self._builder.start(name, attributes))
+
+    def _end(self, name: str) -> None:
+        self._ancestors.pop()
+        self._on_element(self._builder.end(name), self._ancestors)
+        if len(self._ancestors) == 1:
+            del self._ancestors[0][:]
+            self._size = 0
+
+
+def attribute(element: Element, path: str, name: str) -> str | None:
+    """Return a non-empty attribute of the first element at `path`."""
+    found = element.find(path)
+    return None if found is None else found.get(name, "").strip() or None
+
+
+def read_address(host: Element) -> str:
+    """Return the normalized IP address of a `<host>`, or raise `MalformedRecord`."""
+    addresses = (item.get("addr", "") for item in host.iterfind("address") if item.get("addrtype") != "mac")
+    address = next(addresses, "")
+    if parse_address(address) is None:
+        raise MalformedRecord(f"Host address {address[:60]!r} is not an IP address.")
+    return normalize_host(address)
+
+
+def read_port(port: Element, address: str) -> RawRecord:
+    """Convert an open `<port>` to a port record, or raise `MalformedRecord`."""
+    # Without a probe, the name is a guess from the port number, which must not replace a known service.
+    service = attribute(port, "service[@method='probed']", "name")
+    service = None if service in {"unknown", "tcpwrapped"} else service
+    is_tls = attribute(port, "service", "tunnel") == "ssl" or service == "ssl"
+    is_plain = service not in {None, "https"}
+    return {
+        **read_port_number(port),
+        "address": address,
+        "banner": attribute(port, "script[@id='banner']", "output"),
+        "tls": is_tls if is_tls or is_plain else None,
+        "service": service,
+        "product": attribute(port, "service", "product"),
+        "version": attribute(port, "service", "version"),
+        "cpe": _texts(port, "service/cpe"),
+    }
+
+
+def read_port_number(port: Element) -> RawRecord:
+    """Return the fields `port` and `protocol`, or raise `MalformedRecord`."""
+    number, protocol = port.get("portid", ""), port.get("protocol", "")
+    if not re.fullmatch("[0-9]{1,5}", number) or protocol not in PROTOCOLS:
+        raise MalformedRecord(f"Port {number:.20}/{protocol:.20} is not a TCP or UDP port.")
+    return {"port": int(number), "protocol": protocol}
+
+
+def read_script_findings(parent: Element) -> Iterator[RawRecord]:
+    """Yield findings without a location for the `vulners` script and scripts that report VULNERABLE."""
+    for script in parent.iterfind("script"):
+        check = script.get("id", "").lower()
+        for table in script.iterfind("table"):
+            if check == "vulners":
+                yield from (_read_vulners(row, table.get("key", "")) for row in table.iterfind("table"))
+            elif _value(table, "state").startswith(("VULNERABLE", "LIKELY VULNERABLE")):
+                yield _read_report(check, table, script.get("output", "").strip())
+
+
+def _read_vulners(row: Element, software: str) -> RawRecord:
+    name = _value(row, "id")
+    return {
+        "check": "vulners",
+        "name": name,
+        "discriminator": name,
+        **_rate(_value(row, "cvss"), "info"),
+        "evidence": f"The version of {software} is listed as affected. The flaw itself was not tested.",
+        "cve": _CVE.findall(name),
+        "cpe": [software] if software.startswith("cpe:") else [],
+    }
+
+
+def _read_report(check: str, table: Element, output: str) -> RawRecord:
+    risk = re.search(r"risk factor: (\w+)", output.lower())
+    severity = risk[1] if risk and risk[1] in SEVERITIES else "medium"
+    return {
+        "check": check,
+        "name": _value(table, "title")[:500] or check,
+        "discriminator": _value(table, "title"),
+        **_rate(table.findtext("table[@key='scores']/elem", ""), severity),
+        "description": "\n".join(_texts(table, "table[@key='description']/elem")),
+        "evidence": output,
+        "references": _texts(table, "table[@key='refs']/elem"),
+        "cve": _CVE.findall(" ".join(_texts(table, "table[@key='ids']/elem"))),
+    }
+
+
+def _rate(cvss: str, default_severity: str) -> RawRecord:
+    match = _SCORE.match(cvss)
+    if match is None:
+        return {"severity": default_severity}
+    score = float(match[0])
+    return {"severity": next(name for low, name in _CVSS_RATINGS if score >= low), "cvss_score": score}
+
+
+def _value(table: Element, key: str) -> str:
+    return table.findtext(f"elem[@key='{key}']", "").strip()
+
+
+def _texts(element: Element, path: str) -> list[str]:
+    return [item.text.strip() for item in element.iterfind(path) if item.text]

@@ -1,0 +1,161 @@
+"""Stand-ins for the ProjectDiscovery programs, selected by the name under which this script runs.
+
+They make real connections. Their flags, output and defaults follow the source of nuclei 3.10, httpx 1.8,
+naabu 2.6, katana 1.2, dnsx 1.2 and subfinder 2.11, including the behavior that adapters must compensate for.
+"""
+
+import json
+import re
+import socket
+import sys
+from collections import Counter
+from contextlib import suppress
+from pathlib import Path
+from typing import Any
+from urllib.parse import urljoin, urlsplit
+
+VERSION_LINES = {
+    "subfinder": "Current Version: v9.8.7",
+    "dnsx": "Current Version: 9.8.7",
+    "naabu": "Current Version: 9.8.7",
+    "httpx": "Current Version: v9.8.7",
+    "nuclei": "Nuclei Engine Version: v9.8.7",
+    "katana": "Current version: v9.8.7",
+}
+
+
+def install(folder: Path, **data: object) -> dict[str, str]:
+    """Write the programs and return their paths. `templates` is for nuclei, and `labels` for subfinder."""
+    folder.mkdir(exist_ok=True)
+    (folder / "data.json").write_text(json.dumps(data))
+    for name in VERSION_LINES:
+        (folder / name).write_text(f"#!{sys.executable}\n{Path(__file__).read_text()}")
+        (folder / name).chmod(0o755)
+    return {name: str(folder / name) for name in VERSION_LINES}
+
+
+def flag(name: str) -> str:
+    return sys.argv[sys.argv.index(name) + 1] if name in sys.argv else ""
+
+
+def load(name: str) -> Any:
+    return json.loads(Path(sys.argv[0]).with_name("data.json").read_text()).get(name, [])
+
+
+def emit(value: object) -> None:
+    sys.stdout.write(f"{json.dumps(value)}\n")
+
+
+def connect(host: str, port: int) -> socket.socket:
+    sock = socket.create_connection(("127.0.0.1", int(flag("-proxy").rpartition(":")[2])))
+    sock.sendall(b"\5\1\0")
+    sock.recv(2, socket.MSG_WAITALL)
+    sock.sendall(b"\5\1\0\3" + bytes([len(host)]) + host.encode() + port.to_bytes(2))
+    if code := sock.recv(10, socket.MSG_WAITALL)[1]:
+        raise OSError("connection refused" if code == 5 else "connection not allowed by ruleset")
+    return sock
+
+
+def get(url: str) -> tuple[int, str]:
+    parts = urlsplit(url)
+    with connect(str(parts.hostname), parts.port or 80) as sock, sock.makefile(newline="") as response:
+        sock.sendall(f"GET {parts.path or '/'} HTTP/1.1\r\nHost: {parts.netloc}\r\n\r\n".encode())
+        if not (status := response.readline()).startswith("HTTP/"):
+            raise OSError("EOF")
+        headers = dict(line.lower().split(": ", 1) for line in iter(response.readline, "\r\n"))
+        return int(status.split()[1]), response.read(int(headers["content-length"]))
+
+
+def nuclei(url: str) -> None:
+    """Exit with 0 after failed requests, which only appear in the error log."""
+    host, statuses, errors = str(urlsplit(url).hostname), Counter[int](), []
+    excluded = {*flag("-exclude-tags").split(","), *flag("-exclude-type").split(",")}
+    templates = [item for item in load("templates") if not excluded & {item["type"], *item.get("tags", ())}]
+    if not templates:
+        sys.exit("[FTL] Could not run nuclei: no templates provided for scan")
+    for template in templates:
+        kind, where, status = template["type"], host, 200
+        try:
+            if kind == "http":
+                status, _ = get(where := urljoin(url, template["path"]))
+                statuses[status] += 1
+            elif kind == "dns":
+                address, _, port = Path(flag("-resolvers")).read_text().rpartition(":")
+                connect(address, int(port)).close()
+            else:
+                where = f"{host}:{template['port']}"
+                connect(host, template["port"]).close()
+        except OSError as error:
+            errors.append(
+                {"template": f"/t/{template['id']}.yaml", "type": kind, "input": where, "error": str(error)}
+            )
+            continue
+        if status == 200:
+            info = {"name": template["id"], "severity": "high"}
+            emit(
+                {"template-id": template["id"], "info": info, "type": kind, "host": host, "matched-at": where}
+            )
+    Path(flag("-error-log")).write_text("".join(f"{json.dumps(error)}\n" for error in errors))
+    if statuses and "-http-stats" in sys.argv:  # The heading ignores -no-color, -silent and -jsonl.
+        rows = "".join(f"  {status}: {count}\n" for status, count in statuses.most_common(6))
+        sys.stdout.write(f"\n\x1b[1;34mTop Status Codes:\x1b[0m\n{rows}")
+
+
+def httpx(target: str) -> None:
+    url = target if "://" in target else f"http://{target}"
+    with suppress(OSError):
+        emit({"url": url, "input": target, "status_code": get(url)[0], "failed": False})
+
+
+def katana(start: str) -> None:
+    def matches(name: str, url: str) -> bool:
+        return any(re.search(pattern, url) for pattern in Path(flag(name)).read_text().splitlines())
+
+    requests = [{"endpoint": start}]
+    for path in re.findall(r"Disallow: (\S+)", get(f"{start}robots.txt")[1]):
+        requests.append(
+            {"endpoint": urljoin(start, path), "tag": "file", "attribute": "robotstxt", "source": start}
+        )
+    for link in re.findall(r'href="([^"]+)"', get(start)[1]):
+        requests.append({"endpoint": urljoin(start, link), "tag": "a", "attribute": "href", "source": start})
+    for request in requests:
+        url = request["endpoint"]
+        if matches("-crawl-scope", url) and not matches("-crawl-out-scope", url):
+            emit({"request": request, "response": {"status_code": get(url)[0]}})
+
+
+def naabu(address: str) -> None:
+    """Print no progress and no closed ports."""
+    ranges = [[int(end) for end in part.split("-")] for part in flag("-port").split(",")]
+    for port in (port for ends in ranges for port in range(ends[0], ends[-1] + 1)):
+        with suppress(OSError), socket.create_connection((address, port)):
+            emit({"ip": address, "port": port, "protocol": "tcp", "tls": False})
+
+
+def subfinder(domain: str) -> None:
+    for label in load("labels"):
+        emit({"host": f"{label}.{domain}", "input": domain, "source": "crtsh"})
+
+
+def dnsx(name: str) -> None:
+    """Report names that do not exist too, with the SOA record from the authority section."""
+    import dns.message  # It would slow down the other programs.
+    import dns.query
+
+    address, _, port = flag("-resolver").rpartition(":")
+    response = dns.query.udp(dns.message.make_query(name, "A"), address, port=int(port))
+    rows = [row.replace(" ", "\t", 4) for rrset in response.answer for row in rrset.to_text().splitlines()]
+    result: dict[str, object] = {"host": name, "status_code": response.rcode().name}
+    result["soa"] = [{"name": "test", "ns": "ns.test"}]
+    if "-omit-raw" not in sys.argv:
+        result["all"] = [*rows, "test.\t60\tIN\tSOA\tns.test. admin.test. 1 2 3 4 5"]
+    emit(result)
+
+
+if __name__ == "__main__":
+    program = Path(sys.argv[0]).name
+    if "-version" in sys.argv:
+        sys.stderr.write(f"[\x1b[34mINF\x1b[0m] {VERSION_LINES[program]}\n")
+    else:
+        for line in sys.stdin:
+            globals()[program](line.strip())
