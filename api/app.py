@@ -19,6 +19,7 @@ from api.events.routes import router as events
 from api.exclusions.routes import router as exclusions
 from api.health.routes import metrics_router
 from api.health.routes import router as health
+from api.imports.routes import router as imports
 from api.integrations.routes import router as integrations
 from api.inventory.routes import router as inventory
 from api.jobs.routes import router as jobs
@@ -88,6 +89,7 @@ def _build_v1_router() -> APIRouter:
         networks,
         projects,
         runs,
+        imports,
         definitions,
         connectors,
         secrets,

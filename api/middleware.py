@@ -13,7 +13,10 @@ from runlane.core import names
 from runlane.core.errors import TooLarge
 from runlane.knowledge.model import MAX_DOCUMENT_BYTES
 
-_UPLOAD_LIMITS: Final = {"/v1/knowledge/uploads": MAX_DOCUMENT_BYTES}
+_UPLOAD_LIMITS: Final = {
+    names.IMPORTS_PATH: names.MAX_IMPORT_BYTES,
+    "/v1/knowledge/uploads": MAX_DOCUMENT_BYTES,
+}
 _REQUEST_ID: Final = re.compile(r"[A-Za-z0-9._-]{8,64}\Z")
 
 

@@ -18,6 +18,7 @@ from runlane.cli.commands import (
     exclusions,
     exposures,
     groups,
+    imports,
     integrations,
     inventory,
     jobs,
@@ -93,6 +94,7 @@ app.add_typer(work.app, name="work")
 app.command("sign-in")(keys.sign_in)
 app.add_typer(keys.key_app, name="key")
 app.add_typer(keys.workspace_app, name="workspace")
+app.command("import")(imports.import_files)
 inventory.register(app)
 statistics.register(app)
 

@@ -10,7 +10,7 @@ if TYPE_CHECKING:
 SECTIONS: Final = {
     "Getting started": ("scan", "demo", "up", "sign-in", "down", "doctor"),
     "Targets": ("target", "group", "network", "project"),
-    "Scans": ("run", "step", "job", "operation", "schedule"),
+    "Scans": ("run", "import", "step", "job", "operation", "schedule"),
     "Results": ("report", "finding", "asset", "service", "url", "screenshot", "summary", "stats"),
     "Scan configuration": ("definition", "config-profile", "connector", "secret"),
     "Scan policies": ("exclusion", "blackout", "limit", "rate", "pause"),
@@ -51,6 +51,7 @@ finding triage false_positive FINDING_ID --reason 'Test page'
 gateway
 group create production --tag prod
 group add production lab.test
+import nmap.xml nuclei.jsonl
 integration create webhook siem --set url=https://siem.example.test/hook
 integration test siem
 integration replay siem --since 2026-12-01T00:00Z --state failed

@@ -77,6 +77,12 @@ WORKER_INCARNATION_HEADER: Final = "X-Runlane-Incarnation"
 GATEWAY_INCARNATION_KEY: Final = "runlane-incarnation"
 """The gRPC metadata equivalent of `WORKER_INCARNATION_HEADER`."""
 REQUEST_ID_HEADER: Final = "X-Request-Id"
+
+IMPORT_KIND: Final = "import"
+"""The kind of a run that imports a file. It never scans, fires triggers or counts as a target's scan."""
+IMPORTS_PATH: Final = "/v1/imports"
+MAX_IMPORT_BYTES: Final = 64 * 1024 * 1024
+
 CONSOLE_PATH: Final = "/console"
 MCP_PATH: Final = "/mcp/full"
 """The MCP endpoint. Source: work queue specification, "Inspect and retry failed work"."""

@@ -35,6 +35,7 @@ CAUSE: Final = "sweep"
 _NOT_CANCELLED: Final = f"h.status <> '{RunStatus.CANCELLED}' AND s.status <> '{StepStatus.CANCELLED}'"
 
 # Skips jobs whose target or asset has been deleted, because they could never be claimed.
+# A rerun of an imported job would scan its host.
 _FIND_FAILED_MERGES: Final = f"""
 SELECT j.id FROM jobs j
 JOIN targets t ON t.id = j.target_id AND t.deleted_at IS NULL
@@ -42,7 +43,7 @@ JOIN tools k ON k.id = j.tool_id
 JOIN run_steps s ON s.run_id = j.run_id AND s.step_id = j.step_id
 JOIN job_histories h ON h.id = j.run_id
 WHERE j.retryable AND j.id > $1 AND j.failures_before + j.failures < {MAX_FAILURES} AND {_NOT_CANCELLED}
-  AND (j.asset_id IS NOT NULL OR k.fans_out = '{FanOut.TARGETS}')
+  AND (j.asset_id IS NOT NULL OR k.fans_out = '{FanOut.TARGETS}') AND h.kind <> '{names.IMPORT_KIND}'
 ORDER BY j.id LIMIT $2
 """
 

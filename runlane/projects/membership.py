@@ -184,6 +184,8 @@ JOIN targets t ON t.id = a.target_id AND t.deleted_at IS NULL
 JOIN workflow_definitions d ON d.workspace_id = $1 AND d.deleted_at IS NULL AND d.body ? 'on'
 CROSS JOIN LATERAL {TRIGGER_ENTRIES_SQL}
 WHERE {TRIGGER_EVENT_SQL} = $2 AND {filter_matches_sql("projects", "p.name")} {condition}
+  AND NOT EXISTS (SELECT FROM job_histories i
+                  WHERE i.workspace_id = $1 AND i.id = m.run_id AND i.kind = '{names.IMPORT_KIND}')
 RETURNING definition_id, project_id, hops
 """
 

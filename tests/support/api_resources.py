@@ -69,6 +69,7 @@ async def create_resources(harness: ApiHarness, caller: Caller) -> dict[str, str
     response = await caller.http.post("/v1/schedules", json=schedule)
     ids["schedule_id"] = response.json()["id"]
     sent = await caller.http.post(f"/v1/integrations/{ids['integration_id']}/test")
+    ids["import_id"] = (await caller.http.post("/v1/imports")).json()["run_id"]
     ids["delivery_id"] = sent.json()["id"]
     return ids | await _insert_internal_resources(harness, caller.workspace_id, run)
 

@@ -9,6 +9,7 @@ from dataclasses import dataclass
 from typing import Final
 from uuid import UUID
 
+from runlane.core.names import IMPORT_KIND
 from runlane.db.connection import Connection
 from runlane.events import Envelope
 from runlane.registry.definitions.model import EVENTS
@@ -50,7 +51,7 @@ JOIN workflow_definitions d ON d.workspace_id = $1 AND d.deleted_at IS NULL AND 
 CROSS JOIN LATERAL {TRIGGER_ENTRIES_SQL}
 WHERE {TRIGGER_EVENT_SQL} = e.event AND {filter_matches_sql("tools", "$9::text")}
   AND {filter_matches_sql("severity", "e.severity")}
-  AND NOT o.entry ? 'projects'
+  AND NOT o.entry ? 'projects' AND h.kind IS DISTINCT FROM '{IMPORT_KIND}'
 """
 
 _QUEUE_RUN_END: Final = f"""
@@ -61,7 +62,7 @@ JOIN workflow_definitions d ON d.workspace_id = h.workspace_id AND d.deleted_at 
 CROSS JOIN LATERAL {TRIGGER_ENTRIES_SQL}
 JOIN run_targets r ON r.run_id = h.id
 JOIN targets t ON t.id = r.target_id AND t.deleted_at IS NULL
-WHERE h.id = $1 AND {TRIGGER_EVENT_SQL} = $2
+WHERE h.id = $1 AND h.kind <> '{IMPORT_KIND}' AND {TRIGGER_EVENT_SQL} = $2
   AND {filter_matches_sql("definitions", "(h.definition ->> 'name')")}
 """
 

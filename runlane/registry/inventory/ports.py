@@ -158,12 +158,13 @@ class _ScannedHost:
     value: str
     addresses: frozenset[str]
     domain: str | None
+    is_imported: bool
     ports: set[int] = field(default_factory=set)
     """The open ports that the job reported."""
 
     def accepts(self, address: str) -> bool:
         """Return whether a record for this address may belong to the asset."""
-        return not self.addresses or address in self.addresses
+        return self.is_imported or not self.addresses or address in self.addresses
 
 
 _Seen: TypeAlias = tuple[_ScannedHost, MergeJob, PortRecord]
@@ -175,7 +176,7 @@ async def merge_ports(conn: Connection, jobs: Sequence[MergeJob], tracker: Merge
     Records are accepted for the asset's current addresses and for the address assigned to the job, since DNS
     may have changed in between. Others are skipped, so that an untrusted worker cannot direct later jobs to a
     third party. If no address is known, the tool resolved the name itself: its ports are accepted, but the
-    services store no address.
+    services store no address. The same applies to imported ports on other addresses.
     """
     hosts = await _load_hosts(conn, jobs)
     for chunk in chunks(jobs, PortRecord):
@@ -204,8 +205,11 @@ async def _load_hosts(conn: Connection, jobs: Sequence[MergeJob]) -> dict[UUID, 
     hosts: dict[UUID, _ScannedHost] = {}
     for job in jobs:
         if job.asset_id is not None and (asset := assets.get(job.asset_id)) is not None:
-            own = {assigned[job.job_id]} if job.job_id in assigned else set()
-            hosts[job.job_id] = _ScannedHost(job.asset_id, asset.value, asset.addresses | own, asset.domain)
+            own = {address} if (address := assigned.get(job.job_id)) else set()
+            is_imported = job.job_id in assigned and not own
+            hosts[job.job_id] = _ScannedHost(
+                job.asset_id, asset.value, asset.addresses | own, asset.domain, is_imported
+            )
     return hosts
 
 

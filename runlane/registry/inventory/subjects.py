@@ -37,7 +37,7 @@ _JOB_ADDRESSES: Final = """
 SELECT j.id, j.spec ->> 'address' AS address
 FROM jobs j
 JOIN unnest($1::uuid[], $2::uuid[]) AS s (workspace_id, id) ON j.workspace_id = s.workspace_id AND j.id = s.id
-WHERE j.spec ->> 'address' IS NOT NULL
+WHERE j.spec ->> 'address' IS NOT NULL OR j.spec ? 'imported'
 """
 
 _SERVICES: Final = """
@@ -122,10 +122,13 @@ def _asset(row: Record) -> PinnedAsset:
     return PinnedAsset(row["value"], addresses, addresses | {row["value"]}, row["domain"])
 
 
-async def fetch_job_addresses(conn: Connection, jobs: Sequence[MergeJob]) -> dict[UUID, str]:
-    """Return the address assigned to each job, by job ID. The name may since resolve differently."""
+async def fetch_job_addresses(conn: Connection, jobs: Sequence[MergeJob]) -> dict[UUID, str | None]:
+    """Return the address assigned to each job, by job ID. The name may since resolve differently.
+
+    Imported jobs map to None, and other jobs without an address are left out.
+    """
     rows = await _fetch(conn, _JOB_ADDRESSES, [(job.workspace_id, job.job_id) for job in jobs])
-    return {row["id"]: normalize_host(row["address"]) for row in rows}
+    return {row["id"]: row["address"] and normalize_host(row["address"]) for row in rows}
 
 
 def filter_own_records(

@@ -119,7 +119,7 @@ async def rerun_job(
 
     Raises:
         NotFound: `job.not_found`.
-        Conflict: `job.not_final`, `job.no_target`.
+        Conflict: `job.not_final`, `job.no_target`, `run.imported`.
         Invalid: As for `start_run`, if a new run is needed.
     """
     job = await read_job(conn, workspace_id, job_id)
@@ -128,6 +128,8 @@ async def rerun_job(
     if job.target_id is None:
         raise Conflict(f"The target of job '{job_id}' was deleted. Start a new run.", code="job.no_target")
     run = await lock_run(conn, workspace_id, job.run_id)
+    if not merge_only:
+        _refuse_import(run)
     step = await lock_step(conn, run, job.step_id)
     # Stop the recovery sweep from rerunning the job as well.
     await query.execute(conn, update(jobs).filter_by(id=job_id, retryable=True).values(retryable=False))
@@ -169,9 +171,10 @@ async def rerun_run(
 
     Raises:
         NotFound: `run.not_found`, `step.not_found`.
-        Conflict: `run.open`, `step.open`, `run.no_target`.
+        Conflict: `run.open`, `step.open`, `run.no_target`, `run.imported`.
     """
     run = await lock_run(conn, workspace_id, run_id)
+    _refuse_import(run)
     definition = replace(await read_definition(conn, workspace_id, run.definition), on=())
     if from_step is not None:
         if (await lock_step(conn, run, from_step)).status not in STEPS.terminal:
@@ -268,6 +271,12 @@ async def remerge_job(conn: Connection, workspace_id: UUID, job_id: UUID, audit:
         await mark_running(conn, result.run_id)
     await record_audit(conn, audit, _audit_entry(AuditAction.JOB_REMERGE, job, result))
     return result
+
+
+def _refuse_import(run: LockedRun) -> None:
+    if run.kind == names.IMPORT_KIND:
+        detail = f"Run '{run.id}' imported a file and cannot be rerun. Import it again, or start a scan."
+        raise Conflict(detail, code="run.imported")
 
 
 async def _single_job_definition(

@@ -255,7 +255,8 @@ async def close_run(conn: Connection, run_id: UUID, verb: RunVerb) -> RunStatus:
     await run_events.emit_project_run_event(
         conn, run_id, verb, "cancelled" if verb is RunVerb.CANCEL else None
     )
-    await run_events.queue_scan_events(conn, run.workspace_id, run_id)
+    if run.kind != names.IMPORT_KIND:
+        await run_events.queue_scan_events(conn, run.workspace_id, run_id)
     await trigger_queue.queue_run_triggers(conn, run_id, event.type)
     await wakeups.nudge_firings_after_run(conn, run_id)
     return run.status

@@ -163,7 +163,7 @@ async def write_run(conn: Connection, request: StartRun, *, merge_only: bool = F
     A `merge_only` run scans nothing, so it skips the checks of secrets, rate limits and open runs.
     """
     if not merge_only:
-        await _check_open_run_limit(conn, request.workspace_id)
+        await check_open_run_limit(conn, request.workspace_id)
         definition = await with_profiles(conn, request.workspace_id, request.definition)
         await require_secrets(conn, request.workspace_id, definition)
         request = replace(request, definition=definition)
@@ -223,7 +223,8 @@ async def resume_run(conn: Connection, workspace_id: UUID, run_id: UUID, audit: 
     return run.status
 
 
-async def _check_open_run_limit(conn: Connection, workspace_id: UUID) -> None:
+async def check_open_run_limit(conn: Connection, workspace_id: UUID) -> None:
+    """Raise `run.too_many_open` if the workspace may not start another run."""
     limit = await query.fetch_value(conn, select(workspaces.c.max_open_runs).filter_by(id=workspace_id))
     is_open = (job_histories.c.workspace_id == workspace_id, job_histories.c.closed_at.is_(None))
     if limit is None or limit - await query.count(conn, job_histories, *is_open) > _LOCK_MARGIN:

@@ -2,7 +2,7 @@
 """Scan targets: creation, bulk import, tagging, deletion and moves between internal networks."""
 
 from asyncio import to_thread
-from collections.abc import Sequence
+from collections.abc import Collection, Sequence
 from dataclasses import dataclass, replace
 from datetime import datetime
 from typing import Final
@@ -21,7 +21,7 @@ from runlane.db.connection import Connection, Record
 from runlane.db.crud import not_found, require_found
 from runlane.db.pagination import Orders, Page, PageRequest, Statement, fetch_page
 from runlane.db.tables import jobs, target_group_members, targets
-from runlane.events import EVENT_CATALOG, Actor, envelope
+from runlane.events import EVENT_CATALOG, Actor, Envelope, envelope
 from runlane.events.payloads.administration import TargetDeleted
 from runlane.events.payloads.inventory import TargetCreated
 from runlane.registry.definitions import trigger_queue
@@ -33,7 +33,16 @@ from runlane.registry.targets.selection import (
     find_missing_targets,
     source_from_selection,
 )
-from runlane.tools.targets import MAX_TAGS, FileFormat, LineError, check_tags, parse_target, read_targets
+from runlane.tools.addresses import parse_address
+from runlane.tools.targets import (
+    MAX_TAGS,
+    FileFormat,
+    LineError,
+    TargetKind,
+    check_tags,
+    parse_target,
+    read_targets,
+)
 
 ORDERS: Final[Orders] = {"created_at": (targets.c.id,), "value": (targets.c.value, targets.c.id)}
 
@@ -195,6 +204,20 @@ async def import_targets(
     added = [row for row in rows if row["is_new"]]
     await _emit_created(conn, workspace_id, space.network_id, added, actor)
     return ImportResult(len(added), len(file.targets) - len(added), len(rows) - len(added), ())
+
+
+async def create_imported_targets(
+    conn: Connection, workspace_id: UUID, network_id: UUID | None, hosts: Collection[str], actor: Actor | None
+) -> int:
+    """Create targets tagged `imported` for the normalized hosts of a scan file, and return their number.
+
+    No trigger fires. Any address is accepted, because workers check the allowed networks before they scan.
+    """
+    kinds = [TargetKind.DOMAIN if parse_address(host) is None else TargetKind.IP for host in hosts]
+    rows = await conn.fetch(_UPSERT, workspace_id, kinds, list(hosts), ["imported"] * len(hosts), network_id)
+    added = [row for row in rows if row["is_new"]]
+    await outbox.insert(conn, _created_events(workspace_id, network_id, added, actor))
+    return len(added)
 
 
 # `$2` holds the tags to add and to remove. A tag in both lists is removed.
@@ -361,10 +384,17 @@ async def _emit_created(
     conn: Connection, workspace_id: UUID, network_id: UUID | None, rows: Sequence[Record], actor: Actor | None
 ) -> None:
     """Emit `target.created` for new targets and queue the triggers that react to it."""
-    leaf = EVENT_CATALOG.target.created
-    events = [
+    await outbox.insert(conn, _created_events(workspace_id, network_id, rows, actor))
+    event = EVENT_CATALOG.target.created.name
+    await trigger_queue.queue_target_triggers(conn, workspace_id, event, [row["id"] for row in rows])
+
+
+def _created_events(
+    workspace_id: UUID, network_id: UUID | None, rows: Sequence[Record], actor: Actor | None
+) -> list[Envelope]:
+    return [
         envelope(
-            leaf,
+            EVENT_CATALOG.target.created,
             TargetCreated(target_id=row["id"], kind=row["kind"], value=row["value"], network_id=network_id),
             workspace_id=workspace_id,
             subject=names.target_subject(row["id"]),
@@ -372,5 +402,3 @@ async def _emit_created(
         )
         for row in rows
     ]
-    await outbox.insert(conn, events)
-    await trigger_queue.queue_target_triggers(conn, workspace_id, leaf.name, [row["id"] for row in rows])

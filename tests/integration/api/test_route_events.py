@@ -41,6 +41,7 @@ EVENT_MARKER = re.compile(r'^@pytest\.mark\.checks_route_event\("([^"]+)"\)', re
 CALLS: tuple[tuple[str, dict[str, object] | None], ...] = (
     ("POST /v1/targets", {"value": "sample.test"}),
     ("POST /v1/targets/import", {"format": "csv", "text": "value\nmore.test\n"}),
+    ("POST /v1/imports", {"ip": "127.0.0.9", "port": 80}),
     ("POST /v1/targets/tags", {"targets": ["{target_id}"], "add": ["sample"]}),
     ("POST /v1/networks", {"name": "sample", "cidrs": ["10.2.0.0/16"]}),
     ("POST /v1/targets/{target_id}/network", {"network": "sample"}),

@@ -1,0 +1,1 @@
+"""Imports of scanner output files."""

@@ -1,0 +1,63 @@
+"""Routes for importing scanner output files."""
+
+from asyncio import to_thread
+from typing import Annotated, Final
+from uuid import UUID
+
+from fastapi import APIRouter, Path, Query, Request, Response
+
+from api.dependencies import ReadRuns, caller_with, get_resources, open_access, require_workspace
+from api.imports.schemas import ImportQuery, ImportStarted, ImportSummary
+from api.problems import problems
+from runlane.core import names
+from runlane.core.errors import Conflict, NotFound, TooLarge
+from runlane.registry.runs import imports
+from runlane.tools.scan_files import read_scan_file
+from runlane.workspaces.api_keys import Principal, Scope
+from workflows.starters import RunToStart
+
+router = APIRouter(tags=["runs"])
+
+_FILE: Final = {"content": {"application/octet-stream": {"schema": {"type": "string", "format": "binary"}}}}
+
+
+@router.post(
+    "/imports",
+    status_code=202,
+    responses=problems(NotFound, Conflict, TooLarge),
+    openapi_extra={"requestBody": _FILE},
+)
+async def start_import(
+    principal: Annotated[Principal, caller_with(Scope.INVENTORY_WRITE)],
+    query: Annotated[ImportQuery, Query()],
+    request: Request,
+    response: Response,
+) -> ImportStarted:
+    """Import nmap XML, or JSON from nuclei, httpx, naabu or subfinder. The body is the file, up to 64 MiB.
+
+    Nothing is scanned, no trigger fires and nothing is closed. A malformed file changes nothing.
+    Unless `create_targets` is false, the key also needs `targets:write`.
+    """
+    workspace_id = require_workspace(principal, Scope.INVENTORY_WRITE)
+    if query.create_targets:
+        principal.require(Scope.TARGETS_WRITE)
+    # Parsing takes seconds for a large file, so it holds neither the event loop nor a connection.
+    file = await to_thread(read_scan_file, await request.body(), query.format)
+    async with open_access(request, principal, Scope.INVENTORY_WRITE) as access:
+        options = query.model_dump(exclude={"format"})
+        scan = imports.ScanImport(
+            workspace_id, file, created_by=principal.name, actor=access.actor, **options
+        )
+        started = await imports.start_import(access.conn, scan)
+    run = RunToStart(started.run_id, workspace_id, query.name, names.IMPORT_KIND)
+    await get_resources(request).starter.start_soon(run)
+    response.headers["Location"] = f"{names.IMPORTS_PATH}/{started.run_id}"
+    return ImportStarted.model_validate(started)
+
+
+@router.get("/imports/{import_id}", responses=problems(NotFound))
+async def get_import(
+    access: ReadRuns, import_id: Annotated[UUID, Path(description="The ID of the import's run.")]
+) -> ImportSummary:
+    """Get the status of an import and what became of its records."""
+    return ImportSummary.model_validate(await imports.get_import(access.conn, access.workspace_id, import_id))

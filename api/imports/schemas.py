@@ -1,0 +1,50 @@
+"""Request and response models for imports."""
+
+from uuid import UUID
+
+from pydantic import AwareDatetime, BaseModel, Field
+
+from api.schemas import Printable, ResponseModel
+from runlane.registry.lifecycle.states import RunStatus
+from runlane.tools.scan_files import ScanFormat
+
+
+class ImportQuery(BaseModel):
+    """Options of an import."""
+
+    name: Printable = Field("import", min_length=1, max_length=100, description="The name of the run.")
+    format: ScanFormat | None = Field(
+        None, description="The program that wrote the file. Detected by default."
+    )
+    network: Printable | None = Field(None, max_length=100, description="An internal network's name or ID.")
+    observed_at: AwareDatetime | None = Field(
+        None, description="The time of records that have no timestamp. Defaults to now."
+    )
+    create_targets: bool = Field(
+        default=True,
+        description="Create targets for hosts that have none, instead of rejecting their records.",
+    )
+
+
+class ImportStarted(ResponseModel):
+    """An import whose records are staged and will be merged."""
+
+    run_id: UUID
+    format: ScanFormat | None = Field(description="Null for an empty file.")
+    targets_created: int
+
+
+class ImportSummary(ResponseModel):
+    """The records of an import so far. `read` is the sum of `merged`, `duplicate` and `rejected`."""
+
+    run_id: UUID
+    status: RunStatus
+    read: int
+    merged: int
+    duplicate: int = Field(description="Records that repeat another record of the file.")
+    rejected: int
+    reasons: dict[str, int] = Field(description="The number of rejected records by reason.")
+    new: int = Field(description="Merged records that were not in the inventory before.")
+    unmerged_jobs: int = Field(
+        description="Waiting, failed or cancelled jobs. Their records are not counted."
+    )

@@ -1,0 +1,97 @@
+"""The `runlane import` command."""
+
+import os
+import sys
+import time
+from contextlib import nullcontext
+from datetime import UTC, datetime
+from pathlib import Path
+from typing import Annotated, Final, Literal
+
+import typer
+
+from runlane.cli.client import ApiClient, Json, Query, get_field, open_client
+from runlane.cli.errors import CommandError, ExitCode
+from runlane.cli.options import JsonFlag
+from runlane.cli.output import escape_controls, note, print_error, print_json
+from runlane.core import names
+
+_UPLOAD_TIMEOUT_S: Final = 600.0
+_MAX_POLL_S: Final = 1.0
+
+
+def import_files(
+    paths: Annotated[list[Path], typer.Argument(metavar="FILE...", help="Files, or - for standard input.")],
+    scan_format: Annotated[
+        Literal["nmap", "nuclei", "httpx", "naabu", "subfinder"] | None,
+        typer.Option("--format", help="The program that wrote the files. Detected by default."),
+    ] = None,
+    network: Annotated[
+        str | None, typer.Option("--network", help="The internal network that was scanned, by name or ID.")
+    ] = None,
+    existing_only: Annotated[
+        bool, typer.Option("--existing-only", help="Reject hosts without a target instead of creating one.")
+    ] = False,
+    as_json: JsonFlag = False,
+) -> None:
+    """Import results of nmap, nuclei, httpx, naabu or subfinder.
+
+    Reads nmap's XML and the others' JSON. Each file becomes a run, and nothing is scanned or closed.
+    A malformed file changes nothing and does not stop the other files.
+    """
+    options = {"format": scan_format, "network": network, "create_targets": str(not existing_only).lower()}
+    results: list[Json] = []
+    exit_code = ExitCode.OK
+    with open_client() as client:
+        for path in paths:
+            try:
+                result = _import_file(client, path, {name: value for name, value in options.items() if value})
+            except CommandError as error:
+                if error.exit_code not in (ExitCode.USAGE, ExitCode.REFUSED, ExitCode.RUN_FAILED):
+                    raise
+                exit_code = error.exit_code
+                print_error(CommandError(f"{path}: {error}", exit_code, cause=error.cause, hint=error.hint))
+                results.append({"file": str(path), "error": str(error)})
+                continue
+            results.append(result)
+            if not as_json:
+                _print_summary(result)
+    if as_json:
+        print_json(results)
+    elif any(result.get("targets_created") for result in results):
+        note("New targets are not scanned until you select them. See: runlane target list --tag imported")
+    raise typer.Exit(exit_code)
+
+
+def _import_file(client: ApiClient, path: Path, options: Query) -> Json:
+    try:
+        with nullcontext(sys.stdin.buffer) if str(path) == "-" else path.open("rb") as file:
+            content = file.read(names.MAX_IMPORT_BYTES + 1)
+            modified_at = datetime.fromtimestamp(os.fstat(file.fileno()).st_mtime or time.time(), UTC)
+    except OSError as error:
+        raise CommandError(f"Cannot read the file: {error.strerror}.", ExitCode.USAGE) from error
+    if len(content) > names.MAX_IMPORT_BYTES:
+        message = f"The file exceeds {names.MAX_IMPORT_BYTES >> 20} MiB. Split it into smaller files."
+        raise CommandError(message, ExitCode.REFUSED)
+    name = "".join(filter(str.isprintable, f"import {path.name}"))[:100]
+    query = {**options, "name": name, "observed_at": modified_at.isoformat()}
+    started = client.request(
+        "POST", names.IMPORTS_PATH, params=query, content=content, timeout=_UPLOAD_TIMEOUT_S
+    )
+    delay_s = 0.05
+    while (summary := client.get(f"{names.IMPORTS_PATH}/{started['run_id']}"))["status"] == "running":
+        if delay_s < _MAX_POLL_S <= 1.5 * delay_s:
+            note(f"Waiting for run {started['run_id']} to merge {path}; Ctrl-C only ends the wait.")
+        time.sleep(delay_s := min(1.5 * delay_s, _MAX_POLL_S))
+    if summary["unmerged_jobs"]:
+        message = f"{summary['unmerged_jobs']} jobs failed or were cancelled. Import the file again."
+        raise CommandError(message, ExitCode.RUN_FAILED, hint=f"runlane job list --run {started['run_id']}")
+    return {"file": str(path), **started, **summary}
+
+
+def _print_summary(result: Json) -> None:
+    counts = "{read} read = {merged} merged ({new} new) + {duplicate} duplicate + {rejected} rejected"
+    print(f"{escape_controls(result['file'])} ({result['format'] or 'empty'}): {counts.format_map(result)}")
+    for reason, count in get_field(result, "reasons", dict[str, int]).items():
+        print(f"  {count} rejected. {escape_controls(reason)}")
+    print(f"  Run {result['run_id']}; targets created: {result['targets_created']}")

@@ -1,0 +1,328 @@
+# ruff: noqa: S608  # SQL interpolates only constants; values are bound parameters.
+"""Imports of scanner output files.
+
+An import is a run whose jobs are created with their results already staged, all in one transaction. Its
+workflow then merges them like any other results. They have no coverage, so they never close anything.
+"""
+
+import secrets
+from collections import defaultdict
+from collections.abc import Mapping, Sequence
+from dataclasses import dataclass, field, replace
+from datetime import datetime
+from itertools import groupby
+from typing import Final
+from uuid import UUID, uuid5
+
+import orjson
+from sqlalchemy import func, select
+from sqlalchemy.dialects.postgresql import insert
+
+from runlane.bus import outbox
+from runlane.core import names
+from runlane.core.errors import TooLarge
+from runlane.db import query
+from runlane.db.commands import enqueue_start
+from runlane.db.connection import Connection
+from runlane.db.crud import require_found
+from runlane.db.tables import dispatches, job_attempts, job_histories, jobs, run_steps, workers
+from runlane.events import Actor
+from runlane.registry.inventory.events import asset_discovered
+from runlane.registry.jobs import admission
+from runlane.registry.jobs.staging import JobOutcome, ResultSubmission, stage_results
+from runlane.registry.lifecycle.events import job_created_event
+from runlane.registry.lifecycle.guards import IN_PROGRESS
+from runlane.registry.lifecycle.states import JobStatus, Outcome, Priority, RunStatus
+from runlane.registry.runs.service import mark_running
+from runlane.registry.runs.start import RELAY_DELAY_S, check_open_run_limit
+from runlane.registry.targets.host_targets import find_host_targets, outermost_hosts
+from runlane.registry.targets.networks import AddressSpace, get_address_space
+from runlane.registry.targets.service import create_imported_targets
+from runlane.tools import TOOLS, Category
+from runlane.tools.addresses import is_allowed, parse_address
+from runlane.tools.outcomes import add_rejection, sum_rejections
+from runlane.tools.scan_files import ScanEntry, ScanFile
+
+MAX_HOSTS: Final = 10_000
+"""Hosts per file. Subdomains count once per target."""
+
+_HOSTS_PER_BATCH: Final = 25
+_STEP_ID: Final = "import"
+
+
+@dataclass(frozen=True, slots=True)
+class ScanImport:
+    """A parsed file to import. `network` is the name or ID of the internal network that was scanned."""
+
+    workspace_id: UUID
+    file: ScanFile
+    name: str
+    created_by: str
+    actor: Actor | None = None
+    network: str | None = None
+    observed_at: datetime | None = None
+    """The time of records without a timestamp. Defaults to now."""
+    create_targets: bool = True
+
+    @property
+    def tool_id(self) -> str:
+        return self.file.format or "noop"
+
+
+@dataclass(frozen=True, slots=True)
+class StartedImport:
+    run_id: UUID
+    format: str | None
+    targets_created: int
+
+
+@dataclass(frozen=True, slots=True)
+class ImportSummary:
+    """The record counts of an import's merged jobs: `read` = `merged` + `duplicate` + `rejected`."""
+
+    run_id: UUID
+    status: RunStatus
+    unmerged_jobs: int
+    reasons: Mapping[str, int]
+    read: int
+    merged: int
+    duplicate: int
+    rejected: int
+    new: int
+
+
+@dataclass(frozen=True, slots=True)
+class _Job:
+    host: str
+    category: Category
+    target_id: UUID | None = None
+    entries: Sequence[ScanEntry] = ()
+    observed_at: datetime | None = None
+    rejected: Mapping[str, int] = field(default_factory=dict)
+
+
+_INSERT_RUN_TARGETS: Final = """
+INSERT INTO run_targets (workspace_id, run_id, target_id)
+SELECT DISTINCT $1::uuid, $2::uuid, unnest($3::uuid[])
+"""
+
+# A name gets no address, because later scans would connect to it. `least` ignores NULL and future times.
+_INSERT_ASSETS: Final = """
+INSERT INTO assets (workspace_id, run_id, target_id, value, is_primary, addresses, first_seen, last_seen)
+SELECT $1, $2, t.id, u.host, u.host = t.value,
+       CASE WHEN t.kind = 'domain' THEN '{}' ELSE ARRAY[u.host::inet] END,
+       least(u.seen, statement_timestamp()), least(u.seen, statement_timestamp())
+FROM unnest($3::uuid[], $4::text[], $5::timestamptz[]) AS u (target_id, host, seen)
+JOIN targets t ON t.workspace_id = $1 AND t.id = u.target_id
+ORDER BY t.id, u.host
+ON CONFLICT (workspace_id, target_id, value) DO NOTHING
+RETURNING id, target_id, value
+"""
+
+_INSERT_JOBS: Final = f"""
+WITH job AS (
+  INSERT INTO jobs (workspace_id, run_id, step_id, tool_id, toolset, dispatch_id, worker_id, status, attempt,
+                    picked_at, category, target_id, network_id, asset_id, subject_id, ordinal, spec)
+  SELECT $1, $2, '{_STEP_ID}', $3, $4, $5, $6, {IN_PROGRESS}, 1, clock_timestamp(), u.category, t.id,
+         t.network_id, a.id, coalesce(a.id, t.id, $2), u.number,
+         jsonb_build_object('host', coalesce(a.value, t.value, u.host), 'kind', 'host', 'imported', true)
+  FROM unnest($7::uuid[], $8::text[], $9::text[]) WITH ORDINALITY AS u (target_id, host, category, number)
+  LEFT JOIN targets t ON t.workspace_id = $1 AND t.id = u.target_id
+  LEFT JOIN assets a ON a.workspace_id = $1 AND a.target_id = u.target_id AND a.value = u.host
+  RETURNING id, workspace_id, step_id, tool_id, category, target_id, asset_id, ordinal
+), attempt AS (
+  INSERT INTO job_attempts (job_id, attempt, workspace_id, dispatch_id, worker_id, incarnation, claim_key,
+                            observed_at)
+  SELECT id, 1, $1, $5, $6, $6, '{names.IMPORT_KIND}', least(($10::timestamptz[])[ordinal], clock_timestamp())
+  FROM job
+)
+SELECT * FROM job ORDER BY ordinal
+"""
+
+
+async def start_import(conn: Connection, request: ScanImport) -> StartedImport:
+    """Stage a file's records as a new run, and create the targets and assets that they need.
+
+    Raises:
+        NotFound: `network.not_found`.
+        Conflict: `run.too_many_open`.
+        TooLarge: The file has more than `MAX_HOSTS` hosts.
+    """
+    await check_open_run_limit(conn, request.workspace_id)
+    _check_size(len({e.host for e in request.file.entries if e.category is not Category.SUBDOMAINS}))
+    space = await get_address_space(conn, request.workspace_id, request.network)
+    entries, target_ids, created = await _assign_targets(conn, request, space)
+    planned = _plan_jobs(request, entries, target_ids)
+    # A host's jobs share a batch, so that its services are merged before its findings and URLs.
+    by_host = [list(group) for _, group in groupby(planned, lambda job: (job.target_id, job.host))]
+    run_id = await _insert_run(conn, request, planned)
+    worker_id = await _ensure_worker(conn, request.workspace_id)
+    for start in range(0, len(by_host), _HOSTS_PER_BATCH):
+        batch = [job for group in by_host[start : start + _HOSTS_PER_BATCH] for job in group]
+        await _stage_batch(conn, request, run_id, worker_id, batch)
+    await enqueue_start(conn, request.workspace_id, run_id, delay_s=RELAY_DELAY_S)
+    return StartedImport(run_id, request.file.format, created)
+
+
+async def get_import(conn: Connection, workspace_id: UUID, run_id: UUID) -> ImportSummary:
+    """Return the status and record counts of an import, or raise `import.not_found`."""
+    run = select(job_histories.c.status).filter_by(
+        workspace_id=workspace_id, id=run_id, kind=names.IMPORT_KIND
+    )
+    hint = "List imports with `runlane run list --kind import`."
+    status = require_found(await query.fetch_value(conn, run), "import", run_id, hint)
+    summary = job_attempts.c.summary
+    counters = ("read", "merged", "duplicate", "rejected", "new")
+    totals = (
+        select(
+            func.count().filter(jobs.c.status != JobStatus.COMPLETED),
+            func.jsonb_agg(summary["reasons"]).filter(summary["rejected"].as_integer() > 0),
+            *(func.coalesce(func.sum(summary[name].as_integer()), 0) for name in counters),
+        )
+        .join_from(jobs, job_attempts, job_attempts.c.job_id == jobs.c.id)
+        .where(jobs.c.workspace_id == workspace_id, jobs.c.run_id == run_id)
+    )
+    [(unmerged, reasons, *counts)] = await query.fetch_records(conn, totals)
+    return ImportSummary(run_id, RunStatus(status), unmerged, sum_rejections(*reasons or ()), *counts)
+
+
+def _check_size(hosts: int) -> None:
+    if hosts > MAX_HOSTS:
+        raise TooLarge(f"The file has {hosts} hosts. Split it into files of at most {MAX_HOSTS}.")
+
+
+async def _assign_targets(
+    conn: Connection, request: ScanImport, space: AddressSpace
+) -> tuple[list[ScanEntry], dict[str, UUID], int]:
+    """Return the entries with their final hosts, the target of each host, and the number of new targets."""
+    scope = (request.workspace_id, space.network_id)
+    hosts = {host for entry in request.file.entries for host in (entry.host, entry.address) if host}
+    target_ids = await find_host_targets(conn, *scope, hosts)
+    entries = [
+        _at_address(entry) if entry.host not in target_ids and entry.address in target_ids else entry
+        for entry in request.file.entries
+    ]
+    missing = {
+        host
+        for host in {entry.host for entry in entries} - target_ids.keys()
+        if not space.is_bound or parse_address(host) is None or is_allowed(host, space.cidrs, is_bound=True)
+    }
+    if not missing or not request.create_targets:
+        return entries, target_ids, 0
+    values = outermost_hosts(missing, request.file.domains)
+    _check_size(len(values))
+    created = await create_imported_targets(conn, *scope, values, request.actor)
+    return entries, target_ids | await find_host_targets(conn, *scope, missing), created
+
+
+def _at_address(entry: ScanEntry) -> ScanEntry:
+    record = entry.record and {**entry.record, "host": entry.address}
+    return replace(entry, host=str(entry.address), record=record)
+
+
+def _plan_jobs(
+    request: ScanImport, entries: Sequence[ScanEntry], target_ids: Mapping[str, UUID]
+) -> list[_Job]:
+    """Return one job per subject and category, after one for the file that carries its rejected records."""
+    rejected = request.file.rejected
+    reason = "The address is outside the network." if request.create_targets else "The host has no target."
+    groups: dict[tuple[UUID, str, Category], list[ScanEntry]] = defaultdict(list)
+    for entry in entries:
+        if entry.host in target_ids:
+            asset = "" if entry.category is Category.SUBDOMAINS else entry.host
+            groups[target_ids[entry.host], asset, entry.category].append(entry)
+        elif entry.record is not None:
+            add_rejection(rejected, reason)
+    planned = [_Job(request.name, Category.BENCH, rejected=rejected)]
+    for (target_id, host, category), group in sorted(groups.items()):
+        latest = max((entry.observed_at for entry in group if entry.observed_at), default=request.observed_at)
+        planned.append(_Job(host, category, target_id, group, latest))
+    return planned
+
+
+async def _insert_run(conn: Connection, request: ScanImport, planned: Sequence[_Job]) -> UUID:
+    workspace_id, step_name = request.workspace_id, "Import"
+    run = insert(job_histories).values(
+        workspace_id=workspace_id,
+        name=request.name,
+        kind=names.IMPORT_KIND,
+        definition={"name": "import", "jobs": {_STEP_ID: {"name": step_name, "run": request.tool_id}}},
+        created_by=request.created_by,
+    )
+    run_id: UUID = await query.fetch_value(conn, run.returning(job_histories.c.id))
+    step = insert(run_steps).values(
+        workspace_id=workspace_id,
+        run_id=run_id,
+        step_id=_STEP_ID,
+        position=0,
+        name=step_name,
+        tool_id=request.tool_id,
+        admitted_at=query.clock_timestamp(),
+        jobs_total=len(planned),
+    )
+    await query.execute(conn, step)
+    await admission.open_step(conn, run_id, _STEP_ID)
+    await conn.execute(
+        _INSERT_RUN_TARGETS, workspace_id, run_id, [j.target_id for j in planned if j.target_id]
+    )
+    # A workflow that adopts an already running run first finalizes the jobs in progress.
+    await mark_running(conn, run_id)
+    if hosts := [(job.target_id, job.host, job.observed_at) for job in planned if job.target_id and job.host]:
+        rows = await conn.fetch(_INSERT_ASSETS, workspace_id, run_id, *zip(*hosts, strict=True))
+        await outbox.insert(conn, [asset_discovered(workspace_id, run_id, *row) for row in rows])
+    return run_id
+
+
+async def _ensure_worker(conn: Connection, workspace_id: UUID) -> UUID:
+    """Return the worker that imported attempts refer to. It is revoked and deleted, and has no token."""
+    worker_id = uuid5(workspace_id, names.IMPORT_KIND)
+    statement = insert(workers).values(
+        id=worker_id,
+        scope="workspace",
+        workspace_id=workspace_id,
+        name=names.IMPORT_KIND,
+        token_digest=secrets.token_bytes(32),
+        status="revoked",
+        deleted_at=query.clock_timestamp(),
+    )
+    await query.execute(conn, statement.on_conflict_do_nothing())
+    return worker_id
+
+
+async def _stage_batch(
+    conn: Connection, request: ScanImport, run_id: UUID, worker_id: UUID, batch: Sequence[_Job]
+) -> None:
+    dispatch = insert(dispatches).values(
+        workspace_id=request.workspace_id,
+        run_id=run_id,
+        step_id=_STEP_ID,
+        workflow_id=names.run_workflow_id(run_id),
+        workflow_run_id="",
+        call_number=0,  # No activity runs this batch.
+        task_queue=names.RESULT_QUEUE,
+        priority=Priority.NORMAL.rank,
+        size=len(batch),
+    )
+    dispatch_id: UUID = await query.fetch_value(conn, dispatch.returning(dispatches.c.id))
+    rows = await conn.fetch(
+        _INSERT_JOBS,
+        *(
+            request.workspace_id,
+            run_id,
+            request.tool_id,
+            TOOLS[request.tool_id].toolset,
+            dispatch_id,
+            worker_id,
+        ),
+        *zip(*((job.target_id, job.host, job.category, job.observed_at) for job in batch), strict=True),
+    )
+    outcomes, lines = [], []
+    for row, job in zip(rows, batch, strict=True):
+        outcome = JobOutcome(
+            row["id"], 1, Outcome.COMPLETED, None, complete=False, reachable=True, coverage={}
+        )
+        outcomes.append(replace(outcome, rejected=job.rejected))
+        records = [entry.record for entry in job.entries if entry.record is not None]
+        lines.append(orjson.dumps({"job": str(row["id"]), "attempt": 1, "records": records}) + b"\n")
+    await stage_results(conn, ResultSubmission(worker_id, worker_id, dispatch_id, outcomes, b"".join(lines)))
+    await outbox.insert(conn, [job_created_event(row["id"], run_id, row) for row in rows])

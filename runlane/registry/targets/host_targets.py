@@ -1,0 +1,45 @@
+"""Assignment of imported hosts to targets."""
+
+from collections.abc import Collection, Iterator, Mapping
+from ipaddress import ip_network
+from typing import Final
+from uuid import UUID
+
+from runlane.db import query
+from runlane.db.connection import Connection
+from runlane.db.tables import targets
+from runlane.registry.targets.service import TargetRow, select_targets
+from runlane.tools.addresses import parse_address
+from runlane.tools.targets import MAX_NETWORK_ADDRESSES
+
+_MAX_HOST_BITS: Final = MAX_NETWORK_ADDRESSES.bit_length() - 1
+
+
+async def find_host_targets(
+    conn: Connection, workspace_id: UUID, network_id: UUID | None, hosts: Collection[str]
+) -> dict[str, UUID]:
+    """Map each normalized host to the most specific target that contains it. Others are left out."""
+    candidates = {host: list(_containing_values(host)) for host in hosts}
+    statement = select_targets(workspace_id).where(
+        targets.c.network_id == network_id,
+        query.any_of(targets.c.value, {value for values in candidates.values() for value in values}),
+    )
+    ids: Mapping[str, UUID] = {row.value: row.id for row in await query.fetch_all(conn, statement, TargetRow)}
+    return {host: ids[value] for host, values in candidates.items() for value in values[::-1] if value in ids}
+
+
+def outermost_hosts(hosts: Collection[str], domains: Collection[str]) -> set[str]:
+    """Return the fewest of `hosts` and `domains` that contain all hosts. Other parents are never guessed."""
+    known = {*hosts, *domains}
+    return {[value for value in _containing_values(host) if value in known][-1] for host in hosts}
+
+
+def _containing_values(host: str) -> Iterator[str]:
+    """Yield the host, and then its ever larger networks or its parent domains below the top level."""
+    yield host
+    if (address := parse_address(host)) is not None:
+        for bits in range(1, _MAX_HOST_BITS + 1):
+            yield str(ip_network((address, address.max_prefixlen - bits), strict=False))
+    else:
+        while "." in (host := host.partition(".")[2]):
+            yield host
