@@ -28,13 +28,14 @@ class Check:
 
     def finding(self, url: Url, evidence: str) -> dict[str, object]:
         """Build the record for a finding at `url`."""
+        return {**self.describe(evidence), "url": str(url), "host": url.host, "port": url.port}
+
+    def describe(self, evidence: str) -> dict[str, object]:
+        """Build the fields of a finding record other than its location."""
         return {
             "check": self.id,
             "name": self.name,
             "severity": self.severity.value,
-            "url": str(url),
-            "host": url.host,
-            "port": url.port,
             "description": self.description,
             "evidence": evidence[:MAX_EVIDENCE_LENGTH],
             "remediation": self.remediation,

@@ -31,7 +31,7 @@ REPLY_TIMEOUT_S: Final = 4.0
 _PING: Final = b"PING\r\n"
 _MAX_REPLY_BYTES: Final = 16_384
 _ANY_LINE: Final = re.compile(rb"\A.*\n")
-_FINAL_LINE: Final = re.compile(rb"^(?:\d{3}[ \r]|\+OK|-ERR|\* OK|a ).*\n", re.MULTILINE)
+_FINAL_LINE: Final = re.compile(rb"^(?:\d{3}[ \r]|\+OK|-ERR|\* (?:OK|BAD|BYE)|a ).*\n", re.MULTILINE)
 _TEMPORARY_ERROR: Final = re.compile(rb"4\d\d[ -]|\* BYE|-(?:ERR max|LOADING|BUSY|MASTERDOWN|MISCONF)")
 _STARTTLS: Final = {
     "smtp": ((b"EHLO runlane.invalid\r\n", b"250"), (b"STARTTLS\r\n", b"220")),

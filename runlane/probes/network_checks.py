@@ -1,7 +1,6 @@
 """The catalog of checks that `dnscheck` and `netcheck` run, and the rules for certificates."""
 
 from collections.abc import Mapping
-from dataclasses import asdict
 from datetime import datetime, timedelta
 from typing import Any, Final
 
@@ -98,8 +97,7 @@ async def emit_findings(
     """Emit the findings at `location` (`host` and optionally `port`) and return the job's coverage."""
     for check, evidence in results.items():
         if evidence is not None:
-            fields = asdict(check) | {"references": list(check.references), "cwe": list(check.cwe)}
-            await emit({"check": fields.pop("id"), **fields, **location, "evidence": evidence})
+            await emit({**check.describe(evidence), **location})
     return {**location, "checks": sorted(check.id for check in results)}
 
 

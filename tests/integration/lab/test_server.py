@@ -7,7 +7,7 @@ import ssl
 import time
 from collections.abc import AsyncIterator
 from contextlib import closing
-from urllib.parse import urlsplit
+from urllib.parse import urljoin, urlsplit
 
 import dns.asyncquery
 import dns.asyncresolver
@@ -165,11 +165,16 @@ async def test_every_web_service_shows_title_server_and_location(lab: Lab, lab_c
 
         assert reply.headers["Server"] == web.server
         assert reply.headers.get("Location") == web.location
+        url = web.url
+        while reply.has_redirect_location:
+            url = urljoin(url, reply.headers["Location"])
+            reply = await lab_client.get(url)
         assert web.title is None or f"<title>{web.title}</title>" in reply.text
 
 
 async def test_planted_findings_are_served(lab: Lab, lab_client: LabClient) -> None:
-    planted = {finding.check: await lab_client.get(finding.url) for finding in lab.manifest.findings}
+    on_pages = [finding for finding in lab.manifest.findings if "://" in finding.location]
+    planted = {finding.check: await lab_client.get(finding.location) for finding in on_pages}
 
     assert planted["exposed-git"].text.startswith("ref: refs/")
     assert "=" in planted["exposed-env"].text
