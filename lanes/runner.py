@@ -8,7 +8,7 @@ from typing import Final
 from lanes.consumer.runner import LaneConfig, run_lane
 from lanes.consumer.sink import Sink
 from lanes.metrics import serve_metrics
-from lanes.outages import is_transient, new_backoff
+from lanes.outages import STALL_SETTINGS, is_transient, new_backoff
 from lanes.relays.commands import run_command_relay
 from lanes.relays.outbox import RelayConfig, run_relay
 from lanes.sinks.audit import AuditSink
@@ -52,7 +52,9 @@ async def run_lanes(settings: Settings, stop: asyncio.Event) -> None:
     """
     database_url, redis_url = settings.database_system_url, settings.redis_url
     config = LaneConfig(database_url, redis_url)
-    pool = await open_pool(database_url, size=TASK_POOL_SIZE, name="runlane-tasks", min_size=0)
+    pool = await open_pool(
+        database_url, size=TASK_POOL_SIZE, name="runlane-tasks", min_size=0, planner=STALL_SETTINGS
+    )
     tasks: dict[str, BackgroundTask] = {
         "relay": partial(run_relay, RelayConfig(database_url, redis_url, settings.stream_max_length)),
         "commands": partial(run_command_relay, settings),

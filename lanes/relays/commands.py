@@ -17,6 +17,7 @@ from temporalio.client import Client
 from temporalio.service import RPCError, RPCStatusCode
 
 from lanes.consumer.dead_letters import describe_error
+from lanes.outages import STALL_SETTINGS
 from runlane.core import names
 from runlane.core.config import DispatchLimits
 from runlane.db import commands
@@ -54,7 +55,9 @@ class RelayResult:
 async def run_command_relay(settings: Settings, stop: asyncio.Event) -> None:
     """Relay commands until `stop` is set. An outage is raised, and the supervisor then restarts the relay."""
     client = await _connect(settings)
-    pool = await open_pool(settings.database_system_url, size=3, name="runlane-commands")
+    pool = await open_pool(
+        settings.database_system_url, size=3, name="runlane-commands", planner=STALL_SETTINGS
+    )
     try:
         await _relay(pool, client, settings.dispatch_limits, stop)
     finally:

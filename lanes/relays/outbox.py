@@ -1,35 +1,34 @@
 """The outbox relay, which publishes events to the Redis stream without gaps or duplicates.
 
-One relay leads for as long as its database connection lasts. A successor can safely repeat each step (assign
+One relay leads for as long as it renews its lease. A successor can safely repeat each step (assign
 sequence numbers, publish, mark as published), because numbers are final on commit and the stream accepts each
 only once. If the stream ends earlier than expected, the relay refills it from the outbox.
 """
 
 import asyncio
-from collections.abc import AsyncIterator
-from contextlib import asynccontextmanager, suppress
 from dataclasses import dataclass
 from datetime import timedelta
 from time import perf_counter
 from typing import Final
+from uuid import uuid4
 
 import asyncpg
 import structlog
 from prometheus_client import Counter, Histogram
 
 from lanes.relays.backpressure import HoldReason, Pacer
-from runlane.bus import checkpoints, dead_letters, outbox, stream
+from runlane.bus import checkpoints, dead_letters, leadership, outbox, stream
 from runlane.core import names
 from runlane.core.backoff import pause
 from runlane.core.errors import Defect
-from runlane.db.connection import COMMAND_TIMEOUT_S, Connection, register_json_codecs, session_settings
-from runlane.db.errors import DRIVER_ERRORS
-from runlane.db.locks import RELAY_LEADER, try_lock_session
+from runlane.db.connection import Connection, open_pool
+from runlane.db.listener import listening
 from runlane.events import BusEvent
 from runlane.events.wire import to_fields, validate
 
 log = structlog.get_logger(__name__)
 
+RENEWALS_PER_LEASE: Final = 4
 PUBLISH_CHUNK_SIZE: Final = 100
 PACE_INTERVAL: Final = timedelta(milliseconds=50)
 POLL_INTERVAL: Final = timedelta(milliseconds=500)
@@ -46,13 +45,6 @@ HOUSEKEEPING_INTERVAL: Final = timedelta(hours=1)
 FULL_SCAN_INTERVAL: Final = timedelta(minutes=1)
 MAX_PRUNE_BATCHES: Final = 200
 PRUNE_BATCH_SIZE: Final = 5000
-
-# Keepalives release the leader lock if this host disappears without closing its connection.
-_KEEPALIVE: Final = {
-    "tcp_keepalives_idle": "30",
-    "tcp_keepalives_interval": "10",
-    "tcp_keepalives_count": "3",
-}
 
 # On new partitions, the planner would otherwise sort the whole backlog instead of reading its first rows.
 PLANNER_SETTINGS: Final = {"enable_sort": "off", "enable_bitmapscan": "off", "enable_hashjoin": "off"}
@@ -77,23 +69,12 @@ async def run_relay(config: RelayConfig, stop: asyncio.Event) -> None:
     redis = stream.connect(config.redis_url)
     try:
         await stream.check_server(redis)
-        async with _connection(config.database_url) as conn:
+        pool = await open_pool(config.database_url, size=1, name="runlane-relay", planner=PLANNER_SETTINGS)
+        async with pool, pool.acquire() as conn:
             publisher = stream.StreamPublisher(redis, cap=config.cap)
             await OutboxRelay(conn, publisher, cap=config.cap).run(stop)
     finally:
         await redis.aclose()
-
-
-@asynccontextmanager
-async def _connection(url: str) -> AsyncIterator[Connection]:
-    settings = session_settings("runlane-relay") | _KEEPALIVE | PLANNER_SETTINGS
-    conn: Connection = await asyncpg.connect(url, command_timeout=COMMAND_TIMEOUT_S, server_settings=settings)
-    try:
-        await register_json_codecs(conn)
-        yield conn
-    finally:
-        with suppress(*DRIVER_ERRORS):
-            await conn.close(timeout=2)
 
 
 @dataclass(frozen=True, slots=True)
@@ -105,7 +86,7 @@ class _Position:
 
 
 class OutboxRelay:
-    """A relay on one database connection, which holds the leader lock and receives notifications."""
+    """A relay on one database connection, which also receives notifications."""
 
     def __init__(self, conn: Connection, publisher: stream.StreamPublisher, *, cap: int) -> None:
         self._conn = conn
@@ -116,22 +97,32 @@ class OutboxRelay:
         """None if the position must be read from Redis before the next publish."""
         self._watermark = outbox.Watermark()
         self._workspace_cursor = outbox.MIN_WORKSPACE_ID
+        self._id = uuid4()
+        self._renew_at = 0.0
 
     async def run(self, stop: asyncio.Event) -> None:
-        """Wait for the leader lock, then relay events until `stop` is set."""
-        await self._conn.add_listener(names.OUTBOX_CHANNEL, lambda *_: self._wake.set())
-        while not stop.is_set():
-            if await try_lock_session(self._conn, RELAY_LEADER):
-                log.info("relay_became_leader")
-                await self._lead(stop)
-            else:
-                await pause(POLL_INTERVAL, stop)
+        """Relay events whenever this relay holds the lease, until `stop` is set."""
+        async with listening(self._conn, names.OUTBOX_CHANNEL, lambda _: self._wake.set()):
+            while not stop.is_set():
+                if await self._hold_lease():
+                    log.info("relay_became_leader")
+                    await self._lead(stop)
+                    log.info("relay_stepped_down")
+                else:
+                    await pause(POLL_INTERVAL, stop)
+
+    async def _hold_lease(self) -> bool:
+        """Take or renew the lease if that is due. Return whether this relay leads."""
+        now = asyncio.get_running_loop().time()
+        if now >= self._renew_at and await leadership.acquire(self._conn, self._id):
+            self._renew_at = now + leadership.LEASE.total_seconds() / RENEWALS_PER_LEASE
+        return now < self._renew_at
 
     async def _lead(self, stop: asyncio.Event) -> None:
         clock = asyncio.get_running_loop().time
         next_housekeeping = next_full_scan = clock()
         self._position = await self._find_position()
-        while not stop.is_set():
+        while not stop.is_set() and await self._hold_lease():
             if clock() >= next_housekeeping:
                 next_housekeeping = clock() + HOUSEKEEPING_INTERVAL.total_seconds()
                 await self._run_housekeeping()
@@ -147,6 +138,8 @@ class OutboxRelay:
     async def run_once(self) -> int:
         """Publish one batch and return its size."""
         self._wake.clear()
+        if not await self._hold_lease():
+            return 0
         position = self._position or await self._find_position()
         # The position is unknown unless this iteration succeeds.
         self._position = None
@@ -168,6 +161,9 @@ class OutboxRelay:
         if not bus.has_more:
             return []
         async with self._conn.transaction():
+            if not await leadership.fence(self._conn, self._id):
+                self._renew_at = 0.0
+                return None
             sequenced = await outbox.assign_sequences(
                 self._conn, limit, self._watermark.last_id, self._workspace_cursor
             )
@@ -243,7 +239,10 @@ class OutboxRelay:
         for prune in (checkpoints.prune_inbox, dead_letters.prune):
             # Pruning delays publishing, so any remainder waits for the next housekeeping pass.
             for _ in range(MAX_PRUNE_BATCHES):
-                if await prune(self._conn, PRUNE_BATCH_SIZE) < PRUNE_BATCH_SIZE:
+                if (
+                    not await self._hold_lease()
+                    or await prune(self._conn, PRUNE_BATCH_SIZE) < PRUNE_BATCH_SIZE
+                ):
                     break
 
     def _linger(self, published: int) -> timedelta:

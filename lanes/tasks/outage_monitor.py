@@ -23,6 +23,8 @@ PROBE_TIMEOUT_S: Final = 5.0
 POSTGRESQL: Final = "postgresql"
 TEMPORAL: Final = "temporal"
 
+_WRITE_NOTHING: Final = "UPDATE bus_state SET epoch = epoch WHERE false"  # Fails if the server is read-only.
+
 Probe = Callable[[], Awaitable[object]]
 
 
@@ -41,7 +43,7 @@ async def run_outage_monitor(settings: Settings, stop: asyncio.Event) -> None:
     pool = await open_pool(settings.database_system_url, size=1, name="runlane-outage-monitor")
     client = await Client.connect(settings.temporal_address, namespace=settings.temporal_namespace, lazy=True)
     probes: Mapping[str, Probe] = {
-        POSTGRESQL: lambda: pool.fetchval("SELECT 1", timeout=PROBE_TIMEOUT_S),
+        POSTGRESQL: lambda: pool.execute(_WRITE_NOTHING, timeout=PROBE_TIMEOUT_S),
         TEMPORAL: lambda: client.workflow_service.get_system_info(
             GetSystemInfoRequest(), timeout=timedelta(seconds=PROBE_TIMEOUT_S)
         ),

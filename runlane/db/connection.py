@@ -2,7 +2,7 @@
 
 from collections.abc import AsyncIterator, Mapping
 from contextlib import asynccontextmanager
-from typing import TYPE_CHECKING, Any, Final, TypeAlias
+from typing import TYPE_CHECKING, Any, Final, TypeAlias, cast
 from uuid import UUID
 
 import asyncpg
@@ -10,6 +10,7 @@ import orjson
 
 from runlane.core.errors import Unavailable
 from runlane.db.errors import DRIVER_ERRORS, is_unavailable
+from runlane.db.watchdog import Watchdog, WatchedConnection
 
 if TYPE_CHECKING:
     Connection: TypeAlias = (
@@ -25,6 +26,8 @@ else:
 
 COMMAND_TIMEOUT_S: Final = 60.0
 """The time limit for one statement."""
+
+CONNECT_TIMEOUT_S: Final = 10.0
 
 ACQUIRE_TIMEOUT_S: Final = 10.0
 """How long an API request waits for a connection before it fails with 503."""
@@ -57,27 +60,37 @@ async def register_json_codecs(connection: "Connection") -> None:
     await connection.set_type_codec("json", **codec)
 
 
-async def _skip_reset(connection: "Connection") -> None:
-    """Skip asyncpg's reset query, since no session state outlives a transaction."""
-
-
 async def open_pool(
     url: str, *, size: int, name: str = "runlane", min_size: int = 2, planner: Mapping[str, str] | None = None
 ) -> "Pool":
     """Open a pool of up to `size` connections. `planner` holds extra settings for its sessions.
 
+    Connections that turn read-only or are silently dropped are replaced; see `runlane.db.watchdog`.
+
     Raises:
         OSError, asyncpg.PostgresError: The first `min_size` connections could not be opened.
     """
-    pool: Pool = await asyncpg.create_pool(
-        url,
-        min_size=min(min_size, size),
-        max_size=size,
-        init=register_json_codecs,
-        reset=_skip_reset,
-        command_timeout=COMMAND_TIMEOUT_S,
-        server_settings={**session_settings(name), **(planner or {})},
+    options: dict[str, Any] = {
+        "connection_class": WatchedConnection,
+        "timeout": CONNECT_TIMEOUT_S,
+        "command_timeout": COMMAND_TIMEOUT_S,
+        "server_settings": {**session_settings(name), **(planner or {})},
+    }
+
+    async def init(conn: "asyncpg.Connection[Record]") -> None:
+        cast("WatchedConnection", conn).watchdog = watchdog
+        watchdog.expire_if_read_only(conn)
+        await register_json_codecs(conn)
+
+    async def reset(conn: "asyncpg.Connection[Record]") -> None:
+        # This replaces asyncpg's reset query, since no session state outlives a transaction.
+        watchdog.expire_if_read_only(conn)
+
+    pool: Pool = asyncpg.create_pool(
+        url, min_size=min(min_size, size), max_size=size, init=init, reset=reset, **options
     )
+    watchdog = Watchdog(lambda: asyncpg.connect(url, **options), pool.expire_connections)
+    await pool
     return pool
 
 

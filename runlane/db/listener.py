@@ -5,7 +5,7 @@ Notifications sent while the connection is down are lost, so they must never be 
 
 import asyncio
 from collections.abc import AsyncIterator, Awaitable, Callable, Mapping
-from contextlib import AsyncExitStack, asynccontextmanager
+from contextlib import AsyncExitStack, asynccontextmanager, suppress
 from datetime import timedelta
 from functools import partial
 from typing import Final, TypeAlias
@@ -14,10 +14,13 @@ import structlog
 
 from runlane.core.backoff import Backoff, pause
 from runlane.db.connection import Connection, Pool
+from runlane.db.errors import DRIVER_ERRORS
+from runlane.db.watchdog import is_read_only
 
 log = structlog.get_logger(__name__)
 
 RECONNECT_DELAY: Final = timedelta(seconds=0.5)
+PROBE_INTERVAL_S: Final = 5.0
 
 Handler: TypeAlias = Callable[[str], Awaitable[None] | None]
 """Handles one payload. Raises ValueError if it is malformed: any database user can send a notification."""
@@ -31,14 +34,11 @@ async def listening(
 
     The pool replaces a lost connection without subscribing again, so the caller must handle the None.
     """
-    is_lost = False
 
     def on_notification(_conn: object, _pid: int, _channel: str, payload: object) -> None:
         callback(str(payload))
 
     def on_termination(_conn: object) -> None:
-        nonlocal is_lost
-        is_lost = True
         callback(None)
 
     conn.add_termination_listener(on_termination)
@@ -46,9 +46,18 @@ async def listening(
     try:
         yield
     finally:
-        if not is_lost:  # A lost connection is already back in the pool and rejects every call.
+        with suppress(
+            *DRIVER_ERRORS
+        ):  # A lost connection is already back in the pool and rejects every call.
             conn.remove_termination_listener(on_termination)
             await conn.remove_listener(channel, on_notification)
+
+
+async def _probe(conn: Connection, channel: str) -> None:
+    """Raise if notifications can no longer arrive. Otherwise, a dropped connection looks like a quiet one."""
+    await conn.execute(f'LISTEN "{channel}"')
+    if is_read_only(conn):
+        raise ConnectionResetError(f"The connection listening on channel '{channel}' is read-only.")
 
 
 async def listen_forever(
@@ -84,7 +93,15 @@ async def _listen_until_lost(
             await stack.enter_async_context(listening(conn, channel, partial(enqueue, channel)))
         backoff.reset()
         on_connect()
-        while (notification := await received.get()) is not None:
+        while True:
+            try:
+                async with asyncio.timeout(PROBE_INTERVAL_S):
+                    notification = await received.get()
+            except TimeoutError:
+                await _probe(conn, list(handlers)[-1])
+                continue
+            if notification is None:
+                return
             channel, payload = notification
             try:
                 if (pending := handlers[channel](payload)) is not None:
@@ -111,7 +128,12 @@ async def run_on_notify(
         wake.set()
 
     async with pool.acquire() as conn, listening(conn, channel, on_payload):
+        clock = asyncio.get_running_loop().time
+        probed_at = clock()
         while not stop.is_set():
+            if clock() - probed_at >= PROBE_INTERVAL_S:
+                await _probe(conn, channel)
+                probed_at = clock()
             wake.clear()
             has_more = await step()
             if lost.is_set():

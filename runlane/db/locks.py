@@ -1,7 +1,7 @@
 """PostgreSQL advisory locks.
 
 A lock is identified by the 64-bit hash of its name, by convention `<kind>/<id>`. It is released when the
-transaction ends, unless stated otherwise.
+transaction ends.
 """
 
 from collections.abc import Iterable
@@ -10,7 +10,6 @@ from uuid import UUID
 
 from runlane.db.connection import Connection
 
-RELAY_LEADER: Final = "relay.leader"
 RELAY_ITERATION: Final = "relay.turn"
 SUMMARIES: Final = "summaries"
 
@@ -54,11 +53,6 @@ async def lock_shared(conn: Connection, name: str) -> None:
 async def try_lock(conn: Connection, name: str) -> bool:
     """Take an exclusive lock without waiting. Return False if another session holds it."""
     return bool(await conn.fetchval(f"SELECT {try_lock_sql('$1')}", name))
-
-
-async def try_lock_session(conn: Connection, name: str) -> bool:
-    """Like `try_lock`, but keep the lock until the connection closes."""
-    return bool(await conn.fetchval("SELECT pg_try_advisory_lock(hashtextextended($1, 0))", name))
 
 
 async def lock_inventory(conn: Connection, target_ids: Iterable[UUID]) -> None:

@@ -12,8 +12,8 @@ from uuid import UUID
 
 from runlane.core.processes import python_argv
 from runlane.embedded.processes import ProcessSpec, RunningProcess, launch
-from tests.chaos.link import Link
 from tests.e2e.installation import Installation, until
+from tests.support.link import Link
 
 JOIN_LIMIT_S: Final = 90.0
 

@@ -47,6 +47,9 @@ bus_state = table(
     required("epoch", sa.Integer, default="0"),  # Incremented when an empty stream restarts at base_seq.
     required("base_seq", sa.BigInteger, default="1"),
     required("pruned_seq", sa.BigInteger, default="0"),  # Outbox rows up to here may have been deleted.
+    nullable("leader_id", sa.Uuid),  # The relay that holds the lease, and its PostgreSQL backend.
+    nullable("leader_pid", sa.Integer),
+    nullable("leader_until", Timestamp),
     required("updated_at", Timestamp, default=NOW),
     sa.PrimaryKeyConstraint("singleton"),
 )

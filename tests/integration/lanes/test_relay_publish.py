@@ -137,9 +137,7 @@ async def test_standby_relay_takes_over_from_the_leader(
 
 async def _leaders(pool: Pool) -> int:
     found: int = await pool.fetchval(
-        "SELECT count(*) FROM pg_locks WHERE locktype = 'advisory' AND granted"
-        " AND database = (SELECT oid FROM pg_database WHERE datname = current_database())"
-        " AND objid::bigint = hashtext('relay.leader')::bigint & 4294967295"
+        "SELECT count(*) FROM bus_state b JOIN pg_stat_activity a ON a.pid = b.leader_pid"
     )
     return found
 

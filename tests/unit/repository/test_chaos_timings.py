@@ -8,7 +8,7 @@ from math import inf
 import pytest
 
 from tests.chaos.bounds import Timings, percentile
-from tests.chaos.link import Link
+from tests.support.link import Link
 
 
 @pytest.mark.parametrize(

@@ -17,6 +17,7 @@ class Link:
         self._passing.set()
         self._writers: set[asyncio.StreamWriter] = set()
         self._relays: set[asyncio.Task[None]] = set()
+        self._dropped: set[asyncio.StreamWriter] = set()
         self.port = 0
 
     @classmethod
@@ -36,6 +37,14 @@ class Link:
 
     def cut(self) -> None:
         self._passing.clear()
+
+    def drop_silently(self) -> None:
+        """Discard all further data of the existing connections without closing them. New ones work."""
+        self._dropped |= self._writers
+
+    def redirect(self, port: int) -> None:
+        """Send new connections to another port, as a changed DNS record would."""
+        self._server = (self._server[0], port)
 
     def restore(self) -> None:
         """Accept new connections again and abort the existing ones."""
@@ -68,7 +77,9 @@ class Link:
         with suppress(OSError):
             while data := await reader.read(_CHUNK):
                 await self._passing.wait()
-                writer.write(data)
-                await writer.drain()
+                if writer not in self._dropped:
+                    writer.write(data)
+                    await writer.drain()
         await self._passing.wait()
-        writer.close()
+        if writer not in self._dropped:
+            writer.close()
