@@ -44,7 +44,7 @@ WITH held AS MATERIALIZED (
   FROM unnest($1::uuid[], $2::uuid[], $3::uuid[]) AS r (workspace_id, id, token)
   JOIN work_items w ON w.workspace_id = r.workspace_id AND w.id = r.id
   WHERE w.lease_token = r.token AND {row_allows_sql(WorkVerb.RELEASE)}
-  ORDER BY w.id FOR NO KEY UPDATE OF w SKIP LOCKED
+  ORDER BY w.id FOR NO KEY UPDATE OF w
 ), moved AS (
   UPDATE work_items w SET status = '{WorkStatus.RUNNABLE}', lease_expires_at = NULL, losses = 0
   FROM held h WHERE w.workspace_id = h.workspace_id AND w.id = h.id
@@ -92,8 +92,7 @@ async def find_lost_claims(conn: Connection, refs: Sequence[ClaimRef]) -> set[Cl
 async def release_leases(conn: Connection, refs: Sequence[ClaimRef]) -> set[UUID]:
     """Make items runnable again without counting a failure. Return the ids of those that were released.
 
-    The worker can still complete a released item until it is claimed again. Locked rows are skipped, and
-    their leases expire.
+    The worker can still complete a released item until it is claimed again.
     """
     rows = await conn.fetch(_RELEASE, *claim_arrays(refs))
     await outbox.insert(conn, [events.item_released(row, AttemptOutcome.RELEASED) for row in rows])

@@ -214,23 +214,27 @@ class WorkExecutor:
         with suppress(TimeoutError):
             async with asyncio.timeout(SHUTDOWN_TIMEOUT.total_seconds()):
                 await _cancel(interrupted.values())
-                await self._release(interrupted)
+                await asyncio.gather(*map(self._release, interrupted))
                 await self.notifier.wait_until(
                     lambda: not self._in_flight and not self._claiming.locked(), SHUTDOWN_TIMEOUT
                 )
         self._log.info("work_drained", stopped=len(interrupted), unwritten=len(self._in_flight))
 
-    async def _release(self, items: Collection[InFlightItem]) -> None:
-        """Release leases without counting a failure, so that other workers can claim the items at once."""
+    async def _release(self, item: InFlightItem) -> None:
+        """Release a lease without counting a failure, so that another worker can claim the item at once.
+
+        Each item has its own transaction, so a locked row delays no other.
+        """
         try:
-            async with self._renewer.lock, self._pool.acquire() as conn, conn.transaction():
-                ids = await release_leases(conn, [item.claimed.ref for item in items])
-                await record_usage(conn, [item.usage_report() for item in items if item.claimed.id in ids])
-        except DRIVER_ERRORS as error:  # The leases will expire instead.
-            self._log.warning("work_release_failed", items=len(items), error=type(error).__name__)
-        for item in items:
+            async with self._pool.acquire() as conn, conn.transaction():
+                await conn.execute("SET LOCAL lock_timeout = '3s'")
+                await release_leases(conn, [item.claimed.ref])
+                await record_usage(conn, [item.usage_report()])
+        except DRIVER_ERRORS as error:  # The lease will expire instead.
+            self._log.warning("work_release_failed", **item.log_fields, error=type(error).__name__)
+        else:
             self._log.info("work_ended", **item.outcome_log_fields(AttemptOutcome.RELEASED))
-            self._forget(item)
+        self._forget(item)
 
     def _forget(self, item: InFlightItem) -> None:
         self._busy.pop(item, None)
@@ -243,7 +247,7 @@ class WorkExecutor:
         try:
             if self._is_draining or (child := await processes.acquire()) is None:
                 item.is_stopped = True  # A new claim of this item must not be attached to this run.
-                await self._release([item])
+                await self._release(item)
                 return
             try:
                 item.result = None if item.is_stopped else await self._attempt(item, child)

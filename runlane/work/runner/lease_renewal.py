@@ -42,7 +42,7 @@ class LeaseRenewer:
         self._on_lost = on_lost
         self._interval = lease / RENEWALS_PER_LEASE
         self._wakeup = asyncio.Event()
-        self.lock = asyncio.Lock()  # Held during a renewal, whose rows a concurrent release would skip.
+        self._lock = asyncio.Lock()
         self._progress_due_at = 0.0
 
     def renew_now(self) -> None:
@@ -69,7 +69,7 @@ class LeaseRenewer:
         if not items:
             return True
         try:
-            async with self.lock:
+            async with self._lock:
                 lost = await self._renew(items)
         except DRIVER_ERRORS as error:
             log.warning("lease_renewal_failed", items=len(items), error=type(error).__name__)
@@ -86,7 +86,7 @@ class LeaseRenewer:
         count as done.
         """
         try:
-            async with self.lock:
+            async with self._lock:
                 lost = await self._renew([item], duration)
         except DRIVER_ERRORS:
             return not item.is_stopped

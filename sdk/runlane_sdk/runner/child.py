@@ -125,15 +125,19 @@ class Attempt:
         self._loop.call_soon_threadsafe(lambda: self._task and self._task.cancel())
 
     def run(self, handlers: dict[str, WorkHandler[Any]]) -> SuccessMessage | FailureMessage:
-        effects = AttemptEffects()
+        effects, pid, exit_code = AttemptEffects(), os.getpid(), 0
         try:
             return build_success(self._call(handlers, effects), effects)
         except BaseException as error:  # noqa: BLE001  # Any exception from the handler is its result.
             traceback.clear_frames(error.__traceback__)  # Frees memory for reporting a MemoryError.
+            code = (error.code or 0) if isinstance(error, SystemExit) else 1
+            exit_code = code if isinstance(code, int) else 1
             was_cancelled = self.is_stopped and self._task is not None and self._task.cancelled()
             is_expected = was_cancelled or isinstance(error, Error)
             return build_failure(error, retire="" if is_expected else "unexpected error")
         finally:
+            if os.getpid() != pid:  # A fork of the handler must not report for the item.
+                os._exit(exit_code)
             with self._lock:
                 self._has_ended = True
 
@@ -169,6 +173,7 @@ class Baseline:
     def __init__(self, loop: asyncio.AbstractEventLoop, max_growth_mb: int) -> None:
         self._loop = loop
         self._directory = os.getcwd()
+        self._streams = sys.stdout, sys.stderr
         self._threads = self._busy_threads()
         self._tasks = asyncio.all_tasks(loop)
         self._max_memory = _peak_memory() + max_growth_mb * _MIB
@@ -181,6 +186,10 @@ class Baseline:
             os.chdir(self._directory)
         except OSError:
             return "working directory removed"
+        signal.alarm(0)
+        sys.stdout, sys.stderr = self._streams
+        if any(getattr(stream, "closed", False) for stream in self._streams):
+            return "output closed"
         if self._loop.is_closed():
             return "event loop closed"
         if _peak_memory() > self._max_memory:

@@ -84,6 +84,11 @@ async def test_process_is_recycled_by_count_and_memory_and_has_a_memory_limit(ru
     assert (greedy["status"], greedy["last_error"].split()[0]) == ("runnable", "MemoryError")
 
 
+async def test_exiting_fork_and_closed_output_fail_no_item(runner: RunnerHarness) -> None:
+    async with runner.executor() as executor:
+        assert [(await run(runner, executor, "fork_and_close_output"))["result"] for _ in range(2)] == [3, 3]
+
+
 async def test_idle_executor_has_no_processes(runner: RunnerHarness) -> None:
     before = set(psutil.Process().children())
     async with runner.executor(total=8, process_limits=ProcessLimits(idle_s=0.01)) as executor:
@@ -166,7 +171,7 @@ async def test_usage_is_saved_while_running_and_counted_once_after_a_reclaim(run
     async with runner.executor(total=2) as executor:
         item_id = await start(runner, executor, "wait", log=str(runner.log))
         await until(lambda: runner.pool.fetchval("SELECT usage FROM work_item_details"))
-        async with executor._renewer.lock:
+        async with executor._renewer._lock:
             await runner.queue.expire_leases()
             assert await executor.claim("general") == 1
         await executor.drain(timedelta(0))

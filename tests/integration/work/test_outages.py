@@ -168,7 +168,7 @@ async def test_item_reclaimed_by_its_own_worker_is_not_restarted(work_runner: Ru
         await executor.claim("general")
         await work_runner.wait_for_log("begin")
 
-        async with executor._renewer.lock:  # Block renewals, as a network partition would.
+        async with executor._renewer._lock:  # Block renewals, as a network partition would.
             await work_runner.queue.expire_leases()
             assert await executor.claim("general") == 1
         assert executor.busy == 1

@@ -109,6 +109,15 @@ async def wait_in_thread(log: str) -> None:
 
 
 @task
+def fork_and_close_output() -> int:
+    print("open")  # noqa: T201
+    sys.stdout.close()
+    if pid := os.fork():
+        return os.waitstatus_to_exitcode(os.waitpid(pid, 0)[1])
+    sys.exit(3)
+
+
+@task
 def talk() -> None:
     logging.getLogger("shop").info("two\nlines")
     logging.getLogger("shop").error("trouble")
