@@ -10,14 +10,15 @@ from datetime import datetime
 from operator import attrgetter
 from typing import Any, Literal, TypeAlias
 
+from markupsafe import Markup
 from pydantic import BaseModel
 
 Tone: TypeAlias = Literal["idle", "busy", "good", "warn", "bad", "off"]
 
 _STATUSES: dict[Tone, str] = {
-    "busy": "running in_progress redrive_requested unread open new",
-    "good": "completed done online ok active resolved delivered redriven ran passed fixed",
-    "warn": "paused draining lagging timed_out lost missed blocking retry stale returned confirmed",
+    "busy": "running in_progress redrive_requested unread open new affected",
+    "good": "completed done online ok active resolved delivered redriven ran passed agreed",
+    "warn": "paused draining lagging timed_out lost missed blocking retry stale returned confirmed disputed",
     "bad": "failed failing down fatal tool_failed merge_failed offline blocked",
     "off": "cancelled skipped revoked disabled false_positive gone closed deleted",
 }
@@ -133,6 +134,20 @@ class Text(Block):
     title: str
     value: object
     is_prose: bool = False
+
+
+@dataclass(frozen=True)
+class Article(Block):
+    """Markdown, limited to headings, lists and inline code."""
+
+    markdown: str
+
+    @property
+    def html(self) -> Markup:
+        from markdown_it import MarkdownIt
+
+        parser = MarkdownIt("zero").enable(["heading", "list", "backticks", "escape"])
+        return Markup(parser.render(self.markdown))  # noqa: S704  # These rules escape all text.
 
 
 @dataclass(frozen=True)

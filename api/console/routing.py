@@ -25,7 +25,7 @@ _ActionT = TypeVar("_ActionT", bound=Callable[..., Awaitable[Form]])
 
 NAVIGATION: Final = {
     "": ("/", "/notifications"),
-    "Results": ("/findings?status=open,confirmed", "/inventory", "/screenshots"),
+    "Results": ("/findings?status=open,confirmed", "/exposures", "/inventory", "/screenshots", "/wiki"),
     "Scanning": ("/targets", "/runs", "/jobs", "/schedules"),
     "Operations": ("/workers", "/backlog", "/work-items", "/lanes", "/dead-letters"),
     "Settings": ("/integrations", "/keys", "/audit"),

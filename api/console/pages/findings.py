@@ -82,6 +82,10 @@ async def show_finding(context: Context, finding_id: UUID) -> View:
         "Check": Link(finding.check_id, with_query("/findings", check=finding.check_id)),
         "Tool": finding.tool_id,
         "CVE": [Link(cve, with_query("/findings", cve=cve)) for cve in finding.cve],
+        "Wiki": [
+            Link(each.title or each.subject, with_query("/wiki/article", subject=each.subject))
+            for each in finding.advisories
+        ],
         "CWE": finding.cwe,
         "CVSS": [value for value in (finding.cvss_score, finding.cvss_vector) if value is not None],
         "EPSS": finding.epss_score,

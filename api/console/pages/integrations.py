@@ -9,7 +9,7 @@ import pydantic
 from fastapi import Response
 
 from api.console.components import Column, Facts, Link, Pager, Severity, Status, Table, Text, View, id_link
-from api.console.formatting import humanize
+from api.console.formatting import as_text, humanize
 from api.console.forms import Done, Field, Form, validate
 from api.console.pages.audit import subject_link
 from api.console.pages.keys import show_secret
@@ -99,7 +99,7 @@ async def show_integration(context: Context, integration_id: UUID) -> View:
     deliveries = await rest.list_deliveries(context.access, integration_id, context.query(PageQuery))
     facts = {
         "Kind": _kind_label(integration.kind),
-        **{humanize(name): value for name, value in integration.config.items()},
+        **{humanize(name): as_text(value) for name, value in integration.config.items()},
         "Events": integration.events or "All",
         "Minimum severity": Severity(integration.min_severity),
         "Last delivery": integration.delivered_at,

@@ -26,6 +26,7 @@ from api.console.components import (
 from api.console.formatting import with_query
 from api.console.forms import validate
 from api.console.pages.findings import FINDING_COLUMNS
+from api.console.pages.knowledge import load_exposures
 from api.console.routing import Context, page
 from api.dependencies import PageQuery
 from api.inventory import routes as rest
@@ -120,7 +121,12 @@ async def show_asset(context: Context, asset_id: UUID) -> View:
     }
     more = Link("All services", f"/inventory/services?asset={asset_id}")
     table = Table(services.items, _SERVICE_COLUMNS, title="Services", empty="No open ports found.", more=more)
-    blocks = [Facts(facts), table, *await _load_related(context, asset=asset_id)]
+    blocks = [
+        Facts(facts),
+        table,
+        await load_exposures(context, asset=asset_id),
+        *await _load_related(context, asset=asset_id),
+    ]
     return View(asset.value, blocks, badges=[_presence(asset.gone_at, asset.stale_at)])
 
 
@@ -161,6 +167,7 @@ async def show_service(context: Context, service_id: UUID) -> View:
         else None,
         Text("Banner", service.banner),
         Text("Response headers", response and "\n".join(map(": ".join, response.headers.items()))),
+        await load_exposures(context, service=service_id),
         *await _load_related(context, asset=service.asset_id, port=[service.port]),
     ]
     return View(_endpoint(service), blocks, badges=[_presence(service.closed_at, service.stale_at)])

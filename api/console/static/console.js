@@ -84,6 +84,7 @@ async function refresh() {
   if (dialog.open || live.isPaused) return;
   const row = find("tbody tr:hover");
   const top = row?.getBoundingClientRect().top;
+  document.body.style.minHeight = row ? `${scrollY + innerHeight}px` : ""; // A shorter page would scroll.
   for (const id of ["#content", "#unread"]) if (find(id) && find(id, response)) morph(find(id), find(id, response));
   if (row?.isConnected) scrollBy(0, row.getBoundingClientRect().top - top);
   updateSelection();

@@ -30,7 +30,7 @@ SELECTIONS: Final = {
 }
 """The row to select for each bulk action."""
 _CHANGES: Final = """
-SELECT (SELECT count(*) FROM outbox WHERE workspace_id = $1 AND subject NOT LIKE 'member/%'),
+SELECT (SELECT count(*) FROM outbox WHERE workspace_id = $1 AND data::text NOT LIKE '%request_refused%'),
        (SELECT count(read_at) FROM notifications WHERE workspace_id = $1),
        (SELECT count(*) FROM deliveries WHERE workspace_id = $1)
 """
@@ -123,6 +123,8 @@ async def test_other_workspaces_see_and_change_nothing(
                 for method in ("GET", "POST") if route.is_action else ("GET",):
                     response = await client.http.request(method, path, data=values)
                     assert response.status_code == 404, route.path
+            elif path == "/wiki/article":
+                assert (await client.http.get(f"{path}?subject=CVE-2099-1000")).status_code == 404
             elif path in SELECTIONS:
                 response = await client.http.post(path, data={**values, **selection(path, ids)})
                 assert response.status_code in (200, 404), path

@@ -95,6 +95,7 @@ STEPS: Final[list[tuple[str, dict[str, str], str]]] = [
 DOWNLOADS: Final = {"/audit/export", "/report"}
 
 
+@pytest.mark.slow
 async def test_every_action_takes_effect_as_the_member(
     api: ApiHarness, console: ConsoleClient, ids: dict[str, str]
 ) -> None:

@@ -25,6 +25,8 @@ from tests.support.bus.inboxes import add_key, notify, sequence_events
 from tests.support.bus.projections import project_events, refresh_summaries
 from tests.support.console.client import MEMBER
 from tests.support.factories import INSERT_DEAD_LETTERS
+from tests.support.knowledge.advisories import osv
+from tests.support.knowledge.pipeline import Pipeline
 from tests.support.registry.dispatched_run import OWNER
 from tests.support.registry.run_driver import RunDriver
 from tests.support.scanner.scan_host import FakeResult, FakeScanWorker, enroll
@@ -99,8 +101,11 @@ async def seed_workspace(api: ApiHarness, caller: Caller, suffix: str = "") -> d
     await post("/targets/tags", targets=[target], add=["production", "external"])
     other_target = await post("/targets", value="127.8.0.0/28")
     worker = await enroll(pool, workspace_id)
+    # The future heartbeat keeps the API from marking the worker as offline during a slow test.
     await pool.execute(
-        "UPDATE workers SET name = $2, toolsets = '{probe,browser}', slots = $3 WHERE id = $1",
+        """UPDATE workers SET name = $2, toolsets = '{probe,browser}', slots = $3,
+             heartbeat_at = now() + interval '1 hour', stream_seen_at = now() + interval '1 hour'
+           WHERE id = $1""",
         worker.worker_id,
         f"edge-01{label}",
         {"probe": 8, "browser": 1},
@@ -118,6 +123,7 @@ async def seed_workspace(api: ApiHarness, caller: Caller, suffix: str = "") -> d
         "/integrations", kind="webhook", name=f"SIEM{label}", config={"url": "https://siem.example.com/hook"}
     )
     ids["delivery_id"] = await post(f"/integrations/{ids['integration_id']}/test")
+    await Pipeline(pool, workspace_id).add("advisories/nginx.json", osv(summary=f"Request smuggling{label}"))
     queue = QueueHarness(pool, workspace_id)
     failed = await queue.add(
         item(1, source=f"advisories/openssh.pdf{label}"), item(2, source="advisories/nginx.pdf")

@@ -1,0 +1,129 @@
+"""Exposures to known vulnerabilities, and the wiki articles that explain them."""
+
+from dataclasses import replace
+from typing import Final
+
+import pydantic
+
+from api.console.components import (
+    Article,
+    Column,
+    Filters,
+    Link,
+    Notice,
+    Pager,
+    Severity,
+    Status,
+    Table,
+    View,
+)
+from api.console.formatting import with_query
+from api.console.forms import validate
+from api.console.routing import Context, page
+from api.knowledge import routes as rest
+from api.knowledge.schemas import Exposure, ExposureQuery, SubjectQuery
+from api.schemas import Name, RequestModel
+from runlane.tools.hosts import format_endpoint
+from runlane.workspaces.api_keys import Scope
+
+_EXPLOITATION: Final = {"active": "In the wild", "poc": "Proof of concept", "none": "None known"}
+
+
+class ArticleQuery(RequestModel):
+    subject: Name
+    revision: int | None = pydantic.Field(None, ge=1, lt=2**31)
+
+
+def _article_path(subject: str, revision: int | None = None) -> str:
+    return with_query("/wiki/article", subject=subject, revision=revision)
+
+
+def _status(exposure: Exposure) -> Status:
+    return Status(
+        "closed" if exposure.closed_at else "confirmed" if exposure.is_confirmed else exposure.verdict
+    )
+
+
+_SEVERITY: Final = Column("Severity", lambda row: row.severity and Severity(row.severity), "xs")
+_ADVISORY: Final = Column("Advisory", lambda row: Link(row.subject, _article_path(row.subject)))
+_EXPLOITED: Final = Column(
+    "Exploitation", lambda row: _EXPLOITATION.get(row.exploitation, row.exploitation), "s"
+)
+_EXPOSURE_COLUMNS: Final = (
+    _SEVERITY,
+    _ADVISORY,
+    Column(
+        "Service",
+        lambda row: Link(format_endpoint(row.host, row.port), f"/inventory/services/{row.service_id}"),
+    ),
+    Column("Product", lambda row: f"{row.product} {row.version}"),
+    Column("Fixed in", "fixed_in", "xs"),
+    _EXPLOITED,
+    Column("Status", _status, "s"),
+)
+
+
+async def load_exposures(context: Context, **filters: object) -> Table:
+    """Return the most urgent matching exposures, for the page of an asset, service or advisory."""
+    found = await rest.list_exposures(context.access, validate(ExposureQuery, {**filters, "limit": 10}))
+    more = Link("All exposures", with_query("/exposures", **filters))
+    return Table(found.items, _EXPOSURE_COLUMNS, title="Exposures", more=more)
+
+
+@page("/exposures", Scope.INVENTORY_READ, "Exposures")
+async def list_exposures(context: Context) -> View:
+    found = await rest.list_exposures(context.access, context.query(ExposureQuery))
+    blocks = [
+        Notice("These services report a version that an advisory lists. A fix may have been backported."),
+        Filters(
+            ExposureQuery,
+            ["host", "subject", "severity", "exploitation", "include_closed"],
+            {"subject": "Advisory"},
+        ),
+        Table(
+            found.items, _EXPOSURE_COLUMNS, empty="No exposures. Add advisories with “runlane knowledge add”."
+        ),
+        Pager(found.next),
+    ]
+    return View("Exposures", blocks)
+
+
+@page("/wiki", Scope.KNOWLEDGE_READ, "Wiki")
+async def list_articles(context: Context) -> View:
+    found = await rest.list_subjects(context.access, context.query(SubjectQuery))
+    sources = Column(
+        "Sources",
+        lambda row: Status("disputed" if row.has_conflict else "stale" if row.is_stale else "agreed"),
+        "s",
+    )
+    columns = [_SEVERITY, replace(_ADVISORY, size="m"), Column("Title", "title"), _EXPLOITED, sources]
+    table = Table(
+        found.items,
+        columns,
+        key="subject",
+        empty="No articles yet. Add advisories with “runlane knowledge add”.",
+    )
+    filters = Filters(SubjectQuery, ["q", "conflicts", "stale"], {"q": "Search", "conflicts": "Disputed"})
+    return View("Wiki", [filters, table, Pager(found.next)])
+
+
+@page("/wiki/article", Scope.KNOWLEDGE_READ)
+async def show_article(context: Context) -> View:
+    query = context.query(ArticleQuery)
+    subject = await rest.get_subject(context.access, query.subject)
+    name, article = subject.subject, subject.article
+    if query.revision:
+        article = await rest.get_article(context.access, name, query.revision)
+    exposures = await load_exposures(context, subject=name) if context.can(Scope.INVENTORY_READ) else None
+    if article is None:
+        return View(
+            name, [Notice("The article has not been written yet, or the wiki is disabled."), exposures]
+        )
+    history: list[object] = [f"Revision {article.revision}", article.created_at]
+    if article.revision > 1:
+        history.append(Link("previous revision", _article_path(name, article.revision - 1)))
+    if article != subject.article:
+        history.append(Link("latest revision", _article_path(name)))
+    title = subject.title if name in subject.title.upper() else f"{name}: {subject.title}".removesuffix(": ")
+    _heading, _, body = article.markdown.partition("\n")
+    return View(title, [Notice(history), exposures, Article(body)])
