@@ -27,6 +27,9 @@ from runlane.integrations.transports.transport import (
 
 MAX_RETRY_AFTER_S: Final = 86_400.0
 
+EXCERPT_TIMEOUT_S: Final = 3.0
+"""How long to wait for a body that is needed only for diagnostics."""
+
 _MIN_SECRET_LENGTH: Final = 4
 """Shorter values are not masked, because they would match ordinary text."""
 
@@ -78,7 +81,7 @@ class OutboundResponse:
         """The redacted start of the body, safe to store."""
         # A truncated body may end with part of a secret, which masking would not recognize.
         margin = max(map(len, self.sensitive), default=0) if self.is_truncated else 0
-        shown = self.body[: len(self.body) - 3 * margin]
+        shown = self.body[: max(len(self.body) - 3 * margin, 0)]
         return redact_excerpt(shown.decode("utf-8", errors="replace"), self.sensitive)
 
     def to_result(self, at: datetime, *, status: int | None = None) -> SendResult:
@@ -88,17 +91,22 @@ class OutboundResponse:
 
 
 @asynccontextmanager
-async def attempt_timeout() -> AsyncIterator[None]:
+async def attempt_timeout() -> AsyncIterator[asyncio.Timeout]:
     """Limit the total time of one attempt, raising `EndpointUnreachable` when it runs out."""
     try:
-        async with asyncio.timeout(ATTEMPT_TIMEOUT_S):
-            yield
+        async with asyncio.timeout(ATTEMPT_TIMEOUT_S) as timeout:
+            yield timeout
     except TimeoutError as error:
         raise EndpointUnreachable(f"No response within {ATTEMPT_TIMEOUT_S:g} s.") from error
 
 
-async def send_request(client: httpx2.AsyncClient, request: OutboundRequest) -> OutboundResponse:
+async def send_request(
+    client: httpx2.AsyncClient, request: OutboundRequest, *, status_timeout: asyncio.Timeout | None = None
+) -> OutboundResponse:
     """Send one request, without redirects or retries, and read the response up to its size limit.
+
+    Pass the attempt's timeout as `status_timeout` if the status decides the outcome. It is lifted once the
+    status has arrived, and a slow or broken body is then truncated, as is that of any error response.
 
     Raises:
         EndpointUnreachable: There was no response. The message includes neither path nor headers.
@@ -107,7 +115,12 @@ async def send_request(client: httpx2.AsyncClient, request: OutboundRequest) -> 
     try:
         response = await client.send(_build_request(client, request), stream=True)
         try:
-            body, is_truncated = await _read_body(response, request.max_response_bytes)
+            if status_timeout is not None and not status_timeout.expired():
+                status_timeout.reschedule(None)
+            is_optional = status_timeout is not None or not response.is_success
+            body, is_truncated = await _read_body(
+                response, request.max_response_bytes, is_optional=is_optional
+            )
         finally:
             await response.aclose()
     except httpx2.InvalidURL as error:
@@ -123,8 +136,8 @@ async def post_json(
 ) -> OutboundResponse:
     """Make an attempt that consists of a single POST request. Raises as `send_request` does."""
     request = OutboundRequest("POST", url, {"Content-Type": "application/json", **headers}, body, sensitive)
-    async with attempt_timeout():
-        return await send_request(client, request)
+    async with attempt_timeout() as timeout:
+        return await send_request(client, request, status_timeout=timeout)
 
 
 def parse_retry_after(text: str, now: datetime) -> float | None:
@@ -162,14 +175,20 @@ def _build_request(client: httpx2.AsyncClient, request: OutboundRequest) -> http
     )
 
 
-async def _read_body(response: httpx2.Response, limit: int) -> tuple[bytes, bool]:
+async def _read_body(response: httpx2.Response, limit: int, *, is_optional: bool) -> tuple[bytes, bool]:
     """Return at most `limit` bytes of the body, and whether it was truncated."""
     body, chunks = bytearray(), 0
-    async for chunk in response.aiter_raw():
-        body += chunk
-        chunks += 1
-        if len(body) > limit or chunks == _MAX_CHUNKS:
-            return bytes(body[:limit]), True
+    try:
+        async with asyncio.timeout(EXCERPT_TIMEOUT_S if is_optional else None):
+            async for chunk in response.aiter_raw():
+                body += chunk
+                chunks += 1
+                if len(body) > limit or chunks == _MAX_CHUNKS:
+                    return bytes(body[:limit]), True
+    except _NETWORK_ERRORS:  # Includes TimeoutError.
+        if not is_optional:
+            raise
+        return bytes(body), True
     return bytes(body), False
 
 

@@ -20,6 +20,7 @@ API_URL: Final = "https://api.telegram.org"
 MAX_MESSAGE: Final = 4_096
 """The message limit in UTF-16 code units. Markup is counted too, to stay on the safe side."""
 
+_OK_PREFIX: Final = b'{"ok":true'
 _GONE: Final = frozenset({401, 403, 404})
 
 _ChatName = Annotated[str, StringConstraints(pattern=r"^@[A-Za-z][A-Za-z0-9_]{3,63}$")]
@@ -116,5 +117,8 @@ def _parse_reply(response: OutboundResponse) -> _Reply:
     try:
         return _Reply.model_validate_json(response.body)
     except ValidationError:
+        start = response.body.replace(b" ", b"")[: len(_OK_PREFIX)]
+        if response.is_success and response.is_truncated and _OK_PREFIX.startswith(start):
+            return _Reply(ok=True)
         # A body that is not from Telegram is a failure, even with a 2xx status.
         return _Reply(ok=False, error_code=502 if response.is_success else response.status)

@@ -172,6 +172,21 @@ async def test_oversized_response_is_read_only_up_to_the_limit() -> None:
     assert result.status == 200
 
 
+@pytest.mark.parametrize("status", [200, 410, 429])
+@pytest.mark.parametrize(
+    "framing", [{"Content-Length": "999"}, {"Transfer-Encoding": "chunked"}], ids=["stalled", "broken"]
+)
+async def test_status_decides_even_if_the_body_is_incomplete(
+    monkeypatch: pytest.MonkeyPatch, status: int, framing: dict[str, str]
+) -> None:
+    monkeypatch.setattr(http_requests, "EXCERPT_TIMEOUT_S", 0.05)
+
+    async with receiver(lambda _request: Reply(status, b"partial\r\n", framing)) as server:
+        result = await send_to(webhook(server.url))
+
+    assert result.status == status
+
+
 async def test_response_with_too_many_chunks_is_truncated() -> None:
     parts = b"".join(b"1\r\n%b\r\n" % b"x" for _ in range(MAX_RESPONSE_BYTES))
 
