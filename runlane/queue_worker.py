@@ -14,7 +14,7 @@ from temporalio.worker import Worker
 from activities.work import WorkActivities
 from runlane.core import names
 from runlane.core.errors import Unavailable
-from runlane.core.tasks import run_supervised
+from runlane.core.tasks import run_supervised, unless_stopped
 from runlane.db.connection import open_pool
 from runlane.integrations.transports.egress_policy import EgressPolicy
 from runlane.knowledge import worker as knowledge
@@ -69,9 +69,9 @@ async def run_queue_worker(settings: Settings, stop: asyncio.Event) -> None:
     slots = WorkerSlots.with_defaults(settings.work_slots, settings.work_extraction_slots)
     programs = [built_in_program()]
     if settings.work_apps:
-        programs.append(await register_application(settings))
-    client = await connect_temporal(settings)
-    pool = await connect_database(settings, "runlane-work", PLANNER_SETTINGS)
+        programs.append(await unless_stopped(register_application(settings), stop))
+    client = await unless_stopped(connect_temporal(settings), stop)
+    pool = await unless_stopped(connect_database(settings, "runlane-work", PLANNER_SETTINGS), stop)
     function_pool = await open_pool(
         settings.database_system_url,
         size=min(slots.total, POOL_SIZE),

@@ -14,6 +14,7 @@ from temporalio.worker.workflow_sandbox import SandboxedWorkflowRunner, SandboxR
 
 from activities.deliveries import DeliveryActivities, SenderResources
 from activities.failures import DATA_CONVERTER
+from activities.ping import ping
 from activities.results import ResultActivities
 from activities.runs import RunActivities
 from activities.schedules import ScheduleActivities
@@ -21,13 +22,16 @@ from activities.sweeps import SweepActivities, SweepBuckets
 from runlane.core import names
 from runlane.core.backoff import Backoff
 from runlane.core.crypto import Keyring
+from runlane.core.tasks import run_supervised, unless_stopped
 from runlane.db.connection import Pool, open_pool
+from runlane.db.errors import is_transient
 from runlane.integrations.transports.egress_policy import EgressPolicy
 from runlane.integrations.transports.registry import build_transports
 from runlane.integrations.transports.ssrf_guard import open_client
 from runlane.settings import Settings
 from runlane.storage import Storage
 from workflows.registration import WORKFLOWS
+from workflows.schedule_reconciliation import reconcile_schedules
 from workflows.sweep_schedules import create_missing_schedules, ensure_schedules
 
 log = structlog.get_logger(__name__)
@@ -38,7 +42,7 @@ RESULT_SLOTS = 8
 SWEEP_SLOTS = 4
 DELIVERY_SLOTS = 300
 """Integrations that are sending or waiting to send. This exceeds one workspace's integration quota."""
-SCHEDULE_CHECK_INTERVAL_S = 300.0
+SCHEDULE_CHECK_INTERVAL_S = 30.0
 POOL_SIZE = 8
 SHUTDOWN_GRACE = timedelta(seconds=10)
 MIN_RETRY_DELAY = timedelta(milliseconds=100)
@@ -82,14 +86,14 @@ async def _retry_forever(server: str, connect: Callable[[], Awaitable[ConnectedT
 
 async def run_core(settings: Settings, stop: asyncio.Event) -> None:
     """Run workflows and their activities until `stop` is set, then drain."""
-    client = await connect_temporal(settings)
-    pool = await connect_database(settings, "runlane-core")
+    client = await unless_stopped(connect_temporal(settings), stop)
+    pool = await unless_stopped(connect_database(settings, "runlane-core"), stop)
     activities = RunActivities(pool, heartbeat_s=settings.worker_heartbeat_timeout_s)
     worker = Worker(
         client,
         task_queue=names.CORE_QUEUE,
         workflows=WORKFLOWS,
-        activities=[*activities.all(), ScheduleActivities(pool).decide_firing],
+        activities=[*activities.all(), ScheduleActivities(pool).decide_firing, ping],
         workflow_runner=RUNNER,
         max_concurrent_activities=CORE_SLOTS,
         workflow_task_poller_behavior=PollerBehaviorAutoscaling(),
@@ -98,17 +102,29 @@ async def run_core(settings: Settings, stop: asyncio.Event) -> None:
     await _serve(worker, pool, stop, "core")
 
 
-async def maintain_sweep_schedules(settings: Settings) -> None:
-    """Update the sweep schedules, then periodically recreate missing ones.
+async def maintain_schedules(settings: Settings) -> None:
+    """Update the sweep schedules, then keep restoring any schedule that Temporal loses.
 
-    If Temporal loses its data, it also loses the schedules of the sweeps that restart lost workflows.
+    This cannot be a sweep, because Temporal would lose that sweep's schedule too.
     """
     client = await connect_temporal(settings)
     await _retry_forever("temporal", lambda: ensure_schedules(client))
     log.info("sweeps_scheduled")
-    while True:
-        await asyncio.sleep(SCHEDULE_CHECK_INTERVAL_S)
-        await _retry_forever("temporal", lambda: create_missing_schedules(client))
+
+    async def keep_checking() -> None:
+        while True:
+            await create_missing_schedules(client)
+            await reconcile_schedules(pool, client)
+            await asyncio.sleep(SCHEDULE_CHECK_INTERVAL_S)
+
+    async with await open_pool(
+        settings.database_system_url, size=1, name="runlane-schedules", min_size=0
+    ) as pool:
+        await run_supervised(
+            "schedules",
+            keep_checking,
+            is_transient=lambda error: isinstance(error, RPCError) or is_transient(error),
+        )
 
 
 async def run_results(settings: Settings, stop: asyncio.Event) -> None:
@@ -120,12 +136,12 @@ async def run_results(settings: Settings, stop: asyncio.Event) -> None:
 
 
 async def _run_merge(settings: Settings, stop: asyncio.Event) -> None:
-    client = await connect_temporal(settings)
-    pool = await connect_database(settings, "runlane-results")
+    client = await unless_stopped(connect_temporal(settings), stop)
+    pool = await unless_stopped(connect_database(settings, "runlane-results"), stop)
     worker = Worker(
         client,
         task_queue=names.RESULT_QUEUE,
-        activities=[ResultActivities(pool, Storage(settings.storage)).finalize_batches],
+        activities=[ResultActivities(pool, Storage(settings.storage)).finalize_batches, ping],
         max_concurrent_activities=RESULT_SLOTS,
         graceful_shutdown_timeout=SHUTDOWN_GRACE,
     )
@@ -134,14 +150,14 @@ async def _run_merge(settings: Settings, stop: asyncio.Event) -> None:
 
 async def _run_sweeps(settings: Settings, stop: asyncio.Event) -> None:
     """Run sweeps on a separate pool, so that a long sweep takes no connections from merges."""
-    client = await connect_temporal(settings)
-    pool = await connect_database(settings, "runlane-sweeps")
+    client = await unless_stopped(connect_temporal(settings), stop)
+    pool = await unless_stopped(connect_database(settings, "runlane-sweeps"), stop)
     config = settings.storage
     buckets = SweepBuckets(Storage(config), Storage(config, names.AUDIT_BUCKET))
     worker = Worker(
         client,
         task_queue=names.SWEEP_QUEUE,
-        activities=[SweepActivities(pool, client, buckets, settings.sweep_config).sweep],
+        activities=[SweepActivities(pool, client, buckets, settings.sweep_config).sweep, ping],
         max_concurrent_activities=SWEEP_SLOTS,
         graceful_shutdown_timeout=SHUTDOWN_GRACE,
     )
@@ -150,8 +166,8 @@ async def _run_sweeps(settings: Settings, stop: asyncio.Event) -> None:
 
 async def run_deliveries(settings: Settings, stop: asyncio.Event) -> None:
     """Run deliveries on a separate pool until `stop` is set, then drain."""
-    client = await connect_temporal(settings)
-    pool = await connect_database(settings, "runlane-deliveries")
+    client = await unless_stopped(connect_temporal(settings), stop)
+    pool = await unless_stopped(connect_database(settings, "runlane-deliveries"), stop)
     policy = EgressPolicy.from_settings(settings.outbound_allowed_networks, settings.platform_urls)
     async with open_client(policy, settings.outbound_ca_file) as http:
         outbound = SenderResources(
@@ -160,7 +176,7 @@ async def run_deliveries(settings: Settings, stop: asyncio.Event) -> None:
         worker = Worker(
             client,
             task_queue=names.DELIVERY_QUEUE,
-            activities=[DeliveryActivities(pool, outbound).deliver],
+            activities=[DeliveryActivities(pool, outbound).deliver, ping],
             max_concurrent_activities=DELIVERY_SLOTS,
             graceful_shutdown_timeout=SHUTDOWN_GRACE,
         )

@@ -63,7 +63,7 @@ async def sync_schedule(client: Client, desired: DesiredSchedule) -> None:
 
 
 async def start_firing_workflow(client: Client, workflow_id: str, payload: Mapping[str, object]) -> None:
-    """Start the workflow of a buffered manual firing, unless it is already running."""
+    """Start the workflow of a buffered firing, unless it is already running."""
     due_at = datetime.fromisoformat(str(payload["due_at"]))
     with suppress(WorkflowAlreadyStartedError):
         await client.start_workflow(
@@ -72,7 +72,7 @@ async def start_firing_workflow(client: Client, workflow_id: str, payload: Mappi
             id=workflow_id,
             task_queue=names.CORE_QUEUE,
             id_conflict_policy=WorkflowIDConflictPolicy.USE_EXISTING,
-            static_summary="Manual schedule firing",
+            static_summary="Buffered schedule firing",
         )
 
 

@@ -9,10 +9,13 @@ from prometheus_client import CONTENT_TYPE_PLAIN_0_0_4
 from api.dependencies import AppResources, PlatformAdmin
 from api.health.schemas import Health, Readiness
 from runlane.bus import checkpoints
-from runlane.bus.checkpoints import any_lane_paused
 from runlane.bus.metrics import bus_metrics, render_metrics
 from runlane.core.errors import Unavailable
+from runlane.db.connection import Pool
 from runlane.db.errors import DRIVER_ERRORS
+from runlane.db.watchdog import was_disk_full
+from runlane.maintenance.db_health import is_writable
+from runlane.maintenance.progress import get_progress
 from runlane.work.metrics import work_metrics
 
 router = APIRouter(tags=["health"])
@@ -26,20 +29,39 @@ async def check_liveness() -> Health:
     return Health(status="ok")
 
 
-@router.get("/readyz", responses={503: {"model": Health}}, response_model_exclude_defaults=True)
+@router.get("/readyz", responses={503: {"model": Readiness}}, response_model_exclude_defaults=True)
 async def check_readiness(resources: AppResources, response: Response) -> Readiness:
-    """Return 200 if the database is reachable and migrated.
+    """Return 200 if the database is migrated and writable through both of the API's pools.
 
-    Temporal is not checked, because runs are accepted while it is down. A paused lane is only a warning.
+    Temporal is not checked, because runs are accepted while it is down. A full disk and stalled background
+    processes are warnings, because taking this replica out of service would not help.
     """
-    try:
-        async with asyncio.timeout(READINESS_TIMEOUT_S):
-            await resources.schema.require()
-            is_paused = await any_lane_paused(resources.system_pool)
-    except (*DRIVER_ERRORS, Unavailable):
+    found = await asyncio.gather(
+        _check_pool("api_pool", resources.api_pool), _check_pool("system_pool", resources.system_pool)
+    )
+    problems = [problem for problem in found if problem]
+    warnings = ["database.disk_full"] if was_disk_full() else []
+    if not problems:
+        try:
+            async with asyncio.timeout(READINESS_TIMEOUT_S):
+                await resources.schema.require()
+                async with resources.system_pool.acquire() as conn:
+                    warnings += (await get_progress(conn)).warnings
+        except Unavailable as error:
+            problems.append(error.code)
+        except DRIVER_ERRORS:
+            problems.append("system_pool.unavailable")
+    if problems:
         response.status_code = 503
-        return Readiness(status="unavailable")
-    return Readiness(status="ok", warnings=["lane.paused"] if is_paused else [])
+    return Readiness(status="unavailable" if problems else "ok", problems=problems, warnings=warnings)
+
+
+async def _check_pool(name: str, pool: Pool) -> str | None:
+    try:
+        async with asyncio.timeout(READINESS_TIMEOUT_S), pool.acquire() as conn:
+            return None if await is_writable(conn) else f"{name}.read_only"
+    except DRIVER_ERRORS:
+        return f"{name}.unavailable"
 
 
 metrics_router = APIRouter(tags=["health"])

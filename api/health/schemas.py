@@ -17,3 +17,4 @@ class Readiness(Health):
     """The result of a readiness check, with any conditions that need an operator's attention."""
 
     warnings: list[str] = Field(default=[], description="Warning codes, such as `lane.paused`.")
+    problems: list[str] = Field(default=[], description="Causes of a failure, such as `api_pool.read_only`.")

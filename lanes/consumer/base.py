@@ -49,7 +49,7 @@ IDLE_WAIT: Final = timedelta(seconds=2)
 STANDBY_INTERVAL: Final = timedelta(seconds=1)
 """Poll interval while the lane is paused or another instance holds its lock."""
 
-STALL_TIMEOUT: Final = timedelta(seconds=30)
+STALL_TIMEOUT: Final = timedelta(seconds=25)
 """An instance that stalls in a transaction for this long loses the lane's lock. Its host may be frozen."""
 
 _HANDLER_SECONDS: Final = Histogram("bridge_handler_seconds", "Duration of handler calls.", ["lane"])

@@ -15,6 +15,7 @@ from uuid import uuid4
 import asyncpg
 import structlog
 from prometheus_client import Counter, Histogram
+from redis.exceptions import OutOfMemoryError
 
 from lanes.relays.backpressure import HoldReason, Pacer
 from runlane.bus import checkpoints, dead_letters, leadership, outbox, stream
@@ -42,6 +43,7 @@ one publishes immediately.
 """
 
 HOUSEKEEPING_INTERVAL: Final = timedelta(hours=1)
+MEMORY_CHECK_INTERVAL: Final = timedelta(seconds=2)
 FULL_SCAN_INTERVAL: Final = timedelta(minutes=1)
 MAX_PRUNE_BATCHES: Final = 200
 PRUNE_BATCH_SIZE: Final = 5000
@@ -97,6 +99,7 @@ class OutboxRelay:
         """None if the position must be read from Redis before the next publish."""
         self._watermark = outbox.Watermark()
         self._workspace_cursor = outbox.MIN_WORKSPACE_ID
+        self._chunk_size = PUBLISH_CHUNK_SIZE
         self._id = uuid4()
         self._renew_at = 0.0
 
@@ -120,7 +123,7 @@ class OutboxRelay:
 
     async def _lead(self, stop: asyncio.Event) -> None:
         clock = asyncio.get_running_loop().time
-        next_housekeeping = next_full_scan = clock()
+        next_housekeeping = next_full_scan = next_memory_check = clock()
         self._position = await self._find_position()
         while not stop.is_set() and await self._hold_lease():
             if clock() >= next_housekeeping:
@@ -129,11 +132,39 @@ class OutboxRelay:
             if clock() >= next_full_scan:
                 next_full_scan = clock() + FULL_SCAN_INTERVAL.total_seconds()
                 self._watermark.reset()
-            published = await self.run_once()
+            if clock() >= next_memory_check:  # Lanes need memory too, even if there is nothing to publish.
+                next_memory_check = clock() + MEMORY_CHECK_INTERVAL.total_seconds()
+                self._chunk_size = PUBLISH_CHUNK_SIZE
+                if await self._publisher.get_memory_usage() >= stream.HIGH_MEMORY_USAGE:
+                    await self._free_memory()
+            try:
+                published = await self.run_once()
+            except OutOfMemoryError:
+                if not await self._free_memory():
+                    if self._chunk_size == 1:
+                        raise
+                    self._chunk_size //= 2  # The request itself counts toward the limit.
+                continue
             if self._pacer.hold is HoldReason.PACE:
                 await pause(PACE_INTERVAL, stop)
             elif published < PUBLISH_CHUNK_SIZE:
                 await self._wait_for_events(stop, self._linger(published))
+
+    async def _free_memory(self) -> int:
+        """Trim the entries that all running lanes have handled, and return the number trimmed.
+
+        If Redis is still full, the others go too. Lanes read trimmed events from the outbox.
+        """
+        newest = await self._publisher.get_newest()
+        if newest is None:
+            return 0
+        slowest = (await outbox.read_snapshot(self._conn, self._watermark.last_id)).slowest
+        trimmed = await self._publisher.trim(0 if slowest is None else newest.sequence - slowest)
+        if await self._publisher.get_memory_usage() >= 1:
+            trimmed += await self._publisher.trim(0)
+        if trimmed:
+            log.warning("stream_trimmed_for_memory", entries=trimmed)
+        return trimmed
 
     async def run_once(self) -> int:
         """Publish one batch and return its size."""
@@ -175,8 +206,8 @@ class OutboxRelay:
 
     async def _publish(self, position: _Position, events: list[BusEvent]) -> _Position | None:
         """Publish events in chunks. Return the new position, or None if the stream rejected an event."""
-        for start in range(0, len(events), PUBLISH_CHUNK_SIZE):
-            chunk = events[start : start + PUBLISH_CHUNK_SIZE]
+        for start in range(0, len(events), self._chunk_size):
+            chunk = events[start : start + self._chunk_size]
             entries = [(e.sequence, _encode(e)) for e in chunk]
             started = perf_counter()
             result = await self._publisher.publish(entries, position.base)

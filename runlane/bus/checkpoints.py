@@ -13,7 +13,7 @@ from runlane.bus.audit import AuditAction, AuditContext, AuditEntry, record_audi
 from runlane.bus.dead_letters import DeadLetterStatus
 from runlane.core import names
 from runlane.db import query
-from runlane.db.connection import Connection, Pool
+from runlane.db.connection import Connection
 from runlane.db.crud import not_found
 from runlane.db.locks import lane_consumer, try_lock_sql
 from runlane.db.tables import bus_state, lane_checkpoints, lane_inbox
@@ -60,11 +60,6 @@ async def set_paused(conn: Connection, lane: str, audit: AuditContext, *, paused
     entry = AuditEntry(action, None, names.lane_subject(lane), ordinal=None, value=lane)
     await record_audit(conn, audit, entry)
     return True
-
-
-async def any_lane_paused(pool: Pool) -> bool:
-    async with pool.acquire() as conn:
-        return await query.exists(conn, lane_checkpoints, _IS_PAUSED)
 
 
 _UPSERT_REPORT: Final = f"""

@@ -32,8 +32,3 @@ async def acquire(conn: Connection, relay_id: UUID) -> bool:
 async def fence(conn: Connection, relay_id: UUID) -> bool:
     """Prevent a takeover until the current transaction ends. Return False if one has already happened."""
     return bool(await conn.fetchval(_FENCE, relay_id, f"{TRANSACTION_TIMEOUT.total_seconds()}s"))
-
-
-async def has_leader(conn: Connection) -> bool:
-    """Return whether a relay has renewed the lease in time."""
-    return bool(await conn.fetchval("SELECT leader_until > clock_timestamp() FROM bus_state"))

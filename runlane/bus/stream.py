@@ -38,6 +38,9 @@ UNROUTABLE: Final = "_unroutable"
 COMMAND_TIMEOUT_S: Final = 5.0
 """Time allowed for a command, in addition to the time it is meant to block."""
 
+HIGH_MEMORY_USAGE: Final = 0.9
+"""The fraction of `maxmemory` from which handled entries are trimmed early."""
+
 MIN_SERVER_VERSION: Final = (7, 0)
 _TRANSIENT_ERROR: Final = re.compile(r"\b(?:BUSY|MISCONF|NOREPLICAS|UNKILLABLE)\b")
 _CORRUPT_STREAM_ERROR: Final = re.compile("WRONGTYPE|exhausted the last possible ID")
@@ -182,6 +185,14 @@ def is_permanent_error(error: Exception) -> bool:
     return type(error) is ResponseError and not _TRANSIENT_ERROR.search(str(error))
 
 
+def memory_usage(info: Mapping[str, str | int]) -> float:
+    """Return the used fraction of `maxmemory` from an INFO reply, or 0 if there is no limit."""
+    limit = int(info.get("maxmemory", 0))
+    return (
+        (int(info["used_memory"]) - int(info.get("mem_not_counted_for_evict", 0))) / limit if limit else 0.0
+    )
+
+
 async def check_server(redis: Redis) -> None:
     """Raise `Invalid` if the server is a cluster or too old, or if hiredis is missing."""
     if not HIREDIS_AVAILABLE:
@@ -228,6 +239,16 @@ class StreamPublisher:
             await self._delete_if_corrupt(error)
             return PublishResult(0, None, is_new_stream=False)
         return PublishResult(accepted, None if last < 0 else last, bool(was_empty and accepted))
+
+    async def get_memory_usage(self) -> float:
+        return memory_usage(await self._redis.info("memory"))
+
+    async def trim(self, keep: int) -> int:
+        """Drop all but the newest `keep` entries and return their number. This works on a full server.
+
+        The newest entry always stays, because it records where the stream ends.
+        """
+        return int(await self._redis.xtrim(names.EVENT_STREAM, maxlen=max(keep, 1), approximate=False))
 
     async def delete_stream(self, last: int) -> None:
         """Delete the stream if its newest sequence number is still `last`. Lanes recreate their groups."""

@@ -12,6 +12,7 @@ from runlane.db.errors import DRIVER_ERRORS
 from runlane.doctor.checks import Diagnostic, run_checks
 from runlane.doctor.containers import check_containers
 from runlane.doctor.host import check_toolsets
+from runlane.doctor.processes import PROCESS_CHECKS
 from runlane.doctor.results import CheckLevel, CheckResult
 from runlane.doctor.temporal import check_gateway
 from runlane.embedded.urls import adopt_running_stack
@@ -24,7 +25,7 @@ STATUS_SYMBOLS: Final = {CheckLevel.OK: "✓", CheckLevel.WARN: "!", CheckLevel.
 async def run_doctor(state_dir: Path, *, invariants: bool, at_rest: bool) -> list[CheckResult]:
     """Check the local stack, or the servers configured in the environment."""
     adopt_running_stack(state_dir)
-    more: list[Diagnostic] = [check_gateway, check_containers, check_toolsets]
+    more: list[Diagnostic] = [*PROCESS_CHECKS, check_gateway, check_containers, check_toolsets]
     if invariants:
         more.append(partial(_check_invariants, at_rest=at_rest))
     return await run_checks(Settings.load(), more)

@@ -3,18 +3,36 @@
 import asyncio
 from collections.abc import Awaitable, Callable
 from datetime import timedelta
-from typing import Final
+from typing import Final, TypeVar
 
 import structlog
 
 from runlane.core.backoff import Backoff, pause
 
 log = structlog.get_logger(__name__)
+ResultT = TypeVar("ResultT")
 
 INITIAL_RETRY_DELAY: Final = timedelta(milliseconds=100)
 MAX_RETRY_DELAY: Final = timedelta(seconds=10)
 STABLE_AFTER_S: Final = 30.0
 """A task that ran for this long before it failed restarts with the initial delay."""
+
+
+class StoppedDuringStartup(Exception):
+    """The process was asked to stop before it had started any work."""
+
+
+async def unless_stopped(step: Awaitable[ResultT], stop: asyncio.Event) -> ResultT:
+    """Await a start-up step. If `stop` is set first, cancel it and raise `StoppedDuringStartup`."""
+    task, stopped = asyncio.ensure_future(step), asyncio.create_task(stop.wait())
+    try:
+        await asyncio.wait([task, stopped], return_when=asyncio.FIRST_COMPLETED)
+        if not task.done():
+            raise StoppedDuringStartup
+        return task.result()
+    finally:
+        task.cancel()
+        stopped.cancel()
 
 
 def new_backoff() -> Backoff:

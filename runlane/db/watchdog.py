@@ -151,6 +151,8 @@ class WatchedConnection(_Connection):
             await super()._cancel(*args)  # type: ignore[misc]
         finally:
             deadline.cancel()
+        if self.is_closed() and self.watchdog is not None:
+            await self.watchdog.expire_pool()
 
     async def close(self, **_options: object) -> None:
         with suppress(*DRIVER_ERRORS):  # asyncpg aborts the connection after any error.

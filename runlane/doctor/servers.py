@@ -17,6 +17,7 @@ from minio import Minio
 from minio.error import MinioException
 
 from runlane.bus.checkpoints import LAGGING_AFTER_S, BusStatus, get_bus_status
+from runlane.bus.stream import HIGH_MEMORY_USAGE, memory_usage
 from runlane.core import names
 from runlane.db import migrate
 from runlane.db.connection import Connection
@@ -26,7 +27,9 @@ from runlane.maintenance.db_health import (
     OpenTransaction,
     can_see_all_transactions,
     describe_role,
+    is_writable,
     oldest_transaction,
+    probe_disk,
 )
 from runlane.settings import Settings
 from runlane.work.queries import find_unclaimed_kinds
@@ -34,6 +37,8 @@ from runlane.work.queries import find_unclaimed_kinds
 MINIMUM_POSTGRES: Final = 18
 """Required for uuidv7() and column lists in SET NULL."""
 MINIMUM_REDIS: Final = (7, 0)
+STREAM_ENTRY_BYTES: Final = 1024
+"""A generous estimate of the memory that a typical event takes in Redis."""
 UNSET: Final = "is not set. Set it, or start the embedded servers with `runlane up`."
 
 LONG_TRANSACTION_S: Final = 300.0
@@ -43,7 +48,7 @@ _TRANSACTION_CHECK: Final = "oldest transaction"
 
 
 @asynccontextmanager
-async def _connect(url: str) -> AsyncIterator[Connection]:
+async def open_connection(url: str) -> AsyncIterator[Connection]:
     connection = await asyncpg.connect(url, timeout=CHECK_TIMEOUT_S, command_timeout=CHECK_TIMEOUT_S)
     try:
         yield connection
@@ -52,13 +57,13 @@ async def _connect(url: str) -> AsyncIterator[Connection]:
 
 
 async def check_postgres(settings: Settings) -> list[CheckResult]:
-    """Check the server version, the privileges of the three roles and the schema revision."""
+    """Check the server version, the privileges of the three roles, the schema revision and disk space."""
     roles = await asyncio.gather(
         _check_role("owner", settings.database_url, bypasses_rls=False),
         _check_role("runlane_api", settings.database_api_url, bypasses_rls=False),
         _check_role("runlane_system", settings.database_system_url, bypasses_rls=True),
     )
-    return [*roles, *await _check_schema(settings)]
+    return [*roles, *await _check_schema(settings), *await _check_disk(settings)]
 
 
 async def check_redis(settings: Settings) -> list[CheckResult]:
@@ -72,7 +77,8 @@ async def check_redis(settings: Settings) -> list[CheckResult]:
         return [CheckResult("redis", CheckLevel.FAIL, f"Cannot connect: {error}")]
     finally:
         await client.aclose()
-    return _evaluate_redis({str(name): str(value) for name, value in info.items()})
+    fields = {str(name): str(value) for name, value in info.items()}
+    return [*_evaluate_redis(fields), *_evaluate_memory(fields, settings.stream_max_length)]
 
 
 async def check_s3(settings: Settings) -> list[CheckResult]:
@@ -95,10 +101,13 @@ async def _check_role(name: str, url: str, *, bypasses_rls: bool) -> CheckResult
     if not url:
         return CheckResult(title, CheckLevel.FAIL, f"The database URL {UNSET}")
     try:
-        async with _connect(url) as connection:
-            role = await describe_role(connection)
+        async with open_connection(url) as connection:
+            role, can_write = await describe_role(connection), await is_writable(connection)
     except (*DRIVER_ERRORS, ValueError) as error:
         return CheckResult(title, CheckLevel.FAIL, f"Cannot connect: {error}")
+    if not can_write:
+        detail = "The server is read-only. Finish the failover, or point the URL at the primary."
+        return CheckResult(title, CheckLevel.FAIL, detail)
     if role.server_major < MINIMUM_POSTGRES:
         return CheckResult(
             title, CheckLevel.FAIL, f"Upgrade PostgreSQL {role.server_major} to {MINIMUM_POSTGRES}+."
@@ -116,7 +125,7 @@ async def _check_schema(settings: Settings) -> list[CheckResult]:
         return []
     head = migrate.head()
     try:
-        async with _connect(settings.database_url) as connection:
+        async with open_connection(settings.database_url) as connection:
             revision = await migrate.get_revision(connection)
     except (*DRIVER_ERRORS, ValueError) as error:
         return [CheckResult("schema", CheckLevel.FAIL, f"Cannot read the revision: {error}")]
@@ -131,6 +140,48 @@ async def _check_schema(settings: Settings) -> list[CheckResult]:
             )
         ]
     return [CheckResult("schema", CheckLevel.OK, f"at {head}")]
+
+
+async def _check_disk(settings: Settings) -> list[CheckResult]:
+    if not (url := settings.database_url or settings.database_system_url):
+        return []
+    try:
+        async with open_connection(url) as connection:
+            await probe_disk(connection)
+    except asyncpg.DiskFullError as error:
+        detail = f"The disk is full. Work resumes once you add space. PostgreSQL reports: {error.args[0]}"
+        return [CheckResult("postgres disk", CheckLevel.FAIL, detail)]
+    except asyncpg.InsufficientPrivilegeError:
+        return [
+            CheckResult(
+                "postgres disk", CheckLevel.WARN, "Not checked. Grant the role TEMPORARY on the database."
+            )
+        ]
+    except (*DRIVER_ERRORS, ValueError):
+        return []  # Reported for the role.
+    return [CheckResult("postgres disk", CheckLevel.OK, "accepts new data")]
+
+
+def _evaluate_memory(info: Mapping[str, str], stream_max_length: int) -> list[CheckResult]:
+    usage, limit, needed = (
+        memory_usage(info),
+        int(info.get("maxmemory", 0)),
+        stream_max_length * STREAM_ENTRY_BYTES,
+    )
+    used = f"{usage:.0%} of maxmemory ({limit >> 20} MiB) is used"
+    if usage >= 1:
+        return [
+            CheckResult(
+                "redis memory", CheckLevel.FAIL, f"{used}, so events wait in the outbox. Raise maxmemory."
+            )
+        ]
+    if usage >= HIGH_MEMORY_USAGE or 0 < limit < needed:
+        detail = (
+            f"{used}, and {stream_max_length} events need about {needed >> 20} MiB, so the stream is trimmed "
+            "early. Raise maxmemory or lower RUNLANE_STREAM_MAX_LENGTH."
+        )
+        return [CheckResult("redis memory", CheckLevel.WARN, detail)]
+    return []
 
 
 def _evaluate_redis(info: Mapping[str, str]) -> list[CheckResult]:
@@ -183,7 +234,7 @@ async def check_bus(settings: Settings) -> list[CheckResult]:
     if not settings.database_system_url:
         return []
     try:
-        async with _connect(settings.database_system_url) as connection:
+        async with open_connection(settings.database_system_url) as connection:
             bus = await get_bus_status(connection)
     except (*DRIVER_ERRORS, ValueError):
         return []  # Reported by check_postgres.
@@ -210,7 +261,7 @@ async def check_work_queue(settings: Settings) -> list[CheckResult]:
     if not settings.database_system_url:
         return []
     try:
-        async with _connect(settings.database_system_url) as connection:
+        async with open_connection(settings.database_system_url) as connection:
             kinds = await find_unclaimed_kinds(connection, timedelta(minutes=1))
     except (*DRIVER_ERRORS, ValueError):
         return []  # Reported by check_postgres.
@@ -228,7 +279,7 @@ async def check_transactions(settings: Settings) -> list[CheckResult]:
     if not settings.database_system_url:
         return []
     try:
-        async with _connect(settings.database_system_url) as connection:
+        async with open_connection(settings.database_system_url) as connection:
             oldest, all_visible = (
                 await oldest_transaction(connection),
                 await can_see_all_transactions(connection),

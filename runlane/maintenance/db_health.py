@@ -66,3 +66,17 @@ class SessionRole:
 async def describe_role(conn: Connection) -> SessionRole:
     (row,) = await conn.fetch(_DESCRIBE)
     return SessionRole(row["major"], row["version"].partition(" on ")[0], row["bypasses_rls"])
+
+
+async def is_writable(conn: Connection) -> bool:
+    return bool(await conn.fetchval("SELECT current_setting('transaction_read_only') = 'off'"))
+
+
+async def probe_disk(conn: Connection) -> None:
+    """Write and discard about 1 MB, or raise `asyncpg.DiskFullError`. SQL cannot report free space.
+
+    The role needs the TEMPORARY privilege.
+    """
+    await conn.execute(
+        "CREATE TEMP TABLE probe ON COMMIT DROP AS SELECT repeat('x', 1000) FROM generate_series(1, 1000)"
+    )

@@ -3,8 +3,9 @@
 import asyncio
 import os
 import signal
+import threading
 from collections.abc import Awaitable, Callable
-from typing import TYPE_CHECKING, Annotated
+from typing import TYPE_CHECKING, Annotated, Final
 
 import typer
 
@@ -19,6 +20,9 @@ if TYPE_CHECKING:
     from runlane.settings import Settings
 
     Process = Callable[[Settings, asyncio.Event], Awaitable[None]]
+
+SHUTDOWN_TIMEOUT_S: Final = 30.0
+"""How long a stopping process may take beyond the drain timeouts, for example to wait for a server."""
 
 
 def register(app: typer.Typer) -> None:
@@ -130,9 +134,9 @@ async def migrate_database(settings: "Settings") -> None:
 
 
 async def _run_core(settings: "Settings", stop: asyncio.Event) -> None:
-    from runlane.worker import maintain_sweep_schedules, run_core
+    from runlane.worker import maintain_schedules, run_core
 
-    scheduling = asyncio.create_task(maintain_sweep_schedules(settings))
+    scheduling = asyncio.create_task(maintain_schedules(settings))
     try:
         await run_core(settings, stop)
     finally:
@@ -221,12 +225,30 @@ def _run(process: "Process") -> None:
 
 
 async def _until_stopped(process: "Process", settings: "Settings") -> None:
-    loop = asyncio.get_running_loop()
-    stop = asyncio.Event()
+    import structlog
+
+    from runlane.core.tasks import StoppedDuringStartup, unless_stopped
+
+    log, stop = structlog.get_logger(__name__), asyncio.Event()
+    timeout_s = SHUTDOWN_TIMEOUT_S + max(settings.work_drain_timeout_s, settings.worker_drain_timeout_s)
+
+    def abort() -> None:
+        log.error("shutdown_timed_out", timeout_s=timeout_s)
+        os._exit(ExitCode.UNEXPECTED)  # As safe as a crash, from which all work is recovered.
+
+    def begin_shutdown() -> None:
+        stop.set()
+        deadline = threading.Timer(timeout_s, abort)  # A thread also covers the event loop's own shutdown.
+        deadline.daemon = True
+        deadline.start()
+
     for each in (signal.SIGINT, signal.SIGTERM):
-        loop.add_signal_handler(each, stop.set)
-    if await _wait_for_schema(settings, stop):
-        await process(settings, stop)
+        asyncio.get_running_loop().add_signal_handler(each, begin_shutdown)
+    try:
+        if await unless_stopped(_wait_for_schema(settings, stop), stop):
+            await process(settings, stop)
+    except* StoppedDuringStartup:
+        log.info("stopped_during_startup")
 
 
 async def _wait_for_schema(settings: "Settings", stop: asyncio.Event) -> bool:

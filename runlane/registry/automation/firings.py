@@ -7,7 +7,7 @@ Lock order: the schedule, then its open runs.
 
 from collections.abc import Sequence
 from dataclasses import asdict, dataclass, replace
-from datetime import datetime
+from datetime import datetime, timedelta
 from typing import Any, Final
 from uuid import UUID
 
@@ -39,6 +39,9 @@ from runlane.registry.targets.selection import TargetSelection, source_from_sele
 
 MAX_MISSED_PER_SWEEP: Final = 200
 """Missed firings recorded per schedule and sweep. The next sweep continues from there."""
+
+LATE_AFTER_S: Final = 10
+"""Time after the jitter until Runlane stops waiting for Temporal to deliver a firing."""
 
 ORDERS: Final[Orders] = {"due_at": (schedule_firings.c.due_at,)}
 
@@ -111,11 +114,11 @@ RETURNING due_at
 _REQUEST_SYNC: Final = f"""
 WITH written AS (
   INSERT INTO commands (workspace_id, kind, workflow_id)
-  SELECT s.workspace_id, '{CommandKind.SCHEDULE}', '{names.SCHEDULE_PREFIX}' || s.id
-  FROM schedules s
-  WHERE s.id = ANY($1::uuid[]) AND NOT EXISTS (
+  SELECT s.workspace_id, '{CommandKind.SCHEDULE}', '{names.SCHEDULE_PREFIX}' || u.id
+  FROM unnest($1::uuid[]) u (id) LEFT JOIN schedules s ON s.id = u.id
+  WHERE NOT EXISTS (
     SELECT FROM commands c WHERE c.done_at IS NULL AND c.kind = '{CommandKind.SCHEDULE}'
-      AND c.workflow_id = '{names.SCHEDULE_PREFIX}' || s.id)
+      AND c.workflow_id = '{names.SCHEDULE_PREFIX}' || u.id)
   RETURNING 1
 )
 SELECT pg_notify('{names.COMMANDS_CHANNEL}', '') FROM written
@@ -135,6 +138,8 @@ async def process_firing(conn: Connection, firing: DueFiring) -> FiringResult:
         skip = update(schedule_firings).filter_by(**key).values(outcome=FiringOutcome.SKIPPED)
         await query.execute(conn, skip.where(_IS_BUFFERED).values(reason="the schedule was deleted"))
         return FiringResult(None)
+    firing = replace(firing, due_at=schedule.timing.normalize(firing.due_at))
+    key["due_at"] = firing.due_at
     if previous := await query.fetch_optional(conn, select(schedule_firings).filter_by(**key), FiringRow):
         if previous.outcome in {FiringOutcome.RAN, FiringOutcome.SKIPPED}:
             return FiringResult(previous.outcome, previous.run_id, previous.reason)
@@ -154,11 +159,7 @@ async def fire_now(conn: Connection, workspace_id: UUID, schedule_id: UUID, audi
     """
     schedule = await get_schedule(conn, workspace_id, schedule_id, lock=True)
     due_at = schedule.as_of
-    workflow_id = f"{names.firing_workflow_id(schedule_id)}-{due_at.isoformat()}"
-    firing = DueFiring(schedule_id, due_at, workflow_id, audit.name or "unknown")
-    row = await _record(conn, schedule, firing, await _execute(conn, schedule, firing))
-    if row.outcome is FiringOutcome.BUFFERED:
-        await enqueue_firing(conn, workspace_id, workflow_id, {"schedule": schedule_id, "due_at": due_at})
+    row = await _fire(conn, schedule, due_at, audit.name or "unknown")
     subject, ordinal = names.schedule_subject(schedule_id), due_at.isoformat()
     entry = AuditEntry(
         AuditAction.SCHEDULE_RUN,
@@ -194,18 +195,83 @@ async def record_missed(conn: Connection, schedule_ids: Sequence[UUID]) -> list[
         timing, due_at = schedule.timing, schedule.expected_at
         overdue: list[datetime] = []
         while due_at is not None and due_at < record["bound"] and len(overdue) < MAX_MISSED_PER_SWEEP:
-            if not timing.is_ambiguous(due_at):
-                overdue.append(due_at)
+            overdue.append(due_at)
             due_at = timing.next_firing(due_at)
-        rows = await conn.fetch(_INSERT_MISSED, schedule.id, schedule.workspace_id, overdue, _MISSED_REASON)
         await set_expected_firing(conn, schedule.id, due_at)
-        if missed := sorted(row["due_at"].isoformat() for row in rows):
-            fields = {"fires": len(missed), "first_due_at": missed[0], "last_due_at": missed[-1]}
-            events.append(_event(EVENT_CATALOG.scan.schedule.missed, schedule, missed[0], **fields))
+        if missed := await _insert_missed(conn, schedule, overdue):
+            events += missed
             to_sync.append(schedule.id)
     await conn.execute(_REQUEST_SYNC, to_sync)
     await outbox.insert(conn, events)
     return list(schedule_ids)
+
+
+async def _insert_missed(conn: Connection, schedule: ScheduleRow, times: list[datetime]) -> list[Envelope]:
+    """Record the firings that have no outcome as missed, and return the event to publish, if any."""
+    rows = await conn.fetch(_INSERT_MISSED, schedule.id, schedule.workspace_id, times, _MISSED_REASON)
+    if not (missed := sorted(row["due_at"].isoformat() for row in rows)):
+        return []
+    fields = {"fires": len(missed), "first_due_at": missed[0], "last_due_at": missed[-1]}
+    return [_event(EVENT_CATALOG.scan.schedule.missed, schedule, missed[0], **fields)]
+
+
+def list_late_firings(schedule: ScheduleRow) -> list[datetime]:
+    """Return the times since `expected_at` that are overdue but still within the catch-up window."""
+    if schedule.expected_at is None or schedule.expected_at > schedule.as_of:
+        return []
+    timing = schedule.timing
+    now = schedule.as_of - timedelta(seconds=timing.jitter_s)
+    oldest, newest = now - timedelta(seconds=timing.catch_up_s), now - timedelta(seconds=LATE_AFTER_S)
+    due_at = timing.next_firing(max(schedule.expected_at - timedelta(seconds=1), oldest))
+    late: list[datetime] = []
+    while due_at is not None and due_at <= newest and len(late) < MAX_MISSED_PER_SWEEP:
+        late.append(due_at)
+        due_at = timing.next_firing(due_at)
+    return late
+
+
+async def catch_up(conn: Connection, schedule_id: UUID, *, is_paused_in_temporal: bool) -> None:
+    """Process firings that Temporal did not deliver, or record them as missed if paused. Idempotent."""
+    lock = LIVE_SCHEDULES.with_for_update(key_share=True, of=schedules)
+    schedule = await query.fetch_optional(conn, lock.where(schedules.c.id == schedule_id), ScheduleRow)
+    if schedule is None or not (late := list_late_firings(schedule)):
+        return
+    if is_paused_in_temporal:
+        await outbox.insert(conn, await _insert_missed(conn, schedule, late))
+    recorded = select(schedule_firings.c.due_at).filter_by(schedule_id=schedule_id)
+    known = await query.fetch_values(conn, recorded.where(schedule_firings.c.due_at >= late[0]))
+    for due_at in sorted(set(late).difference(known)):
+        await _fire(conn, schedule, due_at)
+    if late[0] == schedule.expected_at:  # Otherwise, the sweep must first report older ones as missed.
+        await set_expected_firing(conn, schedule_id, schedule.timing.next_firing(late[-1]))
+
+
+async def request_resync(conn: Connection, schedule_ids: Sequence[UUID]) -> None:
+    """Have schedules copied to Temporal again, with the workflows of their buffered firings.
+
+    A schedule without a live row is deleted there.
+    """
+    await conn.execute(_REQUEST_SYNC, schedule_ids)
+    buffered = select(schedule_firings).where(
+        _IS_BUFFERED, query.any_of(schedule_firings.c.schedule_id, schedule_ids)
+    )
+    for row in await query.fetch_records(conn, buffered):
+        payload = {"schedule": str(row["schedule_id"]), "due_at": row["due_at"]}
+        await enqueue_firing(conn, row["workspace_id"], row["workflow_id"], payload)
+
+
+async def _fire(
+    conn: Connection, schedule: ScheduleRow, due_at: datetime, requested_by: str | None = None
+) -> FiringRow:
+    """Process a firing that has no workflow, and start one if the firing has to wait."""
+    workflow_id = f"{names.firing_workflow_id(schedule.id)}-{due_at.isoformat()}"
+    firing = DueFiring(schedule.id, due_at, workflow_id, requested_by)
+    row = await _record(conn, schedule, firing, await _execute(conn, schedule, firing))
+    if row.outcome is FiringOutcome.BUFFERED:
+        await enqueue_firing(
+            conn, schedule.workspace_id, workflow_id, {"schedule": str(schedule.id), "due_at": due_at}
+        )
+    return row
 
 
 async def _execute(conn: Connection, schedule: ScheduleRow, firing: DueFiring) -> FiringResult:

@@ -3,15 +3,18 @@
 Cron expressions are parsed here and passed to Temporal field by field, so that both compute the same times.
 Day of month and day of week cannot be combined, because cron implementations disagree on the meaning.
 
-At daylight saving changes, a nonexistent local time is skipped and an ambiguous one is listed twice.
-Temporal may fire at either or both, so an ambiguous time is never reported as missed.
+At daylight saving changes, a schedule with specific hours fires once for each of its local times: a skipped
+time moves forward with the clock (02:30 becomes 03:30), and a repeated time fires on its first occurrence
+(RFC 5545 §3.3.5). A schedule for every hour keeps firing in every elapsed hour. Temporal has no such rules,
+so `firings` merges its duplicates and supplies the firings that it omits.
 """
 
 import re
-from collections.abc import Iterable, Mapping
+from collections.abc import Mapping
 from dataclasses import dataclass
 from datetime import UTC, date, datetime, time, timedelta
 from enum import StrEnum
+from itertools import islice
 from typing import Any, Final
 from uuid import UUID
 from zoneinfo import ZoneInfo
@@ -30,6 +33,8 @@ MISSED_GRACE_S: Final = 120
 
 _SEARCH_DAYS: Final = 8 * 366
 """The search horizon for the next firing. February 29 can be eight years away."""
+
+_MAX_CLOCK_SHIFT_H: Final = 2
 
 _FIELD: Final = re.compile(r"(\*|[0-9a-z]{1,3})(?:-([0-9a-z]{1,3}))?(?:/([0-9]{1,2}))?\Z")
 _MONTHS: Final = ("jan", "feb", "mar", "apr", "may", "jun", "jul", "aug", "sep", "oct", "nov", "dec")
@@ -71,6 +76,10 @@ class Calendar:
     months: tuple[int, ...]
     weekdays: tuple[int, ...]
 
+    @property
+    def is_hourly(self) -> bool:
+        return len(self.hours) == 24
+
 
 @dataclass(frozen=True, slots=True)
 class ScheduleTiming:
@@ -94,13 +103,13 @@ class ScheduleTiming:
             found = _next_match(self.calendar, ZoneInfo(self.time_zone), after)
         return None if found is None or (self.ends_at is not None and found > self.ends_at) else found
 
-    def is_ambiguous(self, moment: datetime) -> bool:
-        """Return whether a cron time occurs twice because clocks are set back."""
-        local = moment.astimezone(ZoneInfo(self.time_zone))
-        return (
-            self.calendar is not None
-            and local.replace(fold=0).utcoffset() != local.replace(fold=1).utcoffset()
-        )
+    def normalize(self, due_at: datetime) -> datetime:
+        """Map the second occurrence of a repeated local time to the firing at its first occurrence."""
+        local = due_at.astimezone(ZoneInfo(self.time_zone))
+        if not local.fold or self.calendar is None or self.calendar.is_hourly:
+            return due_at
+        first = local.replace(fold=0).astimezone(UTC)
+        return first if self.next_firing(first - timedelta(seconds=1)) == first else due_at
 
     def next_firings(self, after: datetime, count: int) -> list[datetime]:
         """Return up to `count` scheduled times later than `after`."""
@@ -200,15 +209,15 @@ def _parse_value(name: str, text: str, minimum: int, words: tuple[str, ...]) -> 
 
 
 def _next_match(calendar: Calendar, zone: ZoneInfo, after: datetime) -> datetime | None:
-    local = after.astimezone(zone)
+    # A clock change can move an earlier hour's firing past `after`, or past that of a later hour.
+    start = after.astimezone(zone) - timedelta(hours=_MAX_CLOCK_SHIFT_H)
     for number in range(_SEARCH_DAYS):
-        day = local.date() + timedelta(days=number)
-        hours = calendar.hours if _has_day(calendar, day) else ()
-        for hour in hours:
-            if number > 0 or hour >= local.hour:
-                for moment in _instants_in_hour(calendar.minutes, zone, day, hour):
-                    if moment > after:
-                        return moment
+        day = start.date() + timedelta(days=number)
+        if _has_day(calendar, day):
+            hours = (hour for hour in calendar.hours if number > 0 or hour >= start.hour)
+            firsts = filter(None, (_first_in_hour(calendar, zone, day, hour, after) for hour in hours))
+            if found := min(islice(firsts, _MAX_CLOCK_SHIFT_H), default=None):
+                return found
     return None
 
 
@@ -220,11 +229,17 @@ def _has_day(calendar: Calendar, day: date) -> bool:
     )
 
 
-def _instants_in_hour(minutes: Iterable[int], zone: ZoneInfo, day: date, hour: int) -> list[datetime]:
-    """Convert local minutes to sorted UTC times: two for an ambiguous time and none for a nonexistent one."""
-    both = (time(hour, minute, fold=fold) for fold in (0, 1) for minute in minutes)
-    moments = {datetime.combine(day, value, tzinfo=zone).astimezone(UTC) for value in both}
-    return sorted(value for value in moments if value.astimezone(zone).hour == hour)
+def _first_in_hour(
+    calendar: Calendar, zone: ZoneInfo, day: date, hour: int, after: datetime
+) -> datetime | None:
+    """Return a local hour's first firing later than `after`, in UTC. Fold 0 is the offset before a change."""
+    folds = (0, 1) if calendar.is_hourly else (0,)
+    times = (time(hour, minute, fold=fold) for fold in folds for minute in calendar.minutes)
+    moments = {datetime.combine(day, value, tzinfo=zone).astimezone(UTC) for value in times}
+    for moment in sorted(moments):
+        if moment > after and (not calendar.is_hourly or moment.astimezone(zone).hour == hour):
+            return moment
+    return None
 
 
 @dataclass(frozen=True, slots=True)

@@ -184,6 +184,11 @@ async def list_schedules(conn: Connection, workspace_id: UUID, page: PageRequest
     return await fetch_page(conn, statement, ORDERS, page, ScheduleRow)
 
 
+async def list_all_schedules(conn: Connection) -> list[ScheduleRow]:
+    """Return the live schedules of all workspaces, for comparison with Temporal."""
+    return await query.fetch_all(conn, LIVE_SCHEDULES, ScheduleRow)
+
+
 async def get_schedule(
     conn: Connection, workspace_id: UUID, schedule_id: UUID, *, lock: bool = False
 ) -> ScheduleRow:

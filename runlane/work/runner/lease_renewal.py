@@ -12,6 +12,7 @@ from asyncpg import LockNotAvailableError
 from runlane.core.backoff import pause
 from runlane.db.connection import Connection, Pool
 from runlane.db.errors import DRIVER_ERRORS, is_transient
+from runlane.db.watchdog import CLEANUP_TIMEOUT_S
 from runlane.work.leases import LIMIT_LOCK_WAIT, find_lost_claims, renew_leases
 from runlane.work.model import ClaimRef
 from runlane.work.runner.in_flight import InFlightItem
@@ -20,6 +21,7 @@ from runlane.work.usage import record_usage
 log = structlog.get_logger(__name__)
 
 RENEWALS_PER_LEASE: Final = 3  # Two renewals in a row may fail.
+MIN_TIMEOUT_S: Final = 5.0
 RETRY_DELAY: Final = timedelta(seconds=1)
 PROGRESS_DELAY_S: Final = 1.0  # Progress reports within this time share one renewal.
 
@@ -41,6 +43,8 @@ class LeaseRenewer:
         self._items = items
         self._on_lost = on_lost
         self._interval = lease / RENEWALS_PER_LEASE
+        # A renewal that hangs must end, including its cleanup, before the next one is due.
+        self._timeout_s = max(self._interval.total_seconds() - CLEANUP_TIMEOUT_S, MIN_TIMEOUT_S)
         self._wakeup = asyncio.Event()
         self._lock = asyncio.Lock()
         self._progress_due_at = 0.0
@@ -99,7 +103,7 @@ class LeaseRenewer:
         unwritten = {item: item.progress for item in items}
         renewals = [item.next_renewal(min_lease) for item in items]
         try:
-            async with self._pool.acquire() as conn, conn.transaction():
+            async with asyncio.timeout(self._timeout_s), self._pool.acquire() as conn, conn.transaction():
                 ids = await renew_leases(conn, renewals)
                 skipped = [renewal.ref for renewal in renewals if renewal.ref.id not in ids]
                 lost = await find_lost_claims(conn, skipped)

@@ -33,7 +33,10 @@ async def test_readiness_is_503_during_a_database_outage(api: ApiHarness) -> Non
         response = await http.get("/readyz")
         alive = await http.get("/healthz")
 
-    assert (response.status_code, response.json()) == (503, {"status": "unavailable"})
+    assert (response.status_code, response.json()) == (
+        503,
+        {"status": "unavailable", "problems": ["system_pool.unavailable"]},
+    )
     assert alive.status_code == 200
 
 

@@ -67,11 +67,12 @@ async def test_pause_set_in_temporal_survives_synchronization(
     assert (state.paused, state.note) == (True, "maintenance")
 
 
-async def test_firing_times_match_temporal_across_daylight_saving_changes(
+async def test_temporal_fires_at_the_listed_times_except_in_a_skipped_hour(
     schedule_harness: ScheduleHarness,
 ) -> None:
     cases: list[tuple[dict[str, object], datetime]] = [
         ({"cron": "30 2 * * *", "time_zone": "Europe/Berlin"}, datetime(2027, 3, 26, tzinfo=UTC)),
+        ({"cron": "30 2 * * *", "time_zone": "Europe/Berlin"}, datetime(2027, 10, 29, tzinfo=UTC)),
         ({"cron": "*/20 1,2 * * *", "time_zone": "America/New_York"}, datetime(2027, 11, 7, tzinfo=UTC)),
         ({"cron": "*/45 5-7/2 * */2 sun,wed"}, datetime(2027, 12, 1, tzinfo=UTC)),
         ({"every_s": 5400}, datetime(2027, 12, 1, tzinfo=UTC)),
@@ -89,9 +90,10 @@ async def test_firing_times_match_temporal_across_daylight_saving_changes(
         temporal_times = (await handle.describe()).info.next_action_times
         await handle.delete()
 
-        assert timing.next_firings(start_at - timedelta(seconds=1), len(temporal_times)) == list(
-            temporal_times
-        )
+        delivered = {timing.normalize(due_at) for due_at in temporal_times}
+        listed = timing.next_firings(start_at - timedelta(seconds=1), len(temporal_times) + 1)
+        left_to_reconciliation = {datetime(2027, 3, 28, 1, 30, tzinfo=UTC)}
+        assert {due_at for due_at in listed if due_at <= max(delivered)} - left_to_reconciliation == delivered
 
 
 async def test_firings_are_recorded_once_under_their_scheduled_time(

@@ -27,7 +27,7 @@ from runlane.doctor.temporal import check_sweeps
 from runlane.maintenance.model import SWEEPS, Retention, SweepPart
 from runlane.maintenance.retention import build_prune_rules
 from runlane.settings import Settings
-from runlane.worker import RUNNER, maintain_sweep_schedules
+from runlane.worker import RUNNER, maintain_schedules
 from tests.support.cli import run_cli
 from tests.support.registry.sweep_harness import SweepHarness, open_sweep_harness
 from tests.support.waiting import until
@@ -111,7 +111,7 @@ async def test_ensuring_schedules_preserves_an_operators_pause(
 ) -> None:
     client = sweeps.temporal
     missing = await check_sweeps(settings)
-    replicas = [asyncio.create_task(maintain_sweep_schedules(settings)) for _ in range(2)]
+    replicas = [asyncio.create_task(maintain_schedules(settings)) for _ in range(2)]
     await until(lambda: schedules_exist(client))
     for replica in replicas:
         replica.cancel()

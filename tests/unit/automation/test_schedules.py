@@ -1,7 +1,7 @@
 """Cron parsing, firing times and overlap policies."""
 
 from collections.abc import Mapping
-from datetime import UTC, datetime
+from datetime import UTC, datetime, timedelta
 from uuid import UUID, uuid4
 
 import pytest
@@ -53,22 +53,27 @@ def test_cron_expression_fires_when_all_fields_match(cron: str, first: str, seco
     assert timing(cron=cron).next_firings(NOW, 2) == [local(first), local(second)]
 
 
-def test_nonexistent_local_time_is_skipped() -> None:
-    berlin = timing(cron="30 2 * * *", time_zone="Europe/Berlin")
+@pytest.mark.parametrize(
+    ("cron", "zone", "expected"),
+    [
+        ("30 2 * * *", "Europe/Berlin", "03-27T02:30+01 03-28T03:30+02 03-29T02:30+02"),
+        ("30 2 * * *", "Europe/Berlin", "10-30T02:30+02 10-31T02:30+02 11-01T02:30+01"),
+        ("30 1 * * *", "America/New_York", "11-06T01:30-04 11-07T01:30-04 11-08T01:30-05"),
+        ("0,30 2 * * *", "Europe/Berlin", "03-27T02:30+01 03-28T03:00+02 03-28T03:30+02"),
+        ("30 2,3 * * *", "Europe/Berlin", "03-27T03:30+01 03-28T03:30+02 03-29T02:30+02"),
+        ("@daily", "America/Havana", "03-13T00:00-05 03-14T01:00-04 03-15T00:00-04"),
+        ("0,30 23 * * *", "America/Nuuk", "03-26T23:30-02 03-28T00:00-01 03-28T00:30-01"),
+        ("15 2 * * *", "Australia/Lord_Howe", "10-02T02:15+10:30 10-03T02:45+11 10-04T02:15+11"),
+        ("30 * * * *", "Europe/Berlin", "10-31T01:30+02 10-31T02:30+02 10-31T02:30+01 10-31T03:30+01"),
+        ("30 * * * *", "Europe/Berlin", "03-28T01:30+01 03-28T03:30+02 03-28T04:30+02"),
+    ],
+)
+def test_clock_change_neither_skips_nor_doubles_a_firing(cron: str, zone: str, expected: str) -> None:
+    schedule = timing(cron=cron, time_zone=zone)
+    times = [local(f"2027-{text}") for text in expected.split()]
 
-    found = berlin.next_firings(local("2027-03-27T00:00Z"), 2)
-
-    assert found == [local("2027-03-27T01:30Z"), local("2027-03-29T00:30Z")]
-
-
-def test_ambiguous_local_time_is_listed_twice() -> None:
-    berlin = timing(cron="30 2 * * *", time_zone="Europe/Berlin")
-
-    found = berlin.next_firings(local("2027-10-30T22:00Z"), 2)
-
-    assert found == [local("2027-10-31T00:30Z"), local("2027-10-31T01:30Z")]
-    assert all(berlin.is_ambiguous(item) for item in found)
-    assert not berlin.is_ambiguous(local("2027-10-30T00:30Z"))
+    assert schedule.next_firings(times[0] - timedelta(seconds=1), len(times)) == times
+    assert [schedule.normalize(each) for each in times] == times
 
 
 def test_equal_intervals_are_staggered_by_schedule_id() -> None:
