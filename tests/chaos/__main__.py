@@ -6,10 +6,12 @@ import os
 import subprocess
 import sys
 import tempfile
+from collections.abc import Sequence
+from functools import partial
 from pathlib import Path
 from typing import Final
 
-from tests.chaos import bus_report, ledger, work_run
+from tests.chaos import bus_report, ledger, recovery_run, work_run
 from tests.chaos.bus_run import BusOutcome, BusPlan, open_bus_run
 from tests.chaos.containers import open_engine
 from tests.chaos.registry_run import Outcome, Plan, RegistryChaosRun
@@ -107,6 +109,11 @@ def _run_work(plan: work_run.WorkPlan) -> int:
     return 1 if outcome.problems else 0
 
 
+def _run_recovery(failures: Sequence[str]) -> bool:
+    with tempfile.TemporaryDirectory(prefix="runlane-recovery-", ignore_cleanup_errors=True) as folder:
+        return asyncio.run(recovery_run.run_recovery(Path(folder), failures, partial(print, flush=True)))
+
+
 def main() -> int:
     parser = argparse.ArgumentParser(prog="make chaos", description=__doc__)
     parser.add_argument("--seed", type=int, default=int.from_bytes(os.urandom(3)), help="default: random")
@@ -119,7 +126,12 @@ def main() -> int:
     parser.add_argument("--work", action="store_true", help="kill workers during a graph of work items")
     parser.add_argument("--model", action="store_true", help="compare the work queue with a reference model")
     parser.add_argument("--steps", type=int, default=MODEL_STEPS, help="steps for --model")
+    parser.add_argument(
+        "--recovery", nargs="*", choices=recovery_run.FAILURES, help="run only the partial failures, or some"
+    )
     arguments = parser.parse_args()
+    if arguments.recovery is not None:
+        return 0 if _run_recovery(arguments.recovery or recovery_run.FAILURES) else 1
     if arguments.times:
         return _print_times(arguments.samples)
     if arguments.work:
@@ -133,6 +145,8 @@ def main() -> int:
         for seed in seeds
     ]
     print(ledger.summarize(ledger_path))
+    if not (arguments.bus or arguments.kills):
+        passed.append(_run_recovery(recovery_run.FAILURES))
     return 0 if all(passed) else 1
 
 
