@@ -26,6 +26,7 @@ from api.jobs.routes import router as jobs
 from api.knowledge.routes import router as knowledge
 from api.lazy_app import LazyApp
 from api.limits.routes import router as limits
+from api.members.routes import router as members
 from api.middleware import BodyLimitMiddleware, RequestIdMiddleware
 from api.networks.routes import router as networks
 from api.notifications.routes import router as notifications
@@ -43,7 +44,7 @@ from api.work_items.routes import router as work_items
 from api.worker.routes import router as worker
 from api.workers.routes import router as workers
 from runlane.core import names
-from runlane.core.errors import Forbidden, Invalid, Unauthenticated, Unavailable
+from runlane.core.errors import Forbidden, Invalid, RateLimited, Unauthenticated, Unavailable
 from runlane.settings import Settings
 
 
@@ -79,7 +80,7 @@ def create_app(settings: Settings) -> FastAPI:
 
 
 def _build_v1_router() -> APIRouter:
-    common_errors = problems.problems(Unauthenticated, Forbidden, Invalid, Unavailable)
+    common_errors = problems.problems(Unauthenticated, Forbidden, Invalid, RateLimited, Unavailable)
     router = APIRouter(prefix="/v1", responses=common_errors)
     # Routes match in order: the busy worker protocol first, and `/events/stream` before `/events/{sequence}`.
     router.include_router(worker)
@@ -93,6 +94,7 @@ def _build_v1_router() -> APIRouter:
         definitions,
         connectors,
         secrets,
+        members,
         integrations,
         schedules,
         jobs,

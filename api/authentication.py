@@ -11,6 +11,7 @@ from fastapi import Request
 from starlette.datastructures import Headers
 from starlette.types import ASGIApp, Receive, Scope, Send
 
+from api.rate_limits import get_client_address
 from api.resources import Resources
 from runlane.core import names
 from runlane.core.errors import Unauthenticated
@@ -34,7 +35,7 @@ Caller: TypeAlias = Principal | Worker
 
 
 class AuthenticationMiddleware:
-    """Middleware that stores the authenticated caller in the request state, or raises `Unauthenticated`."""
+    """Middleware that stores the caller in the request state. Raises `Unauthenticated` or `RateLimited`."""
 
     def __init__(self, app: ASGIApp) -> None:
         self._app = app
@@ -44,7 +45,16 @@ class AuthenticationMiddleware:
             credential = _parse_bearer(Headers(scope=scope))
             resources: Resources = scope["app"].state.resources
             await resources.schema.require()
-            caller = await _authenticate(scope["path"], credential, resources)
+            try:
+                caller = await _authenticate(scope["path"], credential, resources)
+            except Unauthenticated:
+                # Only failures are limited by address, so nobody can lock out others behind the same NAT.
+                resources.rate_limits.failures.consume(get_client_address(scope))
+                raise
+            if isinstance(caller, Worker):
+                resources.rate_limits.workers.consume(caller.worker_id)
+            else:
+                resources.rate_limits.requests.consume(caller.id)
             scope.setdefault("state", {})["caller"] = caller
         await self._app(scope, receive, send)
 

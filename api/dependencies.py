@@ -164,6 +164,7 @@ ReadIntegrations = Annotated[Access, Depends(_access(Scope.INTEGRATIONS_READ), s
 WriteIntegrations = Annotated[Access, Depends(_access(Scope.INTEGRATIONS_WRITE), scope="function")]
 ReadWorkItems = Annotated[Access, Depends(_access(Scope.WORK_ITEMS_READ), scope="function")]
 WriteWorkItems = Annotated[Access, Depends(_access(Scope.WORK_ITEMS_WRITE), scope="function")]
+WorkspaceAdmin = Annotated[Access, Depends(_access(Scope.WORKSPACE_ADMIN), scope="function")]
 
 PlatformAdmin = Annotated[PlatformAccess, Depends(_open_platform, scope="function")]
 

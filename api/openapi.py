@@ -37,6 +37,7 @@ TAGS: Final = {
     "notifications": "The caller's inbox, notification rules and mutes.",
     "integrations": "Deliver events to external systems.",
     "work items": "Enqueue, inspect, retry and cancel background work.",
+    "members": "The people who use the console, their invitations and permission groups.",
     "health": "Liveness, readiness and metrics.",
 }
 
@@ -50,6 +51,7 @@ _ERRORS: Final = {
     "413": ("ContentTooLarge", "The request body exceeds the size limit."),
     "422": ("ValidationFailed", "A parameter or body field is invalid; see `fields`."),
     "428": ("PreconditionRequired", "The `If-Match` header is missing."),
+    "429": ("RateLimited", "Too many requests; repeat the request after `Retry-After` seconds."),
     "503": ("Unavailable", "The service is temporarily unavailable; see the `Retry-After` header."),
 }
 

@@ -19,7 +19,7 @@ from starlette.middleware.exceptions import ExceptionMiddleware
 
 from api.middleware import get_request_id
 from runlane.core import names
-from runlane.core.errors import Conflict, Invalid, Refused, RunlaneError, Unavailable
+from runlane.core.errors import Conflict, Invalid, RateLimited, Refused, RunlaneError, Unavailable
 from runlane.db.errors import DRIVER_ERRORS, is_missing_reference, is_unavailable
 from runlane.db.idempotency import RequestInFlight
 from runlane.events import scrub_text
@@ -83,7 +83,7 @@ def problems(*error_types: type[RunlaneError]) -> Responses:
 def to_problem(error: Exception, path: str) -> Problem:
     """Convert an exception raised at `path`. Bugs are logged and reported without details."""
     match error:
-        case Refused() | Unavailable():
+        case Refused() | RateLimited() | Unavailable():
             return _from_runlane_error(error)
         case RequestValidationError():
             return _from_runlane_error(_convert_validation_error(error))
@@ -129,7 +129,7 @@ def _from_runlane_error(error: RunlaneError) -> Problem:
     if error.status == HTTPStatus.UNAUTHORIZED:
         headers["WWW-Authenticate"] = "Bearer"
     if error.retryable or isinstance(error, RequestInFlight):
-        headers["Retry-After"] = str(RETRY_AFTER_S)
+        headers["Retry-After"] = str(error.retry_after_s if isinstance(error, RateLimited) else RETRY_AFTER_S)
     return Problem(error.status, error.code, error.detail, error.fields, headers)
 
 

@@ -9,6 +9,7 @@ from typing import Final
 from temporalio.client import Client
 
 from api.migration_check import MigrationCheck
+from api.rate_limits import RateLimits
 from api.runs.starter import RunStarter
 from api.streaming.feed_hub import FeedHub
 from api.streaming.tail_hub import TailHub
@@ -59,6 +60,7 @@ class Resources:
     """Used only to validate integration settings. The API sends nothing."""
     downloads: asyncio.Semaphore
     """Held while a result is read for a download."""
+    rate_limits: RateLimits
 
 
 @asynccontextmanager
@@ -118,6 +120,7 @@ async def open_resources(settings: Settings) -> AsyncIterator[Resources]:
                 EgressPolicy.from_settings(settings.outbound_allowed_networks, settings.platform_urls)
             ),
             asyncio.Semaphore(MAX_CONCURRENT_DOWNLOADS),
+            RateLimits(settings),
         )
 
 

@@ -29,6 +29,7 @@ def serve(settings: Settings) -> None:
         log_config=None,
         access_log=False,
         server_header=False,
+        forwarded_allow_ips=settings.api_trusted_proxies,
         timeout_graceful_shutdown=STOP_GRACE_S,
     )
     _Server(config, app).run()

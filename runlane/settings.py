@@ -9,7 +9,7 @@ from datetime import timedelta
 from pathlib import Path
 from typing import Annotated, Self
 
-from pydantic import BeforeValidator, Field, SecretStr
+from pydantic import BeforeValidator, Field, SecretStr, ValidationInfo, field_validator
 from pydantic_settings import BaseSettings, InitSettingsSource, PydanticBaseSettingsSource, SettingsConfigDict
 
 from runlane.core import names
@@ -84,6 +84,24 @@ class Settings(BaseSettings):
     max_tails_per_workspace: int = Field(
         25, ge=1, le=100, description="Maximum live log tails per workspace, out of 100 per API process."
     )
+    api_requests_per_minute: int = Field(
+        30_000, ge=0, description="Requests per minute for each API key or member. 0 disables the limit."
+    )
+    api_worker_requests_per_minute: int = Field(
+        120_000, ge=0, description="Requests per minute for each scan worker. 0 disables the limit."
+    )
+    api_sign_ins_per_minute: int = Field(
+        120, ge=0, description="Sign-in requests per minute for each client address. 0 disables the limit."
+    )
+    api_auth_failures_per_minute: int = Field(
+        600,
+        ge=0,
+        description="Failed authentications per minute for each client address. 0 disables the limit.",
+    )
+    api_trusted_proxies: str = Field(
+        "127.0.0.1,::1",
+        description="Comma-separated addresses or CIDRs of proxies that may set X-Forwarded-For.",
+    )
 
     # Console
     public_url: str = Field(
@@ -97,6 +115,16 @@ class Settings(BaseSettings):
     )
     session_max_hours: int = Field(
         12, ge=1, le=720, description="Maximum age of a console session, in hours."
+    )
+    oidc_issuer: str = Field(
+        "",
+        pattern=r"^((https://[^/?#\s]+|http://(localhost|127\.0\.0\.1)(:\d+)?)(/[^?#\s]*)?)?$",
+        description="Issuer URL of an OpenID Connect provider, which enables single sign-on. Must use HTTPS "
+        "unless it is on loopback.",
+    )
+    oidc_client_id: str = Field("", description="Client ID at the OpenID Connect provider.")
+    oidc_client_secret: SecretStr = Field(
+        SecretStr(""), description="Client secret. Empty for a public client."
     )
 
     # Secrets and local state
@@ -296,6 +324,13 @@ class Settings(BaseSettings):
         pattern="^(debug|info|warning|error)$",
         description="Log level: debug, info, warning or error.",
     )
+
+    @field_validator("oidc_client_id")
+    @classmethod
+    def _check_oidc_client(cls, value: str, info: ValidationInfo) -> str:
+        if bool(value) != bool(info.data.get("oidc_issuer", value)):
+            raise ValueError("Set both RUNLANE_OIDC_ISSUER and RUNLANE_OIDC_CLIENT_ID, or neither.")
+        return value
 
     @classmethod
     def load(cls) -> Self:

@@ -18,7 +18,7 @@ from api.console.components import View
 from api.console.forms import Done, Form
 from api.console.rendering import get_path, read_values, redirect, render, serve_static
 from api.console.routing import ROUTES, ConsoleRoute, Context, find_parent
-from api.console.sign_in import ask_to_sign_in, sign_in
+from api.console.sign_in import ask_to_sign_in, finish_oidc, sign_in, start_oidc
 from api.dependencies import Access, get_resources
 from api.middleware import get_request_id
 from api.notifications.routes import count_unread_notifications
@@ -42,6 +42,7 @@ def load_routes() -> list[ConsoleRoute]:
 def create_console() -> ASGIApp:
     """Build the application, to be mounted in the API."""
     routes = [Route("/static/{name}", serve_static), Route("/sign-in", sign_in, methods=["GET", "POST"])]
+    routes += [Route("/sign-in/oidc", start_oidc), Route("/sign-in/callback", finish_oidc)]
     routes += [
         Route(route.path, partial(_dispatch, route), methods=["GET", "POST"] if route.is_action else ["GET"])
         for route in load_routes()
@@ -57,6 +58,7 @@ async def _dispatch(route: ConsoleRoute, request: Request) -> Response:
     if session is None:
         return await ask_to_sign_in(request)
     request.state.session = session
+    resources.rate_limits.requests.consume(session.member_id)
     structlog.contextvars.bind_contextvars(
         member_id=str(session.member_id), workspace_id=str(session.workspace_id)
     )

@@ -20,7 +20,7 @@ _STATUSES: dict[Tone, str] = {
     "good": "completed done online ok active resolved delivered redriven ran passed agreed",
     "warn": "paused draining lagging timed_out lost missed blocking retry stale returned confirmed disputed",
     "bad": "failed failing down fatal tool_failed merge_failed offline blocked",
-    "off": "cancelled skipped revoked disabled false_positive gone closed deleted",
+    "off": "expired cancelled skipped revoked disabled false_positive gone closed deleted",
 }
 _TONES = {status: tone for tone, statuses in _STATUSES.items() for status in statuses.split()}
 

@@ -28,7 +28,7 @@ NAVIGATION: Final = {
     "Results": ("/findings?status=open,confirmed", "/exposures", "/inventory", "/screenshots", "/wiki"),
     "Scanning": ("/targets", "/runs", "/jobs", "/schedules"),
     "Operations": ("/workers", "/backlog", "/work-items", "/lanes", "/dead-letters"),
-    "Settings": ("/integrations", "/keys", "/audit"),
+    "Settings": ("/integrations", "/members", "/keys", "/audit"),
 }
 
 

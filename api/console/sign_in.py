@@ -1,21 +1,29 @@
-"""Sign-in with a one-time link."""
+"""Sign-in with a one-time link or through an OpenID Connect provider."""
 
+import hmac
 import secrets
 from datetime import timedelta
 from http import HTTPStatus
 from typing import Final
 
 from fastapi import Request, Response
+from fastapi.responses import RedirectResponse
 
 from api.console import security
 from api.console.formatting import with_query
 from api.console.rendering import get_path, read_values, redirect, render
 from api.dependencies import get_resources
-from runlane.core.errors import Refused
-from runlane.workspaces import sessions
+from api.rate_limits import get_client_address
+from runlane.core.errors import NotFound, Refused, Unauthenticated, Unavailable
+from runlane.core.names import CONSOLE_PATH
+from runlane.workspaces import members, sessions
+from runlane.workspaces.api_keys import hash_secret
 from runlane.workspaces.members import MemberRow
 
 _CSRF_COOKIE: Final = "sign-in"
+_OIDC_COOKIE: Final = "oidc"
+_RETURN_COOKIE: Final = "oidc-next"
+_OIDC_LIFETIME: Final = timedelta(minutes=10)
 
 
 async def sign_in(request: Request) -> Response:
@@ -28,25 +36,100 @@ async def sign_in(request: Request) -> Response:
     token = values.get("token", "").strip().rpartition("token=")[2]
     if request.method != "POST":
         return _show_form(request, next_path, token=token)
+    resources.rate_limits.sign_ins.consume(get_client_address(request.scope))
     try:
         security.require_same_origin(request)
         security.require_csrf_token(request, values.get("_csrf", ""), _CSRF_COOKIE)
         async with resources.system_pool.acquire() as conn:
             member = await sessions.redeem_link(conn, token, resources.pepper)
+        return await start_session(request, member, next_path, member.max_scopes)
     except Refused as error:
         return _show_form(request, next_path, error.status, error=error.detail)
-    return await start_session(request, member, next_path)
 
 
-async def start_session(request: Request, member: MemberRow, next_path: str) -> Response:
+async def start_oidc(request: Request) -> Response:
+    """Redirect to the provider. This is a link, because the CSP forbids forms that redirect off-site."""
+    values = await _read_oidc_request(request)
+    from api.console import oidc
+
+    next_path, seed = security.safe_return_path(values.get("next", "")), secrets.token_urlsafe(32)
+    try:
+        url = await oidc.build_authorization_url(
+            get_resources(request).settings, *_derive_secrets(request, seed)
+        )
+    except (Refused, Unavailable) as error:
+        return _show_form(request, next_path, error.status, error=error.detail)
+    response = RedirectResponse(url, HTTPStatus.SEE_OTHER)
+    for name, value in ((_OIDC_COOKIE, seed), (_RETURN_COOKIE, next_path)):
+        security.set_cookie(request, response, name, value, _OIDC_LIFETIME.seconds)
+    return response
+
+
+async def finish_oidc(request: Request) -> Response:
+    """Handle the provider's redirect. A member of several workspaces is asked to choose one."""
+    values, resources = await _read_oidc_request(request), get_resources(request)
+    settings = resources.settings
+    next_path = security.safe_return_path(security.get_cookie(request, _RETURN_COOKIE))
+    try:
+        account, email = await _verify_callback(request, values)
+        async with resources.system_pool.acquire() as conn:
+            found = await members.bind_identity(conn, settings.oidc_issuer, account, email)
+            links = {
+                name: await sessions.create_link(conn, member, "", resources.pepper, _OIDC_LIFETIME)
+                for name, member in found.items()
+                if len(found) > 1
+            }
+        if links:
+            response = _show_form(request, next_path, workspaces=links)
+        else:
+            response = await start_session(request, found.popitem()[1], next_path)
+    except (Refused, Unavailable) as error:
+        response = _show_form(request, next_path, error.status, error=error.detail)
+    for name in (_OIDC_COOKIE, _RETURN_COOKIE):
+        security.set_cookie(request, response, name, "")
+    return response
+
+
+async def _read_oidc_request(request: Request) -> dict[str, str]:
+    security.require_secure_transport(request)
+    resources = get_resources(request)
+    if not resources.settings.oidc_issuer:
+        raise NotFound("Single sign-on is not configured. Set RUNLANE_OIDC_ISSUER or use a sign-in link.")
+    resources.rate_limits.sign_ins.consume(get_client_address(request.scope))
+    await resources.schema.require()
+    return {name: texts[0] for name, texts in (await read_values(request)).items()}
+
+
+async def _verify_callback(request: Request, values: dict[str, str]) -> tuple[str, str]:
+    from api.console import oidc
+
+    seed = security.get_cookie(request, _OIDC_COOKIE)
+    state, nonce, verifier = _derive_secrets(request, seed)
+    if not seed or not hmac.compare_digest(values.get("state", "").encode(), state.encode()):
+        raise Unauthenticated("This sign-in has expired or began elsewhere. Try again.", code="sign_in.state")
+    if "code" not in values:
+        detail = f"The identity provider declined the sign-in ({values.get('error', 'no code')[:64]})."
+        raise Unauthenticated(detail, code="sign_in.rejected")
+    return await oidc.verify_code(get_resources(request).settings, values["code"], nonce, verifier)
+
+
+def _derive_secrets(request: Request, seed: str) -> list[str]:
+    """Derive the state, nonce and PKCE verifier from a cookie, so that any replica can finish the sign-in."""
+    pepper = get_resources(request).pepper
+    return [hash_secret(f"oidc/{purpose}/{seed}", pepper).hex() for purpose in ("state", "nonce", "verifier")]
+
+
+async def start_session(
+    request: Request, member: MemberRow, next_path: str, max_scopes: list[str] | None = None
+) -> Response:
     """Replace the browser's session with a new one for an authenticated member, and redirect."""
     resources = get_resources(request)
     lifetime = timedelta(hours=resources.settings.session_max_hours)
     previous = await security.load_session(request)
     async with resources.system_pool.acquire() as conn, conn.transaction():
+        token = await sessions.open_session(conn, member, lifetime, resources.pepper, max_scopes)
         if previous:
             await sessions.close_session(conn, previous)
-        token = await sessions.open_session(conn, member, lifetime, resources.pepper)
     response = redirect(security.safe_return_path(next_path))
     security.set_cookie(request, response, security.SESSION_COOKIE, token, int(lifetime.total_seconds()))
     return response
@@ -70,6 +153,13 @@ async def ask_to_sign_in(request: Request) -> Response:
 def _show_form(request: Request, next_path: str, status: int = 200, **variables: object) -> Response:
     nonce = security.get_cookie(request, _CSRF_COOKIE) or secrets.token_urlsafe(32)
     csrf = security.csrf_token(request, nonce)
+    settings = get_resources(request).settings
+    if (
+        settings.oidc_issuer
+    ):  # Start on the host that the provider returns to, or the cookie would be missing.
+        variables["oidc_url"] = (
+            settings.browser_url + CONSOLE_PATH + with_query("/sign-in/oidc", next=next_path)
+        )
     response = render(request, "sign_in.html", status, next_path=next_path, csrf=csrf, **variables)
     security.set_cookie(request, response, _CSRF_COOKIE, nonce)
     return response

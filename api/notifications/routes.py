@@ -35,7 +35,7 @@ MuteId = Annotated[UUID, Path(description="The mute's ID.")]
 async def list_notifications(access: ReadNotifications, query: Inbox) -> PageOf[Notification]:
     """List the caller's notifications, newest first. Sort by `-updated_at` to move growing digests up."""
     page = await service.list_inbox(
-        access.conn, access.workspace_id, access.principal.name, query.page, only_unread=query.unread
+        access.conn, access.workspace_id, access.principal.inbox, query.page, only_unread=query.unread
     )
     return PageOf[Notification].model_validate(page)
 
@@ -44,7 +44,7 @@ async def list_notifications(access: ReadNotifications, query: Inbox) -> PageOf[
 async def count_unread_notifications(access: ReadNotifications) -> UnreadCount:
     """Count the caller's unread notifications."""
     return UnreadCount(
-        unread=await service.count_unread(access.conn, access.workspace_id, access.principal.name)
+        unread=await service.count_unread(access.conn, access.workspace_id, access.principal.inbox)
     )
 
 
@@ -111,6 +111,6 @@ async def delete_mute(access: WriteNotifications, mute_id: MuteId, reason: Reaso
 
 async def _mark(access: Access, body: MarkRequest, *, is_read: bool) -> MarkResult:
     changed = await service.mark_notifications(
-        access.conn, access.workspace_id, access.principal.name, body.ids, body.up_to, is_read=is_read
+        access.conn, access.workspace_id, access.principal.inbox, body.ids, body.up_to, is_read=is_read
     )
     return MarkResult(changed=changed)

@@ -7,7 +7,7 @@ from uuid import UUID
 from pydantic import Field, StringConstraints, model_validator
 
 from api.dependencies import PageQuery
-from api.schemas import GroupRef, Printable, ReasonRequest, RequestModel, ResponseModel
+from api.schemas import GroupRef, Name, Printable, ReasonRequest, RequestModel, ResponseModel
 from runlane.events import Severity
 
 RuleName = Annotated[Printable, StringConstraints(min_length=1, max_length=100, strip_whitespace=True)]
@@ -79,10 +79,10 @@ class NewNotificationRule(ReasonRequest):
     severity: MinSeverity = Severity.MEDIUM
     target_id: UUID | None = Field(default=None, description="Match only events about this target.")
     group: GroupRef | None = Field(default=None, description="Match only targets in this group (name or ID).")
-    recipients: list[RuleName] = Field(
+    recipients: list[Name] = Field(
         default_factory=list,
         max_length=100,
-        description="API key names. Empty selects all keys that may read notifications.",
+        description="Names of members or API keys. Empty selects all that may read notifications.",
     )
     enabled: bool = True
 

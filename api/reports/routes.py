@@ -11,6 +11,8 @@ from api.openapi import binary_response
 from api.problems import problems
 from api.reports.schemas import ReportQuery, RunDiff
 from api.runs.routes import RunId
+from runlane.bus.audit import AuditAction, AuditEntry, record_audit
+from runlane.core import names
 from runlane.core.errors import NotFound
 from runlane.registry.inventory import history
 from runlane.reports.formats import MEDIA_TYPES, render
@@ -37,6 +39,12 @@ async def download_report(access: ReadInventory, query: Annotated[ReportQuery, Q
         "X-Content-Type-Options": "nosniff",
     }
     body = await asyncio.to_thread(render, report, query.format)
+    subject = (
+        names.target_subject(query.target) if query.target else names.workspace_subject(access.workspace_id)
+    )
+    subject = names.run_subject(query.run) if query.run else subject
+    entry = AuditEntry(AuditAction.REPORT_EXPORT, access.workspace_id, subject, None, value=query.format)
+    await record_audit(access.conn, access.audit_context(None), entry)
     return Response(body, media_type=MEDIA_TYPES[query.format], headers=headers)
 
 

@@ -88,7 +88,7 @@ async def stream_notifications(
     A `resync` event means that the missed notifications cannot be replayed. List them instead.
     """
     workspace_id = require_workspace(principal, Scope.NOTIFICATIONS_READ)
-    feed_filter = FeedFilter(workspace_id, principal.name, tuple(query.type), query.severity)
+    feed_filter = FeedFilter(workspace_id, principal.inbox, tuple(query.type), query.severity)
     return _stream(
         principal, resources, resources.notifications, feed_filter, _parse_position(last_event_id, query)
     )

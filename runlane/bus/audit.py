@@ -60,6 +60,7 @@ class AuditAction(StrEnum):
     LIMIT_REMOVE = "limit.remove"
     MEMBER_REQUEST_REFUSED = "member.request_refused"
     MEMBER_SIGN_IN = "member.sign_in"
+    MEMBER_SIGN_IN_LINK = "member.sign_in_link"
     NETWORK = "network.save"
     NETWORK_CREATE = "network.create"
     NETWORK_DELETE = "network.delete"
@@ -71,6 +72,7 @@ class AuditAction(StrEnum):
     PAUSE_LIFT = "pause.lift"
     RATE = "rate.set"
     RATE_REMOVE = "rate.remove"
+    REPORT_EXPORT = "report.export"
     SECRET = "secret.set"  # noqa: S105  # not a credential
     SECRET_REMOVE = "secret.remove"  # noqa: S105  # not a credential
     SCHEDULE_RUN = "schedule.run"
@@ -95,6 +97,7 @@ _LEAF_BY_ACTION: Final[Mapping[AuditAction, Leaf[Any]]] = {
     AuditAction.DEFINITION_DELETE: EVENT_CATALOG.workflow.deleted,
     AuditAction.NETWORK_CREATE: EVENT_CATALOG.network.created,
     AuditAction.NETWORK_DELETE: EVENT_CATALOG.network.deleted,
+    AuditAction.REPORT_EXPORT: EVENT_CATALOG.report.exported,
     AuditAction.TARGET_NETWORK: EVENT_CATALOG.target.updated,
     AuditAction.TARGETS_TAG: EVENT_CATALOG.target.updated,
     **dict.fromkeys(

@@ -59,7 +59,7 @@ async def insert(conn: Connection, envelopes: Sequence[Envelope]) -> None:
     not deduplicate event ids: guard the insert with a conditional update in the same transaction.
 
     Raises:
-        UnknownEvent: An event type is reserved or not in the catalog.
+        UnknownEvent: An event type is not in the catalog.
         TooLarge: `event.too_large`. None of the events is written.
     """
     for name in {e.type for e in envelopes}:

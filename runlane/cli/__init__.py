@@ -27,6 +27,7 @@ from runlane.cli.commands import (
     lanes,
     limits,
     local,
+    members,
     networks,
     notifications,
     operations,
@@ -92,6 +93,8 @@ app.add_typer(knowledge.app, name="knowledge")
 app.add_typer(exposures.app, name="exposure")
 app.add_typer(work.app, name="work")
 app.command("sign-in")(keys.sign_in)
+app.add_typer(members.app, name="member")
+app.add_typer(members.group_app, name="permission-group")
 app.add_typer(keys.key_app, name="key")
 app.add_typer(keys.workspace_app, name="workspace")
 app.command("import")(imports.import_files)

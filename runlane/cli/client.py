@@ -2,6 +2,7 @@
 
 import json
 import shlex
+import sys
 from collections.abc import Hashable, Mapping
 from contextlib import suppress
 from dataclasses import asdict
@@ -50,6 +51,7 @@ _RESOURCES: Final = {
     "deliveries": ("Delivery", "integration deliveries INTEGRATION"),
     "job-limits": ("Job limit", "limit list"),
     "mutes": ("Mute", "notification mutes"),
+    "permission-groups": ("Permission group", "permission-group list"),
     "rate-limits": ("Rate limit", "rate list"),
     "rules": ("Notification rule", "notification rule list"),
     "sources": ("Source", "knowledge sources"),
@@ -119,6 +121,10 @@ class ApiClient(RestClient):
             message = f"Target {text!r} exists in several networks. Specify an ID: {', '.join(ids)}."
             raise CommandError(message, ExitCode.USAGE)
         return ids[0]
+
+    def _wait_for_rate_limit(self, wait_s: int) -> None:
+        print(f"Rate limit reached. Retrying in {wait_s} s.", file=sys.stderr, flush=True)
+        super()._wait_for_rate_limit(wait_s)
 
     def _convert_error(self, error: ApiError) -> CommandError:
         return _command_error(error)

@@ -16,7 +16,7 @@ SECTIONS: Final = {
     "Scan policies": ("exclusion", "blackout", "limit", "rate", "pause"),
     "Known vulnerabilities": ("knowledge", "exposure"),
     "Events and work queue": ("event", "notification", "integration", "lane", "dlq", "work"),
-    "Administration": ("workspace", "key", "migrate", "sweep", "docs"),
+    "Administration": ("workspace", "member", "permission-group", "key", "migrate", "sweep", "docs"),
     "Server processes": ("api", "gateway", "lanes", "worker"),
 }
 
@@ -72,6 +72,9 @@ lane status
 lane pause integrations --reason Maintenance
 lanes
 limit set --toolset probe --in-progress 20
+member invite ana@example.test --group analysts
+member update ana@example.test --group admins
+permission-group save triage --scope inventory:read --scope inventory:write
 migrate --check
 network create office 10.1.0.0/16
 notification list --unread

@@ -84,6 +84,18 @@ class TooLarge(Refused):
     status = 413
 
 
+class RateLimited(RunlaneError):
+    """The caller sent too many requests. The request had no effect and may be repeated later."""
+
+    default_code = "rate_limited"
+    status = 429
+    retryable = True
+
+    def __init__(self, detail: str, retry_after_s: int) -> None:
+        super().__init__(detail)
+        self.retry_after_s = retry_after_s
+
+
 class Unavailable(RunlaneError):
     """A required service is temporarily unavailable."""
 
@@ -105,6 +117,6 @@ class ImpossibleTransition(Defect):
 
 
 class UnknownEvent(Defect):
-    """A producer emitted an event type that is reserved or missing from the catalog."""
+    """A producer emitted an event type that is missing from the catalog."""
 
     default_code = "defect.unknown_event"

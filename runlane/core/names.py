@@ -211,6 +211,7 @@ limit_subject: Final = _subject_builder("limit/")
 network_subject: Final = _subject_builder("network/")
 notification_rule_subject: Final = _subject_builder("notification-rule/")  # Also used for mutes.
 notification_subject: Final = _subject_builder("notification/")
+permission_group_subject: Final = _subject_builder("permission-group/")
 operation_subject: Final = _subject_builder("operation/")
 pause_subject: Final = _subject_builder("pause/")
 project_subject: Final = _subject_builder("project/")

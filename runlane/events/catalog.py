@@ -1,7 +1,7 @@
 """The catalog of all event types: a tree in which a leaf's path is its name (`EVENT_CATALOG.job.created`).
 
-Names are `<domain>.<action>` or `<domain>.<part>.<action>`, in lowercase and past tense. A reserved leaf has
-a name and a payload but cannot be published yet. The branches are defined in `runlane.events.leaves`.
+Names are `<domain>.<action>` or `<domain>.<part>.<action>`, in lowercase and past tense. The branches are
+defined in `runlane.events.leaves`.
 Source: Event bridge, The contract.
 """
 
@@ -13,7 +13,7 @@ from runlane.core.errors import UnknownEvent
 from runlane.events.leaf import EVENT_NAME_PATTERN, Branch, Leaf
 from runlane.events.leaves import administration, automation, delivery, inventory, knowledge, scanning, work
 from runlane.events.payloads.base import Payload
-from runlane.events.policy import AUDIT_ACTIONS, EXTRA_AUDIT_ACTIONS, EventPolicy
+from runlane.events.policy import AUDIT_ACTIONS, EventPolicy
 
 
 class _Catalog(Branch):
@@ -30,7 +30,6 @@ class _Catalog(Branch):
     target: Final = inventory.TargetEvents()
     asset: Final = inventory.AssetEvents()
     vulnerability: Final = inventory.VulnerabilityEvents()
-    issue: Final = inventory.IssueEvents()
     scan: Final = scanning.ScanEvents()
     job: Final = scanning.JobEvents()
     worker: Final = scanning.WorkerEvents()
@@ -67,11 +66,9 @@ def collect_leaves(root: object) -> Mapping[str, Leaf[Payload]]:
     for path, leaf in _walk(root, ()):
         if leaf.name != path or not EVENT_NAME_PATTERN.fullmatch(path):
             raise UnknownEvent(f"The leaf at '{path}' is named '{leaf.name}'. Use its path as a valid name.")
-        if leaf.is_reserved != bool(leaf.reserved_reason):
-            raise UnknownEvent(f"Leaf '{path}' needs either a producer or a reason for being reserved.")
         leaves[path] = leaf
     persisted = {name for name, leaf in leaves.items() if leaf.policy.persist}
-    if mismatched := persisted ^ (AUDIT_ACTIONS | EXTRA_AUDIT_ACTIONS):
+    if mismatched := persisted ^ AUDIT_ACTIONS:
         raise UnknownEvent(f"Persisted events and audit actions differ: {', '.join(sorted(mismatched))}.")
     return MappingProxyType(leaves)
 
@@ -87,9 +84,6 @@ def find_leaf(name: str) -> Leaf[Payload] | None:
 
 
 def require_publishable(name: str) -> None:
-    """Raise `UnknownEvent` if the event type is reserved or not in the catalog."""
-    leaf = LEAVES.get(name)
-    if leaf is None:
+    """Raise `UnknownEvent` if the event type is not in the catalog."""
+    if name not in LEAVES:
         raise UnknownEvent(f"Event type {name!r} is not in the catalog.")
-    if leaf.is_reserved:
-        raise UnknownEvent(f"Event type {name!r} is reserved. Declare its producer before publishing it.")

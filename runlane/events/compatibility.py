@@ -24,8 +24,8 @@ _ANNOTATIONS = ("title", "description", "default")
 
 
 def get_shapes(leaves: Iterable[Leaf[Payload]]) -> PayloadShapes:
-    """Return the payload shapes of published events. Reserved events have no consumers and are omitted."""
-    return {leaf.name: _fields(leaf.payload) for leaf in leaves if not leaf.is_reserved}
+    """Return the payload shapes by event type."""
+    return {leaf.name: _fields(leaf.payload) for leaf in leaves}
 
 
 def breaking_changes(before: PayloadShapes, after: PayloadShapes) -> list[str]:

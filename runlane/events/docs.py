@@ -17,7 +17,7 @@ Generated from `runlane/events/catalog.py` by `runlane docs`. Do not edit.
 
 Every event is a CloudEvents 1.0 entry of the stream `oasm:events`, with source `oasm://core-api` and schema
 version {version}. Events with severity `none` never create notifications. Only outbound events are delivered
-to integrations. A reserved event has a name and a payload but is not published; the table gives the reason.
+to integrations.
 """
 
 
@@ -40,10 +40,9 @@ def _render_row(leaf: Leaf[Payload]) -> str:
     lanes = ", ".join(lane for lane in Lane if is_subscribed(lane, leaf.name) and _sink_accepts(lane, leaf))
     persist = "yes" if leaf.policy.persist else "no"
     outbound = "yes" if leaf.is_outbound else "no"
-    producer = f"reserved: {leaf.reserved_reason}" if leaf.is_reserved else f"`{leaf.producer}`"
     return (
         f"| {leaf.name} | {persist} | {leaf.policy.severity} | {outbound} "
-        f"| {lanes or '-'} | {leaf.payload.__name__} | {producer} |"
+        f"| {lanes or '-'} | {leaf.payload.__name__} | `{leaf.producer}` |"
     )
 
 

@@ -58,7 +58,7 @@ def envelope(
         hops: The length of the chain of event-triggered runs that led to this event.
 
     Raises:
-        UnknownEvent: The event type is reserved or not in the catalog.
+        UnknownEvent: The event type is not in the catalog.
         Defect: The payload has the wrong type, or the subject is invalid.
     """
     require_publishable(leaf.name)

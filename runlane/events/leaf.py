@@ -9,9 +9,6 @@ from runlane.events.policy import EventPolicy, Severity
 
 PayloadT = TypeVar("PayloadT", bound=Payload)
 
-RESERVED: Final = ""
-"""The `producer` of a leaf that is not published yet."""
-
 EVENT_NAME_PATTERN: Final = re.compile(r"[a-z_]+(?:\.[a-z_]+){1,2}")
 """Grammar of event names (full match)."""
 
@@ -35,11 +32,6 @@ class Leaf(Generic[PayloadT]):
     producer: str  # The module that publishes the event.
     is_outbound: bool = False  # Integrations may deliver it to external systems.
     is_batchable: bool = False  # It occurs in bulk, so sinks may combine occurrences into a digest.
-    reserved_reason: str = ""
-
-    @property
-    def is_reserved(self) -> bool:
-        return self.producer == RESERVED
 
 
 @dataclass(frozen=True, slots=True)
@@ -51,15 +43,12 @@ class _LeafFactory:
         name: str,
         payload: type[PayloadT],
         severity: Severity,
-        producer: str = RESERVED,
+        producer: str,
         *,
         outbound: bool = False,
         batchable: bool = False,
-        reserved: str = "",
     ) -> Leaf[PayloadT]:
-        return Leaf(
-            name, payload, EventPolicy(self.persist, severity), producer, outbound, batchable, reserved
-        )
+        return Leaf(name, payload, EventPolicy(self.persist, severity), producer, outbound, batchable)
 
 
 audited: Final = _LeafFactory(persist=True)

@@ -39,11 +39,11 @@ SUBSCRIPTIONS: Final[Mapping[Lane, frozenset[str] | None]] = {
     Lane.AUDIT: None,
     Lane.PROJECTION: frozenset({"target", "asset", "vulnerability", "job", "scan", "workflow", "statistic"}),
     Lane.NOTIFICATIONS: frozenset(
-        {"target", "asset", "vulnerability", "issue", "network", "job", "scan", "workflow", "project"}
+        {"target", "asset", "vulnerability", "network", "job", "scan", "workflow", "project"}
         | {"worker", "integration", "dead_letter", "work_item", "exposure"}
     ),
     Lane.INTEGRATIONS: frozenset(
-        {"target", "asset", "vulnerability", "issue", "job", "scan", "workflow", "project", "integration"}
+        {"target", "asset", "vulnerability", "job", "scan", "workflow", "project", "integration"}
         | {"work_item", "exposure"}
     ),
     Lane.PROJECTS: frozenset({"target", "asset", "asset_group", "vulnerability", "project"}),
@@ -62,7 +62,6 @@ AUDIT_ACTIONS: Final = frozenset(
     (
         "api_key.created",
         "api_key.revoked",
-        "asset.deleted",
         "asset_group.created",
         "asset_group.deleted",
         "asset_group.updated",
@@ -79,15 +78,16 @@ AUDIT_ACTIONS: Final = frozenset(
         "member.removed",
         "network.created",
         "network.deleted",
+        "operator.acted",
         "permission_group.created",
         "permission_group.deleted",
         "permission_group.updated",
         "project.created",
         "project.deleted",
         "project.updated",
-        "report.deleted",
         "report.exported",
-        "report.generated",
+        "scan.schedule.created",
+        "scan.schedule.deleted",
         "scan.schedule.updated",
         "target.created",
         "target.deleted",
@@ -97,24 +97,14 @@ AUDIT_ACTIONS: Final = frozenset(
         "vulnerability.bulk_updated",
         "vulnerability.status.updated",
         "worker.command.executed",
+        "worker.credential_rotated",
         "workflow.created",
         "workflow.deleted",
         "workflow.updated",
         "workspace.api_key.rotated",
         "workspace.config.updated",
         "workspace.created",
-        "workspace.deleted",
         "workspace.updated",
     )
 )
-"""The 45 specified audit actions. Source: Event bridge, Domains in the catalog."""
-
-EXTRA_AUDIT_ACTIONS: Final = frozenset(
-    (
-        "operator.acted",
-        "scan.schedule.created",
-        "scan.schedule.deleted",
-        "worker.credential_rotated",
-    )
-)
-"""Audit actions added by Runlane (ADR 0017). Importing the catalog checks its policies against both sets."""
+"""The 45 audit actions (ADR 0017). Source: Event bridge, Domains in the catalog."""

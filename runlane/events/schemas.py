@@ -149,7 +149,6 @@ def _message(leaf: Leaf[Payload]) -> Document:
         "x-persist": leaf.policy.persist,
         "x-severity": leaf.policy.severity.value,
         "x-outbound": leaf.is_outbound,
-        "x-reserved": leaf.is_reserved,
     }
 
 

@@ -46,6 +46,14 @@ LEASE: Final = timedelta(seconds=60)
 MAX_CONCURRENT_DELIVERIES: Final = 8
 """Maximum concurrent deliveries to one unordered integration."""
 
+_TRACKERS: Final = frozenset({IntegrationKind.GITHUB, IntegrationKind.JIRA, IntegrationKind.LINEAR})
+_TICKET_CHANGES: Final = {
+    EVENT_CATALOG.vulnerability.detected.name: None,
+    EVENT_CATALOG.vulnerability.reopened.name: EVENT_CATALOG.integration.ticket.updated,
+    EVENT_CATALOG.vulnerability.resolved.name: EVENT_CATALOG.integration.ticket.closed,
+}
+"""The event types that trackers synchronize, and their effect on an existing ticket."""
+
 
 @dataclass(frozen=True, slots=True)
 class ClaimedDelivery:
@@ -265,7 +273,7 @@ async def finalize_attempts(
     updated_ids = await query.fetch_values(conn, _FINALIZE, *zip(*updates, strict=True))
     await conn.execute(_INSERT_ATTEMPTS, *zip(*log_rows, strict=True))
     finalized = [attempt for attempt in attempts if attempt.delivery.delivery_id in updated_ids]
-    events = [event for attempt in finalized if (event := _build_attempt_event(health, attempt))]
+    events = [event for attempt in finalized for event in _build_attempt_events(health, attempt)]
     if sent := [attempt for attempt in finalized if attempt.outcome is not DeliveryOutcome.LOST]:
         events += await _update_health(conn, health, sent)
     await outbox.insert(conn, events)
@@ -305,23 +313,33 @@ async def _disable(conn: Connection, health: _IntegrationHealth, reason: str, er
     return [build_event(EVENT_CATALOG.integration.endpoint.disabled, health, version, error=error)]
 
 
-def _build_attempt_event(integration: IntegrationIdentity, attempt: DeliveryAttempt) -> Envelope | None:
-    """Build the event for a permanent failure or a new ticket. Other attempts have none."""
+def _build_attempt_events(integration: IntegrationIdentity, attempt: DeliveryAttempt) -> list[Envelope]:
+    """Build the events for a delivery's last attempt. Test deliveries have none."""
     delivery = attempt.delivery
-    build = partial(build_event, row=integration, ordinal=str(delivery.delivery_id))
-    if attempt.state is DeliveryState.FAILED and delivery.type != TEST_EVENT:
-        return build(
-            EVENT_CATALOG.integration.delivery.failed,
-            error=attempt.error,
-            delivery_id=delivery.delivery_id,
-            cause=delivery.type,
-        )
-    if attempt.ticket is not None and attempt.is_new_ticket and not delivery.has_ticket:
+    if attempt.state is DeliveryState.PENDING or delivery.type == TEST_EVENT:
+        return []
+    build = partial(build_event, row=integration, ordinal=f"{delivery.delivery_id}/{delivery.attempt}")
+    outcome = partial(build, delivery_id=delivery.delivery_id, cause=delivery.type)
+    is_message, is_finding = integration.kind not in _TRACKERS, delivery.type in _TICKET_CHANGES
+    if attempt.state is DeliveryState.FAILED:
+        leaves = [EVENT_CATALOG.integration.delivery.failed]
+        if is_message or is_finding:
+            leaves.append(
+                EVENT_CATALOG.notification.failed if is_message else EVENT_CATALOG.integration.sync.failed
+            )
+        return [outcome(leaf, error=attempt.error) for leaf in leaves]
+    if is_message:
+        return [outcome(EVENT_CATALOG.notification.sent)]
+    if attempt.ticket is None:
+        return []
+    events = [outcome(EVENT_CATALOG.integration.sync.completed)]
+    change = (
+        EVENT_CATALOG.integration.ticket.created
+        if attempt.is_new_ticket
+        else _TICKET_CHANGES.get(delivery.type)
+    )
+    if change and not delivery.has_ticket:
         kind, _, subject_id = delivery.subject.partition("/")
         finding_id = UUID(subject_id) if kind == "vulnerability" else None
-        return build(
-            EVENT_CATALOG.integration.ticket.created,
-            reference=attempt.ticket[:200],
-            vulnerability_id=finding_id,
-        )
-    return None
+        events.append(build(change, reference=attempt.ticket[:200], vulnerability_id=finding_id))
+    return events

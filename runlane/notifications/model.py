@@ -6,7 +6,7 @@ Rules select recipients, and mutes suppress notifications for a while. Unless a 
 
 from collections import Counter
 from collections.abc import Mapping, Sequence
-from dataclasses import dataclass
+from dataclasses import dataclass, field
 from datetime import timedelta
 from typing import Final
 from uuid import UUID
@@ -74,12 +74,25 @@ class MuteScope:
 
 
 @dataclass(frozen=True, slots=True)
+class Preferences:
+    """A member's own filter on the notifications that the rules send them."""
+
+    min_severity: Severity
+    muted_types: tuple[str, ...]
+
+    def accepts(self, facts: EventFacts) -> bool:
+        is_muted = any(matches_pattern(facts.type, pattern) for pattern in self.muted_types)
+        return not is_muted and facts.severity in severities_from(self.min_severity)
+
+
+@dataclass(frozen=True, slots=True)
 class Audience:
-    """A workspace's rules, its active mutes, and the names of the keys that may receive notifications."""
+    """A workspace's rules, its active mutes, and the inboxes that may receive notifications."""
 
     rules: tuple[RoutingRule, ...]
     mutes: tuple[MuteScope, ...]
     eligible: frozenset[str]
+    preferences: Mapping[str, Preferences] = field(default_factory=dict)
 
     @property
     def needs_targets(self) -> bool:
@@ -116,7 +129,7 @@ def is_own_dead_letter(event: BusEvent) -> bool:
 
 
 def select_recipients(facts: EventFacts, audience: Audience) -> frozenset[str]:
-    """Return the eligible recipients of all matching rules, taking mutes into account."""
+    """Return the eligible recipients of all matching rules, taking mutes and preferences into account."""
     if any(
         (mute.type is not None and matches_pattern(facts.type, mute.type))
         or (mute.target_id is not None and mute.target_id == facts.target_id)
@@ -128,7 +141,9 @@ def select_recipients(facts: EventFacts, audience: Audience) -> frozenset[str]:
     for rule in audience.rules:
         if rule.enabled and rule.name not in muted_rules and rule.matches(facts):
             recipients |= set(rule.recipients) or audience.eligible
-    return audience.eligible & recipients
+    selected = audience.eligible & recipients
+    personal = selected.intersection(audience.preferences)
+    return selected - {inbox for inbox in personal if not audience.preferences[inbox].accepts(facts)}
 
 
 def digest_key(event: BusEvent) -> str:

@@ -1,14 +1,14 @@
 # ruff: noqa: S608  # SQL interpolates only constants; values are bound parameters.
-"""Storage of notification rules and mutes."""
+"""Storage of notification rules, mutes and members' preferences."""
 
 from collections import defaultdict
 from collections.abc import Sequence
-from dataclasses import dataclass
+from dataclasses import dataclass, replace
 from datetime import datetime, timedelta
 from typing import Final
 from uuid import UUID
 
-from sqlalchemy import any_, bindparam, delete, select
+from sqlalchemy import any_, bindparam, delete, select, update
 from sqlalchemy.dialects.postgresql import ARRAY, insert
 
 from runlane.bus.audit import AuditAction, AuditContext, AuditEntry, record_audit
@@ -18,12 +18,13 @@ from runlane.core.names import validate_resource_name
 from runlane.db import query
 from runlane.db.connection import Connection
 from runlane.db.crud import Quota, not_found, require_found
-from runlane.db.tables import notification_mutes, notification_rules
+from runlane.db.tables import members, notification_mutes, notification_rules
 from runlane.events import Severity
 from runlane.notifications.model import (
     DEFAULT_RULE,
     Audience,
     MuteScope,
+    Preferences,
     RoutingRule,
     is_known_pattern,
     with_default_rule,
@@ -92,15 +93,17 @@ _ACTIVE_MUTES: Final = (
     .order_by("workspace_id", "id")
 )
 
-_RECIPIENTS: Final = """
-SELECT w.id AS workspace_id, k.name
+_RECIPIENTS: Final = f"""
+SELECT w.id AS workspace_id, k.*
 FROM unnest($1::uuid[]) u (id)
 JOIN workspaces w ON w.id = u.id AND w.deleted_at IS NULL
 CROSS JOIN LATERAL (
-  SELECT m.subject AS name FROM members m JOIN permission_groups g ON g.id = m.permission_group_id
-  WHERE m.workspace_id = w.id AND m.removed_at IS NULL AND g.scopes && $2::text[]
+  SELECT m.subject AS name, '{names.member_subject("")}' || m.id AS inbox, m.min_severity, m.muted_types
+  FROM members m JOIN permission_groups g ON g.id = m.permission_group_id
+  WHERE m.workspace_id = w.id AND m.removed_at IS NULL AND m.invitation_expires_at IS NULL
+    AND g.scopes && $2::text[]
   UNION
-  SELECT name FROM api_keys
+  SELECT name, name, NULL, NULL FROM api_keys
   WHERE workspace_id = w.id AND scopes && $2::text[] AND revoked_at IS NULL
     AND (expires_at IS NULL OR expires_at > clock_timestamp())
 ) k
@@ -116,14 +119,22 @@ async def load_audiences(conn: Connection, workspace_ids: Sequence[UUID]) -> dic
     rules: dict[UUID, list[RoutingRule]] = defaultdict(list)
     mutes: dict[UUID, list[MuteScope]] = defaultdict(list)
     eligible: dict[UUID, set[str]] = defaultdict(set)
-    for row in await query.fetch_records(conn, _RULES, workspace_ids=workspace_ids):
-        rules[row["workspace_id"]].append(query.to_row(row, RoutingRule))
+    preferences: dict[str, Preferences] = {}
+    member_inboxes: dict[tuple[UUID, str], str] = {}
     for row in await query.fetch_records(conn, _ACTIVE_MUTES, workspace_ids=workspace_ids):
         mutes[row["workspace_id"]].append(query.to_row(row, MuteScope))
     for row in await conn.fetch(_RECIPIENTS, workspace_ids, RECIPIENT_SCOPES):
-        eligible[row["workspace_id"]].add(row["name"])
+        eligible[row["workspace_id"]].add(row["inbox"])
+        if row["min_severity"] is not None:
+            preferences[row["inbox"]] = query.to_row(row, Preferences)
+            member_inboxes[row["workspace_id"], row["name"]] = row["inbox"]
+    for row in await query.fetch_records(conn, _RULES, workspace_ids=workspace_ids):
+        rule = query.to_row(row, RoutingRule)
+        # A name selects both the member and the keys that have it.
+        inboxes = filter(None, (member_inboxes.get((row["workspace_id"], name)) for name in rule.recipients))
+        rules[row["workspace_id"]].append(replace(rule, recipients=(*rule.recipients, *inboxes)))
     return {
-        key: Audience(with_default_rule(rules[key]), tuple(mutes[key]), frozenset(eligible[key]))
+        key: Audience(with_default_rule(rules[key]), tuple(mutes[key]), frozenset(eligible[key]), preferences)
         for key in workspace_ids
     }
 
@@ -239,10 +250,29 @@ async def delete_mute(conn: Connection, workspace_id: UUID, mute_id: UUID, audit
     return mute
 
 
-def _check_pattern(pattern: str) -> None:
+async def get_preferences(conn: Connection, workspace_id: UUID, member_id: UUID) -> Preferences:
+    statement = select(*query.columns(members, Preferences)).filter_by(
+        workspace_id=workspace_id, id=member_id
+    )
+    return await query.fetch_one(conn, statement, Preferences)
+
+
+async def save_preferences(
+    conn: Connection, workspace_id: UUID, member_id: UUID, preferences: Preferences
+) -> None:
+    """Replace a member's preferences for future notifications, or raise `notification.type`."""
+    for pattern in preferences.muted_types:
+        _check_pattern(pattern, "muted_types")
+    values = {"min_severity": preferences.min_severity, "muted_types": sorted(set(preferences.muted_types))}
+    await query.execute(
+        conn, update(members).filter_by(workspace_id=workspace_id, id=member_id).values(values)
+    )
+
+
+def _check_pattern(pattern: str, field: str = "types") -> None:
     if not is_known_pattern(pattern):
         detail = f"{pattern!r} matches no notification event. Use a type or prefix such as 'job.failed'."
-        raise Invalid(detail, code="notification.type", fields={"types": detail})
+        raise Invalid(detail, code="notification.type", fields={field: detail})
 
 
 async def _record(

@@ -1,7 +1,7 @@
 # ruff: noqa: S608  # SQL interpolates only constants; values are bound parameters.
 """Notification inboxes: one row per recipient and event, or per recipient and digest.
 
-A recipient is an API key name and sees only its own rows. Only the notifications lane creates rows.
+A recipient is a `Principal.inbox` and sees only its own rows. Only the notifications lane creates rows.
 """
 
 from collections import defaultdict

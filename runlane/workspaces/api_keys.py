@@ -137,6 +137,11 @@ class Principal:
     """The network that workers enrolled with this key are bound to."""
     actor_type: Literal["api_key", "member"] = "api_key"
 
+    @property
+    def inbox(self) -> str:
+        """The caller's notification inbox. A key's is its name, so that it survives rotation."""
+        return names.member_subject(self.id) if self.actor_type == "member" else self.name
+
     def has(self, scope: Scope) -> bool:
         return scope in self.scopes or (ALL_SCOPES in self.scopes and scope not in _EXPLICIT_SCOPES)
 
@@ -162,6 +167,14 @@ class Principal:
             raise Forbidden(detail, code="scope.not_grantable", fields={"scopes": detail})
 
 
+def check_scopes(scopes: Collection[str], resource: str) -> list[str]:
+    """Return the distinct scopes in order, or raise `<resource>.unknown_scope`."""
+    if unknown := sorted(set(scopes) - {*Scope, ALL_SCOPES}):
+        detail = f"Unknown scope {unknown[0]!r}. Use '*' or any of: {', '.join(Scope)}."
+        raise Invalid(detail, code=f"{resource}.unknown_scope", fields={"scopes": unknown[0]})
+    return sorted(set(scopes))
+
+
 def hash_secret(secret: str, pepper: bytes) -> bytes:
     """Return the 32-byte HMAC-SHA256 that is stored in place of a key or token."""
     return hmac.digest(pepper, secret.encode(errors="replace"), hashlib.sha256)
@@ -179,14 +192,14 @@ async def create_key(conn: Connection, key: NewKey, pepper: bytes, actor: Actor 
     """Create a key in the caller's transaction. Not idempotent.
 
     Raises:
-        Invalid: `key.unknown_scope`; `key.network` if a network key could do more than enroll workers.
+        Invalid: `key.name`, `key.unknown_scope`; `key.network` if a network key has other scopes.
         NotFound: `network.not_found`.
         Conflict: `key.too_many_recipients`.
     """
-    scopes = sorted(set(key.scopes))
-    if unknown := [scope for scope in scopes if scope not in {*Scope, ALL_SCOPES}]:
-        detail = f"Unknown scope {unknown[0]!r}. Use '*' or any of: {', '.join(Scope)}."
-        raise Invalid(detail, code="key.unknown_scope", fields={"scopes": unknown[0]})
+    scopes = check_scopes(key.scopes, "key")
+    if key.name.startswith(reserved := names.member_subject("")):  # It would share a member's inbox.
+        detail = f"Key names must not start with {reserved!r}. Choose another name."
+        raise Invalid(detail, code="key.name", fields={"name": detail})
     if key.network_id is not None:
         if key.workspace_id is None or scopes != [Scope.WORKER_JOIN]:
             detail = f"A network key must belong to a workspace and have only the scope {Scope.WORKER_JOIN}."

@@ -1,22 +1,40 @@
-"""Members of a workspace, and the permission groups that give them their scopes."""
+"""Members of a workspace, and the permission groups that give them their scopes.
 
-from collections.abc import Mapping
+An invitation is a member who has not signed in yet. The `caller` of a change must hold every scope that it
+gives or takes away (`scope.not_grantable`). Changes are serialized per workspace by `MEMBER_QUOTA`'s lock.
+"""
+
+import re
+from collections.abc import AsyncIterator, Collection, Mapping
+from contextlib import asynccontextmanager
 from dataclasses import dataclass
+from datetime import datetime, timedelta
 from typing import Final
-from uuid import UUID
+from uuid import UUID, uuid4
 
-from sqlalchemy import select
+from sqlalchemy import and_, case, delete, func, or_, select, update
 from sqlalchemy.dialects.postgresql import insert
 
-from runlane.core.errors import Invalid
+from runlane.bus import outbox
+from runlane.bus.audit import AuditContext
+from runlane.core import names
+from runlane.core.errors import Conflict, Forbidden, Invalid, Unauthenticated
 from runlane.db import query
 from runlane.db.connection import Connection
-from runlane.db.crud import require_found
-from runlane.db.tables import members, permission_groups
-from runlane.workspaces.api_keys import ALL_SCOPES, Scope
+from runlane.db.crud import Quota, require_found
+from runlane.db.tables import members, permission_groups, sessions, sign_in_links, workspaces
+from runlane.events import EVENT_CATALOG, Actor, Leaf, envelope
+from runlane.events.payloads.administration import MemberPayload, PermissionGroupPayload
+from runlane.workspaces.api_keys import ALL_SCOPES, Principal, Scope, check_scopes
 
 MAX_SUBJECT_LENGTH: Final = 200
 OPERATORS: Final = "operators"
+INVITATION_LIFETIME: Final = timedelta(days=7)
+MEMBER_QUOTA: Final = Quota("member", members, 1_000)
+GROUP_QUOTA: Final = Quota("permission_group", permission_groups, 100)
+
+# Only ASCII, because lowercasing maps some other letters to ASCII ones.
+_EMAIL: Final = re.compile(r"[A-Za-z0-9.!#$%&'*+/=?^_`{|}~-]+@[A-Za-z0-9.-]+")
 
 _READ: Final = tuple(scope for scope in Scope if scope.endswith(":read"))
 BUILT_IN_GROUPS: Final[Mapping[str, tuple[str, ...]]] = {
@@ -43,6 +61,10 @@ class PermissionGroupRow:
     name: str
     scopes: list[str]
 
+    @property
+    def is_built_in(self) -> bool:
+        return self.name in BUILT_IN_GROUPS
+
 
 @dataclass(frozen=True, slots=True)
 class MemberRow:
@@ -53,7 +75,37 @@ class MemberRow:
     subject: str
 
 
+@dataclass(frozen=True, slots=True)
+class MemberDetails(MemberRow):
+    """A member with their permissions. `status` is `active`, `invited` or `expired`."""
+
+    group: str | None
+    scopes: list[str]
+    status: str
+    invitation_expires_at: datetime | None
+    signed_in_at: datetime | None
+    created_at: datetime
+
+
 _MEMBER_COLUMNS: Final = query.columns(members, MemberRow)
+_GROUP_COLUMNS: Final = query.columns(permission_groups, PermissionGroupRow)
+_IS_CURRENT: Final = members.c.removed_at.is_(None)
+_HAS_JOINED: Final = members.c.invitation_expires_at.is_(None)
+_IS_INVITED: Final = members.c.invitation_expires_at > query.clock_timestamp()
+_MAY_SIGN_IN: Final = and_(_IS_CURRENT, or_(_HAS_JOINED, _IS_INVITED))
+_DETAILS: Final = (
+    select(
+        *query.columns(
+            members,
+            MemberDetails,
+            group=permission_groups.c.name,
+            scopes=func.coalesce(permission_groups.c.scopes, query.inline("{}")),
+            status=case((_HAS_JOINED, "active"), (_IS_INVITED, "invited"), else_="expired"),
+        )
+    )
+    .outerjoin_from(members, permission_groups, permission_groups.c.id == members.c.permission_group_id)
+    .where(_IS_CURRENT)
+)
 
 
 async def find_group(conn: Connection, workspace_id: UUID, name: str) -> PermissionGroupRow:
@@ -62,9 +114,95 @@ async def find_group(conn: Connection, workspace_id: UUID, name: str) -> Permiss
     if name in BUILT_IN_GROUPS:
         create = insert(permission_groups).values(**key, scopes=sorted(BUILT_IN_GROUPS[name]))
         await query.execute(conn, create.on_conflict_do_nothing())
-    statement = select(*query.columns(permission_groups, PermissionGroupRow)).filter_by(**key)
+    statement = select(*_GROUP_COLUMNS).filter_by(**key)
     row = await query.fetch_optional(conn, statement, PermissionGroupRow)
     return require_found(row, "permission_group", name, f"Built-in groups: {', '.join(BUILT_IN_GROUPS)}.")
+
+
+async def get_group(conn: Connection, workspace_id: UUID, group_id: UUID) -> PermissionGroupRow:
+    """Return a group, or raise `permission_group.not_found`."""
+    statement = select(*_GROUP_COLUMNS).filter_by(workspace_id=workspace_id, id=group_id)
+    row = await query.fetch_optional(conn, statement, PermissionGroupRow)
+    return require_found(row, "permission_group", group_id)
+
+
+async def list_groups(conn: Connection, workspace_id: UUID) -> list[PermissionGroupRow]:
+    """List the built-in groups, followed by the others by name."""
+    built_in = [await find_group(conn, workspace_id, name) for name in BUILT_IN_GROUPS]
+    statement = select(*_GROUP_COLUMNS).filter_by(workspace_id=workspace_id).order_by("name")
+    rows = await query.fetch_all(conn, statement, PermissionGroupRow)
+    return built_in + [row for row in rows if not row.is_built_in]
+
+
+async def save_group(
+    conn: Connection,
+    workspace_id: UUID,
+    name: str,
+    scopes: Collection[str],
+    caller: Principal,
+    audit: AuditContext,
+) -> PermissionGroupRow:
+    """Create a group or replace its scopes.
+
+    Raises:
+        Invalid: `name.ambiguous`, `permission_group.unknown_scope`.
+        Conflict: `permission_group.built_in`, `permission_group.too_many`, `member.last_administrator`.
+    """
+    names.validate_resource_name(name)
+    _reject_built_in(name)
+    key, granted = {"workspace_id": workspace_id, "name": name}, check_scopes(scopes, "permission_group")
+    async with _keep_an_administrator(conn, workspace_id):
+        previous = await query.fetch_value(conn, select(permission_groups.c.scopes).filter_by(**key))
+        caller.require_grantable([*granted, *(previous or ())])
+        await GROUP_QUOTA.reserve(
+            conn, workspace_id, permission_groups.c.name.not_in([name, *BUILT_IN_GROUPS])
+        )
+        statement = (
+            insert(permission_groups)
+            .values(**key, scopes=granted)
+            .on_conflict_do_update(index_elements=list(key), set_={"scopes": granted})
+        )
+        group = await query.fetch_one(conn, statement.returning(*_GROUP_COLUMNS), PermissionGroupRow)
+    if previous != granted:
+        events = EVENT_CATALOG.permission_group
+        await _emit_group(
+            conn, events.created if previous is None else events.updated, workspace_id, group, audit
+        )
+    return group
+
+
+async def delete_group(
+    conn: Connection, workspace_id: UUID, group_id: UUID, caller: Principal, audit: AuditContext
+) -> PermissionGroupRow:
+    """Delete a group, or raise `permission_group.not_found`, `.built_in` or `.in_use`."""
+    await MEMBER_QUOTA.lock(conn, workspace_id)
+    group = await get_group(conn, workspace_id, group_id)
+    _reject_built_in(group.name)
+    caller.require_grantable(group.scopes)
+    if await query.exists(
+        conn,
+        members,
+        members.c.workspace_id == workspace_id,
+        members.c.permission_group_id == group_id,
+        _IS_CURRENT,
+    ):
+        detail = f"Group '{group.name}' has members or invitations. Move or remove them first."
+        raise Conflict(detail, code="permission_group.in_use")
+    await query.execute(conn, delete(permission_groups).filter_by(workspace_id=workspace_id, id=group_id))
+    await _emit_group(conn, EVENT_CATALOG.permission_group.deleted, workspace_id, group, audit)
+    return group
+
+
+async def list_members(conn: Connection, workspace_id: UUID) -> list[MemberDetails]:
+    """List members and invitations by name."""
+    statement = _DETAILS.where(members.c.workspace_id == workspace_id).order_by(members.c.subject)
+    return await query.fetch_all(conn, statement, MemberDetails)
+
+
+async def get_member(conn: Connection, workspace_id: UUID, member_id: UUID) -> MemberDetails:
+    """Return a member or invitation, or raise `member.not_found`."""
+    statement = _DETAILS.where(members.c.workspace_id == workspace_id, members.c.id == member_id)
+    return require_found(await query.fetch_optional(conn, statement, MemberDetails), "member", member_id)
 
 
 async def find_member(conn: Connection, workspace_id: UUID, subject: str) -> MemberRow:
@@ -77,19 +215,219 @@ async def find_member(conn: Connection, workspace_id: UUID, subject: str) -> Mem
 
 
 async def save_member(conn: Connection, workspace_id: UUID, subject: str, group: str) -> MemberRow:
-    """Add a member, or move an existing one to `group`. Open sessions get the new scopes immediately.
+    """Add a member, or move one to `group`, without permission checks. For the server's operator.
 
     Raises:
         Invalid: `member.subject`.
         NotFound: `permission_group.not_found`.
+        Conflict: `member.too_many`.
     """
-    values = {"permission_group_id": (await find_group(conn, workspace_id, group)).id, "removed_at": None}
+    subject = _normalize_subject(subject)
+    previous = await _reserve_subject(conn, workspace_id, subject)
+    member = await _upsert(conn, workspace_id, subject, await find_group(conn, workspace_id, group), None)
+    if member != previous:
+        await _emit(conn, EVENT_CATALOG.member.permissions.updated, member, AuditContext())
+    return member
+
+
+async def invite_member(
+    conn: Connection, workspace_id: UUID, email: str, group: str, caller: Principal, audit: AuditContext
+) -> MemberDetails:
+    """Create an invitation, replacing an earlier one for the address and invalidating its link.
+
+    Raises:
+        Invalid: `member.email`.
+        NotFound: `permission_group.not_found`.
+        Conflict: `member.duplicate`, `member.too_many`.
+    """
+    subject = _normalize_email(email)
+    previous = await _reserve_subject(conn, workspace_id, subject)
+    if previous and previous.status == "active":
+        detail = f"'{subject}' is already a member. Change their group or create a sign-in link instead."
+        raise Conflict(detail, code="member.duplicate", fields={"email": detail})
+    granted = await find_group(conn, workspace_id, group)
+    caller.require_grantable([*granted.scopes, *(previous.scopes if previous else ())])
+    member = await _upsert(conn, workspace_id, subject, granted, INVITATION_LIFETIME)
+    await close_all_sessions(conn, workspace_id, member.id)
+    await _emit(conn, EVENT_CATALOG.member.invited, member, audit)
+    return member
+
+
+async def move_member(
+    conn: Connection, workspace_id: UUID, member_id: UUID, group: str, caller: Principal, audit: AuditContext
+) -> MemberDetails:
+    """Move a member or invitation to another group. Open sessions get its scopes immediately.
+
+    Raises:
+        NotFound: `member.not_found`, `permission_group.not_found`.
+        Conflict: `member.last_administrator`.
+    """
+    async with _keep_an_administrator(conn, workspace_id):
+        previous = await get_member(conn, workspace_id, member_id)
+        granted = await find_group(conn, workspace_id, group)
+        caller.require_grantable([*previous.scopes, *granted.scopes])
+        await _update(conn, previous, permission_group_id=granted.id)
+    member = await get_member(conn, workspace_id, member_id)
+    if member.group != previous.group:
+        await _emit(conn, EVENT_CATALOG.member.permissions.updated, member, audit)
+    return member
+
+
+async def remove_member(
+    conn: Connection, workspace_id: UUID, member_id: UUID, caller: Principal, audit: AuditContext
+) -> MemberDetails:
+    """Remove and sign out a member, or cancel an invitation. The row stays, to name them in the audit log.
+
+    Raises:
+        NotFound: `member.not_found`.
+        Conflict: `member.last_administrator`.
+    """
+    async with _keep_an_administrator(conn, workspace_id):
+        member = await get_member(conn, workspace_id, member_id)
+        caller.require_grantable(member.scopes)
+        await _update(conn, member, removed_at=query.clock_timestamp(), oidc_issuer=None, oidc_subject=None)
+    await close_all_sessions(conn, workspace_id, member_id)
+    events = EVENT_CATALOG.member
+    await _emit(
+        conn, events.removed if member.status == "active" else events.invitation.cancelled, member, audit
+    )
+    return member
+
+
+async def close_all_sessions(conn: Connection, workspace_id: UUID, member_id: UUID) -> None:
+    """End all of a member's sessions and invalidate their unused sign-in links."""
+    for table in (sign_in_links, sessions):
+        await query.execute(conn, delete(table).filter_by(workspace_id=workspace_id, member_id=member_id))
+
+
+async def record_sign_in(conn: Connection, member: MemberRow, max_scopes: Collection[str] | None) -> None:
+    """Record a sign-in, which accepts a pending invitation.
+
+    Raises:
+        Unauthenticated: `sign_in.invalid`, if the member was removed, the invitation has expired, or the
+            member has scopes beyond `max_scopes`.
+    """
+    await MEMBER_QUOTA.lock(conn, member.workspace_id)
+    statement = _DETAILS.where(members.c.workspace_id == member.workspace_id, members.c.id == member.id)
+    current = await query.fetch_optional(conn, statement.where(_MAY_SIGN_IN), MemberDetails)
+    if current is None or (max_scopes is not None and not set(current.scopes).issubset(max_scopes)):
+        raise Unauthenticated(
+            "This link or invitation is no longer valid. Request a new one.", code="sign_in.invalid"
+        )
+    await _update(conn, member, signed_in_at=query.clock_timestamp(), invitation_expires_at=None)
+    if current.status != "active":
+        audit = AuditContext(Actor(str(member.id), "member"))
+        await _emit(conn, EVENT_CATALOG.member.invitation.accepted, current, audit)
+
+
+async def bind_identity(conn: Connection, issuer: str, account: str, email: str) -> dict[str, MemberRow]:
+    """Return the memberships and invitations of a verified address by workspace name. Needs the system role.
+
+    They are bound to the provider's `account`, so that a later owner of the address does not inherit them.
+
+    Raises:
+        Invalid: `member.email`.
+        Forbidden: `sign_in.not_a_member`.
+    """
+    statement = (
+        update(members)
+        .where(members.c.subject == _normalize_email(email), _MAY_SIGN_IN)
+        .where(or_(members.c.oidc_issuer.is_distinct_from(issuer), members.c.oidc_subject == account))
+        .where(workspaces.c.id == members.c.workspace_id, workspaces.c.deleted_at.is_(None))
+        .values(oidc_issuer=issuer, oidc_subject=account)
+    )
+    rows = await query.fetch_records(conn, statement.returning(*_MEMBER_COLUMNS, workspaces.c.name))
+    if not rows:
+        detail = f"This account ({email}) is not a member. Ask an administrator for a new invitation."
+        raise Forbidden(detail, code="sign_in.not_a_member")
+    return {row["name"]: query.to_row(row, MemberRow) for row in rows}
+
+
+@asynccontextmanager
+async def _keep_an_administrator(conn: Connection, workspace_id: UUID) -> AsyncIterator[None]:
+    """Lock the workspace's members, and reject a change that takes away its last administrator."""
+    await MEMBER_QUOTA.lock(conn, workspace_id)
+    is_admin = permission_groups.c.scopes.overlap([ALL_SCOPES, Scope.WORKSPACE_ADMIN])
+    first = _DETAILS.where(members.c.workspace_id == workspace_id, _HAS_JOINED, is_admin).limit(1)
+    before = await query.fetch_optional(conn, first, MemberDetails)
+    yield
+    if before and not await query.fetch_optional(conn, first, MemberDetails):
+        detail = f"This would leave no administrator. First give another member '{Scope.WORKSPACE_ADMIN}'."
+        raise Conflict(detail, code="member.last_administrator")
+
+
+async def _reserve_subject(conn: Connection, workspace_id: UUID, subject: str) -> MemberDetails | None:
+    await MEMBER_QUOTA.reserve(conn, workspace_id, _IS_CURRENT, members.c.subject != subject)
+    statement = _DETAILS.where(members.c.workspace_id == workspace_id, members.c.subject == subject)
+    return await query.fetch_optional(conn, statement, MemberDetails)
+
+
+async def _upsert(
+    conn: Connection,
+    workspace_id: UUID,
+    subject: str,
+    group: PermissionGroupRow,
+    invited_for: timedelta | None,
+) -> MemberDetails:
+    expires_at = query.clock_timestamp() + invited_for if invited_for else None
+    values = {"permission_group_id": group.id, "removed_at": None, "invitation_expires_at": expires_at}
     statement = (
         insert(members)
-        .values(workspace_id=workspace_id, subject=_normalize_subject(subject), **values)
+        .values(workspace_id=workspace_id, subject=subject, **values)
         .on_conflict_do_update(index_elements=["workspace_id", "subject"], set_=values)
     )
-    return await query.fetch_one(conn, statement.returning(*_MEMBER_COLUMNS), MemberRow)
+    return await get_member(
+        conn, workspace_id, await query.fetch_value(conn, statement.returning(members.c.id))
+    )
+
+
+async def _update(conn: Connection, member: MemberRow, **values: object) -> None:
+    await query.execute(
+        conn, update(members).filter_by(workspace_id=member.workspace_id, id=member.id).values(values)
+    )
+
+
+async def _emit(
+    conn: Connection, leaf: Leaf[MemberPayload], member: MemberDetails, audit: AuditContext
+) -> None:
+    payload = MemberPayload(
+        member_id=member.id, name=member.subject, group=member.group, reason=audit.clean_reason
+    )
+    subject, ordinal = names.member_subject(member.id), str(uuid4())
+    event = envelope(
+        leaf, payload, workspace_id=member.workspace_id, subject=subject, ordinal=ordinal, actor=audit.actor
+    )
+    await outbox.insert(conn, [event])
+
+
+async def _emit_group(
+    conn: Connection,
+    leaf: Leaf[PermissionGroupPayload],
+    workspace_id: UUID,
+    group: PermissionGroupRow,
+    audit: AuditContext,
+) -> None:
+    payload = PermissionGroupPayload(
+        group_id=group.id, name=group.name, permissions=tuple(group.scopes), reason=audit.clean_reason
+    )
+    subject, ordinal = names.permission_group_subject(group.id), str(uuid4())
+    event = envelope(
+        leaf, payload, workspace_id=workspace_id, subject=subject, ordinal=ordinal, actor=audit.actor
+    )
+    await outbox.insert(conn, [event])
+
+
+def _reject_built_in(name: str) -> None:
+    if name in BUILT_IN_GROUPS:
+        detail = f"The built-in group '{name}' cannot be changed. Create a group with another name."
+        raise Conflict(detail, code="permission_group.built_in", fields={"name": detail})
+
+
+def _normalize_email(email: str) -> str:
+    if len(email) > MAX_SUBJECT_LENGTH or not _EMAIL.fullmatch(email):
+        detail = f"Invalid email address {email[:64]!r}. Use an ASCII address such as ana@example.com."
+        raise Invalid(detail, code="member.email", fields={"email": detail})
+    return email.lower()
 
 
 def _normalize_subject(subject: str) -> str:

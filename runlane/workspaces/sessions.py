@@ -16,7 +16,7 @@ from runlane.db.connection import Connection
 from runlane.db.tables import members, sessions, sign_in_links
 from runlane.events import Actor
 from runlane.workspaces.api_keys import Principal, hash_secret
-from runlane.workspaces.members import MemberRow
+from runlane.workspaces.members import MemberRow, record_sign_in
 
 LINK_LIFETIME: Final = timedelta(hours=1)
 
@@ -42,6 +42,13 @@ class Session:
         return Principal(self.member_id, self.workspace_id, self.subject, self.scopes, actor_type="member")
 
 
+@dataclass(frozen=True, slots=True)
+class RedeemedLink(MemberRow):
+    """The member of a sign-in link, and the limit that their session inherits from it."""
+
+    max_scopes: list[str] | None
+
+
 _FIND: Final = """
 SELECT s.id, s.workspace_id, w.name AS workspace, s.member_id, m.subject, g.name AS "group",
        coalesce(g.scopes, '{}') AS scopes, s.active_at < clock_timestamp() - interval '1 minute' AS is_stale
@@ -50,18 +57,28 @@ JOIN members m ON m.id = s.member_id AND m.removed_at IS NULL
 JOIN workspaces w ON w.id = s.workspace_id AND w.deleted_at IS NULL
 LEFT JOIN permission_groups g ON g.id = m.permission_group_id
 WHERE s.digest = $1 AND s.expires_at > clock_timestamp() AND s.active_at > clock_timestamp() - $2::interval
+  AND coalesce(g.scopes <@ s.max_scopes, true)
 """
 
 
 async def create_link(
-    conn: Connection, member: MemberRow, base_url: str, pepper: bytes, lifetime: timedelta = LINK_LIFETIME
+    conn: Connection,
+    member: MemberRow,
+    base_url: str,
+    pepper: bytes,
+    lifetime: timedelta = LINK_LIFETIME,
+    max_scopes: list[str] | None = None,
 ) -> str:
-    """Return a URL under `base_url` that signs the member in once, within `lifetime`."""
-    token = await _issue_token(conn, sign_in_links, member, lifetime, pepper)
+    """Return a URL under `base_url` that signs the member in once, within `lifetime`.
+
+    The link and its session stop working if the member has scopes beyond `max_scopes`. Otherwise the link's
+    creator could use it and then gain from the member's promotion.
+    """
+    token = await _issue_token(conn, sign_in_links, member, lifetime, pepper, max_scopes)
     return f"{base_url}{names.CONSOLE_PATH}/sign-in?token={token}"
 
 
-async def redeem_link(conn: Connection, token: str, pepper: bytes) -> MemberRow:
+async def redeem_link(conn: Connection, token: str, pepper: bytes) -> RedeemedLink:
     """Use up a sign-in link and return its member, or raise `sign_in.invalid`. Needs the system role."""
     statement = delete(sign_in_links).where(
         sign_in_links.c.digest == hash_secret(token, pepper),
@@ -70,7 +87,9 @@ async def redeem_link(conn: Connection, token: str, pepper: bytes) -> MemberRow:
         members.c.removed_at.is_(None),
     )
     member = await query.fetch_optional(
-        conn, statement.returning(*query.columns(members, MemberRow)), MemberRow
+        conn,
+        statement.returning(*query.columns(members, RedeemedLink, max_scopes=sign_in_links.c.max_scopes)),
+        RedeemedLink,
     )
     if member is None:
         detail = "This sign-in link is invalid, expired or already used. Request a new one."
@@ -78,10 +97,17 @@ async def redeem_link(conn: Connection, token: str, pepper: bytes) -> MemberRow:
     return member
 
 
-async def open_session(conn: Connection, member: MemberRow, lifetime: timedelta, pepper: bytes) -> str:
+async def open_session(
+    conn: Connection,
+    member: MemberRow,
+    lifetime: timedelta,
+    pepper: bytes,
+    max_scopes: list[str] | None = None,
+) -> str:
     """Start a session for an authenticated member, audit the sign-in and return the session's token."""
+    await record_sign_in(conn, member, max_scopes)
     await record_member_action(conn, member, AuditAction.MEMBER_SIGN_IN)
-    return await _issue_token(conn, sessions, member, lifetime, pepper)
+    return await _issue_token(conn, sessions, member, lifetime, pepper, max_scopes)
 
 
 async def find_session(
@@ -104,12 +130,6 @@ async def close_session(conn: Connection, session: Session) -> None:
     await query.execute(conn, delete(sessions).filter_by(workspace_id=session.workspace_id, id=session.id))
 
 
-async def close_all_sessions(conn: Connection, workspace_id: UUID, member_id: UUID) -> None:
-    """End all of a member's sessions and invalidate their unused sign-in links."""
-    for table in (sign_in_links, sessions):
-        await query.execute(conn, delete(table).filter_by(workspace_id=workspace_id, member_id=member_id))
-
-
 async def record_member_action(
     conn: Connection, member: MemberRow, action: AuditAction, value: str | None = None
 ) -> None:
@@ -119,13 +139,21 @@ async def record_member_action(
 
 
 async def _issue_token(
-    conn: Connection, table: Table, member: MemberRow, lifetime: timedelta, pepper: bytes
+    conn: Connection,
+    table: Table,
+    member: MemberRow,
+    lifetime: timedelta,
+    pepper: bytes,
+    max_scopes: list[str] | None,
 ) -> str:
     """Store a new token. Deleting the member's expired ones here keeps the table small without a sweep."""
     owner, now = {"workspace_id": member.workspace_id, "member_id": member.id}, query.clock_timestamp()
     await query.execute(conn, delete(table).filter_by(**owner).where(table.c.expires_at < now))
     token = secrets.token_urlsafe(32)
     await query.execute(
-        conn, insert(table).values(**owner, digest=hash_secret(token, pepper), expires_at=now + lifetime)
+        conn,
+        insert(table).values(
+            **owner, digest=hash_secret(token, pepper), expires_at=now + lifetime, max_scopes=max_scopes
+        ),
     )
     return token

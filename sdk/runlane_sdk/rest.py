@@ -4,7 +4,7 @@ import json
 import os
 import time
 from collections.abc import Iterable, Iterator, Mapping
-from contextlib import contextmanager, suppress
+from contextlib import closing, contextmanager, suppress
 from dataclasses import dataclass
 from pathlib import Path
 from typing import TYPE_CHECKING, Any, Final, Self, cast
@@ -20,6 +20,7 @@ Json = dict[str, object]
 Query = Mapping[str, str | int | list[str]]
 
 _RETRY_DELAYS_S: Final = (0.2, 0.5, 1.0, 2.0)
+_MAX_RATE_LIMIT_WAIT_S: Final = 120
 _STREAM_IDLE_TIMEOUT_S: Final = 60.0
 """A stream without data or keep-alives for this long is considered broken."""
 
@@ -45,7 +46,8 @@ class ClientProfile:
 class RestClient:
     """An authenticated API client that raises ApiError on any failure.
 
-    Reads and idempotent writes are retried while the API is unavailable.
+    Reads and idempotent writes are retried while the API is unavailable. A rate-limited request is repeated
+    after `Retry-After`, for up to two minutes.
     """
 
     def __init__(self, api_url: str, api_key: str) -> None:
@@ -87,7 +89,7 @@ class RestClient:
 
         timeout = httpx2.Timeout(_STREAM_IDLE_TIMEOUT_S, connect=5.0)
         try:
-            with self._client.stream("GET", path, params=query, timeout=timeout) as response:
+            with closing(self._send("GET", path, stream=True, params=query, timeout=timeout)) as response:
                 if not response.is_success:
                     response.read()
                     raise self._convert_error(_response_error(response))
@@ -127,7 +129,7 @@ class RestClient:
             options["headers"] = {"Idempotency-Key": str(uuid4()), **options.get("headers", {})}
         delays = list(_RETRY_DELAYS_S) if idempotent or method == "GET" else []
         while isinstance(outcome := self._attempt(method, path, options), ApiError):
-            if not outcome.retryable or not delays:
+            if not outcome.retryable or outcome.status == 429 or not delays:
                 raise self._convert_error(outcome)
             time.sleep(delays.pop(0))
         return outcome
@@ -136,11 +138,28 @@ class RestClient:
         import httpx2
 
         try:
-            response = self._client.request(method, path, **options)
+            response = self._send(method, path, **options)
         except httpx2.TransportError as error:
             return self._unreachable(error)
         body = _json_object(response)
         return body if response.is_success and body is not None else _response_error(response)
+
+    def _send(self, method: str, path: str, *, stream: bool = False, **options: Any) -> "httpx2.Response":
+        """Send a request and wait out rate limits. A 429 has no effect, so even a write can be repeated."""
+        request = self._client.build_request(method, path, **options)
+        request.read()  # A streamed body could be sent only once.
+        remaining_s = _MAX_RATE_LIMIT_WAIT_S
+        while (response := self._client.send(request, stream=stream)).status_code == 429:
+            header = response.headers.get("retry-after", "")[:9]
+            if (wait_s := max(1, int(header)) if header.isdecimal() else 5) > remaining_s:
+                break
+            response.close()
+            self._wait_for_rate_limit(wait_s)
+            remaining_s -= wait_s
+        return response
+
+    def _wait_for_rate_limit(self, wait_s: int) -> None:
+        time.sleep(wait_s)
 
     def _unreachable(self, error: Exception) -> ApiError:
         return ApiError(f"Cannot reach the API at {self._client.base_url}: {error}")

@@ -10,7 +10,7 @@ from api.console.forms import Field, Form
 from api.console.rendering import redirect
 from api.console.routing import Context, action, page
 from api.schemas import RequestModel
-from runlane.workspaces import sessions
+from runlane.workspaces import members, sessions
 from runlane.workspaces.api_keys import Scope
 
 _THEME_MAX_AGE_S: Final = 365 * 86_400
@@ -58,7 +58,7 @@ async def sign_out(context: Context) -> Form:
         conn, session = context.access.conn, context.session
         await sessions.close_session(conn, session)
         if body.everywhere:
-            await sessions.close_all_sessions(conn, session.workspace_id, session.member_id)
+            await members.close_all_sessions(conn, session.workspace_id, session.member_id)
         response = redirect("/sign-in")
         security.set_cookie(context.request, response, security.SESSION_COOKIE, "")
         return response

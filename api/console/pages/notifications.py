@@ -1,15 +1,27 @@
 """The member's notifications."""
 
 from functools import partial
+from typing import Literal
+
+import pydantic
 
 from api.console.components import Column, Filters, Link, Pager, Severity, Status, Table, View
-from api.console.formatting import plural, sentence
+from api.console.formatting import humanize, plural, sentence
 from api.console.forms import IDS, Field, Form, get_selection
 from api.console.pages.audit import subject_link
 from api.console.routing import Context, action, page
 from api.notifications import routes as rest
-from api.notifications.schemas import InboxQuery, MarkRequest, Notification
+from api.notifications.schemas import EventType, InboxQuery, MarkRequest, Notification
+from api.schemas import RequestModel
+from runlane import events
+from runlane.notifications import rules
+from runlane.notifications.model import Preferences, may_notify
 from runlane.workspaces.api_keys import Scope
+
+
+class PreferencesForm(RequestModel):
+    min_severity: Literal["info", "low", "medium", "high", "critical"]
+    muted_types: list[EventType] = pydantic.Field(default_factory=list, max_length=50)
 
 
 def _link(notification: Notification) -> Link:
@@ -31,7 +43,11 @@ async def list_notifications(context: Context) -> View:
     empty = "No notifications yet. New findings and failures appear here as they happen."
     table = Table(found.items, columns, empty=empty, bulk=["/notifications/read"])
     actions = [f"/notifications/read-all?up_to={max(row.id for row in found.items)}"] if found.items else []
-    return View("Notifications", [Filters(InboxQuery, ["unread"]), table, Pager(found.next)], actions=actions)
+    return View(
+        "Notifications",
+        [Filters(InboxQuery, ["unread"]), table, Pager(found.next)],
+        actions=[*actions, "/notifications/preferences"],
+    )
 
 
 @action("/notifications/read", Scope.NOTIFICATIONS_READ, "Mark as read")
@@ -57,3 +73,23 @@ async def mark_all_read(context: Context) -> Form:
         model=MarkRequest,
         fields=fields,
     )
+
+
+@action("/notifications/preferences", Scope.NOTIFICATIONS_READ, "Set preferences")
+async def set_preferences(context: Context) -> Form:
+    member = (context.access.conn, context.access.workspace_id, context.session.member_id)
+    current = await rules.get_preferences(*member)
+
+    async def submit(body: PreferencesForm) -> None:
+        await rules.save_preferences(
+            *member, Preferences(events.Severity(body.min_severity), tuple(body.muted_types))
+        )
+
+    domains = sorted({name.partition(".")[0] for name in events.LEAVES if may_notify(name)})
+    choices = {domain: humanize(domain) for domain in domains}
+    fields = [
+        Field("min_severity", "Minimum severity", default=current.min_severity),
+        Field("muted_types", "Do not notify me about", choices=choices, default=list(current.muted_types)),
+    ]
+    text = "Filter the notifications that the workspace's rules send to you. Others are not affected."
+    return Form(text, submit, "Preferences saved.", model=PreferencesForm, fields=fields)

@@ -167,7 +167,8 @@ pending_scan_events = table(
     required("run_id", sa.Uuid),
     required("after_id", sa.Uuid, default="'00000000-0000-0000-0000-000000000000'"),  # Last processed target.
     required("due_at", Timestamp, default=NOW),
-    sa.PrimaryKeyConstraint("run_id"),
+    required("is_start", sa.Boolean, default="false"),
+    sa.PrimaryKeyConstraint("run_id", "is_start"),
     tenant_fk("run_id", "job_histories", ondelete="CASCADE"),
     index("pending_scan_events_due", "due_at"),
 )

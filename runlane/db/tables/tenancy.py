@@ -52,6 +52,12 @@ members = table(
     nullable("permission_group_id", sa.Uuid),
     created_at(),
     nullable("removed_at", Timestamp),
+    nullable("invitation_expires_at", Timestamp),  # Set until the invitee first signs in.
+    nullable("signed_in_at", Timestamp),
+    nullable("oidc_issuer", sa.Text),
+    nullable("oidc_subject", sa.Text),  # The provider's account, bound at the first single sign-on.
+    required("min_severity", sa.Text, default="'info'"),  # Notification preferences.
+    required("muted_types", ARRAY(sa.Text), default="'{}'"),
     unique("workspace_id", "id"),
     unique("workspace_id", "subject"),
     tenant_fk("permission_group_id", "permission_groups", ondelete="SET NULL"),
@@ -67,6 +73,7 @@ sessions = table(
     created_at(),
     required("active_at", Timestamp, default=NOW),  # The last request, not counting live updates.
     required("expires_at", Timestamp),
+    nullable("max_scopes", ARRAY(sa.Text)),  # What the link's creator may grant. NULL for no limit.
     unique("digest"),
     tenant_fk("member_id", "members", ondelete="CASCADE"),
     index("sessions_by_member", "workspace_id, member_id"),
@@ -80,6 +87,7 @@ sign_in_links = table(
     required("member_id", sa.Uuid),
     required("digest", sa.LargeBinary),
     required("expires_at", Timestamp),
+    nullable("max_scopes", ARRAY(sa.Text)),  # What the link's creator may grant. NULL for no limit.
     unique("digest"),
     tenant_fk("member_id", "members", ondelete="CASCADE"),
     index("sign_in_links_by_member", "workspace_id, member_id"),

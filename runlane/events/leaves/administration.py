@@ -7,8 +7,7 @@ from runlane.events.payloads import administration as admin
 from runlane.events.policy import Severity
 
 _AUDIT: Final = "runlane.bus.audit"
-_NO_MEMBERS: Final = "access is granted by scoped API keys; there are no members or permission groups"
-_NO_REPORTS: Final = "reports are not implemented"
+_MEMBERS: Final = "runlane.workspaces.members"
 _GROUPS: Final = "api.targets.routes"
 
 
@@ -29,44 +28,33 @@ class WorkspaceEvents(Branch):
     updated: Final = audited(
         "workspace.updated", admin.WorkspaceUpdated, Severity.NONE, "runlane.workspaces.service"
     )
-    deleted: Final = audited(
-        "workspace.deleted", admin.WorkspaceDeleted, Severity.HIGH, reserved="workspaces cannot be deleted"
-    )
     config: Final = _WorkspaceConfig()
     api_key: Final = _WorkspaceApiKey()
 
 
 class _MemberInvitation(Branch):
-    cancelled: Final = audited(
-        "member.invitation.cancelled", admin.InvitationPayload, Severity.NONE, reserved=_NO_MEMBERS
-    )
-    accepted: Final = audited(
-        "member.invitation.accepted", admin.InvitationPayload, Severity.INFO, reserved=_NO_MEMBERS
-    )
+    cancelled: Final = audited("member.invitation.cancelled", admin.MemberPayload, Severity.NONE, _MEMBERS)
+    accepted: Final = audited("member.invitation.accepted", admin.MemberPayload, Severity.INFO, _MEMBERS)
 
 
 class _MemberPermissions(Branch):
-    updated: Final = audited(
-        "member.permissions.updated", admin.MemberPermissionsUpdated, Severity.MEDIUM, reserved=_NO_MEMBERS
-    )
+    updated: Final = audited("member.permissions.updated", admin.MemberPayload, Severity.MEDIUM, _MEMBERS)
 
 
 class MemberEvents(Branch):
-    invited: Final = audited("member.invited", admin.InvitationPayload, Severity.INFO, reserved=_NO_MEMBERS)
-    removed: Final = audited("member.removed", admin.MemberRemoved, Severity.LOW, reserved=_NO_MEMBERS)
+    invited: Final = audited("member.invited", admin.MemberPayload, Severity.INFO, _MEMBERS)
+    removed: Final = audited("member.removed", admin.MemberPayload, Severity.LOW, _MEMBERS)
     invitation: Final = _MemberInvitation()
     permissions: Final = _MemberPermissions()
 
 
 class PermissionGroupEvents(Branch):
     created: Final = audited(
-        "permission_group.created", admin.PermissionGroupPayload, Severity.NONE, reserved=_NO_MEMBERS
+        "permission_group.created", admin.PermissionGroupPayload, Severity.NONE, _MEMBERS
     )
-    updated: Final = audited(
-        "permission_group.updated", admin.PermissionGroupPayload, Severity.LOW, reserved=_NO_MEMBERS
-    )
+    updated: Final = audited("permission_group.updated", admin.PermissionGroupPayload, Severity.LOW, _MEMBERS)
     deleted: Final = audited(
-        "permission_group.deleted", admin.PermissionGroupPayload, Severity.MEDIUM, reserved=_NO_MEMBERS
+        "permission_group.deleted", admin.PermissionGroupPayload, Severity.MEDIUM, _MEMBERS
     )
 
 
@@ -100,9 +88,7 @@ class OperatorEvents(Branch):
 
 
 class ReportEvents(Branch):
-    generated: Final = audited("report.generated", admin.ReportPayload, Severity.INFO, reserved=_NO_REPORTS)
-    exported: Final = audited("report.exported", admin.ReportPayload, Severity.NONE, reserved=_NO_REPORTS)
-    deleted: Final = audited("report.deleted", admin.ReportPayload, Severity.NONE, reserved=_NO_REPORTS)
+    exported: Final = audited("report.exported", admin.ReportPayload, Severity.NONE, _AUDIT)
 
 
 class AuditEvents(Branch):

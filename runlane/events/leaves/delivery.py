@@ -1,6 +1,7 @@
 """Event types for notifications, integrations and dead letters.
 
-Delivery failures are never outbound, which prevents feedback loops.
+Delivery failures are never outbound, which prevents feedback loops. `integration.sync.failed` is safe,
+because only the delivery of a finding can cause it.
 """
 
 from typing import Final
@@ -10,9 +11,6 @@ from runlane.events.payloads import delivery
 from runlane.events.policy import Severity
 
 _DLQ: Final = "runlane.bus.dead_letters"
-_NO_SENDING: Final = "notifications are shown in the console; external messages are deliveries"
-_TICKETS_FOLLOW: Final = "tickets mirror their findings, which have their own events"
-_NO_SYNC: Final = "integrations do not read data from external systems"
 
 _INTEGRATIONS: Final = "runlane.integrations.service"
 _SENDER: Final = "runlane.integrations.sender"
@@ -22,11 +20,9 @@ class NotificationEvents(Branch):
     created: Final = transient(
         "notification.created", delivery.NotificationPayload, Severity.NONE, "runlane.notifications.service"
     )
-    sent: Final = transient(
-        "notification.sent", delivery.NotificationPayload, Severity.NONE, reserved=_NO_SENDING
-    )
+    sent: Final = transient("notification.sent", delivery.IntegrationDelivered, Severity.NONE, _SENDER)
     failed: Final = transient(
-        "notification.failed", delivery.NotificationFailed, Severity.LOW, reserved=_NO_SENDING
+        "notification.failed", delivery.IntegrationDeliveryFailed, Severity.LOW, _SENDER
     )
 
 
@@ -42,14 +38,10 @@ class _IntegrationSettings(Branch):
 
 class _IntegrationSync(Branch):
     completed: Final = transient(
-        "integration.sync.completed", delivery.IntegrationSynced, Severity.NONE, reserved=_NO_SYNC
+        "integration.sync.completed", delivery.IntegrationDelivered, Severity.NONE, _SENDER
     )
     failed: Final = transient(
-        "integration.sync.failed",
-        delivery.IntegrationFailed,
-        Severity.MEDIUM,
-        outbound=True,
-        reserved=_NO_SYNC,
+        "integration.sync.failed", delivery.IntegrationDeliveryFailed, Severity.MEDIUM, _SENDER, outbound=True
     )
 
 
@@ -73,11 +65,9 @@ class _IntegrationTicket(Branch):
         "integration.ticket.created", delivery.IntegrationTicket, Severity.INFO, _SENDER, outbound=True
     )
     updated: Final = transient(
-        "integration.ticket.updated", delivery.IntegrationTicket, Severity.NONE, reserved=_TICKETS_FOLLOW
+        "integration.ticket.updated", delivery.IntegrationTicket, Severity.NONE, _SENDER
     )
-    closed: Final = transient(
-        "integration.ticket.closed", delivery.IntegrationTicket, Severity.NONE, reserved=_TICKETS_FOLLOW
-    )
+    closed: Final = transient("integration.ticket.closed", delivery.IntegrationTicket, Severity.NONE, _SENDER)
 
 
 class IntegrationEvents(Branch):

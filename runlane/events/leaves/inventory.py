@@ -10,17 +10,12 @@ from runlane.events.policy import Severity
 _AUDIT: Final = "runlane.bus.audit"
 _MERGE: Final = "runlane.registry.inventory.events"
 _SCANS: Final = "runlane.registry.runs.events"
-_NO_ANALYSIS: Final = "automatic analysis of findings is not implemented"
-_NO_ISSUES: Final = "findings are discussed in external issue trackers"
 _TRIAGE: Final = "runlane.registry.inventory.triage"
 
 
 class _TargetScan(Branch):
     started: Final = transient(
-        "target.scan.started",
-        inventory.TargetScanPayload,
-        Severity.NONE,
-        reserved="`workflow.run.started` covers all targets of a run",
+        "target.scan.started", inventory.TargetScanPayload, Severity.NONE, _SCANS, batchable=True
     )
     completed: Final = transient(
         "target.scan.completed",
@@ -125,13 +120,6 @@ class AssetEvents(Branch):
     stale: Final = transient(
         "asset.stale", inventory.AssetStale, Severity.INFO, _MERGE, outbound=True, batchable=True
     )
-    deleted: Final = audited(
-        "asset.deleted",
-        inventory.AssetPayload,
-        Severity.LOW,
-        outbound=True,
-        reserved="assets are never deleted; see `asset.disappeared`",
-    )
     service: Final = _AssetService()
     port: Final = _AssetPort()
     url: Final = _AssetUrl()
@@ -150,23 +138,6 @@ class _VulnerabilityStatus(Branch):
     )
 
 
-class _VulnerabilityAnalysis(Branch):
-    completed: Final = transient(
-        "vulnerability.analysis.completed",
-        inventory.VulnerabilityAnalysis,
-        Severity.INFO,
-        outbound=True,
-        reserved=_NO_ANALYSIS,
-    )
-    failed: Final = transient(
-        "vulnerability.analysis.failed",
-        inventory.VulnerabilityAnalysis,
-        Severity.LOW,
-        outbound=True,
-        reserved=_NO_ANALYSIS,
-    )
-
-
 class VulnerabilityEvents(Branch):
     detected: Final = transient(
         "vulnerability.detected", inventory.VulnerabilityDetected, Severity.HIGH, _MERGE, outbound=True
@@ -181,19 +152,3 @@ class VulnerabilityEvents(Branch):
         "vulnerability.bulk_updated", inventory.VulnerabilitiesUpdated, Severity.INFO, _TRIAGE, outbound=True
     )
     status: Final = _VulnerabilityStatus()
-    analysis: Final = _VulnerabilityAnalysis()
-
-
-class IssueEvents(Branch):
-    created: Final = transient(
-        "issue.created", inventory.IssuePayload, Severity.INFO, outbound=True, reserved=_NO_ISSUES
-    )
-    closed: Final = transient(
-        "issue.closed", inventory.IssuePayload, Severity.INFO, outbound=True, reserved=_NO_ISSUES
-    )
-    reopened: Final = transient(
-        "issue.reopened", inventory.IssuePayload, Severity.INFO, outbound=True, reserved=_NO_ISSUES
-    )
-    commented: Final = transient(
-        "issue.commented", inventory.IssueCommented, Severity.INFO, outbound=True, reserved=_NO_ISSUES
-    )

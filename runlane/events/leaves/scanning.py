@@ -84,10 +84,7 @@ class _WorkerNetwork(Branch):
         "worker.network.connected", scanning.WorkerNetworkConnected, Severity.INFO, _WORKERS
     )
     disconnected: Final = transient(
-        "worker.network.disconnected",
-        scanning.WorkerNetworkConnected,
-        Severity.MEDIUM,
-        reserved="workers never change networks; see `worker.left` and `worker.timed_out`",
+        "worker.network.disconnected", scanning.WorkerNetworkDisconnected, Severity.LOW, _WORKERS
     )
 
 

@@ -42,32 +42,13 @@ class WorkspaceUpdated(Payload):
     changes: tuple[Text, ...]
 
 
-class WorkspaceDeleted(Payload):
-    """A workspace was deleted. Its audit log is kept for the usual retention period."""
-
-    workspace_id: UUID
-    name: Text
-
-
-class InvitationPayload(Payload):
-    """An invitation to join a workspace."""
-
-    invitation_id: UUID
-    email: Text
-
-
-class MemberRemoved(Payload):
-    """A member was removed from the workspace."""
+class MemberPayload(Payload):
+    """A member or invitee, and their permission group after the change."""
 
     member_id: UUID
     name: Text
-
-
-class MemberPermissionsUpdated(Payload):
-    """A member's permissions changed. `groups` lists the new permission groups."""
-
-    member_id: UUID
-    groups: tuple[Text, ...]
+    group: Text | None
+    reason: Text | None
 
 
 class PermissionGroupPayload(Payload):
@@ -76,6 +57,7 @@ class PermissionGroupPayload(Payload):
     group_id: UUID
     name: Text
     permissions: tuple[Text, ...]
+    reason: Text | None
 
 
 class TargetUpdated(ActionPayload):
@@ -110,11 +92,8 @@ class WorkerCommandExecuted(ActionPayload):
     """An operator drained, resumed, revoked or deleted a scan worker, or rotated its credential."""
 
 
-class ReportPayload(Payload):
-    """A report was generated, exported or deleted."""
-
-    report_id: UUID
-    name: Text
+class ReportPayload(ActionPayload):
+    """The report of a run, target or workspace was downloaded. `value` holds its format."""
 
 
 class AuditExported(Payload):

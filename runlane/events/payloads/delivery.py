@@ -12,12 +12,6 @@ class NotificationPayload(Payload):
     cause: Text
 
 
-class NotificationFailed(NotificationPayload):
-    """A notification could not be shown or sent."""
-
-    error: ErrorText
-
-
 class IntegrationPayload(Payload):
     """The integration that an event refers to. `kind` is, for example, `webhook` or `slack`."""
 
@@ -32,10 +26,11 @@ class IntegrationSettingsUpdated(IntegrationPayload):
     changes: tuple[Text, ...]
 
 
-class IntegrationSynced(IntegrationPayload):
-    """Records were synchronized with an external system."""
+class IntegrationDelivered(IntegrationPayload):
+    """An external system accepted an event of the type `cause`."""
 
-    records: Count
+    delivery_id: UUID
+    cause: Text
 
 
 class IntegrationFailed(IntegrationPayload):

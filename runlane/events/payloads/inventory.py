@@ -5,7 +5,7 @@ from uuid import UUID
 
 from pydantic import Field
 
-from runlane.events.payloads.base import Count, ErrorText, FindingSeverity, Payload, Text
+from runlane.events.payloads.base import Count, FindingSeverity, Payload, Text
 
 Port = Annotated[int, Field(ge=1, le=65535)]
 
@@ -108,26 +108,6 @@ class VulnerabilitiesUpdated(Payload):
     vulnerabilities: Count
     after: Text
     reason: Text | None
-
-
-class VulnerabilityAnalysis(VulnerabilityPayload):
-    """The analysis of a finding completed or failed."""
-
-    error: ErrorText | None
-
-
-class IssuePayload(Payload):
-    """The issue that an event refers to."""
-
-    issue_id: UUID
-    vulnerability_id: UUID | None
-    title: Text
-
-
-class IssueCommented(IssuePayload):
-    """A comment was added to an issue."""
-
-    comment_id: UUID
 
 
 class TargetCreated(Payload):

@@ -163,6 +163,12 @@ class WorkerNetworkConnected(WorkerPayload):
     network: Text
 
 
+class WorkerNetworkDisconnected(WorkerPayload):
+    """A scan worker bound to an internal network stopped or was lost."""
+
+    network_id: UUID
+
+
 class WorkerTimedOut(WorkerPayload):
     """A scan worker disconnected, went silent or stopped polling, and its jobs were released."""
 

@@ -333,7 +333,8 @@ async def _record(
         .on_conflict_do_update(index_elements=["schedule_id", "due_at"], set_=changes)
     )
     row = await query.fetch_one(conn, statement.returning(schedule_firings), FiringRow)
-    leaves, time = EVENT_CATALOG.scan.schedule, firing.due_at.isoformat()
+    leaves = EVENT_CATALOG.scan.schedule
+    time = firing.due_at.isoformat()
     if row.outcome is FiringOutcome.RAN:
         await outbox.insert(conn, [_event(leaves.fired, schedule, time, due_at=time, run_id=row.run_id)])
     elif row.outcome is FiringOutcome.SKIPPED:

@@ -29,7 +29,7 @@ from runlane.db.tables import job_histories, outages, workers
 from runlane.events import EVENT_CATALOG, Envelope
 from runlane.events.payloads.scanning import WorkerTimedOut
 from runlane.registry.fleet import routing
-from runlane.registry.fleet.service import CONNECTED_STATUS, WorkerStatus, build_worker_events, to_worker
+from runlane.registry.fleet.service import CONNECTED_STATUS, WorkerStatus, build_offline_events, to_worker
 from runlane.registry.lifecycle.states import Outcome
 
 LossReason: TypeAlias = Literal["disconnected", "silent", "not_polling"]
@@ -132,7 +132,7 @@ def _build_timeout_events(row: Record, reason: LossReason) -> list[Envelope]:
     worker = to_worker(row)
     payload = WorkerTimedOut(worker_id=worker.worker_id, name=worker.name, reason=reason)
     ordinal = f"{worker.incarnation}/{row['gone_at'].isoformat()}"
-    return build_worker_events(worker, EVENT_CATALOG.worker.timed_out, payload, ordinal)
+    return build_offline_events(worker, EVENT_CATALOG.worker.timed_out, payload, ordinal)
 
 
 async def count_lost_incarnations(conn: Connection, job_ids: Sequence[UUID]) -> Mapping[UUID, int]:

@@ -34,7 +34,13 @@ from runlane.db.status_guards import status_in
 from runlane.db.tables import worker_polls, workers
 from runlane.events import EVENT_CATALOG, Envelope, envelope
 from runlane.events.leaf import Leaf, PayloadT
-from runlane.events.payloads.scanning import WorkerJoined, WorkerLeft, WorkerNetworkConnected, WorkerRejected
+from runlane.events.payloads.scanning import (
+    WorkerJoined,
+    WorkerLeft,
+    WorkerNetworkConnected,
+    WorkerNetworkDisconnected,
+    WorkerRejected,
+)
 from runlane.registry.fleet import routing
 from runlane.registry.lifecycle.guards import IN_PROGRESS
 from runlane.registry.targets.networks import pin_network_by_id
@@ -301,7 +307,7 @@ async def leave(conn: Connection, worker: Worker) -> None:
         return
     payload = WorkerLeft(worker_id=worker.worker_id, name=worker.name)
     await outbox.insert(
-        conn, build_worker_events(worker, EVENT_CATALOG.worker.left, payload, str(worker.incarnation))
+        conn, build_offline_events(worker, EVENT_CATALOG.worker.left, payload, str(worker.incarnation))
     )
     await routing.nudge_stranded_workflows(conn, [worker.worker_id])
 
@@ -321,6 +327,19 @@ def build_worker_events(
         return []
     subject = names.worker_subject(worker.worker_id)
     return [envelope(leaf, payload, workspace_id=worker.workspace_id, subject=subject, ordinal=ordinal)]
+
+
+def build_offline_events(
+    worker: Worker, leaf: Leaf[PayloadT], payload: PayloadT, ordinal: str
+) -> list[Envelope]:
+    """Like `build_worker_events`, but also report that the worker's internal network has lost it."""
+    events = build_worker_events(worker, leaf, payload, ordinal)
+    if worker.network_id is not None:
+        lost = WorkerNetworkDisconnected(
+            worker_id=worker.worker_id, name=worker.name, network_id=worker.network_id
+        )
+        events += build_worker_events(worker, EVENT_CATALOG.worker.network.disconnected, lost, ordinal)
+    return events
 
 
 def stale_incarnation() -> Conflict:

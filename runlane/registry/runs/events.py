@@ -1,9 +1,9 @@
 # ruff: noqa: S608  # SQL interpolates only constants; values are bound parameters.
 """The `project.run.*` and `target.scan.*` events derived from a run.
 
-Target events are emitted in chunks after the run ends. A target's scan fails if any of its jobs failed or was
-skipped after an upstream failure. A target with a job that a user cancelled gets no event. The events carry
-the cause `run`, so that users are not notified once per target.
+Target events are emitted in chunks after the run starts and after it ends. A target's scan fails if any of
+its jobs failed or was skipped after an upstream failure. A target with a job that a user cancelled gets no
+final event. The events carry the cause `run`, so that users are not notified once per target.
 """
 
 from typing import Final
@@ -28,13 +28,18 @@ TARGETS_PER_CHUNK: Final = 2_000
 """Targets per transaction. Chunks are large because each one scans the run's finished jobs."""
 
 _LOCK_NEXT_RUN: Final = """
-SELECT u.workspace_id, u.run_id, u.after_id, h.hops
+SELECT u.workspace_id, u.run_id, u.is_start, u.after_id, h.hops
 FROM pending_scan_events u JOIN job_histories h ON h.id = u.run_id
+WHERE u.is_start OR NOT EXISTS (SELECT FROM pending_scan_events s WHERE s.run_id = u.run_id AND s.is_start)
 ORDER BY u.due_at LIMIT 1 FOR UPDATE OF u SKIP LOCKED
 """
 
 _SKIPPED: Final = f"'{JOBS.target_status(JobVerb.SKIP)}'"
 _CANCELLED: Final = f"'{JOBS.target_status(JobVerb.CANCEL)}'"
+
+_NEXT_TARGETS: Final = """
+SELECT target_id FROM run_targets WHERE run_id = $1 AND target_id > $2 ORDER BY target_id LIMIT $3
+"""
 
 _JOB_COUNTS_BY_TARGET: Final = f"""
 SELECT r.target_id, count(j.id)::int AS jobs,
@@ -44,9 +49,7 @@ SELECT r.target_id, count(j.id)::int AS jobs,
                               AND j.reason IS DISTINCT FROM '{OUT_OF_SCOPE}')::int AS skipped,
        count(*) FILTER (WHERE j.status = {_CANCELLED}
                               AND j.cause IS DISTINCT FROM '{CAUSE_SCOPE}')::int AS cancelled
-FROM (
-  SELECT target_id FROM run_targets WHERE run_id = $1 AND target_id > $2 ORDER BY target_id LIMIT $3
-) AS r
+FROM ({_NEXT_TARGETS}) AS r
 LEFT JOIN jobs j ON j.run_id = $1 AND j.completed_at IS NOT NULL AND j.target_id = r.target_id
   AND (j.status IN ({COMPLETED}, {_SKIPPED}) OR NOT {is_rerun("j")})
 GROUP BY r.target_id
@@ -77,9 +80,13 @@ async def emit_project_run_event(
         await outbox.insert(conn, [event])
 
 
-async def queue_scan_events(conn: Connection, workspace_id: UUID, run_id: UUID) -> None:
-    """Queue a run for `emit_scan_events`, in the transaction that closes it. Idempotent."""
-    statement = insert(pending_scan_events).values(workspace_id=workspace_id, run_id=run_id)
+async def queue_scan_events(
+    conn: Connection, workspace_id: UUID, run_id: UUID, *, is_start: bool = False
+) -> None:
+    """Queue a run for `emit_scan_events`, in the transaction that starts or closes it. Idempotent."""
+    statement = insert(pending_scan_events).values(
+        workspace_id=workspace_id, run_id=run_id, is_start=is_start
+    )
     await query.execute(conn, statement.on_conflict_do_nothing())
 
 
@@ -91,23 +98,27 @@ async def emit_scan_events(conn: Connection) -> bool:
     run = await conn.fetchrow(_LOCK_NEXT_RUN)
     if run is None:
         return False
-    rows = await conn.fetch(_JOB_COUNTS_BY_TARGET, run["run_id"], run["after_id"], TARGETS_PER_CHUNK)
-    scanned = [row for row in rows if row["completed"] + row["failed"] and not row["cancelled"]]
+    statement = _NEXT_TARGETS if run["is_start"] else _JOB_COUNTS_BY_TARGET
+    rows = await conn.fetch(statement, run["run_id"], run["after_id"], TARGETS_PER_CHUNK)
+    scanned = [
+        row for row in rows if run["is_start"] or (row["completed"] + row["failed"] and not row["cancelled"])
+    ]
     await outbox.insert(conn, [_scan_event(run, row) for row in scanned])
-    is_run = pending_scan_events.c.run_id == run["run_id"]
+    key = {"run_id": run["run_id"], "is_start": run["is_start"]}
     if len(rows) < TARGETS_PER_CHUNK:
-        await query.execute(conn, delete(pending_scan_events).where(is_run))
+        await query.execute(conn, delete(pending_scan_events).filter_by(**key))
     else:
         cursor = {"after_id": rows[-1]["target_id"], "due_at": query.clock_timestamp()}
-        await query.execute(conn, update(pending_scan_events).where(is_run).values(cursor))
+        await query.execute(conn, update(pending_scan_events).filter_by(**key).values(cursor))
     return True
 
 
 def _scan_event(run: Record, counts: Record) -> Envelope:
-    failures = [f"{counts[status]} {status}" for status in ("failed", "skipped") if counts[status]]
+    failures = [f"{counts[status]} {status}" for status in ("failed", "skipped") if counts.get(status)]
     reason = f"{' and '.join(failures)} out of {counts['jobs']} jobs" if failures else None
+    ended = EVENT_CATALOG.target.scan.failed if reason else EVENT_CATALOG.target.scan.completed
     return envelope(
-        EVENT_CATALOG.target.scan.failed if reason else EVENT_CATALOG.target.scan.completed,
+        EVENT_CATALOG.target.scan.started if run["is_start"] else ended,
         TargetScanPayload(target_id=counts["target_id"], run_id=run["run_id"], reason=reason),
         workspace_id=run["workspace_id"],
         subject=names.target_subject(counts["target_id"]),

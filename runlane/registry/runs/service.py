@@ -173,6 +173,7 @@ async def mark_running(conn: Connection, run_id: UUID) -> bool:
     if run := await query.fetch_optional(conn, statement.returning(*_RUN_COLUMNS), _RunRow):
         await outbox.insert(conn, [_run_event(EVENT_CATALOG.workflow.run.started, run)])
         await run_events.emit_project_run_event(conn, run_id, RunVerb.START)
+        await run_events.queue_scan_events(conn, run.workspace_id, run_id, is_start=True)
     return run is not None
 
 

@@ -55,7 +55,7 @@ def test_public_operations_share_their_error_responses(api: ApiHarness) -> None:
     for _, path, operation in operations(api):
         errors = {status: entry for status, entry in operation["responses"].items() if status >= "400"}
         assert not path.startswith("/v1/worker/")
-        assert {"401", "403", "422", "503"} <= errors.keys(), path
+        assert {"401", "403", "422", "429", "503"} <= errors.keys(), path
         assert "requestBody" not in operation or {"400", "413"} <= errors.keys(), path
         assert all(list(entry) == ["$ref"] for entry in errors.values()), path
     for entry in api.app.openapi()["components"]["responses"].values():

@@ -26,6 +26,7 @@ BODIES: Mapping[str, dict[str, object]] = {
     "/v1/target-groups/{group_id}/members": {"values": ["x.test"]},
     "/v1/target-groups/{group_id}/members/remove": {"values": ["x.test"]},
     "/v1/jobs/{job_id}/priority": {"priority": "high"},
+    "/v1/members/{member_id}/group": {"group": "viewers"},
     "/v1/networks/{network_id}": {"name": "mine"},
     "/v1/projects/{project_id}": {"name": "mine"},
     "/v1/runs/{run_id}/priority": {"priority": "high"},

@@ -62,6 +62,7 @@ def test_only_personal_routes_need_no_scope_and_changes_need_a_write_scope() -> 
         "/report",
         "/notifications/read",
         "/notifications/read-all",
+        "/notifications/preferences",
     }
 
 

@@ -113,6 +113,16 @@ async def test_enrollment_key_binds_worker_and_publishes_one_event(deployment: W
     assert (event["network_id"], event["network"]) == (str(site), "site")
 
 
+async def test_bound_worker_that_leaves_disconnects_from_its_network(deployment: WorkerHarness) -> None:
+    site = await create_network(deployment)
+    for key in (await create_test_key(deployment, site), deployment.enrollment_key):
+        async with joined_host(deployment, key) as host:
+            await host.api.leave()
+
+    (event,) = await deployment.pool.fetch(CONNECTED.replace("connected", "disconnected"))
+    assert event["data"]["network_id"] == str(site)
+
+
 async def test_worker_cannot_choose_its_network(deployment: WorkerHarness) -> None:
     site = await create_network(deployment)
     body: Mapping[str, object] = {

@@ -370,7 +370,36 @@ async def test_closing_or_reopening_a_ticket_does_not_emit_ticket_created(
 
     assert tracker.changes == ["create", "closed", "comment", "open"]
     assert [state.partition("/")[0] for state in await delivery_harness.states(hook)] == ["delivered"] * 3
-    assert await delivery_harness.list_events("integration.ticket.") == ["integration.ticket.created"]
+    assert await delivery_harness.list_events("integration.ticket.") == [
+        f"integration.ticket.{change}" for change in ("created", "closed", "updated")
+    ]
+    assert await delivery_harness.list_events("integration.sync.") == ["integration.sync.completed"] * 3
+    assert await delivery_harness.list_events("notification.") == []
     payload = await pool.fetchval("SELECT data FROM outbox WHERE type = 'integration.ticket.created'")
     assert payload["reference"] == f"{server.url}/browse/SEC-1"
     assert payload["vulnerability_id"] == event.data["vulnerability_id"]
+
+
+@pytest.mark.parametrize(
+    ("kind", "status", "expected"),
+    [
+        (IntegrationKind.WEBHOOK, 200, "notification.sent"),
+        (IntegrationKind.WEBHOOK, 400, "notification.failed"),
+        (IntegrationKind.GITHUB, 400, "integration.sync.failed"),
+    ],
+)
+async def test_last_attempt_publishes_the_outcome(
+    delivery_harness: DeliveryHarness, kind: IntegrationKind, status: int, expected: str
+) -> None:
+    async with receiver(lambda _: reply({}, status)) as server:
+        if kind is IntegrationKind.GITHUB:
+            config = {"repository": "acme/app", "api_url": server.url}
+            hook = await delivery_harness.add_integration(kind, config, {"token": TOKEN})
+        else:
+            hook = await delivery_harness.add_webhook(server.url)
+        await delivery_harness.enqueue(detected(delivery_harness.workspace_id))
+        while await delivery_harness.deliver(hook):
+            await delivery_harness.make_due(hook)
+
+    events = await delivery_harness.list_events("")
+    assert [name for name in events if name.startswith(("notification.", "integration.sync."))] == [expected]

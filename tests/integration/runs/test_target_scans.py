@@ -1,4 +1,4 @@
-"""The `target.scan.*` events that follow the end of a run."""
+"""The `target.scan.*` events that follow the start and end of a run."""
 
 from collections.abc import Mapping
 from uuid import UUID, uuid4
@@ -9,7 +9,7 @@ from lanes.tasks import backlogs
 from runlane.db.connection import Pool
 from runlane.registry.lifecycle.states import RunVerb
 from runlane.registry.runs import events as run_events
-from runlane.registry.runs.service import close_run
+from runlane.registry.runs.service import close_run, mark_running
 from runlane.workspaces.service import WorkspacePolicy, allow_networks, update_policy
 from tests.support.factories import insert_run_target
 from tests.support.registry.merge_harness import MergeHarness
@@ -151,3 +151,19 @@ async def test_out_of_scope_job_does_not_fail_the_target_scan(pool: Pool) -> Non
     await backlogs.emit_scan_events(pool)
 
     assert [row["type"] for row in await pool.fetch(SCAN_EVENTS)] == ["target.scan.completed"]
+
+
+async def test_all_start_events_precede_the_end_events(pool: Pool, monkeypatch: pytest.MonkeyPatch) -> None:
+    monkeypatch.setattr(run_events, "TARGETS_PER_CHUNK", 2)
+    harness = await MergeHarness.create(pool)
+    await add_scanned_targets(harness, {f"t{number}.test": [("completed", None)] for number in range(3)})
+    await pool.execute("UPDATE job_histories SET status = 'accepted', started_at = NULL")
+    async with pool.acquire() as conn, conn.transaction():
+        assert await mark_running(conn, harness.run_id)
+    await close(harness)
+
+    while await backlogs.emit_scan_events(pool):
+        pass
+
+    types = [row["type"] for row in await pool.fetch(SCAN_EVENTS)]
+    assert types == ["target.scan.started"] * 3 + ["target.scan.completed"] * 3

@@ -69,7 +69,9 @@ _LOOKUPS: Final = {
     "screenshot_id": "screenshots WHERE true",
     "letter_id": "dead_letters WHERE true",
     "key_id": "api_keys WHERE name LIKE 'CI%'",
-    "notification_id": f"notifications WHERE recipient = '{MEMBER}'",
+    "notification_id": "notifications WHERE recipient LIKE 'member/%'",
+    "member_id": "members WHERE invitation_expires_at IS NOT NULL",
+    "permission_group_id": "permission_groups WHERE name LIKE 'triage%'",
 }
 
 
@@ -97,6 +99,11 @@ async def seed_workspace(api: ApiHarness, caller: Caller, suffix: str = "") -> d
         for lane in ("audit", "integrations", "notifications", "projection"):
             await checkpoints.ensure(conn, lane, from_oldest=True)
     await add_key(pool, api.settings, workspace_id, f"CI pipeline{label}", ["runs:read", "runs:write"])
+    await post("/members", email="bo@acme.test", group="analysts")
+    await caller.http.put(
+        "/v1/permission-groups",
+        json={"name": f"triage{label}", "scopes": ["inventory:read", "inventory:write"]},
+    )
     target = await post("/targets", value="acme.test")
     await post("/targets/tags", targets=[target], add=["production", "external"])
     other_target = await post("/targets", value="127.8.0.0/28")

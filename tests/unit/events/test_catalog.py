@@ -1,9 +1,9 @@
 """Completeness, immutability and static typing of the event catalog."""
 
-import importlib.util
+import ast
+import re
 import subprocess
 import sys
-from dataclasses import replace
 from pathlib import Path
 from uuid import uuid4
 
@@ -24,9 +24,9 @@ from runlane.events import (
     require_publishable,
 )
 from runlane.events.docs import render_events
-from runlane.events.leaf import EVENT_NAME_PATTERN, RESERVED, Leaf
+from runlane.events.leaf import EVENT_NAME_PATTERN, Leaf
 from runlane.events.payloads import base, scanning
-from runlane.events.policy import AUDIT_ACTIONS, EXTRA_AUDIT_ACTIONS
+from runlane.events.policy import AUDIT_ACTIONS
 from runlane.events.redaction.scrub import is_credential_name
 from tests.support.paths import ROOT
 
@@ -54,13 +54,11 @@ def test_persisted_events_equal_the_audit_actions() -> None:
     persisted = {name for name, policy in EVENT_POLICY.items() if policy.persist}
 
     assert len(AUDIT_ACTIONS) == 45
-    assert not AUDIT_ACTIONS & EXTRA_AUDIT_ACTIONS
-    assert persisted - EXTRA_AUDIT_ACTIONS == AUDIT_ACTIONS
-    assert persisted - AUDIT_ACTIONS == EXTRA_AUDIT_ACTIONS
+    assert persisted == AUDIT_ACTIONS
 
 
 def test_catalog_is_rejected_if_it_differs_from_the_audit_actions(monkeypatch: pytest.MonkeyPatch) -> None:
-    monkeypatch.setattr(catalog, "EXTRA_AUDIT_ACTIONS", EXTRA_AUDIT_ACTIONS | {"job.created"})
+    monkeypatch.setattr(catalog, "AUDIT_ACTIONS", AUDIT_ACTIONS | {"job.created"})
 
     with pytest.raises(UnknownEvent, match=r"job\.created"):
         catalog.collect_leaves(EVENT_CATALOG)
@@ -91,31 +89,43 @@ def test_an_unknown_event_may_not_be_published(name: str) -> None:
         require_publishable(name)
 
 
-def test_a_reserved_event_may_not_be_published(monkeypatch: pytest.MonkeyPatch) -> None:
-    reserved = replace(EVENT_CATALOG.job.created, producer=RESERVED)
-    monkeypatch.setattr(catalog, "LEAVES", {"job.created": reserved})
-
-    with pytest.raises(UnknownEvent, match="reserved"):
-        require_publishable("job.created")
-
-
 @pytest.mark.parametrize("leaf", LEAVES.values(), ids=lambda leaf: leaf.name)
 def test_no_payload_field_has_a_credential_name(leaf: Leaf[base.Payload]) -> None:
     assert [field for field in leaf.payload.model_fields if is_credential_name(field)] == []
     assert leaf.payload.__doc__
 
 
-@pytest.mark.parametrize("leaf", LEAVES.values(), ids=lambda leaf: leaf.name)
-def test_declared_producer_references_its_leaf(leaf: Leaf[base.Payload]) -> None:
-    if leaf.is_reserved:
-        return
-    spec = importlib.util.find_spec(leaf.producer)
-    assert spec is not None
-    assert spec.origin is not None
-    branch = leaf.name.rpartition(".")[0]
-    source = Path(spec.origin).read_text()
-    assert f"EVENT_CATALOG.{branch}" in source
-    assert leaf.name.rpartition(".")[2] in source
+def find_event_references(source: str) -> set[str]:
+    """Return the catalog paths that code uses, directly or through a variable that holds a branch."""
+    nodes = list(ast.walk(ast.parse(source)))
+    paths = {ast.unparse(node) for node in nodes if isinstance(node, ast.Attribute)}
+    for node in nodes:
+        if isinstance(node, ast.Assign | ast.AnnAssign) and isinstance(node.value, ast.Attribute):
+            alias = ast.unparse(node.targets[0] if isinstance(node, ast.Assign) else node.target)
+            branch = ast.unparse(node.value)
+            paths |= {branch + path.removeprefix(alias) for path in paths if path.startswith(f"{alias}.")}
+    return {path.removeprefix("EVENT_CATALOG.") for path in paths if path.startswith("EVENT_CATALOG.")}
+
+
+def test_comments_and_siblings_do_not_count_as_references() -> None:
+    source = "job = EVENT_CATALOG.job; emit(job.created, run.failed)  # EVENT_CATALOG.job.started"
+
+    assert find_event_references(source) == {"job", "job.created"}
+
+
+@pytest.mark.parametrize("producer", sorted({leaf.producer for leaf in LEAVES.values()}))
+def test_every_event_has_a_producer(producer: str) -> None:
+    source = (ROOT / f"{producer.replace('.', '/')}.py").read_text()
+    declared = {name for name, leaf in LEAVES.items() if leaf.producer == producer}
+
+    assert declared - find_event_references(source) == set()
+
+
+def test_every_audit_action_is_recorded_somewhere() -> None:
+    files = (file for package in ("runlane", "api", "activities") for file in (ROOT / package).rglob("*.py"))
+    source = "".join(file.read_text() for file in files if file != ROOT / "runlane/bus/audit.py")
+
+    assert AuditAction.__members__.keys() - set(re.findall(r"AuditAction[.]([A-Z_]+)", source)) == set()
 
 
 def test_every_lane_is_subscribed_to_something() -> None:
@@ -194,4 +204,4 @@ def test_audit_actions_map_to_their_event_types() -> None:
     assert types[AuditAction.WORKER_DRAIN] == "worker.command.executed"
     assert types[AuditAction.DEFINITION_CREATE] == "workflow.created"
     assert types[AuditAction.JOB_RERUN] == types[AuditAction.RUN_CANCEL] == paused.type == "operator.acted"
-    assert set(types.values()) <= AUDIT_ACTIONS | EXTRA_AUDIT_ACTIONS
+    assert set(types.values()) <= AUDIT_ACTIONS

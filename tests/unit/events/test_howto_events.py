@@ -18,7 +18,7 @@ LOCATION = re.compile(r'^# ([\w/]+\.py)(?:, (at the end|after|before|inside)(?: 
 PACKAGES = ("runlane", "lanes", "api", "activities", "workflows")
 CHANGED_PATHS = (
     "runlane/events",
-    "runlane/registry/inventory/issues.py",
+    "runlane/registry/inventory/assignments.py",
     "lanes/sinks/assignments.py",
     "lanes/runner.py",
 )
@@ -29,13 +29,15 @@ from uuid import uuid4
 from lanes.sinks.assignments import AssignmentSink
 from lanes.runner import SINKS
 from runlane.events import EVENT_CATALOG, LEAVES, SUBSCRIPTIONS, Lane, envelope
-from runlane.events.payloads.inventory import IssueAssigned
+from runlane.events.payloads.inventory import VulnerabilityAssigned
 
-payload = IssueAssigned(issue_id=uuid4(), vulnerability_id=None, title="t", assignee="alice")
-event = envelope(EVENT_CATALOG.issue.assigned, payload, workspace_id=uuid4(), subject="issue/1")
+payload = VulnerabilityAssigned(
+    vulnerability_id=uuid4(), asset_id=uuid4(), check_id="c", severity="low", assignee="alice"
+)
+event = envelope(EVENT_CATALOG.vulnerability.assigned, payload, workspace_id=uuid4(), subject="finding/1")
 assert event.data["assignee"] == "alice"
 assert {sink.lane for sink in SINKS} == set(Lane) == SUBSCRIPTIONS.keys()
-assert [name for name in LEAVES if AssignmentSink().accepts(name)] == ["issue.assigned"]
+assert [name for name in LEAVES if AssignmentSink().accepts(name)] == ["vulnerability.assigned"]
 """
 
 

@@ -12,7 +12,7 @@ from pydantic import JsonValue, create_model
 from runlane.events import EVENT_SCHEMA_VERSION, LEAVES, Actor, BusEvent, Lane, envelope
 from runlane.events.catalog import EVENT_CATALOG
 from runlane.events.compatibility import breaking_changes, get_shapes
-from runlane.events.leaf import RESERVED, Leaf
+from runlane.events.leaf import Leaf
 from runlane.events.payloads import base, scanning
 from runlane.events.payloads.administration import NetworkPayload
 from runlane.events.schemas import ATTRIBUTES, OPTIONAL_ATTRIBUTES, asyncapi_document, event_schemas
@@ -131,10 +131,6 @@ def test_removing_an_event_is_breaking_but_adding_one_is_not() -> None:
 
     assert breaking_changes(everything, fewer) == ["job.created was removed"]
     assert breaking_changes(fewer, everything) == []
-
-
-def test_reserved_event_changes_are_not_breaking() -> None:
-    assert get_shapes([replace(LEAVES["job.created"], producer=RESERVED)]) == {}
 
 
 def test_payloads_are_compatible_with_the_recorded_baseline() -> None:

@@ -7,7 +7,7 @@ import pytest
 from lanes.consumer import base, unordered
 from runlane.bus import stream
 from runlane.bus.outbox import LANE_DEAD_AFTER
-from runlane.events import LEAVES, SUBSCRIPTIONS, Lane, find_leaf
+from runlane.events import SUBSCRIPTIONS, Lane, find_leaf
 from runlane.maintenance.model import Retention
 from runlane.settings import Settings
 
@@ -19,7 +19,6 @@ EXAMPLES = (
     "worker.joined", "worker.timed_out", "worker.network.connected",
     "notification.sent", "notification.failed", "integration.sync.failed", "integration.ticket.created",
 )  # fmt: skip
-WITHOUT_A_PRODUCER = {"notification.sent", "notification.failed", "integration.sync.failed"}
 
 WORDS = {
     "inventory": {"asset", "vulnerability"},
@@ -36,11 +35,11 @@ LANES = {
     Lane.PROJECTION: ("inventory jobs workflows statistics", {"target", "scan"}),
     Lane.NOTIFICATIONS: (
         "inventory jobs workflows workers integrations",
-        {"target", "issue", "network", "scan", "project", "dead_letter", "work_item"},
+        {"target", "network", "scan", "project", "dead_letter", "work_item", "exposure"},
     ),
     Lane.INTEGRATIONS: (
         "inventory jobs workflows integrations",
-        {"target", "issue", "scan", "project", "work_item"},
+        {"target", "scan", "project", "work_item", "exposure"},
     ),
     Lane.PROJECTS: ("assets projects vulnerabilities", {"target", "asset_group"}),
 }
@@ -49,17 +48,7 @@ LANES = {
 
 @pytest.mark.parametrize("name", EXAMPLES)
 def test_specified_event_is_in_the_catalog(name: str) -> None:
-    leaf = find_leaf(name)
-
-    assert leaf is not None
-    assert leaf.is_reserved == (name in WITHOUT_A_PRODUCER)
-
-
-def test_every_reserved_event_has_a_reason() -> None:
-    reserved = {name for name, leaf in LEAVES.items() if leaf.is_reserved}
-
-    assert {name for name, leaf in LEAVES.items() if leaf.reserved_reason} == reserved
-    assert len(reserved) < 32
+    assert find_leaf(name) is not None
 
 
 def test_subscriptions_match_the_specification() -> None:

@@ -145,7 +145,7 @@ async def test_missing_ticket_is_created_on_reopen_but_not_on_resolve(kind: Inte
 async def test_test_delivery_and_unrelated_events_change_nothing(kind: IntegrationKind) -> None:
     async with open_tracker(kind) as harness:
         assert (await harness.send(TEST_EVENT)).status == 200
-        assert (await harness.send("vulnerability.analysis.completed")).status == 200
+        assert (await harness.send("vulnerability.bulk_updated")).status == 200
         assert not harness.tracker.changes
 
 

@@ -1,0 +1,89 @@
+"""The OpenID Connect client: the authorization code flow with PKCE.
+
+Provider metadata and keys are fetched for each sign-in, so key rotation needs no cache invalidation.
+Source: OpenID Connect Core 1.0, section 3.1; RFC 7636.
+"""
+
+import asyncio
+from collections.abc import AsyncIterator
+from contextlib import asynccontextmanager
+from typing import Final
+
+import structlog
+from authlib.common.errors import AuthlibBaseError
+from authlib.integrations.starlette_client import StarletteIntegration, StarletteOAuth2App
+from authlib.oauth2.claims import ClaimsOption
+
+from runlane.core.errors import RunlaneError, Unauthenticated, Unavailable
+from runlane.core.names import CONSOLE_PATH
+from runlane.settings import Settings
+
+TIMEOUT_S: Final = 30
+CLOCK_SKEW_S: Final = 60
+ALGORITHMS: Final = ("RS256", "RS384", "RS512", "PS256", "PS384", "PS512", "ES256", "ES384", "ES512")
+"""Only public-key signatures, even if the provider also advertises `none` or HMAC."""
+
+log = structlog.get_logger(__name__)
+
+
+async def build_authorization_url(settings: Settings, state: str, nonce: str, verifier: str) -> str:
+    """Return the provider's sign-in URL. Raises like `verify_code`."""
+    async with _connect(settings) as client:
+        return str(
+            (await client.create_authorization_url(state=state, nonce=nonce, code_verifier=verifier))["url"]
+        )
+
+
+async def verify_code(settings: Settings, code: str, nonce: str, verifier: str) -> tuple[str, str]:
+    """Redeem an authorization code and return the account's `sub` and verified email address.
+
+    Raises:
+        Unauthenticated: `sign_in.rejected`, `sign_in.unverified_email`.
+        Unavailable: `sign_in.provider`.
+    """
+    async with _connect(settings) as client:
+        token = await client.fetch_access_token(code=code, code_verifier=verifier)
+        required = {name: ClaimsOption(essential=True) for name in ("iss", "sub", "aud", "exp")}
+        claims = token["userinfo"] = await client.parse_id_token(token, nonce, required, leeway=CLOCK_SKEW_S)
+        account = claims["sub"] if claims else None
+        if not claims or not isinstance(account, str) or len(account) > 255 or not account.isprintable():
+            raise Unauthenticated("The identity provider sent no valid ID token.", code="sign_in.rejected")
+        if not {"email", "email_verified"} <= claims.keys() and "userinfo_endpoint" in client.server_metadata:
+            claims = await client.userinfo(token=token)  # Authlib checks that it has the same `sub`.
+    if claims.get("email_verified") is not True or not isinstance(claims.get("email"), str):
+        detail = "The identity provider did not report a verified email address. Verify yours and try again."
+        raise Unauthenticated(detail, code="sign_in.unverified_email")
+    return account, claims["email"]
+
+
+@asynccontextmanager
+async def _connect(settings: Settings) -> AsyncIterator[StarletteOAuth2App]:
+    client = StarletteOAuth2App(
+        StarletteIntegration("oidc"),
+        client_id=settings.oidc_client_id,
+        client_secret=settings.oidc_client_secret.get_secret_value() or None,
+        issuer=settings.oidc_issuer,
+        server_metadata_url=f"{settings.oidc_issuer.rstrip('/')}/.well-known/openid-configuration",
+        client_kwargs={
+            "scope": "openid email",
+            "redirect_uri": f"{settings.browser_url}{CONSOLE_PATH}/sign-in/callback",
+            "code_challenge_method": "S256",
+            "timeout": TIMEOUT_S,
+            "trust_env": settings.oidc_issuer.startswith("https:"),  # Bypass proxies for loopback.
+        },
+    )
+    try:
+        async with asyncio.timeout(TIMEOUT_S):
+            metadata = await client.load_server_metadata()
+            metadata["id_token_signing_alg_values_supported"] = list(ALGORITHMS)
+            yield client
+    except RunlaneError:
+        raise
+    except AuthlibBaseError as error:
+        log.warning("oidc_rejected", error=str(error)[:300])
+        detail = f"Single sign-on failed ({str(error)[:300]}). Try again or contact your administrator."
+        raise Unauthenticated(detail, code="sign_in.rejected") from error
+    except Exception as error:  # Authlib raises assorted built-in errors for malformed responses.
+        log.warning("oidc_provider_failed", error=repr(error)[:300])
+        detail = f"The identity provider {settings.oidc_issuer} sent no usable response. Try again shortly."
+        raise Unavailable(detail, code="sign_in.provider") from error

@@ -1,0 +1,156 @@
+"""Members, invitations and permission groups."""
+
+from functools import partial
+from uuid import UUID
+
+from api.console.components import STATUS, Column, Link, Mono, Notice, Table, Text, View
+from api.console.forms import REASON, Done, Field, Form
+from api.console.routing import Context, action, page
+from api.members import routes as rest
+from api.members.schemas import MemberGroup, MemberLink, NewInvitation, NewPermissionGroup
+from api.schemas import ReasonRequest
+from runlane.workspaces import members
+from runlane.workspaces.api_keys import ALL_SCOPES, Scope
+from runlane.workspaces.members import MemberDetails, PermissionGroupRow
+
+
+@page("/members", Scope.WORKSPACE_ADMIN, "Members")
+async def list_members(context: Context) -> View:
+    conn, workspace_id = context.access.conn, context.access.workspace_id
+
+    def member_actions(member: MemberDetails) -> list[str]:
+        needs_link = member.status != "expired" and not context.resources.settings.oidc_issuer
+        verbs = ("group", "link", "remove") if needs_link else ("group", "remove")
+        return [f"/members/{member.id}/{verb}" for verb in verbs if _can_manage(context, member.scopes)]
+
+    def group_actions(group: PermissionGroupRow) -> list[str]:
+        is_editable = not group.is_built_in and _can_manage(context, group.scopes)
+        return [f"/members/groups/{group.id}/{verb}" for verb in ("edit", "delete") if is_editable]
+
+    member_columns = [
+        Column("Name", "subject"),
+        Column("Group", "group", "s"),
+        STATUS,
+        Column("Last sign-in", lambda member: member.signed_in_at or "Never", "s"),
+    ]
+    group_columns = [
+        Column("Name", "name", "s"),
+        Column(
+            "Scopes", lambda group: ["All" if name == ALL_SCOPES else Mono(name) for name in group.scopes]
+        ),
+    ]
+    groups = await members.list_groups(conn, workspace_id)
+    blocks = [
+        Table(await members.list_members(conn, workspace_id), member_columns, actions=member_actions),
+        Table(groups, group_columns, title="Permission groups", actions=group_actions, wrap=True),
+    ]
+    return View("Members", blocks, actions=["/members/groups/new", "/members/invite"])
+
+
+@action("/members/invite", Scope.WORKSPACE_ADMIN, "Invite member", "primary")
+async def invite_member(context: Context) -> Form:
+    async def submit(body: NewInvitation) -> View:
+        return _show_link(
+            "Invitation created", await rest.invite_member(context.access, context.resources, body)
+        )
+
+    fields = [Field("email", kind="email"), await _group_field(context, "viewers"), REASON]
+    text = "You get a link to pass on. The invitation expires in seven days; invite again to renew it."
+    return Form(text, submit, model=NewInvitation, fields=fields)
+
+
+@action("/members/{member_id:uuid}/group", Scope.WORKSPACE_ADMIN, "Move")
+async def move_member(context: Context, member_id: UUID) -> Form:
+    member = await rest.get_member(context.access, member_id)
+    return Form(
+        f"Move {member.name} to another permission group. This also applies to open sessions.",
+        partial(rest.set_member_group, context.access, member_id),
+        "Group changed.",
+        model=MemberGroup,
+        fields=[await _group_field(context, member.group), REASON],
+    )
+
+
+@action("/members/{member_id:uuid}/link", Scope.WORKSPACE_ADMIN, "New link")
+async def create_link(context: Context, member_id: UUID) -> Form:
+    member = await rest.get_member(context.access, member_id)
+
+    async def submit(body: ReasonRequest) -> View:
+        link = await rest.create_sign_in_link(context.access, context.resources, member_id, body)
+        return _show_link("Sign-in link created", link)
+
+    return Form(f"Anyone with the link can sign in as {member.name}, once and within an hour.", submit)
+
+
+@action("/members/{member_id:uuid}/remove", Scope.WORKSPACE_ADMIN, "Remove", "danger")
+async def remove_member(context: Context, member_id: UUID) -> Form:
+    member = await rest.get_member(context.access, member_id)
+    text = f"Remove {member.name}? Their sessions end immediately. API keys that they created stay valid."
+    return Form(
+        text if member.status == "active" else f"Cancel the invitation of {member.name}?",
+        lambda body: rest.remove_member(context.access, member_id, body.reason),
+        f"Removed {member.name}.",
+    )
+
+
+@action("/members/groups/new", Scope.WORKSPACE_ADMIN, "Create group")
+async def create_group(context: Context) -> Form:
+    access = context.access
+
+    async def submit(body: NewPermissionGroup) -> Done:
+        await members.MEMBER_QUOTA.lock(
+            access.conn, access.workspace_id
+        )  # Always taken before the group lock.
+        await members.GROUP_QUOTA.reserve_name(access.conn, access.workspace_id, body.name)
+        await rest.save_permission_group(access, body)
+        return Done("Group created.")
+
+    fields = [Field("name"), _scopes_field(context, []), REASON]
+    return Form("You can grant the scopes that you have.", submit, model=NewPermissionGroup, fields=fields)
+
+
+@action("/members/groups/{permission_group_id:uuid}/edit", Scope.WORKSPACE_ADMIN, "Edit")
+async def edit_group(context: Context, permission_group_id: UUID) -> Form:
+    group = await members.get_group(context.access.conn, context.access.workspace_id, permission_group_id)
+    return Form(
+        f"Changes apply immediately to all members of “{group.name}”.",
+        partial(rest.save_permission_group, context.access),
+        "Group saved.",
+        model=NewPermissionGroup,
+        fields=[
+            Field("name", kind="hidden", default=group.name),
+            _scopes_field(context, group.scopes),
+            REASON,
+        ],
+    )
+
+
+@action("/members/groups/{permission_group_id:uuid}/delete", Scope.WORKSPACE_ADMIN, "Delete", "danger")
+async def delete_group(context: Context, permission_group_id: UUID) -> Form:
+    group = await members.get_group(context.access.conn, context.access.workspace_id, permission_group_id)
+    return Form(
+        f"Delete the permission group “{group.name}”?",
+        lambda body: rest.delete_permission_group(context.access, group.id, body.reason),
+        "Group deleted.",
+    )
+
+
+def _can_manage(context: Context, scopes: list[str]) -> bool:
+    return set(scopes).issubset(context.access.principal.grantable_scopes)
+
+
+async def _group_field(context: Context, default: str | None) -> Field:
+    groups = await members.list_groups(context.access.conn, context.access.workspace_id)
+    choices = {group.name: group.name for group in groups if _can_manage(context, group.scopes)}
+    return Field("group", "Permission group", "", choices=choices, default=default)
+
+
+def _scopes_field(context: Context, default: list[str]) -> Field:
+    scopes = context.access.principal.grantable_scopes
+    choices = {scope: "All workspace scopes" if scope == ALL_SCOPES else scope for scope in scopes}
+    return Field("scopes", choices=choices, default=default)
+
+
+def _show_link(title: str, link: MemberLink) -> View:
+    notice = Notice(f"Copy this link now and send it to {link.name}. Runlane sends no email.", "warn")
+    return View(title, [notice, Text("Link", link.url), Notice(Link("Back to members", "/members"))])

@@ -1,0 +1,1 @@
+"""Members, invitations and permission groups."""

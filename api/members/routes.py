@@ -1,0 +1,133 @@
+"""Routes for members, invitations and permission groups."""
+
+from dataclasses import asdict
+from datetime import timedelta
+from typing import Annotated
+from uuid import UUID
+
+from fastapi import APIRouter, Path
+
+from api.dependencies import Access, AppResources, WorkspaceAdmin
+from api.members.schemas import (
+    Member,
+    MemberGroup,
+    MemberLink,
+    NewInvitation,
+    NewPermissionGroup,
+    PermissionGroup,
+)
+from api.problems import problems
+from api.resources import Resources
+from api.schemas import Items, ReasonQuery, ReasonRequest, get_reason
+from runlane.bus.audit import AuditAction, AuditEntry, record_audit
+from runlane.core import names
+from runlane.core.errors import Conflict, NotFound
+from runlane.workspaces import members, sessions
+
+router = APIRouter(tags=["members"])
+
+MemberId = Annotated[UUID, Path(description="The ID of a member or invitation.")]
+GroupId = Annotated[UUID, Path(description="The permission group's ID.")]
+
+
+@router.get("/members")
+async def list_members(access: WorkspaceAdmin) -> Items[Member]:
+    """List members and invitations."""
+    return Items[Member].model_validate(
+        {"items": await members.list_members(access.conn, access.workspace_id)}
+    )
+
+
+@router.post("/members", status_code=201, responses=problems(NotFound, Conflict))
+async def invite_member(access: WorkspaceAdmin, resources: AppResources, body: NewInvitation) -> MemberLink:
+    """Create or renew an invitation, valid for seven days. Send the returned link to the invitee."""
+    audit = access.audit_context(body.reason)
+    member = await members.invite_member(
+        access.conn, access.workspace_id, body.email, body.group, access.principal, audit
+    )
+    return await _with_link(access, resources, member, members.INVITATION_LIFETIME)
+
+
+@router.get("/members/{member_id}", responses=problems(NotFound))
+async def get_member(access: WorkspaceAdmin, member_id: MemberId) -> Member:
+    """Get a member or invitation."""
+    return Member.model_validate(await members.get_member(access.conn, access.workspace_id, member_id))
+
+
+@router.put("/members/{member_id}/group", responses=problems(NotFound, Conflict))
+async def set_member_group(access: WorkspaceAdmin, member_id: MemberId, body: MemberGroup) -> Member:
+    """Move a member to another group. The caller needs all scopes of both groups."""
+    audit = access.audit_context(body.reason)
+    row = await members.move_member(
+        access.conn, access.workspace_id, member_id, body.group, access.principal, audit
+    )
+    return Member.model_validate(row)
+
+
+@router.post("/members/{member_id}/sign-in-link", responses=problems(NotFound, Conflict))
+async def create_sign_in_link(
+    access: WorkspaceAdmin, resources: AppResources, member_id: MemberId, body: ReasonRequest | None = None
+) -> MemberLink:
+    """Create a sign-in link, valid for one hour. The caller needs all of the member's scopes."""
+    member = await members.get_member(access.conn, access.workspace_id, member_id)
+    access.principal.require_grantable(member.scopes)
+    if member.status == "expired":
+        raise Conflict(
+            f"The invitation of '{member.subject}' has expired. Invite them again.", code="member.expired"
+        )
+    link = await _with_link(access, resources, member, sessions.LINK_LIFETIME)
+    entry = AuditEntry(
+        AuditAction.MEMBER_SIGN_IN_LINK, access.workspace_id, names.member_subject(member_id), None
+    )
+    await record_audit(access.conn, access.audit_context(get_reason(body)), entry)
+    return link
+
+
+@router.delete("/members/{member_id}", responses=problems(NotFound, Conflict))
+async def remove_member(access: WorkspaceAdmin, member_id: MemberId, reason: ReasonQuery = None) -> Member:
+    """Remove a member and end their sessions, or cancel an invitation."""
+    audit = access.audit_context(reason)
+    row = await members.remove_member(access.conn, access.workspace_id, member_id, access.principal, audit)
+    return Member.model_validate(row)
+
+
+@router.get("/permission-groups")
+async def list_permission_groups(access: WorkspaceAdmin) -> Items[PermissionGroup]:
+    """List the built-in and custom permission groups."""
+    rows = await members.list_groups(access.conn, access.workspace_id)
+    return Items[PermissionGroup].model_validate({"items": rows})
+
+
+@router.put("/permission-groups", responses=problems(Conflict))
+async def save_permission_group(access: WorkspaceAdmin, body: NewPermissionGroup) -> PermissionGroup:
+    """Create a group or replace its scopes. The caller needs all of the old and new scopes."""
+    audit = access.audit_context(body.reason)
+    row = await members.save_group(
+        access.conn, access.workspace_id, body.name, body.scopes, access.principal, audit
+    )
+    return PermissionGroup.model_validate(row)
+
+
+@router.delete("/permission-groups/{permission_group_id}", responses=problems(NotFound, Conflict))
+async def delete_permission_group(
+    access: WorkspaceAdmin, permission_group_id: GroupId, reason: ReasonQuery = None
+) -> PermissionGroup:
+    """Delete a group that has no members or invitations."""
+    audit = access.audit_context(reason)
+    row = await members.delete_group(
+        access.conn, access.workspace_id, permission_group_id, access.principal, audit
+    )
+    return PermissionGroup.model_validate(row)
+
+
+async def _with_link(
+    access: Access, resources: Resources, member: members.MemberDetails, lifetime: timedelta
+) -> MemberLink:
+    base_url, max_scopes = resources.settings.browser_url, access.principal.grantable_scopes
+    if resources.settings.oidc_issuer:  # A one-time link would bypass the provider.
+        url = f"{base_url}{names.CONSOLE_PATH}/sign-in"
+    else:
+        url = await sessions.create_link(
+            access.conn, member, base_url, resources.pepper, lifetime, max_scopes
+        )
+    return MemberLink.model_validate(asdict(member) | {"url": url})

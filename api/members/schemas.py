@@ -1,0 +1,58 @@
+"""Request and response models for members and permission groups."""
+
+from datetime import datetime
+from typing import Annotated, Literal
+from uuid import UUID
+
+from pydantic import Field, StringConstraints
+
+from api.schemas import Name, Printable, ReasonRequest, ResponseModel
+
+ShortName = Annotated[Printable, StringConstraints(min_length=1, max_length=100, pattern=r"^\S(.*\S)?$")]
+
+
+class Member(ResponseModel):
+    """A member of the workspace, or an invitation that has not been accepted."""
+
+    id: UUID
+    name: str = Field(validation_alias="subject", description="A lowercase email address or user name.")
+    group: str | None
+    scopes: list[str]
+    status: Literal["active", "invited", "expired"]
+    invitation_expires_at: datetime | None
+    signed_in_at: datetime | None
+    created_at: datetime
+
+
+class MemberLink(Member):
+    """A member and the link with which they sign in."""
+
+    url: str = Field(description="A one-time link that is shown only here, or the single sign-on page.")
+
+
+class MemberGroup(ReasonRequest):
+    """The permission group to put a member in."""
+
+    group: ShortName = Field(description="The name of a permission group.")
+
+
+class NewInvitation(MemberGroup):
+    """A person to invite."""
+
+    email: Name
+
+
+class NewPermissionGroup(ReasonRequest):
+    """A permission group to create or replace."""
+
+    name: ShortName
+    scopes: list[ShortName] = Field(min_length=1, max_length=100)
+
+
+class PermissionGroup(ResponseModel):
+    """A named set of scopes. Built-in groups cannot be changed."""
+
+    id: UUID
+    name: str
+    scopes: list[str]
+    is_built_in: bool

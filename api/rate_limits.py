@@ -1,0 +1,62 @@
+"""Request rate limits. Each API process counts in memory, so a check needs no backing server."""
+
+import math
+import time
+from collections import OrderedDict
+from collections.abc import Callable, Hashable
+from ipaddress import IPv6Address, IPv6Network
+from typing import Final
+
+from starlette.types import Scope
+
+from runlane.core.errors import RateLimited
+from runlane.settings import Settings
+
+MAX_BUCKETS: Final = 50_000
+"""Beyond this many callers, a limiter forgets the one that has been idle longest."""
+
+
+class RateLimiter:
+    """A token bucket per caller, which holds one minute's requests. A rate of 0 disables the limit."""
+
+    def __init__(self, per_minute: int, label: str, clock: Callable[[], float] = time.monotonic) -> None:
+        self._per_minute = per_minute
+        self._label = label
+        self._clock = clock
+        self._buckets: OrderedDict[Hashable, tuple[float, float]] = OrderedDict()
+
+    def consume(self, caller: Hashable) -> None:
+        """Count one request, or raise `RateLimited`. Rejected requests do not extend the wait."""
+        if not (limit := self._per_minute):
+            return
+        now = self._clock()
+        tokens, updated_at = self._buckets.pop(caller, (limit, now))
+        tokens = min(limit, tokens + (now - updated_at) * limit / 60)
+        self._buckets[caller] = (tokens - 1 if tokens >= 1 else tokens, now)
+        if len(self._buckets) > MAX_BUCKETS:
+            self._buckets.popitem(last=False)
+        if tokens < 1:
+            wait_s = math.ceil((1 - tokens) * 60 / limit)
+            raise RateLimited(
+                f"Too many {self._label} (limit: {limit} per minute). Try again in {wait_s} s.", wait_s
+            )
+
+
+class RateLimits:
+    """The limiters of one API process."""
+
+    def __init__(self, settings: Settings) -> None:
+        self.requests = RateLimiter(settings.api_requests_per_minute, "requests")
+        self.workers = RateLimiter(settings.api_worker_requests_per_minute, "worker requests")
+        self.sign_ins = RateLimiter(settings.api_sign_ins_per_minute, "sign-in attempts")
+        self.failures = RateLimiter(settings.api_auth_failures_per_minute, "failed authentication attempts")
+
+
+def get_client_address(scope: Scope) -> str:
+    """Return the client's address or, because one IPv6 host can use a whole /64, that network."""
+    host: str = (scope.get("client") or [""])[0]
+    try:
+        address = IPv6Address(host)
+    except ValueError:
+        return host
+    return str(address.ipv4_mapped or IPv6Network((int(address), 64), strict=False))
