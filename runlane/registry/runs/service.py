@@ -150,7 +150,9 @@ async def adopt_run(conn: Connection, run_id: UUID, owner: RunOwner) -> RunState
     if await conn.fetchval(_ADOPT, run_id, owner.workflow_run_id, owner.started_at) is None:
         await _get_run(conn, run_id)
         raise Conflict(f"A later workflow execution has adopted run '{run_id}'.", code="run.superseded")
-    if await mark_running(conn, run_id):
+    if await mark_running(conn, run_id):  # Imports and re-merges scan nothing and are already running.
+        run = await _get_run(conn, run_id)
+        await run_events.queue_scan_events(conn, run.workspace_id, run_id, is_start=True)
         return await _read_state(conn, run_id, orphans=[], slow=[])
     await conn.execute(_CLEAR_NUDGE, names.run_workflow_id(run_id), run_id)
     is_live = _is_live_job(run_id)
@@ -173,7 +175,6 @@ async def mark_running(conn: Connection, run_id: UUID) -> bool:
     if run := await query.fetch_optional(conn, statement.returning(*_RUN_COLUMNS), _RunRow):
         await outbox.insert(conn, [_run_event(EVENT_CATALOG.workflow.run.started, run)])
         await run_events.emit_project_run_event(conn, run_id, RunVerb.START)
-        await run_events.queue_scan_events(conn, run.workspace_id, run_id, is_start=True)
     return run is not None
 
 

@@ -9,9 +9,10 @@ from lanes.tasks import backlogs
 from runlane.db.connection import Pool
 from runlane.registry.lifecycle.states import RunVerb
 from runlane.registry.runs import events as run_events
-from runlane.registry.runs.service import close_run, mark_running
+from runlane.registry.runs.service import adopt_run, close_run
 from runlane.workspaces.service import WorkspacePolicy, allow_networks, update_policy
 from tests.support.factories import insert_run_target
+from tests.support.registry.dispatched_run import OWNER
 from tests.support.registry.merge_harness import MergeHarness
 
 pytestmark = [pytest.mark.integration, pytest.mark.breaks_invariants]  # rows are written without their events
@@ -159,7 +160,7 @@ async def test_all_start_events_precede_the_end_events(pool: Pool, monkeypatch: 
     await add_scanned_targets(harness, {f"t{number}.test": [("completed", None)] for number in range(3)})
     await pool.execute("UPDATE job_histories SET status = 'accepted', started_at = NULL")
     async with pool.acquire() as conn, conn.transaction():
-        assert await mark_running(conn, harness.run_id)
+        await adopt_run(conn, harness.run_id, OWNER)
     await close(harness)
 
     while await backlogs.emit_scan_events(pool):
