@@ -104,6 +104,7 @@ def provider() -> Iterator[Provider]:
     packages = ["--from=oidc-provider-mock==0.3.4", "--with=authlib==1.6.5"]
     argv = [str(uv), "tool", "run", *packages, "python", "-c", SERVE]
     send = httpx2.AsyncHTTPTransport.handle_async_request
+    provider = Provider()
 
     async def intercept(transport: httpx2.AsyncHTTPTransport, request: httpx2.Request) -> httpx2.Response:
         response = await send(transport, request)
@@ -115,7 +116,7 @@ def provider() -> Iterator[Provider]:
         pytest.MonkeyPatch.context() as patch,
     ):
         assert process.stdout
-        provider = Provider(f"http://127.0.0.1:{int(process.stdout.readline())}")
+        provider.url = f"http://127.0.0.1:{int(process.stdout.readline())}"
         with httpx2.Client(base_url=provider.url, trust_env=False, timeout=60) as http:
             registration = {"redirect_uris": [f"{ORIGIN}/console/sign-in/callback"]}
             provider.client = http.post("/oauth2/clients", json=registration).json()
