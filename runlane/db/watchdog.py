@@ -161,12 +161,12 @@ class WatchedConnection(_Connection):
     async def _watch(self, statement: Coroutine[None, None, ResultT]) -> ResultT:
         if (watchdog := self.watchdog) is None:
             return await statement
+        pending: asyncio.TimerHandle | asyncio.Task[None]
 
         def start_checks() -> None:
             nonlocal pending
             pending = asyncio.create_task(watchdog.watch(self))
 
-        pending: asyncio.TimerHandle | asyncio.Task[None]
         pending = asyncio.get_running_loop().call_later(CHECK_AFTER_S, start_checks)
         try:
             return await statement

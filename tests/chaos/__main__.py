@@ -11,6 +11,7 @@ from functools import partial
 from pathlib import Path
 from typing import Final
 
+from runlane.logs import configure
 from tests.chaos import bus_report, ledger, recovery_run, work_run
 from tests.chaos.bus_run import BusOutcome, BusPlan, open_bus_run
 from tests.chaos.containers import open_engine
@@ -110,6 +111,7 @@ def _run_work(plan: work_run.WorkPlan) -> int:
 
 
 def _run_recovery(failures: Sequence[str]) -> bool:
+    configure("console", "error")
     with tempfile.TemporaryDirectory(prefix="runlane-recovery-", ignore_cleanup_errors=True) as folder:
         return asyncio.run(recovery_run.run_recovery(Path(folder), failures, partial(print, flush=True)))
 

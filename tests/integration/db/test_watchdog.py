@@ -46,7 +46,7 @@ async def test_rejected_write_replaces_every_connection(linked: Pool) -> None:
         with pytest.raises(asyncpg.ReadOnlySQLTransactionError):
             await first.execute(WRITE)
 
-    assert await asyncio.gather(linked.execute(WRITE), linked.execute(WRITE)) == ["UPDATE 1"] * 2
+    assert list(await asyncio.gather(linked.execute(WRITE), linked.execute(WRITE))) == ["UPDATE 1"] * 2
 
 
 async def test_pool_that_only_reads_leaves_a_read_only_server(linked: Pool) -> None:

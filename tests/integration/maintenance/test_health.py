@@ -2,6 +2,8 @@
 
 import asyncio
 import math
+import subprocess
+import sys
 from collections.abc import Awaitable, Callable
 
 import asyncpg
@@ -10,6 +12,7 @@ from temporalio.client import Client
 from temporalio.worker import Worker
 
 from activities.ping import ping
+from runlane.cli.errors import ExitCode
 from runlane.core import names
 from runlane.core.tasks import StoppedDuringStartup
 from runlane.db.connection import Connection, Pool
@@ -23,6 +26,18 @@ from tests.support.api_harness import ApiHarness, open_api
 from tests.support.waiting import until
 
 pytestmark = pytest.mark.integration
+
+HANGING_PROCESS = """
+import asyncio, signal
+from runlane.cli.commands import processes
+
+async def hang(settings, stop):
+    signal.raise_signal(signal.SIGTERM)
+    await asyncio.Event().wait()
+
+processes.SHUTDOWN_TIMEOUT_S = 0.1
+processes._run(hang)
+"""
 
 
 @pytest.mark.parametrize("role", ["api", "system"])
@@ -99,3 +114,13 @@ async def test_worker_stops_while_waiting_for_a_server(
         pass
 
     assert stop.is_set()
+
+
+@pytest.mark.slow
+def test_shutdown_has_a_deadline() -> None:
+    argv, env = [sys.executable, "-c", HANGING_PROCESS], {"RUNLANE_WORK_DRAIN_TIMEOUT_S": "0"}
+
+    result = subprocess.run(argv, env=env, capture_output=True, text=True, check=False, timeout=60)
+
+    assert result.returncode == ExitCode.UNEXPECTED
+    assert "shutdown_timed_out" in result.stderr

@@ -4,19 +4,24 @@ import asyncio
 from collections.abc import AsyncIterator
 from contextlib import asynccontextmanager
 from dataclasses import replace
+from datetime import timedelta
+from urllib.parse import urlsplit
 
 import asyncpg
 import pytest
 from structlog.testing import capture_logs
 
+from runlane.db import connection, watchdog
 from runlane.db.connection import Pool, open_pool
 from runlane.work.kinds import AttemptLimits
 from runlane.work.model import AttemptFailure, AttemptSuccess
+from runlane.work.runner import lease_renewal
 from runlane.work.runner.completer import BatchCompleter
 from runlane.work.runner.in_flight import InFlightItem
 from runlane.work.runner.lease_renewal import LeaseRenewer
 from runlane_sdk.kinds import DEFAULT_LEASE
 from tests.support.databases import Database
+from tests.support.link import Link
 from tests.support.waiting import until
 from tests.support.work.work_queue_harness import QueueHarness, item
 from tests.support.work.work_runner_harness import RunnerHarness
@@ -219,3 +224,22 @@ async def test_locked_row_does_not_block_other_results(work_runner: RunnerHarnes
         await work_runner.wait_for_status(last, "done")
 
     assert await work_runner.queue.outcomes(locked) == ["done"]
+
+
+async def test_renewal_gives_up_on_an_unreachable_server(
+    work_runner: RunnerHarness, database: Database, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    monkeypatch.setattr(connection, "COMMAND_TIMEOUT_S", 3600)
+    monkeypatch.setattr(watchdog, "CLEANUP_TIMEOUT_S", 0.1)
+    monkeypatch.setattr(lease_renewal, "MIN_TIMEOUT_S", 0.1)
+    items, port = await finished_items(work_runner.queue), urlsplit(database.system).port or 0
+    async with (
+        Link.to("127.0.0.1", port) as link,
+        await open_pool(database.system.replace(f":{port}/", f":{link.port}/"), size=1) as pool,
+    ):
+        renewer = LeaseRenewer(pool, items, lambda _item: None, timedelta(seconds=1))
+        link.cut()
+
+        await until(lambda: renewer.extend(items[0], DEFAULT_LEASE))
+
+        assert pool.get_size() == 0
