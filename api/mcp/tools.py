@@ -205,7 +205,8 @@ async def search_knowledge(access: Access, arguments: SearchQuery) -> SearchResu
     text = None
     if len(matches) == 1:
         subject = await knowledge.get_subject(access.conn, access.workspace_id, matches[0].subject)
-        if subject.article and len(text := subject.article.markdown) > MAX_ARTICLE_LENGTH:
+        text = subject.article.markdown if subject.article else None
+        if text and len(text) > MAX_ARTICLE_LENGTH:
             text = f"{text[:MAX_ARTICLE_LENGTH]}…"
     return SearchResult(subjects=found.subjects, passages=found.passages, article=text)
 

@@ -66,6 +66,7 @@ _SERVER_ONLY_VARIABLES: Final = (
     "RUNLANE_S3_ACCESS_KEY",
     "RUNLANE_S3_SECRET_KEY",
     "RUNLANE_KEY_PEPPER",
+    "RUNLANE_LLM_API_KEY",
     "RUNLANE_SECRET_KEYS",
 )
 """Server settings that the local scan worker must not inherit, since a remote one would not have them."""

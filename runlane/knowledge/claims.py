@@ -180,6 +180,11 @@ async def ensure_slots(session: Session, keys: Iterable[SlotKey]) -> dict[SlotKe
     return {(row["subject"], row["predicate"], row["product"]): row["id"] for row in rows}
 
 
+async def has_claims(session: Session, lineage: str | None) -> bool:
+    in_effect = (claims.c.lineage == lineage, claims.c.superseded_at.is_(None))
+    return await query.exists(session.conn, claims, session.owns(claims), *in_effect)
+
+
 async def find_slots(session: Session, source_id: UUID) -> list[UUID]:
     """Return the slots about which a source has made claims."""
     statement = select(claims.c.slot_id).where(session.owns(claims), claims.c.source_id == source_id)

@@ -202,7 +202,7 @@ async def _load_advisories(session: Session, *conditions: Condition) -> dict[str
         *conditions,
     )
     matchable = select(slots.c.subject).where(*is_matchable).correlate(None)
-    facts = select(slots.c["subject", "predicate", "product", "accepted", "pin"], titles.c.title).where(
+    facts = select(*slots.c["subject", "predicate", "product", "accepted", "pin"], titles.c.title).where(
         session.owns(slots),
         session.owns(titles),
         titles.c.subject == slots.c.subject,
@@ -215,7 +215,9 @@ async def _load_advisories(session: Session, *conditions: Condition) -> dict[str
         if predicate == AFFECTED and pin:
             advisory.ranges[product] = [("analyst", "", pin, "pin")]
     ranges = (
-        select(slots.c["subject", "product"], claims.c.publisher, sources.c.uri, claims.c["value", "method"])
+        select(
+            *slots.c["subject", "product"], claims.c.publisher, sources.c.uri, *claims.c["value", "method"]
+        )
         .select_from(slots.join(claims).join(sources))
         .where(*is_matchable, session.claim_counts, slots.c.pin.is_(None), ~claims.c.is_dissent)
     )

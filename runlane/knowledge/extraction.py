@@ -31,7 +31,7 @@ from runlane.knowledge.model import (
     one_line,
 )
 from runlane.knowledge.pack import Pack, QuestionTemplate, compile_pattern, normalize_product
-from runlane.knowledge.versions import VersionRange
+from runlane.knowledge.versions import VersionRange, natural_key
 
 MAX_CLOCK_SKEW: Final = timedelta(days=1)
 
@@ -232,11 +232,7 @@ def _validate_candidate(found: Candidate, node: Node, entries: dict[str, object]
 
 
 def merge_ranges(candidates: Sequence[Candidate], pack: Pack) -> list[Candidate]:
-    """Give all of a publisher's ranges for one subject and product their combined value, keeping the order.
-
-    Prose often states one range and lists backports separately ("Vulnerable: 1.5-1.27.0. Not vulnerable:
-    1.26.2+"), so the rest of each fixed branch is removed from it.
-    """
+    """Give a publisher's ranges for one subject and product their combined value, keeping the order."""
     groups: dict[tuple[str, ...], list[str]] = defaultdict(list)
     keys = [(each.predicate, each.product, each.method, each.subject, each.publisher) for each in candidates]
     for key, candidate in zip(keys, candidates, strict=True):
@@ -248,11 +244,22 @@ def merge_ranges(candidates: Sequence[Candidate], pack: Pack) -> list[Candidate]
         scheme = pack.scheme(product)
         whole = VersionRange.union(scheme, (VersionRange.parse(value, scheme) for value in set(values)))
         if predicate == AFFECTED and method == ExtractionMethod.PATTERN:
-            for fix in groups.get((FIXED_IN, product, method, *rest), ()):
-                if branch := re.fullmatch(r"(\d+(?:\.\d+)+)\.\d+", fix):
-                    remainder = whole - VersionRange.parse(f">={fix} <={branch[1]}.*", scheme)
-                    whole = remainder if remainder.intervals else whole
+            whole = _without_fixes(whole, groups.get((FIXED_IN, product, method, *rest), ()))
         merged[predicate, product, method, *rest] = str(whole)
     return [
         replace(each, value=merged.get(key, each.value)) for key, each in zip(keys, candidates, strict=True)
     ]
+
+
+def _without_fixes(affected: VersionRange, fixes: Sequence[str]) -> VersionRange:
+    """Apply fixes that prose lists separately, as in "Vulnerable: 1.5-1.27.0. Not vulnerable: 1.26.2+".
+
+    Each fix clears the rest of its branch. The highest one also ends an open range such as "since 1.5".
+    """
+    cleared = [
+        f">={fix} <={fix.rpartition('.')[0]}.*" for fix in fixes if re.fullmatch(r"\d+(\.\d+){2,}", fix)
+    ]
+    if fixes and affected.is_open and (highest := max(fixes, key=natural_key)) in affected:
+        cleared.append(f">={highest}")
+    remainder = affected - VersionRange.parse("|".join(cleared), affected.scheme) if cleared else affected
+    return remainder if remainder.intervals else affected

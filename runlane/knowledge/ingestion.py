@@ -163,7 +163,8 @@ async def load_revision(session: Session, payload: payloads.Revision) -> ops.Loa
     statement = statement.where(session.owns(nodes), nodes.c.revision_id == revision_id)
     found = {row["id"]: query.to_row(row, Node) for row in await query.fetch_records(session.conn, statement)}
     kind = require_found(doc.format, "revision", revision_id)
-    return ops.LoadedRevision(doc.id, doc.generation, kind, found, session.environment)
+    replaces_claims = not doc.is_current and await claims.has_claims(session, doc.lineage)
+    return ops.LoadedRevision(doc.id, doc.generation, kind, found, replaces_claims, session.environment)
 
 
 async def save_plan(session: Session, plan: ops.Plan) -> None:

@@ -55,6 +55,7 @@ class LoadedRevision:
     generation: int
     format: DocumentFormat
     nodes: dict[UUID, Node]
+    replaces_claims: bool  # Whether another version of the document has claims in effect.
     environment: Environment
 
 

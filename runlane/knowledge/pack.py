@@ -17,26 +17,42 @@ from runlane.core.errors import Invalid
 from runlane.core.json_values import find_unstorable
 from runlane.core.validation import StrictModel, raise_nested, to_invalid
 from runlane.knowledge.model import MAX_NAME_LENGTH, DocumentFormat, IngestMode, digest, one_line
-from runlane.knowledge.versions import Scheme, VersionRange, parse_version
+from runlane.knowledge.versions import (
+    AND_EARLIER,
+    AND_LATER,
+    BEFORE,
+    FROM,
+    THROUGH,
+    Scheme,
+    VersionRange,
+    parse_version,
+)
 
 MAX_PACK_BYTES: Final = 128 * 1024
 MAX_TEXT_VALUE: Final = 500
 
 VERSION_PATTERN: Final = r"v?\d+(?:\.\d+)+(?:\.x|-?(?:rc|alpha|beta)\.?\d*|[a-z]{1,2}\d*)?(?!\.?\w)"
 _INTERVAL_PATTERN: Final = (
-    r"(?:from |before |prior to |earlier than |through |up to (?:and including )?|[<>]=? ?)?{version}"
-    r"(?:(?: ?[-–] ?| to | through | before | prior to |,? ?<=? ?){version}"
-    r"| (?:and|or) (?:earlier|older|below|prior|later|newer|above))?"
+    "(?:between {version} and {version}"
+    f"|(?:(?:{FROM}|{BEFORE}|{THROUGH}) (?:version )?|[<>]=? ?)?{{version}}"
+    f"(?:(?: ?[-–] ?| (?:to|{THROUGH}|(?:and )?{BEFORE}) (?:version )?|(?:,| and)? ?<=? ?){{version}}"
+    f"| {AND_EARLIER}| {AND_LATER})?)"
+)
+# Filler such as a product's name, but no word that would change the meaning of the version after it.
+_WORDS_PATTERN: Final = (
+    r"(?:(?!(?:after|above|before|below|between|but|except|excluding|from|no|none|not|since|than|to|under"
+    r"|unless|until|with|without)\b)[a-z][\w.]*(?<!\.)[^\S\n]){0,5}?(?:[a-z]\w*\n(?=\d))??"
 )
 LIST_SEPARATOR: Final = r"(?:,? (?:and|or) |[,;] ?|\n+)"
 
 
 @lru_cache(maxsize=500)
 def compile_pattern(pattern: str) -> re.Pattern[str]:
-    """Compile a pack's pattern, expanding `{version}`, `{versions}`, `{range}` and `{ranges}`."""
+    """Compile a pack's pattern, expanding placeholders such as `{version}`."""
     for name, expansion in (
         ("{ranges}", f"{{range}}(?:{LIST_SEPARATOR}{{range}})*"),
         ("{versions}", rf"{{version}}(?:\+?{LIST_SEPARATOR}{{version}})*"),
+        ("{words}", _WORDS_PATTERN),
         ("{range}", _INTERVAL_PATTERN),
         ("{version}", VERSION_PATTERN),
     ):

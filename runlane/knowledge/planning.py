@@ -1,7 +1,14 @@
 """Decisions about how much work a document gets: its ingestion mode and its extraction plan."""
 
 from runlane.knowledge import extraction, readers, renderers
-from runlane.knowledge.model import AFFECTED, ARTICLE_MARKER, MAX_PLANNED_NODES, IngestMode, MalformedDocument
+from runlane.knowledge.model import (
+    AFFECTED,
+    ARTICLE_MARKER,
+    MAX_PLANNED_NODES,
+    DocumentFormat,
+    IngestMode,
+    MalformedDocument,
+)
 from runlane.knowledge.operations import LoadedDocument, LoadedRevision, Plan, Triage
 from runlane.knowledge.pack import load_pack
 
@@ -46,7 +53,7 @@ def plan(revision: LoadedRevision) -> Plan:
     """Select the nodes that have something to extract. The model is used only if the budget covers them all.
 
     Raises:
-        MalformedDocument: Too many nodes were selected.
+        MalformedDocument: Too many nodes were selected, or an unrelated text would replace claims.
     """
     environment, pack = revision.environment, load_pack(revision.environment.pack)
     topic = extraction.find_topic(list(revision.nodes.values()), pack)
@@ -56,13 +63,19 @@ def plan(revision: LoadedRevision) -> Plan:
         bundle = extraction.extract(node, revision.format, pack, topic)
         if bundle.candidates or bundle.warnings or bundle.aliases:
             readable.add(node_id)
-        if node.data is None and AFFECTED in pack.predicates:
+        if node.data is None:
             mentioned |= extraction.find_subjects(node.text, pack)
             with_range |= {each.subject for each in bundle.candidates if each.predicate == AFFECTED}
         for each in extraction.find_questions(node, pack, topic, bundle) if model else ():
             questioned.add(node_id)
             tokens += each.question.estimated_tokens
-    if unmatched := sorted(mentioned - with_range):
+    is_feed_or_prose = revision.format is DocumentFormat.KEV or not revision.format.is_structured
+    if revision.replaces_claims and is_feed_or_prose and not readable and not mentioned:
+        raise MalformedDocument(
+            "The new version names no subject, so it may be truncated or an error page. "
+            "To drop the earlier claims, delete the source."
+        )
+    if AFFECTED in pack.predicates and (unmatched := sorted(mentioned - with_range)):
         warnings.append(f"No affected versions were recognized for {', '.join(unmatched)}.")
     if tokens > environment.tokens_left:
         warnings.append(f"Read without the model: {_shortfall(tokens, environment.tokens_left)}")

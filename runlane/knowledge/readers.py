@@ -34,6 +34,7 @@ from runlane.knowledge.versions import Scheme, VersionRange, parse_version
 T = TypeVar("T")
 
 ENTRIES_PER_NODE: Final = 100
+MAX_ALIASES: Final = 100
 MAX_NODE_TEXT: Final = 100_000
 
 _CVE_ID: Final = re.compile(r"CVE-\d{4}-\d{4,19}", re.ASCII)
@@ -66,7 +67,7 @@ class Json:
 
     @property
     def text(self) -> str:
-        return self._as(str, "a string").strip()
+        return self._as(str, "a string").strip().replace("\0", "\ufffd")  # PostgreSQL rejects NUL.
 
     @property
     def time(self) -> datetime | None:
@@ -155,7 +156,7 @@ def _description(entry: Json, kind: DocumentFormat) -> str:
         return "\n\n".join(each["value"].text for each in descriptions if each["lang"].text.startswith("en"))
     if kind is DocumentFormat.OSV:
         return entry["details"].text
-    keys = ("cveID", "vulnerabilityName", "shortDescription", "subject", "product", "predicate", "value")
+    keys = ("cveID", "subject", "product", "vulnerabilityName", "shortDescription", "predicate", "value")
     return " ".join(entry[key].text for key in keys if entry[key])
 
 
@@ -171,7 +172,7 @@ def split_nodes(root: Json, kind: DocumentFormat) -> list[Node]:
             metadata = read_metadata(group[0], kind)
             ids = " ".join([metadata.record_id or "", *(alias.text for alias in group[0]["aliases"])])
             headings = (metadata.title, one_line(ids))
-        text = "\n\n".join(_description(entry, kind) for entry in group).replace("\0", "")
+        text = "\n\n".join(_description(entry, kind) for entry in group)
         data = orjson.dumps({entry.pointer: entry.value for entry in group}).decode()
         nodes.append(Node(text[:MAX_NODE_TEXT], headings, data=data))
     return nodes
@@ -354,6 +355,8 @@ def _read_cve_versions(entry: Json, scheme: Scheme) -> tuple[VersionRange, Versi
 
 def _read_osv(record: Json, metadata: Metadata, pack: Pack, bundle: Bundle) -> None:
     ids = [metadata.record_id or "", *(alias.text for alias in record["aliases"])]
+    if len(ids) - 1 > MAX_ALIASES:
+        raise record["aliases"].error(f"a list of at most {MAX_ALIASES} IDs")
     subjects = sorted(set(filter(_CVE_ID.fullmatch, ids))) or ids[:1]
     if len(subjects) == 1 and _CVE_ID.fullmatch(subjects[0]):
         bundle.aliases |= {name: subjects[0] for name in ids if not _CVE_ID.fullmatch(name.upper())}

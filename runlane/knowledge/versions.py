@@ -16,14 +16,25 @@ MAX_INTERVALS: Final = 2_000
 _SYNTAX: Final = re.compile(r"v?(\d+(?:\.\d+)*)([A-Za-z0-9.+~_-]*)", re.ASCII)
 _NOT_A_RELEASE: Final = re.compile(r".*\.x|\d+\.[\d.]+-\d+\.\d+.*|(?=.*[a-f])[0-9a-f]{7,}", re.IGNORECASE)
 _PRERELEASE: Final = re.compile(r"^[._-]?(?=alpha|beta|rc|pre|dev|m\d)")
-_CONSTRAINT: Final = re.compile(r"(<=|>=|==|<|>|=)\s*([^\s,<>=]+)[\s,]*")
+_CONSTRAINT: Final = re.compile(r"(<=|>=|==|<|>|=)\s*([^\s,<>=]+)[\s,]*(?:and )?")
+
+# English phrases for bounds, which the patterns of a pack also use.
+FROM: Final = "(?:from|since|starting (?:with|from|in))"
+BEFORE: Final = (
+    "(?:before|below|prior to|(?:earlier|older|lower) than|up to,? but (?:not including|excluding),?)"
+)
+THROUGH: Final = "(?:through|up to(?: and including)?)"
+AND_EARLIER: Final = "(?:and|or) (?:earlier|older|below|lower|prior)"
+AND_LATER: Final = "(?:and|or) (?:later|newer|above|higher)"
+
 _PHRASES: Final = (
-    (r"(?:from )?(\S+?)(?: ?[-–] ?(?=v?\d+\.)| to | through )(\S+)", r">=\1 <=\2"),
-    (r"(?:from )?(\S+) (?:before|prior to) (\S+)", r">=\1 <\2"),
-    (r"(?:before|prior to|earlier than) (\S+)", r"<\1"),
-    (r"(?:through|up to(?: and including)?) (\S+)", r"<=\1"),
-    (r"(\S+) (?:and|or) (?:earlier|older|below|prior)", r"<=\1"),
-    (r"(\S+) (?:and|or) (?:later|newer|above)", r">=\1"),
+    (rf"{BEFORE} (\S+)", r"<\1"),
+    (rf"{THROUGH} (\S+)", r"<=\1"),
+    (rf"(?:{FROM} )?(\S+?)(?: ?[-–] ?(?=v?\d+\.)| to | {THROUGH} )(\S+)", r">=\1 <=\2"),
+    (rf"(?:{FROM} )?(\S+) (?:and )?{BEFORE} (\S+)", r">=\1 <\2"),
+    (r"between (\S+) and (\S+)", r">=\1 <=\2"),
+    (rf"(\S+) {AND_EARLIER}", r"<=\1"),
+    (rf"(\S+) {AND_LATER}|{FROM} (\S+)", r">=\1\2"),
     (r"([^\s<>=]+)", r"=\1"),
 )
 
@@ -90,7 +101,7 @@ def _bound(text: str, scheme: Scheme, *, is_after: bool) -> _Bound:
 
 
 def _parse_interval(text: str, scheme: Scheme) -> tuple[_Bound, _Bound]:
-    constraints = " ".join(text.split())
+    constraints = " ".join(word for word in text.split() if word.lower() != "version")
     if not 0 < len(constraints) <= 200:
         raise ValueError(f"{text[:80]!r} is not a version range")
     for phrase, template in _PHRASES:
@@ -133,6 +144,11 @@ class VersionRange:
             else:
                 merged.append((low, high))
         return cls(scheme, tuple(merged))
+
+    @property
+    def is_open(self) -> bool:
+        """Whether the range has no upper bound."""
+        return any(high == _MAX for _, high in self.intervals)
 
     def __sub__(self, other: "VersionRange") -> "VersionRange":
         rest = self.intervals

@@ -47,8 +47,8 @@ def _render_payload(kind: WorkKind[Payload]) -> str:
 def _describe_type(schema: dict[str, object]) -> str:
     if choices := schema.get("enum"):
         return " or ".join(f"`{choice}`" for choice in cast("list[str]", choices))
-    if "anyOf" in schema:
-        return f"optional, {_describe_type(schema['anyOf'][0])}"
+    if isinstance(options := schema.get("anyOf"), list):
+        return f"{_describe_type(options[0])} (optional)"
     if schema["type"] == "array":
         return f"{schema['minItems']} to {schema['maxItems']} ids"
     return f"text of at most {schema['maxLength']} characters" if "maxLength" in schema else "an id"

@@ -67,33 +67,36 @@ async def model(tmp_path_factory: pytest.TempPathFactory) -> AsyncIterator[Model
             server.kill()
 
 
-async def assert_accuracy(model: ModelConfig, descriptions: Sequence[tuple[str, str | None]]) -> None:
+async def assert_accuracy(
+    model: ModelConfig, descriptions: Sequence[tuple[str, str | None]], capsys: pytest.CaptureFixture[str]
+) -> None:
     results = []
     for text, fixed in descriptions:
-        found = extraction.find_questions(
-            Node(text, ("",)), load_pack(), DocumentTopic(CVE, "nginx"), Bundle()
-        )
+        found = extraction.find_questions(Node(text, ("nginx",)), load_pack(), DocumentTopic(CVE), Bundle())
         for version, question in {each.candidates["fixed"].value: each.question for each in found}.items():
             answer = await llm.complete(model, question)
             assert answer.choice in question.choices
             assert 0 < answer.prompt_tokens + answer.completion_tokens <= question.estimated_tokens
             results.append(answer.choice == ("fixed" if version == fixed else "vulnerable"))
-    print(f"{sum(results)} of {len(results)} answers are right.")  # noqa: T201
+    with capsys.disabled():
+        print(f"\n{sum(results)} of {len(results)} answers are right.")  # noqa: T201
     assert len(results) == 14
     assert sum(results) >= 10
 
 
-async def test_accuracy_on_invented_descriptions(model: ModelConfig) -> None:
-    await assert_accuracy(model, DESCRIPTIONS)
+async def test_accuracy_on_invented_descriptions(
+    model: ModelConfig, capsys: pytest.CaptureFixture[str]
+) -> None:
+    await assert_accuracy(model, DESCRIPTIONS, capsys)
 
 
-async def test_accuracy_on_real_descriptions(model: ModelConfig) -> None:
+async def test_accuracy_on_real_descriptions(model: ModelConfig, capsys: pytest.CaptureFixture[str]) -> None:
     descriptions = []
     for name, label in corpus_expectations()["description_labels"].items():
         record = json.loads((CORPUS / f"cve/{name}.json").read_text())
         descriptions.append((record["containers"]["cna"]["descriptions"][0]["value"], label["fixed_in"]))
 
-    await assert_accuracy(model, descriptions)
+    await assert_accuracy(model, descriptions, capsys)
 
 
 async def test_an_untrusted_model_leaves_the_facts_unchanged(

@@ -54,7 +54,7 @@ lookalikes:
   - '\b(?:wordpress|jenkins|drupal|jquery|node\.js|python|php) (?:\w+ ){0,3}?(?:plugin|theme|package|library|ui)\b'
 
 # Each predicate is a section of an article. Types: text, enum, date, version and range.
-# Patterns read prose. They may use {version}, {range} and the lists {versions} and {ranges}.
+# Patterns read prose. They may use {version}, {range}, the lists {versions} and {ranges}, and filler {words}.
 # `half_life_days` (default 90) sets how quickly an unconfirmed fact becomes stale.
 predicates:
   severity:
@@ -80,17 +80,17 @@ predicates:
     per_product: true
     policy: parallel
     patterns:
-      - '(?:^|(?<=\. ))(?:versions )?(?:vulnerable|affected|affects)(?: versions?)?(?::\s*|\n+)(?:[a-z][\w.]* ){0,4}?(?P<value>{ranges})'
-      - '\baffects\s(?:[a-z][\w.]*:?\s){0,5}?(?P<value>{ranges})'
-      - '(?<![\w.])(?P<value>{ranges})\s(?:is|are)\s(?:affected|vulnerable)\b'
+      - '(?:^|(?<=\. ))(?:versions )?(?:vulnerable|affected|affects)(?: versions?)?(?::\s*|\n+){words}(?P<value>{ranges})'
+      - '\baffects\s(?:[\w ]{1,40}:\s)?{words}(?P<value>{ranges})'
+      - '(?<![\w.])(?<!after\s|above\s|until\s)(?<!than\s)(?<!except\s)(?P<value>{ranges})\s(?:(?:is|are)\s(?:affected|vulnerable)|allows?\s(?:\w+\s){0,3}attackers?)\b'
   fixed_in:
     title: Fixed in
     type: version
     per_product: true
     policy: union
     patterns:
-      - '^(?:not vulnerable|fixed|patched)(?: in| versions?)?(?::\s*|\n+)(?:[a-z][\w.]* ){0,4}?(?P<value>{versions})'
-      - '\b(?:(?:fixed|patched)\sin|(?:upgrade|update)\sto)\s(?:[a-z][\w.]*\s){0,4}?(?P<value>{versions})'
+      - '^(?:not vulnerable|fixed|patched)(?: in| versions?)?(?::\s*|\n+){words}(?P<value>{versions})'
+      - '\b(?:(?:fixed|patched)\sin|(?:upgrade|update)\sto)\s{words}(?P<value>{versions})'
   cvss:
     title: CVSS vectors
     type: text

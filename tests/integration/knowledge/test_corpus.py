@@ -1,6 +1,7 @@
 """Real advisories, compared with the results of an independent implementation. Skipped without the corpus."""
 
 import json
+import math
 import random
 import re
 from collections import Counter
@@ -21,7 +22,8 @@ pytestmark = [pytest.mark.integration, pytest.mark.slow]
 async def cpu_seconds(pipeline: Pipeline) -> float:
     """Return the CPU time of this process, its finished children and its database sessions."""
     sessions = await pipeline.pool.fetch("SELECT pid FROM pg_stat_activity WHERE application_name = 'test'")
-    return sum(sum(psutil.Process(pid).cpu_times()[:4]) for (pid,) in [(None,), *sessions])
+    processes = [psutil.Process(), *(psutil.Process(row["pid"]) for row in sessions)]
+    return math.fsum(seconds for process in processes for seconds in process.cpu_times()[:4])
 
 
 async def test_structured_records(

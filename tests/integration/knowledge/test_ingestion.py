@@ -26,17 +26,22 @@ predicates:
 
 
 async def test_bad_documents_fail_alone_and_keep_earlier_claims(pipeline: Pipeline) -> None:
-    await pipeline.add("a.json", osv())
+    await pipeline.add_all({"a.json": osv(), "page": f"{CVE} (Low)".encode(), "kev.json": kev(1)})
     before = await pipeline.truth()
     bad = {
         "a.json": (osv()[:40], "not valid JSON"),
         "type.json": (osv(day=2, affected="all"), "/affected must be a list, but is 'all'"),
         "future.json": (osv(modified="9999-01-01T00:00:00Z"), "9999-01-01 is in the future"),
         "deep.json": (b"[" * 100_000, "not valid JSON"),
+        "page": (b"<html>Back soon!", "may be truncated or an error page"),
+        "kev.json": (kev(0), "may be truncated"),
+        "aliases.json": (osv(day=2, aliases=["A"] * 101), "at most 100 IDs"),
         "empty.md": (b"", "empty"),
         "cut.pdf": (pdf("text")[:200], "cannot be read"),
     }
-    odd = osv("DB-2", aliases=["\0"], summary="NUL \0", details="\0", product="a\0b", severity="\0")
+    odd = osv(
+        "DB-2", aliases=["CVE-2099-2000", "\0"], summary="NUL \0", details="\0", product="a\0b", severity="\0"
+    )
 
     sources = await pipeline.add_all({name: body for name, (body, _) in bad.items()} | {"odd.json": odd})
 

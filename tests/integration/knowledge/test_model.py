@@ -15,7 +15,7 @@ from tests.support.bus.receivers import Received, Reply, Respond, receiver, repl
 from tests.support.knowledge.advisories import CVE, osv
 from tests.support.knowledge.pipeline import Pipeline
 
-pytestmark = pytest.mark.integration
+pytestmark = [pytest.mark.integration, pytest.mark.slow]
 
 PROSE = f"# {CVE}\nThe problem is gone as of nginx 1.25.1.".encode()
 CONFLICT = {"a.json": osv("A-1", "low", day=1), "b.json": osv("B-1", "high", day=2)}

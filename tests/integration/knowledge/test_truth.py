@@ -11,7 +11,7 @@ from runlane.knowledge.model import SourceRank
 from tests.support.knowledge.advisories import CVE, osv
 from tests.support.knowledge.pipeline import Pipeline
 
-pytestmark = pytest.mark.integration
+pytestmark = [pytest.mark.integration, pytest.mark.slow]
 
 
 async def test_a_claim_that_arrives_before_the_commit_voids_it(pipeline: Pipeline) -> None:

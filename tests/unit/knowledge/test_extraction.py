@@ -73,6 +73,32 @@ def test_doubtful_prose_makes_no_claim(text: str, warning: str) -> None:
     assert warning in warnings
 
 
+@pytest.mark.parametrize(
+    ("sentence", "expected"),
+    [
+        ("Affected: all versions below 1.4.3", ">=0 <1.4.3"),
+        ("Affected: up to 1.4.2", ">=0 <=1.4.2"),
+        ("Affected: >= 1.2.0 and < 1.4.3", ">=1.2.0 <1.4.3"),
+        ("Affected: 1.2.x before 1.2.9, and 1.4.x before 1.4.3", ">=1.2.0 <1.2.9 | >=1.4.0 <1.4.3"),
+        ("It affects releases between 1.2.0 and 1.4.2.", ">=1.2.0 <=1.4.2"),
+        ("It affects nginx: from 1.2.0 up to, but not including, 1.4.3.", ">=1.2.0 <1.4.3"),
+        ("It affects every release since 1.2.0 and is fixed in 1.4.3.", ">=1.2.0 <1.4.3"),
+        ("Releases prior to version 1.4.3 are vulnerable.", ">=0 <1.4.3"),
+        ("A flaw in nginx 1.4.2 and earlier allows remote attackers to read files.", ">=0 <=1.4.2"),
+        ("It affects all releases except 1.4.3.", None),
+        ("Releases after 1.2.0 are affected.", None),
+        ("It affects Windows. Install 1.4.3.", None),
+        ("Affected: unknown\nFixed in 1.4.3", None),
+    ],
+)
+def test_range_phrases(sentence: str, expected: str | None) -> None:
+    claims, _ = read(f"nginx {CVE}\n\n{sentence}")
+
+    assert [each for each in claims if "affected" in each] == (
+        [f"affected nginx {expected}"] if expected else []
+    )
+
+
 def test_backported_fixes_are_removed_from_a_prose_range() -> None:
     claims, _ = read(f"nginx {CVE}\nNot vulnerable: 1.7.1+, 1.6.2+\nVulnerable: 1.5.0-1.7.0")
 
