@@ -122,7 +122,8 @@ def _reference_errors(operation: dict[str, Any]) -> None:
 def _describe_scopes(path: str, operation: dict[str, Any]) -> None:
     """Repeat the scopes in the description, because Swagger UI shows them only for OAuth."""
     (requirement,) = operation["security"]
-    if path.startswith(PLATFORM_ROOT):  # a handler with two paths declares only its workspace scope
+    # A handler with two paths declares only its workspace scope.
+    if path.startswith(PLATFORM_ROOT) and requirement[SECURITY_SCHEME] != [Scope.PLATFORM_METRICS]:
         requirement[SECURITY_SCHEME] = [Scope.PLATFORM_ADMIN.value]
     scopes = ", ".join(f"`{scope}`" for scope in requirement[SECURITY_SCHEME])
     operation["description"] += f"\n\nRequired scope: {scopes}."

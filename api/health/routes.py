@@ -1,12 +1,12 @@
 """Routes for health checks and metrics."""
 
 import asyncio
-from typing import Final
+from typing import Annotated, Final
 
 from fastapi import APIRouter, Response
 from prometheus_client import CONTENT_TYPE_PLAIN_0_0_4
 
-from api.dependencies import AppResources, PlatformAdmin
+from api.dependencies import AppResources, caller_with
 from api.health.schemas import Health, Readiness
 from runlane.bus import checkpoints
 from runlane.bus.metrics import bus_metrics, render_metrics
@@ -17,6 +17,7 @@ from runlane.db.watchdog import was_disk_full
 from runlane.maintenance.db_health import is_writable
 from runlane.maintenance.progress import get_progress
 from runlane.work.metrics import work_metrics
+from runlane.workspaces.api_keys import Principal, Scope
 
 router = APIRouter(tags=["health"])
 
@@ -68,8 +69,12 @@ metrics_router = APIRouter(tags=["health"])
 
 
 @metrics_router.get("/platform/metrics", response_class=Response)
-async def get_metrics(access: PlatformAdmin) -> Response:
+async def get_metrics(
+    principal: Annotated[Principal, caller_with(Scope.PLATFORM_METRICS)], resources: AppResources
+) -> Response:
     """Return metrics in the Prometheus text format."""
-    bus = await checkpoints.get_bus_status(access.conn)
-    text = render_metrics([*bus_metrics(bus), *await work_metrics(access.conn)])
+    principal.require(Scope.PLATFORM_METRICS)
+    async with resources.system_pool.acquire() as conn:
+        bus = await checkpoints.get_bus_status(conn)
+        text = render_metrics([*bus_metrics(bus), *await work_metrics(conn)])
     return Response(text, media_type=CONTENT_TYPE_PLAIN_0_0_4)

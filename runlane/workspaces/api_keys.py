@@ -36,7 +36,7 @@ MIN_PEPPER_LENGTH: Final = 32
 
 
 class Scope(StrEnum):
-    """A permission within a workspace. `PLATFORM_ADMIN` applies to the whole installation."""
+    """A permission within a workspace. The `PLATFORM_*` scopes apply to the whole installation."""
 
     TARGETS_READ = "targets:read"
     TARGETS_WRITE = "targets:write"
@@ -62,10 +62,11 @@ class Scope(StrEnum):
     WORKSPACE_ADMIN = "workspace:admin"
     WORKER_JOIN = "worker:join"
     PLATFORM_ADMIN = "platform:admin"
+    PLATFORM_METRICS = "platform:metrics"
 
 
 ALL_SCOPES: Final = "*"
-"""A wildcard for every scope except `worker:join` and `platform:admin`."""
+"""A wildcard for every scope except `worker:join` and the platform scopes."""
 
 RECIPIENT_SCOPES: Final = (ALL_SCOPES, Scope.NOTIFICATIONS_READ)
 """Keys with any of these scopes receive notifications."""
@@ -73,7 +74,7 @@ RECIPIENT_SCOPES: Final = (ALL_SCOPES, Scope.NOTIFICATIONS_READ)
 MAX_RECIPIENTS: Final = 5_000
 """The limit on distinct key names that receive a workspace's notifications. Each gets a row per event."""
 
-_EXPLICIT_SCOPES: Final = frozenset({Scope.WORKER_JOIN, Scope.PLATFORM_ADMIN})
+_EXPLICIT_SCOPES: Final = frozenset({Scope.WORKER_JOIN, Scope.PLATFORM_ADMIN, Scope.PLATFORM_METRICS})
 
 
 IS_ACTIVE_KEY: Final = and_(
@@ -143,6 +144,8 @@ class Principal:
         return names.member_subject(self.id) if self.actor_type == "member" else self.name
 
     def has(self, scope: Scope) -> bool:
+        if scope is Scope.PLATFORM_METRICS and Scope.PLATFORM_ADMIN in self.scopes:
+            return True
         return scope in self.scopes or (ALL_SCOPES in self.scopes and scope not in _EXPLICIT_SCOPES)
 
     def require(self, scope: Scope) -> None:

@@ -66,7 +66,7 @@ async def test_documented_scope_is_required(api: ApiHarness, caller: Caller) -> 
     by_scope: dict[str, list[tuple[str, str]]] = {}
     for method, path, operation in operations(api):
         (scope,) = operation["security"][0]["ApiKey"]
-        assert (scope == Scope.PLATFORM_ADMIN) == path.startswith("/v1/platform/"), path
+        assert scope.startswith("platform:") == path.startswith("/v1/platform/"), path
         by_scope.setdefault(scope, []).append((method, path))
 
     for scope, requests in by_scope.items():

@@ -102,11 +102,22 @@ async def test_platform_key_cannot_use_workspace_routes(api: ApiHarness, pool: P
         assert_problem(await http.get("/v1/targets"), 403, "key.scope")
 
 
-async def test_wildcard_excludes_worker_join_and_platform_admin() -> None:
+async def test_metrics_key_can_only_read_metrics(api: ApiHarness, pool: Pool) -> None:
+    pepper = api_keys.check_pepper(api.settings.key_pepper.get_secret_value())
+    async with pool.acquire() as conn, conn.transaction():
+        key = await api_keys.create_key(conn, api_keys.NewKey("scraper", None, ["platform:metrics"]), pepper)
+
+    async with api.client(key.plaintext) as http:
+        assert (await http.get("/v1/platform/metrics")).status_code == 200
+        for path in ("/v1/platform/lanes", "/v1/targets"):
+            assert_problem(await http.get(path), 403, "key.scope")
+
+
+async def test_wildcard_excludes_worker_join_and_platform_scopes() -> None:
     principal = api_keys.Principal(None, None, "", frozenset({"*"}))  # type: ignore[arg-type] # ids do not matter
 
     principal.require(api_keys.Scope.RUNS_WRITE)
-    for scope in (api_keys.Scope.WORKER_JOIN, api_keys.Scope.PLATFORM_ADMIN):
+    for scope in (api_keys.Scope.WORKER_JOIN, api_keys.Scope.PLATFORM_ADMIN, api_keys.Scope.PLATFORM_METRICS):
         with pytest.raises(Forbidden):
             principal.require(scope)
 
