@@ -18,13 +18,15 @@ _PR_SET_CHILD_SUBREAPER: Final = 36
 _MAX_KILL_PASSES: Final = 50
 
 
-def python_argv(module: str, *arguments: str, unbuffered: bool = False) -> tuple[str, ...]:
-    """Build the command line that runs a module in a child of this interpreter.
+def python_argv(
+    module: str, *arguments: str, unbuffered: bool = False, python: str | None = None
+) -> tuple[str, ...]:
+    """Build the command line that runs a module with `python`, by default this interpreter.
 
     `-P` keeps the working directory off `sys.path`, where an application's own `api/` or `json.py` would
     shadow the installed module.
     """
-    return (sys.executable, "-P", *(["-u"] if unbuffered else []), "-m", module, *arguments)
+    return (python or sys.executable, "-P", *(["-u"] if unbuffered else []), "-m", module, *arguments)
 
 
 def kill_process(pid: int, signum: signal.Signals = signal.SIGKILL) -> None:

@@ -43,7 +43,8 @@ _STDIN, _STDOUT, _STDERR = 0, 1, 2
 class Program:
     """An interpreter and the handler modules that it imports. Only an application has a directory."""
 
-    python: str
+    python: str | None
+    """The interpreter, or None for Runlane's own."""
     modules: tuple[str, ...]
     directory: Path | None = None
     kinds: tuple[AnyKind, ...] = ()
@@ -90,12 +91,11 @@ class HandlerProcess(asyncio.SubprocessProtocol):
         }
         env = {name: value for name, value in os.environ.items() if not name.startswith(_SETTINGS_PREFIX)}
         # Children are always killed, which would discard buffered output.
-        _, *arguments = python_argv("runlane_sdk.runner", json.dumps(config), unbuffered=True)
+        argv = python_argv("runlane_sdk.runner", json.dumps(config), unbuffered=True, python=program.python)
         try:
             await asyncio.get_running_loop().subprocess_exec(
                 lambda: child,
-                program.python,
-                *arguments,
+                *argv,
                 stdin=asyncio.subprocess.PIPE,
                 stdout=asyncio.subprocess.PIPE,
                 stderr=asyncio.subprocess.PIPE,

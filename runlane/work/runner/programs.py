@@ -1,6 +1,5 @@
 """The two sources of handlers: Runlane's built-in modules and an application's."""
 
-import sys
 from collections.abc import Sequence
 from dataclasses import replace
 from pathlib import Path
@@ -15,7 +14,7 @@ from runlane_sdk.handlers import find_handlers
 def built_in_program() -> Program:
     """Describe the built-in handlers without starting a process."""
     handlers = find_handlers(registry.BUILT_IN_MODULES).values()
-    return Program(sys.executable, registry.BUILT_IN_MODULES, kinds=tuple(each.kind for each in handlers))
+    return Program(None, registry.BUILT_IN_MODULES, kinds=tuple(each.kind for each in handlers))
 
 
 async def load_application(
@@ -33,7 +32,8 @@ async def load_application(
     try:
         child = await HandlerProcess.start(program, limits)
     except Unavailable as error:
-        detail = f"Cannot load {', '.join(modules)} with {program.python}. {error.detail}"
+        interpreter = program.python or "Runlane's own interpreter"
+        detail = f"Cannot load {', '.join(modules)} with {interpreter}. {error.detail}"
         if "No module named" in detail:
             detail += (
                 "\nCheck --app-dir, and that this interpreter (--python) has the SDK and your dependencies."
@@ -43,9 +43,9 @@ async def load_application(
     return replace(program, kinds=child.ready.kinds)
 
 
-def _find_python(directory: Path, python: str) -> str:
+def _find_python(directory: Path, python: str) -> str | None:
     # Links are not resolved, because that would leave the virtual environment.
     if python:
         return str(Path(python).absolute()) if "/" in python else python
     own = directory.absolute() / ".venv/bin/python"
-    return str(own) if own.exists() else sys.executable
+    return str(own) if own.exists() else None
