@@ -264,7 +264,7 @@ async def test_manifest_validates_step_profile_and_run_options(pool: Pool, works
     assert set(of_run.value.fields) == {"config.a.times"}
     assert saved.tool_id == graph.steps[0].tool_id
     shared = graph.with_config({"*": {"times": 4}}).steps
-    assert [step.config for step in shared] == [{"times": 4}, {"times": 4}]
+    assert [step.config for step in shared] == [{"times": 4}, {}]  # noop has no such option.
     assert graph.as_json()["jobs"]["a"]["run"] == "echo"  # type: ignore[index]  # an object
 
 
