@@ -33,6 +33,8 @@ services:
 
   postgres:
     image: postgres:18.6
+    # Shared with Temporal. See the connection budget in docs/operations/managed-services.md.
+    command: [postgres, -c, max_connections=300]
     environment:
       POSTGRES_USER: postgres
       POSTGRES_PASSWORD_FILE: /run/secrets/postgres_password

@@ -24,10 +24,11 @@ from runlane.notifications.feeds import BusFeed, NotificationFeed
 from runlane.registry.runs.progress import JobCountCache
 from runlane.settings import Settings
 from runlane.storage import Storage
+from runlane.temporal import connect as connect_temporal
 from runlane.workspaces.api_keys import check_pepper
 
-API_POOL_SIZE: Final = 10
-SYSTEM_POOL_SIZE: Final = 10
+LISTENER_POOL_SIZE: Final = 2
+"""One connection for worker control messages and one for live tails."""
 MAX_CONCURRENT_DOWNLOADS: Final = 1
 """Concurrent result downloads per process. Each holds the result of a whole batch in memory."""
 
@@ -73,25 +74,24 @@ async def open_resources(settings: Settings) -> AsyncIterator[Resources]:
     pepper = check_pepper(settings.key_pepper.get_secret_value())
     keyring = Keyring.from_passphrases(settings.secret_key_texts)
     async with AsyncExitStack() as stack:
-        api_pool = await open_pool(
-            settings.database_api_url, size=API_POOL_SIZE, name="runlane-api", min_size=0
-        )
+        size = settings.database_api_pool_size
+        api_pool = await open_pool(settings.database_api_url, size=size, name="runlane-api", min_size=0)
         stack.push_async_callback(api_pool.close)
-        pool = await open_pool(
-            settings.database_system_url, size=SYSTEM_POOL_SIZE, name="runlane-api-system", min_size=0
-        )
+        pool = await open_pool(settings.database_system_url, size=size, name="runlane-api-system", min_size=0)
         stack.push_async_callback(pool.close)
-        schema = MigrationCheck(pool)
-        temporal = await Client.connect(
-            settings.temporal_address, namespace=settings.temporal_namespace, lazy=True
+        listeners = await open_pool(
+            settings.session_database_url, size=LISTENER_POOL_SIZE, name="runlane-api-listener", min_size=0
         )
+        stack.push_async_callback(listeners.close)
+        schema = MigrationCheck(pool)
+        temporal = await connect_temporal(settings.temporal, lazy=True)
         starter = RunStarter(temporal, pool, settings.dispatch_limits)
         stack.push_async_callback(starter.close)
-        control = ControlHub(pool, grace_s=settings.worker_reconnect_grace_s)
+        control = ControlHub(pool, listeners, grace_s=settings.worker_reconnect_grace_s)
         stack.push_async_callback(control.close)
         startup = asyncio.create_task(_start_when_migrated(control, schema))
         stack.callback(startup.cancel)
-        tails = TailHub(pool, settings.max_tails_per_workspace)
+        tails = TailHub(pool, listeners, settings.max_tails_per_workspace)
         stack.push_async_callback(tails.close)
         events, notifications = FeedHub(pool, BusFeed()), FeedHub(pool, NotificationFeed())
         stack.push_async_callback(events.close)

@@ -50,7 +50,7 @@ async def run_lanes(settings: Settings, stop: asyncio.Event) -> None:
     Raises:
         ExceptionGroup: Contains `Refused` if a task cannot run on these servers. `stop` is then set.
     """
-    database_url, redis_url = settings.database_system_url, settings.redis_url
+    database_url, redis_url = settings.session_database_url, settings.redis_url
     config = LaneConfig(database_url, redis_url)
     pool = await open_pool(
         database_url, size=TASK_POOL_SIZE, name="runlane-tasks", min_size=0, planner=STALL_SETTINGS

@@ -8,6 +8,7 @@ from alembic import context
 from sqlalchemy import Connection, text
 from sqlalchemy.ext.asyncio import create_async_engine
 
+from runlane.db.connection import connect_options
 from runlane.db.tables import metadata
 
 LOCK_TIMEOUT = "5s"
@@ -15,8 +16,7 @@ LOCK_TIMEOUT = "5s"
 
 
 def _url() -> str:
-    url = context.config.attributes.get("url") or os.environ["RUNLANE_DATABASE_URL"]
-    return str(url).replace("postgresql://", "postgresql+asyncpg://", 1)
+    return str(context.config.attributes.get("url") or os.environ["RUNLANE_DATABASE_URL"])
 
 
 def _include_name(name: str | None, type_: str, _parents: object) -> bool:
@@ -40,7 +40,9 @@ def _run(connection: Connection) -> None:
 
 
 async def _main() -> None:
-    engine = create_async_engine(_url())
+    uncached = {"statement_cache_size": 0, "prepared_statement_cache_size": 0}  # For poolers.
+    options = connect_options(_url(), "runlane-migrate") | uncached
+    engine = create_async_engine("postgresql+asyncpg://", connect_args=options)
     try:
         async with engine.connect() as connection:
             await connection.run_sync(_run)

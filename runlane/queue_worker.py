@@ -25,7 +25,7 @@ from runlane.work.registry import register_kinds
 from runlane.work.runner.executor import ExecutorConfig, LaneWatcher, WorkerSlots, WorkExecutor
 from runlane.work.runner.process import Program
 from runlane.work.runner.programs import built_in_program, load_application
-from runlane.worker import POOL_SIZE, SHUTDOWN_GRACE, connect_database, connect_temporal
+from runlane.worker import SHUTDOWN_GRACE, connect_database, connect_temporal
 from runlane_sdk.kinds import ClaimLane
 from workflows.starters import request_poll
 
@@ -74,7 +74,7 @@ async def run_queue_worker(settings: Settings, stop: asyncio.Event) -> None:
     pool = await unless_stopped(connect_database(settings, "runlane-work", PLANNER_SETTINGS), stop)
     function_pool = await open_pool(
         settings.database_system_url,
-        size=min(slots.total, POOL_SIZE),
+        size=min(slots.total, settings.database_worker_pool_size),
         name="runlane-work-functions",
         min_size=0,
     )

@@ -13,13 +13,14 @@ from pydantic import BeforeValidator, Field, SecretStr, ValidationInfo, field_va
 from pydantic_settings import BaseSettings, InitSettingsSource, PydanticBaseSettingsSource, SettingsConfigDict
 
 from runlane.core import names
-from runlane.core.config import DispatchLimits, StorageConfig
+from runlane.core.config import DispatchLimits, StorageConfig, TemporalConfig
 from runlane.events.redaction.scrub import Redaction
 from runlane.knowledge.model import ModelConfig
 from runlane.maintenance.model import Retention, SweepConfig
 from runlane.work.kinds import EXTRACTION_SLOTS, ITEM_TIMEOUT, MAX_ATTEMPTS, AttemptLimits, ProcessLimits
 from runlane.work.states import AgingPolicy
 from runlane_sdk.kinds import ATTEMPTS, PRIORITIES, TIMEOUTS
+from runlane_sdk.tls import CA_FILE_VARIABLE
 
 _PREFIX = "RUNLANE_"
 
@@ -38,6 +39,12 @@ ALIASES = {
 Source: work queue specification, "Retry with Exponential Backoff"."""
 
 
+DIRECT_URL_REQUIRED = (
+    "RUNLANE_DATABASE_SYSTEM_URL leads to a connection pooler, through which notifications would be lost. "
+    "Set RUNLANE_DATABASE_DIRECT_URL to a URL of the same role at PostgreSQL itself or in session mode."
+)
+
+
 def _none_if_empty(value: object) -> object:
     return None if value == "" else value
 
@@ -48,10 +55,24 @@ class Settings(BaseSettings):
     model_config = SettingsConfigDict(env_prefix=_PREFIX, frozen=True, extra="ignore", allow_inf_nan=False)
 
     # Backing services
+    ca_file: str = Field(
+        "", description="PEM file of certificate authorities that all clients trust besides the system's."
+    )
     database_url: str = Field("", description="PostgreSQL URL of the owner role. Used only for migrations.")
     database_api_url: str = Field("", description="PostgreSQL URL of the tenant-scoped role runlane_api.")
     database_system_url: str = Field(
         "", description="PostgreSQL URL of the cross-tenant role runlane_system."
+    )
+    database_direct_url: str = Field(
+        "",
+        description="PostgreSQL URL of runlane_system for connections that listen or keep session settings. "
+        "Required if the system URL leads to a pooler such as PgBouncer; otherwise it defaults to that URL.",
+    )
+    database_api_pool_size: int = Field(
+        10, ge=2, le=500, description="Maximum connections in each of the two pools of an API process."
+    )
+    database_worker_pool_size: int = Field(
+        8, ge=3, le=500, description="Maximum connections in each pool of a core, result or queue worker."
     )
     redis_url: str = Field("", description="URL of the Redis or Valkey server that carries the event bus.")
     s3_endpoint: str = Field("", description="S3 URL that the server processes use.")
@@ -59,8 +80,21 @@ class Settings(BaseSettings):
     s3_access_key: SecretStr = Field(SecretStr(""), description="S3 access key.")
     s3_secret_key: SecretStr = Field(SecretStr(""), description="S3 secret key.")
     s3_region: str = Field("us-east-1", description="S3 region.")
-    temporal_address: str = Field("", description="Address of the Temporal frontend, as host:port.")
+    temporal_address: str = Field(
+        "", description="Address of the Temporal frontend: host:port, or https://host:port for TLS."
+    )
     temporal_namespace: str = Field(names.TEMPORAL_NAMESPACE, description="Temporal namespace.")
+    temporal_api_key: SecretStr = Field(SecretStr(""), description="API key or bearer token for Temporal.")
+    temporal_tls: Annotated[bool | None, BeforeValidator(_none_if_empty)] = Field(
+        None,
+        description="Whether to connect to Temporal with TLS. Defaults to true if an API key, a client "
+        "certificate or a server name is set.",
+    )
+    temporal_tls_cert_file: str = Field("", description="PEM client certificate for mutual TLS to Temporal.")
+    temporal_tls_key_file: str = Field("", description="Unencrypted PEM private key of that certificate.")
+    temporal_tls_server_name: str = Field(
+        "", description="Name in Temporal's certificate, if it differs from the host in its address."
+    )
     temporal_ui_url: str = Field("", description="URL of the Temporal Web UI. Only displayed to operators.")
 
     # API and gateway
@@ -336,7 +370,10 @@ class Settings(BaseSettings):
     def load(cls) -> Self:
         """Read the environment and, if `RUNLANE_SECRETS_DIR` is set, the files in that directory."""
         folder = os.environ.get("RUNLANE_SECRETS_DIR")
-        return cls(_secrets_dir=folder)  # type: ignore[call-arg]  # a keyword of BaseSettings, not a field
+        settings = cls(_secrets_dir=folder)  # type: ignore[call-arg]  # a keyword of BaseSettings, not a field
+        if settings.ca_file:
+            os.environ[CA_FILE_VARIABLE] = settings.ca_file  # Clients read it from there.
+        return settings
 
     @classmethod
     def settings_customise_sources(
@@ -350,6 +387,25 @@ class Settings(BaseSettings):
         """Order the sources by precedence: arguments, environment, secret files, fallback variables."""
         aliased = {name: os.environ[alias] for name, alias in ALIASES.items() if os.environ.get(alias)}
         return init_settings, env_settings, file_secret_settings, InitSettingsSource(settings_cls, aliased)
+
+    @property
+    def session_database_url(self) -> str:
+        """URL of runlane_system for connections whose state outlives a transaction."""
+        return self.database_direct_url or self.database_system_url
+
+    @property
+    def temporal(self) -> TemporalConfig:
+        api_key = self.temporal_api_key.get_secret_value().strip()
+        implies_tls = bool(api_key or self.temporal_tls_cert_file or self.temporal_tls_server_name)
+        return TemporalConfig(
+            self.temporal_address,
+            self.temporal_namespace,
+            api_key,
+            tls=implies_tls if self.temporal_tls is None else self.temporal_tls,
+            server_name=self.temporal_tls_server_name,
+            cert_file=self.temporal_tls_cert_file,
+            key_file=self.temporal_tls_key_file,
+        )
 
     @property
     def dispatch_limits(self) -> DispatchLimits:
@@ -436,7 +492,7 @@ class Settings(BaseSettings):
         return (
             *(self.database_url, self.database_api_url, self.database_system_url, self.redis_url),
             *(self.s3_endpoint, self.temporal_address, self.api_url, f"{self.api_host}:{self.api_port}"),
-            f"{self.gateway_host}:{self.gateway_port}",
+            *(self.database_direct_url, f"{self.gateway_host}:{self.gateway_port}"),
         )
 
     @property

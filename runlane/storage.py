@@ -27,6 +27,7 @@ from urllib3.exceptions import HTTPError
 from runlane.core import names
 from runlane.core.config import StorageConfig
 from runlane.core.errors import Unavailable
+from runlane_sdk.tls import ssl_context
 
 _ALGORITHM: Final = "AWS4-HMAC-SHA256"
 _SIGNED_HEADERS: Final = "content-length;host"
@@ -110,7 +111,12 @@ class CorruptObject(Exception):
 
 def _create_client(url: str, config: StorageConfig) -> Minio:
     parts = urlsplit(url)
-    pool = PoolManager(maxsize=16, timeout=Timeout(connect=5, read=60), retries=Retry(total=0, redirect=0))
+    pool = PoolManager(
+        maxsize=16,
+        timeout=Timeout(connect=5, read=60),
+        retries=Retry(total=0, redirect=0),
+        ssl_context=ssl_context(),
+    )
     return Minio(
         endpoint=parts.netloc,
         access_key=config.access_key,

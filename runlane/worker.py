@@ -19,6 +19,7 @@ from activities.results import ResultActivities
 from activities.runs import RunActivities
 from activities.schedules import ScheduleActivities
 from activities.sweeps import SweepActivities, SweepBuckets
+from runlane import temporal
 from runlane.core import names
 from runlane.core.backoff import Backoff
 from runlane.core.crypto import Keyring
@@ -43,7 +44,6 @@ SWEEP_SLOTS = 4
 DELIVERY_SLOTS = 300
 """Integrations that are sending or waiting to send. This exceeds one workspace's integration quota."""
 SCHEDULE_CHECK_INTERVAL_S = 30.0
-POOL_SIZE = 8
 SHUTDOWN_GRACE = timedelta(seconds=10)
 MIN_RETRY_DELAY = timedelta(milliseconds=100)
 MAX_RETRY_DELAY = timedelta(seconds=2)
@@ -56,18 +56,16 @@ RUNNER = SandboxedWorkflowRunner(
 async def connect_temporal(settings: Settings) -> Client:
     """Connect to Temporal, retrying indefinitely."""
     return await _retry_forever(
-        "temporal",
-        lambda: Client.connect(
-            settings.temporal_address, namespace=settings.temporal_namespace, data_converter=DATA_CONVERTER
-        ),
+        "temporal", lambda: temporal.connect(settings.temporal, data_converter=DATA_CONVERTER)
     )
 
 
 async def connect_database(settings: Settings, name: str, planner: Mapping[str, str] | None = None) -> Pool:
-    """Open the system pool, retrying indefinitely."""
+    """Open a system pool, retrying indefinitely. With `planner` settings, it bypasses any pooler."""
+    url = settings.session_database_url if planner else settings.database_system_url
     return await _retry_forever(
         "postgresql",
-        lambda: open_pool(settings.database_system_url, size=POOL_SIZE, name=name, planner=planner),
+        lambda: open_pool(url, size=settings.database_worker_pool_size, name=name, planner=planner),
     )
 
 

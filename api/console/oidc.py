@@ -17,6 +17,7 @@ from authlib.oauth2.claims import ClaimsOption
 from runlane.core.errors import RunlaneError, Unauthenticated, Unavailable
 from runlane.core.names import CONSOLE_PATH
 from runlane.settings import Settings
+from runlane_sdk.tls import ssl_context
 
 TIMEOUT_S: Final = 30
 CLOCK_SKEW_S: Final = 60
@@ -69,6 +70,7 @@ async def _connect(settings: Settings) -> AsyncIterator[StarletteOAuth2App]:
             "redirect_uri": f"{settings.browser_url}{CONSOLE_PATH}/sign-in/callback",
             "code_challenge_method": "S256",
             "timeout": TIMEOUT_S,
+            "verify": ssl_context() or True,
             "trust_env": settings.oidc_issuer.startswith("https:"),  # Bypass proxies for loopback.
         },
     )

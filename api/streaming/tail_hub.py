@@ -52,8 +52,9 @@ class TailSubscriber:
 class TailHub:
     """Subscribers by job, with a limit per workspace so that one tenant cannot take all the capacity."""
 
-    def __init__(self, pool: Pool, max_per_workspace: int) -> None:
+    def __init__(self, pool: Pool, listener_pool: Pool, max_per_workspace: int) -> None:
         self._pool = pool
+        self._listener_pool = listener_pool
         self._max_per_workspace = max_per_workspace
         self._subscribers: dict[UUID, set[TailSubscriber]] = {}
         self._listener: asyncio.Task[None] | None = None
@@ -86,7 +87,7 @@ class TailHub:
         self._subscribers.setdefault(job_id, set()).add(subscriber)
         if self._listener is None:
             self._listener = asyncio.create_task(
-                listen_forever(self._pool, {names.TAILS_CHANNEL: self._route})
+                listen_forever(self._listener_pool, {names.TAILS_CHANNEL: self._route})
             )
         try:
             yield subscriber

@@ -80,8 +80,9 @@ class ControlStream:
 class ControlHub:
     """The registry of open streams. Call `start` before the first request and `close` after the last."""
 
-    def __init__(self, pool: Pool, *, grace_s: float) -> None:
+    def __init__(self, pool: Pool, listener_pool: Pool, *, grace_s: float) -> None:
         self._pool = pool
+        self._listener_pool = listener_pool
         self._grace_s = grace_s
         self._replica = uuid4().hex
         self._streams: dict[UUID, set[ControlStream]] = {}
@@ -94,7 +95,7 @@ class ControlHub:
 
     async def start(self) -> None:
         self._loops = [
-            asyncio.create_task(listen_forever(self._pool, {names.CONTROL_CHANNEL: self._route})),
+            asyncio.create_task(listen_forever(self._listener_pool, {names.CONTROL_CHANNEL: self._route})),
             asyncio.create_task(self._confirm_forever()),
         ]
 

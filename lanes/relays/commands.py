@@ -18,6 +18,7 @@ from temporalio.service import RPCError, RPCStatusCode
 
 from lanes.consumer.dead_letters import describe_error
 from lanes.outages import STALL_SETTINGS
+from runlane import temporal
 from runlane.core import names
 from runlane.core.config import DispatchLimits
 from runlane.db import commands
@@ -56,7 +57,7 @@ async def run_command_relay(settings: Settings, stop: asyncio.Event) -> None:
     """Relay commands until `stop` is set. An outage is raised, and the supervisor then restarts the relay."""
     client = await _connect(settings)
     pool = await open_pool(
-        settings.database_system_url, size=3, name="runlane-commands", planner=STALL_SETTINGS
+        settings.session_database_url, size=3, name="runlane-commands", planner=STALL_SETTINGS
     )
     try:
         await _relay(pool, client, settings.dispatch_limits, stop)
@@ -66,7 +67,7 @@ async def run_command_relay(settings: Settings, stop: asyncio.Event) -> None:
 
 async def _connect(settings: Settings) -> Client:
     try:
-        return await Client.connect(settings.temporal_address, namespace=settings.temporal_namespace)
+        return await temporal.connect(settings.temporal)
     except RuntimeError as error:  # The client raises nothing more specific when it cannot connect.
         raise ConnectionError(f"Cannot connect to Temporal: {str(error)[:200]}") from error
 

@@ -7,10 +7,10 @@ from datetime import timedelta
 from typing import Final
 
 from temporalio.api.workflowservice.v1 import GetSystemInfoRequest
-from temporalio.client import Client
 from temporalio.service import RPCError
 
 from lanes.outages import is_transient
+from runlane import temporal
 from runlane.core.backoff import pause
 from runlane.db.connection import Pool, open_pool
 from runlane.db.errors import DRIVER_ERRORS
@@ -41,7 +41,7 @@ async def run_outage_monitor(settings: Settings, stop: asyncio.Event) -> None:
     The pool is dedicated, since a wait would look like an outage.
     """
     pool = await open_pool(settings.database_system_url, size=1, name="runlane-outage-monitor")
-    client = await Client.connect(settings.temporal_address, namespace=settings.temporal_namespace, lazy=True)
+    client = await temporal.connect(settings.temporal, lazy=True)
     probes: Mapping[str, Probe] = {
         POSTGRESQL: lambda: pool.execute(_WRITE_NOTHING, timeout=PROBE_TIMEOUT_S),
         TEMPORAL: lambda: client.workflow_service.get_system_info(

@@ -23,6 +23,7 @@ from redis.utils import HIREDIS_AVAILABLE
 from runlane.core import names
 from runlane.core.errors import Invalid
 from runlane.events.wire import parse_sequence
+from runlane_sdk.tls import ca_file
 
 log = structlog.get_logger(__name__)
 
@@ -167,6 +168,7 @@ class GroupLost(Exception):
 
 def connect(url: str, *, block_s: float = 0.0) -> Redis:
     """Create a single-connection client without retries, whose reads may block for `block_s` seconds."""
+    tls: dict[str, Any] = {"ssl_ca_certs": ca_file()} if url.startswith("rediss://") else {}
     return Redis.from_url(
         url,
         protocol=2,
@@ -174,6 +176,7 @@ def connect(url: str, *, block_s: float = 0.0) -> Redis:
         socket_timeout=block_s + COMMAND_TIMEOUT_S,
         socket_connect_timeout=COMMAND_TIMEOUT_S,
         retry=Retry(NoBackoff(), 0),
+        **tls,
     )
 
 

@@ -45,10 +45,11 @@ from runlane.cli.commands import (
     work,
     workers,
 )
-from runlane.cli.errors import CommandError, from_runlane_error
+from runlane.cli.errors import CommandError, ExitCode, from_runlane_error
 from runlane.cli.help import RootGroup
 from runlane.cli.output import print_error
 from runlane.core.errors import RunlaneError
+from runlane_sdk.errors import NotConfigured
 
 GC_THRESHOLD: Final = 50_000
 """With the default of 700, garbage collection takes a sixth of the startup time."""
@@ -127,6 +128,9 @@ def main() -> None:
     except CommandError as error:
         print_error(error)
         raise SystemExit(error.exit_code) from None
+    except NotConfigured as error:
+        print_error(CommandError(error.detail, ExitCode.USAGE))
+        raise SystemExit(ExitCode.USAGE) from None
     except RunlaneError as error:
         failure = from_runlane_error(error)
         print_error(failure)

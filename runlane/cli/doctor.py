@@ -4,9 +4,9 @@ from functools import partial
 from pathlib import Path
 from typing import Final
 
-from redis.asyncio import Redis
 from redis.exceptions import RedisError
 
+from runlane.bus import stream
 from runlane.db.connection import open_pool
 from runlane.db.errors import DRIVER_ERRORS
 from runlane.doctor.checks import Diagnostic, run_checks
@@ -32,7 +32,7 @@ async def run_doctor(state_dir: Path, *, invariants: bool, at_rest: bool) -> lis
 
 
 async def _check_invariants(settings: Settings, *, at_rest: bool) -> list[CheckResult]:
-    redis: Redis = Redis.from_url(settings.redis_url or "redis://127.0.0.1", protocol=2, socket_timeout=10)
+    redis = stream.connect(settings.redis_url or "redis://127.0.0.1")
     try:
         pool = await open_pool(settings.database_system_url, size=1, name="runlane-doctor")
         try:

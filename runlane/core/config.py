@@ -1,6 +1,9 @@
 """Configuration values that `Settings` builds for layers that it must not import."""
 
-from dataclasses import dataclass
+from dataclasses import dataclass, field
+from typing import Final
+
+_TLS_SCHEME: Final = "https://"
 
 
 @dataclass(frozen=True, slots=True)
@@ -12,6 +15,31 @@ class StorageConfig:
     secret_key: str
     region: str
     public_url: str = ""
+
+
+@dataclass(frozen=True, slots=True)
+class TemporalConfig:
+    """The address and credentials of a Temporal frontend or of the gateway."""
+
+    address: str
+    """host:port, or https://host:port for TLS."""
+    namespace: str = "default"
+    api_key: str = field(default="", repr=False)
+    tls: bool = False
+    """Whether to use TLS even if the address has no scheme."""
+    server_name: str = ""
+    """The name in the server's certificate, if it differs from the host."""
+    cert_file: str = ""
+    key_file: str = ""
+
+    @property
+    def target(self) -> str:
+        """The address as host:port."""
+        return self.address.removeprefix(_TLS_SCHEME)
+
+    @property
+    def uses_tls(self) -> bool:
+        return self.tls or self.address.startswith(_TLS_SCHEME)
 
 
 @dataclass

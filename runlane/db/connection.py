@@ -10,6 +10,7 @@ import orjson
 
 from runlane.core.errors import Unavailable
 from runlane.db.errors import DRIVER_ERRORS, is_unavailable
+from runlane.db.urls import parse_url
 from runlane.db.watchdog import Watchdog, WatchedConnection
 
 if TYPE_CHECKING:
@@ -39,14 +40,44 @@ It must exceed the longest gap between two statements of a large merge.
 """
 
 
-def session_settings(name: str) -> dict[str, str]:
-    """Return the settings for every session. `name` appears in pg_stat_activity."""
+SESSION_SETTINGS: Final = {"jit": "off", "idle_in_transaction_session_timeout": f"{IDLE_IN_TRANSACTION_S}s"}
+"""Behind a pooler, sessions get these from their role instead; see `postgres-init.sql`."""
+
+_SET_CONFIG: Final = "SELECT set_config(key, value, false) FROM unnest($1::text[], $2::text[]) s(key, value)"
+
+
+def connect_options(url: str, name: str, timeout_s: float = CONNECT_TIMEOUT_S) -> dict[str, Any]:
+    """Return the arguments of `asyncpg.connect` for a libpq URL. `name` appears in pg_stat_activity.
+
+    Raises:
+        ValueError: The URL is invalid.
+    """
+    parsed = parse_url(url)
     return {
-        "application_name": name,
-        "timezone": "UTC",
-        "jit": "off",
-        "idle_in_transaction_session_timeout": f"{IDLE_IN_TRANSACTION_S}s",
+        "dsn": parsed.dsn,
+        "timeout": parsed.connect_timeout_s or timeout_s,
+        # PgBouncer rejects most other parameters at startup.
+        "server_settings": {"application_name": name, "timezone": "UTC"},
     }
+
+
+@asynccontextmanager
+async def open_connection(
+    url: str, name: str = "runlane", timeout_s: float = CONNECT_TIMEOUT_S
+) -> AsyncIterator["Connection"]:
+    """Open one connection for a short task. `timeout_s` limits connecting and each statement."""
+    options = connect_options(url, name, timeout_s)
+    conn = await asyncpg.connect(**options, command_timeout=timeout_s, statement_cache_size=0)
+    try:
+        yield conn
+    finally:
+        await conn.close(timeout=timeout_s)
+
+
+async def is_behind_pooler(conn: "Connection") -> bool:
+    """Return whether a pooler such as PgBouncer, which invents its own process ids, is in between."""
+    # Without arguments, the statement is not prepared.
+    return await conn.execute(f"SELECT WHERE pg_backend_pid() = {conn.get_server_pid():d}") == "SELECT 0"
 
 
 def encode_json(value: object) -> str:
@@ -65,6 +96,9 @@ async def open_pool(
 ) -> "Pool":
     """Open a pool of up to `size` connections. `planner` holds extra settings for its sessions.
 
+    A pool with `planner`, and any connection that listens, needs sessions of its own. Other pools also work
+    behind a pooler in transaction mode.
+
     Connections that turn read-only or are silently dropped are replaced; see `runlane.db.watchdog`.
 
     Raises:
@@ -72,14 +106,19 @@ async def open_pool(
     """
     options: dict[str, Any] = {
         "connection_class": WatchedConnection,
-        "timeout": CONNECT_TIMEOUT_S,
         "command_timeout": COMMAND_TIMEOUT_S,
-        "server_settings": {**session_settings(name), **(planner or {})},
+        **connect_options(url, name),
     }
+    settings = {**SESSION_SETTINGS, **(planner or {})}
 
     async def init(conn: "asyncpg.Connection[Record]") -> None:
-        cast("WatchedConnection", conn).watchdog = watchdog
+        watched = cast("WatchedConnection", conn)
+        watched.watchdog = watchdog
         watchdog.expire_if_read_only(conn)
+        if is_pooled := await is_behind_pooler(conn):
+            watched.disable_statement_cache()
+        if planner or not is_pooled:
+            await conn.execute(_SET_CONFIG, list(settings), list(settings.values()))
         await register_json_codecs(conn)
 
     async def reset(conn: "asyncpg.Connection[Record]") -> None:
@@ -87,9 +126,9 @@ async def open_pool(
         watchdog.expire_if_read_only(conn)
 
     pool: Pool = asyncpg.create_pool(
-        url, min_size=min(min_size, size), max_size=size, init=init, reset=reset, **options
+        min_size=min(min_size, size), max_size=size, init=init, reset=reset, **options
     )
-    watchdog = Watchdog(lambda: asyncpg.connect(url, **options), pool.expire_connections)
+    watchdog = Watchdog(lambda: asyncpg.connect(**options, statement_cache_size=0), pool.expire_connections)
     await pool
     return pool
 

@@ -20,7 +20,7 @@ from sqlalchemy.dialects.postgresql import insert
 from runlane.core.backoff import Backoff, pause
 from runlane.core.errors import Unavailable
 from runlane.db import query
-from runlane.db.connection import Connection, Pool
+from runlane.db.connection import Connection, Pool, open_connection
 from runlane.db.errors import DRIVER_ERRORS
 from runlane.db.tables.definitions import tools
 from runlane.tools import TOOLS
@@ -143,11 +143,8 @@ async def retry_check(check: Callable[[], Awaitable[None]], stop: asyncio.Event)
 
 
 async def _connect_and_check(url: str) -> None:
-    conn = await asyncpg.connect(url, timeout=10)
-    try:
+    async with open_connection(url) as conn:
         await require_current(conn)
-    finally:
-        await conn.close()
 
 
 def _first_match(pattern: re.Pattern[str], text: str) -> str:

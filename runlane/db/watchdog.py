@@ -134,6 +134,10 @@ class WatchedConnection(_Connection):
     watchdog: Watchdog | None = None
     _transport: asyncio.WriteTransport
 
+    def disable_statement_cache(self) -> None:
+        """Use only unnamed statements, because a pooler may run each transaction in another session."""
+        self._stmt_cache_enabled = False
+
     def is_sending(self) -> bool:
         return self._transport.get_write_buffer_size() > 0
 

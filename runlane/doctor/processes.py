@@ -12,6 +12,7 @@ from temporalio.service import RPCError
 from temporalio.worker import UnsandboxedWorkflowRunner, Worker
 
 from activities.ping import ping
+from runlane import temporal
 from runlane.core import names
 from runlane.db import query
 from runlane.db.connection import register_json_codecs
@@ -160,7 +161,7 @@ async def _connect(settings: Settings) -> Client | None:
         return None
     try:
         async with asyncio.timeout(CONNECT_TIMEOUT_S):
-            return await Client.connect(settings.temporal_address, namespace=settings.temporal_namespace)
+            return await temporal.connect(settings.temporal)
     except (RPCError, RuntimeError, TimeoutError):
         return None
 

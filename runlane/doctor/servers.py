@@ -3,22 +3,23 @@
 import asyncio
 import io
 import secrets
-from collections.abc import AsyncIterator, Mapping
-from contextlib import asynccontextmanager
+from collections.abc import Mapping
+from contextlib import AbstractAsyncContextManager, suppress
 from datetime import timedelta
 from typing import Final
 from urllib.parse import urlsplit
 
 import asyncpg
-import redis.asyncio
 import redis.exceptions
 import urllib3
 from minio import Minio
 from minio.error import MinioException
 
+from runlane.bus import stream
 from runlane.bus.checkpoints import LAGGING_AFTER_S, BusStatus, get_bus_status
 from runlane.bus.stream import HIGH_MEMORY_USAGE, memory_usage
 from runlane.core import names
+from runlane.db import connection as db
 from runlane.db import migrate
 from runlane.db.connection import Connection
 from runlane.db.errors import DRIVER_ERRORS
@@ -31,8 +32,9 @@ from runlane.maintenance.db_health import (
     oldest_transaction,
     probe_disk,
 )
-from runlane.settings import Settings
+from runlane.settings import DIRECT_URL_REQUIRED, Settings
 from runlane.work.queries import find_unclaimed_kinds
+from runlane_sdk.tls import ssl_context
 
 MINIMUM_POSTGRES: Final = 18
 """Required for uuidv7() and column lists in SET NULL."""
@@ -47,13 +49,8 @@ LONG_TRANSACTION_S: Final = 300.0
 _TRANSACTION_CHECK: Final = "oldest transaction"
 
 
-@asynccontextmanager
-async def open_connection(url: str) -> AsyncIterator[Connection]:
-    connection = await asyncpg.connect(url, timeout=CHECK_TIMEOUT_S, command_timeout=CHECK_TIMEOUT_S)
-    try:
-        yield connection
-    finally:
-        await connection.close()
+def open_connection(url: str) -> AbstractAsyncContextManager[Connection]:
+    return db.open_connection(url, "runlane-doctor", CHECK_TIMEOUT_S)
 
 
 async def check_postgres(settings: Settings) -> list[CheckResult]:
@@ -63,14 +60,25 @@ async def check_postgres(settings: Settings) -> list[CheckResult]:
         _check_role("runlane_api", settings.database_api_url, bypasses_rls=False),
         _check_role("runlane_system", settings.database_system_url, bypasses_rls=True),
     )
-    return [*roles, *await _check_schema(settings), *await _check_disk(settings)]
+    pooler = await _check_pooler(settings)
+    return [*roles, *pooler, *await _check_schema(settings), *await _check_disk(settings)]
+
+
+async def _check_pooler(settings: Settings) -> list[CheckResult]:
+    if url := settings.database_direct_url:
+        return [await _check_role("runlane_system (direct)", url, bypasses_rls=True)]
+    with suppress(*DRIVER_ERRORS, ValueError):  # Reported by the check of the role.
+        async with open_connection(settings.database_system_url) as connection:
+            if await db.is_behind_pooler(connection):
+                return [CheckResult("postgres pooler", CheckLevel.FAIL, DIRECT_URL_REQUIRED)]
+    return []
 
 
 async def check_redis(settings: Settings) -> list[CheckResult]:
     """Check that Redis is a single primary with persistence and without eviction."""
     if not settings.redis_url:
         return [CheckResult("redis", CheckLevel.FAIL, f"RUNLANE_REDIS_URL {UNSET}")]
-    client = redis.asyncio.Redis.from_url(settings.redis_url, socket_timeout=CHECK_TIMEOUT_S)
+    client = stream.connect(settings.redis_url)
     try:
         info = await client.info()
     except (redis.exceptions.RedisError, OSError) as error:
@@ -211,7 +219,7 @@ def _evaluate_redis(info: Mapping[str, str]) -> list[CheckResult]:
 def _round_trip(settings: Settings) -> None:
     parts = urlsplit(settings.s3_endpoint)
     key, body = f"doctor/{secrets.token_hex(8)}", b"runlane doctor"
-    with urllib3.PoolManager(timeout=CHECK_TIMEOUT_S, retries=False) as pool:
+    with urllib3.PoolManager(timeout=CHECK_TIMEOUT_S, retries=False, ssl_context=ssl_context()) as pool:
         client = Minio(
             parts.netloc,
             access_key=settings.s3_access_key.get_secret_value(),

@@ -6,7 +6,7 @@ from collections.abc import Mapping
 from datetime import timedelta
 from typing import Final
 
-from grpc import StatusCode, aio, ssl_channel_credentials
+from grpc import StatusCode, aio
 from temporalio.api.common.v1 import WorkflowExecution
 from temporalio.api.operatorservice.v1 import ListSearchAttributesRequest
 from temporalio.api.taskqueue.v1 import TaskQueue
@@ -21,6 +21,8 @@ from temporalio.client import Client
 from temporalio.common import Priority
 from temporalio.service import RPCError
 
+from runlane import temporal
+from runlane.core.config import TemporalConfig
 from runlane.doctor.results import CHECK_TIMEOUT_S, CheckLevel, CheckResult
 from runlane.embedded.temporal_settings import SEARCH_ATTRIBUTES
 from runlane.maintenance.model import SWEEPS
@@ -43,7 +45,6 @@ BACKLOG_SIZE: Final = 12
 MAX_FAIR_POSITION: Final = 4
 """A fair server delivers the test task second; this allows some slack."""
 
-_TLS: Final = "https://"
 _PROBE_METHOD: Final = "/temporal.api.workflowservice.v1.WorkflowService/GetSystemInfo"
 """Temporal serves this method to anyone, whereas the gateway requires a token."""
 
@@ -60,7 +61,7 @@ async def check_temporal(settings: Settings) -> list[CheckResult]:
         ]
     try:
         async with asyncio.timeout(CONNECT_TIMEOUT_S):
-            client = await Client.connect(settings.temporal_address, namespace=settings.temporal_namespace)
+            client = await temporal.connect(settings.temporal)
             checks = [
                 await _check_version(client),
                 *await _check_capabilities(client),
@@ -187,7 +188,7 @@ async def check_sweeps(settings: Settings) -> list[CheckResult]:
         return []
     try:
         async with asyncio.timeout(CONNECT_TIMEOUT_S):
-            client = await Client.connect(settings.temporal_address, namespace=settings.temporal_namespace)
+            client = await temporal.connect(settings.temporal)
             states = await asyncio.gather(*(read_schedule(client, sweep) for sweep in SWEEPS.values()))
             failed = await asyncio.gather(*(has_failed(client, state) for state in states))
     except (RPCError, RuntimeError, TimeoutError):
@@ -222,10 +223,7 @@ async def check_gateway(settings: Settings) -> list[CheckResult]:
 
 
 async def _call_without_token(address: str) -> StatusCode:
-    host = address.removeprefix(_TLS)
-    is_tls = host != address
-    channel = aio.secure_channel(host, ssl_channel_credentials()) if is_tls else aio.insecure_channel(host)
-    async with channel:
+    async with temporal.open_channel(TemporalConfig(address)) as channel:
         call: aio.UnaryUnaryMultiCallable[bytes, bytes] = channel.unary_unary(_PROBE_METHOD)
         try:
             await call(b"", timeout=CHECK_TIMEOUT_S)

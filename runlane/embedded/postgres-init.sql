@@ -20,6 +20,10 @@ WHERE NOT EXISTS (SELECT FROM pg_database WHERE datname = 'runlane') \gexec
 
 ALTER DATABASE runlane OWNER TO runlane;
 ALTER DATABASE runlane SET timezone TO 'UTC';
+-- Runlane sets these for its own sessions, which is not possible behind a pooler in transaction mode.
+SELECT format('ALTER ROLE %I IN DATABASE runlane SET %s', name, setting)
+FROM unnest(ARRAY['runlane_api', 'runlane_system']) AS name,
+  unnest(ARRAY['jit = off', 'idle_in_transaction_session_timeout = 120000']) AS setting \gexec
 REVOKE ALL ON DATABASE runlane FROM PUBLIC;
 GRANT CONNECT ON DATABASE runlane TO runlane_api, runlane_system;
 -- Lets `runlane doctor` report long-running transactions of other roles.

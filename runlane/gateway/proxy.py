@@ -10,6 +10,7 @@ import structlog
 from grpc import aio
 
 from runlane.core import names
+from runlane.core.config import TemporalConfig
 from runlane.events import scrub_text
 from runlane.gateway.allowlist import ALLOWED_METHODS, CallKind, MethodRule, polled_queue
 from runlane.gateway.caller import GatewayCaller
@@ -19,6 +20,7 @@ from runlane.gateway.task_tokens import TaskTokenSigner
 from runlane.gateway.worker_cache import OpenPoll, WorkerCache, check_incarnation
 from runlane.registry.fleet.polls import WorkerPoll
 from runlane.registry.fleet.queries import WorkerState
+from runlane.temporal import call_metadata
 
 log = structlog.get_logger(__name__)
 
@@ -32,6 +34,8 @@ DEADLINE_MARGIN_S: Final = 1.0
 RESPONSE_CACHE_TTL_S: Final = 60.0
 
 _MAX_LOGGED_REJECTIONS: Final = 1000
+_CREDENTIAL_ERRORS: Final = (grpc.StatusCode.UNAUTHENTICATED, grpc.StatusCode.PERMISSION_DENIED)
+_CREDENTIAL_REMEDY: Final = "Check RUNLANE_TEMPORAL_API_KEY and RUNLANE_TEMPORAL_TLS_CERT_FILE."
 _CLIENT_KEYS: Final = ("client-name", "client-version")
 
 Context: TypeAlias = "aio.ServicerContext[bytes, bytes]"
@@ -67,13 +71,19 @@ class Gateway(grpc.GenericRpcHandler):
     """Generic handler that receives every gRPC call as raw bytes."""
 
     def __init__(
-        self, upstream: aio.Channel, workers: WorkerCache, recorder: PollRecorder, key: bytes, namespace: str
+        self,
+        upstream: aio.Channel,
+        workers: WorkerCache,
+        recorder: PollRecorder,
+        key: bytes,
+        config: TemporalConfig,
     ) -> None:
         self._upstream = upstream
         self._workers = workers
         self._recorder = recorder
         self._key = key
-        self._namespace = namespace
+        self._namespace = config.namespace
+        self._upstream_metadata = call_metadata(config)
         self._response_cache: dict[str, _CachedResponse] = {}
         self._logged_rejections: dict[tuple[object, ...], None] = {}
 
@@ -93,6 +103,12 @@ class Gateway(grpc.GenericRpcHandler):
             await context.abort(rejection.code, scrub_text(rejection.detail))
         except aio.AioRpcError as error:
             detail = scrub_text(error.details() or "")
+            if error.code() in _CREDENTIAL_ERRORS:
+                # The worker's own credential is valid, so it must retry instead of giving up.
+                log.warning("temporal_rejected_gateway", error=detail, remedy=_CREDENTIAL_REMEDY)
+                await context.abort(
+                    grpc.StatusCode.UNAVAILABLE, "Temporal rejected the gateway's credentials."
+                )
             await context.abort(error.code(), detail, tuple(error.trailing_metadata() or ()))
 
     async def _authorize(self, method: str, request: bytes, context: Context) -> _Call:
@@ -176,7 +192,7 @@ class Gateway(grpc.GenericRpcHandler):
     def _metadata(self, metadata: dict[str, Any]) -> tuple[tuple[str, str], ...]:
         """Build the upstream metadata, which never includes the worker's token."""
         client_info = tuple((key, str(metadata[key])) for key in _CLIENT_KEYS if key in metadata)
-        return (*client_info, ("temporal-namespace", self._namespace))
+        return (*client_info, *self._upstream_metadata)
 
     def _log_rejection(self, state: WorkerState, method: str, rejection: GatewayError) -> None:
         """Log a rejection once per worker, method and status, since callers retry indefinitely."""

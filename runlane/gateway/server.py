@@ -8,6 +8,7 @@ import asyncpg
 import structlog
 from grpc import aio
 
+from runlane import temporal
 from runlane.core.backoff import Backoff, pause
 from runlane.core.errors import Unavailable
 from runlane.db.connection import Pool, open_pool
@@ -70,15 +71,13 @@ async def run_gateway(settings: Settings, stop: asyncio.Event) -> None:
         Unavailable: The address is already in use.
     """
     pepper = check_pepper(settings.key_pepper.get_secret_value())
-    pool = await _wait_for_database(settings.database_system_url, stop)
+    pool = await _wait_for_database(settings.session_database_url, stop)
     if pool is None:
         return
     try:
-        async with aio.insecure_channel(settings.temporal_address, options=_UPSTREAM_OPTIONS) as upstream:
+        async with temporal.open_channel(settings.temporal, _UPSTREAM_OPTIONS) as upstream:
             workers, recorder = WorkerCache(pool, pepper), PollRecorder(pool)
-            gateway = Gateway(
-                upstream, workers, recorder, derive_signing_key(pepper), settings.temporal_namespace
-            )
+            gateway = Gateway(upstream, workers, recorder, derive_signing_key(pepper), settings.temporal)
             loops = [asyncio.create_task(workers.watch()), asyncio.create_task(recorder.record_forever())]
             try:
                 await _serve(gateway, workers, settings, stop)

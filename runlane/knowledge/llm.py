@@ -18,6 +18,7 @@ from runlane.knowledge.model import ModelConfig, Question
 from runlane.knowledge.operations import BUDGET_EXCEEDED, Answer
 from runlane.knowledge.session import TODAY, TOKENS_USED_TODAY
 from runlane_sdk.errors import PermanentError, TransientError
+from runlane_sdk.tls import ssl_context
 
 MAX_RESPONSE_BYTES: Final = 1024 * 1024
 MAX_COMPLETION_TOKENS: Final = 512
@@ -26,7 +27,7 @@ _MAX_REPORTED_TOKENS: Final = 10_000_000
 
 @cache
 def _ssl_context() -> ssl.SSLContext:
-    return httpx2.create_ssl_context()
+    return httpx2.create_ssl_context(ssl_context() or True)
 
 
 def _build_request(model: ModelConfig, question: Question) -> dict[str, object]:

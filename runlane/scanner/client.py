@@ -28,6 +28,7 @@ from runlane.core.errors import (
     Unauthenticated,
     Unavailable,
 )
+from runlane_sdk.tls import ssl_context
 
 ResultT = TypeVar("ResultT")
 
@@ -66,14 +67,16 @@ class WorkerApi:
         limits = httpx2.Limits(
             max_connections=_MAX_CONNECTIONS, max_keepalive_connections=_MAX_CONNECTIONS, keepalive_expiry=4.0
         )
+        verify = ssl_context() or True
         self._http = httpx2.AsyncClient(
             base_url=base_url,
             timeout=_TIMEOUT,
             trust_env=False,
+            verify=verify,
             limits=limits,
             headers={"Accept-Encoding": "identity"},  # Compression would bypass the response size limit.
         )
-        self._bucket = httpx2.AsyncClient(timeout=_UPLOAD_TIMEOUT, trust_env=False)
+        self._bucket = httpx2.AsyncClient(timeout=_UPLOAD_TIMEOUT, trust_env=False, verify=verify)
 
     async def __aenter__(self) -> Self:
         return self

@@ -15,8 +15,10 @@ from temporalio.client import Client
 from temporalio.service import RPCError
 from temporalio.worker import Worker
 
+from runlane import temporal
 from runlane.core import names
 from runlane.core.backoff import pause
+from runlane.core.config import TemporalConfig
 from runlane.protocol import AssignedQueue
 from runlane.scanner.activity import ScanActivities
 from runlane.scanner.client import new_backoff
@@ -24,7 +26,6 @@ from runlane.scanner.credentials import CurrentToken
 
 log = structlog.get_logger(__name__)
 
-_TLS: Final = "https://"
 _POLLS_PER_QUEUE: Final = 2
 """Concurrent polls per queue. Each reserves a slot while it waits."""
 
@@ -49,15 +50,11 @@ class GatewayConfig:
 async def connect(gateway: GatewayConfig, stop: asyncio.Event) -> Client | None:
     """Connect a client that follows token rotations, retrying until `stop` is set (then return None)."""
     backoff = new_backoff()
-    host = gateway.address.removeprefix(_TLS)
     while not stop.is_set():
         try:
-            client = await Client.connect(
-                host,
-                namespace=gateway.namespace,
+            client = await temporal.connect(
+                TemporalConfig(gateway.address, gateway.namespace, gateway.token.value),
                 identity=gateway.identity,
-                api_key=gateway.token.value,
-                tls=host != gateway.address,
                 rpc_metadata={names.GATEWAY_INCARNATION_KEY: gateway.incarnation},
             )
         except (RuntimeError, RPCError) as error:

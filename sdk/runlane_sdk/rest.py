@@ -12,6 +12,7 @@ from urllib.parse import urlsplit
 from uuid import uuid4
 
 from runlane_sdk.errors import ApiError, NotConfigured
+from runlane_sdk.tls import ssl_context
 
 if TYPE_CHECKING:
     import httpx2
@@ -59,6 +60,7 @@ class RestClient:
             headers={"Authorization": f"Bearer {api_key}"},
             timeout=httpx2.Timeout(30.0, connect=5.0),
             trust_env=not is_local,  # Bypass configured proxies for loopback.
+            verify=ssl_context() or True,
         )
 
     def __enter__(self) -> Self:

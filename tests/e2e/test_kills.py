@@ -11,7 +11,7 @@ from tests.e2e.installation import Installation, open_installation, until
 pytestmark = [pytest.mark.e2e, pytest.mark.slow]
 
 PROCESSES = ["scan", "core", "temporal", "postgres", "results", "lanes", "valkey", "api", "gateway"]
-LISTENERS = {"runlane-api-system", "runlane-commands", "runlane-gateway"}
+LISTENERS = {"runlane-api-listener", "runlane-commands", "runlane-gateway"}
 
 
 @pytest_asyncio.fixture(scope="module")

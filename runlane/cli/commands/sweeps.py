@@ -123,9 +123,9 @@ def _format_interval(seconds: int) -> str:
 
 @asynccontextmanager
 async def _temporal() -> "AsyncIterator[Client]":
-    from temporalio.client import Client
     from temporalio.service import RPCError
 
+    from runlane import temporal
     from runlane.embedded.urls import adopt_running_stack
     from runlane.settings import Settings
 
@@ -135,7 +135,7 @@ async def _temporal() -> "AsyncIterator[Client]":
         message = "Temporal is not configured. Set RUNLANE_TEMPORAL_ADDRESS or start the local stack."
         raise CommandError(message, ExitCode.UNREACHABLE, hint="runlane up")
     try:
-        yield await Client.connect(settings.temporal_address, namespace=settings.temporal_namespace)
+        yield await temporal.connect(settings.temporal)
     except (RPCError, RuntimeError) as error:
         raise CommandError(f"The Temporal request failed: {error}", ExitCode.UNREACHABLE) from error
     finally:

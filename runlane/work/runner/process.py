@@ -30,6 +30,7 @@ from runlane_sdk.protocol import (
     frame,
     parse_message,
 )
+from runlane_sdk.tls import CA_FILE_VARIABLE
 
 log = structlog.get_logger(__name__)
 START_TIMEOUT_S: Final = 60.0
@@ -89,7 +90,11 @@ class HandlerProcess(asyncio.SubprocessProtocol):
             "memory_limit_mb": limits.memory_limit_mb,
             "recycle_memory_mb": limits.recycle_memory_mb,
         }
-        env = {name: value for name, value in os.environ.items() if not name.startswith(_SETTINGS_PREFIX)}
+        env = {
+            name: value
+            for name, value in os.environ.items()
+            if not name.startswith(_SETTINGS_PREFIX) or name == CA_FILE_VARIABLE
+        }
         # Children are always killed, which would discard buffered output.
         argv = python_argv("runlane_sdk.runner", json.dumps(config), unbuffered=True, python=program.python)
         try:

@@ -64,7 +64,7 @@ def run_nsd(
             lines += map(str.strip, records.splitlines())
             write_files(folder, {f"{zone}.zone": "\n".join(lines) + "\n"})
     write_files(folder, {"nsd.conf": config})
-    with _run_daemon([require_program("nsd"), "-d", "-c", str(folder / "nsd.conf")], folder, endpoint):
+    with run_daemon([require_program("nsd"), "-d", "-c", str(folder / "nsd.conf")], folder, endpoint):
         # NSD listens before it has loaded its zones.
         dns.query.tcp(dns.message.make_query("test.", "SOA"), address, WAIT_S, port)
         yield f"{address}:{port}"
@@ -79,16 +79,16 @@ def run_sshd(folder: Path, endpoint: Endpoint) -> AbstractContextManager[None]:
     (folder / "key").chmod(0o600)
     if os.geteuid() == 0:
         Path("/run/sshd").mkdir(0o755, exist_ok=True)  # Privilege separation needs this empty directory.
-    return _run_daemon([program, "-D", "-e", "-f", str(folder / "sshd_config")], folder, endpoint)
+    return run_daemon([program, "-D", "-e", "-f", str(folder / "sshd_config")], folder, endpoint)
 
 
 def run_valkey(folder: Path, endpoint: Endpoint, *options: str) -> AbstractContextManager[None]:
     argv = [str(valkey_server()), "--bind", endpoint[0], "--port", str(endpoint[1]), "--save", ""]
-    return _run_daemon([*argv, "--protected-mode", "no", *options], folder, endpoint)
+    return run_daemon([*argv, "--protected-mode", "no", *options], folder, endpoint)
 
 
 @contextmanager
-def _run_daemon(argv: Sequence[str], folder: Path, endpoint: Endpoint) -> Iterator[None]:
+def run_daemon(argv: Sequence[str], folder: Path, endpoint: Endpoint) -> Iterator[None]:
     """Enter once the program listens, and leave once it has released the port."""
     with subprocess.Popen(argv, cwd=folder, start_new_session=True) as process:
         try:

@@ -21,7 +21,8 @@ async def test_slow_subscriber_loses_the_oldest_lines() -> None:
 
 def make_hub(share: int) -> TailHub:
     # No database listens on this port.
-    return TailHub(asyncpg.create_pool("postgresql://127.0.0.1:1/none", min_size=0), share)
+    pool = asyncpg.create_pool("postgresql://127.0.0.1:1/none", min_size=0)
+    return TailHub(pool, pool, share)
 
 
 async def test_full_or_stopping_hub_rejects_subscribers() -> None:

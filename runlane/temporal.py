@@ -1,0 +1,70 @@
+"""Connections to Temporal, or to the gateway in front of it, with TLS, mutual TLS or an API key."""
+
+from collections.abc import Mapping, Sequence
+from pathlib import Path
+from typing import TYPE_CHECKING
+
+from temporalio.client import Client
+from temporalio.converter import DataConverter
+from temporalio.service import TLSConfig
+
+from runlane.core.config import TemporalConfig
+from runlane_sdk.tls import root_certificates
+
+if TYPE_CHECKING:
+    from grpc import aio
+
+
+async def connect(
+    config: TemporalConfig,
+    *,
+    lazy: bool = False,
+    data_converter: DataConverter = DataConverter.default,
+    identity: str | None = None,
+    rpc_metadata: Mapping[str, str] | None = None,
+) -> Client:
+    """Create an SDK client. A lazy one connects on its first call, and cannot be used for a worker.
+
+    Raises:
+        RuntimeError: The server is unreachable, or it rejected the handshake or the API key.
+    """
+    tls = config.uses_tls and TLSConfig(
+        server_root_ca_cert=root_certificates(),
+        domain=config.server_name or None,
+        client_cert=_read(config.cert_file),
+        client_private_key=_read(config.key_file),
+    )
+    return await Client.connect(
+        config.target,
+        namespace=config.namespace,
+        api_key=config.api_key or None,
+        tls=tls,
+        lazy=lazy,
+        data_converter=data_converter,
+        identity=identity,
+        rpc_metadata=rpc_metadata or {},
+    )
+
+
+def open_channel(config: TemporalConfig, options: Sequence[tuple[str, int | str]] = ()) -> "aio.Channel":
+    """Create a channel for raw gRPC calls, each of which must carry `call_metadata`."""
+    from grpc import aio, ssl_channel_credentials  # Most processes do not need this large library.
+
+    if not config.uses_tls:
+        return aio.insecure_channel(config.target, options)
+    credentials = ssl_channel_credentials(
+        root_certificates(), _read(config.key_file), _read(config.cert_file)
+    )
+    if config.server_name:
+        options = [*options, ("grpc.ssl_target_name_override", config.server_name)]
+    return aio.secure_channel(config.target, credentials, options)
+
+
+def call_metadata(config: TemporalConfig) -> tuple[tuple[str, str], ...]:
+    """Return the headers with which a server authenticates and routes a call, as the SDK sends them."""
+    authorization = [("authorization", f"Bearer {config.api_key}")] if config.api_key else []
+    return (("temporal-namespace", config.namespace), *authorization)
+
+
+def _read(path: str) -> bytes | None:
+    return Path(path).read_bytes() if path else None

@@ -1,0 +1,61 @@
+"""The certificate authorities that every client in this process trusts.
+
+These are the system's, or those in `SSL_CERT_FILE`, and additionally those in `RUNLANE_CA_FILE`.
+"""
+
+import os
+from pathlib import Path
+from typing import TYPE_CHECKING, Final
+
+from runlane_sdk.errors import NotConfigured
+
+if TYPE_CHECKING:
+    import ssl
+
+CA_FILE_VARIABLE: Final = "RUNLANE_CA_FILE"
+_SYSTEM_FILES: Final = ("/etc/ssl/certs/ca-certificates.crt", "/etc/pki/tls/certs/ca-bundle.crt")
+"""Debian's and Red Hat's locations, for interpreters that were built for another distribution."""
+
+
+def ca_file() -> str | None:
+    """Return the path of the additional authorities, if there are any."""
+    return os.environ.get(CA_FILE_VARIABLE) or None
+
+
+def system_ca_file() -> str | None:
+    """Return the path of the system's authorities, if it has such a file."""
+    import ssl
+
+    return ssl.get_default_verify_paths().cafile or next(filter(os.path.isfile, _SYSTEM_FILES), None)
+
+
+def ssl_context() -> "ssl.SSLContext | None":
+    """Create a client context. None selects the client's own defaults.
+
+    Raises:
+        NotConfigured: `RUNLANE_CA_FILE` is unreadable or contains no certificate.
+    """
+    if not _is_customized():
+        return None
+    import ssl
+
+    context = ssl.create_default_context()
+    try:
+        if path := ca_file():
+            context.load_verify_locations(path)
+    except OSError as error:
+        raise NotConfigured(
+            f"{CA_FILE_VARIABLE}: Cannot load {path!r} ({error.strerror}). Use a file of PEM certificates."
+        ) from None
+    return context
+
+
+def root_certificates() -> bytes | None:
+    """Return all trusted authorities as PEM, for gRPC clients. None selects the client's own defaults."""
+    if not _is_customized():
+        return None
+    return b"\n".join(Path(path).read_bytes() for path in (system_ca_file(), ca_file()) if path)
+
+
+def _is_customized() -> bool:
+    return bool(ca_file() or os.environ.get("SSL_CERT_FILE"))

@@ -1,0 +1,13 @@
+from pathlib import Path
+
+import pytest
+
+from tests.support.servers.tls import Authority
+
+
+@pytest.fixture
+def authority(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> Authority:
+    """A private authority that this process trusts through RUNLANE_CA_FILE."""
+    created = Authority(tmp_path / "authority")
+    monkeypatch.setenv("RUNLANE_CA_FILE", str(created.ca_file))
+    return created
