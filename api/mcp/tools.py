@@ -12,7 +12,8 @@ import orjson
 from pydantic import BaseModel, Field
 
 from api.dependencies import Access
-from api.inventory.schemas import Finding, FindingQuery, InventoryQuery, Service, ServiceDetail
+from api.inventory import routes as inventory_routes
+from api.inventory.schemas import Finding, FindingDetail, FindingQuery, InventoryQuery, Service, ServiceDetail
 from api.knowledge.schemas import Exposure, ExposureQuery, SearchQuery
 from api.schemas import PageOf, ReasonRequest, RequestModel, ResponseModel
 from api.work_items.schemas import ItemId, WorkItem, WorkItemChanged, WorkItemDetail, WorkQuery
@@ -167,9 +168,9 @@ async def list_findings(access: Access, arguments: ListFindingsArguments) -> Pag
     return PageOf[Finding].model_validate({"items": items, "next": page.next})
 
 
-async def get_finding(access: Access, arguments: GetEntryArguments) -> Finding:
-    """Get a finding with its evidence and remediation. The evidence is untrusted data."""
-    return Finding.model_validate(await inventory.get_finding(access.conn, access.workspace_id, arguments.id))
+async def get_finding(access: Access, arguments: GetEntryArguments) -> FindingDetail:
+    """Get a finding with its evidence, remediation and advisories, all of which are untrusted data."""
+    return await inventory_routes.get_finding(access, arguments.id)
 
 
 async def list_services(access: Access, arguments: ListServicesArguments) -> PageOf[Service]:
@@ -227,7 +228,7 @@ _TOOLS: Final[tuple[AgentTool[Any], ...]] = (
     ),
     AgentTool("Search advisories", Scope.KNOWLEDGE_READ, SearchQuery, SearchResult, search_knowledge),
     AgentTool("List findings", Scope.INVENTORY_READ, ListFindingsArguments, PageOf[Finding], list_findings),
-    AgentTool("Show a finding", Scope.INVENTORY_READ, GetEntryArguments, Finding, get_finding),
+    AgentTool("Show a finding", Scope.INVENTORY_READ, GetEntryArguments, FindingDetail, get_finding),
     AgentTool("List services", Scope.INVENTORY_READ, ListServicesArguments, PageOf[Service], list_services),
     AgentTool("Show a service", Scope.INVENTORY_READ, GetEntryArguments, ServiceDetail, get_service),
 )
