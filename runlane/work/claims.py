@@ -60,10 +60,14 @@ _QUARANTINE_ERROR: Final = f"Quarantined because {MAX_LOSSES} workers in a row d
 # Recovers up to $7 items whose leases expired more than $6 ago. Attempt numbers have no gaps, so the
 # consecutive losses are the latest attempts. RUNNING_WORK looks redundant, but without it the planner assumes
 # on an idle queue that a third of all items have expired. Index: work_items_leases.
+# Locking returns an item's newest version, which may belong to a claim that committed after this statement's
+# snapshot. That claim's attempt is invisible and would stay open, so the subquery leaves the item for later.
 _RECOVER_EXPIRED: Final = f"""
 lost AS MATERIALIZED (
   SELECT workspace_id, id, attempt, losses, lease_expires_at FROM work_items w
   WHERE {RUNNING_WORK} AND lease_expires_at < statement_timestamp() - $6::interval
+    AND (SELECT true FROM work_attempts a
+         WHERE a.workspace_id = w.workspace_id AND a.item_id = w.id AND a.attempt = w.attempt)
   ORDER BY lease_expires_at LIMIT $7::bigint FOR NO KEY UPDATE SKIP LOCKED
 ), classified AS MATERIALIZED (
   SELECT l.*, l.losses + 1 >= {MAX_LOSSES} AND (
