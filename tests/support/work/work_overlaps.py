@@ -45,7 +45,7 @@ _IS_BLOCKED: Final = "SELECT pg_blocking_pids($1) <> '{}'"
 class QueueOperation(Generic[ResultT]):
     """A queue operation. `run` applies it to the database; `agrees` applies it to the model and compares.
 
-    `agrees` also receives the items that were unlocked, because claiming and archiving skip the others.
+    `agrees` also receives the items that were unlocked, because claiming, renewing and archiving skip others.
     """
 
     run: Callable[[Connection], Awaitable[ResultT]]
@@ -126,7 +126,7 @@ def claim_operations(issued: IssuedClaim) -> dict[str, QueueOperation[Any]]:
         "permanent failure": failing(is_transient=False),
         "renew": QueueOperation(
             lambda conn: renew_leases(conn, [LeaseRenewal(ref, DEFAULT_LEASE)]),
-            lambda model, ids, _: bool(ids) == model.renew(issued),
+            lambda model, ids, free: bool(ids) == (ref.id in free and model.renew(issued)),
         ),
         "release": QueueOperation(
             lambda conn: release_leases(conn, [ref]),
