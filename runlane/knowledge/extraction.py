@@ -39,7 +39,21 @@ _SUBJECT: Final = re.compile(rf"\w[\w.:+@ -]{{0,{MAX_NAME_LENGTH - 1}}}")
 _SENTENCE_END: Final = re.compile(r"(?<=[.!?])(?<!\.[a-z]\.)\s+|\n(?=\n|[\w ]{1,30}:|[A-Z]+-\d)")
 _NEGATION: Final = re.compile(
     r"(?:\b(?:not|never|no|nor|neither|partially|incompletely)|n't)\s(?:\w+\s){0,2}$"
+    r"|\b(?:no|none of the)\s(?:\w+\s)?(?:versions?|releases?)\s(?:\w+\s){0,5}$"
 )
+
+# The text around a matched version or range, which must not change its meaning.
+_CONTEXT_LENGTH: Final = 80
+_PROPER_NAME: Final = re.compile(r"(?<!\S)(?:\S+ )?(?:[A-Z][A-Za-z]* )+$")
+_LAST_WORD: Final = re.compile(r"(?<!\S)([A-Za-z]+) $")
+_NEUTRAL_WORD: Final = re.compile(
+    r"(?:version|release|build|affect)s?|affected|vulnerable|fixed|patched|all|and|or|in|to|of|the|only|that"
+    r"|both|but|also|stable|mainline",
+    re.IGNORECASE,
+)
+_VERSION_BEFORE: Final = re.compile(r"\d\.\d+[^\w\n.]+$")
+_VERSION_AFTER: Final = re.compile(r"[^\w\n]+(?:[a-z]+[^\w\n]+){0,3}(v?\d+\.\d)")
+_EXCLUSIVE: Final = re.compile(r"[ ,(]+(?:exclu[a-z]+|not included)(?:[).]|$)", re.IGNORECASE | re.MULTILINE)
 
 
 @dataclass(frozen=True, slots=True)
@@ -132,20 +146,67 @@ class _ProseReader:
             method=ExtractionMethod.PATTERN,
         )
 
-    def read_patterns(self) -> Iterator[Candidate]:
-        for name, predicate in self.pack.predicates.items():
-            for pattern in predicate.patterns:
-                matches = list(compile_pattern(pattern).finditer(self.node.text))
-                is_list = any(find_subjects(self.paragraph(match), self.pack) for match in matches)
-                for match in matches:
-                    lead = self.node.text[max(0, match.start() - 60) : match.start()]
-                    if not match[0][:1].isupper() and _NEGATION.search(lead.lower()):
+    def read_patterns(self) -> Bundle:
+        bundle = Bundle()
+        searches = [
+            (name, pattern, list(compile_pattern(pattern).finditer(self.node.text)))
+            for name, predicate in self.pack.predicates.items()
+            for pattern in predicate.patterns
+        ]
+        explained = {
+            at for *_, matches in searches for match in matches for at in range(*match.span("value"))
+        }
+        for name, pattern, matches in searches:
+            value_type = self.pack.predicates[name].type
+            is_list = any(find_subjects(self.paragraph(match), self.pack) for match in matches)
+            for match in matches:
+                if not match[0][:1].isupper() and _NEGATION.search(self._before(match.start()).lower()):
+                    continue
+                found = self.attribute(match, name, is_list=is_list)
+                values, place = [found.value], f"{name} at {one_line(found.quote, 80)!r}"
+                if value_type in ("version", "range"):
+                    values = compile_pattern(f"{{{value_type}}}").findall(found.value) or values
+                    if problem := self._check_start(match, pattern):
+                        bundle.warnings.append(f"Ignored {place}: {problem}.")
                         continue
-                    found = self.attribute(match, name, is_list=is_list)
-                    values = [found.value]
-                    if predicate.type in ("version", "range"):
-                        values = compile_pattern(f"{{{predicate.type}}}").findall(found.value) or values
-                    yield from (replace(found, value=value) for value in values)
+                if value_type == "range" and (rest := self._unread_rest(match, explained)):
+                    # A lone version is probably one end of the range. A complete interval is still true.
+                    if compile_pattern("{version}").fullmatch(values[-1]) or _EXCLUSIVE.match(rest):
+                        bundle.warnings.append(f"Ignored {place}: the range is not understood.")
+                        continue
+                    bundle.warnings.append(f"Check {place}: {one_line(rest, 40)!r} is not understood.")
+                bundle.candidates += [replace(found, value=value) for value in values]
+        return bundle
+
+    def _before(self, position: int) -> str:
+        """Return the last few words of the sentence up to a position."""
+        start = max(at for at in self._breaks if at <= position)
+        return self.node.text[max(start, position - _CONTEXT_LENGTH) : position]
+
+    def _check_start(self, match: re.Match[str], pattern: str) -> str | None:
+        """Return a problem if the words before a version, which the pattern skips, may change its meaning."""
+        if match.start("value") > match.start() and "{words}" not in pattern:
+            return None
+        before = self._before(match.start("value"))
+        if match.start("value") == match.start() and _VERSION_BEFORE.search(before):
+            return "the range is not understood"
+        if (word := _LAST_WORD.search(before)) is None or _NEUTRAL_WORD.fullmatch(word[1]):
+            return None
+        if name := _PROPER_NAME.search(before):
+            is_known = bool(find_products(name[0], self.pack))
+        else:  # A phrase such as `before 1.4` has its meaning whatever precedes it.
+            is_known = bool(self.pack.find_product(word[1])) or not re.match(r"v?\d", match["value"])
+        return None if is_known else f"the version follows {word[1]!r}, which is not a product in the pack"
+
+    def _unread_rest(self, match: re.Match[str], explained: set[int]) -> str:
+        """Return the rest of the sentence if it continues a matched range, as in `1.2 until 1.4`.
+
+        `explained` has the character positions of all values that patterns have matched.
+        """
+        end = match.end("value")
+        rest = self.node.text[end : min(at for at in self._breaks if at >= end)]
+        version = _VERSION_AFTER.match(rest)
+        return rest if _EXCLUSIVE.match(rest) or (version and end + version.start(1) not in explained) else ""
 
     def find_questions(self, explained: Sequence[Candidate]) -> Iterator[OpenQuestion]:
         spans = [range(*map(int, candidate.locator.split("-"))) for candidate in explained]
@@ -170,7 +231,7 @@ def extract(node: Node, kind: DocumentFormat, pack: Pack, topic: DocumentTopic) 
     """Return the candidates that readers and patterns find in a node."""
     if kind.is_structured:
         return readers.read_claims(node, kind, pack)
-    return Bundle(list(_ProseReader(node, pack, topic).read_patterns()))
+    return _ProseReader(node, pack, topic).read_patterns()
 
 
 def find_questions(node: Node, pack: Pack, topic: DocumentTopic, found: Bundle) -> list[OpenQuestion]:

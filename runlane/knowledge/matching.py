@@ -12,10 +12,10 @@ from runlane.knowledge.versions import Scheme, VersionRange, parse_version
 
 # Drops a distribution's suffix, as in `8.2.7-1ubuntu2` or `9.6p1 Debian 4`.
 _UPSTREAM: Final = re.compile(r"v?(\d+(?:\.\d+)*(?:[.-]?(?:rc|alpha|beta|m)\.?\d+|[a-z]{1,2}\d*\b)?)", re.I)
-_VAGUE: Final = re.compile(
-    r"\.[x*]| - | or ", re.IGNORECASE
-)  # nmap reports `2.0.8 or later` and `3.X - 4.X`.
-_PRODUCT_TOKEN: Final = re.compile(r"(?<![A-Za-z])([A-Za-z]{1,40})[/_ (]v?(\d[\w.-]{0,60})")
+# nmap reports `2.0.8 or later` and `3.X - 4.X`.
+_VAGUE: Final = re.compile(r"\.[x*]| - | or ", re.IGNORECASE)
+# A name includes its prefixes, because `mod_python/3.3.1` is not Python.
+_PRODUCT_TOKEN: Final = re.compile(r"(?<![A-Za-z])([A-Za-z][A-Za-z_-]{0,39})[/_ (]v?(\d[\w.-]{0,60})")
 
 
 @dataclass(frozen=True, slots=True)

@@ -21,6 +21,7 @@ from runlane.knowledge.versions import (
     AND_EARLIER,
     AND_LATER,
     BEFORE,
+    DASH,
     FROM,
     THROUGH,
     Scheme,
@@ -31,12 +32,15 @@ from runlane.knowledge.versions import (
 MAX_PACK_BYTES: Final = 128 * 1024
 MAX_TEXT_VALUE: Final = 500
 
-VERSION_PATTERN: Final = r"v?\d+(?:\.\d+)+(?:\.x|-?(?:rc|alpha|beta)\.?\d*|[a-z]{1,2}\d*)?(?!\.?\w)"
+VERSION_PATTERN: Final = (
+    r"v?\d+(?:\.\d+)+"
+    r"(?:\.[x*]|[.-]?(?:rc|alpha|beta)\.?\d*|[.-]m\d+|\.(?:v\d{8}|final|release|ga)|[a-z]{1,2}\d*)?(?!\.?\w)"
+)
 _INTERVAL_PATTERN: Final = (
     "(?:between {version} and {version}"
-    f"|(?:(?:{FROM}|{BEFORE}|{THROUGH}) (?:version )?|[<>]=? ?)?{{version}}"
-    f"(?:(?: ?[-–] ?| (?:to|{THROUGH}|(?:and )?{BEFORE}) (?:version )?|(?:,| and)? ?<=? ?){{version}}"
-    f"| {AND_EARLIER}| {AND_LATER})?)"
+    f"|(?:(?:{FROM}|{BEFORE}|{THROUGH}) (?:version )?|[<>≤≥]=? ?)?{{version}}"
+    f"(?:(?:{DASH}| (?:to|{THROUGH}|(?:and )?{BEFORE}) (?:version )?|(?:,| and)? ?[<≤]=? ?){{version}}"
+    rf"| {AND_EARLIER}| {AND_LATER}|\+)?)"
 )
 # Filler such as a product's name, but no word that would change the meaning of the version after it.
 _WORDS_PATTERN: Final = (

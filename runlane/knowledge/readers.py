@@ -307,11 +307,11 @@ def _read_cve_product(affected: Json, out: _Statements) -> None:
     product = product or normalize_product(name)
     scheme = pack.scheme(product)
     covered = VersionRange(scheme)
-    for entry in affected["versions"]:
+    for entry in _join_split_ranges(affected["versions"]):
         if entry["versionType"].text == "git":
             continue
         try:
-            whole, vulnerable, fixes = _read_cve_versions(entry, scheme)
+            whole, vulnerable, fixes = _read_cve_versions(entry, product, pack)
         except ValueError as error:
             if entry["status"].text == "affected" or product in pack.products:
                 out.reject_range(product, entry, error)
@@ -326,13 +326,45 @@ def _read_cve_product(affected: Json, out: _Statements) -> None:
         out.reject_range(product, affected["defaultStatus"], "it lists no affected versions")
 
 
-def _read_cve_versions(entry: Json, scheme: Scheme) -> tuple[VersionRange, VersionRange, list[Json]]:
+def _upper_bound(entry: Json) -> Json:
+    return entry["lessThan"] or entry["lessThanOrEqual"]
+
+
+def _join_split_ranges(entries: Json) -> list[Json]:
+    """Join `1.2 to unspecified` and `unspecified to 1.4`, as found in records converted from CVE JSON 4."""
+    joined: list[Json] = []
+    for entry in entries:
+        if (
+            joined
+            and _upper_bound(joined[-1]).text == entry["version"].text == "unspecified"
+            and joined[-1]["status"].text == entry["status"].text
+            and _upper_bound(entry)
+        ):
+            joined[-1] = replace(entry, value=entry.value | {"version": joined[-1]["version"].text})
+        else:
+            joined.append(entry)
+    return joined
+
+
+def _without_product_name(text: str, product: str, pack: Pack) -> str:
+    """Reduce `Apache HTTP Server 2.4.49` or `nginx versions before 1.4` to the part after the name."""
+    words = text.split()
+    for count in range(min(len(words), 5), 0, -1):
+        if pack.find_product(" ".join(words[:count])) == product:
+            return " ".join(words[count:])
+    return text
+
+
+def _read_cve_versions(
+    entry: Json, product: str, pack: Pack
+) -> tuple[VersionRange, VersionRange, list[Json]]:
     """Return the versions that an entry describes, the affected ones among them, and the fixes."""
-    text, end = entry["version"].text, entry["lessThan"] or entry["lessThanOrEqual"]
+    text, end = _without_product_name(entry["version"].text, product, pack), _upper_bound(entry)
+    scheme = pack.scheme(product)
     is_fix = bool(entry["lessThan"]) and not end.text.endswith(("*", ".x"))
     if end.text:
         is_open = text.lower() in _UNSPECIFIED or (is_fix and text == end.text)
-        text = ">=0" if is_open else f">={text.split()[-1]}"  # Some publishers prefix the product's name.
+        text = ">=0" if is_open else f">={text.split()[-1]}"  # Drops a label, such as a branch's name.
         text += "" if end.text == "*" else f" {'<' if is_fix else '<='}{end.text}"
     whole = VersionRange.parse(text, scheme)
     is_affected = entry["status"].text == "affected"

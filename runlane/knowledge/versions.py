@@ -16,25 +16,27 @@ MAX_INTERVALS: Final = 2_000
 _SYNTAX: Final = re.compile(r"v?(\d+(?:\.\d+)*)([A-Za-z0-9.+~_-]*)", re.ASCII)
 _NOT_A_RELEASE: Final = re.compile(r".*\.x|\d+\.[\d.]+-\d+\.\d+.*|(?=.*[a-f])[0-9a-f]{7,}", re.IGNORECASE)
 _PRERELEASE: Final = re.compile(r"^[._-]?(?=alpha|beta|rc|pre|dev|m\d)")
+_BUILD_LABEL: Final = re.compile(r"^\.(?:v\d{8}|final|release|ga)$")  # 9.4.44.v20210927 is release 9.4.44.
 _CONSTRAINT: Final = re.compile(r"(<=|>=|==|<|>|=)\s*([^\s,<>=]+)[\s,]*(?:and )?")
 
 # English phrases for bounds, which the patterns of a pack also use.
-FROM: Final = "(?:from|since|starting (?:with|from|in))"
+FROM: Final = "(?:from|since|starting (?:with|from|in|at))"
 BEFORE: Final = (
-    "(?:before|below|prior to|(?:earlier|older|lower) than|up to,? but (?:not including|excluding),?)"
+    "(?:before|below|prior to|(?:earlier|older|lower|less) than|up to,? but (?:not including|excluding),?)"
 )
-THROUGH: Final = "(?:through|up to(?: and including)?)"
-AND_EARLIER: Final = "(?:and|or) (?:earlier|older|below|lower|prior)"
-AND_LATER: Final = "(?:and|or) (?:later|newer|above|higher)"
+THROUGH: Final = "(?:through|thru|up to(?: and including)?|less than or equal to)"
+AND_EARLIER: Final = "(?:and|or) (?:all )?(?:earlier|older|below|lower|prior|before|previous)"
+AND_LATER: Final = "(?:(?:and|or) (?:all )?(?:later|newer|above|higher)|onwards?)"
+DASH: Final = r" ?(?:[-–—]|\.\.) ?"
 
 _PHRASES: Final = (
     (rf"{BEFORE} (\S+)", r"<\1"),
     (rf"{THROUGH} (\S+)", r"<=\1"),
-    (rf"(?:{FROM} )?(\S+?)(?: ?[-–] ?(?=v?\d+\.)| to | {THROUGH} )(\S+)", r">=\1 <=\2"),
+    (rf"(?:{FROM} )?(\S+?)(?:{DASH}(?=v?\d+\.)| to | {THROUGH} )(\S+)", r">=\1 <=\2"),
     (rf"(?:{FROM} )?(\S+) (?:and )?{BEFORE} (\S+)", r">=\1 <\2"),
     (r"between (\S+) and (\S+)", r">=\1 <=\2"),
     (rf"(\S+) {AND_EARLIER}", r"<=\1"),
-    (rf"(\S+) {AND_LATER}|{FROM} (\S+)", r">=\1\2"),
+    (rf"(\S+)(?: {AND_LATER}|\+)|{FROM} (\S+)", r">=\1\2"),
     (r"([^\s<>=]+)", r"=\1"),
 )
 
@@ -55,7 +57,7 @@ def parse_version(text: str, scheme: Scheme) -> Any:
             "gem": versions.RubygemsVersion,
         }[scheme](text)
     # Debian's ordering handles 2.4.10, 9.3p2 and 1.1.1w. It sorts `~` before the release itself.
-    suffix = re.sub("[_-]", "+", _PRERELEASE.sub("~", match[2].lower()))
+    suffix = re.sub("[_-]", "+", _PRERELEASE.sub("~", _BUILD_LABEL.sub("", match[2].lower())))
     if scheme == "openssh" and suffix == "p1":  # The portable edition of the same release.
         suffix = ""
     numbers = ".".join(str(int(number)) for number in match[1].split("."))
@@ -101,7 +103,8 @@ def _bound(text: str, scheme: Scheme, *, is_after: bool) -> _Bound:
 
 
 def _parse_interval(text: str, scheme: Scheme) -> tuple[_Bound, _Bound]:
-    constraints = " ".join(word for word in text.split() if word.lower() != "version")
+    constraints = " ".join(word for word in text.split() if word.lower() not in ("version", "versions"))
+    constraints = constraints.replace("≤", "<=").replace("≥", ">=")
     if not 0 < len(constraints) <= 200:
         raise ValueError(f"{text[:80]!r} is not a version range")
     for phrase, template in _PHRASES:

@@ -64,7 +64,7 @@ predicates:
     synonyms: {minor: low, moderate: medium, important: high, major: high}
     policy: rank
     patterns:
-      - '\bseverity(?: level| rating)?(?::\s*|\n+)(?P<value>[a-z]+)'
+      - '\bseverity(?: level| rating)?(?::\s*|\n+| [-–] )(?:[\d.]+ )?(?P<value>[a-z]+)'
       - '\((?P<value>low|medium|moderate|high|important|critical)\)'
       - '\b(?:rated(?: as)?|severity is|is an?)\s(?P<value>low|medium|moderate|high|critical)(?=[\s-]severity|[.,;]|$)'
   exploitation:
@@ -80,9 +80,12 @@ predicates:
     per_product: true
     policy: parallel
     patterns:
-      - '(?:^|(?<=\. ))(?:versions )?(?:vulnerable|affected|affects)(?: versions?)?(?::\s*|\n+){words}(?P<value>{ranges})'
+      - '(?:^|(?<=\. ))(?:versions )?(?:vulnerable|affected|affects|impacted)(?: versions?| products?)?(?::\s*|\n+){words}(?P<value>{ranges})'
+      # A list that repeats the product's name on each line.
+      - '^(?:versions )?affected(?: versions)?:?\s+(?P<name>(?:[a-z]+ ){1,4})(?P<value>{range}(?:\n+(?P=name){range})+)'
       - '\baffects\s(?:[\w ]{1,40}:\s)?{words}(?P<value>{ranges})'
-      - '(?<![\w.])(?<!after\s|above\s|until\s)(?<!than\s)(?<!except\s)(?P<value>{ranges})\s(?:(?:is|are)\s(?:affected|vulnerable)|allows?\s(?:\w+\s){0,3}attackers?)\b'
+      - '(?<![\w.])(?P<value>{ranges})(?:\s\(inclusive\))?\s(?:(?:is|are)\s(?:affected|vulnerable)|allows?\s(?:\w+\s){0,5}attack(?:ers?|s)?|(?:has|have|contains?)\san?\s(?:[\w-]+\s){0,4}(?:vulnerability|flaw|overflow|injection))\b'
+      - '\b(?:found|discovered|exists)\sin\s{words}(?=before|prior|through|up\sto)(?P<value>{ranges})'
   fixed_in:
     title: Fixed in
     type: version
@@ -90,7 +93,7 @@ predicates:
     policy: union
     patterns:
       - '^(?:not vulnerable|fixed|patched)(?: in| versions?)?(?::\s*|\n+){words}(?P<value>{versions})'
-      - '\b(?:(?:fixed|patched)\sin|(?:upgrade|update)\sto)\s{words}(?P<value>{versions})'
+      - '\b(?:(?:fixed|patched|resolved)\sin|(?:upgrade|update)\sto)\s{words}(?P<value>{versions})'
   cvss:
     title: CVSS vectors
     type: text

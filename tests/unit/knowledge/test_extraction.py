@@ -62,6 +62,14 @@ def test_pdf_yields_the_same_claims() -> None:
         (f"{CVE} is not yet fixed in nginx 1.4.3. nginx 1.0.0 is not affected.", ""),
         (f"{CVE} and CVE-2099-0001\nSeverity: high", "exactly one subject"),
         (f"{CVE} affects Apache Struts 2.0.0 through 2.5.32.", "needs a product"),
+        (f"{CVE}: nginx 1.2.0 on Ubuntu 22.04 is affected.", "follows 'Ubuntu'"),
+        (f"# {CVE} in nginx\nIt affects HTTP 1.1 requests.", "follows 'HTTP'"),
+        (f"# {CVE} in nginx\nAffected: preceding 1.4.3", "follows 'preceding'"),
+        (f"# {CVE} in nginx\nAffected: 1.2.0 until 1.4.2", "range is not understood"),
+        (f"# {CVE} in nginx\nAffected: 1.2.0 <= version < 1.4.3", "range is not understood"),
+        (f"# {CVE} in nginx\nAffected: 1.2.0 to 1.4.3 (exclusive)", "range is not understood"),
+        (f"# {CVE} in nginx\n1.2.0 -> 1.4.2 are affected.", "range is not understood"),
+        (f"{CVE}: No versions of nginx before 1.9.5 are affected.", ""),
         (f"# {CVE} in nginx\nIt affects NGINX Plus 1.2.0.", "needs a product"),
         (f"{CVE}\nSeverity: dreadful", "'dreadful' is not one of"),
     ],
@@ -85,6 +93,19 @@ def test_doubtful_prose_makes_no_claim(text: str, warning: str) -> None:
         ("It affects every release since 1.2.0 and is fixed in 1.4.3.", ">=1.2.0 <1.4.3"),
         ("Releases prior to version 1.4.3 are vulnerable.", ">=0 <1.4.3"),
         ("A flaw in nginx 1.4.2 and earlier allows remote attackers to read files.", ">=0 <=1.4.2"),
+        ("Affected: ≥ 1.2.0, ≤ 1.4.2", ">=1.2.0 <=1.4.2"),
+        ("Affected: 1.2.0 — 1.2.9, 1.3.0..1.3.4, 1.4.0+", ">=1.2.0 <=1.2.9 | >=1.3.0 <=1.3.4 | >=1.4.0"),
+        ("Affected: 1.4.2 and all previous versions", ">=0 <=1.4.2"),
+        ("Affected: 1.2.0 onwards", ">=1.2.0"),
+        ("Affected: 1.2.* before 1.2.9", ">=1.2.0 <1.2.9"),
+        ("Affected: 1.2.0, fixed in 1.2.1", ">=1.2.0 <=1.2.0"),
+        ("It affects nginx: from 2.0.0-M1 through 2.0.0-M9.", ">=2.0.0-M1 <=2.0.0-M9"),
+        (
+            "Versions Affected:\nnginx 1.4.0 to 1.4.2\nnginx 1.2.0 to 1.2.9",
+            ">=1.2.0 <=1.2.9 | >=1.4.0 <=1.4.2",
+        ),
+        ("The resolver in nginx before 1.4.3 has a buffer overflow.", ">=0 <1.4.3"),
+        ("A flaw was found in nginx versions prior to 1.4.3.", ">=0 <1.4.3"),
         ("It affects all releases except 1.4.3.", None),
         ("Releases after 1.2.0 are affected.", None),
         ("It affects Windows. Install 1.4.3.", None),
@@ -99,6 +120,13 @@ def test_range_phrases(sentence: str, expected: str | None) -> None:
     )
 
 
+def test_a_range_with_an_unread_remainder_is_kept_with_a_warning() -> None:
+    claims, warnings = read(f"nginx {CVE}\nAffected: 1.2.0 to 1.4.2, except 1.3.5")
+
+    assert claims == {"affected nginx >=1.2.0 <=1.4.2"}
+    assert "', except 1.3.5' is not understood" in warnings
+
+
 def test_backported_fixes_are_removed_from_a_prose_range() -> None:
     claims, _ = read(f"nginx {CVE}\nNot vulnerable: 1.7.1+, 1.6.2+\nVulnerable: 1.5.0-1.7.0")
 
@@ -110,6 +138,13 @@ def test_backported_fixes_are_removed_from_a_prose_range() -> None:
     [
         ([{"version": ">= 1.2.0, < 1.4.3"}], ">=1.2.0 <1.4.3", "1.4.3"),
         ([{"version": "unspecified", "lessThan": "1.4.3"}], ">=0 <1.4.3", "1.4.3"),
+        ([{"version": "NGINX Open Source versions prior to 1.4.3"}], ">=0 <1.4.3", "1.4.3"),
+        ([{"version": "nginx", "lessThanOrEqual": "1.4.2"}], ">=0 <=1.4.2", ""),
+        (
+            [{"version": "1.2", "lessThan": "unspecified"}, {"version": "unspecified", "lessThan": "1.4.3"}],
+            ">=1.2 <1.4.3",
+            "1.4.3",
+        ),
         ([{"version": "1.2.*", "lessThan": "1.*"}], ">=1.2.0 <2.0", ""),
         ([{"version": "1.0", "lessThan": "1.1"}, {"version": "1.1", "lessThan": "1.2"}], ">=1.0 <1.2", "1.2"),
         (
