@@ -1,7 +1,7 @@
 """Replacement of a document's claims, and the alternative names that decide which slots they belong to."""
 
 import asyncio
-from collections.abc import Iterable, Mapping
+from collections.abc import Collection, Iterable, Mapping
 from pathlib import PurePosixPath
 from typing import Final, Literal
 from urllib.parse import urlsplit
@@ -21,6 +21,7 @@ from runlane.events.payloads.knowledge import DocumentCommitted
 from runlane.knowledge.documents import Document, Source, get_source, update_document
 from runlane.knowledge.extraction import merge_ranges
 from runlane.knowledge.model import (
+    AFFECTED,
     MAX_CLAIMS,
     Bundle,
     ClaimStatus,
@@ -77,6 +78,9 @@ async def activate(
     """Make a document current, and replace the claims of its previous version with `bundles` (by node).
 
     A document that is older than the current version, or comes from a lower-ranked source, is skipped.
+
+    Raises:
+        MalformedDocument: It makes too many claims, or would replace a range with one that cannot be read.
     """
     source = await get_source(session, doc.source_id)
     same_record = (docs.c.lineage == doc.lineage, docs.c.is_current, docs.c.id != doc.id)
@@ -97,6 +101,7 @@ async def activate(
         raise MalformedDocument(
             f"The document makes {total} claims, but the limit is {MAX_CLAIMS}. Split it."
         )
+    await _require_readable_ranges(session, doc, bundles.values())
 
     changed = set()
     aliases = {name: subject for bundle in bundles.values() for name, subject in bundle.aliases.items()}
@@ -144,6 +149,32 @@ def _find_objection(doc: Document, source: Source, current: Document) -> str | N
     else:
         is_older = doc.confirmed_at < current.confirmed_at
     return "A newer version has been ingested" if is_older else None
+
+
+async def _require_readable_ranges(session: Session, doc: Document, bundles: Collection[Bundle]) -> None:
+    """Reject a version that would close exposures only because one of its ranges is malformed."""
+    missing = {key for bundle in bundles for key in bundle.unreadable_ranges} - {
+        (each.subject, each.product)
+        for bundle in bundles
+        for each in bundle.candidates
+        if each.predicate == AFFECTED
+    }
+    if not missing:
+        return
+    subjects = await resolve_names(session, "subject", (subject for subject, _ in missing))
+    earlier = (
+        select(slots.c.subject, slots.c.product)
+        .select_from(claims.join(slots))
+        .where(session.owns(claims), claims.c.lineage == doc.lineage, claims.c.doc_id != doc.id)
+        .where(session.claim_counts, slots.c.predicate == AFFECTED)
+    )
+    in_effect = set(map(tuple, await query.fetch_records(session.conn, earlier)))
+    for subject, product in sorted(missing):
+        if (subjects[subject], product) in in_effect:
+            raise MalformedDocument(
+                f"The affected versions of {product} for {subject} cannot be read in the new version. "
+                "Correct them, or delete the earlier source to drop its claims."
+            )
 
 
 async def _write_claims(

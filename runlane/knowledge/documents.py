@@ -6,6 +6,7 @@ from hashlib import sha256
 from typing import Final
 from uuid import UUID
 
+from sqlalchemy import or_, select
 from sqlalchemy.dialects.postgresql import insert
 
 from runlane.core.errors import Conflict
@@ -70,6 +71,20 @@ async def get_source_document(session: Session, source_ref: object, doc_ref: obj
     return await session.get(
         docs, Document, "document", doc_ref or source.doc_id, docs.c.source_id == source.id
     )
+
+
+async def find_displaced_sources(session: Session, source_id: UUID) -> list[Source]:
+    """Return the other sources whose latest document is a copy or another version of this one's."""
+    own = docs.alias()
+    displaced = select(docs.c.id).where(
+        session.owns(docs),
+        ~docs.c.is_current,
+        own.c.workspace_id == session.workspace_id,
+        own.c.source_id == source_id,
+        own.c.is_current,
+        or_(docs.c.sha256 == own.c.sha256, docs.c.lineage == own.c.lineage),
+    )
+    return await session.find(sources, Source, sources.c.id != source_id, sources.c.doc_id.in_(displaced))
 
 
 async def update_document(session: Session, doc_id: UUID, **values: object) -> None:

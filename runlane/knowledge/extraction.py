@@ -173,6 +173,7 @@ class _ProseReader:
                     # A lone version is probably one end of the range. A complete interval is still true.
                     if compile_pattern("{version}").fullmatch(values[-1]) or _EXCLUSIVE.match(rest):
                         bundle.warnings.append(f"Ignored {place}: the range is not understood.")
+                        bundle.unreadable_ranges.append((found.subject, found.product))
                         continue
                     bundle.warnings.append(f"Check {place}: {one_line(rest, 40)!r} is not understood.")
                 bundle.candidates += [replace(found, value=value) for value in values]
@@ -256,17 +257,20 @@ def validate(bundle: Bundle, node: Node | None, pack: Pack) -> Bundle:
     if (total := len(bundle.candidates) + len(bundle.aliases)) > MAX_CLAIMS:
         raise MalformedDocument(f"A section makes {total} claims, but the limit is {MAX_CLAIMS}.")
     entries = orjson.loads(node.data or "{}")
-    valid, warnings = [], list(bundle.warnings)
+    valid, warnings, unreadable = [], list(bundle.warnings), set(bundle.unreadable_ranges)
     for candidate in bundle.candidates:
         try:
             valid.append(_validate_candidate(candidate, node, entries, pack))
         except ValueError as error:
             place = candidate.locator if node.data else repr(one_line(candidate.quote, 80))
             warnings.append(f"Ignored {candidate.predicate[:64]} at {place}: {error}.")
+            if candidate.predicate == AFFECTED:
+                unreadable.add((candidate.subject.upper(), pack.find_product(candidate.product) or ""))
     if unknown := sorted({each.product for each in valid} - {"", *pack.products}):
         warnings.append(f"Not in the pack, so not matched with services: {', '.join(unknown)}.")
     aliases = {name.upper(): subject for name, subject in bundle.aliases.items() if _SUBJECT.fullmatch(name)}
-    return Bundle(valid, aliases, limit_warnings(warnings))
+    matchable = sorted(key for key in unreadable if _SUBJECT.fullmatch(key[0]) and key[1] in pack.products)
+    return Bundle(valid, aliases, limit_warnings(warnings), unreadable_ranges=matchable)
 
 
 def _validate_candidate(found: Candidate, node: Node, entries: dict[str, object], pack: Pack) -> Candidate:

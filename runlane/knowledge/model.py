@@ -156,6 +156,7 @@ class Bundle:
     aliases: dict[str, str] = field(default_factory=dict)  # Alternative ID to subject.
     warnings: list[str] = field(default_factory=list)
     metadata: Metadata | None = None
+    unreadable_ranges: list[tuple[str, str]] = field(default_factory=list)  # Subject and product.
 
 
 @dataclass(frozen=True, slots=True)

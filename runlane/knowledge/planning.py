@@ -69,8 +69,9 @@ def plan(revision: LoadedRevision) -> Plan:
         for each in extraction.find_questions(node, pack, topic, bundle) if model else ():
             questioned.add(node_id)
             tokens += each.question.estimated_tokens
-    is_feed_or_prose = revision.format is DocumentFormat.KEV or not revision.format.is_structured
-    if revision.replaces_claims and is_feed_or_prose and not readable and not mentioned:
+    # A record has its own ID, so it may legitimately make no claims.
+    has_record = revision.format in (DocumentFormat.CVE, DocumentFormat.OSV) and bool(revision.nodes)
+    if revision.replaces_claims and not (has_record or readable or mentioned):
         raise MalformedDocument(
             "The new version names no subject, so it may be truncated or an error page. "
             "To drop the earlier claims, delete the source."

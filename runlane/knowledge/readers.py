@@ -222,6 +222,7 @@ class _Statements:
 
     def reject_range(self, product: str, at: Json, reason: object) -> None:
         self.bundle.warnings.append(f"Ignored a range of {product} at {at.pointer}: {reason}.")
+        self.bundle.unreadable_ranges.append((self.subject, product))
 
     def add_ranges(self, at: Json) -> None:
         """State each product's merged range, and the fixes that no other interval contradicts."""

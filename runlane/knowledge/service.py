@@ -113,8 +113,15 @@ async def upgrade_source(
 
 
 async def remove_source(session: Session, source_id: UUID, audit: AuditContext) -> None:
-    """Delete a source with its documents and claims, or raise `NotFound`."""
+    """Delete a source with its documents and claims, or raise `NotFound`.
+
+    Copies and other versions of its record, which it kept out of effect, are ingested again.
+    """
     source = await documents.get_source(session, source_id)
+    for other in await documents.find_displaced_sources(session, source_id):
+        await documents.resubmit(session, other.id)
+        stub = payloads.SourceStub(source_id=str(other.id), uri=other.uri, doc_id=str(other.doc_id))
+        await session.enqueue(kinds.INGEST_SOURCE_STUB, [stub], other.id)
     await truth.request_recompute(session, await claims.find_slots(session, source_id))
     await query.execute(session.conn, delete(sources).where(session.owns(sources), sources.c.id == source_id))
     await audit_change(session, audit, AuditAction.KNOWLEDGE_REMOVE, source.uri)

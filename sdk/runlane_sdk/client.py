@@ -10,6 +10,8 @@ from datetime import timedelta
 from typing import Any, Final, Generic, Protocol, TypedDict, TypeVar, Unpack
 from uuid import UUID
 
+from pydantic import ValidationError
+
 from runlane_sdk.effects import Codec, FollowUp, to_json
 from runlane_sdk.errors import ApiError, EventsMissed, InvalidInput, WorkFailed
 from runlane_sdk.handlers import WorkHandler
@@ -54,9 +56,20 @@ class ItemHandle(Generic[T]):
     _codec: Codec[T] | None = field(default=None, repr=False, compare=False)
 
     def result(self, timeout: float | None = None) -> T:
-        """Wait like `Client.result`, and convert the result to the task's return type."""
+        """Wait like `Client.result`, and convert the result to the task's return type.
+
+        Raises:
+            InvalidInput: The item is done, but its result does not have that type (`work.result`).
+        """
         value: T = self._queue.result(self.id, timeout)
-        return value if self._codec is None else self._codec.decode(json.dumps(value))
+        try:
+            return value if self._codec is None else self._codec.decode(json.dumps(value))
+        except ValidationError as error:
+            detail = (
+                f"Item {self.id} is done, but its result does not match the task's return annotation: "
+                f"{error.errors()[0]['msg']}. Correct the task, or read the value with Client.result()."
+            )
+            raise InvalidInput(detail, code="work.result") from None
 
 
 class Client(RestClient):

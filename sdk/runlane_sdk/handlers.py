@@ -2,6 +2,7 @@
 
 import asyncio
 import inspect
+import threading
 from collections.abc import Callable, Iterable, Iterator, Mapping, Sequence
 from concurrent.futures import Future
 from contextlib import contextmanager
@@ -27,6 +28,8 @@ from runlane_sdk.protocol import (
 
 _REQUEST_IDS: Final = count()
 _CURRENT: Final[ContextVar["HandlerContext[Payload]"]] = ContextVar("runlane_context")
+_RUNNING: Final[list["HandlerContext[Payload]"]] = []
+"""For a handler's threads, which do not inherit context variables. A process runs one attempt at a time."""
 
 
 @dataclass(frozen=True, slots=True)
@@ -52,7 +55,7 @@ class WorkerLink(Protocol):
 
 
 class HandlerContext(Generic[PayloadT_co]):
-    """A handler's interface to the queue.
+    """A handler's interface to the queue. Its threads may share it.
 
     `follow_up`, `commit` and `emit` take effect in the transaction that completes the item: exactly once, and
     not at all if the attempt fails. They raise `InvalidInput` if a limit is exceeded.
@@ -62,6 +65,7 @@ class HandlerContext(Generic[PayloadT_co]):
         self.item: Final = item
         self._link = link
         self._effects = effects
+        self._lock = threading.RLock()
 
     @property
     def is_cancelled(self) -> bool:
@@ -74,8 +78,9 @@ class HandlerContext(Generic[PayloadT_co]):
 
     def use(self, **amounts: float) -> None:
         """Add to the item's usage counters, as in `use(tokens=812)`. It counts however the attempt ends."""
-        self._effects.use(**amounts)
-        self._link.send(UsageMessage(usage=dict(self._effects.usage)))
+        with self._lock:  # The messages carry totals, so they must be sent in order.
+            self._effects.use(**amounts)
+            self._link.send(UsageMessage(usage=dict(self._effects.usage)))
 
     def follow_up(
         self,
@@ -86,15 +91,18 @@ class HandlerContext(Generic[PayloadT_co]):
         options: FollowUpOptions = FollowUpOptions(),  # noqa: B008  # frozen
     ) -> FollowUp:
         """Enqueue another item. It runs once all items in `after` are done."""
-        return self._effects.follow_up(kind, payload, after, options)
+        with self._lock:
+            return self._effects.follow_up(kind, payload, after, options)
 
     def commit(self, writer: Writer[ArgsT], args: ArgsT) -> None:
         """Write to Runlane's database. Writes run in order, and an error in one fails the attempt."""
-        self._effects.commit(writer, args)
+        with self._lock:
+            self._effects.commit(writer, args)
 
     def emit(self, name: str, data: Mapping[str, object] | None = None) -> None:
         """Publish a `work_item.emitted` event with a name such as `invoice.sent` and JSON data."""
-        self._effects.emit(name, data or {})
+        with self._lock:
+            self._effects.emit(name, data or {})
 
     async def call(self, function: Function[ArgsT, ResultT], args: ArgsT) -> ResultT:
         """Run a function in the worker. Its errors are raised as `TransientError` or `PermanentError`."""
@@ -113,8 +121,8 @@ class HandlerContext(Generic[PayloadT_co]):
 
 def current_context() -> HandlerContext[Payload]:
     """Return the running handler's context, or raise `RuntimeError` outside a handler."""
-    if (context := _CURRENT.get(None)) is None:
-        raise RuntimeError("No handler is running in this thread. Enqueue the task instead of calling it.")
+    if (context := _CURRENT.get(None) or next(reversed(_RUNNING), None)) is None:
+        raise RuntimeError("No handler is running. Enqueue the task instead of calling it.")
     return context
 
 
@@ -122,9 +130,11 @@ def current_context() -> HandlerContext[Payload]:
 def use_context(context: HandlerContext[Payload]) -> Iterator[None]:
     """Make `current_context` return a context for the duration of the block."""
     token = _CURRENT.set(context)
+    _RUNNING.append(context)
     try:
         yield
     finally:
+        _RUNNING.remove(context)
         _CURRENT.reset(token)
 
 

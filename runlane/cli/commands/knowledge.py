@@ -176,7 +176,7 @@ def _wait_until_idle(client: ApiClient, timeout_s: float) -> Json:
             )
             raise CommandError(message, ExitCode.TIMED_OUT, hint="runlane knowledge sources")
         if time.monotonic() - reported_at > PROGRESS_EVERY_S:
-            note(f"Waiting for the queue worker: {queued} items are queued, running or due for a retry.")
+            note(f"Waiting for the queue worker. Items queued, running or due for a retry: {queued}.")
             reported_at = time.monotonic()
         time.sleep(POLL_S)
     return status

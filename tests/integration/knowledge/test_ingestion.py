@@ -5,10 +5,11 @@ import json
 
 import pytest
 
-from runlane.knowledge import downloads, maintenance, queries
+from runlane.bus.audit import AuditContext
+from runlane.knowledge import downloads, maintenance, queries, service
 from runlane.knowledge.model import IngestMode, SourceRank
 from tests.support.bus.receivers import Reply, receiver
-from tests.support.knowledge.advisories import CVE, kev, osv, pdf
+from tests.support.knowledge.advisories import CVE, cve, kev, osv, pdf
 from tests.support.knowledge.pipeline import Pipeline
 
 pytestmark = pytest.mark.integration
@@ -51,6 +52,44 @@ async def test_bad_documents_fail_alone_and_keep_earlier_claims(pipeline: Pipeli
     assert (sources["odd.json"].status, sources["a.json"].claims) == ("ingested", 3)
     assert [fact for fact in await pipeline.truth() if fact[0] == CVE] == before
     assert (await pipeline.add("a.json", osv())).status == "unchanged"
+
+
+@pytest.mark.slow
+async def test_an_unreadable_range_or_empty_list_does_not_replace_claims(pipeline: Pipeline) -> None:
+    row = {"subject": CVE, "predicate": "affected", "product": "NGINX"}
+    prose = f"# {CVE} in nginx\nSeverity: low\nAffected: 1.0.0 %s 1.25.0"
+    versions = {
+        "osv.json": (osv(), osv(day=2, fixed="soon")),
+        "cve.json": (cve({"version": "1.24.0"}), cve({"version": "latest"})),
+        "rows.json": tuple(json.dumps(row | {"value": value}).encode() for value in ("<1.25.0", "<")),
+        "prose.md": tuple((prose % word).encode() for word in ("to", "bis")),
+        "list.json": (b'{"vulns": [%s]}' % osv("DB-2"), b'{"vulns": []}'),
+    }
+    await pipeline.add_all({name: good for name, (good, _) in versions.items()})
+    before = await pipeline.snapshot()
+
+    sources = await pipeline.add_all({name: bad for name, (_, bad) in versions.items()})
+
+    assert {each.status for each in sources.values()} == {"failed"}
+    assert "names no subject" in str(sources.pop("list.json").reason)
+    assert all(f"versions of nginx for {CVE} cannot be read" in str(each.reason) for each in sources.values())
+    assert await pipeline.snapshot() == before
+
+
+@pytest.mark.parametrize("second", [osv(), osv(severity="low", day=2)], ids=["copy", "newer"])
+async def test_deleting_a_source_restores_the_one_that_it_displaced(
+    pipeline: Pipeline, second: bytes
+) -> None:
+    await pipeline.add("a.json", osv())
+    before = await pipeline.truth()
+    await pipeline.add("b.json", second)
+    ((in_effect,),) = await pipeline.rows("source_id", "knowledge_docs", "is_current")
+
+    async with pipeline.session() as session:
+        await service.remove_source(session, in_effect, AuditContext())
+    await pipeline.drain()
+
+    assert await pipeline.truth() == before
 
 
 async def test_repeated_content_changes_nothing(pipeline: Pipeline) -> None:

@@ -4,6 +4,7 @@ import asyncio
 import re
 import subprocess
 import sys
+from concurrent.futures import ThreadPoolExecutor
 from datetime import date
 from types import ModuleType
 from typing import Annotated, Any, assert_type
@@ -47,6 +48,28 @@ def test_arguments_and_results_keep_their_types(runlane_queue: InlineQueue) -> N
 
     assert result == echo(order, b"\xff") == (order, b"\xff", 1)
     assert runlane_queue.attempts[0].payload.keys() == {"order", "json"}
+
+
+def test_result_of_the_wrong_type_is_explained(runlane_queue: InlineQueue) -> None:
+    @task
+    def mistyped(value: Any) -> int:
+        return value  # type: ignore[no-any-return]
+
+    with pytest.raises(InvalidInput, match="return annotation: Input should be a valid integer"):
+        mistyped.enqueue("many").result()
+
+
+def test_threads_of_a_task_share_its_context(runlane_queue: InlineQueue) -> None:
+    @task
+    def fan_out() -> None:
+        with ThreadPoolExecutor(4) as threads:
+            list(threads.map(lambda _: current_context().use(pages=1), range(100)))
+
+    fan_out.enqueue()
+
+    assert runlane_queue.attempts[0].usage == {"pages": 100}
+    with pytest.raises(RuntimeError, match="No handler is running"):
+        current_context()
 
 
 def test_invalid_argument_is_named() -> None:
