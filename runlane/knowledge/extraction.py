@@ -44,15 +44,19 @@ _NEGATION: Final = re.compile(
 
 # The text around a matched version or range, which must not change its meaning.
 _CONTEXT_LENGTH: Final = 80
-_PROPER_NAME: Final = re.compile(r"(?<!\S)(?:\S+ )?(?:[A-Z][A-Za-z]* )+$")
-_LAST_WORD: Final = re.compile(r"(?<!\S)([A-Za-z]+) $")
+_PROPER_NAME: Final = re.compile(r"(?<!\S)(?:\S+ )?(?:[A-Z]\w* )+$")
+_LAST_WORD: Final = re.compile(r"(?<!\S)([A-Za-z]\w*) $")
 _NEUTRAL_WORD: Final = re.compile(
     r"(?:version|release|build|affect)s?|affected|vulnerable|fixed|patched|all|and|or|in|to|of|the|only|that"
     r"|both|but|also|stable|mainline",
     re.IGNORECASE,
 )
-_VERSION_BEFORE: Final = re.compile(r"\d\.\d+[^\w\n.]+$")
-_VERSION_AFTER: Final = re.compile(r"[^\w\n]+(?:[a-z]+[^\w\n]+){0,3}(v?\d+\.\d)")
+_RANGE_BEFORE: Final = re.compile(
+    r"\d\.\d+[^\w\n.]+$"
+    r"|\b(?:after|above|before|below|except|prior to|since|than|through|until|up to)\s(?:[a-z.]+\s){1,3}$",
+    re.IGNORECASE,
+)
+_VERSION_AFTER: Final = re.compile(r"[^\w\n]+(?:[A-Za-z]+[^\w\n]+){0,5}(v?\d+(?:\.\d+)+)")
 _EXCLUSIVE: Final = re.compile(r"[ ,(]+(?:exclu[a-z]+|not included)(?:[).]|$)", re.IGNORECASE | re.MULTILINE)
 
 
@@ -170,8 +174,9 @@ class _ProseReader:
                         bundle.warnings.append(f"Ignored {place}: {problem}.")
                         continue
                 if value_type == "range" and (rest := self._unread_rest(match, explained)):
-                    # A lone version is probably one end of the range. A complete interval is still true.
-                    if compile_pattern("{version}").fullmatch(values[-1]) or _EXCLUSIVE.match(rest):
+                    # A lone version is probably one end of the range, unless a name follows it.
+                    is_cut = compile_pattern("{version}").fullmatch(values[-1]) and rest == rest.lower()
+                    if is_cut or _EXCLUSIVE.match(rest):
                         bundle.warnings.append(f"Ignored {place}: the range is not understood.")
                         bundle.unreadable_ranges.append((found.subject, found.product))
                         continue
@@ -189,7 +194,7 @@ class _ProseReader:
         if match.start("value") > match.start() and "{words}" not in pattern:
             return None
         before = self._before(match.start("value"))
-        if match.start("value") == match.start() and _VERSION_BEFORE.search(before):
+        if match.start("value") == match.start() and _RANGE_BEFORE.search(before):
             return "the range is not understood"
         if (word := _LAST_WORD.search(before)) is None or _NEUTRAL_WORD.fullmatch(word[1]):
             return None
@@ -200,14 +205,15 @@ class _ProseReader:
         return None if is_known else f"the version follows {word[1]!r}, which is not a product in the pack"
 
     def _unread_rest(self, match: re.Match[str], explained: set[int]) -> str:
-        """Return the rest of the sentence if it continues a matched range, as in `1.2 until 1.4`.
+        """Return the text that continues a matched range, such as ` until 1.4` after `1.2`, if there is any.
 
         `explained` has the character positions of all values that patterns have matched.
         """
         end = match.end("value")
         rest = self.node.text[end : min(at for at in self._breaks if at >= end)]
-        version = _VERSION_AFTER.match(rest)
-        return rest if _EXCLUSIVE.match(rest) or (version and end + version.start(1) not in explained) else ""
+        if (version := _VERSION_AFTER.match(rest)) and end + version.start(1) not in explained:
+            return version[0]
+        return rest if _EXCLUSIVE.match(rest) else ""
 
     def find_questions(self, explained: Sequence[Candidate]) -> Iterator[OpenQuestion]:
         spans = [range(*map(int, candidate.locator.split("-"))) for candidate in explained]

@@ -23,6 +23,7 @@ from runlane.knowledge.versions import (
     BEFORE,
     DASH,
     FROM,
+    PROPER_NAME,
     THROUGH,
     Scheme,
     VersionRange,
@@ -36,11 +37,17 @@ VERSION_PATTERN: Final = (
     r"v?\d+(?:\.\d+)+"
     r"(?:\.[x*]|[.-]?(?:rc|alpha|beta)\.?\d*|[.-]m\d+|\.(?:v\d{8}|final|release|ga)|[a-z]{1,2}\d*)?(?!\.?\w)"
 )
+_UPPER_BOUND: Final = (
+    f"(?:{DASH}| (?:to|{THROUGH}|(?:and )?{BEFORE}) (?:version )?|(?:,| and)? ?[<≤]=? ?){{version}}"
+)
+_OPEN_END: Final = rf"(?: {AND_EARLIER}| {AND_LATER}|\+)"
+# The group is atomic, because a long list can be split into intervals in exponentially many ways.
 _INTERVAL_PATTERN: Final = (
-    "(?:between {version} and {version}"
-    f"|(?:(?:{FROM}|{BEFORE}|{THROUGH}) (?:version )?|[<>≤≥]=? ?)?{{version}}"
-    f"(?:(?:{DASH}| (?:to|{THROUGH}|(?:and )?{BEFORE}) (?:version )?|(?:,| and)? ?[<≤]=? ?){{version}}"
-    rf"| {AND_EARLIER}| {AND_LATER}|\+)?)"
+    "(?>between {version} and {version}"
+    # One fix per branch, as in `before 9.1.6, 8.5.13 and 7.5.2`. A version may also start the next interval.
+    f"|{BEFORE} (?:versions? |{PROPER_NAME})?{{version}}"
+    f"(?:(?:,? and|,) (?:{BEFORE} {{version}}|{{version}}(?!{_UPPER_BOUND}|{_OPEN_END})))*"
+    f"|(?:(?:{FROM}|{THROUGH}) (?:version )?|[<>≤≥]=? ?)?{{version}}(?:{_UPPER_BOUND}|{_OPEN_END})?)"
 )
 # Filler such as a product's name, but no word that would change the meaning of the version after it.
 _WORDS_PATTERN: Final = (

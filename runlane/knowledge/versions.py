@@ -7,6 +7,7 @@ import re
 from collections.abc import Iterable
 from dataclasses import dataclass, field
 from functools import lru_cache
+from itertools import pairwise
 from typing import Any, Final, Literal, Self
 
 Scheme = Literal["server", "openssh", "semver", "pypi", "maven", "gem"]
@@ -28,9 +29,13 @@ THROUGH: Final = "(?:through|thru|up to(?: and including)?|less than or equal to
 AND_EARLIER: Final = "(?:and|or) (?:all )?(?:earlier|older|below|lower|prior|before|previous)"
 AND_LATER: Final = "(?:(?:and|or) (?:all )?(?:later|newer|above|higher)|onwards?)"
 DASH: Final = r" ?(?:[-–—]|\.\.) ?"
+PROPER_NAME: Final = r"(?-i:(?:[A-Z][A-Za-z.]+ ){1,3})"
 
+_FIX_SEPARATOR: Final = f"(?:,? and|,) (?:{BEFORE} )?"
+_FIX_LIST: Final = re.compile(
+    rf"{BEFORE} {PROPER_NAME}?([^\s,]+(?:{_FIX_SEPARATOR}[^\s,]+)*+)", re.IGNORECASE
+)
 _PHRASES: Final = (
-    (rf"{BEFORE} (\S+)", r"<\1"),
     (rf"{THROUGH} (\S+)", r"<=\1"),
     (rf"(?:{FROM} )?(\S+?)(?:{DASH}(?=v?\d+\.)| to | {THROUGH} )(\S+)", r">=\1 <=\2"),
     (rf"(?:{FROM} )?(\S+) (?:and )?{BEFORE} (\S+)", r">=\1 <\2"),
@@ -103,10 +108,7 @@ def _bound(text: str, scheme: Scheme, *, is_after: bool) -> _Bound:
 
 
 def _parse_interval(text: str, scheme: Scheme) -> tuple[_Bound, _Bound]:
-    constraints = " ".join(word for word in text.split() if word.lower() not in ("version", "versions"))
-    constraints = constraints.replace("≤", "<=").replace("≥", ">=")
-    if not 0 < len(constraints) <= 200:
-        raise ValueError(f"{text[:80]!r} is not a version range")
+    constraints = text.replace("≤", "<=").replace("≥", ">=")
     for phrase, template in _PHRASES:
         if constraints[0] not in "<>=" and (match := re.fullmatch(phrase, constraints, re.IGNORECASE)):
             constraints = match.expand(template)
@@ -123,6 +125,28 @@ def _parse_interval(text: str, scheme: Scheme) -> tuple[_Bound, _Bound]:
     return low, high
 
 
+def _parse_intervals(text: str, scheme: Scheme) -> list[tuple[_Bound, _Bound]]:
+    """Parse one interval, or `before 9.1.6, 8.5.13 and 7.5.2`, which names the fix of each branch."""
+    phrase = " ".join(word for word in text.split() if word.lower() not in ("version", "versions"))
+    if not 0 < len(phrase) <= 200:
+        raise ValueError(f"{text[:80]!r} is not a version range")
+    if (match := _FIX_LIST.fullmatch(phrase)) is None:
+        return [_parse_interval(phrase, scheme)]
+    fixes = re.split(_FIX_SEPARATOR, match[1], flags=re.IGNORECASE)
+    ends = sorted(_parse_interval(f"<{fix}", scheme)[1] for fix in fixes)
+    starts = [_bound(_next_branch(a.text, b.text), scheme, is_after=False) for a, b in pairwise(ends)]
+    return [(low, high) for low, high in zip([_MIN, *starts], ends, strict=True) if low < high]
+
+
+def _next_branch(fix: str, next_fix: str) -> str:
+    """Return the start of the branch after that of `fix`: 9.0 for the fixes 8.5.13 and 9.1.6."""
+    numbers, next_numbers = (re.findall(r"\d+", each) for each in (fix, next_fix))
+    for index, (number, next_number) in enumerate(zip(numbers, next_numbers, strict=False)):
+        if number != next_number:
+            return f"{next_release('.'.join(numbers[: index + 1]))}.0"
+    return next_fix
+
+
 @dataclass(frozen=True, slots=True)
 class VersionRange:
     """A set of versions, as sorted intervals that neither overlap nor touch."""
@@ -136,7 +160,7 @@ class VersionRange:
         parts = re.split(r"\|+", text)
         if len(parts) > MAX_INTERVALS:
             raise ValueError(f"a range may have {MAX_INTERVALS} intervals, not {len(parts)}")
-        return cls.union(scheme, (cls(scheme, (_parse_interval(part, scheme),)) for part in parts))
+        return cls.union(scheme, (cls(scheme, tuple(_parse_intervals(part, scheme))) for part in parts))
 
     @classmethod
     def union(cls, scheme: Scheme, ranges: Iterable["VersionRange"]) -> Self:

@@ -64,6 +64,7 @@ def test_pdf_yields_the_same_claims() -> None:
         (f"{CVE} affects Apache Struts 2.0.0 through 2.5.32.", "needs a product"),
         (f"{CVE}: nginx 1.2.0 on Ubuntu 22.04 is affected.", "follows 'Ubuntu'"),
         (f"# {CVE} in nginx\nIt affects HTTP 1.1 requests.", "follows 'HTTP'"),
+        (f"# {CVE} in Drupal\nArchive_Tar through 1.4.10 allows an attack.", "follows 'Archive_Tar'"),
         (f"# {CVE} in nginx\nAffected: preceding 1.4.3", "follows 'preceding'"),
         (f"# {CVE} in nginx\nAffected: 1.2.0 until 1.4.2", "range is not understood"),
         (f"# {CVE} in nginx\nAffected: 1.2.0 <= version < 1.4.3", "range is not understood"),
@@ -106,6 +107,11 @@ def test_doubtful_prose_makes_no_claim(text: str, warning: str) -> None:
         ),
         ("The resolver in nginx before 1.4.3 has a buffer overflow.", ">=0 <1.4.3"),
         ("A flaw was found in nginx versions prior to 1.4.3.", ">=0 <1.4.3"),
+        ("Versions before NGINX 3.2, 2.7, and 1.9 are affected.", ">=0 <1.9 | >=2.0 <2.7 | >=3.0 <3.2"),
+        ("It affects nginx prior to versions 1.5.0, 1.4.3 and 1.3.7.", ">=0 <1.3.7 | >=1.4.0 <1.4.3"),
+        ("Affected: before 1.4.3 and before 1.3.7", ">=0 <1.3.7 | >=1.4.0 <1.4.3"),
+        ("Affected: before 1.2.9, 1.4.0 through 1.4.2", ">=0 <1.2.9 | >=1.4.0 <=1.4.2"),
+        ("Releases older than the stable nginx 1.4.3 are affected.", None),
         ("It affects all releases except 1.4.3.", None),
         ("Releases after 1.2.0 are affected.", None),
         ("It affects Windows. Install 1.4.3.", None),
@@ -218,6 +224,15 @@ def test_unreadable_documents_are_explained() -> None:
     ):
         with pytest.raises(MalformedDocument, match=reason):
             read(content)
+
+
+@pytest.mark.parametrize(
+    "item", ["before 1.2, ", "1.2 and before 1.3, ", "before 1.2.9, 1.3.1 and ", "1.2, and "]
+)
+def test_long_version_lists_do_not_backtrack_exponentially(item: str) -> None:
+    with parsing():
+        assert not read(f"nginx {CVE}\n{item * 40}")[0]
+        assert not read(cve({"version": f"before {item * 30}"[:190] + " ! !"}))[0]
 
 
 def test_runaway_parsing_is_interrupted() -> None:
