@@ -48,7 +48,7 @@ _PROPER_NAME: Final = re.compile(r"(?<!\S)(?:\S+ )?(?:[A-Z]\w* )+$")
 _LAST_WORD: Final = re.compile(r"(?<!\S)([A-Za-z]\w*) $")
 _NEUTRAL_WORD: Final = re.compile(
     r"(?:version|release|build|affect)s?|affected|vulnerable|fixed|patched|all|and|or|in|to|of|the|only|that"
-    r"|both|but|also|stable|mainline",
+    r"|both|but|also|stable|mainline|server|daemon|core",
     re.IGNORECASE,
 )
 _RANGE_BEFORE: Final = re.compile(
