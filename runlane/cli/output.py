@@ -38,6 +38,7 @@ class Column:
 
     heading: str
     key: str
+    first_line_only: bool = False
 
 
 def print_json(value: object) -> None:
@@ -49,12 +50,12 @@ def print_rows(rows: Sequence[Mapping[str, object]], columns: Sequence[Column]) 
     """Print a table: aligned on a terminal, tab-separated in a pipe."""
     headings = [column.heading for column in columns]
     if not sys.stdout.isatty():
-        cells = [[escape_controls(_pick(row, column.key)) for column in columns] for row in rows]
+        cells = [[escape_controls(_pick(row, column)) for column in columns] for row in rows]
         for line in (headings, *cells):
             print("\t".join(line))
         return
     now = datetime.now(UTC)
-    cells = [[_format_cell(_pick(row, column.key), column.key, now) for column in columns] for row in rows]
+    cells = [[_format_cell(_pick(row, column), column.key, now) for column in columns] for row in rows]
     from rich.console import Console
     from rich.table import Table
     from rich.text import Text
@@ -133,15 +134,15 @@ def _format_cell(value: object, key: str, now: datetime) -> str:
     return format_age(str(value), now) if is_time else escape_controls(value)
 
 
-def _pick(row: Mapping[str, object], key: str) -> object:
+def _pick(row: Mapping[str, object], column: Column) -> object:
     value: object = row
-    for part in key.split("."):
+    for part in column.key.split("."):
         if not isinstance(value, Mapping):
             return None
         value = value.get(part)
     if isinstance(value, list):
         return ", ".join(str(each) for each in value)
-    return value
+    return value.partition("\n")[0] if column.first_line_only and isinstance(value, str) else value
 
 
 def write_new_file(path: Path, body: bytes) -> None:

@@ -36,7 +36,7 @@ COLUMNS = (
     Column("ID", "id"), Column("KIND", "kind"), Column("LANE", "lane"), Column("STATUS", "status"),
     Column("PRIORITY", "priority"), Column("ATTEMPT", "attempt"), Column("SOURCE", "source"),
     Column("REASON", "reason"), Column("CREATED", "created_at"), Column("ENDED", "ended_at"),
-    Column("ERROR", "last_error"),
+    Column("ERROR", "last_error", first_line_only=True),
 )  # fmt: skip
 MORE_COLUMNS = (
     Column("KEY", "key"), Column("RUN AFTER", "run_after"), Column("FAILURES", "failures"),
@@ -68,7 +68,7 @@ KINDS = (
 )  # fmt: skip
 DEAD_LETTER_COLUMNS = (
     Column("ITEM", "item_id"), Column("KIND", "kind"), Column("EPOCH", "epoch"), Column("REASON", "reason"),
-    Column("OPEN", "is_open"), Column("FAILED", "created_at"), Column("ERROR", "error"),
+    Column("OPEN", "is_open"), Column("FAILED", "created_at"), Column("ERROR", "error", first_line_only=True),
 )  # fmt: skip
 
 ItemId = Annotated[str, typer.Argument(help="Item ID, ID suffix or @last.")]

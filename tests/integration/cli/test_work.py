@@ -115,6 +115,15 @@ async def test_failed_items_are_found_and_retried(terminal: Terminal, queue: Que
     assert [entry["item_id"] for entry in json.loads(letters.out)["items"]] == [other, one]
 
 
+async def test_only_show_prints_a_traceback(terminal: Terminal, queue: QueueHarness) -> None:
+    (added,) = await queue.add(item())
+    await queue.fail(await queue.claim_one(), error="KeyError: 7\n  tasks.py:3 in bill")
+
+    for command in (["list"], ["dead-letters"], ["show", str(added)]):
+        printed = (await terminal.run("work", *command)).out
+        assert ("KeyError: 7" in printed, "tasks.py" in printed) == (True, command[0] == "show")
+
+
 async def test_only_bulk_cancel_requires_confirmation(terminal: Terminal, queue: QueueHarness) -> None:
     one, two, three = await queue.add(item(1), item(2), item(3))
 
