@@ -169,6 +169,7 @@ def _options() -> argparse.Namespace:
 
 async def main() -> int:
     options = _options()
+    os.environ.setdefault("RUNLANE_SERVER_SOURCE", "wheels")  # The published results use their versions.
     environment = {**os.environ, "RUNLANE_LOG_LEVEL": "warning"}
     environment["RUNLANE_OUTBOUND_ALLOWED_NETWORKS"] = "127.0.0.0/8"  # the webhook receivers
     if not options.large:  # The large run uses default settings.

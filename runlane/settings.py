@@ -25,8 +25,9 @@ from runlane_sdk.tls import CA_FILE_VARIABLE
 _PREFIX = "RUNLANE_"
 
 LAUNCH_VARIABLES = frozenset(
-    {"RUNLANE_SECRETS_DIR", "RUNLANE_PG_BIN", "RUNLANE_ATTEMPT", "RUNLANE_API_KEY", "RUNLANE_PROFILE"}
-    | {names.HANDLER_MARKER_ENV}
+    {"RUNLANE_SECRETS_DIR", "RUNLANE_ATTEMPT", "RUNLANE_API_KEY", "RUNLANE_PROFILE"}
+    | {"RUNLANE_PG_BIN", "RUNLANE_VALKEY_BIN", "RUNLANE_SEAWEEDFS_BIN", "RUNLANE_TEMPORAL_BIN"}
+    | {"RUNLANE_SERVER_SOURCE", names.HANDLER_MARKER_ENV}
 )
 """Variables that the embedded stack, the launcher or the CLI read directly; they are not settings."""
 

@@ -29,6 +29,7 @@ from runlane.settings import Settings
 from tests.support.bus.redis_servers import EMBEDDED, INSTALLED, installed_server, run_server
 from tests.support.databases import Database, DatabaseRecycler, database_url, tune_for_tests
 from tests.support.factories import insert_workspace
+from tests.support.servers.sources import WHEELS
 
 # Disable time limits, which fail on a busy machine.
 hypothesis_settings.register_profile("runlane", deadline=None, suppress_health_check=[HealthCheck.too_slow])
@@ -71,10 +72,11 @@ def pytest_collection_finish() -> None:
 
 @pytest.fixture(scope="session", autouse=True)
 def _clean_environment() -> Iterator[None]:
-    """A developer's own RUNLANE_* settings must not leak into tests."""
+    """A developer's own RUNLANE_* settings must not leak into tests, which use the wheels' servers."""
     kept = {name: value for name, value in os.environ.items() if name.startswith("RUNLANE_")}
     for name in kept:
         del os.environ[name]
+    os.environ.update(WHEELS)
     yield
     os.environ.update(kept)
 

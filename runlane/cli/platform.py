@@ -24,6 +24,7 @@ from runlane.cli.client import (
     write_profile,
 )
 from runlane.cli.commands.processes import migrate_database
+from runlane.cli.output import note
 from runlane.core.errors import NotFound, Unauthenticated, Unavailable
 from runlane.core.processes import python_argv
 from runlane.db.connection import Connection, Pool, open_pool
@@ -109,7 +110,7 @@ async def open_platform(options: PlatformOptions, env: Mapping[str, str]) -> Asy
         StackError: A server or process could not be started.
     """
     async with Stack.open(
-        options.state_dir, env, guarded=options.guarded, preload=_PRELOADED_MODULES
+        options.state_dir, env, guarded=options.guarded, preload=_PRELOADED_MODULES, report=note
     ) as stack:
         url = f"http://127.0.0.1:{stack.port('api')}"
         settings = _settings(stack.environment() | {"RUNLANE_API_URL": url})

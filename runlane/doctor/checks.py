@@ -37,7 +37,7 @@ async def run_checks(settings: Settings, extra: Sequence[Diagnostic] = ()) -> li
     The checks create and then delete one S3 object and a few Temporal workflows.
     """
     groups = await asyncio.gather(
-        asyncio.to_thread(check_installation),
+        asyncio.to_thread(check_installation, settings),
         asyncio.to_thread(check_machine, settings),
         *(diagnostic(settings) for diagnostic in (*SERVER_CHECKS, *extra)),
     )

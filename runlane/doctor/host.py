@@ -1,16 +1,16 @@
 """Checks of the local host: packages, settings, secrets, disk space and executables."""
 
 import importlib
+import os
 import shutil
-import subprocess
 import tempfile
-from collections.abc import Callable
 from pathlib import Path
 from typing import Final
 
 from runlane.doctor.results import CheckLevel, CheckResult
-from runlane.embedded import binaries
-from runlane.embedded.errors import StackError
+from runlane.embedded.errors import ServerNotFound, StackError
+from runlane.embedded.selection import predict_binary
+from runlane.embedded.urls import EXTERNAL_VARIABLES
 from runlane.scanner.children import Launcher
 from runlane.scanner.tool_detection import detect_tools
 from runlane.settings import Settings, alias_conflicts, unknown_variables
@@ -20,12 +20,12 @@ from runlane.workspaces.api_keys import MIN_PEPPER_LENGTH
 
 PACKAGES: Final = ("runlane", "workflows", "activities", "api", "lanes", "migrations")
 MIN_FREE_BYTES: Final = 1 << 30
-VERSION_TIMEOUT_S: Final = 20
 
 
-def check_installation() -> list[CheckResult]:
+def check_installation(settings: Settings) -> list[CheckResult]:
     """Check Runlane's packages, unknown environment variables and the embedded servers."""
-    return [_check_packages(), _check_variables(), *_check_embedded_servers()]
+    servers = [_check_embedded_server(name, settings.state_dir) for name in EXTERNAL_VARIABLES]
+    return [_check_packages(), _check_variables(), *servers]
 
 
 async def check_toolsets(_settings: Settings) -> list[CheckResult]:
@@ -85,23 +85,16 @@ def _check_variables() -> CheckResult:
     return CheckResult("settings", CheckLevel.OK, "All RUNLANE_* variables are recognized.")
 
 
-def _check_embedded_servers() -> list[CheckResult]:
-    finders: dict[str, Callable[[], list[str]]] = {
-        "postgres": lambda: [str(binaries.postgres_bin({}) / "postgres"), "--version"],
-        "valkey": lambda: [str(binaries.valkey_server()), "--version"],
-        "s3": lambda: [*binaries.object_store_argv(), "--version"],
-        "temporal": lambda: [str(binaries.temporal_cli()), "--version"],
-    }
-    return [_check_executable(name, find) for name, find in finders.items()]
-
-
-def _check_executable(name: str, find: Callable[[], list[str]]) -> CheckResult:
-    title = f"embedded {name}"
+def _check_embedded_server(server: str, state_dir: Path) -> CheckResult:
+    title = f"embedded {server}"
     try:
-        argv = find()
-        result = subprocess.run(argv, capture_output=True, text=True, timeout=VERSION_TIMEOUT_S, check=True)
+        binary = predict_binary(state_dir, server, os.environ)
+    except ServerNotFound as error:
+        if all(map(os.environ.get, EXTERNAL_VARIABLES[server])):
+            return CheckResult(title, CheckLevel.OK, "Not installed and not needed.")
+        return CheckResult(title, CheckLevel.WARN, f"Needed only by `runlane up`. {error.detail}")
     except StackError as error:
-        return CheckResult(title, CheckLevel.OK, f"Needed only by `runlane up`. {error.detail}")
-    except (OSError, subprocess.SubprocessError) as error:
-        return CheckResult(title, CheckLevel.FAIL, f"Failed to run: {error}")
-    return CheckResult(title, CheckLevel.OK, f"{result.stdout.strip().splitlines()[0]} ({argv[0]})")
+        return CheckResult(title, CheckLevel.FAIL, error.detail)
+    if binary is None:
+        return CheckResult(title, CheckLevel.OK, "`runlane up` will install it from conda-forge.")
+    return CheckResult(title, CheckLevel.OK, f"{binary} ({binary.source}: {binary.path})")

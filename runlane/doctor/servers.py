@@ -46,6 +46,9 @@ UNSET: Final = "is not set. Set it, or start the embedded servers with `runlane 
 LONG_TRANSACTION_S: Final = 300.0
 """Far longer than any Runlane statement, and long enough for many dead rows to accumulate."""
 
+S3_TIMEOUT_S: Final = 30.0
+"""SeaweedFS delays uploads for about 20 s after it starts."""
+
 _TRANSACTION_CHECK: Final = "oldest transaction"
 
 
@@ -219,7 +222,7 @@ def _evaluate_redis(info: Mapping[str, str]) -> list[CheckResult]:
 def _round_trip(settings: Settings) -> None:
     parts = urlsplit(settings.s3_endpoint)
     key, body = f"doctor/{secrets.token_hex(8)}", b"runlane doctor"
-    with urllib3.PoolManager(timeout=CHECK_TIMEOUT_S, retries=False, ssl_context=ssl_context()) as pool:
+    with urllib3.PoolManager(timeout=S3_TIMEOUT_S, retries=False, ssl_context=ssl_context()) as pool:
         client = Minio(
             parts.netloc,
             access_key=settings.s3_access_key.get_secret_value(),

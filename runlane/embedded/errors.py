@@ -19,3 +19,7 @@ class StackBusy(errors.Conflict):
     """Another supervisor holds this state folder."""
 
     default_code: ClassVar[str] = "stack.busy"
+
+
+class ServerNotFound(StackError):
+    """Neither the wheels nor the system has a supported executable for a server."""

@@ -10,22 +10,44 @@ from minio import Minio
 from minio.error import MinioException
 
 from runlane.core import errors, names
-from runlane.embedded import binaries
+from runlane.core.processes import python_argv
+from runlane.embedded.binaries import NANIO
 from runlane.embedded.processes import ProcessSpec
 from runlane.embedded.services import PROBE_TIMEOUT_S, EmbeddedServer, check_listening
 from runlane.embedded.state import LOOPBACK
 
 BUCKETS: Final = (names.RESULTS_BUCKET, names.SCREENSHOTS_BUCKET)
 
-
 _PARTIAL_UPLOAD_GLOB: Final = ".tmp.*"
+_SEAWEEDFS_PORT_OPTIONS: Final = {
+    "s3": "s3.port",
+    "s3_grpc": "s3.port.grpc",
+    "s3_master": "master.port",
+    "s3_master_grpc": "master.port.grpc",
+    "s3_volume": "volume.port",
+    "s3_volume_grpc": "volume.port.grpc",
+    "s3_filer": "filer.port",
+    "s3_filer_grpc": "filer.port.grpc",
+}
+_SEAWEEDFS_OPTIONS: Final = (
+    "-s3",
+    "-s3.iam=false",
+    "-s3.port.iceberg=0",
+    "-disableHttp",  # The filer's and master's HTTP APIs would bypass the S3 keys.
+    "-s3.localSocket=s3.sock",
+    "-filer.localSocket=filer.sock",
+    "-master.volumeSizeLimitMB=1024",
+    "-volume.max=1000",
+    "-volume.minFreeSpace=100MiB",
+    "-volume.preStopSeconds=0",
+    "-idleTimeout=5",  # Shutdown waits until idle internal connections have timed out.
+)
 
 
 class ObjectStore(EmbeddedServer):
-    """An S3 server backed by a folder, using fsync and atomic renames."""
+    """An S3 server. Its keys are passed in the environment, which other users cannot read."""
 
     name = "s3"
-    port_names = ("s3",)
 
     def environment(self) -> dict[str, str]:
         return {
@@ -37,29 +59,6 @@ class ObjectStore(EmbeddedServer):
     async def prepare(self) -> None:
         await super().prepare()
         (self.folder / "data").mkdir(mode=0o700, exist_ok=True)
-
-    def spec(self) -> ProcessSpec:
-        """Pass the keys in the environment, which other users cannot read."""
-        argv = (
-            *binaries.object_store_argv(),
-            "serve",
-            "--host",
-            LOOPBACK,
-            "--port",
-            str(self.state.port("s3")),
-        )
-        options = ("--data-dir", str(self.folder / "data"), "--no-access-log", "--log-level", "warning")
-        env = self._process_env()
-        env["NANIO_ACCESS_KEY"] = self.state.secret("s3_access_key")
-        env["NANIO_SECRET_KEY"] = self.state.secret("s3_secret_key")
-        return ProcessSpec(
-            self.name, (*argv, *options), env, ready=self._ready, before_start=self._remove_partial_uploads
-        )
-
-    def _remove_partial_uploads(self) -> None:
-        """Delete partial uploads left by a crash, which the server would otherwise list as objects."""
-        for path in (self.folder / "data").rglob(_PARTIAL_UPLOAD_GLOB):
-            path.unlink()
 
     async def provision(self) -> None:
         await asyncio.to_thread(self._make_buckets)
@@ -91,3 +90,41 @@ class ObjectStore(EmbeddedServer):
             for bucket in BUCKETS:
                 if not client.bucket_exists(bucket):
                     client.make_bucket(bucket)
+
+
+class NanioStore(ObjectStore):
+    """nanio, which keeps one file per object, using fsync and atomic renames."""
+
+    port_names = ("s3",)
+
+    def spec(self) -> ProcessSpec:
+        address = ("--host", LOOPBACK, "--port", str(self.state.port("s3")))
+        options = ("--data-dir", str(self.folder / "data"), "--no-access-log", "--log-level", "warning")
+        env = self._process_env()
+        env["NANIO_ACCESS_KEY"] = self.state.secret("s3_access_key")
+        env["NANIO_SECRET_KEY"] = self.state.secret("s3_secret_key")
+        argv = python_argv(NANIO, "serve", *address, *options)
+        return ProcessSpec(self.name, argv, env, ready=self._ready, before_start=self._remove_partial_uploads)
+
+    def _remove_partial_uploads(self) -> None:
+        """Delete partial uploads left by a crash, which the server would otherwise list as objects."""
+        for path in (self.folder / "data").rglob(_PARTIAL_UPLOAD_GLOB):
+            path.unlink()
+
+
+class SeaweedStore(ObjectStore):
+    """SeaweedFS with all its components in one process. It delays uploads for about 20 s after a start."""
+
+    port_names = tuple(_SEAWEEDFS_PORT_OPTIONS)
+
+    def spec(self) -> ProcessSpec:
+        ports = [f"-{option}={self.state.port(name)}" for name, option in _SEAWEEDFS_PORT_OPTIONS.items()]
+        # Paths are relative, because -dir is split at commas and socket paths are limited to 108 bytes.
+        argv = (str(self.binary.path), "-logtostderr", "server", "-dir=data", f"-ip={LOOPBACK}", *ports)
+        env = self._process_env() | {
+            "AWS_ACCESS_KEY_ID": self.state.secret("s3_access_key"),
+            "AWS_SECRET_ACCESS_KEY": self.state.secret("s3_secret_key"),
+        }
+        for component in ("SIGNING", "SIGNING_READ", "FILER_SIGNING", "FILER_SIGNING_READ"):
+            env[f"WEED_JWT_{component}_KEY"] = self.state.secret("s3_signing_key")
+        return ProcessSpec(self.name, (*argv, *_SEAWEEDFS_OPTIONS), env, ready=self._ready, cwd=self.folder)

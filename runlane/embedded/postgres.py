@@ -6,7 +6,6 @@ import shutil
 import signal
 import subprocess
 import time
-from functools import cached_property
 from pathlib import Path
 from typing import Final
 
@@ -17,7 +16,6 @@ import structlog
 from runlane.core import errors
 from runlane.core.processes import kill_process
 from runlane.db.errors import DRIVER_ERRORS
-from runlane.embedded import binaries
 from runlane.embedded.errors import StackError
 from runlane.embedded.privileges import RunAs, unprivileged_identity
 from runlane.embedded.processes import POLL_S, ProcessSpec
@@ -27,8 +25,6 @@ from runlane.embedded.state import LOOPBACK
 SUPERUSER: Final = "postgres"
 DATABASE: Final = "runlane"
 INIT_SQL: Final = Path(__file__).with_name("postgres-init.sql")
-MINIMUM_MAJOR: Final = 18
-"""Required for uuidv7() and column lists in SET NULL."""
 ORPHAN_TIMEOUT_S: Final = 5.0
 COMMAND_TIMEOUT_S: Final = 120
 OUTPUT_CHARS: Final = 1500
@@ -50,9 +46,9 @@ class PostgresServer(EmbeddedServer):
     port_names = ("postgres",)
     _identity = RunAs()
 
-    @cached_property
+    @property
     def _bin(self) -> Path:
-        return binaries.postgres_bin(self.env)
+        return self.binary.path.parent
 
     def url(self, user: str, secret: str, database: str = DATABASE) -> str:
         return f"postgresql://{user}:{self.state.secret(secret)}@{LOOPBACK}:{self.state.port('postgres')}/{database}"
@@ -171,9 +167,10 @@ class PostgresServer(EmbeddedServer):
 
     def _check_version(self) -> None:
         major = int((self.data / "PG_VERSION").read_text())
-        if major < MINIMUM_MAJOR:
+        if major != self.binary.version[0]:
             raise StackError(
-                f"{self.data} is a PostgreSQL {major} cluster, but {MINIMUM_MAJOR}+ is required."
+                f"{self.data} is a PostgreSQL {major} cluster, but {self.binary.path} is {self.binary}. "
+                "Upgrade the cluster with pg_upgrade, or use a new state folder."
             )
 
 

@@ -8,6 +8,7 @@ from pathlib import Path
 from typing import ClassVar, Final
 
 from runlane.core import errors
+from runlane.embedded.binaries import Binary
 from runlane.embedded.processes import ProcessSpec
 from runlane.embedded.state import LOOPBACK, StackState
 
@@ -20,10 +21,11 @@ class EmbeddedServer(ABC):
     name: ClassVar[str]
     port_names: ClassVar[tuple[str, ...]]
 
-    def __init__(self, folder: Path, state: StackState, env: Mapping[str, str]) -> None:
+    def __init__(self, folder: Path, state: StackState, env: Mapping[str, str], binary: Binary) -> None:
         self.folder = folder
         self.state = state
         self.env = env
+        self.binary = binary
 
     async def prepare(self) -> None:
         """Create folders and configuration before the server starts. Idempotent."""

@@ -3,6 +3,7 @@
 ```
 lock          flock held by the supervisor; contains its PID and start time
 state.json    ports, secrets and process records (mode 0600)
+servers.json  the executables that wrote the data (see `selection`)
 logs/         one file per process
 <service>/    data of one server
 ```
@@ -39,6 +40,7 @@ SECRET_NAMES: Final = (
     "redis",
     "s3_access_key",
     "s3_secret_key",
+    "s3_signing_key",
     "key_pepper",
     "secret_key",
 )

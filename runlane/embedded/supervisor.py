@@ -17,12 +17,15 @@ from typing import Final, Self
 import structlog
 
 from runlane.core.files import write_private
+from runlane.embedded.binaries import NANIO, Binary
+from runlane.embedded.conda import Report
 from runlane.embedded.errors import ProcessDied, StackError
 from runlane.embedded.fork_server import ForkServer
-from runlane.embedded.object_store import ObjectStore
+from runlane.embedded.object_store import NanioStore, SeaweedStore
 from runlane.embedded.postgres import PostgresServer
 from runlane.embedded.process_monitor import ProcessMonitor, ProcessState, ProcessStatus, stop_leftover
 from runlane.embedded.processes import ProcessSpec
+from runlane.embedded.selection import select_binaries
 from runlane.embedded.services import EmbeddedServer
 from runlane.embedded.shutdown import start_watchdog
 from runlane.embedded.state import StackState, hold_lock, is_port_free, prepare_folder
@@ -35,7 +38,7 @@ __all__ = ["SERVERS", "Stack", "running_environment", "stop_requested"]
 SERVERS: Final[Mapping[str, type[EmbeddedServer]]] = {
     "postgres": PostgresServer,
     "valkey": ValkeyServer,
-    "s3": ObjectStore,
+    "s3": SeaweedStore,
     "temporal": TemporalServer,
 }
 START_ATTEMPTS: Final = 5
@@ -47,29 +50,38 @@ log = structlog.get_logger(__name__)
 class Stack:
     """A running stack, created by `Stack.open` and bound to that event loop."""
 
-    def __init__(self, folder: Path, env: Mapping[str, str], state: StackState) -> None:
+    def __init__(
+        self, folder: Path, env: Mapping[str, str], state: StackState, binaries: Mapping[str, Binary]
+    ) -> None:
         self.folder = folder
         self._env = dict(env)
         self._state = state
         self._monitors: dict[str, ProcessMonitor] = {}
         self._is_detached = False
         self.fork_server: ForkServer | None = None
-        self._services: dict[str, EmbeddedServer] = {
-            name: server(folder / name, state, self._env)
-            for name, server in SERVERS.items()
-            if not is_external(name, env)
-        }
+        self._services: dict[str, EmbeddedServer] = {}
+        for name, server in SERVERS.items():
+            if binary := binaries.get(name):
+                implementation = NanioStore if binary.product == NANIO else server
+                self._services[name] = implementation(folder / name, state, self._env, binary)
 
     @classmethod
     @asynccontextmanager
     async def open(
-        cls, state_dir: Path, env: Mapping[str, str], *, guarded: bool = False, preload: Sequence[str] = ()
+        cls,
+        state_dir: Path,
+        env: Mapping[str, str],
+        *,
+        guarded: bool = False,
+        preload: Sequence[str] = (),
+        report: Report = lambda _: None,
     ) -> AsyncIterator[Self]:
         """Run a state folder's servers for the duration of the block.
 
         Servers that are configured in `env` (see `EXTERNAL_VARIABLES`) are not started. If this process is
         killed, the servers keep running for the next `open` to adopt, unless `guarded` is set. On Linux,
         processes that run one of the `preload` modules are forked from a server that has imported them all.
+        `report` receives messages about the installation and origin of the servers.
 
         Raises:
             StackBusy: Another process is using the folder.
@@ -79,7 +91,8 @@ class Stack:
         with hold_lock(folder):
             state = StackState.load(folder)
             state.save()
-            stack = cls(folder, env, state)
+            embedded = [name for name in SERVERS if not is_external(name, env)]
+            stack = cls(folder, env, state, await select_binaries(folder, embedded, env, report))
             watchdog = await start_watchdog(folder) if guarded else None
             try:
                 if preload and sys.platform == "linux":

@@ -9,7 +9,6 @@ from temporalio.client import Client
 from temporalio.service import RPCError
 
 from runlane.core import errors, names
-from runlane.embedded import binaries
 from runlane.embedded.errors import StackError
 from runlane.embedded.processes import ProcessSpec
 from runlane.embedded.services import PROBE_TIMEOUT_S, EmbeddedServer, check_listening
@@ -17,6 +16,8 @@ from runlane.embedded.state import LOOPBACK
 from runlane.embedded.temporal_settings import DYNAMIC_CONFIG, SEARCH_ATTRIBUTES
 
 SQLITE_PRAGMAS: Final = ("journal_mode=WAL", "synchronous=NORMAL")
+NEWS_FEED_VERSION: Final = (1, 32)
+"""Earlier versions reject the option that keeps the Web UI from fetching news."""
 
 
 class TemporalServer(EmbeddedServer):
@@ -34,9 +35,11 @@ class TemporalServer(EmbeddedServer):
         return {"RUNLANE_TEMPORAL_ADDRESS": self.address, "RUNLANE_TEMPORAL_UI_URL": ui}
 
     def spec(self) -> ProcessSpec:
-        argv = [str(binaries.temporal_cli()), "server", "start-dev", "--ip", LOOPBACK, "--log-level", "error"]
+        argv = [str(self.binary.path), "server", "start-dev", "--ip", LOOPBACK, "--log-level", "error"]
         argv += ["--port", str(self.state.port("temporal")), "--ui-port", str(self.state.port("temporal_ui"))]
-        argv += ["--db-filename", str(self.folder / "temporal.db"), "--ui-disable-news-fetch"]
+        argv += ["--db-filename", str(self.folder / "temporal.db")]
+        if self.binary.version >= NEWS_FEED_VERSION:
+            argv.append("--ui-disable-news-fetch")
         for pragma in SQLITE_PRAGMAS:
             argv += ["--sqlite-pragma", pragma]
         for key, value in DYNAMIC_CONFIG.items():

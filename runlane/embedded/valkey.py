@@ -4,7 +4,6 @@ import redis.asyncio
 import redis.exceptions
 
 from runlane.core import errors
-from runlane.embedded import binaries
 from runlane.embedded.processes import ProcessSpec
 from runlane.embedded.services import PROBE_TIMEOUT_S, EmbeddedServer
 from runlane.embedded.state import LOOPBACK
@@ -43,7 +42,7 @@ class ValkeyServer(EmbeddedServer):
         path.write_text("\n".join(lines) + "\n")
 
     def spec(self) -> ProcessSpec:
-        argv = (str(binaries.valkey_server()), str(self.folder / "valkey.conf"))
+        argv = (str(self.binary.path), str(self.folder / "valkey.conf"))
         return ProcessSpec(self.name, argv, self._process_env(), ready=self._ready)
 
     async def _ready(self) -> None:

@@ -19,6 +19,7 @@ from tests.chaos.registry_run import Outcome, Plan, RegistryChaosRun
 from tests.chaos.timings import SAMPLES, measure_times
 from tests.e2e.installation import open_installation
 from tests.support.paths import ROOT
+from tests.support.servers.sources import WHEELS
 
 INJECTIONS: Final = 100
 MODEL_STEPS: Final = 10_000
@@ -132,6 +133,7 @@ def main() -> int:
         "--recovery", nargs="*", choices=recovery_run.FAILURES, help="run only the partial failures, or some"
     )
     arguments = parser.parse_args()
+    os.environ.update({**WHEELS, **os.environ})
     if arguments.recovery is not None:
         return 0 if _run_recovery(arguments.recovery or recovery_run.FAILURES) else 1
     if arguments.times:

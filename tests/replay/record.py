@@ -7,7 +7,6 @@ changes, give it a new name in `scenarios.py` and keep the earlier history.
 import asyncio
 import hashlib
 import json
-import os
 import tempfile
 from collections.abc import Sequence
 from dataclasses import dataclass, replace
@@ -25,6 +24,7 @@ from runlane.storage import Storage
 from tests.replay.scenarios import SCENARIOS, Execution, Scenario
 from tests.support.factories import insert_workspace
 from tests.support.registry.run_harness import RunHarness
+from tests.support.servers.sources import stack_environment
 from workflows.registration import WORKFLOWS
 
 FOLDER: Final = Path(__file__).parent / "histories"
@@ -95,7 +95,7 @@ def unrecorded_scenarios() -> list[Scenario]:
 async def record(scenarios: list[Scenario]) -> None:
     """Record scenarios on a temporary stack."""
     # Never use the developer's configured servers.
-    environment = {name: value for name, value in os.environ.items() if not name.startswith("RUNLANE_")}
+    environment = stack_environment()
     with tempfile.TemporaryDirectory() as folder:
         async with Stack.open(Path(folder), environment, guarded=True) as stack:
             await upgrade(stack.urls.database_owner)

@@ -16,13 +16,14 @@ from runlane.embedded import binaries
 from runlane.embedded.supervisor import Stack
 from runlane.embedded.temporal_settings import SEARCH_ATTRIBUTES
 from tests.support.paths import ROOT
+from tests.support.servers.sources import stack_environment
 
 pytestmark = [pytest.mark.integration, pytest.mark.slow]
 
 
 @pytest.fixture(scope="module")
 async def stack(tmp_path_factory: pytest.TempPathFactory) -> AsyncIterator[Stack]:
-    env = {name: value for name, value in os.environ.items() if not name.startswith("RUNLANE_")}
+    env = stack_environment()
     async with Stack.open(tmp_path_factory.mktemp("compose"), env, guarded=True) as running:
         yield running
 

@@ -1,7 +1,6 @@
 """`runlane doctor` against healthy and misconfigured servers."""
 
 import asyncio
-import os
 import sys
 from collections.abc import AsyncIterator, Callable, Iterator
 from contextlib import asynccontextmanager
@@ -22,6 +21,7 @@ from runlane.embedded.processes import ProcessSpec
 from runlane.embedded.services import check_listening
 from runlane.embedded.supervisor import Stack
 from runlane.settings import Settings
+from tests.support.servers.sources import stack_environment
 
 pytestmark = [pytest.mark.integration, pytest.mark.slow]
 
@@ -36,7 +36,7 @@ Configure = Callable[..., Settings]
 @pytest.fixture(scope="module")
 async def stack(tmp_path_factory: pytest.TempPathFactory) -> AsyncIterator[Stack]:
     """A stack with the newest schema."""
-    env = {name: value for name, value in os.environ.items() if not name.startswith("RUNLANE_")}
+    env = stack_environment()
     async with Stack.open(tmp_path_factory.mktemp("doctor"), env, guarded=True) as running:
         await migrate.upgrade(running.urls.database_owner)
         yield running

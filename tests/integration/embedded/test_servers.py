@@ -14,6 +14,7 @@ from urllib.parse import urlsplit
 from uuid import uuid4
 
 import asyncpg
+import psutil
 import pytest
 import redis.asyncio
 import urllib3
@@ -21,6 +22,7 @@ from minio import Minio
 from temporalio.client import Client, WorkflowExecutionStatus
 
 from runlane.core import names
+from runlane.embedded import conda
 from runlane.embedded.errors import StackBusy, StackError
 from runlane.embedded.process_monitor import ProcessState
 from runlane.embedded.processes import ProcessSpec
@@ -28,6 +30,7 @@ from runlane.embedded.shutdown import down
 from runlane.embedded.state import LOOPBACK, ProcessRecord, StackState
 from runlane.embedded.supervisor import SERVERS, Stack
 from runlane.embedded.urls import StackUrls, running_environment
+from tests.support.servers.sources import CONDA_FORGE, require_conda_servers, stack_environment
 from tests.support.waiting import WAIT_S
 
 pytestmark = [pytest.mark.integration, pytest.mark.slow]
@@ -61,7 +64,7 @@ asyncio.run(main())
 @pytest.fixture
 def clean_env() -> dict[str, str]:
     """The environment without addresses of other stacks."""
-    return {name: value for name, value in os.environ.items() if not name.startswith("RUNLANE_")}
+    return stack_environment()
 
 
 @pytest.fixture(scope="module")
@@ -73,7 +76,7 @@ def folder(tmp_path_factory: pytest.TempPathFactory) -> Path:
 @pytest.fixture(scope="module")
 async def stack(tmp_path_factory: pytest.TempPathFactory) -> AsyncIterator[Stack]:
     """A stack that runs for the whole module; tests leave it running."""
-    env = {name: value for name, value in os.environ.items() if not name.startswith("RUNLANE_")}
+    env = stack_environment()
     async with Stack.open(tmp_path_factory.mktemp("shared"), env, guarded=True) as running:
         yield running
 
@@ -295,6 +298,26 @@ async def test_root_runs_postgres_under_private_folder(tmp_path: Path, clean_env
         connection = await asyncpg.connect(stack.urls.database_owner)
         assert await connection.fetchval("SELECT 1") == 1
         await connection.close()
+
+
+async def test_conda_forge_servers_keep_their_data_and_their_folder(
+    tmp_path: Path, clean_env: dict[str, str]
+) -> None:
+    await require_conda_servers()
+    folder = tmp_path / "spaces, and a comma"
+    async with Stack.open(folder, stack_environment(CONDA_FORGE), guarded=True) as stack:
+        await _write_data(stack.urls, "conda")
+        await stack.wait_for_restart("s3", stack.kill("s3"))
+        for port, path in (("s3", ""), ("s3_filer", "/buckets")):
+            url = f"http://{LOOPBACK}:{stack.port(port)}{path}/{names.RESULTS_BUCKET}/conda"
+            assert (await asyncio.to_thread(urllib3.request, "GET", url)).status in {403, 404}
+        sockets = psutil.Process(stack.pid("s3")).net_connections()
+        assert {each.laddr.ip for each in sockets} == {LOOPBACK}
+
+    async with Stack.open(folder, clean_env, guarded=True) as stack:
+        await _check_data(stack.urls, "conda")
+        programs = {Path(psutil.Process(stack.pid(name)).cmdline()[0]).parent for name in SERVERS}
+        assert programs == {conda.prefix(clean_env) / "bin"}
 
 
 def _is_running(pid: int) -> bool:

@@ -1,0 +1,117 @@
+"""Installation of the servers from conda-forge into a cache that all state folders share."""
+
+import asyncio
+import fcntl
+import hashlib
+import os
+import shutil
+import time
+from collections.abc import Callable, Mapping
+from contextlib import suppress
+from pathlib import Path
+from typing import Final, TextIO
+
+from runlane.core.processes import kill_group
+from runlane.embedded.errors import StackError
+
+PACKAGES: Final = ("postgresql=18", "valkey-server=9.1", "temporalio-cli=1.7", "seaweedfs=4.18")
+INSTALL_TIMEOUT_S: Final = 1200.0
+PROGRESS_INTERVAL_S: Final = 10.0
+
+_LOCK_POLL_S: Final = 0.2
+_COMPLETE_MARKER: Final = ".complete"
+
+Report = Callable[[str], None]
+"""A receiver of progress messages for the user."""
+
+
+def find_installer(env: Mapping[str, str]) -> str | None:
+    """Find micromamba, mamba or conda. Their shell hooks set a variable instead of extending PATH."""
+    programs = ("micromamba", env.get("MAMBA_EXE"), "mamba", "conda", env.get("CONDA_EXE"))
+    found = (shutil.which(program, path=env.get("PATH", "")) for program in programs if program)
+    return next(filter(None, found), None)
+
+
+def prefix(env: Mapping[str, str]) -> Path:
+    """Return the folder of the conda environment, which changes with `PACKAGES`."""
+    # PostgreSQL runs as another user than root, and that user cannot enter root's home.
+    default = Path("/var/cache") if os.geteuid() == 0 else Path(os.path.expanduser("~/.cache"))
+    cache = Path(env.get("XDG_CACHE_HOME") or default).absolute()
+    digest = hashlib.sha256(" ".join(PACKAGES).encode()).hexdigest()
+    return cache / "runlane" / f"servers-{digest[:8]}"
+
+
+def is_installed(env: Mapping[str, str]) -> bool:
+    return os.path.exists(prefix(env) / _COMPLETE_MARKER)
+
+
+async def install(env: Mapping[str, str], report: Report) -> None:
+    """Install the servers unless they are in the cache. Concurrent callers wait for one installation.
+
+    Raises:
+        StackError: There is no installer, the cache is not writable, or the installer failed or timed out.
+    """
+    if is_installed(env):
+        return
+    installer, folder = find_installer(env), prefix(env)
+    if installer is None:
+        raise StackError("Neither micromamba nor conda is on PATH.")
+    try:
+        folder.parent.mkdir(parents=True, exist_ok=True)
+        folder.parent.chmod(0o755)
+        with folder.with_suffix(".lock").open("w") as lock:
+            async with asyncio.timeout(INSTALL_TIMEOUT_S):
+                await _acquire(lock, report)
+                if not is_installed(env):
+                    await _create_environment(installer, env, lock, report)
+    except TimeoutError as error:
+        raise StackError(f"The installation did not finish within {INSTALL_TIMEOUT_S:g} s.") from error
+    except OSError as error:
+        raise StackError(f"Cannot install into {folder} ({error}). XDG_CACHE_HOME moves it.") from error
+
+
+async def _acquire(lock: TextIO, report: Report) -> None:
+    is_waiting = False
+    while True:
+        with suppress(BlockingIOError):
+            fcntl.flock(lock, fcntl.LOCK_EX | fcntl.LOCK_NB)
+            return
+        if not is_waiting:
+            is_waiting = True
+            report("Waiting for another process to install the servers…")
+        await asyncio.sleep(_LOCK_POLL_S)
+
+
+async def _create_environment(installer: str, env: Mapping[str, str], lock: TextIO, report: Report) -> None:
+    folder = prefix(env)
+    log_path = folder.with_suffix(".log")
+    report(f"Installing the servers from conda-forge into {folder} (once; 180 MB download, 1 GB on disk)…")
+    # An environment cannot be renamed, so it is built in place and an interrupted one is discarded.
+    await asyncio.to_thread(shutil.rmtree, folder, ignore_errors=True)
+    options = ("--yes", "--prefix", str(folder), "--override-channels", "--channel", "conda-forge")
+    with log_path.open("wb") as log_file:
+        process = await asyncio.create_subprocess_exec(
+            *(installer, "create", *options, *PACKAGES),
+            stdin=asyncio.subprocess.DEVNULL,
+            stdout=log_file,
+            stderr=asyncio.subprocess.STDOUT,
+            env={name: value for name, value in env.items() if not name.startswith("RUNLANE_")},
+            pass_fds=[lock.fileno()],  # If this process is killed, the installer keeps the lock.
+            start_new_session=True,
+            umask=0o022,
+        )
+    started_at = time.monotonic()
+    try:
+        while process.returncode is None:
+            try:
+                await asyncio.wait_for(process.wait(), PROGRESS_INTERVAL_S)
+            except TimeoutError:
+                report(f"Still installing after {time.monotonic() - started_at:.0f} s. Log: {log_path}")
+    finally:
+        if process.returncode is None:
+            kill_group(process.pid)
+            await process.wait()
+    if process.returncode != 0:
+        await asyncio.to_thread(shutil.rmtree, folder, ignore_errors=True)
+        raise StackError(f"{Path(installer).name} exited with code {process.returncode}. See {log_path}.")
+    (folder / _COMPLETE_MARKER).touch()

@@ -1,0 +1,166 @@
+"""The choice of executables for a state folder, which is recorded in its `servers.json`.
+
+A server's variable takes precedence. Otherwise a server that has data keeps its source, and a new one comes
+from conda-forge if possible and from the wheels if not.
+"""
+
+import asyncio
+from collections.abc import Collection, Mapping
+from pathlib import Path
+from typing import Final
+
+from pydantic import TypeAdapter, ValidationError
+
+from runlane.core.files import write_private
+from runlane.embedded import binaries, conda
+from runlane.embedded.binaries import PATH_VARIABLES, Binary, Source
+from runlane.embedded.conda import Report
+from runlane.embedded.errors import StackError
+from runlane.embedded.privileges import unprivileged_identity
+
+SOURCE_VARIABLE: Final = "RUNLANE_SERVER_SOURCE"
+AUTO: Final = "auto"
+
+_RECORD_FILE: Final = "servers.json"
+_RECORDS: Final = TypeAdapter(dict[str, Binary])
+
+
+async def select_binaries(
+    folder: Path, servers: Collection[str], env: Mapping[str, str], report: Report
+) -> dict[str, Binary]:
+    """Choose and record an executable for each server, installing them from conda-forge if necessary.
+
+    Raises:
+        StackError: A variable is invalid, or there is no supported executable that can read a server's data.
+    """
+    requested, records = _requested_source(env), _read_records(folder)
+    # Report a wrong path before spending time on a download.
+    chosen = await _locate_all(folder, {name: Source.PATH for name in servers if _has_path(name, env)}, env)
+    others = [name for name in servers if name not in chosen]
+    kept = {name: source for name in others if (source := _existing_source(folder, name))}
+    if Source.CONDA_FORGE in kept.values():
+        try:
+            await conda.install(env, report)
+        except StackError as error:
+            detail = f"{folder} was created with servers from conda-forge, which are no longer installed."
+            raise StackError(f"{detail} {error.detail}") from error
+    if requested is not None and set(kept.values()) - {requested}:
+        report(f"{folder} keeps the servers that created it. {SOURCE_VARIABLE} applies to new folders.")
+    chosen |= await _locate_all(folder, kept, env)
+    if new := [name for name in others if name not in kept]:
+        chosen |= await _select_new(folder, new, env, report)
+    write_private(folder / _RECORD_FILE, _RECORDS.dump_json(records | chosen, indent=1))
+    return chosen
+
+
+def predict_binary(folder: Path, server: str, env: Mapping[str, str]) -> Binary | None:
+    """Return the executable that the next start would use, or None if it would first be installed.
+
+    Raises:
+        StackError: The start would fail.
+    """
+    requested = _requested_source(env)
+    source = Source.PATH if _has_path(server, env) else _existing_source(folder, server) or requested
+    if source is None:
+        source = Source.CONDA_FORGE if _has_conda(env) else Source.WHEELS
+    if source is Source.CONDA_FORGE and not conda.is_installed(env) and conda.find_installer(env):
+        return None
+    return _locate(folder, server, source, env)
+
+
+async def _select_new(
+    folder: Path, servers: Collection[str], env: Mapping[str, str], report: Report
+) -> dict[str, Binary]:
+    requested = _requested_source(env)
+    problem = None
+    if requested is not Source.WHEELS:
+        try:
+            await conda.install(env, report)
+            chosen = await _locate_all(folder, dict.fromkeys(servers, Source.CONDA_FORGE), env)
+            if "postgres" in chosen:
+                await asyncio.to_thread(unprivileged_identity, chosen["postgres"].path, folder)
+        except StackError as error:
+            if requested is Source.CONDA_FORGE:
+                raise StackError(f"{SOURCE_VARIABLE} is {requested}, which failed. {error.detail}") from error
+            problem = error.detail
+        else:
+            report(f"Using {', '.join(map(str, chosen.values()))} from conda-forge.")
+            return chosen
+    if problem is not None:
+        report(f"The servers from conda-forge are not available. {problem}")
+    chosen = await _locate_all(folder, dict.fromkeys(servers, Source.WHEELS), env)
+    if problem is not None:
+        for source, origin in ((Source.WHEELS, "third-party wheels"), (Source.PATH, "the system")):
+            if names := [str(binary) for binary in chosen.values() if binary.source is source]:
+                report(f"Using {', '.join(names)} from {origin} instead.")
+    return chosen
+
+
+async def _locate_all(
+    folder: Path, sources: Mapping[str, Source], env: Mapping[str, str]
+) -> dict[str, Binary]:
+    lookups = (asyncio.to_thread(_locate, folder, name, source, env) for name, source in sources.items())
+    return dict(zip(sources, await asyncio.gather(*lookups), strict=True))
+
+
+def _locate(folder: Path, server: str, source: Source, env: Mapping[str, str]) -> Binary:
+    previous = _read_records(folder).get(server) if (folder / server).exists() else None
+    remedy = f"Set {PATH_VARIABLES[server]} to a matching executable, or use a new state folder."
+    if (binary := binaries.from_variable(server, env)) is None:
+        if source is Source.PATH and previous is not None:
+            try:
+                binary = binaries.inspect(server, previous.path, source)
+            except StackError as error:
+                raise StackError(f"{folder / server} needs {previous}. {error.detail} {remedy}") from error
+        elif source is Source.CONDA_FORGE:
+            binary = binaries.from_conda(server, env)
+        else:
+            binary = binaries.from_wheel_or_system(server, env)
+    if previous is not None and not _can_replace(binary, previous):
+        raise StackError(
+            f"{folder / server} was written by {previous}, and {binary.path} is {binary}. {remedy}"
+        )
+    if previous is None and server == "s3" and (folder / "s3/data").exists() and source is Source.PATH:
+        raise StackError(f"{folder / server} was written by nanio. Unset {PATH_VARIABLES[server]}.")
+    return binary
+
+
+def _can_replace(binary: Binary, previous: Binary) -> bool:
+    """Return whether an executable can read the data of another. No server supports downgrades."""
+    if binary.product != previous.product:
+        return False
+    if binary.product == binaries.POSTGRES.name:
+        return binary.version[0] == previous.version[0]
+    return binary.version[:2] >= previous.version[:2]
+
+
+def _existing_source(folder: Path, server: str) -> Source | None:
+    if not (folder / server).exists():
+        return None
+    record = _read_records(folder).get(server)
+    return Source.WHEELS if record is None else record.source  # Earlier versions kept no record.
+
+
+def _requested_source(env: Mapping[str, str]) -> Source | None:
+    value = env.get(SOURCE_VARIABLE) or AUTO
+    if value not in {AUTO, Source.CONDA_FORGE, Source.WHEELS}:
+        raise StackError(f"{SOURCE_VARIABLE} is {value!r}. Use auto, conda-forge or wheels.")
+    return None if value == AUTO else Source(value)
+
+
+def _has_path(server: str, env: Mapping[str, str]) -> bool:
+    return bool(env.get(PATH_VARIABLES[server]))
+
+
+def _has_conda(env: Mapping[str, str]) -> bool:
+    return conda.is_installed(env) or conda.find_installer(env) is not None
+
+
+def _read_records(folder: Path) -> dict[str, Binary]:
+    path = folder / _RECORD_FILE
+    try:
+        return _RECORDS.validate_json(path.read_bytes())
+    except FileNotFoundError:
+        return {}
+    except (OSError, ValidationError) as error:
+        raise StackError(f"{path} cannot be read. Restore it or use a new folder.") from error
