@@ -1,6 +1,7 @@
 """Run a complete local installation: servers, schema, default workspace and Runlane processes."""
 
 import asyncio
+import re
 import signal
 import ssl
 from collections.abc import AsyncIterator, Awaitable, Callable, Coroutine, Mapping
@@ -13,6 +14,7 @@ from typing import Final, TypeVar
 from uuid import UUID
 
 import httpx2
+from pydantic import SecretStr
 
 from runlane.cli.client import (
     PROFILE_FILE,
@@ -58,17 +60,11 @@ _PRELOADED_MODULES: Final = (
     "runlane.scanner.worker",
     "runlane.worker",
 )
-_SERVER_ONLY_VARIABLES: Final = (
-    "RUNLANE_DATABASE_URL",
-    "RUNLANE_DATABASE_API_URL",
-    "RUNLANE_DATABASE_SYSTEM_URL",
-    "RUNLANE_REDIS_URL",
-    "RUNLANE_TEMPORAL_ADDRESS",
-    "RUNLANE_S3_ACCESS_KEY",
-    "RUNLANE_S3_SECRET_KEY",
-    "RUNLANE_KEY_PEPPER",
-    "RUNLANE_LLM_API_KEY",
-    "RUNLANE_SECRET_KEYS",
+SERVER_ONLY_VARIABLES: Final = tuple(
+    f"RUNLANE_{name.upper()}"
+    for name, field in Settings.model_fields.items()
+    if field.annotation is SecretStr
+    or re.fullmatch(r"database_\w*url|redis_url|temporal_address|temporal_tls_\w+_file", name)
 )
 """Server settings that the local scan worker must not inherit, since a remote one would not have them."""
 _TIMEOUT_S: Final = 3.0
@@ -217,7 +213,7 @@ def _spec(name: str, stack: Stack, seeded: _Seeded) -> ProcessSpec:
         ready = partial(check_listening, stack.port("gateway"))
     elif name == "scan":
         ready = WorkerProbe(ApiProbe(profile), seeded.last_join).ready
-        env |= dict.fromkeys(_SERVER_ONLY_VARIABLES, "")
+        env |= dict.fromkeys(SERVER_ONLY_VARIABLES, "")
         env["RUNLANE_WORKER_ENROLLMENT_KEY"] = profile.enrollment_key
     argv = python_argv("runlane.cli", *PROCESSES[name])
     return ProcessSpec(name=name, argv=argv, env=env, ready=ready)
