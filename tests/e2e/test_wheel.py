@@ -47,7 +47,7 @@ def test_installed_demo_runs_inside_another_application(installed_bin: Path, tmp
         path.parent.mkdir(parents=True, exist_ok=True)
         path.write_text(f"raise SystemExit('Imported {name} from the working directory.')")
     # Without the browser toolset, the test also covers the demo without screenshots.
-    env = {"PATH": os.environ["PATH"], "HOME": str(tmp_path), "RUNLANE_WORKER_TOOLSETS": "probe=8"} | WHEELS
+    env = {"PATH": os.environ["PATH"], "HOME": str(tmp_path), "RUNLANE_WORKER_TOOLSETS": "probe=8", **WHEELS}
 
     output = run(
         installed_bin / "runlane", "demo", "--json", "--base", "127.29.0.0/24", cwd=application, env=env
