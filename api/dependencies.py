@@ -147,6 +147,7 @@ ReadTargets = Annotated[Access, Depends(_access(Scope.TARGETS_READ), scope="func
 WriteTargets = Annotated[Access, Depends(_access(Scope.TARGETS_WRITE), scope="function")]
 ReadRuns = Annotated[Access, Depends(_access(Scope.RUNS_READ), scope="function")]
 WriteRuns = Annotated[Access, Depends(_access(Scope.RUNS_WRITE), scope="function")]
+WritePolicies = Annotated[Access, Depends(_access(Scope.POLICIES_WRITE), scope="function")]
 ReadJobs = Annotated[Access, Depends(_access(Scope.JOBS_READ), scope="function")]
 WriteJobs = Annotated[Access, Depends(_access(Scope.JOBS_WRITE), scope="function")]
 ReadEvents = Annotated[Access, Depends(_access(Scope.EVENTS_READ), scope="function")]
@@ -172,8 +173,8 @@ PlatformAdmin = Annotated[PlatformAccess, Depends(_open_platform, scope="functio
 ScopedReadRuns = Annotated[
     Access | PlatformAccess, Depends(_scoped_access(Scope.RUNS_READ), scope="function")
 ]
-ScopedWriteRuns = Annotated[
-    Access | PlatformAccess, Depends(_scoped_access(Scope.RUNS_WRITE), scope="function")
+ScopedWritePolicies = Annotated[
+    Access | PlatformAccess, Depends(_scoped_access(Scope.POLICIES_WRITE), scope="function")
 ]
 ScopedWriteWorkers = Annotated[
     Access | PlatformAccess, Depends(_scoped_access(Scope.WORKERS_WRITE), scope="function")

@@ -6,7 +6,7 @@ from uuid import UUID
 from fastapi import APIRouter, Path
 
 from api.blackouts.schemas import Blackout, Blackouts, NewBlackout
-from api.dependencies import ReadRuns, WriteRuns
+from api.dependencies import ReadRuns, WritePolicies
 from api.problems import problems
 from api.schemas import ReasonQuery
 from runlane.core.errors import Conflict, Invalid, NotFound
@@ -26,7 +26,7 @@ async def list_blackouts(access: ReadRuns) -> Blackouts:
 
 
 @router.post("/blackouts", status_code=201, responses=problems(NotFound, Conflict))
-async def create_blackout(access: WriteRuns, body: NewBlackout) -> Blackout:
+async def create_blackout(access: WritePolicies, body: NewBlackout) -> Blackout:
     """Create a blackout window. While it is open, the jobs that it covers do not start."""
     scope = (body.target_id, body.group, body.tag)
     request = blackouts.NewWindow(access.workspace_id, _parse_period(body), *scope, body.policy, body.network)
@@ -35,7 +35,7 @@ async def create_blackout(access: WriteRuns, body: NewBlackout) -> Blackout:
 
 
 @router.delete("/blackouts/{window_id}", responses=problems(NotFound))
-async def delete_blackout(access: WriteRuns, window_id: WindowId, reason: ReasonQuery = None) -> Blackout:
+async def delete_blackout(access: WritePolicies, window_id: WindowId, reason: ReasonQuery = None) -> Blackout:
     """Delete a blackout window. The jobs that it deferred become due immediately."""
     row = await blackouts.delete_window(
         access.conn, access.workspace_id, window_id, access.audit_context(reason)

@@ -5,7 +5,7 @@ from typing import Annotated
 from fastapi import APIRouter, Path
 
 from api.connectors.schemas import Connector, ConnectorChanged, Connectors, NewConnector
-from api.dependencies import ReadRuns, ScopedReadRuns, ScopedWriteRuns
+from api.dependencies import ReadRuns, ScopedReadRuns, ScopedWritePolicies
 from api.problems import problems
 from api.schemas import ReasonRequest, get_reason
 from runlane.core.errors import Conflict, NotFound
@@ -27,7 +27,7 @@ async def list_connectors(access: ScopedReadRuns) -> Connectors:
 
 @router.post("/connectors", responses=problems(Conflict))
 @router.post("/platform/connectors", name="save_platform_connector", responses=problems(Conflict))
-async def save_connector(access: ScopedWriteRuns, body: NewConnector) -> ConnectorChanged:
+async def save_connector(access: ScopedWritePolicies, body: NewConnector) -> ConnectorChanged:
     """Create a connector or replace its manifest. Idempotent.
 
     A workspace's connector runs only on its own workers, and only where the host's operator has allowed the
@@ -50,7 +50,7 @@ async def get_connector(access: ReadRuns, slug: Slug) -> Connector:
     "/platform/connectors/{slug}/disable", name="disable_platform_connector", responses=problems(NotFound)
 )
 async def disable_connector(
-    access: ScopedWriteRuns, slug: Slug, body: ReasonRequest | None = None
+    access: ScopedWritePolicies, slug: Slug, body: ReasonRequest | None = None
 ) -> ConnectorChanged:
     """Disable a connector. Running jobs finish, and no new ones start."""
     audit = access.audit_context(get_reason(body))
@@ -63,7 +63,7 @@ async def disable_connector(
     "/platform/connectors/{slug}/enable", name="enable_platform_connector", responses=problems(NotFound)
 )
 async def enable_connector(
-    access: ScopedWriteRuns, slug: Slug, body: ReasonRequest | None = None
+    access: ScopedWritePolicies, slug: Slug, body: ReasonRequest | None = None
 ) -> ConnectorChanged:
     """Enable a connector, so that its pending jobs can start."""
     audit = access.audit_context(get_reason(body))

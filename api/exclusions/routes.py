@@ -5,7 +5,7 @@ from uuid import UUID
 
 from fastapi import APIRouter, Path
 
-from api.dependencies import PlatformAdmin, ScopedReadRuns, ScopedWriteRuns, WriteRuns
+from api.dependencies import PlatformAdmin, ScopedReadRuns, ScopedWritePolicies, WritePolicies
 from api.exclusions.schemas import CreatedExclusion, Exclusion, Exclusions, NewExclusion, NewPlatformExclusion
 from api.problems import problems
 from api.schemas import ReasonQuery
@@ -26,7 +26,7 @@ async def list_exclusions(access: ScopedReadRuns) -> Exclusions:
 
 
 @router.post("/exclusions", responses=problems(NotFound, Conflict))
-async def create_exclusion(access: WriteRuns, body: NewExclusion) -> CreatedExclusion:
+async def create_exclusion(access: WritePolicies, body: NewExclusion) -> CreatedExclusion:
     """Exclude a domain, host, network or port from scanning. Idempotent.
 
     Matching pending jobs are skipped, and matching running jobs are cancelled.
@@ -45,7 +45,7 @@ async def create_exclusion(access: WriteRuns, body: NewExclusion) -> CreatedExcl
     responses=problems(NotFound),
 )
 async def delete_exclusion(
-    access: ScopedWriteRuns, exclusion_id: ExclusionId, reason: ReasonQuery = None
+    access: ScopedWritePolicies, exclusion_id: ExclusionId, reason: ReasonQuery = None
 ) -> Exclusion:
     """Delete an exclusion. Jobs that it skipped or cancelled are not restarted."""
     row = await exclusions.delete_exclusion(

@@ -5,7 +5,7 @@ from uuid import UUID
 
 from fastapi import APIRouter, Path
 
-from api.dependencies import PlatformAdmin, ScopedReadRuns, ScopedWriteRuns, WriteRuns
+from api.dependencies import PlatformAdmin, ScopedReadRuns, ScopedWritePolicies, WritePolicies
 from api.limits.schemas import (
     JobLimit,
     JobLimits,
@@ -35,7 +35,7 @@ async def list_job_limits(access: ScopedReadRuns) -> JobLimits:
 
 
 @router.put("/job-limits")
-async def set_job_limit(access: WriteRuns, body: NewJobLimit) -> JobLimit:
+async def set_job_limit(access: WritePolicies, body: NewJobLimit) -> JobLimit:
     """Set a job limit for the workspace or one toolset. It applies to future dispatches and claims."""
     request = concurrency.NewLimit(access.workspace_id, body.toolset, body.max_in_progress, body.per_minute)
     row = await concurrency.set_limit(access.conn, request, access.audit_context(body.reason))
@@ -47,7 +47,7 @@ async def set_job_limit(access: WriteRuns, body: NewJobLimit) -> JobLimit:
     "/platform/job-limits/{limit_id}", name="delete_platform_job_limit", responses=problems(NotFound)
 )
 async def delete_job_limit(
-    access: ScopedWriteRuns, limit_id: LimitId, reason: ReasonQuery = None
+    access: ScopedWritePolicies, limit_id: LimitId, reason: ReasonQuery = None
 ) -> JobLimit:
     """Delete a job limit."""
     row = await concurrency.delete_limit(
@@ -74,7 +74,7 @@ async def list_rate_limits(access: ScopedReadRuns) -> RateLimits:
 
 
 @router.put("/rate-limits", responses=problems(NotFound, Conflict))
-async def set_rate_limit(access: WriteRuns, body: NewRateLimit) -> RateLimit:
+async def set_rate_limit(access: WritePolicies, body: NewRateLimit) -> RateLimit:
     """Limit the packets or requests per second. The limit applies to jobs claimed from now on."""
     request = rate_limits.NewRate(access.workspace_id, body.per_second, body.target_id, body.network_id)
     row = await rate_limits.set_rate(access.conn, request, access.audit_context(body.reason))
@@ -86,7 +86,7 @@ async def set_rate_limit(access: WriteRuns, body: NewRateLimit) -> RateLimit:
     "/platform/rate-limits/{rate_id}", name="delete_platform_rate_limit", responses=problems(NotFound)
 )
 async def delete_rate_limit(
-    access: ScopedWriteRuns, rate_id: LimitId, reason: ReasonQuery = None
+    access: ScopedWritePolicies, rate_id: LimitId, reason: ReasonQuery = None
 ) -> RateLimit:
     """Delete a rate limit."""
     row = await rate_limits.delete_rate(

@@ -5,7 +5,7 @@ from uuid import UUID
 
 from fastapi import APIRouter, Path
 
-from api.dependencies import PlatformAdmin, ScopedReadRuns, ScopedWriteRuns, WriteRuns
+from api.dependencies import PlatformAdmin, ScopedReadRuns, ScopedWritePolicies, WritePolicies
 from api.pauses.schemas import Pause, PauseRequest, Pauses
 from api.problems import problems
 from api.schemas import ReasonQuery, ReasonRequest, get_reason
@@ -27,7 +27,7 @@ async def list_pauses(access: ScopedReadRuns) -> Pauses:
 
 
 @router.post("/pauses")
-async def create_pause(access: WriteRuns, body: PauseRequest | None = None) -> Pause:
+async def create_pause(access: WritePolicies, body: PauseRequest | None = None) -> Pause:
     """Pause dispatch for the workspace or one toolset. Running jobs finish."""
     body = body or PauseRequest()
     request = NewPause(access.workspace_id, toolset=body.toolset)
@@ -37,7 +37,7 @@ async def create_pause(access: WriteRuns, body: PauseRequest | None = None) -> P
 
 @router.delete("/pauses/{pause_id}", responses=problems(NotFound))
 @router.delete("/platform/pauses/{pause_id}", name="delete_platform_pause", responses=problems(NotFound))
-async def delete_pause(access: ScopedWriteRuns, pause_id: PauseId, reason: ReasonQuery = None) -> Pause:
+async def delete_pause(access: ScopedWritePolicies, pause_id: PauseId, reason: ReasonQuery = None) -> Pause:
     """End a pause. Dispatch resumes unless another pause applies."""
     result = await pauses.end_pause(access.conn, access.workspace_id, pause_id, access.audit_context(reason))
     return Pause.model_validate(result.row)

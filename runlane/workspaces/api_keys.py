@@ -42,6 +42,7 @@ class Scope(StrEnum):
     TARGETS_WRITE = "targets:write"
     RUNS_READ = "runs:read"
     RUNS_WRITE = "runs:write"
+    POLICIES_WRITE = "policies:write"
     JOBS_READ = "jobs:read"
     JOBS_WRITE = "jobs:write"
     EVENTS_READ = "events:read"

@@ -140,7 +140,7 @@ def _pause_actions(pause: Pause) -> list[str]:
     return [] if pause.scope == "platform" else [f"/backlog/pauses/{pause.id}/end"]
 
 
-@action("/backlog/pause", Scope.RUNS_WRITE, "Pause scanning")
+@action("/backlog/pause", Scope.POLICIES_WRITE, "Pause scanning")
 async def create_pause(context: Context) -> Form:
     return Form(
         "Running jobs will finish. No new ones start until you end the pause.",
@@ -151,7 +151,7 @@ async def create_pause(context: Context) -> Form:
     )
 
 
-@action("/backlog/pauses/{pause_id:uuid}/end", Scope.RUNS_WRITE, "End pause")
+@action("/backlog/pauses/{pause_id:uuid}/end", Scope.POLICIES_WRITE, "End pause")
 async def end_pause(context: Context, pause_id: UUID) -> Form:
     active = {pause.id: pause for pause in (await pauses.list_pauses(context.access)).items}
     pause = require_found(active.get(pause_id), "pause", pause_id)
