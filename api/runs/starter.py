@@ -16,6 +16,7 @@ from runlane.core.config import DispatchLimits
 from runlane.db import commands
 from runlane.db.connection import Pool
 from runlane.db.errors import DRIVER_ERRORS
+from runlane.events import scrub_text
 from workflows.starters import RunToStart, start_run_workflow
 
 START_TIMEOUT: Final = timedelta(seconds=5)
@@ -51,7 +52,9 @@ class RunStarter:
             async with asyncio.timeout(START_TIMEOUT.total_seconds()):
                 async with self._pool.acquire() as conn:
                     summary = await commands.run_summary(conn, run.workspace_id, run.run_id)
-                await start_run_workflow(self._client, replace(run, summary=summary), self._limits)
+                await start_run_workflow(
+                    self._client, replace(run, summary=scrub_text(summary)), self._limits
+                )
                 async with self._pool.acquire() as conn:
                     await commands.mark_started(conn, run.run_id)
         # A Temporal client that has never connected raises RuntimeError.

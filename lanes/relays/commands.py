@@ -138,7 +138,7 @@ async def _call_temporal(context: _SendContext, command: TemporalCommand) -> Non
     match command.kind:
         case CommandKind.START_RUN:
             if (run := command.run) is not None:
-                to_start = RunToStart(run.run_id, run.workspace_id, run.summary, run.kind)
+                to_start = RunToStart(run.run_id, run.workspace_id, scrub_text(run.summary), run.kind)
                 await start_run_workflow(client, to_start, context.limits)
         case CommandKind.NUDGE:
             await client.get_workflow_handle(command.workflow_id).signal(names.NUDGE_SIGNAL)

@@ -6,33 +6,20 @@ from typing import Final
 
 import orjson
 
+from runlane.events.redaction.command_lines import mask_arguments
 from runlane.events.redaction.credential_shapes import contains_known_key
+from runlane.events.redaction.named_values import has_name_hint
 from runlane.events.redaction.scrub import is_credential_name, scrub, scrub_text
 from runlane.events.redaction.tokens import CREDENTIAL_PREFIXES, MASK, TOKEN_LENGTH
 
 _NAME_VALUE: Final = re.compile(
     r"(?P<name>-{0,2}[A-Za-z][A-Za-z0-9_.-]{0,63})(?P<sign>=|:\s?)(?P<value>.*)", re.DOTALL
 )
+_HOST_PORT: Final = re.compile(r"[a-z0-9-]+(?:\.[a-z0-9-]+)+:[0-9]{1,5}")
 _URL_USER_INFO: Final = re.compile(r"(?<=://)[^/@\s]+(?=@)")
 _PIECE: Final = re.compile(r"[A-Za-z0-9+/=_-]+")
-_STEMS: Final = (
-    "secret",
-    "token",
-    "passw",
-    "passphrase",
-    "pwd",
-    "credential",
-    "key",
-    "authorization",
-    "bearer",
-    "cookie",
-    "cert",
-)
-"""Every credential name contains one of these substrings."""
-
-_URL_HINTS: Final = ("sig=", "signature=", "code=", "pass=", "auth=", "hook", "/bot")
-_HINTS: Final = (*_STEMS, *_URL_HINTS, *(prefix.lower() for prefix in CREDENTIAL_PREFIXES), "@", "\\")
-"""Substrings that call for a full check. A backslash escape can hide a name inside JSON."""
+_HINTS: Final = (*map(str.lower, CREDENTIAL_PREFIXES), "cert", "hook", "/bot", "@", "\\", " ")
+"""Substrings besides names that call for a full check. A backslash escape can hide a name in JSON."""
 
 
 def scrub_argv(argv: Sequence[str]) -> list[str]:
@@ -42,7 +29,7 @@ def scrub_argv(argv: Sequence[str]) -> list[str]:
     """
     scrubbed: list[str] = []
     is_value_of_credential = False
-    for argument in argv:
+    for argument in mask_arguments(argv):
         is_flag = argument.startswith("-")
         if is_value_of_credential and not is_flag:
             scrubbed.append(MASK)
@@ -61,7 +48,7 @@ def _scrub_argument(argument: str) -> str:
         except orjson.JSONDecodeError:
             pass  # Treat it as plain text.
     named = _NAME_VALUE.fullmatch(argument)
-    if named and named["value"] and is_credential_name(named["name"]):
+    if named and named["value"] and is_credential_name(named["name"]) and not _HOST_PORT.fullmatch(argument):
         return f"{named['name']}{named['sign']}{MASK}"
     return scrub_text(_URL_USER_INFO.sub(MASK, argument))
 
@@ -69,6 +56,6 @@ def _scrub_argument(argument: str) -> str:
 def _is_suspicious(argument: str) -> bool:
     """Cheaply check whether an argument could contain a credential. This runs for every probe job."""
     lowered = argument.lower()
-    if any(hint in lowered for hint in _HINTS) or contains_known_key(argument):
+    if has_name_hint(lowered) or any(hint in lowered for hint in _HINTS) or contains_known_key(argument):
         return True
     return any(len(piece) >= TOKEN_LENGTH for piece in _PIECE.findall(argument))

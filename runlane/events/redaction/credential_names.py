@@ -8,6 +8,7 @@ Source: Event bridge, Redaction happens at the producer.
 import re
 import unicodedata
 from dataclasses import dataclass
+from enum import Enum, auto
 from itertools import pairwise
 from typing import Final
 
@@ -75,20 +76,59 @@ _MAX_NAME_LENGTH: Final = 512
 """Names are truncated because normalizing many combining marks takes quadratic time."""
 
 
+_PASSWORD_ENDING: Final = re.compile("(?:password|passwd|passphrase|pwd)[0-9]*$")
+_CREDENTIAL_ENDING: Final = re.compile(
+    "(?:secret|token|key|credentials?|authorization|bearer|cookie)[0-9]*(?:[-_]?(?:value|string))?$"
+)
+_ABBREVIATIONS: Final = _words(
+    "pass pw passcode passin passout requirepass masterauth storepass keypass sshpass dbpass psk creds jwt "
+    "otp sessionid jsessionid phpsessid"
+)
+_AMBIGUOUS: Final = _words("key auth session")
+_HARMLESS_KEYS: Final = _words(
+    "public pub host primary foreign idempotency cache object claim partition sort"
+)
+
+
+class NameKind(Enum):
+    """What a name says about its value."""
+
+    PASSWORD = auto()  # db_password
+    CREDENTIAL = auto()  # apiKey
+    RELATED = auto()  # password_hash, clientCert: a credential in a field, but not in a sentence
+    COUNTABLE = auto()  # input_tokens: a credential unless the value is a number
+    ABBREVIATION = auto()  # DB_PASS: probably a credential
+    AMBIGUOUS = auto()  # key, session: a credential only if the value looks random
+    OTHER = auto()
+
+
 @dataclass(frozen=True, slots=True)
 class NameClassification:
-    is_credential: bool
+    kind: NameKind
     is_hash: bool
+
+    @property
+    def is_credential(self) -> bool:
+        return self.kind not in (NameKind.ABBREVIATION, NameKind.AMBIGUOUS, NameKind.OTHER)
 
 
 def classify_name(name: str) -> NameClassification:
     folded = _fold(name[:_MAX_NAME_LENGTH])
     words = [word.lower().rstrip(_DIGITS) for word in _WORD.findall(folded)]
-    is_hash = not _HASHES.isdisjoint(words)
-    lowered = folded.lower()
-    if not _STEM.search(lowered):
-        return NameClassification(is_credential=False, is_hash=is_hash)
-    return NameClassification(_is_credential(words, _FLAT_WORD.findall(lowered)), is_hash)
+    return NameClassification(_select_kind(words, folded.lower()), not _HASHES.isdisjoint(words))
+
+
+def _select_kind(words: list[str], lowered: str) -> NameKind:
+    last = words[-1] if words else ""
+    if _STEM.search(lowered) and _is_credential(words, _FLAT_WORD.findall(lowered)):
+        if _PASSWORD_ENDING.search(lowered):
+            return NameKind.PASSWORD
+        if _CREDENTIAL_ENDING.search(lowered):
+            return NameKind.CREDENTIAL
+        return NameKind.COUNTABLE if last == "tokens" else NameKind.RELATED
+    if last in _ABBREVIATIONS:
+        return NameKind.ABBREVIATION
+    return NameKind.AMBIGUOUS if last in _AMBIGUOUS and _HARMLESS_KEYS.isdisjoint(words) else NameKind.OTHER
 
 
 def _fold(name: str) -> str:

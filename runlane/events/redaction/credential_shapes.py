@@ -5,12 +5,12 @@ first and all patterns run in linear time. Source: Event bridge, Redaction happe
 """
 
 import re
-from collections.abc import Callable
-from functools import lru_cache
 from typing import Final
 
-from runlane.events.redaction.credential_names import classify_name
-from runlane.events.redaction.tokens import MASK
+from runlane.events.redaction.command_lines import mask_command_lines
+from runlane.events.redaction.named_values import has_name_hint, mask_named_values
+from runlane.events.redaction.tokens import MASK, is_name_at
+from runlane.events.redaction.values import is_random
 
 MIN_SCAN_LENGTH: Final = 8
 """Shorter strings are checked only for a credential prefix."""
@@ -41,10 +41,26 @@ _KNOWN_KEYS: Final = re.compile(
 )
 """API keys of well-known services and of Runlane, and JSON Web Tokens."""
 
+_NO_SEPARATOR: Final = re.compile(r"(?:[a-z]++://)?[A-Za-z0-9/._-]*+")
+"""A word, path or simple URL, which cannot contain both a name and a value."""
+
+_LONG_AFTER_COLON: Final = re.compile(r":[A-Za-z0-9_-]{35}")
 _BOT_TOKEN: Final = re.compile(r"(?<![A-Za-z0-9])[0-9]{6,12}:[A-Za-z0-9_-]{35,}")
 
-_URL_PASSWORD: Final = re.compile(r"(?<=://)(?P<user>[^\s/:@?#\"'<>]{0,128}):[^\s/?#\"'<>]{1,1024}@")
-_TOKEN_AS_USER: Final = re.compile(r"(?<=://)[A-Za-z0-9_.~%+-]{20,256}@")
+_URL_PASSWORD: Final = re.compile(
+    r"(?<=://)(?P<user>[^\s/:?#\"'<>\[]{0,128}+):"
+    # A password may contain unescaped delimiters, unless its start could be a port.
+    r"(?:[^\s/?#\"'<>]{1,1024}|(?![0-9]{0,5}[/?#])[^\s@\"'<>]{1,128}+)@"
+)
+_BARE_USER_INFO: Final = re.compile(
+    r":(?<=\w:)(?P<password>[^\s/:@\"'<>]{1,128}+)@(?!sha[0-9])(?=(?P<network>tcp\(|unix\()?\w?)"
+)
+"""The password in `user:password@host`, or in the Go form `user:password@tcp(host)`."""
+
+_URL_USER: Final = re.compile(r"(?<=://)(?P<user>[A-Za-z0-9_.~%+-]{1,256}+)@")
+_ORACLE_PASSWORD: Final = re.compile(
+    r"(?P<user>(?:jdbc:oracle:[a-z]{3,4}:|sqlplus )\w{1,128}+/)[^\s@]{1,128}+@"
+)
 _WEBHOOK_URL: Final = re.compile(
     r"(?P<host>hooks\.slack\.com)/[a-z]{4,16}/[^\s\"'<>]+"
     r"|(?P<chat>discord(?:app)?\.com)/api/(?:v[0-9]{1,3}/)?webhooks/[^\s\"'<>]+"
@@ -52,40 +68,10 @@ _WEBHOOK_URL: Final = re.compile(
     r"|(?P<office>webhook\.office\.com)/[^\s\"'<>]+"
 )
 _SCHEME: Final = re.compile(
-    r"(?P<scheme>[Bb](?:[Ee][Aa][Rr][Ee][Rr]|[Aa][Ss][Ii][Cc])[ \t]{1,4})"
+    r"(?P<scheme>[Bb](?:[Ee][Aa][Rr][Ee][Rr]|[Aa][Ss][Ii][Cc])[ \t]{1,4})(?!realm=)"
     r"(?=[A-Za-z._~+/-]{0,256}(?:[0-9=]|(?<=[a-z])[A-Z]))[A-Za-z0-9._~+/=-]{6,}"
 )
 """`Bearer` or `Basic` followed by a token, but not prose such as "basic authentication"."""
-
-_ASSIGNMENT: Final = re.compile(
-    r"(?<![A-Za-z0-9_])(?P<name>[A-Za-z][A-Za-z0-9_.-]{0,127})(?P<sign>\\*[\"']?[ \t]?[=:][ \t]?)"
-)
-_VALUE: Final = re.compile(
-    r"\"(?:[^\"\\\n]|\\.)*\"?|'(?:[^'\\\n]|\\.)*'?|\\+[\"'][^\"'\\\n]*|[^\s\"'&<>\\]*[^\s\"'&<>\\,;)}\]]"
-)
-_BRACKET: Final = re.compile(r"[{}\[\]\n]")
-_HEADER_VALUE: Final = re.compile(
-    r"\\*[\"']?(?:(?:Bearer|Basic|Digest|Negotiate|Token)[ \t]+)?(?P<value>[^\r\n\"'\\]+)"
-)
-_MAX_INDENT: Final = 80
-"""How far before a name to search for the start of its line."""
-
-_LINE_VALUE: Final = re.compile(
-    r"(?!\S*\*\*\*)[^\s\"'\\{\[#&*!|>%@`]\S{0,1023}"
-    r"(?=[ \t]*(?:[ \t]#[^\n]*|\r)?(?:\n|\Z))"
-)
-"""A single word that ends its line, like a YAML scalar, unless it is already partly masked."""
-
-_HEADERS: Final = frozenset({"authorization", "proxy-authorization", "cookie", "set-cookie"})
-_QUERY: Final = frozenset({"key", "sig", "signature", "code", "auth", "pass"})
-_AMAZON: Final = ("x-amz-credential", "x-amz-signature", "x-amz-security-token")
-
-
-_HINT: Final = re.compile(
-    "secret|token|passw|passphrase|pwd|credential|cert|authorization|bearer|cookie|key"
-    "|pass=|auth=|sig=|signature|code="
-)
-"""A fast prefilter that matches the name of every field whose value is masked."""
 
 
 def contains_known_key(text: str) -> bool:
@@ -97,120 +83,43 @@ def contains_known_key(text: str) -> bool:
 
 
 def mask_embedded(text: str) -> str:
-    """Mask PEM blocks, known key formats, and credentials in URLs, headers and fields. Idempotent."""
-    size = len(text)
-    has_separator = "=" in text or ":" in text
-    if size < _MIN_KEY_LENGTH and not has_separator and " " not in text:
-        return text
+    """Mask PEM blocks, known key formats, and credentials in URLs, command lines, headers and fields."""
     if _PEM_HEADER in text:
         text = _PEM_BLOCK.sub(MASK, text)
-    if size >= _MIN_KEY_LENGTH and _TOKEN_RUN.match(text):
-        text = _KNOWN_KEYS.sub(MASK, text)
-        if ":" in text:
+    if len(text) >= _MIN_KEY_LENGTH and _TOKEN_RUN.match(text):
+        text = _KNOWN_KEYS.sub(_mask_key, text)
+        if _LONG_AFTER_COLON.search(text):
             text = _BOT_TOKEN.sub(MASK, text)
-    if "/" in text:
-        text = _mask_url_parts(text)
-    lowered = text.lower()
-    if "bearer" in lowered or "basic" in lowered:
-        text = _SCHEME.sub(rf"\g<scheme>{MASK}", text)
-    return _mask_fields(text) if has_separator and _HINT.search(lowered) else text
-
-
-def _mask_url_parts(text: str) -> str:
     if "hook" in text or "/bot" in text:
         text = _WEBHOOK_URL.sub(_mask_webhook, text)
-    if "@" in text and "://" in text:
-        text = _TOKEN_AS_USER.sub(f"{MASK}@", _URL_PASSWORD.sub(rf"\g<user>:{MASK}@", text))
-    return text
+    if "@" in text:
+        text = _mask_user_info(text)
+    if _NO_SEPARATOR.fullmatch(text):
+        return text
+    if "-" in text:
+        text = mask_command_lines(text)
+    return mask_named_values(_SCHEME.sub(rf"\g<scheme>{MASK}", text)) if has_name_hint(text) else text
+
+
+def _mask_key(match: re.Match[str]) -> str:
+    return match.group() if is_name_at(match.string, match.start()) else MASK
+
+
+def _mask_user_info(text: str) -> str:
+    if "://" in text:
+        text = _URL_USER.sub(_mask_token_as_user, _URL_PASSWORD.sub(rf"\g<user>:{MASK}@", text))
+    return _BARE_USER_INFO.sub(_mask_bare_password, _ORACLE_PASSWORD.sub(rf"\g<user>{MASK}@", text))
+
+
+def _mask_token_as_user(match: re.Match[str]) -> str:
+    return f"{MASK}@" if len(match["user"]) >= _MIN_KEY_LENGTH or is_random(match["user"]) else match.group()
+
+
+def _mask_bare_password(match: re.Match[str]) -> str:
+    # Without a scheme this could also be `mailto:ana@example.com`.
+    return f":{MASK}@" if match["network"] is not None or is_random(match["password"]) else match.group()
 
 
 def _mask_webhook(match: re.Match[str]) -> str:
     host = match["host"] or match["chat"] or match["bot"] or match["office"]
     return f"{host}/{MASK}"
-
-
-def _mask_fields(text: str) -> str:
-    """Mask the value of each `name=value`, `"name": value` or header that has a credential name."""
-    parts: list[str] = []
-    copied_to = position = 0
-    while match := _ASSIGNMENT.search(text, position):
-        position = match.end()
-        mask = _select_masker(match)
-        if mask is None:
-            continue
-        masked, end = mask(text, position)
-        if end > position:
-            parts += [text[copied_to:position], masked]
-            copied_to = position = end
-    return "".join([*parts, text[copied_to:]]) if parts else text
-
-
-_Masker = Callable[[str, int], tuple[str, int]]
-"""Takes a text and the offset of a value in it. Returns the replacement and the value's end offset."""
-
-
-def _select_masker(match: re.Match[str]) -> _Masker | None:
-    name, sign, text = match["name"], match["sign"], match.string
-    if ":" in sign and '"' not in sign and "'" not in sign:
-        lowered = name.lower()
-        if lowered in _HEADERS or (lowered.startswith("x-") and _is_credential(name)):
-            return _mask_header
-        if text[match.end() : match.end() + 1] not in ("'", '"', "\\"):
-            return _mask_line if _is_yaml_credential(match) else None
-    if _is_credential(name):
-        return _mask_header if name.lower() in _HEADERS else _mask_value
-    before = text[match.start() - 1] if match.start() else ""
-    if before in ("?", "&") and (name.lower() in _QUERY or name.lower().startswith(_AMAZON)):
-        return _mask_value
-    return None
-
-
-def _is_yaml_credential(match: re.Match[str]) -> bool:
-    """Return whether a line starts like `password: x`. Certificate details are scan results and are kept."""
-    start, text = match.start(), match.string
-    _, end, indent = text[max(0, start - _MAX_INDENT) : start].rpartition("\n")
-    if indent.strip(" \t-") or not (end or start <= _MAX_INDENT):
-        return False
-    has_space = match["sign"][-1] in " \t"
-    return has_space and "cert" not in match["name"].lower() and _is_credential(match["name"])
-
-
-@lru_cache(maxsize=4096)
-def _is_credential(name: str) -> bool:
-    return classify_name(name).is_credential
-
-
-def _mask_value(text: str, start: int) -> tuple[str, int]:
-    if text.startswith(("{", "["), start):
-        return MASK, _find_closing_bracket(text, start)
-    match = _VALUE.match(text, start)
-    if match is None:
-        return "", start
-    value = match.group()
-    if value[0] == "\\":
-        bare = value.lstrip("\\")
-        return f"{value[: len(value) - len(bare) + 1]}{MASK}", match.end()
-    quote = value[0] if value[0] in "\"'" else ""
-    return f"{quote}{MASK}{quote}", match.end()
-
-
-def _find_closing_bracket(text: str, start: int) -> int:
-    """Return the offset after the matching closing bracket, or the end of the line if that comes first."""
-    depth = 0
-    for match in _BRACKET.finditer(text, start):
-        if match.group() == "\n":
-            return match.start()
-        depth += 1 if match.group() in "{[" else -1
-        if depth == 0:
-            return match.end()
-    return len(text)
-
-
-def _mask_line(text: str, start: int) -> tuple[str, int]:
-    match = _LINE_VALUE.match(text, start)
-    return (MASK, match.end()) if match else ("", start)
-
-
-def _mask_header(text: str, start: int) -> tuple[str, int]:
-    match = _HEADER_VALUE.match(text, start)
-    return (text[start : match.start("value")] + MASK, match.end()) if match else ("", start)

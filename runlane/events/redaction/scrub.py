@@ -5,7 +5,8 @@ matches names by word and preserves hashes; strict mode also applies the rule in
 Source: Event bridge, Redaction happens at the producer.
 """
 
-from collections.abc import Mapping
+import re
+from collections.abc import Callable, Mapping
 from dataclasses import dataclass
 from datetime import date, datetime
 from decimal import Decimal
@@ -14,19 +15,24 @@ from math import isfinite
 from typing import Final, overload
 from uuid import UUID
 
-from runlane.events.redaction.credential_names import classify_name
+from runlane.events.redaction.command_lines import mask_arguments
+from runlane.events.redaction.credential_names import NameKind, classify_name
 from runlane.events.redaction.credential_shapes import MIN_SCAN_LENGTH, mask_embedded
 from runlane.events.redaction.literal import has_credential_word, is_credential, mask_words_literally
+from runlane.events.redaction.named_values import ASSIGNED, has_name_hint
 from runlane.events.redaction.tokens import (
     CREDENTIAL_PREFIXES,
     MASK,
     TOKEN,
     TOKEN_LENGTH,
+    UUID_PATTERN,
     is_hexadecimal,
+    is_name_at,
     is_runlane_id,
     looks_random,
     mask_words,
 )
+from runlane.events.redaction.values import JUDGED_LENGTH, ValuePredicate
 
 MAX_DEPTH: Final = 32
 """Values nested more deeply are replaced by `[max depth]`."""
@@ -35,17 +41,34 @@ MAX_SCAN_LENGTH: Final = 65_536
 """Longer strings are truncated, so that no unscanned text is kept."""
 
 TRUNCATION_MARKER: Final = "\n[cut]"
-_UUID_LENGTH: Final = 36
 _MAX_CACHED_NAME_LENGTH: Final = 128
 _KEY_CACHE_SIZE: Final = 4096
 _HASH_DEPTH: Final = 2
 """Nesting levels in which a field name such as `sha256` marks values as hashes rather than tokens."""
 
+_HOST: Final = r"(?:[a-z0-9-]{1,63}+\.){1,8}+[a-z]{2,24}+"
+_is_plain: Final = re.compile(
+    rf"[A-Z]?+[a-z0-9._]{{0,19}}+|[0-9:.TZ+-]{{1,39}}+|{UUID_PATTERN}|(?!sk-){_HOST}"
+    rf"|https?://(?!.*(?:hook|/bot)){_HOST}(?:/[a-z0-9.]{{0,15}}+){{1,8}}+"
+).fullmatch
+"""A fast path for the commonest values: words, numbers, addresses, timestamps, UUIDs, hosts and URLs."""
+
+_is_short_words: Final = re.compile(
+    r"(?:[A-Za-z0-9/=]{0,15}+(?:[ .,;]|:(?!/))){0,64}+[A-Za-z0-9/=]{0,15}+"
+).fullmatch
+"""Text without long words, flags and URLs, in which only a name or `AKIA` can introduce a credential."""
+
+_MAX_PASSES: Final = 4
+_PAIR_NAME: Final = re.compile(r"[A-Za-z][A-Za-z0-9_-]{0,63}")
+_FIELD_NAME: Final = re.compile(r"[a-z_.:-]{0,32}")
+_NAME_FIELDS: Final = ("name", "Name", "key", "Key")
+_VALUE_FIELDS: Final = ("value", "Value")
+
 _INTEGERS: Final = (int, bool)
 _LISTS: Final = (list, tuple)
 _SETS: Final = (set, frozenset)
-_CONTAINERS: Final = (dict, *_LISTS, *_SETS, Mapping)
-"""Built-in types come first because `isinstance(value, Mapping)` is slow."""
+_BUILT_IN_CONTAINERS: Final = (dict, *_LISTS, *_SETS)
+"""These are tested first because `isinstance(value, Mapping)` is slow."""
 
 Container = Mapping[object, object] | list[object] | tuple[object, ...] | set[object] | frozenset[object]
 
@@ -80,16 +103,23 @@ class _Key:
     name: str
     is_dropped: bool
     is_hash: bool
+    is_count: bool
+    """Whether a number is kept although the field is otherwise dropped, as for `input_tokens`."""
+    is_secret: ValuePredicate | None
+    """For a name that may or may not denote a credential, the test of its value."""
 
 
 _rule: Final = _Rule()
 _key_cache: Final[dict[str, _Key]] = {}
+_ordinary_names: Final[set[str]] = set()
+"""The cached field names that are kept unchanged and say nothing about credentials."""
 
 
 def use_redaction(mode: Redaction) -> None:
     """Set the redaction mode for the whole process. Call this once at startup."""
     _rule.is_strict = mode is Redaction.STRICT
     _key_cache.clear()
+    _ordinary_names.clear()
 
 
 @overload
@@ -114,10 +144,29 @@ def scrub_with_paths(value: object) -> ScrubResult:
 
 def scrub_text(text: str) -> str:
     """Mask credentials and long tokens in free text, such as an error message. Idempotent."""
-    masked = mask_words(mask_embedded(text[:MAX_SCAN_LENGTH]), looks_random)
-    if _rule.is_strict:
-        masked = mask_words_literally(masked)
+    masked = _repeat_until_stable(_mask_text, text[:MAX_SCAN_LENGTH])
     return _truncate(masked) if len(text) > MAX_SCAN_LENGTH or len(masked) > MAX_SCAN_LENGTH else masked
+
+
+def _mask_text(text: str) -> str:
+    masked = mask_words(mask_embedded(text), looks_random)
+    return mask_words_literally(masked) if _rule.is_strict else masked
+
+
+def _mask_value(text: str) -> str:
+    """Mask a field's value. Only in a sentence are single words judged, so that URLs and ids stay intact."""
+    masked = mask_embedded(text)
+    bare = masked.strip()
+    return mask_words(masked, looks_random) if " " in bare or "\n" in bare else masked
+
+
+def _repeat_until_stable(mask: Callable[[str], str], text: str) -> str:
+    """Repeat a masking pass, because a mask can change how the text around it is read."""
+    for _ in range(_MAX_PASSES):
+        previous, text = text, mask(text)
+        if text == previous:
+            break
+    return text
 
 
 def is_credential_name(key: str) -> bool:
@@ -138,11 +187,13 @@ class _Scrubber:
 
     def visit(self, value: object, hash_depth: int) -> Scrubbed:
         """Redact a value. Hexadecimal strings are treated as hashes while `hash_depth` is positive."""
+        if isinstance(value, _BUILT_IN_CONTAINERS):
+            return self._container(value, hash_depth)
         if isinstance(value, str):
             return self._text(value if type(value) is str else str(value), hash_depth > 0)
         if value is None or isinstance(value, _INTEGERS):
             return value
-        if isinstance(value, _CONTAINERS):
+        if isinstance(value, Mapping):
             return self._container(value, hash_depth)
         if isinstance(value, float):
             return value if isfinite(value) else None
@@ -164,43 +215,83 @@ class _Scrubber:
         if len(self._parents) >= MAX_DEPTH:
             return "[max depth]"
         self._parents.append(id(value))
-        try:
-            return self._contents(value, hash_depth)
-        finally:
-            self._parents.pop()
-
-    def _contents(self, value: Container, hash_depth: int) -> Scrubbed:
-        if isinstance(value, dict):
-            return self._mapping(value, hash_depth - 1)
-        if isinstance(value, _SETS):
-            return self._items(sorted(value, key=str), hash_depth)
-        if isinstance(value, _LISTS):
-            return self._items(value, hash_depth)
-        return self._mapping(value, hash_depth - 1)
+        if type(value) is dict:
+            result = self._mapping(value, hash_depth - 1)
+        elif isinstance(value, _LISTS):
+            result = self._items(value, hash_depth)
+        elif isinstance(value, _SETS):
+            result = self._items(sorted(value, key=str), hash_depth)
+        else:
+            result = self._mapping(value, hash_depth - 1)
+        self._parents.pop()
+        return result
 
     def _items(self, items: list[object] | tuple[object, ...], hash_depth: int) -> Scrubbed:
         is_hash = hash_depth > 0
-        return [
-            self._text(item, is_hash) if type(item) is str else self.visit(item, hash_depth) for item in items
+        result = [
+            (item if _is_plain(item) else self._text(item, is_hash))
+            if type(item) is str
+            else self.visit(item, hash_depth)
+            for item in items
         ]
+        if len(result) == 2 and type(result[0]) is str and _names_secret(result[0], result[1]):
+            self.masked += 1
+            return [result[0], MASK]
+        for item in result:
+            if type(item) is not str:
+                break
+            if item[:1] == "-":
+                return self._arguments(result)
+        return result
+
+    def _arguments(self, items: list[Scrubbed]) -> Scrubbed:
+        texts = [item if isinstance(item, str) else "" for item in items]
+        changes = list(zip(texts, mask_arguments(texts), strict=True))
+        self.masked += sum(text != new for text, new in changes)
+        return [item if text == new else new for item, (text, new) in zip(items, changes, strict=True)]
 
     def _mapping(self, values: Mapping[object, object], hash_depth: int) -> Scrubbed:
         result: dict[str, Scrubbed] = {}
         for name, value in values.items():
-            key = _lookup_key(name if isinstance(name, str) else str(self.visit(name, 0)))
-            if key.is_dropped:
+            if name in _ordinary_names and (type(value) is int or (type(value) is str and _is_plain(value))):
+                result[name] = value
+                continue
+            text = name if isinstance(name, str) else str(self.visit(name, 0))
+            key = _key_cache.get(text) or _lookup_key(text)
+            if key.is_dropped and not (key.is_count and isinstance(value, int | float)):
                 self.dropped.append(".".join([*self._path, key.name]))
                 continue
             depth = _HASH_DEPTH if key.is_hash else hash_depth
             if type(value) is str:
-                result[key.name] = self._text(value, depth > 0)
+                if key.is_secret and key.is_secret(value[:JUDGED_LENGTH]):
+                    self.masked += 1
+                    result[key.name] = MASK
+                else:
+                    result[key.name] = self._text(value, depth > 0)
             elif value is None or isinstance(value, _INTEGERS):
                 result[key.name] = value
             else:
                 self._path.append(key.name)
                 result[key.name] = self.visit(value, depth)
                 self._path.pop()
+        if len(result) == 2 and ("value" in result or "Value" in result):
+            self._mask_named_value(result)
         return result
+
+    def _mask_named_value(self, pair: dict[str, Scrubbed]) -> None:
+        """Mask the value in `{"name": "DB_PASSWORD", "value": …}`."""
+        name = next((pair[field] for field in _NAME_FIELDS if field in pair), None)
+        for field in _VALUE_FIELDS:
+            if isinstance(name, str) and _names_secret(name, pair.get(field)):
+                self.masked += 1
+                pair[field] = MASK
+
+
+def _names_secret(name: str, value: Scrubbed) -> bool:
+    """Return whether two strings are a credential's name and its value, rather than two names."""
+    if not isinstance(value, str) or value == MASK or not _PAIR_NAME.fullmatch(name):
+        return False
+    return _lookup_key(name).is_dropped and not _FIELD_NAME.fullmatch(value)
 
 
 def _lookup_key(name: str) -> _Key:
@@ -211,7 +302,10 @@ def _lookup_key(name: str) -> _Key:
         if len(name) <= _MAX_CACHED_NAME_LENGTH:
             if len(_key_cache) >= _KEY_CACHE_SIZE:
                 _key_cache.clear()
+                _ordinary_names.clear()
             _key_cache[name] = key
+            if key.name == name and not key.is_dropped and key.is_secret is None:
+                _ordinary_names.add(name)
     return key
 
 
@@ -221,19 +315,29 @@ def _classify_key(name: str) -> _Key:
     is_dropped = kind.is_credential or (redacted != name and classify_name(name).is_credential)
     if _rule.is_strict:
         is_dropped = is_dropped or has_credential_word(name)
-    return _Key(redacted, is_dropped, kind.is_hash)
+    is_count = kind.kind is NameKind.COUNTABLE and not _rule.is_strict
+    return _Key(redacted, is_dropped, kind.is_hash, is_count, ASSIGNED.get(kind.kind))
 
 
 def _scrub_string(value: str, is_hash: bool) -> str:
+    if _is_short_words(value) and not (
+        "AKIA" in value or "hook" in value or "/bot" in value or has_name_hint(value)
+    ):
+        return value
     # Surrounding whitespace must not hide a credential.
-    if value.lstrip().startswith(CREDENTIAL_PREFIXES) or (_rule.is_strict and is_credential(value)):
+    bare = value.lstrip()
+    if bare.startswith(CREDENTIAL_PREFIXES) and not is_name_at(bare, 0):
+        return MASK
+    if _rule.is_strict and is_credential(value):
         return MASK
     size = len(value)
-    if size < MIN_SCAN_LENGTH or (size == _UUID_LENGTH and value[8] == "-" and is_runlane_id(value)):
+    if size < MIN_SCAN_LENGTH:
         return value
     if is_hash and is_hexadecimal(value) and not _rule.is_strict:
         return value
-    masked = mask_embedded(value if size <= MAX_SCAN_LENGTH else value[:MAX_SCAN_LENGTH])
+    masked = _mask_value(value if size <= MAX_SCAN_LENGTH else value[:MAX_SCAN_LENGTH])
+    if masked != value:
+        masked = _repeat_until_stable(_mask_value, masked)
     if size >= TOKEN_LENGTH and _is_token(masked.strip(), is_hash):
         return MASK
     return _truncate(masked) if size > MAX_SCAN_LENGTH or len(masked) > MAX_SCAN_LENGTH else masked

@@ -278,6 +278,9 @@ def test_text_lengthened_by_masking_is_truncated_idempotently() -> None:
         *("bearer ", "a-", "a=", "a=,", "password=", 'password="', '"a":', "://", "://a:", "x://a:b", "a:b@"),
         *("-----BEGIN", "-----END", "sk-", "eyJ", "eyJaaaaaaaaaaaaaaaa.", "/a", "A", "_", "Basic aaaaaa"),
         *("https://hooks.slack.com/", "cookie:", "{", "token={", "token=[", "token=\\", "sha256 ", "Aa1_"),
+        *("key=", "key ", "token is ", "--token ", "mysql -p", " -u", " -u a", "('token', '", "<token>"),
+        *("\\", "key=&", "\ntoken: a", "sk-a.", "sk-a-", "Word", "ab", "a:@", "auth=('", "key='", "<key "),
+        *("./a", "/a.", "password(", "'key', ", "sqlplus a/", "login('", "@"),
     ],
 )
 def test_adversarial_text_is_processed_in_linear_time(rule: Callable[[str], object], pattern: str) -> None:

@@ -13,6 +13,7 @@ from hypothesis import assume, example, given
 from hypothesis import strategies as st
 
 from runlane.events import Redaction, scrub, scrub_argv, scrub_data, scrub_text, use_redaction
+from runlane.events.redaction.named_values import has_name_hint
 from runlane.events.redaction.scrub import is_credential_name
 
 pytestmark = pytest.mark.slow
@@ -241,6 +242,8 @@ def test_event_data_lists_its_dropped_fields(lost: dict[str, int], kept: dict[st
 
 
 @given(st.text())
-def test_text_without_long_words_and_prefixes_is_left_alone(text: str) -> None:
-    if not re.search(r"sk-|AKIA|-----BEGIN|\S{20}|[=:]|[Bb]earer|[Bb]asic", text):
+def test_text_without_long_words_prefixes_or_names_is_left_alone(text: str) -> None:
+    if not re.search(
+        r"sk-|AKIA|-----BEGIN|\S{20}|[=:]|[Bb]earer|[Bb]asic|-[A-Za-z]", text
+    ) and not has_name_hint(text):
         assert scrub_text(text) == text
