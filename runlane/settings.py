@@ -330,7 +330,7 @@ class Settings(BaseSettings):
 
     # Retention
     inventory_stale_days: int = Field(
-        30, ge=1, le=36_500, description="Days without a sighting before inventory entries are marked stale."
+        30, ge=1, le=36_500, description="Days after which unconfirmed inventory entries are marked stale."
     )
     retention_work_days: int = Field(7, ge=1, description="Days before finished work items are archived.")
     retention_jobs_days: int = Field(

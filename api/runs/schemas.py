@@ -85,7 +85,7 @@ class Step(ResponseModel):
 class GapSubject(ResponseModel):
     """A host or service that was not fully scanned."""
 
-    job_id: UUID
+    job_id: UUID | None = Field(description="Null if the host was found too late to get a job.")
     subject: str
     detail: str | None = Field(description="The tool's message, or the reason given for a cancellation.")
 

@@ -1,6 +1,7 @@
 """Report files, and the terminal views of reports, run summaries and run comparisons."""
 
 import os
+from collections import defaultdict
 from collections.abc import Iterator
 from pathlib import Path
 from typing import Final
@@ -85,14 +86,22 @@ def describe_summary(run: Json) -> Iterator[str]:
 
 
 def _describe_gaps(summary: Json, full_list: str) -> Iterator[str]:
-    gaps = get_field(summary, "gaps", list[Json])
-    if gaps:
+    # One faulty server affects several steps in the same way, and is listed only once.
+    groups: dict[tuple[object, ...], list[Json]] = defaultdict(list)
+    for gap in get_field(summary, "gaps", list[Json]):
+        names = frozenset(each["subject"] for each in get_field(gap, "subjects", list[Json]))
+        groups[gap["status"], gap["description"], gap["jobs"], names].append(gap)
+    if groups:
         yield "Not scanned, or scanned in part"
-    for gap in gaps:
+    for gap, *others in groups.values():
         jobs = get_field(gap, "jobs", int)
         status = "" if gap["status"] == "completed" else f" {gap['status']}"
         extent = f"{_count(jobs, 'job')}{status}" if jobs else "not run"
-        yield f"  {gap['description']} (step {gap['step_id']}, {extent})"
+        if others:
+            steps = ", ".join(str(each["step_id"]) for each in (gap, *others))
+            yield f"  {gap['description']} (steps {steps}; each {extent})"
+        else:
+            yield f"  {gap['description']} (step {gap['step_id']}, {extent})"
         subjects = get_field(gap, "subjects", list[Json])[:MAX_SUBJECTS]
         for each in subjects:
             yield escape_controls(
@@ -126,7 +135,7 @@ def print_report(report: Json) -> None:
         totals = f"{_count(len(services), 'service')}, {_count(len(findings), 'finding')}"
         print(f"{totals} ({counts})." if counts else f"{totals}.")
         if exposures:
-            print(f"{_count(len(exposures), 'exposure')} to known vulnerabilities, judged by version alone.")
+            print(f"{_count(len(exposures), 'exposure')} to known vulnerabilities, based on version only.")
         if not changes:
             print("No changes since the last scan." if diff["previous_run_id"] else "This is the first scan.")
     if suppressed := get_field(report, "suppressed", list[Json]):

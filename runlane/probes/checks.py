@@ -135,9 +135,11 @@ def find_default_login(response: WebResponse, name: str) -> str | None:
 
 def find_exposed_git(response: WebResponse) -> str | None:
     """Check whether the response is a Git HEAD file, whatever its content type."""
-    if response.status != 200 or not _GIT_HEAD.fullmatch(response.text.strip()):
+    head = response.text.strip()
+    if response.status != 200 or not _GIT_HEAD.fullmatch(head):
         return None
-    return response.text.strip()
+    # A full hash looks like a secret, so it would be masked when the evidence is stored.
+    return head if head.startswith("ref:") else f"Detached HEAD at commit {head[:7]}"
 
 
 def find_exposed_env(response: WebResponse) -> str | None:

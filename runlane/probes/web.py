@@ -60,6 +60,10 @@ class RequestDropped(NoHttpResponse):
     """The service received the request, then closed the connection or stayed silent."""
 
 
+class ClosedWithoutResponse(RequestDropped):
+    """The service closed the connection in an orderly way, as nginx does for `return 444`."""
+
+
 class OtherProtocol(NoHttpResponse):
     """The service accepted the connection but does not speak the URL's protocol."""
 
@@ -152,19 +156,23 @@ class WebClient:
         return response
 
     async def find_ban(self, response: WebResponse) -> Inconclusive | None:
-        """Tell whether a refusal applies to the whole site, rather than being a rule for one path.
-
-        The answer is not cached, because a firewall may ban the scanner at any point.
-        """
-        if not response.is_refusal:
+        """Return a problem if a refusal applies to the whole site, rather than being a rule for one path."""
+        if not response.is_refusal or await self.serves_other_paths(response.url):
             return None
-        for path in (f"/{secrets.token_hex(12)}", "/"):
-            with suppress(NoHttpResponse, EgressDenied):
-                control = await self.get(replace(response.url, path=path, query=""))
-                if not control.is_refusal and control.inconclusive is None:
-                    return None
         detail = f"{response.url.origin} refuses all requests with HTTP {response.status}."
         return Inconclusive(JobReason.BLOCKED, detail)
+
+    async def serves_other_paths(self, url: Url) -> bool:
+        """Return whether a random path or the root of `url` gets a normal response.
+
+        The result is not cached, because a firewall may ban the scanner at any point.
+        """
+        for path in (f"/{secrets.token_hex(12)}", "/"):
+            with suppress(NoHttpResponse, EgressDenied):
+                control = await self.get(replace(url, path=path, query=""))
+                if not control.is_refusal and control.inconclusive is None:
+                    return True
+        return False
 
     def _check_path(self, url: Url) -> None:
         if self.exclusions.covers(url):
@@ -235,6 +243,8 @@ class WebClient:
         if reader.status is None:
             if _is_tls_refusal(failure):  # TLS 1.3 rejects a client only after the handshake.
                 raise NoHttpResponse(url, _describe(failure), JobReason.TLS_REJECTED) from failure
+            if isinstance(failure, EOFError):
+                raise ClosedWithoutResponse(url, _describe(failure)) from failure
             kind = OtherProtocol if isinstance(failure, ValueError) else RequestDropped
             raise kind(url, _describe(failure)) from failure
         return WebResponse(

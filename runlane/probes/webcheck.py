@@ -15,7 +15,7 @@ from runlane.probes import checks
 from runlane.probes.job import EgressDenied, Emit, ProbeJob, ProbeResult
 from runlane.probes.responses import Inconclusive, WebResponse, resolve_link
 from runlane.probes.stream import serve_stream
-from runlane.probes.web import NoHttpResponse, WebClient, web_result
+from runlane.probes.web import ClosedWithoutResponse, NoHttpResponse, WebClient, web_result
 from runlane.probes.webcrawl import DEFAULT_PAGES, MAX_PAGES, Crawler, Link
 from runlane.probes.webprobe import follow_redirects
 from runlane.tools import TOOLS
@@ -33,6 +33,8 @@ _FILE_CHECKS: Final = {
 }
 _MAX_BODY_BYTES: Final = 256 * 1024
 _MAX_DIRECTORY_DEPTH: Final = 8
+_NO_RESPONSE: Final = 444
+"""The status that nginx logs for a request that it refuses by closing the connection."""
 
 
 async def run_job(job: ProbeJob, emit: Emit) -> ProbeResult:
@@ -167,7 +169,7 @@ class _Checker:
 
     async def _get(self, path: str, headers: Mapping[str, str] | None = None) -> WebResponse | None:
         try:
-            response = await self._client.get(replace(self._root, path=path), _MAX_BODY_BYTES, headers or {})
+            response = await self._request(replace(self._root, path=path), headers or {})
         except EgressDenied:
             return None
         except NoHttpResponse as error:
@@ -175,6 +177,18 @@ class _Checker:
             return None
         self._is_reachable = True
         return response
+
+    async def _request(self, url: Url, headers: Mapping[str, str]) -> WebResponse:
+        """Treat a path as refused if the server twice closes the connection for it but serves other paths."""
+        try:
+            return await self._client.get(url, _MAX_BODY_BYTES, headers)
+        except ClosedWithoutResponse:
+            if headers or not await self._client.serves_other_paths(url):  # Logins are never repeated.
+                raise
+        try:
+            return await self._client.get(url, _MAX_BODY_BYTES)
+        except ClosedWithoutResponse:
+            return WebResponse(url, _NO_RESPONSE, {}, (), b"", is_truncated=False, elapsed_ms=0, tls=None)
 
     def _note(self, problem: Inconclusive | None) -> None:
         self._problem = self._problem or problem

@@ -1,6 +1,7 @@
 """An HTTP probe that records a service's response to `GET /` and the page that it redirects to.
 
-A port that does not speak HTTP gives a valid empty result.
+A port that does not speak HTTP gives a valid empty result. If it responds in another protocol, the coverage
+has `"is_http": false`.
 """
 
 import hashlib
@@ -40,8 +41,8 @@ _NEEDS_TLS: Final = re.compile(rb"sent to HTTPS port|SSL-enabled server port|to 
 async def run_job(job: ProbeJob, emit: Emit) -> ProbeResult:
     """Probe one port of one host."""
     async with WebClient(job) as client:
-        coverage = {"host": client.start.host, "port": client.start.port}
-        problem = None
+        coverage: dict[str, object] = {"host": client.start.host, "port": client.start.port}
+        problem, was_dropped = None, False
         for url in candidate_urls(job.target):
             try:
                 response = await _request_root(client, url)
@@ -50,6 +51,7 @@ async def run_job(job: ProbeJob, emit: Emit) -> ProbeResult:
             except RequestDropped as error:
                 # Many other protocols also drop an HTTP request, so only a known web service has an outage.
                 problem = error.inconclusive if job.target.was_web else None
+                was_dropped = True
                 continue
             except NoHttpResponse as error:
                 is_reachable = error.inconclusive.reason is JobReason.TLS_REJECTED
@@ -57,7 +59,7 @@ async def run_job(job: ProbeJob, emit: Emit) -> ProbeResult:
             chain, problem = await follow_redirects(client, response)
             await emit(await _build_record(client, chain, job.target.domain))
             return web_result(coverage, problem or await client.find_ban(chain[-1]), reachable=True)
-    return web_result(coverage, problem, reachable=True)
+    return web_result(coverage if was_dropped else coverage | {"is_http": False}, problem, reachable=True)
 
 
 async def _request_root(client: WebClient, url: Url) -> WebResponse:

@@ -4,7 +4,7 @@ from dataclasses import dataclass, replace
 
 from runlane.probes.egress import Egress
 from runlane.probes.job import BadInput, EgressDenied, ProbeOptions
-from runlane.probes.resolver import DnsLookupError
+from runlane.probes.resolver import DnsLookupError, DnsTimeout
 from runlane.protocol import ClaimedJob
 from runlane.registry.lifecycle.states import Outcome
 from runlane.tools.adapters.adapter import Adapter, BadTarget, ToolJob, read_job
@@ -21,12 +21,14 @@ class EarlyOutcome:
     outcome: Outcome
     error: str
     reason: JobReason | None = None
+    complete: bool = True
+    """False if the empty result of a completed job proves nothing."""
 
 
 async def pin_address(job: ClaimedJob, adapter: Adapter, options: ToolOptions) -> ToolJob | EarlyOutcome:
     """Pin a job to one address that the egress policy allows, or return its early outcome.
 
-    A host without an address completes with an empty result.
+    A host that does not resolve completes with an empty result. Only a DNS timeout is retried.
     """
     if adapter.public_domains_only and job.target.get("kind") in (TargetKind.IP, TargetKind.CIDR):
         return EarlyOutcome(Outcome.COMPLETED, "The target is not a domain, so it has no subdomains.")
@@ -46,11 +48,15 @@ async def pin_address(job: ClaimedJob, adapter: Adapter, options: ToolOptions) -
         return EarlyOutcome(Outcome.SKIPPED, str(error))
     except (BadTarget, BadInput) as error:
         return EarlyOutcome(Outcome.FATAL, str(error))
-    except DnsLookupError as error:
+    except DnsTimeout as error:
         return EarlyOutcome(Outcome.TOOL_FAILED, str(error))
+    except DnsLookupError as error:
+        return EarlyOutcome(Outcome.COMPLETED, str(error), JobReason.UNRESOLVED, complete=False)
     if not addresses:
         return EarlyOutcome(Outcome.COMPLETED, f"{tool_job.host} has no address.", JobReason.UNRESOLVED)
-    return replace(tool_job, address=await egress.choose_address(addresses, tool_job.port))
+    address = await egress.choose_address(addresses, tool_job.port)
+    others = tuple(each for each in addresses if each != address)
+    return replace(tool_job, address=address, other_addresses=others)
 
 
 def apply_job_options(options: ToolOptions, job: ClaimedJob) -> ToolOptions:

@@ -70,7 +70,8 @@ class ProgramBatch(ToolBatch):
 
     def _finish_early(self, job_id: str, early: EarlyOutcome) -> None:
         if early.outcome is Outcome.COMPLETED:
-            self._tracker.finish(job_id, ToolOutcome(complete=True, note=early.error, reason=early.reason))
+            outcome = ToolOutcome(complete=early.complete, note=early.error, reason=early.reason)
+            self._tracker.finish(job_id, outcome)
         else:
             self._tracker.fail(job_id, early.outcome, early.error)
 

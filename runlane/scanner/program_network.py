@@ -28,8 +28,12 @@ class ProgramNetwork:
         )
 
     def annotate(self, job: ToolJob, outcome: ToolOutcome, *, has_records: bool) -> ToolOutcome:
-        """Add the failed and blocked connections to an outcome. The programs exit successfully after both."""
-        if self.proxy is None or outcome.failure is not None:
+        """Add what the program does not report: unscanned addresses, and failed and blocked connections."""
+        if outcome.failure is not None:
+            return outcome
+        if job.other_addresses and "address" in outcome.coverage:
+            outcome = _add_unscanned(job, outcome)
+        if self.proxy is None:
             return outcome
         notes = [outcome.note]
         if error := self.proxy.failed.get(f"{job.host}:{job.port}"):
@@ -60,6 +64,17 @@ async def open_network(
             addresses |= dict.fromkeys(others, addresses[jobs[0].host])
     async with EgressProxy(create_egress(options), addresses, dns_server=dns_server) as proxy:
         yield ProgramNetwork(resolver, proxy)
+
+
+def _add_unscanned(job: ToolJob, outcome: ToolOutcome) -> ToolOutcome:
+    """Keep a port scan of one address from closing the services on the host's other addresses."""
+    note = f"Only {job.address} was scanned, not {', '.join(job.other_addresses[:_MAX_LISTED])}."
+    return replace(
+        outcome,
+        coverage={**outcome.coverage, "unscanned": list(job.other_addresses)},
+        reason=outcome.reason or JobReason.INCOMPLETE,
+        note=" ".join(filter(None, (outcome.note, note))),
+    )
 
 
 def _system_resolver() -> str | None:

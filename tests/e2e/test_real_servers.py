@@ -41,6 +41,7 @@ LABELS = (
     "second",
     "printer",
     "moved",
+    "stage",
 )
 ADDRESS = {label: f"{NETWORK}.{number}" for number, label in enumerate(LABELS, 1)}
 HTTP, ADMIN, HTTPS, REJECTING, SSH, REDIS, DNS, PRINTER = (
@@ -58,7 +59,8 @@ PORTS = ",".join(map(str, (HTTP, ADMIN, HTTPS, REJECTING, SSH, REDIS, PRINTER, I
 HAS_IPV6 = has_ipv6_loopback()
 
 FILES = {
-    "www/index.html": '<title>Home</title><a href="/files/">Files</a><a href="/logout">Leave</a>',
+    "www/index.html": '<title>Home</title><a href="/files/">Files</a><a href="/logout">Leave</a>'
+    f'<a href="http://linked.{ZONE}/">Unlisted</a>',
     "www/files/notes.txt": "Notes",
     "www/.env": 'DB_PASSWORD=hunter2\nKEY="first\nsecond"\n',
     "git/index.html": "<title>Repository</title>",
@@ -87,6 +89,7 @@ FIXED_FINDINGS = {
     f"exposed-git http://legacy.{ZONE}:{HTTP}/.git/HEAD",  # the alias's target deleted
     f"exposed-git http://retired.{OPEN_ZONE}:{HTTP}/.git/HEAD",  # name missing from the transfer
     f"exposed-git http://moved.{ZONE}:{HTTP}/.git/HEAD",  # moved to a clean server
+    f"exposed-git http://stage.{ZONE}:{HTTP}/.git/HEAD",  # OpenSSH took over the port
     f"tls-expired old.{ZONE}:{HTTPS}",
     f"tls-self-signed old.{ZONE}:{HTTPS}",
     f"tls-obsolete-version old.{ZONE}:{HTTPS}",
@@ -101,7 +104,7 @@ NEW_FINDINGS = {f"dangling-cname legacy.{ZONE}"}
 
 def host_addresses(*, changed: bool) -> dict[str, list[str]]:
     """Return the addresses of each name that has address records and may be scanned."""
-    labels = ("www", "busy", "single", "old", "mail", "db", "printer")
+    labels = ("www", "busy", "single", "old", "mail", "db", "printer", "stage")
     hosts = {f"{label}.{ZONE}": [ADDRESS[label]] for label in labels}
     hosts[f"multi.{ZONE}"] = [ADDRESS["multi"], ADDRESS["second"], *(["::1"] if HAS_IPV6 else [])]
     hosts[f"moved.{ZONE}"] = [ADDRESS["moved" if changed else "retired"]]
@@ -148,6 +151,7 @@ def build_nginx_config(folder: Path, *, changed: bool) -> str:
             ("www", ADMIN): "root git;",
             ("busy", HTTP): "root git;",
             ("single", HTTP): "root git;",
+            ("stage", HTTP): "root git;",
             ("old", HTTPS): nginx_certificate(folder, f"old.{ZONE}", days=-1, self_signed=True)
             + "ssl_protocols TLSv1 TLSv1.2; ssl_ciphers DEFAULT:@SECLEVEL=0;",
             ("mail", HTTPS): nginx_certificate(folder, "elsewhere.test", days=3) + "return 444;",
@@ -171,6 +175,8 @@ def run_servers(folder: Path, *, changed: bool) -> Iterator[None]:
         )
         stack.enter_context(run_nginx(folder, build_nginx_config(folder, changed=changed)))
         stack.enter_context(run_sshd(folder, (ADDRESS["db"], SSH)))
+        if changed:
+            stack.enter_context(run_sshd(folder / "stage", (ADDRESS["stage"], HTTP)))
         stack.enter_context(
             run_valkey(folder, (ADDRESS["db"], REDIS), "--requirepass", "x" if changed else "")
         )
@@ -289,7 +295,7 @@ def test_second_absence_resolves_exactly_the_fixed_findings(scans: Scans) -> Non
     assert scans.second_rescan.with_status("resolved") == FIXED_FINDINGS
 
 
-def test_first_sighting_reopens_everything(scans: Scans) -> None:
+def test_one_scan_reopens_everything(scans: Scans) -> None:
     assert scans.reverted.with_status("open") == UNCHANGED_FINDINGS | FIXED_FINDINGS | NEW_FINDINGS
     assert scans.reverted.urls == scans.baseline.urls
 
@@ -302,7 +308,7 @@ def test_open_ports_equal_those_of_nmap(scans: Scans, name: str) -> None:
 
 
 def test_only_names_that_do_not_exist_are_gone(scans: Scans) -> None:
-    gone = {f"retired.{ZONE}", f"retired.{OPEN_ZONE}", f"typo.{OPEN_ZONE}"}
+    gone = {f"retired.{ZONE}", f"retired.{OPEN_ZONE}", f"typo.{OPEN_ZONE}", f"linked.{ZONE}"}
 
     assert scans.second_rescan.assets == scans.baseline.assets - gone
 
@@ -325,6 +331,21 @@ def test_rate_limited_site_keeps_its_urls(scans: Scans) -> None:
 def test_summary_names_the_hosts_that_were_not_scanned(scans: Scans) -> None:
     assert scans.baseline.not_scanned("ports", "out_of_scope") == {f"intranet.{ZONE}"}
     assert scans.baseline.not_scanned("subdomains", "unresolved") == {f"typo.{OPEN_ZONE}"}
+    assert scans.baseline.not_scanned("ports", "found_late") == {f"linked.{ZONE}"}
+    assert scans.first_rescan.not_scanned("ports", "found_late") == set()
+
+
+def test_port_that_changes_protocol_shows_only_the_current_service(scans: Scans) -> None:
+    location = f"stage.{ZONE}:{HTTP}"
+    ssh, web = scans.second_rescan.services[location], scans.reverted.services[location]
+    changes = scans.first_rescan.report["diff"]["changes"]
+
+    assert (ssh["product"], ssh["url"], ssh["title"], ssh["technologies"]) == ("OpenSSH", None, None, [])
+    assert (web["product"], web["cpe"], web["title"]) == (None, [], "Repository")
+    assert [(row["change"], row["kind"]) for row in changes if location in row["location"]] == [
+        ("changed", "service"),
+        ("gone", "finding"),
+    ]
 
 
 @pytest.mark.parametrize("name", ["baseline", "first_rescan", "second_rescan", "reverted"])

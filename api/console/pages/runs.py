@@ -118,7 +118,13 @@ def _explain_gaps(outcome: RunOutcome) -> Table:
         Column("Step", "step_id", "s"),
         Column("Jobs", "jobs", "xs"),
         Column("Reason", "description"),
-        Column("Examples", lambda gap: [Link(each.subject, f"/jobs/{each.job_id}") for each in gap.subjects]),
+        Column(
+            "Examples",
+            lambda gap: [
+                Link(each.subject, f"/jobs/{each.job_id}") if each.job_id else each.subject
+                for each in gap.subjects
+            ],
+        ),
     ]
     return Table(outcome.gaps, columns, title="Not fully scanned", wrap=True)
 

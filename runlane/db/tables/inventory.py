@@ -83,7 +83,7 @@ asset_services = table(
     nullable("title", sa.Text),
     nullable("server", sa.Text),
     nullable("tls", JSONB),
-    nullable("web_seen_at", Timestamp),  # Last HTTP response; NULL if there never was one.
+    nullable("web_seen_at", Timestamp),  # Last HTTP response; NULL unless the port is a web service.
     required("first_seen", Timestamp),
     required("last_seen", Timestamp),
     required("missed", sa.Integer, default="0"),

@@ -28,7 +28,7 @@ from runlane.registry.inventory.observations import (
 from runlane.registry.inventory.subjects import PinnedTarget, pin_targets
 from runlane.registry.inventory.upserts import (
     assign_sql,
-    sighting_sql,
+    entry_presence_sql,
     to_json,
 )
 from runlane.tools.addresses import parse_address
@@ -80,7 +80,7 @@ WITH merged AS (
   ON CONFLICT (workspace_id, target_id, value) DO UPDATE SET
     is_primary = a.is_primary OR excluded.is_primary,
     {assign_sql("a", ("records", "addresses"), _IS_RESOLVED)},
-    {sighting_sql("a", "gone_at")}
+    {entry_presence_sql("a", "gone_at")}
   RETURNING a.workspace_id, a.id, a.target_id, a.value, a.last_seen AS at, old.id IS NULL AS is_new,
             old.gone_at IS NOT NULL AND a.gone_at IS NULL AS is_back
 )

@@ -2,7 +2,7 @@
 """Propagation of closures from an asset to its services, and from both to URLs, findings and technologies.
 
 The rules depend on state, not on transitions, so they also apply to an old result that is merged late. An
-entry seen after its parent closed stays open. Reopening does not cascade: each entry needs its own sighting.
+entry seen after its parent closed stays open. Reopening does not cascade: each entry must be seen again.
 """
 
 from collections.abc import Iterable

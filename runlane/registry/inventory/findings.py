@@ -26,7 +26,7 @@ from runlane.registry.inventory.subjects import ServiceIds, filter_own_records, 
 from runlane.registry.inventory.triage import IS_OPEN
 from runlane.registry.inventory.upserts import (
     assign_sql,
-    sighting_sql,
+    entry_presence_sql,
     to_json,
 )
 from runlane.tools.records import FindingRecord, RecordSeverity, digest
@@ -72,7 +72,7 @@ WITH merged AS (
     ({_MATCH_COLUMNS}) = ({_matches_sql(_LATEST_MATCHES)}),
     status = CASE WHEN excluded.last_seen >= v.resolved_at THEN 'open' ELSE v.status END,
     triage = CASE WHEN excluded.last_seen >= v.resolved_at THEN NULL ELSE v.triage END,
-    {sighting_sql("v", "resolved_at")}
+    {entry_presence_sql("v", "resolved_at")}
   RETURNING v.workspace_id, v.id, v.asset_id, v.check_id, v.severity, v.fingerprint, v.last_seen AS at,
             old.id IS NULL AS is_new, old.status = 'resolved' AND v.status = 'open' AS is_back
 )

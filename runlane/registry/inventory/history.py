@@ -98,7 +98,7 @@ _RECORD_FINDINGS: Final = _record_sql(
     EntryKind.FINDING, "e.asset_id", "vulnerabilities e WHERE e.fingerprint = decode(r.key, 'hex')"
 )
 
-# An entry is missing if it, its service or its asset has been missed. A sighting in the same run wins.
+# An entry is missing if it, its service or its asset has been missed. Being seen in the same run wins.
 _RECORD_ABSENCES: Final = """
 INSERT INTO run_observations (workspace_id, run_id, entry_id, asset_id, kind, is_present, observed_at)
 SELECT job.workspace_id, job.run_id, entry.id, a.id, entry.kind, false, job.observed_at
@@ -154,6 +154,13 @@ async def record_responses(conn: Connection, seen: Iterable[tuple[object, MergeJ
         labels = sorted(f"{each.name} {each.version or ''}".strip() for each in record.technologies)
         attributes = {"status": record.status, "title": record.title, "server": record.server}
         rows.append(_row(job, job.asset_id, f"{record.port}/tcp", {**attributes, "technologies": labels}))
+    await conn.execute(_RECORD_SERVICES, *columns(rows))
+
+
+async def record_non_http(conn: Connection, ports: Iterable[tuple[MergeJob, int]]) -> None:
+    """Record that web services now speak another protocol."""
+    attributes: Attributes = {"status": None, "title": None, "server": None, "technologies": []}
+    rows = [_row(job, job.asset_id, f"{port}/tcp", attributes) for job, port in ports]
     await conn.execute(_RECORD_SERVICES, *columns(rows))
 
 

@@ -246,6 +246,15 @@ def zone_coverage(coverage: Mapping[str, object]) -> str | None:
         return None
 
 
+def non_http_port(coverage: Mapping[str, object], hosts: Collection[str]) -> int | None:
+    """Return the port in `{"host": …, "port": 22, "is_http": false}` if the host is one of `hosts`."""
+    with suppress(MalformedRecord):
+        fields = Fields.from_raw(dict(coverage))
+        if fields.flag("is_http") is False and fields.host("host") in hosts:
+            return fields.integer("port", 1, 65_535)
+    return None
+
+
 def url_coverage(coverage: Mapping[str, object]) -> str | None:
     """Return the fully crawled URL prefix in `{"scope": "http://a.example.com/"}`, or None."""
     return _read_scope(coverage.get("scope"))

@@ -26,8 +26,8 @@ from runlane.registry.inventory.upserts import (
     CERTIFICATE_COLUMNS,
     assign_sql,
     certificate_json,
+    entry_presence_sql,
     presence_sql,
-    sighting_sql,
     to_json,
 )
 from runlane.tools.outcomes import JobReason
@@ -54,7 +54,7 @@ SELECT * FROM merged WHERE is_new OR is_back
 # A scan without version detection keeps the known product, unless the port was closed or changed protocol.
 _IS_IDENTIFIED: Final = """(excluded.last_seen >= s.last_seen
        AND (excluded.product IS NOT NULL OR excluded.service <> s.service
-            OR s.closed_at <= excluded.last_seen)
+            OR excluded.is_tls AND NOT s.is_tls OR s.closed_at <= excluded.last_seen)
      OR s.product IS NULL AND excluded.service = coalesce(s.service, excluded.service))"""
 
 _HAS_TLS_RESULT: Final = (
@@ -79,7 +79,7 @@ WITH merged AS (
     {assign_sql("s", ("service", "product", "version", "cpe"), _IS_IDENTIFIED)},
     {assign_sql("s", ("is_tls",), "excluded.last_seen >= s.last_seen AND excluded.is_tls IS NOT NULL")},
     {assign_sql("s", ("tls",), _HAS_TLS_RESULT)},
-    {sighting_sql("s", "closed_at")}
+    {entry_presence_sql("s", "closed_at")}
   RETURNING s.workspace_id, s.id, s.asset_id, s.port, s.protocol, s.last_seen AS at,
             old.id IS NULL AS is_new, old.closed_at IS NOT NULL AND s.closed_at IS NULL AS is_back,
             {CERTIFICATE_COLUMNS}

@@ -266,7 +266,10 @@ async def get_service(conn: Connection, workspace_id: UUID, service_id: UUID) ->
     """Return an open or closed service with its latest HTTP response, or raise `service.not_found`."""
     response = (
         select(http_responses.c.response)
-        .where(_references(http_responses, "service_id", asset_services))
+        .where(
+            _references(http_responses, "service_id", asset_services),
+            asset_services.c.web_seen_at.is_not(None),
+        )
         .order_by(http_responses.c.observed_at.desc())
         .limit(1)
         .scalar_subquery()

@@ -1,7 +1,7 @@
 # ruff: noqa: S608  # SQL interpolates only constants; values are bound parameters.
 """The sweep that marks open entries as stale when no scan has confirmed them for a long time.
 
-A stale entry stays open, because silence does not prove absence. Its next sighting clears the mark.
+A stale entry stays open, because silence does not prove absence. The mark is cleared when it is seen again.
 """
 
 from collections import Counter, defaultdict

@@ -25,7 +25,7 @@ def assign_sql(row: str, names: Iterable[str], when: str | None = None) -> str:
 
 
 def presence_sql(row: str, closed_at: str) -> str:
-    """Build assignments for a sighting, which reopens `row` unless it predates the column `closed_at`."""
+    """Build assignments that mark `row` as seen, and reopen it unless its `closed_at` column is later."""
     return f"""first_seen = LEAST({row}.first_seen, excluded.first_seen),
     last_seen = GREATEST({row}.last_seen, excluded.last_seen),
     missed = CASE WHEN excluded.last_seen >= coalesce({row}.{closed_at}, {row}.last_seen)
@@ -33,7 +33,7 @@ def presence_sql(row: str, closed_at: str) -> str:
     {closed_at} = CASE WHEN {row}.{closed_at} > excluded.last_seen THEN {row}.{closed_at} END"""
 
 
-def sighting_sql(row: str, closed_at: str) -> str:
+def entry_presence_sql(row: str, closed_at: str) -> str:
     """Like `presence_sql`, for a table that also has `run_id` and `stale_at`."""
     return f"""{presence_sql(row, closed_at)},
     run_id = CASE WHEN excluded.first_seen < {row}.first_seen THEN excluded.run_id ELSE {row}.run_id END,
@@ -48,7 +48,7 @@ def to_json(value: object) -> str:
 
 
 def certificate_json(certificate: Certificate | None, observed_at: datetime) -> str | None:
-    """Serialize a certificate. Expiry is judged by the database's clock, not the worker's."""
+    """Serialize a certificate. Expiry is based on the database's clock, not the worker's."""
     if certificate is None:
         return None
     if certificate.not_after is not None:

@@ -2,6 +2,7 @@
 """Merging of crawl results into URLs and per-run observations."""
 
 from collections.abc import Iterable, Mapping, Sequence
+from dataclasses import replace
 from datetime import datetime
 from typing import Final, TypeAlias
 from uuid import UUID
@@ -24,10 +25,11 @@ from runlane.registry.inventory.observations import (
 from runlane.registry.inventory.subjects import ServiceIds, filter_own_records, find_services, pin_assets
 from runlane.registry.inventory.upserts import (
     assign_sql,
-    sighting_sql,
+    entry_presence_sql,
     to_json,
 )
 from runlane.tools.records import UrlRecord
+from runlane.tools.urls import DEFAULT_PORTS, parse_url
 
 _IS_PREFERRED: Final = (
     "(excluded.last_seen, excluded.status IS NOT NULL) >= (u.last_seen, u.status IS NOT NULL)"
@@ -46,7 +48,7 @@ ORDER BY r.workspace_id, r.asset_id, r.url_sha256
 ON CONFLICT (workspace_id, asset_id, url_sha256) DO UPDATE SET
   service_id = coalesce(excluded.service_id, u.service_id),
   {assign_sql("u", ("status", "content_type", "source"), _IS_PREFERRED)},
-  {sighting_sql("u", "gone_at")}
+  {entry_presence_sql("u", "gone_at")}
 RETURNING u.id, u.asset_id, u.url_sha256, old.id IS NULL AS is_new
 """
 
@@ -142,7 +144,10 @@ async def _close(conn: Connection, jobs: Sequence[MergeJob]) -> None:
         scope = url_coverage(job.coverage) if can_prove_absence(job) else None
         if scope is not None and job.asset_id is not None:
             inconclusive = to_json(inconclusive_urls(job.coverage))
-            rows.append((job.workspace_id, job.asset_id, scope, job.observed_at, inconclusive))
+            # A port has one scheme, so the crawl also covers the URLs from before a switch to or from TLS.
+            for scheme in DEFAULT_PORTS:
+                prefix = str(replace(parse_url(scope), scheme=scheme))
+                rows.append((job.workspace_id, job.asset_id, prefix, job.observed_at, inconclusive))
     if rows:
         await conn.execute(_CLOSE, *columns(rows), MISSES_TO_CLOSE)
 

@@ -9,6 +9,7 @@ from uuid import UUID
 from runlane.db.connection import Connection
 from runlane.db.query import to_row
 from runlane.registry.inventory import events, history
+from runlane.registry.inventory.former_web import merge_former_web_services
 from runlane.registry.inventory.observations import (
     INCONCLUSIVE_STATUSES,
     MISSES_TO_CLOSE,
@@ -25,8 +26,8 @@ from runlane.registry.inventory.upserts import (
     CERTIFICATE_COLUMNS,
     assign_sql,
     certificate_json,
+    entry_presence_sql,
     presence_sql,
-    sighting_sql,
     to_json,
 )
 from runlane.tools.records import HttpRecord, Technology
@@ -36,6 +37,10 @@ CHUNK_SIZE: Final = 500
 """Records per statement. Small, because one response can hold hundreds of kilobytes of headers."""
 
 _IS_LATEST: Final = "(s.web_seen_at IS NULL OR s.web_seen_at <= excluded.web_seen_at)"
+
+# A port scan keeps the known product when it sees no greeting, so only an HTTP response shows the change.
+_WAS_OTHER_PROTOCOL: Final = """(excluded.last_seen >= s.last_seen AND s.banner IS NULL AND s.service IN (
+  'ssh', 'telnet', 'ftp', 'rsync', 'smtp', 'imap', 'pop3', 'ldap', 'mysql', 'postgresql', 'redis', 'vnc'))"""
 
 _UPSERT: Final = f"""
 INSERT INTO asset_services AS s (workspace_id, asset_id, run_id, port, protocol, scheme, url, status, title,
@@ -49,8 +54,9 @@ ORDER BY r.workspace_id, r.asset_id, r.port
 ON CONFLICT (workspace_id, asset_id, port, protocol) DO UPDATE SET
   {assign_sql("s", ("scheme", "url", "status", "title", "server"), _IS_LATEST)},
   {assign_sql("s", ("tls",), f"{_IS_LATEST} AND (excluded.tls IS NOT NULL OR s.is_tls IS NOT TRUE)")},
+  {assign_sql("s", ("service", "product", "version", "cpe"), _WAS_OTHER_PROTOCOL)},
   web_seen_at = GREATEST(s.web_seen_at, excluded.web_seen_at),
-  {sighting_sql("s", "closed_at")}
+  {entry_presence_sql("s", "closed_at")}
 RETURNING s.workspace_id, s.id, s.asset_id, s.port, s.protocol, s.last_seen AS at, old.id IS NULL AS is_new,
           old.web_seen_at IS NULL AS is_first_answer,
           old.closed_at IS NOT NULL AND s.closed_at IS NULL AS is_back,
@@ -132,6 +138,7 @@ async def merge_web(conn: Connection, jobs: Sequence[MergeJob], tracker: MergeTr
     if conclusive:
         removed = await conn.fetch(_REMOVE_TECHNOLOGIES, *columns(list(conclusive)), MISSES_TO_CLOSE)
         tracker.events += [events.technology_removed(to_row(row, events.TechnologyChange)) for row in removed]
+    await merge_former_web_services(conn, jobs, assets, tracker)
 
 
 def _is_conclusive(job: MergeJob, record: HttpRecord) -> bool:

@@ -5,6 +5,7 @@ from dataclasses import dataclass
 from typing import Final
 from uuid import UUID
 
+from runlane.core.names import IMPORT_KIND
 from runlane.db.connection import Connection, Record
 from runlane.db.crud import require_found
 from runlane.registry.lifecycle.guards import is_rerun
@@ -22,6 +23,7 @@ from runlane.tools.hosts import format_endpoint
 from runlane.tools.outcomes import JobReason
 
 MAX_SUBJECTS: Final = 20
+_FOUND_LATE: Final = "found_late"
 
 _DESCRIPTIONS: Final[dict[str, str]] = {
     JobReason.UNREACHABLE: "The host did not respond",
@@ -39,6 +41,7 @@ _DESCRIPTIONS: Final[dict[str, str]] = {
     "merge": "The result could not be stored",
     "infrastructure": "The job was interrupted too often",
     "upstream_failed": "An earlier step did not complete",
+    _FOUND_LATE: "Found after the port scan had started. Scan again to include it",
 }
 
 
@@ -46,7 +49,8 @@ _DESCRIPTIONS: Final[dict[str, str]] = {
 class GapSubject:
     """A host or service that was not fully scanned. `detail` is the tool's message or the cancel reason."""
 
-    job_id: UUID
+    job_id: UUID | None
+    """None if the host was found too late to get a job."""
     subject: str
     detail: str | None
 
@@ -124,6 +128,19 @@ WHERE s.workspace_id = $1 AND s.run_id = $2
 ORDER BY s.position, j.status, j.reason, j.rank
 """
 
+# Certificates and links reveal names after the port scan has selected its hosts.
+_LATE_NAMES: Final = f"""
+SELECT s.step_id, count(*) AS jobs, (array_agg(a.value ORDER BY a.value))[:$3] AS names
+FROM run_steps s
+JOIN tools t ON t.id = s.tool_id AND t.category = '{Category.PORTS_SCANNER}'
+JOIN job_histories h ON h.id = s.run_id AND h.kind <> '{IMPORT_KIND}'
+JOIN run_targets r ON r.run_id = s.run_id
+JOIN assets a ON a.workspace_id = $1 AND a.target_id = r.target_id
+WHERE s.workspace_id = $1 AND s.run_id = $2 AND a.run_id = $2 AND a.created_at > s.scope_as_of
+GROUP BY s.step_id, s.position
+ORDER BY s.position
+"""
+
 
 async def get_run_outcome(
     conn: Connection, workspace_id: UUID, run_id: UUID, max_subjects: int = MAX_SUBJECTS
@@ -131,6 +148,7 @@ async def get_run_outcome(
     """Group a run's failed, cancelled, skipped and inconclusive jobs by step and reason.
 
     Each gap counts all of its jobs and lists the first `max_subjects`. Jobs replaced by a rerun are ignored.
+    Names that the run found too late to scan count as skipped jobs.
 
     Raises:
         NotFound: `run.not_found`.
@@ -144,6 +162,10 @@ async def get_run_outcome(
             gaps[key] = CoverageGap(*key, description, row["jobs"], [])
         if row["job_id"] is not None:
             gaps[key].subjects.append(GapSubject(row["job_id"], _format_subject(row), row["detail"]))
+    for step_id, jobs, names in await conn.fetch(_LATE_NAMES, workspace_id, run_id, max_subjects):
+        key = (step_id, JobStatus.SKIPPED.value, _FOUND_LATE)
+        subjects = [GapSubject(None, name, None) for name in names]
+        gaps[key] = CoverageGap(*key, _DESCRIPTIONS[_FOUND_LATE], jobs, subjects)
     return RunOutcome(_warning(run), list(gaps.values()), run["rejected_records"])
 
 

@@ -36,6 +36,8 @@ class ToolJob:
     tls: bool | None = None
     known_names: tuple[str, ...] = ()
     """For subdomain jobs, the names already in the inventory, which are to be resolved again."""
+    other_addresses: tuple[str, ...] = ()
+    """The host's remaining addresses, if the worker had to choose `address` among several."""
 
     @property
     def url_host(self) -> str:

@@ -70,6 +70,7 @@ async def site(merge_harness: MergeHarness) -> MergeHarness:
 
 
 ZONE = {"zone": "lab.test", "method": ["axfr"]}
+NOT_HTTP = {"host": HOST, "port": 8080, "is_http": False}
 CHECKS = {"checks": sorted(ALL_FINDINGS)}
 Scan = tuple[Category, list[object], dict[str, object]]
 ABSENCES: dict[str, tuple[Scan, set[str]]] = {
@@ -78,6 +79,8 @@ ABSENCES: dict[str, tuple[Scan, set[str]]] = {
     "both count once": ((NAMES, [ABSENT, ABSENT], {"coverage": ZONE}), EVERYTHING),
     "only port refused": ((PORTS, [], {"coverage": ALL_PORTS}), EVERYTHING - ON_HOST),
     "header removed": ((WEB, [PAGE], {}), {"PHP"}),
+    "no longer http": ((WEB, [], {"coverage": NOT_HTTP}), {"PHP", "url", "exposed-git"}),
+    "crawled as https": ((URLS, [], {"coverage": {"scope": f"https://{HOST}:8080/"}}), {"url"}),
     "link removed": ((URLS, [], {"coverage": {"scope": ORIGIN, "inconclusive": [ORIGIN + "x"]}}), {"url"}),
     "same profile": ((FINDINGS, [], {"coverage": PROFILE}), ALL_FINDINGS),
     "host checked": ((FINDINGS, [], {"coverage": {"host": HOST, **CHECKS}}), {"dangling-cname"}),
@@ -96,6 +99,11 @@ INCONCLUSIVE: list[Scan] = [
     (WEB, [PAGE | {"status": 500}], {}),
     (WEB, [PAGE], {"tool_id": "httpx"}),
     (WEB, [PAGE], {"complete": False}),
+    (WEB, [], {"coverage": {"host": HOST, "port": 8080}}),
+    (WEB, [], {"coverage": NOT_HTTP, "reachable": False}),
+    (WEB, [], {"coverage": NOT_HTTP | {"host": "other.lab.test"}}),
+    (WEB, [], {"coverage": NOT_HTTP | {"port": 81}}),
+    (URLS, [], {"coverage": {"scope": f"https://{HOST}/"}}),
     (URLS, [LINK | {"url": ORIGIN, "status": 429}], {"coverage": {"scope": ORIGIN}}),
     (URLS, [], {"coverage": {"scope": ORIGIN, "inconclusive": [ORIGIN + "docs/"]}}),
     (URLS, [], {"coverage": {"scope": ORIGIN, "inconclusive": [7]}}),
@@ -107,7 +115,7 @@ INCONCLUSIVE: list[Scan] = [
 
 
 @pytest.mark.parametrize("case", ABSENCES)
-async def test_second_absence_closes_and_a_sighting_reopens(site: MergeHarness, case: str) -> None:
+async def test_second_absence_closes_and_presence_reopens(site: MergeHarness, case: str) -> None:
     (category, raws, job), closed = ABSENCES[case]
 
     assert await scan(site, category, *raws, minute=1, **job) == []
@@ -128,7 +136,7 @@ async def test_inconclusive_scans_close_nothing(site: MergeHarness) -> None:
         assert await open_entries(site) == EVERYTHING, (category, raws, job)
 
 
-async def test_absence_drops_addresses_but_a_passive_sighting_does_not(site: MergeHarness) -> None:
+async def test_absence_drops_addresses_but_a_passive_source_does_not(site: MergeHarness) -> None:
     await scan(site, NAMES, {"name": HOST}, minute=1)
     assert len((await site.row(ADDRESSES))[0]) == 1
 
@@ -246,3 +254,27 @@ async def test_service_details_survive_a_scan_without_detection(site: MergeHarne
     await scan(site, PORTS, PORT | {"service": "ssh", "tls": False}, minute=4)
     row = await site.row(service)
     assert (row["service"], row["product"], row["cpe"], row["tls"]) == ("ssh", None, [], None)
+
+
+async def test_port_that_changes_protocol_loses_the_former_details(site: MergeHarness) -> None:
+    service = (
+        "SELECT service, product, cpe, url, web_seen_at IS NULL FROM asset_services WHERE workspace_id = $1"
+    )
+    ssh = PORT | {"service": "ssh", "product": "OpenSSH", "cpe": ["cpe:/a:openbsd:openssh"], "tls": False}
+
+    await scan(site, PORTS, ssh | {"banner": "SSH-2.0-OpenSSH"}, minute=1)
+    await scan(site, WEB, PAGE, minute=2)
+    assert (await site.row(service))["product"] == "OpenSSH"  # A multiplexer offers both protocols.
+
+    await scan(site, WEB, minute=1, coverage=NOT_HTTP)
+    assert (await site.row(service))["url"] == ORIGIN
+    await scan(site, WEB, minute=3, coverage=NOT_HTTP)
+    assert tuple(await site.row(service)) == ("ssh", "OpenSSH", ssh["cpe"], None, True)
+
+    await scan(site, PORTS, PORT | {"tls": False}, minute=4)
+    await scan(site, WEB, PAGE, minute=5)
+    assert tuple(await site.row(service)) == (None, None, [], ORIGIN, False)
+
+    await scan(site, PORTS, ssh, minute=6)
+    await scan(site, PORTS, PORT | {"tls": True}, minute=7)
+    assert (await site.row(service))["product"] is None

@@ -8,6 +8,7 @@ from rich.console import Console
 
 from runlane.cli.client import ApiClient, ClientProfile, Json, Query
 from runlane.cli.errors import ExitCode
+from runlane.cli.reports import describe_summary
 from runlane.cli.watch import render, watch_run
 
 
@@ -96,4 +97,21 @@ def test_completed_run_reports_unscanned_jobs(capsys: pytest.CaptureFixture[str]
         "    a.test: No⟦ESC⟧[2J",
         f"    and 2 more, listed by `runlane report --run {state['id']}`",
         "warning: Nothing.",
+    ]
+
+
+def test_steps_with_the_same_unscanned_hosts_are_listed_once() -> None:
+    gaps = [
+        {"step_id": step, "status": "completed", "description": "Reason", "jobs": 1}
+        | {"subjects": [{"subject": host, "detail": None}]}
+        for step, host in (("http", "a.test"), ("urls", "b.test"), ("findings", "a.test"))
+    ]
+
+    lines = describe_summary({"id": "x", "summary": {"warning": None, "gaps": gaps, "rejected_records": 0}})
+
+    assert list(lines)[1:] == [
+        "  Reason (steps http, findings; each 1 job)",
+        "    a.test",
+        "  Reason (step urls, 1 job)",
+        "    b.test",
     ]

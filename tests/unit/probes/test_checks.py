@@ -157,7 +157,7 @@ class TestProbe:
 
     async def test_check_without_a_response_is_not_covered(self) -> None:
         def respond(request: Request) -> Reply | bytes:
-            return b"" if request.target == "/.env" else page("x", status=404)
+            return b"" if "/.env" in server.targets else page("x", status=404)
 
         async with serve_http(respond) as server:
             _, done = await check(server)
@@ -165,6 +165,18 @@ class TestProbe:
         assert "exposed-env" not in done.coverage["checks"]
         assert "exposed-git" in done.coverage["checks"]
         assert (done.reason, done.reachable) == ("incomplete", True)
+
+    async def test_dropped_request_is_repeated(self) -> None:
+        def respond(request: Request) -> Reply | bytes:
+            if request.target != "/.env":
+                return page("x", status=404)
+            # The client itself repeats a request that fails on a reused connection.
+            return b"" if server.targets.count("/.env") <= 2 else Reply(b"KEY=secret")
+
+        async with serve_http(respond) as server:
+            records, _ = await check(server)
+
+        assert [record.check for record in records] == ["exposed-env"]
 
     async def test_forbidden_service_is_not_contacted(self) -> None:
         async with serve_http(lambda _: page("x")) as server:
@@ -179,8 +191,6 @@ class TestExposedFiles:
         "body",
         [
             GIT_HEAD,
-            "a" * 40,
-            "0" * 64,
             "ref: refs/heads/größe+#1",
             "ref: refs/heads/feature/x-1",
             "\nref: refs/heads/main\r\n",
@@ -188,6 +198,10 @@ class TestExposedFiles:
     )
     def test_git_head_is_detected(self, body: str) -> None:
         assert find_exposed_git(response(body, html=False)) == body.strip()
+
+    @pytest.mark.parametrize("length", [40, 64])
+    def test_detached_git_head_is_detected(self, length: int) -> None:
+        assert find_exposed_git(response("a" * length, html=False)) == "Detached HEAD at commit aaaaaaa"
 
     @pytest.mark.parametrize(
         "body", ["", "ref:", "about ref: refs/heads/main", GIT_HEAD + "and more", "a" * 41]

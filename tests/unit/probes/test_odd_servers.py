@@ -86,7 +86,7 @@ async def test_outages_and_blocks_are_inconclusive(tmp_path: Path, config: str, 
     ("rule", "is_fixed"),
     [
         *(("deny all", True), ("return 404", True), ("return 302 /", True), ("return 401", True)),
-        *(("return 429", False), ("return 444", False), ("return 403 'Blocked by ModSecurity'", False)),
+        *(("return 429", False), ("return 444", True), ("return 403 'Blocked by ModSecurity'", False)),
     ],
 )
 async def test_only_a_fix_counts_as_absence(tmp_path: Path, rule: str, is_fixed: bool) -> None:
@@ -110,6 +110,13 @@ async def test_ban_during_the_scan_is_inconclusive() -> None:
         "blocked",
         ["directory-listing", "missing-security-headers"],
     )
+
+
+async def test_reset_connection_is_inconclusive(tmp_path: Path) -> None:
+    with serve(tmp_path, "reset_timedout_connection on; location = /.env { return 444; }") as (site, _nginx):
+        _, result = await site.scan(webcheck.run_job)
+
+    assert (result.reason, "exposed-env" in str(result.coverage["checks"])) == ("incomplete", False)
 
 
 async def test_throttled_request_is_repeated() -> None:

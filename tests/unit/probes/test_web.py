@@ -343,6 +343,7 @@ class TestProbe:
 
         assert records == []
         assert (done.outcome, done.reachable, done.complete) == (ProbeOutcome.COMPLETED, True, True)
+        assert done.coverage.get("is_http") is (False if greeting else None)
 
     async def test_unresolvable_host_is_not_marked_reachable(self) -> None:
         async with serve_dns({}) as dns:

@@ -5,7 +5,7 @@ import shutil
 import socket
 from collections.abc import AsyncIterator
 from contextlib import suppress
-from dataclasses import dataclass
+from dataclasses import dataclass, replace
 from pathlib import Path
 from typing import Any
 from uuid import uuid4
@@ -25,10 +25,16 @@ from runlane.tools.outcomes import JobReason
 from tests.support.scanner.fake_projectdiscovery import install
 from tests.support.scanner.probe_servers import LOOPBACK, Reply, page, serve_dns, serve_http
 from tests.support.scanner.program_batches import create_batch, run
+from tests.support.servers.daemons import require_program, run_nsd
+from tests.support.servers.nginx import free_port
 
 pytestmark = pytest.mark.slow
 
-ZONE = {"lab.test": {"A": ["127.0.0.1"]}, "app.lab.test": {"A": ["127.0.0.1"]}}
+ZONE = {
+    "lab.test": {"A": ["127.0.0.1"]},
+    "app.lab.test": {"A": ["127.0.0.1"]},
+    "pool.test": {"A": ["127.0.0.1", "127.0.0.2"]},
+}
 ENV_FILE = {"id": "env-file", "type": "http", "path": "/.env"}
 
 
@@ -75,7 +81,7 @@ async def test_nuclei_respects_exclusions_scope_and_opt_ins(scanner: Scanner) ->
             {"id": "other-tcp", "type": "tcp", "port": other.port},
             {"id": "other-tls", "type": "ssl", "port": other.port},
             {"id": "printer", "type": "ssl", "port": 9100},
-            {"id": "stranger", "type": "http", "path": f"http://lab.test:{web.port}/stranger"},
+            {"id": "unrelated", "type": "http", "path": f"http://lab.test:{web.port}/unrelated"},
         ]
         install(scanner.folder, templates=templates)
 
@@ -85,7 +91,7 @@ async def test_nuclei_respects_exclusions_scope_and_opt_ins(scanner: Scanner) ->
 
     assert values(restricted, "check") == ["env-file", "caa"]
     assert (restricted.complete, restricted.rejected) == (True, {})
-    assert restricted.coverage["inconclusive_checks"] == ["other-tls", "printer", "stranger"]
+    assert restricted.coverage["inconclusive_checks"] == ["other-tls", "printer", "unrelated"]
     assert "TCP templates were not run" in str(restricted.error)
     assert "app.lab.test:9100" in str(restricted.error)
     assert values(opted_in, "check") == ["env-file", "caa", "login", "other-tcp", "other-tls"]
@@ -161,3 +167,21 @@ async def test_nmap_sends_nothing_to_a_printer(scanner: Scanner) -> None:
                     received += connection.recv(100)
 
     assert (values(result, "port"), received) == ([9103], b"")
+
+
+@pytest.mark.parametrize("tool", ["nmap", "naabu"])
+async def test_port_scan_of_one_address_does_not_cover_the_others(scanner: Scanner, tool: str) -> None:
+    if tool == "nmap":
+        require_program(tool)
+
+    (result,) = await scanner.run(tool, {"host": "pool.test"}, ports="1")
+
+    assert (result.coverage["address"], result.coverage["unscanned"]) == ("127.0.0.1", ["127.0.0.2"])
+    assert result.reason is JobReason.INCOMPLETE
+
+
+async def test_failed_lookup_completes_without_proving_absence(scanner: Scanner, tmp_path: Path) -> None:
+    with run_nsd(tmp_path, ("127.0.2.2", free_port("127.0.2.2")), {"broken.test": None}) as resolver:
+        (result,) = await replace(scanner, resolver=resolver).run("naabu", {"host": "www.broken.test"})
+
+    assert (result.outcome, result.reason, result.complete) == (Outcome.COMPLETED, "unresolved", False)

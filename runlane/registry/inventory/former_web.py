@@ -1,0 +1,98 @@
+# ruff: noqa: S608  # SQL interpolates only constants; values are bound parameters.
+"""Ports that are still open but no longer speak HTTP.
+
+The service loses its HTTP details immediately, so that later steps do not treat it as a web service. Its
+URLs, technologies and findings at URLs are absent, and close after the usual number of scans.
+"""
+
+from collections.abc import Mapping, Sequence
+from typing import Final
+from uuid import UUID
+
+from runlane.db.connection import Connection
+from runlane.db.query import to_row
+from runlane.registry.inventory import events, history
+from runlane.registry.inventory.observations import (
+    MISSES_TO_CLOSE,
+    MergeJob,
+    MergeTracker,
+    can_prove_absence,
+    columns,
+    non_http_port,
+)
+from runlane.registry.inventory.subjects import PinnedAsset
+from runlane.registry.inventory.triage import IS_OPEN
+
+_SERVICES: Final = """
+SELECT s.workspace_id, s.id, s.asset_id, s.port, count(*)::int AS misses, max(job.at) AS at,
+       (array_agg(job.run_id ORDER BY job.at DESC))[1] AS run_id
+FROM unnest($1::uuid[], $2::uuid[], $3::int[], $4::uuid[], $5::timestamptz[])
+  AS job (workspace_id, asset_id, port, run_id, at)
+JOIN asset_services s ON s.workspace_id = job.workspace_id AND s.asset_id = job.asset_id
+  AND s.port = job.port AND s.protocol = 'tcp'
+GROUP BY s.id
+"""
+
+_CLEAR_SERVICES: Final = f"""
+UPDATE asset_services o
+SET (scheme, url, status, title, server, web_seen_at) = (NULL, NULL, NULL, NULL, NULL, NULL)
+FROM ({_SERVICES}) s
+WHERE o.id = s.id AND o.web_seen_at < s.at
+RETURNING o.asset_id, o.port
+"""
+
+
+def _count_misses_sql(table: str, closed_at: str, condition: str, assignments: str = "") -> str:
+    """Build SQL that counts a miss for each open row `o` of service `s`, and closes it after `$6` misses."""
+    return f"""
+UPDATE {table} o SET {assignments}
+  missed = o.missed + s.misses, {closed_at} = CASE WHEN o.missed + s.misses >= $6 THEN s.at END
+FROM ({_SERVICES}) s
+WHERE o.workspace_id = s.workspace_id AND o.{closed_at} IS NULL AND o.last_seen < s.at AND {condition}
+"""
+
+
+_CLOSE_URLS: Final = _count_misses_sql("urls", "gone_at", "o.asset_id = s.asset_id AND o.service_id = s.id")
+
+_REMOVE_TECHNOLOGIES: Final = (
+    _count_misses_sql("technologies", "gone_at", "o.service_id = s.id")
+    + "RETURNING o.workspace_id, o.service_id, o.name, o.version, o.gone_at AS at"
+)
+
+_RESOLVE_FINDINGS: Final = (
+    _count_misses_sql(
+        "vulnerabilities",
+        "resolved_at",
+        f"o.asset_id = s.asset_id AND o.port = s.port AND o.url IS NOT NULL AND o.{IS_OPEN}",
+        """status = CASE WHEN o.missed + s.misses >= $6 THEN 'resolved' ELSE o.status END,
+           triage = CASE WHEN o.missed + s.misses >= $6 THEN NULL ELSE o.triage END,""",
+    )
+    + "RETURNING o.workspace_id, o.id, o.asset_id, o.check_id, o.severity, o.resolved_at AS at, s.run_id"
+)
+
+
+async def merge_former_web_services(
+    conn: Connection, jobs: Sequence[MergeJob], assets: Mapping[UUID, PinnedAsset], tracker: MergeTracker
+) -> None:
+    """Apply the HTTP probes that got a response in another protocol from their own asset."""
+    probes = [
+        (job, port)
+        for job in jobs
+        if job.asset_id and (asset := assets.get(job.asset_id)) and can_prove_absence(job) and not job.records
+        if (port := non_http_port(job.coverage, asset.hosts))
+    ]
+    if not probes:
+        return
+    keys = columns([(j.workspace_id, j.asset_id, port, j.run_id, j.observed_at) for j, port in probes])
+    cleared = {tuple(row) for row in await conn.fetch(_CLEAR_SERVICES, *keys)}
+    await conn.execute(_CLOSE_URLS, *keys, MISSES_TO_CLOSE)
+    for row in await conn.fetch(_REMOVE_TECHNOLOGIES, *keys, MISSES_TO_CLOSE):
+        if row["at"] is not None:
+            tracker.events.append(events.technology_removed(to_row(row, events.TechnologyChange)))
+    for row in await conn.fetch(_RESOLVE_FINDINGS, *keys, MISSES_TO_CLOSE):
+        if row["at"] is not None:
+            change = to_row(row, events.FindingChange)
+            tracker.events.append(events.vulnerability_resolved(change, row["run_id"]))
+    if changed := [(job, port) for job, port in probes if (job.asset_id, port) in cleared]:
+        await history.record_non_http(conn, changed)
+    await history.record_absences(conn, [job for job, _ in probes])
