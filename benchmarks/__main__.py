@@ -25,6 +25,7 @@ from benchmarks import (
     large,
     large_report,
     latency,
+    lists,
     merge_memory,
     redaction,
     registry,
@@ -98,6 +99,7 @@ async def _measure(platform: Platform) -> int:
         redaction_cost.bound(),
         *bridge.bounds(),
         *await _work(platform),
+        *await _lists(platform),
     ]
     print(report.table(results, idle, gateway))
     print(growth.table(table_growth))
@@ -131,6 +133,10 @@ async def _growth(platform: Platform) -> list[Bound]:
     return growth.bounds(table_growth)
 
 
+async def _lists(platform: Platform) -> list[Bound]:
+    return [timing.bound() for timing in await lists.measure(platform)]
+
+
 async def _work(platform: Platform) -> list[Bound]:
     measured = await work.measure(platform.stack.folder.parent, os.environ)
     print(measured.line())
@@ -141,6 +147,7 @@ PARTS: Mapping[str, Callable[[Platform], Awaitable[list[Bound]]]] = {
     "bus": _bus,
     "deliveries": _deliveries,
     "growth": _growth,
+    "lists": _lists,
     "work": _work,
 }
 

@@ -124,9 +124,8 @@ _ROWS: Final = select(
 _SEVERITY: Final = case(
     {"low": 1, "medium": 2, "high": 3, "critical": 4}, value=exposures.c.severity, else_=0
 )
-_EXPLOITED: Final = case((exposures.c.exploitation == "active", 1), else_=0)
 ORDERS: Final[Orders] = {
-    "priority": (_EXPLOITED, _SEVERITY, exposures.c.subject, exposures.c.id),
+    "priority": (exposures.c.priority, exposures.c.subject, exposures.c.id),
     "severity": (_SEVERITY, exposures.c.subject, exposures.c.id),
     "opened_at": (exposures.c.opened_at, exposures.c.id),
     "host": (assets.c.value, asset_services.c.port, exposures.c.id),

@@ -39,6 +39,7 @@ assets = table(
     unique("workspace_id", "target_id", "value"),
     tenant_fk("target_id", "targets", ondelete="CASCADE"),
     tenant_fk("run_id", "job_histories", ondelete="SET NULL"),
+    index("assets_by_value", "workspace_id, value, id"),
 )
 
 # A port found open on one address of an asset.
@@ -272,6 +273,7 @@ screenshots = table(
     required("width", sa.Integer),
     required("height", sa.Integer),
     required("observed_at", Timestamp),
+    index("screenshots_list", "workspace_id, id"),
     unique("object_key"),
     unique("run_id", "service_id", "job_id"),
     tenant_fk("run_id", "job_histories", ondelete="CASCADE"),

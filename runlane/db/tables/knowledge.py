@@ -226,7 +226,17 @@ exposures = table(
     required("sources", JSONB),
     required("opened_at", Timestamp, default=NOW),
     nullable("closed_at", Timestamp),
+    required(
+        "priority",  # Higher is more urgent. Active exploitation outranks any severity.
+        sa.Integer,
+        sa.Computed(
+            "CASE WHEN exploitation = 'active' THEN 5 ELSE 0 END"
+            " + coalesce(array_position('{low,medium,high,critical}'::text[], severity), 0)",
+            persisted=True,
+        ),
+    ),
     unique("workspace_id", "service_id", "subject", "product"),
     tenant_fk("service_id", "asset_services", ondelete="CASCADE"),
+    index("exposures_by_priority", "workspace_id, priority, subject, id"),
     index("exposures_subject", "workspace_id, subject"),
 )

@@ -22,7 +22,7 @@ from runlane.db.tables import (
     workers,
 )
 from runlane.registry.lifecycle.guards import IN_PROGRESS
-from runlane.registry.lifecycle.states import JobStatus, RunStatus, StepStatus
+from runlane.registry.lifecycle.states import JOBS, RUNS, JobStatus, RunStatus, StepStatus
 from runlane.registry.runs.attempts import AttemptRow, JobErrorRow, list_attempts, list_errors
 from runlane.registry.runs.lookups import JOB_HINT, RUN_HINT, STEP_NEEDS
 from runlane.registry.runs.progress import (
@@ -104,11 +104,13 @@ _JOB_COLUMNS: Final = query.columns(
 async def list_jobs(
     conn: Connection, workspace_id: UUID, filters: JobFilter, page: PageRequest
 ) -> Page[JobSummary]:
-    """Return one page of jobs. Index: `jobs (workspace_id, id)`, or `(run_id, step_id, …)` for one run."""
+    """Return one page of jobs. Index: the primary key, or `(run_id, step_id, …)` for one run."""
     ids = {"run_id": filters.run_id, "step_id": filters.step_id, "tool_id": filters.tool_id}
     conditions = [jobs.c[name] == value for name, value in ids.items() if value is not None]
     if filters.status:
         conditions.append(jobs.c.status.in_(filters.status))
+        if JOBS.terminal.isdisjoint(filters.status):  # Lets the planner use the partial index `jobs_live`.
+            conditions.append(jobs.c.completed_at.is_(None))
     if filters.retried:
         conditions.append(jobs.c.attempt > 1)
     statement = select(*_JOB_COLUMNS).where(jobs.c.workspace_id == workspace_id, *conditions)
@@ -262,6 +264,8 @@ def select_runs(workspace_id: UUID, filters: RunFilter) -> Statement:
     conditions = [runs.workspace_id == workspace_id, runs.jobs_pruned_at.is_(None)]
     if filters.status:
         conditions.append(runs.status.in_(filters.status))
+        if RUNS.terminal.isdisjoint(filters.status):  # Lets the planner use the indexes of open runs.
+            conditions.append(runs.closed_at.is_(None))
     if filters.kind is not None:
         conditions.append(runs.kind == filters.kind)
     if filters.name is not None:

@@ -1,0 +1,213 @@
+"""The response time of console lists with 100,000 rows, relative to the same lists with 1,000 rows.
+
+Each size has its own database and in-process API. A request includes the session lookup, row-level security
+and rendering. The two sizes take turns, so that background load affects both.
+"""
+
+import base64
+import json
+import time
+from collections.abc import AsyncIterator
+from contextlib import asynccontextmanager
+from dataclasses import dataclass
+from statistics import median
+from typing import Final
+
+import asyncpg
+import httpx2
+
+from benchmarks.growth import temporary_database
+from benchmarks.report import Bound
+from runlane.cli.platform import Platform
+from runlane.db.connection import Connection
+from tests.support.api_harness import open_api
+from tests.support.console.client import ConsoleClient, links_of, select, signed_in
+from tests.support.console.seed import fill_path
+from tests.support.databases import database_url
+from tests.support.factories import insert_workspace
+
+SMALL: Final = 1_000
+LARGE: Final = 100_000
+MAX_RATIO: Final = 2.0
+PAGE_SIZE: Final = 50
+WARM_UP_ROUNDS: Final = 6
+"""PostgreSQL may switch a prepared statement to a generic plan after five executions."""
+ROUNDS: Final = 9
+
+LISTS: Final = {
+    "/runs": "-created_at",
+    "/runs?status=failed": "-created_at",
+    "/runs?status=running": "-created_at",
+    "/jobs": "-created_at",
+    "/jobs?run={run_id}": "-created_at",
+    "/jobs?status=failed": "-created_at",
+    "/jobs?status=pending": "-created_at",
+    "/findings": "-severity",
+    "/findings?status=open,confirmed": "-severity",
+    "/findings?severity=critical": "-severity",
+    "/findings?run={run_id}": "-severity",
+    "/findings?sort=-created_at": "-created_at",
+    "/exposures": "-priority",
+    "/inventory": "-created_at",
+    "/inventory?sort=value": "value",
+    "/inventory/services": "-created_at",
+    "/inventory/services?port=443": "-created_at",
+    "/inventory/urls": "-created_at",
+    "/screenshots": "-created_at",
+    "/wiki": "-subject",
+    "/targets": "-created_at",
+    "/targets?sort=value": "value",
+    "/work-items": "-created_at",
+    "/work-items?status=failed": "-created_at",
+    "/dead-letters": "-created_at",
+    "/notifications": "-created_at",
+    "/integrations/{integration_id}": "-created_at",
+    "/audit": "-recorded_at",
+}
+"""Each list and its order. Filters match at least a fifth of the rows, or the 160 unfinished runs or jobs."""
+
+# Row n of every table has the same id, so that rows can refer to each other without joins.
+_ROWS: Final = """
+CREATE TEMPORARY TABLE seed AS
+SELECT n, uuidv7() AS id, (SELECT id FROM workspaces) AS workspace, clock_timestamp() AS at,
+       md5(n::text) || '.bench.test' AS host, n BETWEEN {rows} / 2 AND {rows} / 2 + 159 AS is_open,
+       ('{{info,low,medium,high,critical}}'::text[])[1 + n % 5] AS severity, sha256(n::text::bytea) AS digest
+FROM generate_series(1, {rows}) n;
+CREATE TEMPORARY VIEW rows AS SELECT seed.*, (SELECT min(id::text)::uuid FROM seed) AS first FROM seed;
+
+INSERT INTO targets (id, workspace_id, kind, value) SELECT id, workspace, 'domain', host FROM rows;
+INSERT INTO job_histories (id, workspace_id, name, definition, status, started_at, closed_at)
+SELECT id, workspace, host, '{{}}',
+       CASE WHEN is_open THEN 'running' WHEN n % 4 = 0 THEN 'failed' ELSE 'completed' END,
+       at, CASE WHEN NOT is_open THEN at END
+FROM rows;
+INSERT INTO jobs (id, workspace_id, run_id, step_id, tool_id, toolset, category, target_id, subject_id, spec,
+                  status, completed_at)
+SELECT id, workspace, first, 'a', 'noop', 'probe', 'bench', id, id, jsonb_build_object('host', host),
+       CASE WHEN is_open THEN 'pending' WHEN n % 4 = 0 THEN 'failed' ELSE 'cancelled' END,
+       CASE WHEN NOT is_open THEN at END
+FROM rows;
+INSERT INTO assets (id, workspace_id, target_id, value, first_seen, last_seen)
+SELECT id, workspace, id, host, at, at FROM rows;
+INSERT INTO asset_services (id, workspace_id, asset_id, port, protocol, first_seen, last_seen)
+SELECT id, workspace, id, CASE WHEN n % 4 = 0 THEN 443 ELSE 80 END, 'tcp', at, at FROM rows;
+INSERT INTO technologies (workspace_id, service_id, name, first_seen, last_seen)
+SELECT workspace, id, 'nginx', at, at FROM rows;
+INSERT INTO urls (workspace_id, asset_id, url, url_sha256, first_seen, last_seen)
+SELECT workspace, id, 'https://' || host, digest, at, at FROM rows;
+INSERT INTO vulnerabilities (id, workspace_id, asset_id, service_id, check_id, name, severity, fingerprint,
+                             status, first_seen, last_seen)
+SELECT id, workspace, id, id, 'bench', 'Finding', severity, digest,
+       CASE WHEN n % 4 = 0 THEN 'open' ELSE 'false_positive' END, at, at
+FROM rows;
+INSERT INTO run_observations (workspace_id, run_id, entry_id, asset_id, kind, is_present, observed_at)
+SELECT workspace, first, id, id, 'finding', true, at FROM rows;
+INSERT INTO screenshots (workspace_id, run_id, service_id, job_id, url, object_key, size_bytes, sha256, width,
+                         height, observed_at)
+SELECT workspace, first, id, id, 'https://' || host, host, 1, digest, 1, 1, at FROM rows;
+INSERT INTO exposures (workspace_id, service_id, subject, product, version, verdict, severity, title, sources)
+SELECT workspace, id, 'CVE-2099-' || n, 'nginx', '1.0', 'affected', severity, 'Advisory', '[]' FROM rows;
+INSERT INTO knowledge_subjects (workspace_id, subject, title, needs_article)
+SELECT workspace, 'CVE-2099-' || n, 'Advisory', false FROM rows;
+INSERT INTO knowledge_slots (workspace_id, subject, predicate, product, accepted, state, is_pending)
+SELECT workspace, 'CVE-2099-' || n, 'severity', '', ARRAY[severity], 'agreed', false FROM rows;
+INSERT INTO work_items (workspace_id, kind, lane, status, priority, ended_at)
+SELECT workspace, 'bench', 'default', CASE WHEN n % 4 = 0 THEN 'failed' ELSE 'done' END, 0, at FROM rows;
+INSERT INTO dead_letters (workspace_id, lane, event_id, bus_seq, type, subject, fields, attempts, error,
+                          first_failed_at)
+SELECT workspace, 'audit', id, n, 'job.failed', 'job/' || id, '{{}}', 5, 'Failed', at FROM rows;
+INSERT INTO notifications (workspace_id, recipient, type, severity, subject, data, digest_key, is_digest,
+                           events, event_ids, occurred_at)
+SELECT workspace, (SELECT 'member/' || id FROM members), 'job.failed', severity, 'job/' || id, '{{}}', host,
+       false, 1, ARRAY[id], at
+FROM rows;
+INSERT INTO integrations (id, workspace_id, kind, name, config)
+SELECT id, workspace, 'webhook', 'bench', '{{"url": "https://bench.test"}}' FROM rows WHERE n = 1;
+INSERT INTO deliveries (workspace_id, integration_id, event_id, type, subject, sequence, body, state,
+                        ended_at)
+SELECT workspace, first, id, 'job.failed', 'job/' || id, n, '{{}}', 'delivered', at FROM rows;
+INSERT INTO audit_events (workspace_id, event_id, bus_seq, type, subject, severity, data, occurred_at)
+SELECT workspace, id, n, 'job.cancelled', 'job/' || id, severity, '{{}}', at FROM rows;
+"""
+
+
+@dataclass(frozen=True, slots=True)
+class Timing:
+    """The median response times of one page."""
+
+    page: str
+    small_ms: float
+    large_ms: float
+
+    def bound(self) -> Bound:
+        name = f"{self.page}: {self.small_ms:.0f} ms, then {self.large_ms:.0f} ms"
+        return Bound(f"{name:<64}", self.large_ms / self.small_ms, MAX_RATIO, False, "×")
+
+
+@dataclass(frozen=True, slots=True)
+class _Console:
+    client: ConsoleClient
+    ids: dict[str, str]
+
+    async def find_pages(self, path: str, order: str) -> list[str]:
+        """Return the URLs of a list's first page and of its last full page."""
+        url = httpx2.URL(fill_path(path, self.ids))
+        reverse = order[1:] if order.startswith("-") else f"-{order}"
+        end = await self.client.open(str(url.copy_merge_params({"sort": reverse, "limit": PAGE_SIZE + 1})))
+        # Turning the cursor of the reversed list around saves walking through 2,000 pages.
+        cursor = httpx2.URL(links_of(end, "[rel=next]")[0]).params["after"]
+        _, *position = json.loads(base64.urlsafe_b64decode(f"{cursor}=="))
+        after = base64.urlsafe_b64encode(json.dumps([order, *position]).encode()).decode().rstrip("=")
+        return [str(url), str(url.copy_merge_params({"after": after}))]
+
+    async def time_ms(self, url: str) -> float:
+        started = time.perf_counter()
+        response = await self.client.open(url)
+        elapsed_ms = 1000 * (time.perf_counter() - started)
+        if (rows := len(select(response, "tr[data-key], figure"))) != PAGE_SIZE:
+            raise RuntimeError(f"{url} shows {rows} rows instead of {PAGE_SIZE}.")
+        return elapsed_ms
+
+
+async def measure(platform: Platform) -> list[Timing]:
+    """Time the first and last page of every list."""
+    timings = []
+    async with _open_console(platform, SMALL) as small, _open_console(platform, LARGE) as large:
+        for path, order in LISTS.items():
+            pages = await small.find_pages(path, order), await large.find_pages(path, order)
+            for label, small_url, large_url in zip(("first", "last"), *pages, strict=True):
+                rounds = [
+                    (await small.time_ms(small_url), await large.time_ms(large_url))
+                    for _ in range(WARM_UP_ROUNDS + ROUNDS)
+                ]
+                small_ms, large_ms = map(median, zip(*rounds[WARM_UP_ROUNDS:], strict=True))
+                timings.append(Timing(f"{path}, {label} page", small_ms, large_ms))
+    return timings
+
+
+@asynccontextmanager
+async def _open_console(platform: Platform, rows: int) -> AsyncIterator[_Console]:
+    stack, name = platform.stack, f"lists_{rows}"
+    urls = {
+        "database_api_url": database_url(stack.urls.database_api, name),
+        "database_system_url": database_url(stack.urls.database_system, name),
+    }
+    async with (
+        temporary_database(stack, name) as (_, pool),
+        open_api(platform.settings.model_copy(update=urls), pool) as api,
+        signed_in(api, await insert_workspace(pool, "lists", [])) as client,
+    ):
+        admin = await asyncpg.connect(database_url(str(stack.database_admin), name))
+        try:
+            first_id = await _insert_rows(admin, rows)
+        finally:
+            await admin.close()
+        yield _Console(client, {"run_id": first_id, "integration_id": first_id})
+
+
+async def _insert_rows(admin: Connection, rows: int) -> str:
+    """Fill every table, and return the id of the run that has all jobs, which the integration shares."""
+    await admin.execute("SET session_replication_role = replica")  # Skips the foreign key checks.
+    await admin.execute(_ROWS.format(rows=rows))
+    await admin.execute("VACUUM ANALYZE")
+    return str(await admin.fetchval("SELECT id FROM integrations"))
