@@ -30,7 +30,7 @@ MAX_FIELDS: Final = 50
 """The maximum number of validation errors in one response."""
 
 _HTTP_CODES: Final = {400: "request.malformed", 404: "not_found", 405: "method_not_allowed"}
-_HTTP_DETAILS: Final = {400: "The request body is not valid JSON."}
+_HTTP_DETAILS: Final = {400: "The request body is not valid JSON.", 404: "Nothing exists at this URL."}
 _RPC_INVALID_REQUEST: Final = -32600
 """JSON-RPC 2.0, section 5.1."""
 

@@ -134,7 +134,7 @@ async def _show_form(
         route=route,
         form=form,
         fields=fields,
-        values=context.values,
+        values={**context.values, "_typed": []},  # A link must not fill in the confirmation.
         error=scrub_text(error.detail) if error else "",
         errors={name: scrub_text(message) for name, message in errors.items()},
         back=_return_path(context),

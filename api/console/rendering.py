@@ -79,8 +79,9 @@ def render(request: Request, template: str, status: int = 200, **variables: obje
         session=session,
         path=path,
         query=query,
+        is_menu_link=any(f"{path}?{request.url.query}" in links for links in NAVIGATION.values()),
         allowed=allowed,
-        here=lambda **changes: formatting.with_query(path, **query | changes),
+        here=lambda changes: formatting.with_query(path, **query | changes),
         theme=security.get_cookie(request, "theme"),
         **variables,
     )

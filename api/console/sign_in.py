@@ -138,7 +138,8 @@ async def start_session(
 async def ask_to_sign_in(request: Request) -> Response:
     """Respond to a request without a session. A submitted form is shown again after sign-in, not replayed."""
     if security.is_background(request):
-        return Response(status_code=HTTPStatus.UNAUTHORIZED)
+        # Without a type, Chromium parses the body as XML, and its error message violates the CSP.
+        return Response(status_code=HTTPStatus.UNAUTHORIZED, media_type="text/plain")
     path, values = get_path(request), await read_values(request)
     kept = {name: texts for name, texts in values.items() if not name.startswith(("_", "secret"))}
     next_path = security.safe_return_path(with_query(path, **kept), path)
@@ -154,9 +155,8 @@ def _show_form(request: Request, next_path: str, status: int = 200, **variables:
     nonce = security.get_cookie(request, _CSRF_COOKIE) or secrets.token_urlsafe(32)
     csrf = security.csrf_token(request, nonce)
     settings = get_resources(request).settings
-    if (
-        settings.oidc_issuer
-    ):  # Start on the host that the provider returns to, or the cookie would be missing.
+    if settings.oidc_issuer:
+        # Start on the host that the provider returns to, or the cookie would be missing.
         variables["oidc_url"] = (
             settings.browser_url + CONSOLE_PATH + with_query("/sign-in/oidc", next=next_path)
         )

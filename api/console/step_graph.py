@@ -5,8 +5,10 @@ from collections.abc import Sequence
 from dataclasses import dataclass
 from graphlib import TopologicalSorter
 from typing import Final
+from uuid import UUID
 
-from api.console.components import Block, Status
+from api.console.components import Block, Link, Mono, Status
+from api.console.formatting import with_query
 from api.runs.schemas import Step
 from runlane.registry.lifecycle.states import JOBS
 
@@ -18,6 +20,7 @@ _GAP_Y: Final = 16
 
 @dataclass(frozen=True)
 class Node:
+    run_id: UUID
     step: Step
     x: int
     y: int
@@ -27,6 +30,16 @@ class Node:
     @property
     def status(self) -> Status:
         return Status(self.step.status)
+
+    @property
+    def link(self) -> Link:
+        return Link(Mono(self.step.step_id), with_query("/jobs", run=self.run_id, step=self.step.step_id))
+
+    @property
+    def progress(self) -> str:
+        if self.total:
+            return f"{self.finished}/{self.total}"
+        return "No jobs" if self.step.closed_at else ""
 
     @property
     def total(self) -> int:
@@ -39,16 +52,15 @@ class Node:
 
 @dataclass(frozen=True)
 class Graph(Block):
-    """Nodes in dependency order and their edges as SVG paths. Each node links to `jobs_path` for its step."""
+    """Nodes in dependency order and their edges as SVG paths. Phones show the nodes as a list."""
 
     nodes: Sequence[Node]
     edges: Sequence[str]
     width: int
     height: int
-    jobs_path: str
 
 
-def lay_out(steps: Sequence[Step], jobs_path: str) -> Graph:
+def lay_out(steps: Sequence[Step], run_id: UUID) -> Graph:
     """Place each step one column after its latest dependency, in the first free row at or below theirs."""
     by_id = {step.step_id: step for step in steps}
     nodes: dict[str, Node] = {}
@@ -63,11 +75,11 @@ def lay_out(steps: Sequence[Step], jobs_path: str) -> Graph:
         while y in occupied[x]:
             y += NODE_HEIGHT + _GAP_Y
         occupied[x].add(y)
-        nodes[step_id] = Node(by_id[step_id], x, y)
+        nodes[step_id] = Node(run_id, by_id[step_id], x, y)
         edges += [_route_edge(need, nodes[step_id]) for need in needs]
     width = max((node.x for node in nodes.values()), default=0) + NODE_WIDTH + 1
     height = max((node.y for node in nodes.values()), default=0) + NODE_HEIGHT + _GAP_Y
-    return Graph(list(nodes.values()), edges, width, height, jobs_path)
+    return Graph(list(nodes.values()), edges, width, height)
 
 
 def _route_edge(source: Node, target: Node) -> str:

@@ -1,4 +1,4 @@
-"""Index the orders in which the console lists exposures, assets and screenshots."""
+"""Index the orders of the console's lists, and the deleted targets that inventory lists exclude."""
 
 from migrations.sql import execute
 
@@ -12,6 +12,7 @@ ALTER TABLE exposures ADD COLUMN priority integer NOT NULL GENERATED ALWAYS AS (
 ) STORED;
 CREATE INDEX exposures_by_priority ON exposures (workspace_id, priority, subject, id);
 CREATE INDEX assets_by_value ON assets (workspace_id, value, id);
+CREATE INDEX targets_deleted ON targets (workspace_id, id) WHERE deleted_at IS NOT NULL;
 CREATE INDEX screenshots_list ON screenshots (workspace_id, id);
 """
 

@@ -262,17 +262,22 @@ def _has_slot(condition: query.Condition) -> query.Condition:
     return select(1).where(_OWN_SLOTS, condition).exists()
 
 
-_HAS_CONFLICT: Final = _has_slot(slots.c.state.in_([SlotState.RESOLVED, SlotState.DISPUTED]))
+def _any_slot(condition: query.Condition) -> ColumnElement[bool]:
+    """Like `_has_slot`, for a column. PostgreSQL would answer EXISTS there by hashing all subjects' slots."""
+    return select(func.bool_or(condition)).where(_OWN_SLOTS).scalar_subquery()
+
+
+_IS_CONFLICT: Final = slots.c.state.in_([SlotState.RESOLVED, SlotState.DISPUTED])
 _SUBJECTS: Final = select(
     *query.columns(
         subjects,
         SubjectRow,
         severity=_fact(SEVERITY),
         exploitation=_fact(EXPLOITATION),
-        has_conflict=_HAS_CONFLICT,
-        is_stale=_has_slot(slots.c.is_stale),
+        has_conflict=_any_slot(_IS_CONFLICT),
+        is_stale=_any_slot(slots.c.is_stale),
     )
-).where(_has_slot(slots.c.state != SlotState.EMPTY))
+).where(_has_slot(slots.c.state != query.inline(SlotState.EMPTY)))  # A generic plan would expect no match.
 
 
 async def list_subjects(
@@ -298,7 +303,7 @@ async def list_subjects(
             )
         )
     if only_conflicts:
-        statement = statement.where(_HAS_CONFLICT)
+        statement = statement.where(_has_slot(_IS_CONFLICT))
     if only_stale:
         statement = statement.where(_has_slot(slots.c.is_stale))
     return await fetch_page(conn, statement, {"subject": (subjects.c.subject,)}, page, SubjectRow)

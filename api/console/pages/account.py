@@ -5,7 +5,7 @@ from typing import Final, Literal
 from fastapi import Response
 
 from api.console import security
-from api.console.components import Column, ExternalLink, Facts, Mono, Table, View
+from api.console.components import ExternalLink, Facts, Mono, View
 from api.console.forms import Field, Form
 from api.console.rendering import redirect
 from api.console.routing import Context, action, page
@@ -31,14 +31,10 @@ async def show_account(context: Context) -> View:
         "Member": session.subject,
         "Workspace": session.workspace,
         "Permission group": session.group,
+        "Scopes": [Mono(scope) for scope in sorted(Scope) if context.can(scope)],
         "REST API": ExternalLink(f"{context.resources.settings.browser_url}/docs", "Reference"),
     }
-    columns = [Column("Scope", Mono), Column("Granted", context.can)]
-    return View(
-        "Account",
-        [Facts(facts), Table(list(Scope), columns, title="Permissions")],
-        actions=["/account/theme", "/account/sign-out"],
-    )
+    return View("Account", [Facts(facts)], actions=["/account/theme", "/account/sign-out"])
 
 
 @action("/account/theme", None, "Change theme")

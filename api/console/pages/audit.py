@@ -26,6 +26,14 @@ _COLLECTIONS: Final = {
     "asset": "inventory/assets",
     "service": "inventory/services",
 }
+_LISTS: Final = {
+    "api_key": "/keys",
+    "exposure": "/exposures",
+    "member": "/members",
+    "pause": "/backlog",
+    "permission_group": "/members",
+}
+"""The list that shows each kind of subject that has no page of its own."""
 _MAX_SEQUENCE: Final = 2**62
 
 
@@ -49,7 +57,7 @@ def subject_link(subject: str) -> Link:
     """Link an event subject such as `run/<id>` to its page. Without such a page, it is shown as text."""
     kind, resource_id, *_ = f"{subject}/".split("/")
     collection = _COLLECTIONS.get(kind, f"{kind.replace('_', '-')}s")
-    return Link(f"{humanize(kind)} …{resource_id[-8:]}", f"/{collection}/{resource_id}")
+    return Link(f"{humanize(kind)} …{resource_id[-8:]}", _LISTS.get(kind, f"/{collection}/{resource_id}"))
 
 
 def _summarize(record: AuditRecord) -> list[object]:
@@ -88,13 +96,14 @@ async def show_record(context: Context, sequence: int) -> View:
     event = await get_event(context.access, sequence)
     facts = {
         "Time": event.occurred_at,
+        "Event type": event.type,
         "Subject": subject_link(event.subject),
         "History": Link("All events of this subject", with_query("/audit", subject=event.subject)),
         "Actor type": event.attributes.get("actortype"),
         "Actor ID": event.attributes.get("actorid"),
         "Event ID": Mono(event.event_id),
     }
-    return View(event.type, [Facts(facts), Text("Data", event.data)])
+    return View(str(event.data.get("action") or event.type), [Facts(facts), Text("Data", event.data)])
 
 
 @action("/audit/export", Scope.EVENTS_READ, "Export")

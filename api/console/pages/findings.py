@@ -59,7 +59,7 @@ async def list_findings(context: Context) -> View:
     table = Table(
         found.items,
         FINDING_COLUMNS,
-        empty="No findings yet. They appear here while a scan runs.",
+        empty="No open findings. New ones appear here while a scan runs.",
         bulk=["/findings/triage"],
     )
     report = with_query("/report", run=query.run, target=query.target)

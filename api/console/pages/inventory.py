@@ -1,5 +1,6 @@
 """Assets, services, URLs and screenshots."""
 
+from collections.abc import Mapping
 from datetime import datetime
 from typing import Final
 from uuid import UUID
@@ -20,13 +21,13 @@ from api.console.components import (
     Table,
     Text,
     View,
-    id_link,
     run_tabs,
 )
 from api.console.formatting import with_query
 from api.console.forms import validate
 from api.console.pages.findings import FINDING_COLUMNS
 from api.console.pages.knowledge import load_exposures
+from api.console.pages.targets import link_targets
 from api.console.routing import Context, page
 from api.dependencies import PageQuery
 from api.inventory import routes as rest
@@ -114,7 +115,7 @@ async def show_asset(context: Context, asset_id: UUID) -> View:
     facts = {
         "Addresses": asset.addresses,
         **{f"{kind} records": values for kind, values in asset.records.items() if kind not in ("A", "AAAA")},
-        "Target": id_link("/targets", asset.target_id),
+        "Target": await link_targets(context, [asset.target_id]),
         "First seen": asset.first_seen,
         "Last seen": asset.last_seen,
         "Gone since": asset.gone_at,
@@ -133,7 +134,7 @@ async def show_asset(context: Context, asset_id: UUID) -> View:
 @page("/inventory/services/{service_id:uuid}", Scope.INVENTORY_READ)
 async def show_service(context: Context, service_id: UUID) -> View:
     service = await rest.get_service(context.access, service_id)
-    response, tls = service.response, service.tls or {}
+    response = service.response
     facts = {
         "Asset": Link(service.host, f"/inventory/assets/{service.asset_id}"),
         "Address": service.address,
@@ -151,26 +152,29 @@ async def show_service(context: Context, service_id: UUID) -> View:
         "Last seen": service.last_seen,
         "Closed": service.closed_at,
     }
-    certificate = {
-        "Subject": "subject_cn",
-        "Issuer": "issuer_cn",
-        "Names": "san",
-        "Expires": "not_after",
-        "Self-signed": "self_signed",
-        "Version": "version",
-        "Cipher": "cipher",
-    }
     blocks = [
         Facts(facts),
-        Facts({label: tls.get(key) for label, key in certificate.items()}, "TLS certificate")
-        if tls
-        else None,
+        _describe_certificate(service.tls) if service.tls else None,
         Text("Banner", service.banner),
         Text("Response headers", response and "\n".join(map(": ".join, response.headers.items()))),
         await load_exposures(context, service=service_id),
         *await _load_related(context, asset=service.asset_id, port=[service.port]),
     ]
     return View(_endpoint(service), blocks, badges=[_presence(service.closed_at, service.stale_at)])
+
+
+def _describe_certificate(tls: Mapping[str, object]) -> Facts:
+    expiry = tls.get("not_after")
+    facts = {
+        "Subject": tls.get("subject_cn"),
+        "Issuer": tls.get("issuer_cn"),
+        "Names": tls.get("san"),
+        "Expires": expiry and datetime.fromisoformat(str(expiry)),
+        "Self-signed": tls.get("self_signed"),
+        "Version": tls.get("version"),
+        "Cipher": tls.get("cipher"),
+    }
+    return Facts(facts, "TLS certificate")
 
 
 async def _load_related(context: Context, **filters: object) -> list[Block]:

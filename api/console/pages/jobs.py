@@ -29,7 +29,7 @@ from api.console.forms import REASON, Done, Field, Form
 from api.console.routing import Context, Deferred, action, page
 from api.dependencies import JobReader
 from api.jobs import routes as rest
-from api.jobs.schemas import AttemptDetail, Job, JobQuery, RerunJob, ResultQuery
+from api.jobs.schemas import AttemptDetail, Job, JobDiagnosis, JobQuery, RerunJob, ResultQuery
 from api.runs.reruns import RerunResponder
 from runlane.registry.lifecycle.states import JOBS, MAX_FAILURES, Priority
 from runlane.tools.hosts import format_endpoint
@@ -92,20 +92,11 @@ async def show_job(context: Context, job_id: UUID) -> View:
         Column("Duration", lambda attempt: elapsed(attempt.claimed_at, attempt.ended_at), "xs"),
         Column("Result", _describe_result),
     ]
-    check_columns = [
-        Column("Result", lambda check: Status("blocking" if check.is_blocking else "passed"), "s"),
-        Column("Check", lambda check: sentence(check.text)),
-    ]
     blocks = [
         Notice(sentence(diagnosis.text), Status(job.status).tone),
         Facts(facts),
         Table(attempts, attempt_columns, title="Attempts", key="attempt", wrap=True),
-        Table(
-            diagnosis.explanation.checks if diagnosis.explanation else [],
-            check_columns,
-            title="Why this job is waiting",
-            wrap=True,
-        ),
+        _summarize_checks(diagnosis),
         Output(f"{path}/output") if is_open else None,
         *(
             Text(f"Error in attempt {error.attempt}", f"{error.message}\n\n{error.partial or ''}".strip())
@@ -117,6 +108,16 @@ async def show_job(context: Context, job_id: UUID) -> View:
     result = f"{path}/result" if any(attempt.result_bytes for attempt in attempts) else None
     actions = [result, f"{path}/{'cancel' if is_open else 'rerun'}"]
     return View(f"{job.tool_id} on {_subject(job)}", blocks, badges=[Status(job.status)], actions=actions)
+
+
+def _summarize_checks(diagnosis: JobDiagnosis) -> Table:
+    """List each blocking check, and then all passed ones in a single row."""
+    checks = diagnosis.explanation.checks if diagnosis.explanation else []
+    rows = [("blocking", sentence(check.text)) for check in checks if check.is_blocking]
+    if passed := dict.fromkeys(sentence(check.text) for check in checks if not check.is_blocking):
+        rows.append(("passed", " · ".join(passed)))
+    columns = [Column("Result", lambda row: Status(row[0]), "s"), Column("Checks", lambda row: row[1])]
+    return Table(rows, columns, title="Why this job is waiting", wrap=True)
 
 
 def _describe_result(attempt: AttemptDetail) -> object:

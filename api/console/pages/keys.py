@@ -1,5 +1,6 @@
 """API keys. Members can manage only keys whose scopes they have themselves."""
 
+from collections.abc import Sequence
 from datetime import UTC, datetime, timedelta
 from typing import Annotated, Final
 from uuid import UUID
@@ -7,10 +8,7 @@ from uuid import UUID
 import pydantic
 
 from api.console.components import Column, Link, Mono, Notice, Table, Text, View
-from api.console.forms import (
-    Field,
-    Form,
-)
+from api.console.forms import Field, Form
 from api.console.routing import Context, action, page
 from api.schemas import Name, ReasonRequest, RequestModel
 from runlane.db.crud import require_found
@@ -30,14 +28,19 @@ class RotationForm(RequestModel):
 
 def show_secret(title: str, secret: str, next_page: Link) -> View:
     """Show a new credential in the response to the POST that created it."""
-    return View(
-        title,
-        [
-            Notice("Copy this key now. It cannot be shown again.", "warn"),
-            Text("Key", secret),
-            Notice(next_page),
-        ],
-    )
+    notice = Notice("Copy this key now. It cannot be shown again.", "warn")
+    return View(title, [notice, Text("Key", secret), Notice(next_page)])
+
+
+def scopes_field(context: Context, default: Sequence[str] = ()) -> Field:
+    """Offer the scopes that the member may grant."""
+    scopes = sorted(context.access.principal.grantable_scopes)
+    choices = {scope: "All workspace scopes" if scope == ALL_SCOPES else scope for scope in scopes}
+    return Field("scopes", choices=choices, default=default)
+
+
+def format_scopes(scopes: Sequence[str]) -> list[object]:
+    return ["All" if scope == ALL_SCOPES else Mono(scope) for scope in scopes]
 
 
 _BACK: Final = Link("Back to API keys", "/keys")
@@ -48,7 +51,7 @@ async def list_keys(context: Context) -> View:
     keys = await api_keys.list_keys(context.access.conn, context.access.workspace_id)
     columns = [
         Column("Name", "name", "m"),
-        Column("Scopes", lambda key: ["All" if scope == ALL_SCOPES else Mono(scope) for scope in key.scopes]),
+        Column("Scopes", lambda key: format_scopes(key.scopes)),
         Column("Created", "created_at", "xs"),
         Column("Last used", lambda key: key.last_used_at or "Never", "xs"),
         Column("Expires", lambda key: key.expires_at or "Never", "xs"),
@@ -73,13 +76,9 @@ async def create_key(context: Context) -> Form:
         created = await api_keys.create_key(access.conn, key, context.resources.pepper, access.actor)
         return show_secret("API key created", created.plaintext, _BACK)
 
-    scopes = {
-        scope: "All workspace scopes" if scope == ALL_SCOPES else scope
-        for scope in access.principal.grantable_scopes
-    }
     fields = [
         Field("name"),
-        Field("scopes", choices=scopes),
+        scopes_field(context),
         Field("days", "Days until it expires", "Leave empty for a key that never expires.", default=90),
     ]
     return Form("Grant only the scopes that the key needs.", submit, model=KeyForm, fields=fields)

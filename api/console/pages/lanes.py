@@ -19,7 +19,7 @@ async def list_lanes(context: Context) -> View:
         bus = await rest.list_lanes(platform)
     columns = [
         Column("Health", lambda lane: Status(lane.health), "xs"),
-        Column("Lane", "lane", "s"),
+        Column("Lane", "lane", "m"),
         Column("Lag", lambda lane: f"{plural(lane.lag_events, 'event')}, {duration(lane.lag_s)}"),
         Column(
             "Dead letters",

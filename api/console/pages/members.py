@@ -3,15 +3,22 @@
 from functools import partial
 from uuid import UUID
 
-from api.console.components import STATUS, Column, Link, Mono, Notice, Table, Text, View
+import pydantic
+
+from api.console.components import STATUS, Column, Link, Notice, Table, Text, View
 from api.console.forms import REASON, Done, Field, Form
+from api.console.pages.keys import format_scopes, scopes_field
 from api.console.routing import Context, action, page
 from api.members import routes as rest
-from api.members.schemas import MemberGroup, MemberLink, NewInvitation, NewPermissionGroup
+from api.members.schemas import MemberGroup, MemberLink, NewInvitation, NewPermissionGroup, ShortName
 from api.schemas import ReasonRequest
 from runlane.workspaces import members
-from runlane.workspaces.api_keys import ALL_SCOPES, Scope
+from runlane.workspaces.api_keys import Scope
 from runlane.workspaces.members import MemberDetails, PermissionGroupRow
+
+
+class GroupScopesForm(ReasonRequest):
+    scopes: list[ShortName] = pydantic.Field(min_length=1, max_length=100)
 
 
 @page("/members", Scope.WORKSPACE_ADMIN, "Members")
@@ -33,12 +40,7 @@ async def list_members(context: Context) -> View:
         STATUS,
         Column("Last sign-in", lambda member: member.signed_in_at or "Never", "s"),
     ]
-    group_columns = [
-        Column("Name", "name", "s"),
-        Column(
-            "Scopes", lambda group: ["All" if name == ALL_SCOPES else Mono(name) for name in group.scopes]
-        ),
-    ]
+    group_columns = [Column("Name", "name", "m"), Column("Scopes", lambda group: format_scopes(group.scopes))]
     groups = await members.list_groups(conn, workspace_id)
     blocks = [
         Table(await members.list_members(conn, workspace_id), member_columns, actions=member_actions),
@@ -98,31 +100,27 @@ async def create_group(context: Context) -> Form:
     access = context.access
 
     async def submit(body: NewPermissionGroup) -> Done:
-        await members.MEMBER_QUOTA.lock(
-            access.conn, access.workspace_id
-        )  # Always taken before the group lock.
+        # The member lock is always taken before the group lock.
+        await members.MEMBER_QUOTA.lock(access.conn, access.workspace_id)
         await members.GROUP_QUOTA.reserve_name(access.conn, access.workspace_id, body.name)
         await rest.save_permission_group(access, body)
         return Done("Group created.")
 
-    fields = [Field("name"), _scopes_field(context, []), REASON]
+    fields = [Field("name"), scopes_field(context), REASON]
     return Form("You can grant the scopes that you have.", submit, model=NewPermissionGroup, fields=fields)
 
 
 @action("/members/groups/{permission_group_id:uuid}/edit", Scope.WORKSPACE_ADMIN, "Edit")
 async def edit_group(context: Context, permission_group_id: UUID) -> Form:
     group = await members.get_group(context.access.conn, context.access.workspace_id, permission_group_id)
-    return Form(
-        f"Changes apply immediately to all members of “{group.name}”.",
-        partial(rest.save_permission_group, context.access),
-        "Group saved.",
-        model=NewPermissionGroup,
-        fields=[
-            Field("name", kind="hidden", default=group.name),
-            _scopes_field(context, group.scopes),
-            REASON,
-        ],
-    )
+
+    async def submit(body: GroupScopesForm) -> None:
+        changed = NewPermissionGroup(name=group.name, scopes=body.scopes, reason=body.reason)
+        await rest.save_permission_group(context.access, changed)
+
+    text = f"Changes apply immediately to all members of “{group.name}”."
+    fields = [scopes_field(context, group.scopes), REASON]
+    return Form(text, submit, "Group saved.", model=GroupScopesForm, fields=fields)
 
 
 @action("/members/groups/{permission_group_id:uuid}/delete", Scope.WORKSPACE_ADMIN, "Delete", "danger")
@@ -143,12 +141,6 @@ async def _group_field(context: Context, default: str | None) -> Field:
     groups = await members.list_groups(context.access.conn, context.access.workspace_id)
     choices = {group.name: group.name for group in groups if _can_manage(context, group.scopes)}
     return Field("group", "Permission group", "", choices=choices, default=default)
-
-
-def _scopes_field(context: Context, default: list[str]) -> Field:
-    scopes = context.access.principal.grantable_scopes
-    choices = {scope: "All workspace scopes" if scope == ALL_SCOPES else scope for scope in scopes}
-    return Field("scopes", choices=choices, default=default)
 
 
 def _show_link(title: str, link: MemberLink) -> View:

@@ -74,7 +74,7 @@ async def show_run(context: Context, run_id: UUID) -> View:
     # Blocks whose height changes come last, so that live updates do not move the others.
     blocks: list[Block] = [
         await _describe_progress(context, run, outcome),
-        lay_out(run.steps, jobs_path),
+        lay_out(run.steps, run_id),
         _describe_run(context, run),
     ]
     if context.can(Scope.JOBS_READ):

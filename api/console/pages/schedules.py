@@ -10,6 +10,7 @@ from api.console.components import Column, Facts, Link, Mono, Pager, Status, Tab
 from api.console.formatting import duration, humanize
 from api.console.forms import Done, Field, Form, validate
 from api.console.pages.scan_form import ScanForm, load_scan_fields, resolve_scan
+from api.console.pages.targets import link_targets
 from api.console.routing import Context, action, page
 from api.dependencies import PageQuery
 from api.etags import etag
@@ -62,7 +63,7 @@ async def show_schedule(context: Context, schedule_id: UUID) -> View:
         "Timing": _timing(schedule),
         "Next run": schedule.next_firings[:1],
         "Scan type": run.definition if isinstance(run.definition, str) else run.definition.get("name"),
-        "Targets": [id_link("/targets", target) for target in run.targets],
+        "Targets": await link_targets(context, run.targets),
         "Tags": run.tags,
         "Groups": run.groups,
         "If the last run is unfinished": humanize(schedule.spec.overlap),

@@ -1,9 +1,10 @@
 """Targets and their tags."""
 
+from collections.abc import Collection
 from uuid import UUID
 
 from api.console.components import Column, Facts, Filters, Link, Pager, Table, View
-from api.console.formatting import plural, with_query
+from api.console.formatting import humanize, plural, with_query
 from api.console.forms import Done, Field, Form
 from api.console.pages.overview import summarize
 from api.console.routing import Context, action, page
@@ -11,8 +12,14 @@ from api.statistics.routes import get_target_summary
 from api.targets import routes as rest
 from api.targets.schemas import Target, TargetImport, TargetQuery, UpdateTagsRequest
 from runlane.core.errors import Invalid
+from runlane.registry.targets.service import get_target_values
 from runlane.tools.targets import FileFormat
 from runlane.workspaces.api_keys import Scope
+
+
+async def link_targets(context: Context, ids: Collection[UUID]) -> list[Link]:
+    values = await get_target_values(context.access.conn, context.access.workspace_id, ids)
+    return [Link(value, f"/targets/{target_id}") for target_id, value in values.items()]
 
 
 def _scan_path(target: Target) -> str:
@@ -24,7 +31,7 @@ async def list_targets(context: Context) -> View:
     found = await rest.list_targets(context.access, context.query(TargetQuery))
     columns = [
         Column("Target", lambda target: Link(target.value, f"/targets/{target.id}"), sort="value"),
-        Column("Kind", "kind", "s"),
+        Column("Kind", lambda target: humanize(target.kind), "s"),
         Column("Tags", lambda target: [Link(tag, with_query("/targets", tag=tag)) for tag in target.tags]),
         Column("Added", "created_at", "s", sort="created_at"),
     ]
@@ -41,7 +48,7 @@ async def list_targets(context: Context) -> View:
 async def show_target(context: Context, target_id: UUID) -> View:
     target = await rest.get_target(context.access, target_id)
     facts: dict[str, object] = {
-        "Kind": target.kind,
+        "Kind": humanize(target.kind),
         "Tags": target.tags,
         "Internal network": target.network_id,
         "Added": target.created_at,

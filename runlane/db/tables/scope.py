@@ -51,6 +51,7 @@ targets = table(
         unique=True,
         nulls_equal=True,
     ),
+    index("targets_deleted", "workspace_id, id", where="deleted_at IS NOT NULL"),
     index("targets_network", "network_id", where="network_id IS NOT NULL"),
 )
 

@@ -100,7 +100,7 @@ async def find_definition(
     if source in BUILTIN:
         return ResolvedDefinition(BUILTIN[source])
     statement = LIVE_DEFINITIONS.filter_by(workspace_id=workspace_id, name=source)
-    row = await query.fetch_optional(conn, statement, DefinitionRow)
+    row = await query.fetch_optional(conn, statement, DefinitionRow) if "\0" not in source else None
     if row is None:
         detail = f"Unknown definition {source[:100]!r}. Save it, or use a built-in one: {', '.join(BUILTIN)}."
         raise Invalid(detail, code="definition.unknown", fields={"definition": detail})

@@ -151,6 +151,12 @@ async def get_target(conn: Connection, workspace_id: UUID, target_id: UUID) -> T
     return require_found(target, "target", target_id, _NOT_FOUND_HINT)
 
 
+async def get_target_values(conn: Connection, workspace_id: UUID, ids: Collection[UUID]) -> dict[UUID, str]:
+    """Return the values of targets by id, in alphabetical order. Deleted and unknown targets are omitted."""
+    statement = select_targets(workspace_id).where(query.any_of(targets.c.id, ids)).order_by(targets.c.value)
+    return {target.id: target.value for target in await query.fetch_all(conn, statement, TargetRow)}
+
+
 async def list_targets(
     conn: Connection, workspace_id: UUID, filters: TargetFilter, page: PageRequest
 ) -> Page[TargetRow]:

@@ -26,7 +26,7 @@ STEPS: Final[list[tuple[str, dict[str, str], str]]] = [
         {"status": "false_positive", "reason": "Decoy"},
         f"False positive Triage Triaged by {MEMBER}",
     ),
-    ("/targets/new", {"text": "acme.test\nnew.test,blue"}, "new.test domain blue"),
+    ("/targets/new", {"text": "acme.test\nnew.test,blue"}, "new.test Domain blue"),
     ("/targets/{target_id}/tags", {"add": "production, eu"}, "Tags eu, production Added"),
     ("/runs/new", {"hosts": "ACME.test\r\nother.test"}, "Targets acme.test , other.test"),
     ("/runs/new", {"tags": "blue", "ports": "80,443", "screenshots": "true"}, "screenshots (screenshot)"),
@@ -154,6 +154,8 @@ async def test_invalid_forms_keep_their_input_name_the_field_and_change_nothing(
             response
         )
         assert {name: form_values(response)[name][0] for name in values} == values
+    response = await console.submit("/runs/new", {"hosts": "good.test", "definition": "a\0b"})
+    assert "Scan type:" in text_of(response, "[role=alert]")
     assert not await api.pool.fetch("SELECT FROM targets")
 
 
@@ -161,6 +163,7 @@ async def test_cancelling_over_a_thousand_jobs_needs_their_number(
     api: ApiHarness, caller: Caller, console: ConsoleClient
 ) -> None:
     run_id = await insert_pending_run(api.pool, caller.workspace_id, 1_001)
+    assert (await console.submit(f"/runs/{run_id}/cancel?_typed=1001")).status_code == 422
     refused = await console.submit(f"/runs/{run_id}/cancel", {"_typed": "1000"})
     assert "Type 1001" in text_of(refused, "[role=alert]")
     assert await api.pool.fetchval("SELECT status FROM job_histories") == "running"

@@ -136,6 +136,13 @@ async def test_creator_of_a_link_gains_nothing_from_a_later_promotion(
         assert await follow(browser, kept) == 401
 
 
+async def test_link_cannot_redirect_an_edit_to_another_group(caller: Caller, console: ConsoleClient) -> None:
+    shown = (await save_group(caller, "shown", "secrets:write")).json()["id"]
+    await save_group(caller, "other", "runs:read")
+    await console.submit(f"/members/groups/{shown}/edit?name=other")
+    assert "other runs:read Edit" in text_of(await console.open("/members"))
+
+
 async def test_last_administrator_is_kept(api: ApiHarness, caller: Caller) -> None:
     await save_group(caller, "owners", "workspace:admin")
     await invite(caller, "admins")  # An invitee does not count.

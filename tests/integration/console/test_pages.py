@@ -10,53 +10,11 @@ from api.console import security
 from api.console.app import load_routes
 from api.console.routing import find_route
 from tests.support.api_harness import ApiHarness, Caller
-from tests.support.console.client import MEMBER, ConsoleClient, links_of, select, signed_in, text_of
-from tests.support.console.seed import HOSTILE, fill_path
+from tests.support.console.client import ConsoleClient, links_of, select, signed_in, text_of
+from tests.support.console.pages import CONTENT
+from tests.support.console.seed import fill_path
 
 pytestmark = pytest.mark.integration
-CONTENT: Final = {
-    "/": "2 work items failed",
-    "/account": "Permission group operators",
-    "/notifications": "https://shop.acme.test/.env",
-    "/findings": "Last seen Critical Environment file exposed",
-    "/findings/{finding_id}": f"Server: nginx/1.18.0{HOSTILE}",
-    "/inventory": "shop.acme.test 127.9.0.2",
-    "/inventory/services": "ssh OpenSSH 9.2p1",
-    "/inventory/urls": "https://shop.acme.test/login 200",
-    "/inventory/assets/{asset_id}": "shop.acme.test:22",
-    "/inventory/services/{service_id}": "Issuer Acme CA",
-    "/screenshots": "https://files.acme.test/",
-    "/runs/{run_id}/changes?kind=finding": "New 8",
-    "/exposures": "High CVE-2099-1000 shop.acme.test:443 nginx 1.18.0 1.25.0",
-    "/wiki?q=smuggling": f"Request smuggling{HOSTILE}",
-    "/wiki/article?subject=DB-1&revision=1": "Sources advisories/nginx.json",
-    "/targets": "127.8.0.0/28",
-    "/targets/{target_id}": "Critical 1 High 1 Medium 1 Low 4 Info 1 Assets 4 Services 8",
-    "/runs": "Running Release check",
-    "/runs/{run_id}": "urls (webcrawl): completed, 4 of 4 jobs finished, 1 failed",
-    "/runs/{open_run_id}": "Why jobs are waiting",
-    "/jobs?status=failed": "Failed ci.acme.test:443",
-    "/jobs/{job_id}": f"The server reset the connection.{HOSTILE}",
-    "/jobs/{completed_job_id}": "merged: 2",
-    "/jobs/{pending_job_id}": "Why this job is waiting",
-    "/schedules": "0 2 * * * (UTC)",
-    "/schedules/{schedule_id}": "02:00:00 UTC",
-    "/workers": f"Online edge-01{HOSTILE}",
-    "/workers/{worker_id}": "probe × 8",
-    "/backlog": "nmap Firewall maintenance",
-    "/work-items": "The PDF is encrypted.",
-    "/work-items/{pending_item_id}": "Blocked by",
-    "/lanes": "projection",
-    "/dead-letters": "job.failed integrations ValueError: no",
-    "/dead-letters/{letter_id}": "Attempts 5",
-    "/integrations": "Active SIEM",
-    "/integrations/{integration_id}": "https://siem.example.com/hook",
-    "/integrations/deliveries/{delivery_id}": "Next attempt",
-    "/members": "bo@acme.test analysts ○ Invited",
-    "/keys": "CI pipeline",
-    "/audit": f"member.sign_in {MEMBER}",
-    "/audit/{sequence}": "All events of this subject",
-}
 SEARCHES: Final = {
     "/findings?search=GIT+repo": 1,
     "/findings?severity=high,low&search=ci.": 2,
@@ -88,6 +46,9 @@ async def test_every_page_shows_its_data_as_text(console: ConsoleClient, ids: di
     assert (await console.open(f"/screenshots/{ids['screenshot_id']}")).content.startswith(b"\x89PNG")
     for path, rows in SEARCHES.items():
         assert len(select(await console.open(path), "tbody tr, figure")) == rows, path
+    for stat in select(await console.open("/"), ".stats a"):
+        listed = await console.open(str(stat.attributes["href"]).removeprefix("/console"))
+        assert len(select(listed, "tbody tr")) == int(stat.css("strong")[0].text()), listed.url
     covered = [find_route(fill_path(path, ids)) for path in CONTENT]
     assert {route.path for route in load_routes() if not route.is_action and route not in covered} == NOT_HTML
     assert "result" in text_of(await console.http.get(f"/jobs/{ids['job_id']}/result"), "code")
@@ -123,6 +84,7 @@ async def test_unusable_filters_are_named(console: ConsoleClient) -> None:
         "/runs?since=soon": "since",
         "/runs?name=a&name=b": "name",
         "/runs?name=%00": "name",
+        "/runs?_loop_vars=1": "_loop_vars",  # Reserved as a keyword argument in templates.
         "/jobs?after=x": "after",
         "/jobs?sort=size": "sort",
         "/audit?limit=0": "limit",
@@ -145,3 +107,4 @@ async def test_paging_keeps_filters_and_order(console: ConsoleClient) -> None:
         following = links_of(response, "[rel=next]")
     assert pages == ["h1.test h3.test", "h5.test h7.test", "h9.test"]
     assert "Nothing matches" in text_of(await console.open("/runs?since=2031-01-01T00:00"))
+    assert "No open findings" in text_of(await console.open("/findings?status=open,confirmed"))

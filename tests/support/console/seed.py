@@ -34,7 +34,7 @@ from tests.support.work.work_queue_harness import QueueHarness, item
 
 HOSTILE: Final = '"><script>alert(1)</script><img src=x onerror=alert(1)><svg onload=alert(1)>'
 
-_STEPS: Final = {
+STEPS: Final = {
     "subdomains": {"run": "dnsprobe"},
     "ports": {"run": "portprobe", "needs": ["subdomains"]},
     "http": {"run": "webprobe", "needs": ["ports"]},
@@ -117,11 +117,11 @@ async def seed_workspace(api: ApiHarness, caller: Caller, suffix: str = "") -> d
         f"edge-01{label}",
         {"probe": 8, "browser": 1},
     )
-    scan = {"definition": {"name": "perimeter", "jobs": _STEPS}, "targets": [target]}
+    scan = {"definition": {"name": "perimeter", "jobs": STEPS}, "targets": [target]}
     ids = {"target_id": target, "worker_id": str(worker.worker_id), "lane": "audit", "kind": "webhook"}
     scanner = FakeScanner(api, worker, suffix)
     ids["run_id"] = await post("/runs", name=f"Weekly perimeter scan{label}", **scan)
-    await scanner.run(ids["run_id"], _STEPS)
+    await scanner.run(ids["run_id"], STEPS)
     ids["open_run_id"] = await post("/runs", name="Release check", **scan)
     await scanner.run(ids["open_run_id"], ["subdomains"])
     ids["schedule_id"] = await post("/schedules", name=f"Nightly scan{label}", cron="0 2 * * *", **scan)
@@ -178,7 +178,7 @@ class FakeScanner:
         activities = RunActivities(self.api.pool, heartbeat_s=30)
         async with self.api.pool.acquire() as conn, conn.transaction():
             await adopt_run(conn, UUID(run_id), OWNER)
-        for step in _STEPS:
+        for step in STEPS:
             await activities.open_step(StepRef(run_id, step))
             await activities.admit_chunk(StepRef(run_id, step))
             if step not in steps:
@@ -232,7 +232,7 @@ class FakeScanner:
         }
         finding = {
             "check": name.lower().replace(" ", "-"),
-            "name": name + suffix,
+            "name": (name + suffix)[:500],
             "severity": severity,
             "url": origin + path,
             "description": f"Anyone can read {path} without signing in.{suffix}",
@@ -243,21 +243,15 @@ class FakeScanner:
             "references": ["javascript:alert(1)" if suffix else "https://example.com/hardening"],
         }
         hsts = {"check": "missing-hsts", "name": "HSTS header missing", "severity": "low", "url": origin}
+        link = {"status": 200, "content_type": "text/html", "depth": 1, "source": "link"}
+        query = HOSTILE.replace(" ", "/") if suffix else "news"
         records: dict[str, list[object]] = {
             "subdomains": [
                 {"name": site, "records": {"A": [address]}} for site, address in addresses.items()
             ],
             "ports": [{**port, "port": 443, "tls": True}, {**port, "port": 22, **ssh}],
             "http": [response],
-            "urls": [
-                {
-                    "url": f"{origin}/login",
-                    "status": 200,
-                    "content_type": "text/html",
-                    "depth": 1,
-                    "source": "link",
-                }
-            ],
+            "urls": [{**link, "url": f"{origin}/login"}, {**link, "url": f"{origin}/?q={query}"}],
             "findings": [finding, hsts],
             "screenshots": [{"url": origin, "png": _draw_page(host)}],
         }

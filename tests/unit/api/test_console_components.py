@@ -1,5 +1,7 @@
 """The console's step graph layout and Markdown rendering."""
 
+from uuid import uuid4
+
 from api.console.components import Article
 from api.console.step_graph import lay_out
 from api.runs.schemas import Step
@@ -18,7 +20,7 @@ def test_steps_follow_their_dependencies_without_overlapping() -> None:
         Step.model_validate({**common, "step_id": str(n), "needs": [str(n // 2), str(n // 5)] if n else []})
         for n in reversed(range(60))
     ]
-    graph = lay_out(steps, "/jobs")
+    graph = lay_out(steps, uuid4())
     nodes = {node.step.step_id: node for node in graph.nodes}
     assert len({(node.x // node.width, node.y // node.height) for node in graph.nodes}) == 60
     for node in graph.nodes:

@@ -1,0 +1,230 @@
+"""The console in Chromium: daily tasks, live updates, hostile content and accessibility."""
+
+import json
+import re
+from collections.abc import AsyncIterator
+from dataclasses import dataclass
+from typing import Final
+
+import pytest
+import pytest_asyncio
+from playwright.async_api import Browser, Locator, Page, expect
+
+from tests.support.api_harness import ApiHarness, Caller, served
+from tests.support.console import browser
+from tests.support.console.browser import press
+from tests.support.console.client import create_link
+from tests.support.console.pages import CONTENT
+from tests.support.console.seed import HOSTILE, STEPS, FakeScanner, fill_path, run_lanes, seed_workspace
+from tests.support.link import Link
+from tests.support.scanner.scan_host import enroll
+
+pytestmark = [pytest.mark.integration, pytest.mark.slow]
+EVERY_COMPONENT: Final = (
+    "/",
+    "/findings",
+    "/runs/{run_id}",
+    "/inventory/services/{service_id}",
+    "/wiki/article?subject=DB-1&revision=1",
+    "/jobs/{pending_job_id}",
+)
+"""Pages that together use every building block. `screenshots.py` checks the accessibility of all pages."""
+
+
+@dataclass(frozen=True, slots=True)
+class Tab:
+    """A signed-in tab, which reaches the API through `link`."""
+
+    page: Page
+    origin: str
+    link: Link
+
+    async def open(self, path: str) -> None:
+        await self.page.goto(f"{self.origin}/console{path}")
+
+    async def open_live(self, path: str) -> None:
+        await self.open(path)
+        await expect(self.page.locator("#live")).to_have_text("Live")
+
+    def find(self, name: str, within: str = "#content") -> Locator:
+        """Return the link or button with this text."""
+        return self.page.locator(f"{within} :is(a, button)").filter(has_text=re.compile(f"^{name}")).first
+
+    def row(self, text: str) -> Locator:
+        return self.page.locator("tbody tr", has_text=text).first
+
+
+@pytest_asyncio.fixture(scope="module")
+async def chromium() -> AsyncIterator[Browser]:
+    async with browser.launch_browser() as launched:
+        yield launched
+
+
+@pytest_asyncio.fixture
+async def tab(chromium: Browser, api: ApiHarness, caller: Caller) -> AsyncIterator[Tab]:
+    async with (
+        served(api.app) as url,
+        Link.to("127.0.0.1", int(url.rpartition(":")[2])) as link,
+        browser.open_tab(chromium) as page,
+    ):
+        origin = f"http://127.0.0.1:{link.port}"
+        # Without the fallback poll, only the event stream can update a page.
+        await page.add_init_script("window.setInterval = () => 0")
+        await browser.sign_in(page, await create_link(api, caller.workspace_id, origin=origin))
+        yield Tab(page, origin, link)
+
+
+async def test_scan_watch_triage_and_download_by_keyboard(api: ApiHarness, caller: Caller, tab: Tab) -> None:
+    page, keyboard = tab.page, tab.page.keyboard
+    await caller.http.put("/v1/definitions", json={"definition": {"name": "perimeter", "jobs": STEPS}})
+    scanner = FakeScanner(api, await enroll(api.pool, caller.workspace_id))
+    await api.pool.execute("UPDATE workers SET toolsets = '{probe,browser}'")
+
+    await press(tab.find("Start scan"))
+    await expect(page.locator("#field-hosts")).to_be_focused()
+    await keyboard.type("acme.test")
+    await press(page.get_by_label("Scan type"), "p")
+    await press(page.get_by_label("Ports"), "x")
+    await keyboard.press("Enter")
+    await expect(page.get_by_role("alert")).to_contain_text("Ports:")
+    await expect(page.locator("#field-hosts")).to_have_value("acme.test")
+    await press(page.get_by_label("Ports"), "Control+a")
+    await keyboard.press("Backspace")
+    await keyboard.press("Enter")
+
+    await expect(page.locator("#step-findings")).to_contain_text("Waiting")
+    await expect(page.locator("#live")).to_have_text("Live")
+    await page.evaluate("window.isSamePage = true")
+    await scanner.run(page.url.rpartition("/")[2], STEPS)
+    await run_lanes(api)
+    await expect(page.locator(".badges")).to_contain_text("Completed")
+    await expect(page.locator("#step-urls")).to_contain_text("4 of 4 jobs finished, 1 failed")
+    await expect(page.locator("#content .notice")).to_contain_text("25 of 25 jobs finished")
+    await expect(page.locator("#unread")).not_to_be_empty()
+    assert await page.evaluate("window.isSamePage")
+
+    await press(tab.find("Findings"))
+    for name in ("Environment file", "Git repository"):
+        await press(tab.row(name).get_by_role("checkbox"), "Space")
+    await press(tab.find("Triage"))
+    await expect(page.locator("dialog")).to_contain_text("Set the status of 2 findings")
+    await press(page.locator("#field-status"), "f")
+    await press(page.locator("#field-reason"), "x")
+    await keyboard.press("Enter")
+    await expect(page.locator("#flash")).to_have_text("Updated 2 findings.")
+    await expect(tab.row("Git repository")).to_contain_text("False positive")
+
+    await press(tab.find("Download report"))
+    await press(page.locator("#field-format"), "j")
+    async with page.expect_download() as started:
+        await press(tab.find("Download report", "dialog"))
+    report = json.loads((await (await started.value).path()).read_text())
+    assert "Directory listing enabled" in {finding["name"] for finding in report["findings"]}
+
+
+async def test_recovery_needs_confirmation_and_permission(
+    chromium: Browser, api: ApiHarness, caller: Caller, tab: Tab
+) -> None:
+    page, ids = tab.page, await seed_workspace(api, caller)
+    await tab.open("/work-items")
+    await tab.row("openssh.pdf").get_by_role("checkbox").check()
+    await tab.find("Retry").click()
+    await tab.find("Retry", "dialog").click()
+    await expect(tab.row("openssh.pdf")).to_contain_text("Runnable")
+
+    await tab.open(f"/dead-letters/{ids['letter_id']}")
+    await tab.find("Delete").click()
+    await expect(page.locator("dialog")).to_contain_text("Delete 1 dead letter?")
+    await page.keyboard.press("Escape")
+    await tab.find("Redrive").click()
+    await tab.find("Redrive", "dialog").click()
+    await expect(page.locator(".badges")).to_contain_text("Redrive requested")
+
+    # The member becomes read-only while a form is open.
+    run_path = f"/runs/{ids['open_run_id']}"
+    await tab.open(f"{run_path}/cancel")
+    await create_link(api, caller.workspace_id, "viewers")
+    await tab.find("Cancel run").click()
+    await expect(page.locator("main")).to_contain_text("'runs:write'")
+    await tab.open(run_path)
+    await expect(page.locator(".badges")).to_contain_text("Running")
+    await expect(page.locator("[data-dialog]")).to_have_count(0)
+
+    async with browser.open_tab(chromium, has_scripts=False) as plain:
+        await browser.sign_in(plain, await create_link(api, caller.workspace_id, origin=tab.origin))
+        await plain.get_by_role("link", name="Release check").click()
+        await plain.get_by_role("link", name="Cancel run").click()
+        await expect(plain.locator("main")).to_contain_text("its 4 unfinished jobs?")
+        await plain.get_by_role("button", name="Cancel run").click()
+        await expect(plain.locator(".badges")).to_contain_text("Cancelled")
+
+
+async def test_rows_stay_under_the_pointer_and_catch_up_after_an_outage(
+    api: ApiHarness, caller: Caller, tab: Tab
+) -> None:
+    page, target = tab.page, await api.add_target(caller)
+    runs = [await api.start_run(caller, target)]
+    await tab.open_live("/runs")
+    row = page.locator(f"[data-key='{runs[0]}']")
+    await row.hover()
+    before = await row.bounding_box()
+    runs.append(await api.start_run(caller, target))
+    await caller.http.post(f"/v1/runs/{runs[0]}/cancel")
+    await run_lanes(api)
+    await expect(row).to_contain_text("Cancelled")
+    await expect(page.locator(".held")).to_have_text("1 new")
+    assert await row.bounding_box() == before
+
+    await page.mouse.move(0, 0)
+    tab.link.cut()
+    await expect(page.locator("#live")).to_have_text("Reconnecting")
+    runs += [await api.start_run(caller, target) for _ in range(2)]
+    await run_lanes(api)
+    tab.link.restore()
+    await expect(page.locator("#live")).to_have_text("Live")
+    rows = page.locator("tbody tr")
+    await expect(rows).to_have_count(len(runs))
+    assert await rows.evaluate_all("rows => rows.map(row => row.dataset.key)") == runs[::-1]
+
+
+async def test_ended_session_clears_the_page_and_keeps_an_open_form(
+    api: ApiHarness, caller: Caller, tab: Tab
+) -> None:
+    page = tab.page
+    await tab.open_live("/targets")
+    await tab.find("Add targets").click()
+    await page.locator("#field-text").fill("kept.test")
+    await api.pool.execute("UPDATE sessions SET active_at = now() - interval '61 minutes'")
+    await expect(page.locator("#content")).to_be_empty()
+    await tab.find("Add targets", "dialog").click()
+    await page.get_by_label("Sign-in link").fill(await create_link(api, caller.workspace_id))
+    await tab.find("Sign in").click()
+    await expect(page.locator("#field-text")).to_have_value("kept.test")
+
+    await tab.open_live("/targets")
+    await api.pool.execute("UPDATE sessions SET expires_at = now()")
+    await expect(page.locator("h1")).to_have_text("Sign in")
+
+
+async def test_hostile_content_is_inert_and_pages_are_accessible(
+    api: ApiHarness, caller: Caller, tab: Tab
+) -> None:
+    page = tab.page
+    ids = await seed_workspace(api, caller, f"{HOSTILE}\u202e\x1b]52;c;eA=={'W' * 10_000}")
+    await browser.resize(page, browser.PHONE_WIDTH)
+    for path in CONTENT:
+        await tab.open(fill_path(path, ids))
+        assert not await browser.scrolls_sideways(page), path
+        assert not await page.evaluate("document.getAnimations().length"), path
+
+    await browser.resize(page, browser.DESKTOP_WIDTH)
+    violations = []
+    for path in EVERY_COMPONENT:
+        await tab.open(fill_path(path, ids))
+        violations += await browser.find_accessibility_violations(page)
+    await tab.open(f"/findings/{ids['finding_id']}")
+    await expect(page.locator("pre").first).to_contain_text(f"{HOSTILE}⟦U+202E⟧")
+    await tab.find("Triage").click()
+    await expect(page.locator("dialog")).to_contain_text(HOSTILE)
+    violations += await browser.find_accessibility_violations(page)
+    assert not violations, "\n".join(violations)

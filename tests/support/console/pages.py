@@ -1,0 +1,51 @@
+"""An example of every console page."""
+
+from typing import Final
+
+from tests.support.console.client import MEMBER
+from tests.support.console.seed import HOSTILE
+
+CONTENT: Final = {
+    "/": "2 work items failed",
+    "/account": "Permission group operators",
+    "/notifications": "https://shop.acme.test/.env",
+    "/findings": "Last seen Critical Environment file exposed",
+    "/findings/{finding_id}": f"Server: nginx/1.18.0{HOSTILE}",
+    "/inventory": "shop.acme.test 127.9.0.2",
+    "/inventory/services": "ssh OpenSSH 9.2p1",
+    "/inventory/urls": "https://shop.acme.test/login 200",
+    "/inventory/assets/{asset_id}": "shop.acme.test:22",
+    "/inventory/services/{service_id}": "Expires 2031-03-01 00:00:00 UTC",
+    "/screenshots": "https://files.acme.test/",
+    "/runs/{run_id}/changes?kind=finding": "New 8",
+    "/exposures": "High CVE-2099-1000 shop.acme.test:443 nginx 1.18.0 1.25.0",
+    "/wiki?q=smuggling": f"Request smuggling{HOSTILE}",
+    "/wiki/article?subject=DB-1&revision=1": "Sources advisories/nginx.json",
+    "/targets": "127.8.0.0/28",
+    "/targets/{target_id}": "Critical 1 High 1 Medium 1 Low 4 Info 1 Assets 4 Services 8",
+    "/runs": "Running Release check",
+    "/runs/{run_id}": "urls (webcrawl): completed, 4 of 4 jobs finished, 1 failed",
+    "/runs/{open_run_id}": "Why jobs are waiting",
+    "/jobs?status=failed": "Failed ci.acme.test:443",
+    "/jobs/{job_id}": f"The server reset the connection.{HOSTILE}",
+    "/jobs/{completed_job_id}": "merged: 2",
+    "/jobs/{pending_job_id}": "Why this job is waiting",
+    "/schedules": "0 2 * * * (UTC)",
+    "/schedules/{schedule_id}": "02:00:00 UTC Scan type perimeter Targets acme.test",
+    "/workers": f"Online edge-01{HOSTILE}",
+    "/workers/{worker_id}": "probe × 8",
+    "/backlog": "nmap Firewall maintenance",
+    "/work-items": "The PDF is encrypted.",
+    "/work-items/{pending_item_id}": "Blocked by",
+    "/lanes": "projection",
+    "/dead-letters": "job.failed integrations ValueError: no",
+    "/dead-letters/{letter_id}": "Attempts 5",
+    "/integrations": "Active SIEM",
+    "/integrations/{integration_id}": "https://siem.example.com/hook",
+    "/integrations/deliveries/{delivery_id}": "Next attempt",
+    "/members": "bo@acme.test analysts ○ Invited",
+    "/keys": "CI pipeline",
+    "/audit": f"member.sign_in {MEMBER}",
+    "/audit/{sequence}": "All events of this subject",
+}
+"""Text that each page shows in a workspace seeded with `HOSTILE`."""
