@@ -264,7 +264,8 @@ def select_runs(workspace_id: UUID, filters: RunFilter) -> Statement:
     conditions = [runs.workspace_id == workspace_id, runs.jobs_pruned_at.is_(None)]
     if filters.status:
         conditions.append(runs.status.in_(filters.status))
-        if RUNS.terminal.isdisjoint(filters.status):  # Lets the planner use the indexes of open runs.
+        # Unless `since` already limits the scan, let the planner use the indexes of open runs.
+        if filters.since is None and RUNS.terminal.isdisjoint(filters.status):
             conditions.append(runs.closed_at.is_(None))
     if filters.kind is not None:
         conditions.append(runs.kind == filters.kind)

@@ -2,8 +2,8 @@
 
 from migrations.sql import execute
 
-revision = "0935_list_indexes"
-down_revision = "0934_scan_start_events"
+revision = "0936_list_indexes"
+down_revision = "0935_policy_scope"
 
 SQL = """
 ALTER TABLE exposures ADD COLUMN priority integer NOT NULL GENERATED ALWAYS AS (
