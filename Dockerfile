@@ -1,5 +1,6 @@
 # One image for all Runlane processes, selected by the command: `api`, `lanes`, `worker core`, …
 # It uses the locked dependencies, runs as a non-root user and contains no backing servers.
+# `--target scanner` builds a variant for scan workers, with nmap and Chromium.
 
 FROM python:3.12-slim-bookworm AS build
 ENV PIP_DISABLE_PIP_VERSION_CHECK=1 PIP_NO_CACHE_DIR=1 PYTHONDONTWRITEBYTECODE=1
@@ -21,7 +22,7 @@ COPY workflows workflows
 RUN /build/bin/pip wheel --no-build-isolation --no-deps --wheel-dir /dist . \
     && /opt/runlane/bin/pip install --compile --no-deps --no-index /dist/*.whl
 
-FROM python:3.12-slim-bookworm
+FROM python:3.12-slim-bookworm AS runtime
 ENV PATH=/opt/runlane/bin:$PATH \
     PYTHONDONTWRITEBYTECODE=1 \
     PYTHONUNBUFFERED=1 \
@@ -37,3 +38,14 @@ EXPOSE 7243 8300
 STOPSIGNAL SIGTERM
 ENTRYPOINT ["runlane"]
 CMD ["--help"]
+
+FROM runtime AS scanner
+USER root
+RUN apt-get update \
+    && apt-get install --yes --no-install-recommends chromium-headless-shell fonts-liberation nmap \
+    && rm -rf /var/lib/apt/lists/*
+USER runlane
+CMD ["worker", "scan"]
+
+# The last stage is the default target.
+FROM runtime

@@ -7,6 +7,7 @@
 #
 # To add a scan worker once the API is up, create a key with the scope worker:join (`runlane key create`), put it
 # into deploy/secrets/runlane_worker_enrollment_key, then `docker compose --profile scan up --detach`.
+# For scan workers on other hosts, see docs/operations/remote-workers.md.
 
 x-product: &product
   image: runlane:${RUNLANE_TAG:-0.1.0}
@@ -330,6 +331,10 @@ services:
 
   worker-scan:
     <<: *product
+    image: runlane-scanner:${RUNLANE_TAG:-0.1.0}
+    build:
+      context: .
+      target: scanner
     profiles: [scan]
     command: [worker, scan]
     environment:

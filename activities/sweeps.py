@@ -285,7 +285,9 @@ class SweepActivities:
         objects = await self._screenshots.list_page(cursor, PAGE_SIZE)
         async with self._pool.acquire() as conn:
             cutoff = await retention.days_ago(conn, self._periods.results_days)
-            orphans = await staging.find_unreferenced_keys(conn, keys_older_than(objects, cutoff))
+            # The bucket may also hold objects of other applications.
+            own = [key for key in keys_older_than(objects, cutoff) if names.is_screenshot_key(key)]
+            orphans = await staging.find_unreferenced_keys(conn, own)
         await self._screenshots.discard(orphans)
         next_key = objects[-1].key if len(objects) == PAGE_SIZE else ""
         return SweepPartResult(len(objects), len(orphans), cursor=next_key)

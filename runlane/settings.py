@@ -5,15 +5,48 @@ Each process calls `Settings.load()` once at startup. With `RUNLANE_SECRETS_DIR=
 """
 
 import os
+import re
+import ssl
+from collections.abc import Iterable
 from datetime import timedelta
 from pathlib import Path
 from typing import Annotated, Self
 
-from pydantic import BeforeValidator, Field, SecretStr, ValidationInfo, field_validator
-from pydantic_settings import BaseSettings, InitSettingsSource, PydanticBaseSettingsSource, SettingsConfigDict
+from pydantic import (
+    BeforeValidator,
+    Field,
+    SecretStr,
+    ValidationError,
+    ValidationInfo,
+    field_validator,
+    model_validator,
+)
+from pydantic_core import ErrorDetails
+from pydantic_settings import (
+    BaseSettings,
+    InitSettingsSource,
+    PydanticBaseSettingsSource,
+    SettingsConfigDict,
+    SettingsError,
+)
 
 from runlane.core import names
 from runlane.core.config import DispatchLimits, StorageConfig, TemporalConfig
+from runlane.core.errors import Invalid
+from runlane.core.setting_types import (
+    BucketName,
+    CaFile,
+    GrpcAddress,
+    HttpOrigin,
+    HttpUrl,
+    KeyPrefix,
+    ProxyList,
+    RedisUrl,
+    Region,
+    ToolsetList,
+    checked,
+)
+from runlane.db.urls import parse_url
 from runlane.events.redaction.scrub import Redaction
 from runlane.knowledge.model import ModelConfig
 from runlane.maintenance.model import Retention, SweepConfig
@@ -28,8 +61,9 @@ LAUNCH_VARIABLES = frozenset(
     {"RUNLANE_SECRETS_DIR", "RUNLANE_ATTEMPT", "RUNLANE_API_KEY", "RUNLANE_PROFILE"}
     | {"RUNLANE_PG_BIN", "RUNLANE_VALKEY_BIN", "RUNLANE_SEAWEEDFS_BIN", "RUNLANE_TEMPORAL_BIN"}
     | {"RUNLANE_SERVER_SOURCE", names.HANDLER_MARKER_ENV}
+    | {f"RUNLANE_POSTGRES_{role}_PASSWORD" for role in ("OWNER", "API", "SYSTEM", "BACKUP")}
 )
-"""Variables that the embedded stack, the launcher or the CLI read directly; they are not settings."""
+"""Variables that the embedded stack, the launcher, the CLI or psql read directly; they are not settings."""
 
 
 ALIASES = {
@@ -46,6 +80,9 @@ DIRECT_URL_REQUIRED = (
 )
 
 
+DatabaseUrl = Annotated[str, checked(parse_url)]
+
+
 def _none_if_empty(value: object) -> object:
     return None if value == "" else value
 
@@ -56,15 +93,19 @@ class Settings(BaseSettings):
     model_config = SettingsConfigDict(env_prefix=_PREFIX, frozen=True, extra="ignore", allow_inf_nan=False)
 
     # Backing services
-    ca_file: str = Field(
+    ca_file: CaFile = Field(
         "", description="PEM file of certificate authorities that all clients trust besides the system's."
     )
-    database_url: str = Field("", description="PostgreSQL URL of the owner role. Used only for migrations.")
-    database_api_url: str = Field("", description="PostgreSQL URL of the tenant-scoped role runlane_api.")
-    database_system_url: str = Field(
+    database_url: DatabaseUrl = Field(
+        "", description="PostgreSQL URL of the owner role. Used only for migrations."
+    )
+    database_api_url: DatabaseUrl = Field(
+        "", description="PostgreSQL URL of the tenant-scoped role runlane_api."
+    )
+    database_system_url: DatabaseUrl = Field(
         "", description="PostgreSQL URL of the cross-tenant role runlane_system."
     )
-    database_direct_url: str = Field(
+    database_direct_url: DatabaseUrl = Field(
         "",
         description="PostgreSQL URL of runlane_system for connections that listen or keep session settings. "
         "Required if the system URL leads to a pooler such as PgBouncer; otherwise it defaults to that URL.",
@@ -75,16 +116,35 @@ class Settings(BaseSettings):
     database_worker_pool_size: int = Field(
         8, ge=3, le=500, description="Maximum connections in each pool of a core, result or queue worker."
     )
-    redis_url: str = Field("", description="URL of the Redis or Valkey server that carries the event bus.")
-    s3_endpoint: str = Field("", description="S3 URL that the server processes use.")
-    s3_public_url: str = Field("", description="S3 URL that scan workers use. Defaults to the S3 endpoint.")
-    s3_access_key: SecretStr = Field(SecretStr(""), description="S3 access key.")
+    redis_url: RedisUrl = Field(
+        "", description="URL of the Redis or Valkey server that carries the event bus."
+    )
+    s3_endpoint: HttpOrigin = Field("", description="S3 URL that the server processes use.")
+    s3_public_url: HttpOrigin = Field(
+        "", description="S3 URL that scan workers use. Defaults to the S3 endpoint."
+    )
+    s3_access_key: SecretStr = Field(
+        SecretStr(""),
+        description="S3 access key. If empty, the AWS role or credentials of the process are used.",
+    )
     s3_secret_key: SecretStr = Field(SecretStr(""), description="S3 secret key.")
-    s3_region: str = Field("us-east-1", description="S3 region.")
-    temporal_address: str = Field(
+    s3_region: Region = Field("us-east-1", description="S3 region.")
+    s3_results_bucket: BucketName = Field(
+        names.RESULTS_BUCKET, min_length=1, description="Bucket of staged results."
+    )
+    s3_screenshots_bucket: BucketName = Field(
+        names.SCREENSHOTS_BUCKET, min_length=1, description="Bucket of screenshots."
+    )
+    s3_audit_bucket: BucketName = Field(
+        names.AUDIT_BUCKET, min_length=1, description="Bucket of archived audit events."
+    )
+    s3_prefix: KeyPrefix = Field(
+        "", description="Prefix of all object keys, which allows sharing buckets with other installations."
+    )
+    temporal_address: GrpcAddress = Field(
         "", description="Address of the Temporal frontend: host:port, or https://host:port for TLS."
     )
-    temporal_namespace: str = Field(names.TEMPORAL_NAMESPACE, description="Temporal namespace.")
+    temporal_namespace: str = Field(names.TEMPORAL_NAMESPACE, min_length=1, description="Temporal namespace.")
     temporal_api_key: SecretStr = Field(SecretStr(""), description="API key or bearer token for Temporal.")
     temporal_tls: Annotated[bool | None, BeforeValidator(_none_if_empty)] = Field(
         None,
@@ -96,17 +156,19 @@ class Settings(BaseSettings):
     temporal_tls_server_name: str = Field(
         "", description="Name in Temporal's certificate, if it differs from the host in its address."
     )
-    temporal_ui_url: str = Field("", description="URL of the Temporal Web UI. Only displayed to operators.")
+    temporal_ui_url: HttpUrl = Field(
+        "", description="URL of the Temporal Web UI. Only displayed to operators."
+    )
 
     # API and gateway
-    gateway_public_address: str = Field(
+    gateway_public_address: GrpcAddress = Field(
         "",
         description="Gateway address that scan workers connect to: host:port, or https://host:port behind "
         "TLS. Defaults to the listen address.",
     )
     gateway_host: str = Field("127.0.0.1", description="Address that the gateway listens on.")
     gateway_port: int = Field(7243, ge=1, le=65535, description="Port that the gateway listens on.")
-    api_url: str = Field("", description="API URL that workers and the CLI connect to.")
+    api_url: HttpUrl = Field("", description="API URL that workers and the CLI connect to.")
     api_host: str = Field("127.0.0.1", description="Address that the API listens on.")
     api_port: int = Field(8300, ge=1, le=65535, description="Port that the API listens on.")
     max_inline_result_bytes: int = Field(
@@ -133,7 +195,7 @@ class Settings(BaseSettings):
         ge=0,
         description="Failed authentications per minute for each client address. 0 disables the limit.",
     )
-    api_trusted_proxies: str = Field(
+    api_trusted_proxies: ProxyList = Field(
         "127.0.0.1,::1",
         description="Comma-separated addresses or CIDRs of proxies that may set X-Forwarded-For.",
     )
@@ -180,7 +242,7 @@ class Settings(BaseSettings):
         SecretStr(""), description="API key with the worker:join scope, used when a scan worker first starts."
     )
     worker_name: str = Field("", description="Name of this scan worker. Defaults to the host name.")
-    worker_toolsets: str = Field(
+    worker_toolsets: ToolsetList = Field(
         "probe=8,subfinder=2,naabu=2,httpx=2,nuclei=2,katana=2,nmap=2,browser=1,container=2",
         description="Toolsets of this scan worker and their concurrent batches, as name=slots,... A toolset "
         "is skipped if its programs are not on PATH; `container` is skipped if no image is allowed.",
@@ -239,7 +301,7 @@ class Settings(BaseSettings):
         description="Non-public networks for integrations and advisory URLs, also over plain HTTP. CIDR "
         "ranges separated by commas or spaces.",
     )
-    outbound_ca_file: str = Field(
+    outbound_ca_file: CaFile = Field(
         "", description="File of additional CA certificates that integrations trust."
     )
     lanes_metrics_host: str = Field("127.0.0.1", description="Address on which the lanes serve metrics.")
@@ -338,7 +400,7 @@ class Settings(BaseSettings):
     )
     retention_results_days: int = Field(30, ge=1, description="Days to keep unreferenced staged results.")
     retention_audit_days: int = Field(
-        90, ge=90, description="Days before audit events move to the audit-archive bucket."
+        90, ge=90, description="Days before audit events move to the audit bucket."
     )
     retention_commands_days: int = Field(7, ge=1, description="Days to keep commands relayed to Temporal.")
     retention_notifications_days: int = Field(
@@ -367,11 +429,47 @@ class Settings(BaseSettings):
             raise ValueError("Set both RUNLANE_OIDC_ISSUER and RUNLANE_OIDC_CLIENT_ID, or neither.")
         return value
 
+    @model_validator(mode="after")
+    def _check_storage(self) -> Self:
+        if bool(self.s3_access_key) != bool(self.s3_secret_key):
+            raise ValueError("Set both RUNLANE_S3_ACCESS_KEY and RUNLANE_S3_SECRET_KEY, or neither.")
+        buckets = list(self.storage.buckets.values())
+        if len(set(buckets)) < len(buckets) and not self.s3_prefix:
+            raise ValueError("Set RUNLANE_S3_PREFIX to use one bucket for several purposes.")
+        return self
+
+    @model_validator(mode="after")
+    def _check_temporal_tls(self) -> Self:
+        config = self.temporal
+        if not (config.api_key.isascii() and config.api_key.isprintable()):
+            raise ValueError("RUNLANE_TEMPORAL_API_KEY must be one line of ASCII text.")
+        if self.temporal_tls is False and (config.uses_tls or config.cert_file):
+            raise ValueError("Unset RUNLANE_TEMPORAL_TLS to use an https:// address or a client certificate.")
+        if config.cert_file or config.key_file:
+            try:
+                ssl.SSLContext(ssl.PROTOCOL_TLS_CLIENT).load_cert_chain(config.cert_file, config.key_file, "")
+            except OSError as error:
+                raise ValueError(
+                    "RUNLANE_TEMPORAL_TLS_CERT_FILE and RUNLANE_TEMPORAL_TLS_KEY_FILE must be the paths of a "
+                    f"PEM certificate and of its unencrypted key ({error.strerror})."
+                ) from None
+        return self
+
     @classmethod
     def load(cls) -> Self:
-        """Read the environment and, if `RUNLANE_SECRETS_DIR` is set, the files in that directory."""
-        folder = os.environ.get("RUNLANE_SECRETS_DIR")
-        settings = cls(_secrets_dir=folder)  # type: ignore[call-arg]  # a keyword of BaseSettings, not a field
+        """Read the environment and, if `RUNLANE_SECRETS_DIR` is set, the files in that directory.
+
+        Raises:
+            Invalid: `settings.invalid`, with one line for each bad setting.
+        """
+        folder = os.environ.get("RUNLANE_SECRETS_DIR") or None
+        try:
+            settings = cls(_secrets_dir=folder)  # type: ignore[call-arg]  # a keyword of BaseSettings
+        except ValidationError as error:
+            raise invalid_settings(map(_describe_error, error.errors())) from None
+        except SettingsError as error:
+            problem = f"RUNLANE_SECRETS_DIR is not usable ({error}). Use a directory of readable text files."
+            raise invalid_settings([problem]) from None
         if settings.ca_file:
             os.environ[CA_FILE_VARIABLE] = settings.ca_file  # Clients read it from there.
         return settings
@@ -485,6 +583,12 @@ class Settings(BaseSettings):
             secret_key=self.s3_secret_key.get_secret_value(),
             region=self.s3_region,
             public_url=self.s3_public_url,
+            buckets={
+                names.RESULTS_BUCKET: self.s3_results_bucket,
+                names.SCREENSHOTS_BUCKET: self.s3_screenshots_bucket,
+                names.AUDIT_BUCKET: self.s3_audit_bucket,
+            },
+            prefix=self.s3_prefix.rstrip("/"),
         )
 
     @property
@@ -508,9 +612,33 @@ class Settings(BaseSettings):
         return {name.strip(): int(slots or "1") for name, _, slots in pairs}
 
 
+def variable(name: str) -> str:
+    """Return the environment variable of a field."""
+    return _PREFIX + name.upper()
+
+
+def invalid_settings(problems: Iterable[str]) -> Invalid:
+    """Build the error that stops a process. Each problem names a variable and a remedy."""
+    return Invalid("\n".join(problems), code="settings.invalid")
+
+
+def _describe_error(error: ErrorDetails) -> str:
+    message = error["msg"].removeprefix("Value error, ").rstrip(".") + "."
+    if not error["loc"]:
+        return message
+    name = str(error["loc"][0])
+    if error["type"] != "value_error":  # pydantic's own messages give no remedy.
+        description = str(Settings.model_fields[name].description)
+        message = description if error["type"] == "string_pattern_mismatch" else f"{message} {description}"
+    # URLs can contain passwords, and a key may have been given in place of its path.
+    is_shown = not name.endswith("_url") and re.fullmatch(r"[\w./:,= -]{1,80}", str(error["input"]))
+    shown = f" ({error['input']!r})" if is_shown else ""
+    return f"{variable(name)} is invalid{shown}. {message}"
+
+
 def unknown_variables(environment: dict[str, str] | None = None) -> list[str]:
     """Return the `RUNLANE_*` variables that match no setting, which usually indicates a typo."""
-    known = {_PREFIX + name.upper() for name in Settings.model_fields} | LAUNCH_VARIABLES
+    known = set(map(variable, Settings.model_fields)) | LAUNCH_VARIABLES
     variables = environment if environment is not None else dict(os.environ)
     return sorted(name for name in variables if name.startswith(_PREFIX) and name not in known)
 
@@ -539,5 +667,5 @@ def example_environment() -> str:
     for name, field in Settings.model_fields.items():
         default = field.default
         shown = "" if default is None or isinstance(default, SecretStr) else default
-        lines += [f"# {field.description}", f"#{_PREFIX}{name.upper()}={shown}", ""]
+        lines += [f"# {field.description}", f"#{variable(name)}={shown}", ""]
     return "\n".join(lines)

@@ -19,8 +19,17 @@ from urllib.parse import quote, urlencode, urlsplit
 from uuid import UUID
 
 from minio import Minio
+from minio.credentials.credentials import Credentials
+from minio.credentials.providers import (
+    AWSConfigProvider,
+    ChainedProvider,
+    EnvAWSProvider,
+    IamAwsProvider,
+    Provider,
+    StaticProvider,
+)
 from minio.deleteobjects import DeleteObject
-from minio.error import S3Error
+from minio.error import MinioException, S3Error
 from urllib3 import PoolManager, Retry, Timeout
 from urllib3.exceptions import HTTPError
 
@@ -35,6 +44,17 @@ _DEFAULT_PORTS: Final = {"http": 80, "https": 443}
 _UNRESERVED: Final = "-_.~"
 _OBJECT_NAME: Final = re.compile(r"[0-9a-f]{32}\.ndjson")
 _MISSING: Final = ("NoSuchKey", "NoSuchBucket")
+_CONNECT_TIMEOUT_S: Final = 5.0
+_CHECK_KEYS: Final = "Check RUNLANE_S3_ACCESS_KEY and RUNLANE_S3_SECRET_KEY."
+_CHECK_REGION: Final = "Check RUNLANE_S3_REGION and RUNLANE_S3_ENDPOINT."
+_REMEDIES: Final = {
+    "InvalidAccessKeyId": _CHECK_KEYS,
+    "SignatureDoesNotMatch": _CHECK_KEYS,
+    "AccessDenied": "Check the RUNLANE_S3_*_BUCKET settings and the permissions of the key or role.",
+    "NoSuchBucket": "Run `runlane migrate` to create it.",
+    "AuthorizationHeaderMalformed": _CHECK_REGION,
+    "PermanentRedirect": _CHECK_REGION,
+}
 
 UPLOAD_EXPIRY = timedelta(minutes=15)
 MAX_OBJECT_BYTES = 128 * 1024 * 1024
@@ -57,6 +77,7 @@ class UploadSigner:
     access_key: str
     secret_key: str = field(repr=False)
     region: str
+    session_token: str | None = field(default=None, repr=False)
 
     def put_url(self, path: str, size_bytes: int, now: datetime, expiry: timedelta) -> str:
         """Sign a PUT of `size_bytes` to `path` (`/bucket/key`), valid for `expiry` from `now` (UTC)."""
@@ -69,6 +90,7 @@ class UploadSigner:
                 "X-Amz-Date": timestamp,
                 "X-Amz-Expires": str(int(expiry.total_seconds())),
                 "X-Amz-SignedHeaders": _SIGNED_HEADERS,
+                **({"X-Amz-Security-Token": self.session_token} if self.session_token else {}),
             }
         )
         address = quote(path, safe=f"/{_UNRESERVED}")
@@ -109,21 +131,35 @@ class CorruptObject(Exception):
     """An object is missing, or its size or hash differs from the recorded one."""
 
 
-def _create_client(url: str, config: StorageConfig) -> Minio:
-    parts = urlsplit(url)
-    pool = PoolManager(
-        maxsize=16,
-        timeout=Timeout(connect=5, read=60),
-        retries=Retry(total=0, redirect=0),
-        ssl_context=ssl_context(),
-    )
-    return Minio(
-        endpoint=parts.netloc,
-        access_key=config.access_key,
-        secret_key=config.secret_key,
-        secure=parts.scheme == "https",
-        region=config.region,
-        http_client=pool,
+class StorageRejected(Unavailable):
+    """The server or its certificate does not match the settings, so retrying alone will not help."""
+
+
+class _AmbientCredentials(Provider):
+    """Credentials from AWS variables, the AWS credentials file, or a role (EKS, ECS or EC2).
+
+    Temporary credentials are cached until shortly before they expire.
+    """
+
+    def __init__(self) -> None:
+        role = IamAwsProvider(http_client=_create_pool(_CONNECT_TIMEOUT_S))
+        self._chain = ChainedProvider([EnvAWSProvider(), AWSConfigProvider(), role])
+
+    def retrieve(self) -> Credentials:
+        try:
+            return self._chain.retrieve()
+        except (ValueError, LookupError, OSError, HTTPError):
+            # The cause is omitted because its URL can contain a web identity token.
+            raise Unavailable(
+                "No S3 credentials were found. Give the process an AWS role, or set RUNLANE_S3_ACCESS_KEY "
+                "and RUNLANE_S3_SECRET_KEY."
+            ) from None
+
+
+def _create_pool(timeout_s: float) -> PoolManager:
+    timeout = Timeout(connect=min(timeout_s, _CONNECT_TIMEOUT_S), read=timeout_s)
+    return PoolManager(
+        maxsize=16, timeout=timeout, retries=Retry(total=0, redirect=0), ssl_context=ssl_context()
     )
 
 
@@ -154,43 +190,71 @@ def parse_workspace_id(key: str) -> UUID | None:
 
 
 class Storage:
-    """One bucket. Its methods raise `Unavailable` if the server is unreachable or rejects the request."""
+    """The objects of one purpose, which `bucket` names by its default bucket.
 
-    def __init__(self, config: StorageConfig, bucket: str = names.RESULTS_BUCKET) -> None:
-        self._bucket = bucket
+    With a configured prefix they are stored under `<prefix>/<default bucket>/`. Keys never include that part.
+    Methods raise `Unavailable` if the server is unreachable or rejects the request.
+    """
+
+    def __init__(
+        self, config: StorageConfig, bucket: str = names.RESULTS_BUCKET, *, timeout_s: float = 60.0
+    ) -> None:
+        self._bucket = config.buckets.get(bucket, bucket)
+        self._prefix = f"{config.prefix}/{bucket}/" if config.prefix else ""
         self._config = config
-        self._minio = _create_client(config.endpoint, config)
-        self._signer = UploadSigner(
-            config.public_url or config.endpoint, config.access_key, config.secret_key, config.region
+        self._credentials = (
+            StaticProvider(config.access_key, config.secret_key)
+            if config.access_key
+            else _AmbientCredentials()
+        )
+        endpoint = urlsplit(config.endpoint)
+        self._minio = Minio(
+            endpoint=endpoint.netloc,
+            credentials=self._credentials,
+            secure=endpoint.scheme == "https",
+            region=config.region,
+            http_client=_create_pool(timeout_s),
         )
 
     def screenshot_bucket(self) -> "Storage":
         """Return the screenshot bucket on the same server."""
         return Storage(self._config, names.SCREENSHOTS_BUCKET)
 
+    async def exists(self) -> bool:
+        """Return whether the bucket exists. Unlike HeadBucket, this works with access to only the prefix."""
+        return await _call(lambda: self._list(limit=1), ignore=("NoSuchBucket",)) is not None
+
     async def ensure_bucket(self) -> None:
         """Create the bucket if it does not exist."""
-        if not await _call(lambda: self._minio.bucket_exists(bucket_name=self._bucket)):
+        if not await self.exists():
             await _call(
                 lambda: self._minio.make_bucket(bucket_name=self._bucket),
                 ignore=("BucketAlreadyOwnedByYou", "BucketAlreadyExists"),
             )
 
-    def upload_url(self, key: str, size_bytes: int) -> str:
+    async def upload_url(self, key: str, size_bytes: int) -> str:
         """Return a presigned URL to which a scan worker can PUT exactly `size_bytes`."""
-        return self._signer.put_url(f"/{self._bucket}/{key}", size_bytes, datetime.now(UTC), UPLOAD_EXPIRY)
+        config, keys = self._config, await asyncio.to_thread(self._credentials.retrieve)
+        endpoint = config.public_url or config.endpoint
+        signer = UploadSigner(endpoint, keys.access_key, keys.secret_key, config.region, keys.session_token)
+        return signer.put_url(
+            f"/{self._bucket}/{self._prefix}{key}", size_bytes, datetime.now(UTC), UPLOAD_EXPIRY
+        )
 
     async def get_size(self, key: str) -> int | None:
         """Return an object's size in bytes, or None if it does not exist."""
         return await _call(
-            lambda: self._minio.stat_object(bucket_name=self._bucket, object_name=key).size,
+            lambda: self._minio.stat_object(bucket_name=self._bucket, object_name=self._prefix + key).size,
             ignore=_MISSING,
         )
 
     async def put(self, key: str, body: bytes) -> None:
         await _call(
             lambda: self._minio.put_object(
-                bucket_name=self._bucket, object_name=key, data=io.BytesIO(body), length=len(body)
+                bucket_name=self._bucket,
+                object_name=self._prefix + key,
+                data=io.BytesIO(body),
+                length=len(body),
             )
         )
 
@@ -210,7 +274,7 @@ class Storage:
         return body
 
     def _read(self, key: str, max_bytes: int) -> bytes:
-        response = self._minio.get_object(bucket_name=self._bucket, object_name=key)
+        response = self._minio.get_object(bucket_name=self._bucket, object_name=self._prefix + key)
         try:
             return bytes(response.read(max_bytes))
         finally:
@@ -219,7 +283,7 @@ class Storage:
 
     async def discard(self, keys: list[str]) -> None:
         """Delete objects. Failures of individual objects are ignored; the orphan sweep retries them."""
-        if objects := [DeleteObject(key) for key in keys]:
+        if objects := [DeleteObject(self._prefix + key) for key in keys]:
             # The client sends the request only when its iterator of errors is consumed.
             await _call(
                 lambda: list(self._minio.remove_objects(bucket_name=self._bucket, delete_object_list=objects))
@@ -235,10 +299,17 @@ class Storage:
 
     def _list(self, prefix: str = "", after: str = "", limit: int | None = None) -> list[StoredObject]:
         listing = self._minio.list_objects(
-            bucket_name=self._bucket, prefix=prefix, recursive=True, start_after=after or None
+            bucket_name=self._bucket,
+            prefix=self._prefix + prefix,
+            recursive=True,
+            start_after=self._prefix + after if after else None,
         )
         items = islice(listing, limit)
-        return [StoredObject(item.object_name, item.last_modified) for item in items if item.object_name]
+        return [
+            StoredObject(item.object_name.removeprefix(self._prefix), item.last_modified)
+            for item in items
+            if item.object_name
+        ]
 
 
 async def _call(request: Callable[[], ResultT], ignore: Sequence[str] = ()) -> ResultT | None:
@@ -248,6 +319,13 @@ async def _call(request: Callable[[], ResultT], ignore: Sequence[str] = ()) -> R
     except S3Error as error:
         if error.code in ignore:
             return None
-        raise Unavailable(f"The object storage rejected the request with {error.code}.") from error
-    except HTTPError as error:
+        detail = f"The object storage rejected the request with {error.code}."
+        if remedy := _REMEDIES.get(error.code or ""):
+            raise StorageRejected(f"{detail} {remedy}") from error
+        raise Unavailable(detail) from error
+    except (HTTPError, MinioException) as error:
+        if "CERTIFICATE_VERIFY_FAILED" in str(error):
+            raise StorageRejected(
+                "The object storage's certificate is not trusted. Check the host name and RUNLANE_CA_FILE."
+            ) from error
         raise Unavailable("The object storage is unreachable. Try again shortly.") from error

@@ -211,7 +211,7 @@ async def upload(request: Request) -> Response:
     new_key = object_key(dispatch.workspace_id, dispatch.dispatch_id)
     async with resources.system_pool.acquire() as conn, conn.transaction():
         key = await staging.reserve_upload(conn, upload_request, new_key, UPLOAD_EXPIRY)
-    return _json({"url": resources.storage.upload_url(key, body.size), "key": key})
+    return _json({"url": await resources.storage.upload_url(key, body.size), "key": key})
 
 
 @router.post("/results")

@@ -21,6 +21,7 @@ from lanes.outages import STALL_SETTINGS
 from runlane import temporal
 from runlane.core import names
 from runlane.core.config import DispatchLimits
+from runlane.core.tasks import StoppedDuringStartup, unless_stopped
 from runlane.db import commands
 from runlane.db.commands import CommandKind, TemporalCommand
 from runlane.db.connection import Pool, open_pool
@@ -55,7 +56,10 @@ class RelayResult:
 
 async def run_command_relay(settings: Settings, stop: asyncio.Event) -> None:
     """Relay commands until `stop` is set. An outage is raised, and the supervisor then restarts the relay."""
-    client = await _connect(settings)
+    try:
+        client = await unless_stopped(_connect(settings), stop)
+    except StoppedDuringStartup:
+        return
     pool = await open_pool(
         settings.session_database_url, size=3, name="runlane-commands", planner=STALL_SETTINGS
     )

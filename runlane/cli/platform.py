@@ -27,6 +27,7 @@ from runlane.cli.client import (
 )
 from runlane.cli.commands.processes import migrate_database
 from runlane.cli.output import note
+from runlane.cli.startup import check_values
 from runlane.core.errors import NotFound, Unauthenticated, Unavailable
 from runlane.core.processes import python_argv
 from runlane.db.connection import Connection, Pool, open_pool
@@ -105,6 +106,7 @@ async def open_platform(options: PlatformOptions, env: Mapping[str, str]) -> Asy
         StackBusy: Another process is using the state directory.
         StackError: A server or process could not be started.
     """
+    check_values(Settings.load(), ())  # Before any server starts.
     async with Stack.open(
         options.state_dir, env, guarded=options.guarded, preload=_PRELOADED_MODULES, report=note
     ) as stack:

@@ -1,5 +1,6 @@
 """Configuration values that `Settings` builds for layers that it must not import."""
 
+from collections.abc import Mapping
 from dataclasses import dataclass, field
 from typing import Final
 
@@ -12,9 +13,13 @@ class StorageConfig:
 
     endpoint: str
     access_key: str
-    secret_key: str
+    """If empty, the AWS role or credentials of the process are used."""
+    secret_key: str = field(repr=False)
     region: str
     public_url: str = ""
+    buckets: Mapping[str, str] = field(default_factory=dict)
+    """The actual bucket for each default name in `runlane.core.names`."""
+    prefix: str = ""
 
 
 @dataclass(frozen=True, slots=True)

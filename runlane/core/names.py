@@ -3,6 +3,7 @@
 Each is defined only here, so that its producers and consumers are easy to find.
 """
 
+import re
 from collections.abc import Callable
 from typing import Final
 from urllib.parse import quote
@@ -247,6 +248,11 @@ def parse_integration_id(workflow_id: str) -> UUID:
 def screenshot_key(workspace_id: UUID, run_id: UUID, job_id: UUID, attempt: int) -> str:
     """Return the object key of the screenshot taken by a job attempt."""
     return f"{workspace_id}/{run_id}/{job_id}-{attempt}.png"
+
+
+def is_screenshot_key(key: str) -> bool:
+    """Return whether `screenshot_key` could have generated this key."""
+    return re.fullmatch(r"([0-9a-f-]{36}/){2}[0-9a-f-]{36}-\d+\.png", key) is not None
 
 
 def event_id(event_type: str, subject: str, ordinal: int | str = 0) -> UUID:

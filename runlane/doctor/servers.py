@@ -1,30 +1,28 @@
 """Checks of PostgreSQL, Redis, S3 and the event bus."""
 
 import asyncio
-import io
+import hashlib
 import secrets
 from collections.abc import Mapping
 from contextlib import AbstractAsyncContextManager, suppress
 from datetime import timedelta
 from typing import Final
-from urllib.parse import urlsplit
 
 import asyncpg
 import redis.exceptions
-import urllib3
-from minio import Minio
-from minio.error import MinioException
 
 from runlane.bus import stream
 from runlane.bus.checkpoints import LAGGING_AFTER_S, BusStatus, get_bus_status
 from runlane.bus.stream import HIGH_MEMORY_USAGE, memory_usage
 from runlane.core import names
+from runlane.core.errors import Unavailable
 from runlane.db import connection as db
 from runlane.db import migrate
 from runlane.db.connection import Connection
 from runlane.db.errors import DRIVER_ERRORS
 from runlane.doctor.results import CHECK_TIMEOUT_S, CheckLevel, CheckResult
 from runlane.maintenance.db_health import (
+    MINIMUM_POSTGRES,
     OpenTransaction,
     can_see_all_transactions,
     describe_role,
@@ -33,11 +31,9 @@ from runlane.maintenance.db_health import (
     probe_disk,
 )
 from runlane.settings import DIRECT_URL_REQUIRED, Settings
+from runlane.storage import CorruptObject, Storage
 from runlane.work.queries import find_unclaimed_kinds
-from runlane_sdk.tls import ssl_context
 
-MINIMUM_POSTGRES: Final = 18
-"""Required for uuidv7() and column lists in SET NULL."""
 MINIMUM_REDIS: Final = (7, 0)
 STREAM_ENTRY_BYTES: Final = 1024
 """A generous estimate of the memory that a typical event takes in Redis."""
@@ -97,14 +93,12 @@ async def check_s3(settings: Settings) -> list[CheckResult]:
     if not settings.s3_endpoint:
         return [CheckResult("s3", CheckLevel.FAIL, f"RUNLANE_S3_ENDPOINT {UNSET}")]
     try:
-        await asyncio.to_thread(_round_trip, settings)
-    except (MinioException, urllib3.exceptions.HTTPError, OSError, ValueError) as error:
-        return [CheckResult("s3", CheckLevel.FAIL, f"Cannot use bucket {names.RESULTS_BUCKET}: {error}")]
-    return [
-        CheckResult(
-            "s3", CheckLevel.OK, f"Bucket {names.RESULTS_BUCKET} is writable at {settings.s3_endpoint}"
-        )
-    ]
+        for bucket in (names.RESULTS_BUCKET, names.SCREENSHOTS_BUCKET):
+            await _round_trip(Storage(settings.storage, bucket, timeout_s=S3_TIMEOUT_S))
+    except (Unavailable, CorruptObject) as error:
+        return [CheckResult("s3", CheckLevel.FAIL, f"{settings.s3_endpoint}: {error}")]
+    buckets = f"{settings.s3_results_bucket} and {settings.s3_screenshots_bucket}"
+    return [CheckResult("s3", CheckLevel.OK, f"Buckets {buckets} are writable at {settings.s3_endpoint}")]
 
 
 async def _check_role(name: str, url: str, *, bypasses_rls: bool) -> CheckResult:
@@ -219,25 +213,13 @@ def _evaluate_redis(info: Mapping[str, str]) -> list[CheckResult]:
     return checks or [CheckResult("redis", CheckLevel.OK, f"version {version}, noeviction, append-only file")]
 
 
-def _round_trip(settings: Settings) -> None:
-    parts = urlsplit(settings.s3_endpoint)
+async def _round_trip(storage: Storage) -> None:
     key, body = f"doctor/{secrets.token_hex(8)}", b"runlane doctor"
-    with urllib3.PoolManager(timeout=S3_TIMEOUT_S, retries=False, ssl_context=ssl_context()) as pool:
-        client = Minio(
-            parts.netloc,
-            access_key=settings.s3_access_key.get_secret_value(),
-            secret_key=settings.s3_secret_key.get_secret_value(),
-            secure=parts.scheme == "https",
-            region=settings.s3_region,
-            http_client=pool,
-        )
-        client.put_object(names.RESULTS_BUCKET, key, io.BytesIO(body), len(body))
-        try:
-            with client.get_object(names.RESULTS_BUCKET, key) as response:
-                if response.read() != body:
-                    raise ValueError("The test object was read back with different content.")
-        finally:
-            client.remove_object(names.RESULTS_BUCKET, key)
+    await storage.put(key, body)
+    try:
+        await storage.load(key, size_bytes=len(body), sha256=hashlib.sha256(body).digest())
+    finally:
+        await storage.discard([key])
 
 
 async def check_bus(settings: Settings) -> list[CheckResult]:

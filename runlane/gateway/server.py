@@ -9,8 +9,9 @@ import structlog
 from grpc import aio
 
 from runlane import temporal
-from runlane.core.backoff import Backoff, pause
+from runlane.core.backoff import Backoff
 from runlane.core.errors import Unavailable
+from runlane.core.tasks import unless_stopped
 from runlane.db.connection import Pool, open_pool
 from runlane.gateway.errors import unavailable
 from runlane.gateway.poll_recorder import PollRecorder
@@ -71,9 +72,7 @@ async def run_gateway(settings: Settings, stop: asyncio.Event) -> None:
         Unavailable: The address is already in use.
     """
     pepper = check_pepper(settings.key_pepper.get_secret_value())
-    pool = await _wait_for_database(settings.session_database_url, stop)
-    if pool is None:
-        return
+    pool = await unless_stopped(_wait_for_database(settings.session_database_url), stop)
     try:
         async with temporal.open_channel(settings.temporal, _UPSTREAM_OPTIONS) as upstream:
             workers, recorder = WorkerCache(pool, pepper), PollRecorder(pool)
@@ -107,13 +106,12 @@ async def _serve(gateway: Gateway, workers: WorkerCache, settings: Settings, sto
         log.info("gateway_stopped")
 
 
-async def _wait_for_database(url: str, stop: asyncio.Event) -> Pool | None:
-    """Open a pool once PostgreSQL is reachable. Return None if `stop` is set first."""
+async def _wait_for_database(url: str) -> Pool:
+    """Open a pool once PostgreSQL is reachable."""
     backoff = Backoff(_INITIAL_RETRY_DELAY, _MAX_RETRY_DELAY)
-    while not stop.is_set():
+    while True:
         try:
             return await open_pool(url, size=POOL_SIZE, name="runlane-gateway")
         except (OSError, asyncpg.PostgresError) as error:
             log.warning("server_unavailable", server="postgresql", error=str(error)[:200])
-        await pause(backoff.next(), stop)
-    return None
+        await asyncio.sleep(backoff.next().total_seconds())

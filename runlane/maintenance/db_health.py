@@ -6,6 +6,9 @@ from typing import Final
 from runlane.db import query
 from runlane.db.connection import Connection
 
+MINIMUM_POSTGRES: Final = 18
+"""Required for uuidv7() and column lists in SET NULL."""
+
 _OLDEST: Final = """
 SELECT description, extract(epoch FROM clock_timestamp() - began)::float8 AS open_s
 FROM (

@@ -19,6 +19,7 @@ from runlane import temporal
 from runlane.core import names
 from runlane.core.backoff import pause
 from runlane.core.config import TemporalConfig
+from runlane.core.tasks import StoppedDuringStartup, unless_stopped
 from runlane.protocol import AssignedQueue
 from runlane.scanner.activity import ScanActivities
 from runlane.scanner.client import new_backoff
@@ -52,11 +53,14 @@ async def connect(gateway: GatewayConfig, stop: asyncio.Event) -> Client | None:
     backoff = new_backoff()
     while not stop.is_set():
         try:
-            client = await temporal.connect(
+            connecting = temporal.connect(
                 TemporalConfig(gateway.address, gateway.namespace, gateway.token.value),
                 identity=gateway.identity,
                 rpc_metadata={names.GATEWAY_INCARNATION_KEY: gateway.incarnation},
             )
+            client = await unless_stopped(connecting, stop)
+        except StoppedDuringStartup:
+            break
         except (RuntimeError, RPCError) as error:
             log.warning("gateway_unavailable", address=gateway.address, error=str(error))
         else:

@@ -215,11 +215,13 @@ async def in_transaction(
     Raises:
         CommandError: No database is configured.
     """
+    from runlane.cli.startup import require_database
     from runlane.db.connection import open_pool
 
     if not settings.database_system_url:
         message = "No database is configured. Set RUNLANE_DATABASE_SYSTEM_URL or start the local stack."
         raise CommandError(message, ExitCode.UNREACHABLE, hint="runlane up")
+    await require_database(settings, "database_system_url")
     pool = await open_pool(settings.database_system_url, size=1, name="runlane-cli")
     try:
         async with pool.acquire() as conn, conn.transaction():

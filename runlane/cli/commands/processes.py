@@ -4,7 +4,7 @@ import asyncio
 import os
 import signal
 import threading
-from collections.abc import Awaitable, Callable
+from collections.abc import Awaitable, Callable, Collection
 from typing import TYPE_CHECKING, Annotated, Final
 
 import typer
@@ -24,6 +24,19 @@ if TYPE_CHECKING:
 SHUTDOWN_TIMEOUT_S: Final = 30.0
 """How long a stopping process may take beyond the drain timeouts, for example to wait for a server."""
 
+_WORKER: Final = ("database_system_url", "temporal_address")
+_LISTENER: Final = (*_WORKER, "database_direct_url")
+REQUIRED_SETTINGS: Final = {
+    "api": (*_LISTENER, "database_api_url", "s3_endpoint", "key_pepper"),
+    "gateway": (*_LISTENER, "key_pepper"),
+    "lanes": (*_LISTENER, "redis_url"),
+    "core": _WORKER,
+    "results": (*_WORKER, "s3_endpoint"),
+    "queue": _LISTENER,
+    "scan": ("api_url", "state_dir"),
+}
+"""The settings that each process checks at startup."""
+
 
 def register(app: typer.Typer) -> None:
     """Add the top-level commands."""
@@ -36,34 +49,37 @@ def register(app: typer.Typer) -> None:
 def api() -> None:
     """Run the REST API server."""
     from api.server import serve
+    from runlane.cli.startup import check_servers
 
-    serve(_load())
+    settings = _load(REQUIRED_SETTINGS["api"])
+    asyncio.run(check_servers(settings, REQUIRED_SETTINGS["api"]))
+    serve(settings)
 
 
 def gateway() -> None:
     """Run the gateway between scan workers and Temporal."""
     from runlane.gateway.server import run_gateway
 
-    _run(run_gateway)
+    _run(run_gateway, REQUIRED_SETTINGS["gateway"])
 
 
 def lanes() -> None:
     """Run the outbox relays and event consumers."""
     from lanes.runner import run_lanes
 
-    _run(run_lanes)
+    _run(run_lanes, REQUIRED_SETTINGS["lanes"])
 
 
 def core() -> None:
     """Run the worker for workflows and maintenance schedules."""
-    _run(_run_core)
+    _run(_run_core, REQUIRED_SETTINGS["core"])
 
 
 def results() -> None:
     """Run the worker that merges results into the inventory."""
     from runlane.worker import run_results
 
-    _run(run_results)
+    _run(run_results, REQUIRED_SETTINGS["results"])
 
 
 def queue(apps: Apps = None, app_dir: AppDir = None, python: AppPython = None) -> None:
@@ -75,12 +91,12 @@ def queue(apps: Apps = None, app_dir: AppDir = None, python: AppPython = None) -
     export_app_options(apps, app_dir, python)
     if not Settings.load().database_system_url:
         adopt_running_stack(state_dir())
-    _run(run_queue_worker)
+    _run(run_queue_worker, REQUIRED_SETTINGS["queue"])
 
 
 def scan() -> None:
     """Run a scan worker on this host."""
-    _run(_run_scan)
+    _run(_run_scan, REQUIRED_SETTINGS["scan"])
 
 
 def migrate(
@@ -101,10 +117,12 @@ def migrate(
 
 
 async def _check_schema(settings: "Settings") -> None:
+    from runlane.cli.startup import require_database
     from runlane.core.errors import Unavailable
     from runlane.db.connection import open_pool
     from runlane.db.migrate import require_current
 
+    await require_database(settings, "database_system_url")
     pool = await open_pool(settings.database_system_url, size=1, name="runlane-migrate")
     try:
         async with pool.acquire() as conn:
@@ -117,10 +135,13 @@ async def _check_schema(settings: "Settings") -> None:
 
 async def migrate_database(settings: "Settings") -> None:
     """Apply migrations, register built-in tools and create buckets. Idempotent."""
+    from runlane.cli.startup import require_database
     from runlane.db.connection import open_pool
     from runlane.db.migrate import seed_tools, upgrade
     from runlane.storage import Storage
 
+    await require_database(settings, "database_url")
+    await require_database(settings, "database_system_url")
     await upgrade(settings.database_url)
     pool = await open_pool(settings.database_system_url, size=1, name="runlane-migrate")
     try:
@@ -128,9 +149,8 @@ async def migrate_database(settings: "Settings") -> None:
     finally:
         await pool.close()
     if settings.s3_endpoint:
-        storage = Storage(settings.storage)
-        await storage.ensure_bucket()
-        await storage.screenshot_bucket().ensure_bucket()
+        for bucket in settings.storage.buckets:
+            await Storage(settings.storage, bucket).ensure_bucket()
 
 
 async def _run_core(settings: "Settings", stop: asyncio.Event) -> None:
@@ -190,7 +210,8 @@ async def _open_engine(settings: "Settings") -> "ContainerEngine | None":
         return None
 
 
-def _load() -> "Settings":
+def _load(required: Collection[str] = ()) -> "Settings":
+    from runlane.cli.startup import check_values
     from runlane.events import use_redaction
     from runlane.logs import configure
     from runlane.settings import Settings, alias_conflicts, unknown_variables
@@ -202,20 +223,21 @@ def _load() -> "Settings":
         note(f"warning: Ignoring unknown settings: {', '.join(unknown)}")
     for conflict in alias_conflicts(settings):
         note(f"warning: {conflict}")
+    check_values(settings, required)
     return settings
 
 
-def _run(process: "Process") -> None:
+def _run(process: "Process", required: Collection[str] = ()) -> None:
     import structlog
     import uvloop
 
     from runlane.core.errors import RunlaneError
 
-    settings = _load()
+    settings = _load(required)
     os.umask(0o077)
     try:
         with asyncio.Runner(loop_factory=uvloop.new_event_loop) as runner:
-            runner.run(_until_stopped(process, settings))
+            runner.run(_until_stopped(process, settings, required))
     except (CommandError, RunlaneError):
         raise
     except Exception as error:
@@ -224,9 +246,10 @@ def _run(process: "Process") -> None:
         raise SystemExit(ExitCode.UNEXPECTED) from error
 
 
-async def _until_stopped(process: "Process", settings: "Settings") -> None:
+async def _until_stopped(process: "Process", settings: "Settings", required: Collection[str]) -> None:
     import structlog
 
+    from runlane.cli.startup import check_servers
     from runlane.core.tasks import StoppedDuringStartup, unless_stopped
 
     log, stop = structlog.get_logger(__name__), asyncio.Event()
@@ -245,6 +268,7 @@ async def _until_stopped(process: "Process", settings: "Settings") -> None:
     for each in (signal.SIGINT, signal.SIGTERM):
         asyncio.get_running_loop().add_signal_handler(each, begin_shutdown)
     try:
+        await unless_stopped(check_servers(settings, required), stop)
         if await unless_stopped(_wait_for_schema(settings, stop), stop):
             await process(settings, stop)
     except* StoppedDuringStartup:

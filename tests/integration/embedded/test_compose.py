@@ -81,8 +81,19 @@ async def test_temporal_namespace_init_is_idempotent(stack: Stack) -> None:
 
 
 @pytest.mark.skipif(shutil.which("docker-compose") is None, reason="no docker-compose on this machine")
-def test_compose_file_is_valid() -> None:
-    subprocess.run(["docker-compose", "config", "--quiet"], cwd=ROOT, check=True, capture_output=True)
+@pytest.mark.parametrize(
+    "files",
+    [
+        ["docker-compose.yml"],
+        ["docker-compose.yml", "deploy/remote-worker/server.yml"],
+        ["deploy/remote-worker/docker-compose.yml"],
+    ],
+)
+def test_compose_file_is_valid(files: list[str]) -> None:
+    argv = ["docker-compose", *(f"--file={name}" for name in files), "config", "--quiet"]
+    env = os.environ | {"SERVER_NAME": "runlane.test", "RUNLANE_WORKER_NAME": "remote"}
+
+    subprocess.run(argv, cwd=ROOT, env=env, check=True, capture_output=True)
 
 
 def _run(script: Path, env: dict[str, str], *arguments: str) -> None:

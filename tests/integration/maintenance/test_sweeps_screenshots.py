@@ -41,11 +41,12 @@ async def test_only_old_unreferenced_screenshots_are_deleted(
         return names.screenshot_key(harness.workspace_id, harness.run_id, job_id, 1)
 
     kept, orphan, young = build_key(taken.job_id), build_key(uuid4()), build_key(uuid4())
-    for key in (kept, orphan, young):
+    foreign = f"{harness.workspace_id}/logo.png"
+    for key in (kept, orphan, young, foreign):
         await screenshots.put(key, b"x")
         age_screenshot(stack, key, timedelta(days=29 if key == young else 31))
 
     report = await sweeps.sweep(SweepPart.SCREENSHOTS)
 
-    assert set(await screenshots.keys(f"{harness.workspace_id}/")) == {kept, young}
+    assert set(await screenshots.keys(f"{harness.workspace_id}/")) == {kept, young, foreign}
     assert (report.changed, report.failed) == (1, 0)

@@ -1,6 +1,7 @@
 """Temporal, the gateway, the API, S3 and Redis behind TLS with a private certificate authority."""
 
-from collections.abc import Iterator
+import re
+from collections.abc import Iterator, Mapping
 from pathlib import Path
 
 import pytest
@@ -10,18 +11,25 @@ from temporalio.api.workflowservice.v1 import GetSystemInfoRequest
 from temporalio.service import RPCError
 
 from runlane import temporal
+from runlane.cli import startup
+from runlane.core.errors import Invalid
 from runlane.db.connection import Pool
 from runlane.doctor.results import CheckLevel
 from runlane.doctor.servers import check_redis, check_s3
 from runlane.doctor.temporal import check_gateway
+from runlane.embedded.supervisor import Stack
 from runlane.settings import Settings
+from runlane.storage import Storage
 from runlane_sdk.errors import ApiError
 from runlane_sdk.rest import RestClient
+from tests.support.paths import ROOT
+from tests.support.scanner.gateway_host import raw_host
 from tests.support.scanner.worker_harness import open_worker_harness, run_core_services
 from tests.support.servers.daemons import require_program, run_daemon
 from tests.support.servers.nginx import free_port, run_nginx
 from tests.support.servers.pgbouncer import run_pgbouncer
-from tests.support.servers.tls import LOOPBACK, Authority, grpc_front, http_front
+from tests.support.servers.tls import LOOPBACK, Authority, Identity, grpc_front, http_front
+from tests.support.waiting import WAIT_S
 
 pytestmark = pytest.mark.integration
 
@@ -81,6 +89,36 @@ async def test_temporal_needs_each_credential(secured: Settings, monkeypatch: py
     assert await reach_temporal(secured) == (False, False)
 
 
+async def test_startup_names_rejected_tls_settings(
+    secured: Settings, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    async def rejection(required: str, **changes: object) -> str:
+        with pytest.raises(Invalid) as raised:
+            await startup.check_servers(secured.model_copy(update=changes), [required])
+        return raised.value.detail
+
+    monkeypatch.setattr(startup, "CHECK_TIMEOUT_S", WAIT_S)
+    monkeypatch.setattr(startup, "SDK_SHUTDOWN_DELAY_S", 0)
+    await startup.check_servers(secured, ["temporal_address", "s3_endpoint"])
+
+    assert "RUNLANE_TEMPORAL_API_KEY" in await rejection("temporal_address", temporal_api_key=SecretStr("x"))
+    assert "Use https://" in await rejection("temporal_address", temporal_tls=False)
+    monkeypatch.delenv("RUNLANE_CA_FILE")
+    for name in ("temporal_address", "s3_endpoint", "api_url"):
+        assert "RUNLANE_CA_FILE" in await rejection(name, api_url=secured.s3_endpoint)
+
+
+async def test_worker_is_not_blamed_for_the_gateways_credentials(
+    secured: Settings, pool: Pool, tmp_path: Path
+) -> None:
+    settings = secured.model_copy(update={"temporal_api_key": SecretStr("wrong")})
+    async with open_worker_harness(settings, pool, tmp_path) as deployment, raw_host(deployment) as host:
+        with pytest.raises(aio.AioRpcError, match="gateway's credentials") as raised:
+            await host.send(METHOD, b"")
+
+    assert raised.value.code() is StatusCode.UNAVAILABLE
+
+
 async def test_https_address_selects_tls(settings: Settings, authority: Authority, tmp_path: Path) -> None:
     port = free_port()
     with run_nginx(tmp_path, grpc_front(port, settings.temporal_address, authority.issue())):
@@ -124,28 +162,50 @@ def test_sdk_verifies_the_api_with_the_authority(
             assert client.get("/") == {}
 
 
+def example_proxy(identity: Identity, routes: Mapping[str, tuple[int, str]]) -> str:
+    """Return the remote worker example's `http` block, with a local port and upstream for each service."""
+    text = (
+        (ROOT / "deploy/remote-worker/tls-proxy.conf").read_text().partition("http {")[2].rpartition("}")[0]
+    )
+    text = re.sub(r"(access_log|resolver|\w+_temp_path) .*;", "", text)
+    text = text.replace("/run/secrets/tls.crt", str(identity.cert_file))
+    text = text.replace("/run/secrets/tls.key", str(identity.key_file))
+    for service, (port, upstream) in routes.items():
+        text = re.sub(rf"listen \d+(.*\n.*) {service};", rf"listen {LOOPBACK}:{port}\1 {upstream};", text)
+    return text
+
+
 @pytest.mark.slow
-async def test_scan_completes_with_tls_everywhere_and_a_pooler(
-    secured: Settings, authority: Authority, pool: Pool, tmp_path: Path
+async def test_remote_worker_scans_with_tls_everywhere_and_a_pooler(
+    secured: Settings, stack: Stack, authority: Authority, pool: Pool, tmp_path: Path
 ) -> None:
-    api_port, gateway_port = free_port(), free_port()
+    api_port, gateway_port, s3_port = free_port(), free_port(), free_port()
     with run_pgbouncer([secured.database_api_url, secured.database_system_url]) as pooler:
         changes = {
             "database_api_url": pooler.url(secured.database_api_url),
             "database_system_url": pooler.url(secured.database_system_url),
             "database_direct_url": secured.database_system_url,
             "gateway_public_address": f"https://{LOOPBACK}:{gateway_port}",
+            "s3_public_url": f"https://{LOOPBACK}:{s3_port}",
+            "s3_prefix": "remote",
             "max_inline_result_bytes": 0,
         }
         async with open_worker_harness(secured.model_copy(update=changes), pool, tmp_path) as deployment:
-            settings, identity = deployment.settings, authority.issue()
-            fronts = http_front(api_port, settings.api_url, identity)
-            fronts += grpc_front(gateway_port, f"{LOOPBACK}:{settings.gateway_port}", identity)
+            settings = deployment.settings
+            routes = {
+                "api:8300": (api_port, f"{LOOPBACK}:{settings.api_port}"),
+                "gateway:7243": (gateway_port, f"{LOOPBACK}:{settings.gateway_port}"),
+                "s3-proxy:8333": (s3_port, f"{LOOPBACK}:{stack.port('s3')}"),
+            }
             deployment.settings = settings.model_copy(update={"api_url": f"https://{LOOPBACK}:{api_port}"})
-            with run_nginx(tmp_path / "fronts", fronts) as nginx:
+            with run_nginx(tmp_path / "proxy", example_proxy(authority.issue(), routes)) as nginx:
                 async with run_core_services(settings), deployment.scan_worker():
-                    assert await deployment.wait_for_run(await deployment.start_run(3)) == "completed"
+                    run_id = await deployment.start_run(3, {"records": 1})
+                    assert await deployment.wait_for_run(run_id) == "completed"
                 checks = [*await check_gateway(settings), *await check_s3(settings)]
+            storage = Storage(settings.storage)
+            await storage.discard(await storage.keys())
 
     assert {check.level for check in checks} == {CheckLevel.OK}
     assert any(f":{gateway_port} " in line and "Completed 200" in line for line in nginx.requests())
+    assert any(f":{s3_port} PUT /job-results/remote/" in line for line in nginx.requests())

@@ -8,8 +8,8 @@ from datetime import timedelta
 from pathlib import Path
 
 import pytest
-from pydantic import ValidationError
 
+from runlane.core.errors import Invalid
 from runlane.doctor.host import check_machine
 from runlane.doctor.results import CheckLevel
 from runlane.settings import ALIASES, Settings, alias_conflicts, unknown_variables
@@ -80,13 +80,13 @@ def test_empty_alias_is_ignored(load: Load) -> None:
 @pytest.mark.parametrize("value", ["0", "21", "many", "2.5"])
 def test_invalid_max_attempts_is_rejected_under_either_name(load: Load, value: str) -> None:
     for name in (ATTEMPTS_ALIAS, ATTEMPTS):
-        with pytest.raises(ValidationError, match="work_max_attempts"):
+        with pytest.raises(Invalid, match=ATTEMPTS):
             load(**{name: value})
 
 
 @pytest.mark.parametrize("value", ["0", "-5", "nan", "inf", "604801"])
 def test_invalid_timeout_is_rejected(load: Load, value: str) -> None:
-    with pytest.raises(ValidationError, match="work_item_timeout_s"):
+    with pytest.raises(Invalid, match=TIMEOUT):
         load(**{TIMEOUT: value})
 
 

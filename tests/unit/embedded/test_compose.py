@@ -17,7 +17,7 @@ from runlane.embedded.temporal_settings import DYNAMIC_CONFIG, SEARCH_ATTRIBUTES
 from runlane.settings import Settings
 from tests.support.paths import ROOT
 
-OUR_IMAGE = "runlane:"
+OUR_IMAGE = ("runlane:", "runlane-scanner:")
 DEFAULT_COMMANDS = {
     "migrate",
     "api",
@@ -95,11 +95,36 @@ def test_every_image_is_pinned_to_a_version(compose: Compose) -> None:
 
 def test_base_images_are_pinned_and_the_last_user_is_not_root() -> None:
     lines = (ROOT / "Dockerfile").read_text().splitlines()
-    bases = [line.split()[1] for line in lines if line.startswith("FROM ")]
-    users = [line.split()[1] for line in lines if line.startswith("USER ")]
+    users: dict[str, str] = {}
+    stage = ""
+    for instruction, *words in map(str.split, filter(None, lines)):
+        if instruction == "FROM":
+            assert words[0] in users or re.search(r":\d+\.\d+-slim", words[0])
+            stage = words[2] if len(words) > 1 else "default"
+            users[stage] = users.get(words[0], "root")
+        elif instruction == "USER":
+            users[stage] = words[0]
 
-    assert all(re.search(r":\d+\.\d+-slim", base) for base in bases)
-    assert users == ["runlane"]
+    assert users == {"build": "root", "runtime": "runlane", "scanner": "runlane", "default": "runlane"}
+
+
+def test_remote_worker_example_uses_known_settings_and_existing_files() -> None:
+    folder = ROOT / "deploy" / "remote-worker"
+    known = {f"RUNLANE_{name.upper()}" for name in Settings.model_fields}
+    worker, server = (
+        yaml.safe_load((folder / name).read_text()) for name in ("docker-compose.yml", "server.yml")
+    )
+    scanner, proxy = worker["services"]["worker-scan"], server["services"]["tls-proxy"]
+    listening = re.findall(r"listen (\d+)", (ROOT / proxy["volumes"][0].split(":")[0]).read_text())
+
+    assert {*scanner["environment"], *server["services"]["api"]["environment"]} <= known
+    assert "ports" not in scanner
+    assert (
+        f" AS {scanner['build']['target']}\n"
+        in (folder / scanner["build"]["context"] / "Dockerfile").read_text()
+    )
+    assert proxy["ports"] == [f"{port}:{port}" for port in listening]
+    assert proxy["networks"] == ["scan"]
 
 
 def test_image_contains_every_package() -> None:

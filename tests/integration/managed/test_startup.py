@@ -1,0 +1,133 @@
+"""Processes stop at startup if a server rejects a setting, and wait interruptibly if it does not answer."""
+
+import asyncio
+from collections.abc import Awaitable, Callable
+from pathlib import Path
+from urllib.parse import urlsplit
+
+import pytest
+from pydantic import SecretStr
+
+from lanes.runner import run_lanes
+from runlane.cli import startup
+from runlane.cli.commands.processes import REQUIRED_SETTINGS, SHUTDOWN_TIMEOUT_S
+from runlane.core.errors import Invalid
+from runlane.core.tasks import StoppedDuringStartup
+from runlane.gateway.server import run_gateway
+from runlane.queue_worker import run_queue_worker
+from runlane.scanner import poller
+from runlane.scanner.credentials import CurrentToken
+from runlane.settings import Settings
+from runlane.worker import run_core, run_results
+from tests.support.databases import database_url
+from tests.support.servers.pgbouncer import run_pgbouncer
+from tests.support.servers.tls import Authority
+from tests.support.waiting import WAIT_S
+
+pytestmark = pytest.mark.integration
+
+WRONG = "hunter2"
+EVERYTHING = {name for required in REQUIRED_SETTINGS.values() for name in required}
+
+
+@pytest.fixture(autouse=True)
+def _patient_checks(monkeypatch: pytest.MonkeyPatch) -> None:
+    monkeypatch.setattr(startup, "CHECK_TIMEOUT_S", WAIT_S)
+    monkeypatch.setattr(startup, "SDK_SHUTDOWN_DELAY_S", 0)
+
+
+async def rejection(settings: Settings, **changes: object) -> str:
+    """Return the reason why a process would not start with these changes."""
+    with pytest.raises(Invalid) as raised:
+        await startup.check_servers(settings.model_copy(update=changes), EVERYTHING)
+    assert WRONG not in raised.value.detail
+    return raised.value.detail
+
+
+def with_wrong_password(url: str) -> str:
+    return url.replace(f":{urlsplit(url).password}@", f":{WRONG}@")
+
+
+async def poll_gateway(settings: Settings, stop: asyncio.Event) -> None:
+    await poller.connect(
+        poller.GatewayConfig(settings.gateway_address, "default", "test", CurrentToken("t"), "1"), stop
+    )
+
+
+async def test_correct_settings_and_unreachable_servers_pass(settings: Settings) -> None:
+    unreachable = {
+        "database_api_url": "postgres://127.0.0.1:1/x",
+        "database_system_url": "postgres://127.0.0.1:1/x",
+        "redis_url": "redis://127.0.0.1:1",
+        "s3_endpoint": "http://127.0.0.1:1",
+        "temporal_address": "127.0.0.1:1",
+        "api_url": "https://127.0.0.1:1",
+    }
+
+    await startup.check_servers(settings, EVERYTHING)
+    await startup.check_servers(settings.model_copy(update=unreachable), EVERYTHING)
+
+
+async def test_rejected_settings_are_named(settings: Settings) -> None:
+    api, system = settings.database_api_url, settings.database_system_url
+    for name, value, remedy in (
+        ("database_api_url", with_wrong_password(api), "password authentication failed"),
+        ("database_api_url", system, "Use runlane_api"),
+        ("database_system_url", api, "Use runlane_system"),
+        ("database_system_url", database_url(system, "missing"), '"missing" does not exist'),
+        ("database_direct_url", f"{system}?sslmode=require", "TLS parameters"),
+        ("redis_url", with_wrong_password(settings.redis_url), "rejected the credentials"),
+        ("redis_url", f"{settings.redis_url}?sslmode=require", "'sslmode'"),
+        ("s3_secret_key", SecretStr(WRONG), "SignatureDoesNotMatch"),
+        ("temporal_namespace", "missing", "no namespace 'missing'"),
+        ("temporal_tls", True, "does not use TLS"),
+    ):
+        message = await rejection(settings, **{name: value})
+
+        assert f"RUNLANE_{name.upper()}" in message
+        assert remedy in message
+
+
+async def test_pooler_problems_are_named(settings: Settings, authority: Authority, tmp_path: Path) -> None:
+    with run_pgbouncer([settings.database_system_url], authority.issue()) as pooler:
+        url = pooler.url(settings.database_system_url)
+        untrusted = f"{url}?sslmode=verify-full&sslrootcert={Authority(tmp_path / 'other').ca_file}"
+
+        assert "Set RUNLANE_DATABASE_DIRECT_URL" in await rejection(settings, database_system_url=url)
+        assert "authentication failed" in await rejection(
+            settings, database_system_url=f"{with_wrong_password(url)}?sslmode=require"
+        )
+        assert "is not trusted" in await rejection(settings, database_system_url=untrusted)
+
+
+@pytest.mark.parametrize(
+    ("run", "name", "form"),
+    [
+        *((run, "temporal_address", "{}") for run in (run_core, run_results, run_queue_worker)),
+        *((run, "database_direct_url", "postgres://{}/x") for run in (run_queue_worker, run_gateway)),
+        pytest.param(run_lanes, "temporal_address", "{}", marks=pytest.mark.slow),
+        (poll_gateway, "gateway_public_address", "{}"),
+    ],
+)
+async def test_process_stops_while_a_server_is_silent(
+    settings: Settings, run: Callable[[Settings, asyncio.Event], Awaitable[None]], name: str, form: str
+) -> None:
+    stop, connections = asyncio.Event(), []
+
+    def accept(_reader: asyncio.StreamReader, writer: asyncio.StreamWriter) -> None:
+        connections.append(writer)
+        stop.set()
+
+    server = await asyncio.start_server(accept, "127.0.0.1", 0)
+    silent = form.format(f"127.0.0.1:{server.sockets[0].getsockname()[1]}")
+    try:
+        async with asyncio.timeout(SHUTDOWN_TIMEOUT_S - 5):
+            await run(settings.model_copy(update={name: silent}), stop)
+    except* StoppedDuringStartup:
+        pass
+    finally:
+        server.close()
+        for connection in connections:
+            connection.close()
+
+    assert connections
