@@ -11,6 +11,7 @@ from uuid import UUID
 from runlane.db.connection import Connection
 
 RELAY_ITERATION: Final = "relay.turn"
+SCAN_EVENTS: Final = "scan_events"
 SUMMARIES: Final = "summaries"
 
 _INVENTORY_NAMESPACE: Final = 0x494E_5645

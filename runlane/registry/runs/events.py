@@ -14,7 +14,7 @@ from sqlalchemy.dialects.postgresql import insert
 
 from runlane.bus import outbox
 from runlane.core import names
-from runlane.db import query
+from runlane.db import locks, query
 from runlane.db.connection import Connection, Record
 from runlane.db.tables import job_histories, pending_scan_events, projects
 from runlane.events import EVENT_CATALOG, Envelope, envelope
@@ -91,10 +91,14 @@ async def queue_scan_events(
 
 
 async def emit_scan_events(conn: Connection) -> bool:
-    """Emit one chunk of target events for the longest-waiting run. Return False if no run is queued.
+    """Emit one chunk of target events for the longest-waiting run.
 
-    A retry after a rollback emits the same events. Indexes: `pending_scan_events_due`, `jobs_ended`.
+    Returns False if no run is queued or another process is emitting. A retry after a rollback emits the same
+    events. Indexes: `pending_scan_events_due`, `jobs_ended`.
     """
+    # Runs share targets, so concurrent emitters could commit one target's events out of order.
+    if not await locks.try_lock(conn, locks.SCAN_EVENTS):
+        return False
     run = await conn.fetchrow(_LOCK_NEXT_RUN)
     if run is None:
         return False

@@ -11,7 +11,7 @@ from runlane.registry.lifecycle.states import RunVerb
 from runlane.registry.runs import events as run_events
 from runlane.registry.runs.service import adopt_run, close_run
 from runlane.workspaces.service import WorkspacePolicy, allow_networks, update_policy
-from tests.support.factories import insert_run_target
+from tests.support.factories import insert_pending_run, insert_run_target
 from tests.support.registry.dispatched_run import OWNER
 from tests.support.registry.merge_harness import MergeHarness
 
@@ -129,6 +129,19 @@ async def test_only_one_process_emits_events_for_a_run(pool: Pool) -> None:
         assert not await backlogs.emit_scan_events(pool)
 
     assert len(await pool.fetch(SCAN_EVENTS)) == 1
+
+
+async def test_events_of_different_runs_are_not_emitted_concurrently(pool: Pool, workspace_id: UUID) -> None:
+    for _ in range(2):
+        run_id = await insert_pending_run(pool, workspace_id, jobs=1)
+        async with pool.acquire() as conn:
+            await run_events.queue_scan_events(conn, workspace_id, run_id, is_start=True)
+
+    async with pool.acquire() as conn, conn.transaction():
+        assert await run_events.emit_scan_events(conn)
+        assert not await backlogs.emit_scan_events(pool)
+
+    assert await backlogs.emit_scan_events(pool)
 
 
 async def test_workspace_updated_is_emitted_only_for_real_changes(pool: Pool, workspace_id: UUID) -> None:
