@@ -52,6 +52,7 @@ OUTAGE_S: Final = 10.0
 
 _POLL_S: Final = 0.5
 _NOT_AN_OUTAGE: Final = "no check needed"
+_ONE_JOB: Final = {"name": "one-job", "jobs": {"only": {"run": "noop"}}}
 _ARE_HANDLED: Final = """
 SELECT NOT EXISTS (SELECT FROM outbox WHERE id <= $1
                    AND (bus_seq IS NULL OR bus_seq > (SELECT min(read_seq) FROM lane_checkpoints)))
@@ -138,6 +139,7 @@ class _Scenario:
         self._http = http
         self._folder = folder
         self._accepted: list[UUID] = []
+        self._run_id: UUID | None = None
         self._result = Recovery("")
 
     async def inject(self, failure: str) -> Recovery:
@@ -316,10 +318,23 @@ class _Scenario:
         self._result.seconds = time.monotonic() - started
 
     async def _round_trip(self) -> None:
-        """Wait until the API accepts an item, a worker completes it and every lane has read its event."""
+        """Pass through every process: complete a new work item and a new run, and handle their events."""
         await until(self._enqueue, LIMIT_S, _POLL_S)
+        await until(self._start_run, LIMIT_S, _POLL_S)
         await self._until_true(_ARE_DONE, self._accepted[-1:])
+        await self._until_true("SELECT status = 'completed' FROM job_histories WHERE id = $1", self._run_id)
         await self._until_true(_ARE_HANDLED, await self._pool.fetchval("SELECT max(id) FROM outbox"))
+
+    async def _start_run(self) -> bool:
+        """Start a run of one job, or return False if the API reports an outage."""
+        response = await self._http.post("/v1/targets", json={"value": f"chaos-{uuid4().hex[:8]}.test"})
+        if response.is_success:
+            body = {"definition": _ONE_JOB, "targets": [response.json()["id"]]}
+            response = await self._http.post("/v1/runs", json=body)
+        assert response.is_success or response.status_code == 503, response.text
+        if response.is_success:
+            self._run_id = UUID(response.json()["run_id"])
+        return response.is_success
 
     async def _enqueue(self, count: int = 1, seconds: float = 0) -> list[UUID]:
         """Return the ids of the new items, or none if the API reports an outage."""
@@ -339,9 +354,8 @@ class _Scenario:
     async def _create_schedule(self, **timing: object) -> str:
         name = f"chaos-{uuid4().hex[:8]}"
         target = await self._post("/v1/targets", value=f"{name}.test")
-        definition = {"name": name, "jobs": {"only": {"run": "noop"}}}
         schedule = await self._post(
-            "/v1/schedules", name=name, definition=definition, targets=[target["id"]], jitter_s=0, **timing
+            "/v1/schedules", name=name, definition=_ONE_JOB, targets=[target["id"]], jitter_s=0, **timing
         )
         return str(schedule["id"])
 
