@@ -5,6 +5,8 @@ from collections.abc import Awaitable, Callable
 from functools import partial
 from typing import Final
 
+import structlog
+
 from lanes.consumer.runner import LaneConfig, run_lane
 from lanes.consumer.sink import Sink
 from lanes.metrics import serve_metrics
@@ -25,6 +27,8 @@ from runlane.core.errors import Refused
 from runlane.core.tasks import poll, run_supervised
 from runlane.db.connection import open_pool
 from runlane.settings import Settings
+
+log = structlog.get_logger(__name__)
 
 SINKS: Final[tuple[Sink, ...]] = (
     AuditSink(),
@@ -73,6 +77,7 @@ async def run_lanes(settings: Settings, stop: asyncio.Event) -> None:
         for name, task in tasks.items():
             # Libraries can swallow the group's cancellation, so the end of one task also sets `stop`.
             group.create_task(supervise(name, task, stop), name=name).add_done_callback(lambda _: stop.set())
+        log.info("lanes_started")
 
 
 async def supervise(name: str, task: BackgroundTask, stop: asyncio.Event) -> None:

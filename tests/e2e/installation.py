@@ -8,7 +8,7 @@ from collections.abc import AsyncIterator, Awaitable, Callable, Mapping
 from contextlib import asynccontextmanager
 from dataclasses import dataclass
 from pathlib import Path
-from typing import TypeVar, cast
+from typing import Any, TypeVar, cast
 from uuid import UUID
 
 import asyncpg
@@ -226,7 +226,9 @@ class Installation:
 
         Set `after_sweep` if uploads or deletions were interrupted, to run the orphan sweeps first.
         """
-        redis: Redis = Redis.from_url(self.platform.settings.redis_url, protocol=2)
+        settings = self.platform.settings
+        tls: dict[str, Any] = {"ssl_ca_certs": settings.ca_file} if settings.ca_file else {}
+        redis: Redis = Redis.from_url(settings.redis_url, protocol=2, **tls)
         try:
             violations = await remaining_problems(lambda: self._violations(redis), IDLE_TIMEOUT_S)
             assert not violations, violations

@@ -5,6 +5,7 @@ from collections import Counter
 from collections.abc import AsyncIterator, Sequence
 from contextlib import asynccontextmanager, suppress
 from dataclasses import dataclass, field
+from pathlib import Path
 from uuid import uuid4
 
 import httpx2
@@ -140,8 +141,7 @@ class Upgrade:
         if kind == "lanes":
             return await self._relays() > initial_relays
         path = self.installation.platform.stack.log_path(name)
-        text = await asyncio.to_thread(path.read_text, errors="replace")
-        return sum(all(word in line for word in STARTED[kind]) for line in text.splitlines()) >= times
+        return await asyncio.to_thread(count_startups, path, kind) >= times
 
     async def _relays(self) -> int:
         """Count the database connections of command relays."""
@@ -156,5 +156,13 @@ STARTED = {
     "results": ("worker_started", "worker=results"),
     "api": ("Application startup complete",),
     "gateway": ("gateway_started",),
+    "work": ("worker_started", "worker=work"),
+    "lanes": ("lanes_started",),
+    "scan": ("worker_joined",),
 }
 """Fragments of each process's startup log line."""
+
+
+def count_startups(log_path: Path, process: str) -> int:
+    lines = log_path.read_text(errors="replace").splitlines()
+    return sum(all(word in line for word in STARTED[process]) for line in lines)
