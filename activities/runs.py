@@ -17,6 +17,7 @@ from activities.failures import translate_errors
 from activities.heartbeats import send_heartbeats
 from runlane.bus.audit import AuditContext
 from runlane.db.connection import Connection, Pool
+from runlane.events import scrub_text
 from runlane.knowledge import exposures
 from runlane.registry.jobs import admission, dispatch
 from runlane.registry.jobs.admission import AdmissionResult
@@ -257,7 +258,7 @@ def _run_view(run: run_service.RunState) -> RunView:
     return RunView(
         run_id=str(run.run_id),
         workspace_id=str(run.workspace_id),
-        name=run.name,
+        name=scrub_text(run.name),  # This is stored in the workflow's history.
         status=run.status,
         is_closed=run.is_closed,
         steps=run.steps,

@@ -1,4 +1,4 @@
-"""Summaries and search attributes of a finished run in Temporal."""
+"""What an installation records: summaries and search attributes in Temporal, but no credentials."""
 
 from collections.abc import AsyncIterator
 from uuid import UUID
@@ -9,7 +9,9 @@ from temporalio.api.enums.v1 import EventType
 from temporalio.api.history.v1 import HistoryEvent
 
 from runlane.core import names
+from tests.e2e import planted_secrets
 from tests.e2e.installation import Installation, open_installation, until
+from tests.support.bus.receivers import receiver
 
 pytestmark = pytest.mark.e2e
 
@@ -25,7 +27,7 @@ SUMMARIZED = {
 @pytest_asyncio.fixture(scope="module")
 async def installation(tmp_path_factory: pytest.TempPathFactory) -> AsyncIterator[Installation]:
     """An installation whose dispatch budget is small enough to require child workflows."""
-    settings = {"RUNLANE_DISPATCH_MAX_PER_WORKFLOW": "8"}
+    settings = {"RUNLANE_DISPATCH_MAX_PER_WORKFLOW": "8", **planted_secrets.SETTINGS}
     async with open_installation(tmp_path_factory.mktemp("visible"), settings, slow_ms=0) as opened:
         yield opened
 
@@ -70,3 +72,29 @@ async def test_finished_run_is_found_by_workspace_and_status(
         return names.run_workflow_id(run_id) in ids
 
     await until(is_found, 60)
+
+
+@pytest.mark.usefixtures("run_id")  # The lab scan comes first, because it replaces all targets.
+async def test_planted_secrets_appear_in_no_event_log_history_or_delivery(installation: Installation) -> None:
+    async with receiver(planted_secrets.echo_headers) as endpoint:
+        secrets = await planted_secrets.plant_secrets(installation, endpoint)
+    records = await planted_secrets.collect_records(installation, endpoint)
+
+    leaks = [
+        (name, place) for name, secret in secrets.items() for place, text in records.items() if secret in text
+    ]
+    # These show that the credentials did reach the places that were searched.
+    traces = [
+        ("deliveries", "--password"),
+        ("deliveries", "the password is ***"),
+        ("stream", "--password"),
+        ("log work", "curl -u ana:*** https"),
+        ("table outbox", "curl -u ana:*** before"),
+        ("table http_responses", "hello ***"),
+        ("table delivery_attempts", "seen ***"),
+        ("history RunWorkflow", "with --token ***"),
+        ("history Deliver", str(installation.platform.workspace_id)),
+    ]
+    missing = [(place, trace) for place, trace in traces if trace not in records[place]]
+    leaks.remove(("password in a name", "table job_histories"))  # A run keeps the name that it was given.
+    assert (leaks, missing) == ([], [])

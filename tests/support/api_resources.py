@@ -3,6 +3,11 @@
 from collections.abc import Iterator, Mapping
 from uuid import UUID, uuid4
 
+from fastapi.routing import APIRoute
+
+from api.worker import routes as worker_routes
+from runlane.core import names
+from runlane.db.connection import Pool
 from tests.support.api_harness import ApiHarness, Caller
 from tests.support.work.work_queue_harness import QueueHarness, item
 
@@ -54,6 +59,47 @@ CREATE_REQUESTS: Mapping[str, tuple[str, str, dict[str, object]]] = {
     "pause_id": ("POST", "/v1/pauses", {"toolset": "nmap"}),
 }
 """The request that creates each resource, by path parameter name."""
+
+BODIES: Mapping[str, dict[str, object]] = {
+    **{path: body for _, path, body in CREATE_REQUESTS.values()},
+    "/v1/findings/{finding_id}/status": {"status": "accepted", "reason": "mine"},
+    "/v1/integrations/{integration_id}": {"name": "mine"},
+    "/v1/integrations/{integration_id}/replay": {"since": "2999-01-01T00:00Z"},
+    "/v1/integrations/{integration_id}/backfill": {"since": "2999-01-01T00:00Z"},
+    "/v1/target-groups/{group_id}": {"name": "mine"},
+    "/v1/target-groups/{group_id}/members": {"values": ["x.test"]},
+    "/v1/target-groups/{group_id}/members/remove": {"values": ["x.test"]},
+    "/v1/jobs/{job_id}/priority": {"priority": "high"},
+    "/v1/members/{member_id}/group": {"group": "viewers"},
+    "/v1/networks/{network_id}": {"name": "mine"},
+    "/v1/projects/{project_id}": {"name": "mine"},
+    "/v1/runs/{run_id}/priority": {"priority": "high"},
+    "/v1/runs/{run_id}/steps/{step_id}/priority": {"priority": "high"},
+    "/v1/schedules/{schedule_id}": {"name": "mine"},
+    "/v1/targets/{target_id}/network": {"network": None},
+    "/v1/findings/status": {"status": "accepted", "reason": "mine"},
+    "/v1/runs": {"definition": DEFINITION},
+    "/v1/schedules": {"name": "mine", "every_s": 3_600, "definition": DEFINITION},
+    "/v1/targets": {"value": "10.1.0.1"},
+    "/v1/targets/import": {"text": "10.1.0.2"},
+    "/v1/targets/tags": {"add": ["mine"]},
+    "/v1/secrets/{name}": {"value": "long enough"},
+    "/v1/work-items": {
+        "items": [
+            {
+                "kind": "render_doc",
+                "payload": {"doc_id": str(UUID(int=1))},
+                "key": "k",
+                "source": "s",
+                "delay_s": 1,
+            }
+        ]
+    },
+}
+"""A request body by path, for the operations that need one."""
+
+ENDLESS = {"/v1/events/stream", "/v1/notifications/stream", "/v1/worker/stream"}
+"""Routes whose response never ends."""
 
 
 async def create_resources(harness: ApiHarness, caller: Caller) -> dict[str, str]:
@@ -155,3 +201,43 @@ def operations(harness: ApiHarness) -> Iterator[tuple[str, str]]:
     """Yield the method and path of each API operation."""
     for path, methods in harness.app.openapi()["paths"].items():
         yield from ((method.upper(), path) for method in methods)
+
+
+def worker_operations() -> Iterator[tuple[str, str]]:
+    """Yield the method and path of each operation for scan workers, which the OpenAPI document omits."""
+    for route in worker_routes.router.routes:
+        assert isinstance(route, APIRoute)
+        yield from ((method, f"/v1{route.path}") for method in route.methods or ())
+
+
+def worker_bodies(dispatch_id: str, job_id: str, incarnation: str) -> dict[str, dict[str, object]]:
+    """Return a valid body for each worker operation that takes one, about the first attempt of a job."""
+    attempt = {"job_id": job_id, "attempt": 1}
+    outcome = attempt | {"outcome": "completed", "error": None, "complete": True, "reachable": True}
+    results = {"dispatch_id": dispatch_id, "incarnation": incarnation, "category": "bench"}
+    process = {"name": "host", "toolsets": ["probe"], "slots": {"probe": 2}, "version": "1"}
+    return {
+        "/v1/worker/join": process | {"protocol": names.WORKER_PROTOCOL, "incarnation": incarnation},
+        "/v1/worker/heartbeat": {"slots_free": 1, "draining": False, "running": [attempt]},
+        "/v1/worker/claims": {"dispatch_id": dispatch_id, "claim_key": "key", "slots": 1},
+        "/v1/worker/uploads": {"dispatch_id": dispatch_id, "size": 10, "sha256": "0" * 64},
+        "/v1/worker/tails": attempt | {"first": 0, "lines": ["line"]},
+        "/v1/worker/results": results
+        | {"members": [outcome | {"coverage": {}, "argv": None, "tool_version": None}]},
+    }
+
+
+async def dump_database(pool: Pool, workspace_id: UUID | None = None) -> dict[str, list[str]]:
+    """Return the rows of all tables as sorted text, or only those of one workspace."""
+    tables = await pool.fetch(
+        """SELECT table_name FROM information_schema.tables t
+           WHERE table_schema = 'public' AND table_type = 'BASE TABLE' AND ($1::uuid IS NULL OR EXISTS (
+             SELECT FROM information_schema.columns c
+             WHERE c.table_name = t.table_name AND c.column_name = 'workspace_id'))""",
+        workspace_id,
+    )
+    where = f"WHERE workspace_id = '{workspace_id}'" if workspace_id else ""
+    return {
+        name: [row[0] for row in await pool.fetch(f"SELECT t::text FROM {name} t {where} ORDER BY 1")]  # noqa: S608
+        for (name,) in tables
+    }
