@@ -6,14 +6,13 @@ from uuid import uuid4
 import httpx2
 import pytest
 import pytest_asyncio
-from fastapi.routing import APIRoute
 from starlette.types import Message
 
-from api.worker import routes as worker_routes
 from runlane.core import names
 from runlane.db.connection import Pool
 from runlane.registry.fleet.service import WorkerProcess, WorkerScope, enroll
 from tests.support.api_harness import ApiHarness, Caller, assert_problem, served
+from tests.support.api_resources import worker_operations
 
 pytestmark = [pytest.mark.integration, pytest.mark.api_with_temporal]
 
@@ -38,10 +37,7 @@ def list_routes(api: ApiHarness) -> Iterator[tuple[str, str]]:
         if path.startswith("/v1/"):
             for method in methods:
                 yield method.upper(), path.replace("{", "").replace("}", "")
-    for route in worker_routes.router.routes:
-        assert isinstance(route, APIRoute)
-        for method in route.methods or ():
-            yield method, f"/v1{route.path}"
+    yield from worker_operations()
 
 
 @pytest.mark.parametrize("body", BODIES.values(), ids=BODIES)

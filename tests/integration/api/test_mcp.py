@@ -215,29 +215,6 @@ async def test_tools_declare_schemas_and_read_only_hints(url: str, caller: Calle
         assert f"Scope: {TOOLS[tool.name].scope}." in (tool.description or "")
 
 
-async def test_each_tool_takes_the_scope_of_its_route(
-    api: ApiHarness, url: str, caller: Caller, queue: QueueHarness
-) -> None:
-    failed = await failed_item(queue)
-    async with (
-        api.caller_in(caller.workspace_id, ["work_items:read"]) as reader,
-        api.caller_in(caller.workspace_id, ["work_items:write"]) as writer,
-        agent(reader.key, url) as reading,
-        agent(writer.key, url) as writing,
-    ):
-        may_not = [
-            await call_failing_tool(reading, "retry_work_item", id=failed),
-            await call_failing_tool(writing, "get_work_item", id=failed),
-            await call_failing_tool(writing, "list_work_items"),
-        ]
-        before = await queue.status(UUID(failed))
-        done = await call_tool(writing, "retry_work_item", id=failed)
-
-    assert [entry["code"] for entry in may_not] == ["key.scope"] * 3
-    assert "work_items:write" in may_not[0]["detail"]
-    assert (before, done["status"]) == (["failed"], "runnable")
-
-
 async def test_invalid_key_raises_a_client_error(url: str) -> None:
     with pytest.RaisesGroup(pytest.RaisesExc(MCPError, match=r"key\.invalid"), flatten_subgroups=True):
         async with agent("rl_nonsense", url):

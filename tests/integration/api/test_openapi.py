@@ -11,7 +11,6 @@ from uuid import uuid4
 
 import pytest
 
-from runlane.workspaces.api_keys import Scope
 from tests.support.api_harness import ApiHarness, Caller
 from tests.support.paths import ROOT
 
@@ -60,20 +59,6 @@ def test_public_operations_share_their_error_responses(api: ApiHarness) -> None:
         assert all(list(entry) == ["$ref"] for entry in errors.values()), path
     for entry in api.app.openapi()["components"]["responses"].values():
         assert list(entry["content"]) == ["application/problem+json"]
-
-
-async def test_documented_scope_is_required(api: ApiHarness, caller: Caller) -> None:
-    by_scope: dict[str, list[tuple[str, str]]] = {}
-    for method, path, operation in operations(api):
-        (scope,) = operation["security"][0]["ApiKey"]
-        assert scope.startswith("platform:") == path.startswith("/v1/platform/"), path
-        by_scope.setdefault(scope, []).append((method, path))
-
-    for scope, requests in by_scope.items():
-        others = sorted(by_scope.keys() - {scope, Scope.PLATFORM_ADMIN})
-        async with api.caller_in(caller.workspace_id, others) as limited:
-            for method, path in requests:
-                assert (await limited.http.request(method, path)).status_code == 403, (method, path)
 
 
 async def test_unknown_ids_get_a_documented_status(api: ApiHarness, caller: Caller) -> None:

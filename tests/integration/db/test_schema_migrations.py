@@ -262,3 +262,40 @@ async def test_findings_keep_their_identity_and_close_with_their_asset(unmigrate
         record = parse_finding_record({"check": "xss", "name": "XSS", "severity": "low", "url": url})
         assert (port, status) == (record.port, "resolved")
         assert digest(str(asset_id), record.key.hex()) in {row[0] for row in rows}
+
+
+ROWS_WITH_OLD_SCOPES = """
+INSERT INTO workspaces (name) VALUES ('acme');
+INSERT INTO permission_groups (workspace_id, name, scopes)
+SELECT w.id, g.name, g.scopes::text[] FROM workspaces w, (VALUES
+  ('all', '{*}'), ('ci', '{runs:write}'), ('leads', '{runs:write,workspace:admin}'),
+  ('people', '{workspace:admin}')
+) AS g (name, scopes);
+INSERT INTO api_keys (workspace_id, name, prefix, digest, scopes)
+SELECT workspace_id, name, name || '-prefix', sha256(name::bytea), scopes FROM permission_groups;
+INSERT INTO members (workspace_id, subject, permission_group_id)
+SELECT workspace_id, name, id FROM permission_groups;
+INSERT INTO sessions (workspace_id, member_id, digest, expires_at, max_scopes)
+SELECT m.workspace_id, m.id, sha256(subject::bytea), 'infinity', g.scopes
+FROM members m JOIN permission_groups g ON g.id = m.permission_group_id;
+"""
+
+
+@pytest.mark.slow
+async def test_only_administrators_keep_their_access_to_policies(unmigrated: Database) -> None:
+    await asyncio.to_thread(command.upgrade, _config(unmigrated.owner), "0934_scan_start_events")
+    await execute(unmigrated.system, ROWS_WITH_OLD_SCOPES)
+
+    await upgrade(unmigrated.owner)
+
+    for source in (
+        "name, scopes FROM api_keys",
+        "name, scopes FROM permission_groups",
+        "subject, max_scopes FROM sessions s JOIN members m ON m.id = s.member_id",
+    ):
+        assert await fetch(unmigrated, f"SELECT {source} ORDER BY 1") == [
+            ("all", ["*"]),
+            ("ci", ["runs:write"]),
+            ("leads", ["policies:write", "runs:write", "workspace:admin"]),
+            ("people", ["workspace:admin"]),
+        ]

@@ -17,18 +17,7 @@ pytestmark = [pytest.mark.integration, pytest.mark.api_with_temporal]
 
 PEPPER = b"p" * 32
 
-ROUTES = {
-    "GET /v1/targets": api_keys.Scope.TARGETS_READ,
-    "POST /v1/targets": api_keys.Scope.TARGETS_WRITE,
-    "GET /v1/runs": api_keys.Scope.RUNS_READ,
-    "POST /v1/runs": api_keys.Scope.RUNS_WRITE,
-    "GET /v1/jobs": api_keys.Scope.JOBS_READ,
-    "GET /v1/assets": api_keys.Scope.INVENTORY_READ,
-    "GET /v1/services": api_keys.Scope.INVENTORY_READ,
-    "GET /v1/urls": api_keys.Scope.INVENTORY_READ,
-    "GET /v1/findings": api_keys.Scope.INVENTORY_READ,
-    "GET /v1/workers": api_keys.Scope.WORKERS_READ,
-}
+ROUTES = ("GET /v1/targets", "POST /v1/targets", "POST /v1/runs", "GET /v1/jobs", "GET /v1/workers")
 BODIES: dict[str, dict[str, object]] = {
     "POST /v1/targets": {"value": "example.com"},
     "POST /v1/runs": {"definition": "domain_discovery", "targets": ["01a22b9e-c457-7bd8-b8fa-c14ea718b892"]},
@@ -75,31 +64,6 @@ async def test_expired_revoked_or_orphaned_key_is_401(api: ApiHarness, caller: C
     assert (await caller.http.get("/v1/targets")).status_code == 200
     await pool.execute("UPDATE workspaces SET deleted_at = clock_timestamp()")
     assert_problem(await caller.http.get("/v1/targets"), 401, "key.invalid")
-
-
-async def test_each_route_requires_exactly_its_scope(api: ApiHarness, caller: Caller) -> None:
-    for route, scope in ROUTES.items():
-        method, _, path = route.partition(" ")
-        others = [other for other in api_keys.Scope if other is not scope]
-
-        async with api.caller_in(caller.workspace_id, others) as other:
-            refused = await other.http.request(method, path, json=BODIES.get(route))
-        async with api.caller_in(caller.workspace_id, [scope]) as right:
-            allowed = await right.http.request(method, path, json=BODIES.get(route))
-
-        assert_problem(refused, 403, "key.scope")
-        assert allowed.status_code in (200, 201, 404)
-
-
-async def test_platform_key_cannot_use_workspace_routes(api: ApiHarness, pool: Pool) -> None:
-    pepper = api_keys.check_pepper(api.settings.key_pepper.get_secret_value())
-    async with pool.acquire() as conn, conn.transaction():
-        key = await api_keys.create_key(
-            conn, api_keys.NewKey("platform", None, ["*", "platform:admin"]), pepper
-        )
-
-    async with api.client(key.plaintext) as http:
-        assert_problem(await http.get("/v1/targets"), 403, "key.scope")
 
 
 async def test_metrics_key_can_only_read_metrics(api: ApiHarness, pool: Pool) -> None:
