@@ -78,8 +78,12 @@ _PROBLEM: Final = {
 
 def binary_response(*media_types: str) -> Responses:
     """Declare a download. The generic type is listed too, because client generators skip unknown ones."""
-    binary = {"schema": {"type": "string", "format": "binary"}}
-    return {200: {"content": dict.fromkeys((*media_types, "application/octet-stream"), binary)}}
+    binary, document = {"type": "string", "format": "binary"}, {"type": "object"}
+    content = {
+        media_type: {"schema": document if media_type.endswith(("/json", "+json")) else binary}
+        for media_type in (*media_types, "application/octet-stream")
+    }
+    return {200: {"content": content}}
 
 
 def install(app: FastAPI) -> None:

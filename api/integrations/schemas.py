@@ -1,5 +1,6 @@
 """Request and response models for integrations and their deliveries."""
 
+import re
 from datetime import datetime
 from typing import Annotated
 from uuid import UUID
@@ -13,11 +14,12 @@ from runlane.integrations.model import DeliveryOutcome, DeliveryState, Integrati
 MAX_ENTRIES = 100
 MAX_SECRETS = 50
 MAX_SECRET = 8_192
+_UNSTORABLE = re.compile("[\x00\ud800-\udfff]")
 
 
-def _reject_nul(secrets: dict[str, SecretStr]) -> dict[str, SecretStr]:
-    if any("\0" in name + value.get_secret_value() for name, value in secrets.items()):
-        raise ValueError("Secrets must not contain NUL characters.")
+def _reject_unstorable(secrets: dict[str, SecretStr]) -> dict[str, SecretStr]:
+    if any(_UNSTORABLE.search(name + value.get_secret_value()) for name, value in secrets.items()):
+        raise ValueError("Secrets must not contain NUL characters or unpaired surrogates.")
     return secrets
 
 
@@ -32,7 +34,7 @@ Secrets = Annotated[
     dict[
         Annotated[str, StringConstraints(max_length=100)], Annotated[SecretStr, Field(max_length=MAX_SECRET)]
     ],
-    AfterValidator(_reject_nul),
+    AfterValidator(_reject_unstorable),
     Field(max_length=MAX_SECRETS, description="Credentials by name, depending on the kind. Never returned."),
 ]
 Events = Annotated[

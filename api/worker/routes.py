@@ -5,7 +5,6 @@ first join carries a token and an incarnation (an id that changes whenever the w
 FastAPI's parsing because this is a hot path.
 """
 
-import binascii
 from base64 import b64decode
 from collections.abc import AsyncIterator, Mapping
 from typing import Final, TypeVar
@@ -260,7 +259,7 @@ def _decode_inline(body: ResultsBody, max_bytes: int) -> bytes | None:
         return None
     try:
         inline = b64decode(body.body, validate=True)
-    except binascii.Error as error:
+    except ValueError as error:  # Text that is not ASCII does not raise `binascii.Error`.
         raise Invalid("The result body must be valid base64.", code="result.body") from error
     if len(inline) > max_bytes:
         raise TooLarge(f"Upload results over {max_bytes} bytes to the bucket.", code="result.inline")
