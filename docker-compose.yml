@@ -20,10 +20,30 @@ x-product: &product
   restart: unless-stopped
   stop_grace_period: 40s
   networks: [servers]
+  healthcheck:
+    test:
+      - CMD
+      - python
+      - -P
+      - -c
+      - import urllib.request; urllib.request.urlopen("http://127.0.0.1:9464/readyz", timeout=8)
+    interval: 15s
+    timeout: 10s
+    retries: 4
+    start_period: 30s
 
 x-addresses: &addresses
+  RUNLANE_METRICS_PORT: "9464"
+  # Tracing is off unless an endpoint is set.
+  OTEL_EXPORTER_OTLP_ENDPOINT: ${OTEL_EXPORTER_OTLP_ENDPOINT:-}
+  OTEL_TRACES_SAMPLER: ${OTEL_TRACES_SAMPLER:-parentbased_traceidratio}
+  OTEL_TRACES_SAMPLER_ARG: ${OTEL_TRACES_SAMPLER_ARG:-1}
   RUNLANE_S3_ENDPOINT: http://s3:8333
   RUNLANE_TEMPORAL_ADDRESS: temporal:7233
+
+# The metrics port does not authenticate, so it stays on loopback in services that scan workers can reach.
+x-scraped: &scraped
+  RUNLANE_METRICS_HOST: 0.0.0.0
 
 x-model: &model
   RUNLANE_LLM_URL: ${RUNLANE_LLM_URL:-}
@@ -195,6 +215,8 @@ services:
   migrate:
     <<: *product
     command: [migrate]
+    healthcheck:
+      disable: true
     restart: on-failure
     environment: *addresses
     secrets: [runlane_database_url, runlane_database_system_url, runlane_s3_access_key, runlane_s3_secret_key]
@@ -260,17 +282,12 @@ services:
         condition: service_completed_successfully
       temporal-namespace:
         condition: service_completed_successfully
-    healthcheck:
-      test: [CMD, python, -P, -c, "import socket; socket.create_connection(('127.0.0.1', 7243), 3).close()"]
-      interval: 5s
-      timeout: 5s
-      retries: 12
-      start_period: 15s
 
   lanes:
     <<: *product
     command: [lanes]
-    environment: *addresses
+    environment:
+      <<: [*addresses, *scraped]
     secrets: [runlane_database_system_url, runlane_redis_url]
     depends_on:
       migrate:
@@ -283,7 +300,8 @@ services:
   worker-core:
     <<: *product
     command: [worker, core]
-    environment: *addresses
+    environment:
+      <<: [*addresses, *scraped]
     secrets: [runlane_database_system_url]
     depends_on:
       migrate:
@@ -295,7 +313,7 @@ services:
     <<: *product
     command: [worker, results]
     environment:
-      <<: *addresses
+      <<: [*addresses, *scraped]
       RUNLANE_OUTBOUND_ALLOWED_NETWORKS: ${RUNLANE_OUTBOUND_ALLOWED_NETWORKS:-}
       RUNLANE_WORK_AGING_INTERVAL_S: ${RUNLANE_WORK_AGING_INTERVAL_S:-0}
       RUNLANE_WORK_AGING_MAX_PRIORITY: ${RUNLANE_WORK_AGING_MAX_PRIORITY:-10}
@@ -314,7 +332,7 @@ services:
     <<: *product
     command: [worker, queue]
     environment:
-      <<: [*addresses, *model]
+      <<: [*addresses, *model, *scraped]
       RUNLANE_OUTBOUND_ALLOWED_NETWORKS: ${RUNLANE_OUTBOUND_ALLOWED_NETWORKS:-}
       RUNLANE_WORK_SLOTS: ${RUNLANE_WORK_SLOTS:-8}
       RUNLANE_WORK_EXTRACTION_SLOTS: ${RUNLANE_WORK_EXTRACTION_SLOTS:-}
@@ -338,6 +356,7 @@ services:
     profiles: [scan]
     command: [worker, scan]
     environment:
+      RUNLANE_METRICS_PORT: "9464"
       RUNLANE_API_URL: http://api:8300
     secrets: [runlane_worker_enrollment_key]
     volumes: ["scan-state:/var/lib/runlane"]

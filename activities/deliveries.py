@@ -14,11 +14,14 @@ from uuid import UUID
 
 import structlog
 from httpx2 import AsyncClient
+from prometheus_client import Histogram
 from temporalio import activity
 
 from activities.failures import translate_errors
 from activities.fair_semaphore import FairSemaphore
 from activities.heartbeats import send_heartbeats
+from runlane.bus import outbox
+from runlane.core import tracing
 from runlane.core.crypto import Keyring
 from runlane.core.errors import RunlaneError
 from runlane.db.connection import Pool
@@ -42,6 +45,7 @@ from runlane.integrations.transports.transport import (
     OutboundMessage,
     Transport,
 )
+from runlane.telemetry.metrics import LATENCY_BUCKETS_S
 
 log = structlog.get_logger(__name__)
 
@@ -54,6 +58,13 @@ MAX_CONCURRENT_INTEGRATIONS: Final = 100
 MAX_ERROR_LENGTH: Final = 500
 MAX_TICKET_LENGTH: Final = 500
 MAX_LOGGED_FRAMES: Final = 5
+
+_ATTEMPT_SECONDS: Final = Histogram(
+    "runlane_delivery_duration_seconds",
+    "Duration of delivery attempts.",
+    ["kind", "outcome"],
+    buckets=LATENCY_BUCKETS_S,
+)
 
 
 @dataclass
@@ -109,9 +120,36 @@ class DeliveryActivities:
             return await claim_deliveries(conn, integration_id, self._resources.keyring)
 
     async def _send(self, batch: DeliveryBatch) -> None:
-        attempts = await asyncio.gather(*(self._attempt(batch, delivery) for delivery in batch.deliveries))
+        parents: dict[int, str] = {}
+        if tracing.is_enabled():
+            async with self._pool.acquire() as conn:
+                sequences = [delivery.sequence for delivery in batch.deliveries]
+                parents = await outbox.get_traceparents(conn, batch.ref.workspace_id, sequences)
+        attempts = await asyncio.gather(
+            *(self._attempt_in_trace(batch, each, parents.get(each.sequence)) for each in batch.deliveries)
+        )
         async with self._pool.acquire() as conn, conn.transaction():
             await finalize_attempts(conn, batch.ref, attempts)
+
+    async def _attempt_in_trace(
+        self, batch: DeliveryBatch, delivery: ClaimedDelivery, traceparent: str | None
+    ) -> DeliveryAttempt:
+        """Make an attempt in the trace of its event, because one activity sends the events of many traces."""
+        attributes: tracing.Attributes = {
+            "runlane.integration_id": str(batch.ref.integration_id),
+            "runlane.event_id": str(delivery.event_id),
+            "runlane.event_type": delivery.type,
+            "runlane.attempt": delivery.attempt,
+        }
+        with (
+            tracing.resume_trace(traceparent),
+            tracing.start_span(f"deliver {batch.kind}", "client", attributes) as span,
+        ):
+            attempt = await self._attempt(batch, delivery)
+            if span is not None and attempt.outcome is not DeliveryOutcome.ACCEPTED:
+                tracing.mark_failed(span, attempt.outcome.value)
+        _ATTEMPT_SECONDS.labels(batch.kind, attempt.outcome).observe(attempt.duration_ms / 1_000)
+        return attempt
 
     async def _attempt(self, batch: DeliveryBatch, delivery: ClaimedDelivery) -> DeliveryAttempt:
         """Make one timed attempt. Every failure becomes its outcome instead of an exception."""

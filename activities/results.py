@@ -19,6 +19,7 @@ from temporalio import activity
 from activities.failures import translate_errors
 from activities.heartbeats import send_heartbeats
 from activities.job_events import build_job_events
+from activities.result_telemetry import MERGE_FAILURES, MERGE_SECONDS, record_decisions
 from activities.staged_results import NO_OUTPUT, AttemptOutput, read_bodies, take_within_budget
 from runlane.bus import outbox
 from runlane.core import names
@@ -92,7 +93,8 @@ class ResultActivities:
         retried indefinitely and not counted. A job fails after three merges that fail on its data.
         """
         async with send_heartbeats(), translate_errors():
-            return await self._finalize(request)
+            with MERGE_SECONDS.time():
+                return await self._finalize(request)
 
     async def _finalize(self, request: FinalizeInput) -> FinalizeResult:
         endings = _endings(request.batches)
@@ -131,6 +133,7 @@ class ResultActivities:
             keys = await finalization.discard_results(
                 conn, [body.result_id for body in bodies], list(endings)
             )
+        record_decisions(decisions)
         await _discard(self._storage, keys)
         # Delete out-of-scope screenshots. Undecided jobs keep theirs: a retry may have merged them.
         outside = {d.attempt.job_id for d in decisions if d.summary.get("merged") == 0}
@@ -272,6 +275,7 @@ class _Merge:
         final = [a for a in attempts if a.merge_failures + 1 >= finalization.MAX_MERGE_FAILURES]
         retry = [a for a in attempts if a not in final]
         if attempts:
+            MERGE_FAILURES.inc(len(attempts))
             await finalization.count_merge_failure(self._conn, attempts)
         self.failed += retry
         return [

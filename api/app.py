@@ -17,7 +17,7 @@ from api.definitions.routes import router as definitions
 from api.dependencies import reject_unknown_query
 from api.events.routes import router as events
 from api.exclusions.routes import router as exclusions
-from api.health.routes import metrics_router
+from api.health.routes import metrics_router, monitor_api
 from api.health.routes import router as health
 from api.imports.routes import router as imports
 from api.integrations.routes import router as integrations
@@ -40,12 +40,14 @@ from api.secrets.routes import router as secrets
 from api.statistics.routes import router as statistics
 from api.streaming.routes import router as streaming
 from api.targets.routes import router as targets
+from api.telemetry import TelemetryMiddleware
 from api.work_items.routes import router as work_items
 from api.worker.routes import router as worker
 from api.workers.routes import router as workers
 from runlane.core import names
 from runlane.core.errors import Forbidden, Invalid, RateLimited, Unauthenticated, Unavailable
 from runlane.settings import Settings
+from runlane.telemetry.process import open_telemetry
 
 
 def create_app(settings: Settings) -> FastAPI:
@@ -68,6 +70,7 @@ def create_app(settings: Settings) -> FastAPI:
     app.add_middleware(AuthenticationMiddleware)
     problems.install(app)
     app.add_middleware(RequestIdMiddleware)
+    app.add_middleware(TelemetryMiddleware)
     app.include_router(health)
     app.include_router(_build_v1_router())
     mcp = LazyApp("api.mcp.server:McpEndpoint", limit_bytes=settings.body_limit_bytes)
@@ -121,8 +124,12 @@ def lifespan(settings: Settings) -> Callable[[FastAPI], AbstractAsyncContextMana
 
     @asynccontextmanager
     async def manage_resources(app: FastAPI) -> AsyncIterator[None]:
-        async with open_resources(settings) as resources:
+        async with (
+            open_telemetry("api", settings.metrics_host, settings.metrics_port),
+            open_resources(settings) as resources,
+        ):
             app.state.resources = resources
-            yield
+            with monitor_api(resources):
+                yield
 
     return manage_resources

@@ -15,7 +15,6 @@ from runlane.db.connection import Pool
 from runlane.registry.definitions.model import parse_definition
 from runlane.registry.inventory.assets import ensure_primary_assets
 from runlane.registry.runs.start import StartRun, start_run
-from workflows.run import RunWorkflow
 from workflows.starters import RunToStart, start_run_workflow
 
 TIMEOUT_S = 900
@@ -79,7 +78,7 @@ async def measure(
     limits.min_batch_size = load.batch
     run = RunToStart(started.run_id, platform.workspace_id, "bench", "bench")
     await start_run_workflow(client, run, limits)
-    handle = client.get_workflow_handle_for(RunWorkflow.run, names.run_workflow_id(started.run_id))
+    handle = client.get_workflow_handle(names.run_workflow_id(started.run_id))
     await asyncio.wait_for(handle.result(), TIMEOUT_S)
     ended = time.perf_counter()
     await _drained(pool)

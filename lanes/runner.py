@@ -2,6 +2,7 @@
 
 import asyncio
 from collections.abc import Awaitable, Callable
+from contextlib import AsyncExitStack
 from functools import partial
 from typing import Final
 
@@ -9,7 +10,7 @@ import structlog
 
 from lanes.consumer.runner import LaneConfig, run_lane
 from lanes.consumer.sink import Sink
-from lanes.metrics import serve_metrics
+from lanes.metrics import collect_bus_metrics
 from lanes.outages import STALL_SETTINGS, is_transient, new_backoff
 from lanes.relays.commands import run_command_relay
 from lanes.relays.outbox import RelayConfig, run_relay
@@ -27,6 +28,8 @@ from runlane.core.errors import Refused
 from runlane.core.tasks import poll, run_supervised
 from runlane.db.connection import open_pool
 from runlane.settings import Settings
+from runlane.telemetry import health
+from runlane.telemetry.metrics import register_collector
 
 log = structlog.get_logger(__name__)
 
@@ -37,6 +40,15 @@ SINKS: Final[tuple[Sink, ...]] = (
     IntegrationsSink(),
     ProjectsSink(),
 )
+
+MONITORED_LOOPS: Final = (
+    "relay",
+    "commands",
+    "postgresql_probe",
+    "temporal_probe",
+    *(f"lane_{sink.lane}" for sink in SINKS),
+)
+"""The loops that report their progress. Standby and paused ones do so too."""
 
 BackgroundTask = Callable[[asyncio.Event], Awaitable[None]]
 """A loop that runs until the event is set and raises if it cannot continue."""
@@ -71,9 +83,11 @@ async def run_lanes(settings: Settings, stop: asyncio.Event) -> None:
         "scan_events": partial(poll, partial(backlogs.emit_scan_events, pool)),
         "summaries": partial(run_summaries, pool),
         "reports": partial(run_reports, pool, config),
-        "metrics": partial(serve_metrics, settings, pool),
     }
-    async with pool, asyncio.TaskGroup() as group:
+    async with pool, AsyncExitStack() as stack, asyncio.TaskGroup() as group:
+        stack.enter_context(register_collector(partial(collect_bus_metrics, pool, redis_url)))
+        for name in MONITORED_LOOPS:
+            stack.enter_context(health.expect_progress(name))
         for name, task in tasks.items():
             # Libraries can swallow the group's cancellation, so the end of one task also sets `stop`.
             group.create_task(supervise(name, task, stop), name=name).add_done_callback(lambda _: stop.set())

@@ -25,7 +25,7 @@ from runlane.work.registry import register_kinds
 from runlane.work.runner.executor import ExecutorConfig, LaneWatcher, WorkerSlots, WorkExecutor
 from runlane.work.runner.process import Program
 from runlane.work.runner.programs import built_in_program, load_application
-from runlane.worker import SHUTDOWN_GRACE, connect_database, connect_temporal
+from runlane.worker import SHUTDOWN_GRACE, connect_database, connect_temporal, monitor_worker
 from runlane_sdk.kinds import ClaimLane
 from workflows.starters import request_poll
 
@@ -114,7 +114,8 @@ async def run_queue_worker(settings: Settings, stop: asyncio.Event) -> None:
                     asyncio.create_task(run_supervised(f"watch_{lane}", partial(watcher.run, lane)))
                     for lane in ClaimLane
                 ]
-                await stop.wait()
+                with monitor_worker(worker, pool):
+                    await stop.wait()
                 for task in watch_tasks:
                     task.cancel()
                 await executor.drain(timedelta(seconds=settings.work_drain_timeout_s))

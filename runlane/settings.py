@@ -304,10 +304,6 @@ class Settings(BaseSettings):
     outbound_ca_file: CaFile = Field(
         "", description="File of additional CA certificates that integrations trust."
     )
-    lanes_metrics_host: str = Field("127.0.0.1", description="Address on which the lanes serve metrics.")
-    lanes_metrics_port: int = Field(
-        0, ge=0, le=65535, description="Port on which the lanes serve Prometheus metrics. 0 disables them."
-    )
     stream_max_length: int = Field(100_000, ge=100, description="Number of entries kept on the event stream.")
 
     # Work queue
@@ -408,6 +404,16 @@ class Settings(BaseSettings):
     )
     retention_statistics_days: int = Field(800, ge=31, description="Days to keep daily statistics.")
     retention_deliveries_days: int = Field(30, ge=1, description="Days to keep finished deliveries.")
+
+    # Monitoring
+    metrics_host: str = Field("127.0.0.1", description="Address of this process's metrics port.")
+    metrics_port: int = Field(
+        0,
+        ge=0,
+        le=65535,
+        description="Port on which this process serves /metrics, /healthz and /readyz without "
+        "authentication. 0 disables it. `runlane up` uses this port and the next six.",
+    )
 
     # Logging and redaction
     redaction: Redaction = Field(

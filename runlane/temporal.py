@@ -8,6 +8,7 @@ from temporalio.client import Client
 from temporalio.converter import DataConverter
 from temporalio.service import TLSConfig
 
+from runlane.core import tracing
 from runlane.core.config import TemporalConfig
 from runlane_sdk.tls import root_certificates
 
@@ -41,6 +42,7 @@ async def connect(
         tls=tls,
         lazy=lazy,
         data_converter=data_converter,
+        interceptors=tracing.temporal_interceptors(),
         identity=identity,
         rpc_metadata=rpc_metadata or {},
     )

@@ -1,12 +1,14 @@
 """The core worker (workflows and light activities) and the result worker (merges, sweeps, deliveries)."""
 
 import asyncio
-from collections.abc import Awaitable, Callable, Mapping
+from collections.abc import Awaitable, Callable, Iterator, Mapping
+from contextlib import contextmanager
 from datetime import timedelta
 from typing import TypeVar
 
 import asyncpg
 import structlog
+from temporalio.api.workflowservice.v1 import GetSystemInfoRequest
 from temporalio.client import Client
 from temporalio.service import RPCError
 from temporalio.worker import PollerBehaviorAutoscaling, Worker
@@ -29,8 +31,11 @@ from runlane.db.errors import is_transient
 from runlane.integrations.transports.egress_policy import EgressPolicy
 from runlane.integrations.transports.registry import build_transports
 from runlane.integrations.transports.ssrf_guard import open_client
+from runlane.maintenance.db_health import is_writable
+from runlane.registry.lifecycle.metrics import initialize_job_metrics, initialize_run_metrics
 from runlane.settings import Settings
 from runlane.storage import Storage
+from runlane.telemetry import health
 from workflows.registration import WORKFLOWS
 from workflows.schedule_reconciliation import reconcile_schedules
 from workflows.sweep_schedules import create_missing_schedules, ensure_schedules
@@ -97,6 +102,7 @@ async def run_core(settings: Settings, stop: asyncio.Event) -> None:
         workflow_task_poller_behavior=PollerBehaviorAutoscaling(),
         graceful_shutdown_timeout=SHUTDOWN_GRACE,
     )
+    initialize_run_metrics()
     await _serve(worker, pool, stop, "core")
 
 
@@ -143,6 +149,7 @@ async def _run_merge(settings: Settings, stop: asyncio.Event) -> None:
         max_concurrent_activities=RESULT_SLOTS,
         graceful_shutdown_timeout=SHUTDOWN_GRACE,
     )
+    initialize_job_metrics()
     await _serve(worker, pool, stop, "results")
 
 
@@ -181,9 +188,33 @@ async def run_deliveries(settings: Settings, stop: asyncio.Event) -> None:
         await _serve(worker, pool, stop, "deliveries")
 
 
+@contextmanager
+def monitor_worker(worker: Worker, pool: Pool) -> Iterator[None]:
+    """Make the process's readiness depend on this worker's polls and on its connections to both servers."""
+
+    async def check_database() -> list[str]:
+        if pool.get_size() == pool.get_max_size() and not pool.get_idle_size():
+            return []  # Busy. The watchdog closes connections that are dead.
+        async with pool.acquire() as conn:
+            return [] if await is_writable(conn) else ["postgresql.read_only"]
+
+    async def check_temporal() -> list[str]:
+        timeout = timedelta(seconds=health.CHECK_TIMEOUT_S)
+        await worker.client.workflow_service.get_system_info(GetSystemInfoRequest(), timeout=timeout)
+        return []
+
+    with (
+        health.register_check("postgresql", check_database),
+        health.register_check("temporal", check_temporal),
+        health.expect_progress(names.polling_check(worker.task_queue), health.POLLING_TIMEOUT_S),
+    ):
+        yield
+
+
 async def _serve(worker: Worker, pool: Pool, stop: asyncio.Event, name: str) -> None:
     log.info("worker_started", worker=name)
     async with worker:
-        await stop.wait()
+        with monitor_worker(worker, pool):
+            await stop.wait()
     await pool.close()
     log.info("worker_stopped", worker=name)

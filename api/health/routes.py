@@ -1,21 +1,28 @@
 """Routes for health checks and metrics."""
 
 import asyncio
+from collections.abc import Iterator
+from contextlib import contextmanager
+from functools import partial
 from typing import Annotated, Final
 
 from fastapi import APIRouter, Response
-from prometheus_client import CONTENT_TYPE_PLAIN_0_0_4
+from prometheus_client import CONTENT_TYPE_PLAIN_0_0_4, Metric
 
 from api.dependencies import AppResources, caller_with
 from api.health.schemas import Health, Readiness
+from api.resources import Resources
 from runlane.bus import checkpoints
-from runlane.bus.metrics import bus_metrics, render_metrics
+from runlane.bus.metrics import bus_metrics
 from runlane.core.errors import Unavailable
 from runlane.db.connection import Pool
 from runlane.db.errors import DRIVER_ERRORS
 from runlane.db.watchdog import was_disk_full
 from runlane.maintenance.db_health import is_writable
 from runlane.maintenance.progress import get_progress
+from runlane.registry.lifecycle.metrics import initialize_run_metrics, registry_metrics
+from runlane.telemetry import health
+from runlane.telemetry.metrics import register_collector, render_metrics
 from runlane.work.metrics import work_metrics
 from runlane.workspaces.api_keys import Principal, Scope
 
@@ -37,6 +44,13 @@ async def check_readiness(resources: AppResources, response: Response) -> Readin
     Temporal is not checked, because runs are accepted while it is down. A full disk and stalled background
     processes are warnings, because taking this replica out of service would not help.
     """
+    readiness = await _get_readiness(resources)
+    if readiness.problems:
+        response.status_code = 503
+    return readiness
+
+
+async def _get_readiness(resources: Resources) -> Readiness:
     found = await asyncio.gather(
         _check_pool("api_pool", resources.api_pool), _check_pool("system_pool", resources.system_pool)
     )
@@ -52,8 +66,6 @@ async def check_readiness(resources: AppResources, response: Response) -> Readin
             problems.append(error.code)
         except DRIVER_ERRORS:
             problems.append("system_pool.unavailable")
-    if problems:
-        response.status_code = 503
     return Readiness(status="unavailable" if problems else "ok", problems=problems, warnings=warnings)
 
 
@@ -74,7 +86,23 @@ async def get_metrics(
 ) -> Response:
     """Return metrics in the Prometheus text format."""
     principal.require(Scope.PLATFORM_METRICS)
+    text = await asyncio.to_thread(render_metrics, await _collect_metrics(resources))
+    return Response(text, media_type=CONTENT_TYPE_PLAIN_0_0_4)
+
+
+async def _collect_metrics(resources: Resources) -> list[Metric]:
     async with resources.system_pool.acquire() as conn:
         bus = await checkpoints.get_bus_status(conn)
-        text = render_metrics([*bus_metrics(bus), *await work_metrics(conn)])
-    return Response(text, media_type=CONTENT_TYPE_PLAIN_0_0_4)
+        return [*bus_metrics(bus), *await registry_metrics(conn), *await work_metrics(conn)]
+
+
+@contextmanager
+def monitor_api(resources: Resources) -> Iterator[None]:
+    """Offer the API's readiness and metrics on the metrics port too."""
+
+    async def check() -> list[str]:
+        return (await _get_readiness(resources)).problems
+
+    initialize_run_metrics()
+    with health.register_check("api", check), register_collector(partial(_collect_metrics, resources)):
+        yield

@@ -32,6 +32,7 @@ from runlane.bus.stream import StreamEntry
 from runlane.core.backoff import pause
 from runlane.db.connection import Connection
 from runlane.events import BusEvent, is_subscribed
+from runlane.telemetry import health
 
 log = structlog.get_logger(__name__)
 
@@ -112,6 +113,7 @@ class LaneConsumer(ABC):
                 await pause(backoff.next(), stop)
             else:
                 backoff.reset()
+                health.report_progress(f"lane_{self._lane}")
                 if not is_active:
                     await pause(STANDBY_INTERVAL, stop)
 

@@ -19,7 +19,7 @@ from temporalio.service import RPCError, RPCStatusCode
 from lanes.consumer.dead_letters import describe_error
 from lanes.outages import STALL_SETTINGS
 from runlane import temporal
-from runlane.core import names
+from runlane.core import names, tracing
 from runlane.core.config import DispatchLimits
 from runlane.core.tasks import StoppedDuringStartup, unless_stopped
 from runlane.db import commands
@@ -29,6 +29,7 @@ from runlane.db.listener import run_on_notify
 from runlane.events import scrub_text
 from runlane.registry.automation import schedules
 from runlane.settings import Settings
+from runlane.telemetry import health
 from workflows.schedules import start_firing_workflow, sync_schedule
 from workflows.starters import RunToStart, start_deliveries, start_run_workflow
 
@@ -78,7 +79,9 @@ async def _connect(settings: Settings) -> Client:
 
 async def _relay(pool: Pool, client: Client, limits: DispatchLimits, stop: asyncio.Event) -> None:
     async def step() -> bool:
-        return (await relay_once(pool, client, limits)).done > 0
+        result = await relay_once(pool, client, limits)
+        health.report_progress("commands")
+        return result.done > 0
 
     await run_on_notify(pool, names.COMMANDS_CHANNEL, step, POLL_INTERVAL, stop)
 
@@ -143,7 +146,8 @@ async def _call_temporal(context: _SendContext, command: TemporalCommand) -> Non
         case CommandKind.START_RUN:
             if (run := command.run) is not None:
                 to_start = RunToStart(run.run_id, run.workspace_id, scrub_text(run.summary), run.kind)
-                await start_run_workflow(client, to_start, context.limits)
+                with tracing.resume_trace(str(command.payload.get("traceparent", ""))):
+                    await start_run_workflow(client, to_start, context.limits)
         case CommandKind.NUDGE:
             await client.get_workflow_handle(command.workflow_id).signal(names.NUDGE_SIGNAL)
         case CommandKind.SCHEDULE:

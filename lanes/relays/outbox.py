@@ -26,6 +26,7 @@ from runlane.db.connection import Connection, open_pool
 from runlane.db.listener import listening
 from runlane.events import BusEvent
 from runlane.events.wire import to_fields, validate
+from runlane.telemetry import health
 
 log = structlog.get_logger(__name__)
 
@@ -112,6 +113,7 @@ class OutboxRelay:
                     await self._lead(stop)
                     log.info("relay_stepped_down")
                 else:
+                    health.report_progress("relay")
                     await pause(POLL_INTERVAL, stop)
 
     async def _hold_lease(self) -> bool:
@@ -145,6 +147,7 @@ class OutboxRelay:
                         raise
                     self._chunk_size //= 2  # The request itself counts toward the limit.
                 continue
+            health.report_progress("relay")
             if self._pacer.hold is HoldReason.PACE:
                 await pause(PACE_INTERVAL, stop)
             elif published < PUBLISH_CHUNK_SIZE:

@@ -16,6 +16,7 @@ from runlane.db.connection import Pool, open_pool
 from runlane.db.errors import DRIVER_ERRORS
 from runlane.registry.fleet.presence import begin_outage, end_outages
 from runlane.settings import Settings
+from runlane.telemetry import health
 
 PROBE_INTERVAL: Final = timedelta(seconds=2)
 PROBE_TIMEOUT_S: Final = 5.0
@@ -61,6 +62,8 @@ async def run_outage_monitor(settings: Settings, stop: asyncio.Event) -> None:
 async def _check_server(pool: Pool, server: str, probe: Probe, state: _ServerState) -> None:
     """Probe a server and record any change. If PostgreSQL is down, a later check records it."""
     is_up = await _is_reachable(probe)
+    if is_up:
+        health.report_progress(f"{server}_probe")
     now = asyncio.get_running_loop().time()
     if state.last_seen_at is None:
         state.last_seen_at = now

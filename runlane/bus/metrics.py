@@ -1,10 +1,9 @@
 """Prometheus metrics of the event bus that are read from the database on each scrape."""
 
-from collections.abc import Callable, Iterator, Mapping, Sequence
-from dataclasses import dataclass
+from collections.abc import Callable, Iterator, Mapping
 from typing import Final
 
-from prometheus_client import REGISTRY, Metric, generate_latest
+from prometheus_client import Metric
 from prometheus_client.core import CounterMetricFamily, GaugeMetricFamily
 
 from runlane.bus.checkpoints import OUTCOMES, BusStatus, LaneStatus
@@ -18,19 +17,6 @@ _LANE_GAUGES: Final[Mapping[str, tuple[str, Callable[[LaneStatus], float | None]
     "bridge_oldest_pending_seconds": ("Age of the oldest pending entry.", lambda lane: lane.oldest_pending_s),
     "bridge_dlq_depth": ("Unresolved dead letters.", lambda lane: lane.dead_letters),
 }
-
-
-@dataclass(frozen=True, slots=True)
-class _Snapshot:
-    metrics: Sequence[Metric]
-
-    def collect(self) -> Sequence[Metric]:
-        return self.metrics
-
-
-def render_metrics(metrics: Sequence[Metric]) -> bytes:
-    """Render these metrics and those of the current process in the Prometheus text format."""
-    return generate_latest(_Snapshot([*metrics, *REGISTRY.collect()]))
 
 
 def bus_metrics(bus: BusStatus) -> Iterator[Metric]:

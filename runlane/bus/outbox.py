@@ -15,7 +15,7 @@ from uuid import UUID
 from sqlalchemy import select, update
 
 from runlane.bus.counters import OVERSIZED_EVENTS, SWALLOWED_EVENTS, UNKNOWN_EVENTS
-from runlane.core import names
+from runlane.core import names, tracing
 from runlane.core.errors import TooLarge, UnknownEvent
 from runlane.db import query
 from runlane.db.connection import Connection, Record, encode_json
@@ -85,6 +85,15 @@ async def publish_best_effort(conn: Connection, envelopes: Sequence[Envelope]) -
     return True
 
 
+async def get_traceparents(conn: Connection, workspace_id: UUID, sequences: Sequence[int]) -> dict[int, str]:
+    """Return the W3C trace contexts of those events that have one, by sequence number."""
+    traceparent = outbox.c.attributes["traceparent"].astext
+    statement = select(outbox.c.bus_seq, traceparent).where(
+        outbox.c.workspace_id == workspace_id, query.any_of(outbox.c.bus_seq, sequences)
+    )
+    return {sequence: text for sequence, text in await query.fetch_records(conn, statement) if text}
+
+
 def _require_publishable(name: str) -> None:
     try:
         require_publishable(name)
@@ -103,13 +112,15 @@ def _encode(envelope: Envelope) -> str:
 
 
 async def _insert(conn: Connection, envelopes: Sequence[Envelope], texts: Sequence[str]) -> None:
+    traceparent = tracing.current_traceparent()
+    trace = {"traceparent": traceparent} if traceparent else {}
     await conn.execute(
         _INSERT,
         [e.workspace_id for e in envelopes],
         [e.id for e in envelopes],
         [e.type for e in envelopes],
         [e.subject for e in envelopes],
-        [encode_json(e.attributes) if e.attributes else "{}" for e in envelopes],
+        [encode_json(e.attributes | trace) if e.attributes or trace else "{}" for e in envelopes],
         texts,
         names.OUTBOX_CHANNEL,
     )

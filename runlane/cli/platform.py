@@ -208,6 +208,8 @@ def _spec(name: str, stack: Stack, seeded: _Seeded) -> ProcessSpec:
     profile = seeded.profile
     port = str(stack.port("api"))
     env = {"RUNLANE_API_URL": profile.api_url, "RUNLANE_API_PORT": port, "PYTHONUNBUFFERED": "1"}
+    if first_port := _settings(stack.environment()).metrics_port:
+        env["RUNLANE_METRICS_PORT"] = str(first_port + list(PROCESSES).index(name))
     ready: Callable[[], Awaitable[None]] | None = None
     if name == "api":
         ready = ApiProbe(profile).ready

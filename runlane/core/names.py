@@ -34,6 +34,9 @@ NUDGE_SIGNAL: Final = "nudge"
 POLL_SIGNAL: Final = "pump"
 """Asks a work lane to start polling on a worker. The argument is the worker's task queue."""
 
+REQUEST_SPAN: Final = "HTTP"
+"""The name of a request's span until its route is known."""
+
 # Redis
 EVENT_STREAM: Final = "oasm:events"
 """The event bus. Source: event bridge specification."""
@@ -188,6 +191,20 @@ def scan_queue(workspace_id: UUID, toolset: str, network_id: UUID | None = None)
 def shared_scan_queue(toolset: str) -> str:
     """Return the task queue of the shared scan workers for a toolset."""
     return f"{SHARED_QUEUE_PREFIX}{toolset}"
+
+
+def queue_label(queue: str) -> str:
+    """Return a task queue's name without workspace, network or process, for use as a metric label."""
+    if queue.startswith(SCAN_QUEUE_PREFIX):
+        return SCAN_QUEUE_PREFIX + queue.rpartition(".")[2]
+    if queue.startswith(work_queue("")):
+        return "work"
+    return queue if queue in (CORE_QUEUE, RESULT_QUEUE, SWEEP_QUEUE, DELIVERY_QUEUE) else "other"
+
+
+def polling_check(queue: str) -> str:
+    """Return the name of the health check that a worker's polls on a task queue succeed."""
+    return f"polling.{queue_label(queue)}"
 
 
 def _subject_builder(prefix: str) -> Callable[[UUID | str], str]:

@@ -22,7 +22,7 @@ from uuid import UUID
 from sqlalchemy import func, select, update
 from sqlalchemy.dialects.postgresql import insert
 
-from runlane.core import names
+from runlane.core import names, tracing
 from runlane.db import query
 from runlane.db.connection import Connection, Record
 from runlane.db.tables.runs import commands, job_histories
@@ -114,11 +114,11 @@ WHERE commands.id = u.id
 
 
 async def enqueue_start(conn: Connection, workspace_id: UUID, run_id: UUID, *, delay_s: float = 0.0) -> int:
-    """Enqueue a start or restart of a run's workflow, and return the command id."""
-    due_at = query.clock_timestamp() + timedelta(seconds=delay_s)
-    return await _enqueue(
-        conn, workspace_id, CommandKind.START_RUN, names.run_workflow_id(run_id), due_at=due_at
-    )
+    """Enqueue a start or restart of a run's workflow in the current trace, and return the command id."""
+    values: dict[str, object] = {"due_at": query.clock_timestamp() + timedelta(seconds=delay_s)}
+    if traceparent := tracing.current_traceparent():
+        values["payload"] = {"traceparent": traceparent}
+    return await _enqueue(conn, workspace_id, CommandKind.START_RUN, names.run_workflow_id(run_id), **values)
 
 
 async def enqueue_schedule_sync(conn: Connection, workspace_id: UUID, schedule_id: UUID) -> int:

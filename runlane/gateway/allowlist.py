@@ -123,6 +123,7 @@ def _activity_poll(raw: bytes, caller: GatewayCaller) -> bytes:
 def _activity_task(raw: bytes, caller: GatewayCaller) -> bytes:
     task = _parse(PollActivityTaskQueueResponse, raw)
     task.task_token = caller.signer.sign(_ACTIVITY, task.task_token)
+    task.ClearField("header")  # Holds the trace context, with which a host could forge spans.
     task.ClearField("poller_group_infos")
     task.ClearField("poller_groups_info")
     return task.SerializeToString()

@@ -14,6 +14,7 @@ import structlog
 
 from runlane.db.connection import Pool
 from runlane.registry.fleet.polls import WorkerPoll, record_gateway_health, record_polls
+from runlane.telemetry import health
 
 log = structlog.get_logger(__name__)
 
@@ -65,3 +66,4 @@ class PollRecorder:
             if self._healthy_since_s is None:
                 self._healthy_since_s = now_s
             await record_gateway_health(conn, self._replica, now_s - self._healthy_since_s)
+        health.report_progress("poll_recorder")

@@ -8,6 +8,7 @@ from uuid import UUID
 import grpc
 import structlog
 from grpc import aio
+from prometheus_client import Counter
 
 from runlane.core import names
 from runlane.core.config import TemporalConfig
@@ -37,6 +38,8 @@ _MAX_LOGGED_REJECTIONS: Final = 1000
 _CREDENTIAL_ERRORS: Final = (grpc.StatusCode.UNAUTHENTICATED, grpc.StatusCode.PERMISSION_DENIED)
 _CREDENTIAL_REMEDY: Final = "Check RUNLANE_TEMPORAL_API_KEY and RUNLANE_TEMPORAL_TLS_CERT_FILE."
 _CLIENT_KEYS: Final = ("client-name", "client-version")
+
+_CALLS: Final = Counter("runlane_gateway_calls_total", "Calls from scan workers.", ["method", "code"])
 
 Context: TypeAlias = "aio.ServicerContext[bytes, bytes]"
 
@@ -96,12 +99,15 @@ class Gateway(grpc.GenericRpcHandler):
         return grpc.unary_unary_rpc_method_handler(handle)
 
     async def _handle(self, method: str, request: bytes, context: Context) -> bytes:
+        label = method.rpartition("/")[2] if method in ALLOWED_METHODS else "other"
         try:
             call = await self._authorize(method, request, context)
-            return call.rule.outbound(await self._forward(call), call.caller)
+            response = call.rule.outbound(await self._forward(call), call.caller)
         except GatewayError as rejection:
+            _CALLS.labels(label, rejection.code.name).inc()
             await context.abort(rejection.code, scrub_text(rejection.detail))
         except aio.AioRpcError as error:
+            _CALLS.labels(label, error.code().name).inc()
             detail = scrub_text(error.details() or "")
             if error.code() in _CREDENTIAL_ERRORS:
                 # The worker's own credential is valid, so it must retry instead of giving up.
@@ -110,6 +116,8 @@ class Gateway(grpc.GenericRpcHandler):
                     grpc.StatusCode.UNAVAILABLE, "Temporal rejected the gateway's credentials."
                 )
             await context.abort(error.code(), detail, tuple(error.trailing_metadata() or ()))
+        _CALLS.labels(label, "OK").inc()
+        return response
 
     async def _authorize(self, method: str, request: bytes, context: Context) -> _Call:
         metadata = dict(context.invocation_metadata() or ())

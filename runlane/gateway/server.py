@@ -2,6 +2,7 @@
 
 import asyncio
 from datetime import timedelta
+from functools import partial
 from typing import Final
 
 import asyncpg
@@ -19,6 +20,7 @@ from runlane.gateway.proxy import Gateway
 from runlane.gateway.task_tokens import derive_signing_key
 from runlane.gateway.worker_cache import WorkerCache
 from runlane.settings import Settings
+from runlane.telemetry import health
 from runlane.workspaces.api_keys import check_pepper
 
 log = structlog.get_logger(__name__)
@@ -79,13 +81,22 @@ async def run_gateway(settings: Settings, stop: asyncio.Event) -> None:
             gateway = Gateway(upstream, workers, recorder, derive_signing_key(pepper), settings.temporal)
             loops = [asyncio.create_task(workers.watch()), asyncio.create_task(recorder.record_forever())]
             try:
-                await _serve(gateway, workers, settings, stop)
+                with (
+                    health.register_check("temporal", partial(_check_channel, upstream)),
+                    health.expect_progress("poll_recorder"),
+                ):
+                    await _serve(gateway, workers, settings, stop)
             finally:
                 for loop in loops:
                     loop.cancel()
                 await asyncio.wait(loops)
     finally:
         await pool.close()
+
+
+async def _check_channel(upstream: aio.Channel) -> list[str]:
+    await upstream.channel_ready()
+    return []
 
 
 async def _serve(gateway: Gateway, workers: WorkerCache, settings: Settings, stop: asyncio.Event) -> None:

@@ -14,6 +14,7 @@ from runlane.scanner.activity import ActiveBatches
 from runlane.scanner.client import WorkerApi, new_backoff
 from runlane.scanner.credentials import TokenRotator
 from runlane.scanner.tails import TailBuffers
+from runlane.telemetry import health
 
 log = structlog.get_logger(__name__)
 
@@ -65,6 +66,7 @@ class ControlChannel:
         free = max(0, self.slots - len(self.batches.executions))
         request = HeartbeatRequest(free, self.drain.is_set(), self.batches.running())
         response = await self.api.heartbeat(request)
+        health.report_progress("heartbeat")
         for job in response.cancels:
             self.batches.cancel_job(job.job_id, job.attempt)
         if response.must_rotate:

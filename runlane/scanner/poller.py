@@ -4,6 +4,7 @@ import asyncio
 import weakref
 from collections import defaultdict
 from collections.abc import Sequence
+from contextlib import AsyncExitStack
 from dataclasses import dataclass, field
 from datetime import timedelta
 from functools import partial
@@ -24,6 +25,7 @@ from runlane.protocol import AssignedQueue
 from runlane.scanner.activity import ScanActivities
 from runlane.scanner.client import new_backoff
 from runlane.scanner.credentials import CurrentToken
+from runlane.telemetry import health
 
 log = structlog.get_logger(__name__)
 
@@ -98,8 +100,11 @@ class QueuePoller:
         client = await connect(self.gateway, stop)
         if client is None:
             return
-        async with asyncio.TaskGroup() as group:
+        async with AsyncExitStack() as checks, asyncio.TaskGroup() as group:
+            checks.enter_context(health.expect_progress("heartbeat"))
             for queue in self.queues:
+                name = names.polling_check(queue.task_queue)
+                checks.enter_context(health.expect_progress(name, health.POLLING_TIMEOUT_S))
                 group.create_task(self._serve_queue(client, queue, stop, group))
 
     async def _serve_queue(

@@ -32,7 +32,6 @@ from runlane.scanner.confinement import marked_processes
 from runlane.storage import Storage
 from runlane.worker import connect_temporal
 from tests.e2e import leftovers
-from workflows.run import RunWorkflow
 
 log = structlog.get_logger(__name__)
 
@@ -189,7 +188,7 @@ class Installation:
         return not await self.tools()
 
     async def wait_workflow_ended(self, run_id: UUID) -> None:
-        handle = self.temporal.get_workflow_handle_for(RunWorkflow.run, names.run_workflow_id(run_id))
+        handle = self.temporal.get_workflow_handle(names.run_workflow_id(run_id))
         await asyncio.wait_for(handle.result(), RUN_LIMIT_S)
 
     async def command(self, *arguments: str) -> str:

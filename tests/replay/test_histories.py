@@ -9,6 +9,7 @@ from typing import Final
 
 import pytest
 from temporalio import workflow
+from temporalio.contrib.opentelemetry import TracingInterceptor
 
 from tests.replay.nondeterministic_workflows import ExtraCommandRunWorkflow
 from tests.replay.record import IDENTITY, MANIFEST, compute_digest
@@ -23,6 +24,12 @@ _HOST_DETAILS: Final = re.compile(r'"stackTrace"|Traceback|\.py\b|://|password|"
 @pytest.mark.parametrize("name", STORED)
 async def test_stored_history_replays(name: str) -> None:
     await replay(STORED[name])
+
+
+@pytest.mark.slow
+@pytest.mark.parametrize("name", {get_workflow_type(text): name for name, text in STORED.items()}.values())
+async def test_history_recorded_without_tracing_replays_with_it(name: str) -> None:
+    await replay(STORED[name], interceptors=[TracingInterceptor()])
 
 
 async def test_every_workflow_has_a_stored_history() -> None:

@@ -4,7 +4,7 @@ from collections.abc import Sequence
 from typing import Final
 
 from temporalio.client import WorkflowHistory
-from temporalio.worker import Replayer
+from temporalio.worker import Interceptor, Replayer
 
 from runlane.worker import RUNNER
 from tests.replay.record import FOLDER
@@ -25,10 +25,14 @@ def get_workflow_type(text: str) -> str:
     return started.workflow_type.name
 
 
-async def replay(text: str, workflows: Sequence[type] = WORKFLOWS) -> None:
+async def replay(
+    text: str, workflows: Sequence[type] = WORKFLOWS, interceptors: Sequence[Interceptor] = ()
+) -> None:
     """Replay a history in the core worker's sandbox.
 
     Debug mode disables the SDK's two-second deadlock detector, which a busy machine can trigger.
     """
-    replayer = Replayer(workflows=workflows, workflow_runner=RUNNER, debug_mode=True)
+    replayer = Replayer(
+        workflows=workflows, workflow_runner=RUNNER, interceptors=interceptors, debug_mode=True
+    )
     await replayer.replay_workflow(parse_history(text))

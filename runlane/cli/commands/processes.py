@@ -60,26 +60,26 @@ def gateway() -> None:
     """Run the gateway between scan workers and Temporal."""
     from runlane.gateway.server import run_gateway
 
-    _run(run_gateway, REQUIRED_SETTINGS["gateway"])
+    _run("gateway", run_gateway)
 
 
 def lanes() -> None:
     """Run the outbox relays and event consumers."""
     from lanes.runner import run_lanes
 
-    _run(run_lanes, REQUIRED_SETTINGS["lanes"])
+    _run("lanes", run_lanes)
 
 
 def core() -> None:
     """Run the worker for workflows and maintenance schedules."""
-    _run(_run_core, REQUIRED_SETTINGS["core"])
+    _run("core", _run_core)
 
 
 def results() -> None:
     """Run the worker that merges results into the inventory."""
     from runlane.worker import run_results
 
-    _run(run_results, REQUIRED_SETTINGS["results"])
+    _run("results", run_results)
 
 
 def queue(apps: Apps = None, app_dir: AppDir = None, python: AppPython = None) -> None:
@@ -91,12 +91,12 @@ def queue(apps: Apps = None, app_dir: AppDir = None, python: AppPython = None) -
     export_app_options(apps, app_dir, python)
     if not Settings.load().database_system_url:
         adopt_running_stack(state_dir())
-    _run(run_queue_worker, REQUIRED_SETTINGS["queue"])
+    _run("queue", run_queue_worker)
 
 
 def scan() -> None:
     """Run a scan worker on this host."""
-    _run(_run_scan, REQUIRED_SETTINGS["scan"])
+    _run("scan", _run_scan)
 
 
 def migrate(
@@ -227,17 +227,18 @@ def _load(required: Collection[str] = ()) -> "Settings":
     return settings
 
 
-def _run(process: "Process", required: Collection[str] = ()) -> None:
+def _run(name: str, process: "Process") -> None:
     import structlog
     import uvloop
 
     from runlane.core.errors import RunlaneError
 
+    required = REQUIRED_SETTINGS.get(name, ())
     settings = _load(required)
     os.umask(0o077)
     try:
         with asyncio.Runner(loop_factory=uvloop.new_event_loop) as runner:
-            runner.run(_until_stopped(process, settings, required))
+            runner.run(_until_stopped(name, process, settings, required))
     except (CommandError, RunlaneError):
         raise
     except Exception as error:
@@ -246,11 +247,14 @@ def _run(process: "Process", required: Collection[str] = ()) -> None:
         raise SystemExit(ExitCode.UNEXPECTED) from error
 
 
-async def _until_stopped(process: "Process", settings: "Settings", required: Collection[str]) -> None:
+async def _until_stopped(
+    name: str, process: "Process", settings: "Settings", required: Collection[str]
+) -> None:
     import structlog
 
     from runlane.cli.startup import check_servers
     from runlane.core.tasks import StoppedDuringStartup, unless_stopped
+    from runlane.telemetry.process import open_telemetry
 
     log, stop = structlog.get_logger(__name__), asyncio.Event()
     timeout_s = SHUTDOWN_TIMEOUT_S + max(settings.work_drain_timeout_s, settings.worker_drain_timeout_s)
@@ -267,12 +271,13 @@ async def _until_stopped(process: "Process", settings: "Settings", required: Col
 
     for each in (signal.SIGINT, signal.SIGTERM):
         asyncio.get_running_loop().add_signal_handler(each, begin_shutdown)
-    try:
-        await unless_stopped(check_servers(settings, required), stop)
-        if await unless_stopped(_wait_for_schema(settings, stop), stop):
-            await process(settings, stop)
-    except* StoppedDuringStartup:
-        log.info("stopped_during_startup")
+    async with open_telemetry(name, settings.metrics_host, settings.metrics_port):
+        try:
+            await unless_stopped(check_servers(settings, required), stop)
+            if await unless_stopped(_wait_for_schema(settings, stop), stop):
+                await process(settings, stop)
+        except* StoppedDuringStartup:
+            log.info("stopped_during_startup")
 
 
 async def _wait_for_schema(settings: "Settings", stop: asyncio.Event) -> bool:

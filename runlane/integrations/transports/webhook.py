@@ -8,6 +8,7 @@ import orjson
 from httpx2 import AsyncClient
 from pydantic import AfterValidator, ConfigDict, Field, RootModel, StringConstraints, model_validator
 
+from runlane.core import tracing
 from runlane.integrations.transports.config import BaseTransport, EndpointUrl, TransportConfig
 from runlane.integrations.transports.http_requests import post_json
 from runlane.integrations.transports.masking import find_sensitive_parts
@@ -71,6 +72,9 @@ class WebhookTransport(BaseTransport[WebhookConfig, WebhookSecrets]):
         headers = {name.removeprefix(HEADER_PREFIX): value for name, value in secrets.root.items()}
         # These let a receiver order events and recognize digests.
         headers |= {"runlane-sequence": str(message.sequence), "runlane-events": str(message.digest_count)}
+        if traceparent := tracing.current_traceparent():
+            headers = {name: value for name, value in headers.items() if name.lower() != "traceparent"}
+            headers["traceparent"] = traceparent
         try:
             headers |= sign_webhook(endpoint.signing_keys, str(message.event_id), at, body)
         except MalformedKey as error:

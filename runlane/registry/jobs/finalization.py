@@ -81,7 +81,9 @@ class OpenAttempt:
     service_id: UUID | None
     dispatch_id: UUID
     worker_id: UUID
+    claimed_at: datetime
     observed_at: datetime
+    staged_at: datetime | None
     failures: int
     failures_before: int
     """Failed attempts of the job that this one reruns. They count against the same retry budget."""
@@ -129,7 +131,7 @@ SELECT j.id AS job_id, j.attempt, j.workspace_id, j.run_id, j.step_id, j.tool_id
        j.asset_id, j.service_id, j.dispatch_id, j.worker_id, j.failures, j.failures_before, j.free_attempts,
        j.losses, a.observed_at, a.merge_failures, a.staged_outcome, a.staged_error, a.is_complete,
        a.is_reachable, a.coverage, a.result_id, a.body_job_id, a.body_attempt, a.staged_reason,
-       a.staged_rejections
+       a.staged_rejections, a.claimed_at, a.staged_at
 FROM jobs j
 JOIN job_attempts a ON a.job_id = j.id AND a.attempt = j.attempt
 WHERE j.dispatch_id = ANY($1::uuid[]) AND j.completed_at IS NULL AND j.status = {IN_PROGRESS}
@@ -367,7 +369,9 @@ def _to_attempt(row: Record) -> OpenAttempt:
         service_id=row["service_id"],
         dispatch_id=row["dispatch_id"],
         worker_id=row["worker_id"],
+        claimed_at=row["claimed_at"],
         observed_at=row["observed_at"],
+        staged_at=row["staged_at"],
         failures=row["failures"],
         failures_before=row["failures_before"],
         free_attempts=row["free_attempts"],

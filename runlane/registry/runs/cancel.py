@@ -43,6 +43,7 @@ from runlane.registry.lifecycle.guards import (
     status_allows,
     step_allows_sql,
 )
+from runlane.registry.lifecycle.metrics import RUN_DURATION, record_run_end
 from runlane.registry.lifecycle.states import (
     JOBS,
     STEPS,
@@ -146,11 +147,12 @@ async def cancel_run(
         .values(status=StepStatus.CANCELLED, closed_at=query.clock_timestamp()),
     )
     await shards.close_shards(conn, run_id)
-    await query.execute(
+    duration = await query.fetch_value(
         conn,
         update(job_histories)
         .where(job_histories.c.id == run_id, status_allows(job_histories, RunVerb.CANCEL))
-        .values(status=RunStatus.CANCELLED, closed_at=query.clock_timestamp(), blocked_reason=None),
+        .values(status=RunStatus.CANCELLED, closed_at=query.clock_timestamp(), blocked_reason=None)
+        .returning(RUN_DURATION),
     )
     leaf, subject = EVENT_CATALOG.workflow.run.cancelled, names.run_subject(run_id)
     payload = RunPayload(run_id=run_id, name=run.name, kind=run.kind, reason=audit.clean_reason)
@@ -160,6 +162,7 @@ async def cancel_run(
     await run_events.emit_project_run_event(conn, run_id, RunVerb.CANCEL, "cancelled")
     await wakeups.nudge_firings_after_run(conn, run_id)
     await send_control_message(conn, {"kind": "cancel_run", "run": str(run_id)})
+    record_run_end(RunStatus.CANCELLED, duration)
     return CancelResult(run_id, total)
 
 

@@ -23,6 +23,7 @@ from runlane.registry.jobs.finalization import list_slow_batches
 from runlane.registry.lifecycle import wakeups
 from runlane.registry.lifecycle.events import CAUSE_SCOPE, job_skipped_event
 from runlane.registry.lifecycle.guards import FAILED, IN_PROGRESS, is_rerun, status_allows
+from runlane.registry.lifecycle.metrics import RUN_DURATION, record_run_end
 from runlane.registry.lifecycle.states import (
     JOBS,
     RUNS,
@@ -247,9 +248,10 @@ async def close_run(conn: Connection, run_id: UUID, verb: RunVerb) -> RunStatus:
         .where(job_histories.c.id == run_id, status_allows(job_histories, RunVerb.COMPLETE), ~has_live_jobs)
         .values(status=RUNS.target_status(verb), closed_at=query.clock_timestamp(), blocked_reason=None)
     )
-    run = await query.fetch_optional(conn, statement.returning(*_RUN_COLUMNS), _RunRow)
-    if run is None:
+    rows = await query.fetch_records(conn, statement.returning(*_RUN_COLUMNS, RUN_DURATION))
+    if not rows:
         return (await _get_run(conn, run_id)).status
+    run = query.to_row(rows[0], _RunRow)
     leaves = EVENT_CATALOG.workflow.run
     leaf = {RunVerb.COMPLETE: leaves.completed, RunVerb.CANCEL: leaves.cancelled}.get(verb, leaves.failed)
     event = _run_event(leaf, run)
@@ -261,6 +263,7 @@ async def close_run(conn: Connection, run_id: UUID, verb: RunVerb) -> RunStatus:
         await run_events.queue_scan_events(conn, run.workspace_id, run_id)
     await trigger_queue.queue_run_triggers(conn, run_id, event.type)
     await wakeups.nudge_firings_after_run(conn, run_id)
+    record_run_end(run.status, rows[0]["duration"])
     return run.status
 
 

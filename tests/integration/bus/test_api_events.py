@@ -2,7 +2,6 @@
 
 import asyncio
 import json
-import socket
 from collections.abc import AsyncIterator
 from contextlib import asynccontextmanager
 from pathlib import Path
@@ -13,10 +12,12 @@ import httpx2
 import pytest
 from redis.asyncio import Redis
 
+from lanes.metrics import collect_bus_metrics
 from lanes.runner import run_lanes
 from runlane.bus import queries as bus_queries
 from runlane.db.connection import Pool
 from runlane.settings import Settings
+from runlane.telemetry.metrics import render_metrics
 from runlane.workspaces.api_keys import NewKey, Scope, check_pepper, create_key
 from tests.support.api_harness import ApiHarness, Caller, assert_problem, served
 from tests.support.bus.event_bus import cancelled, created, produce
@@ -179,13 +180,11 @@ def max_rows_read(plan: dict[str, object]) -> int:
 async def test_lane_health_is_exposed_in_status_and_metrics(
     api: ApiHarness, caller: Caller, pool: Pool, redis: Redis, settings: Settings, tmp_path: Path
 ) -> None:
-    with socket.create_server(("127.0.0.1", 0)) as probe:
-        port = probe.getsockname()[1]
     stop = asyncio.Event()
-    process = asyncio.create_task(run_lanes(settings.model_copy(update={"lanes_metrics_port": port}), stop))
+    process = asyncio.create_task(run_lanes(settings, stop))
     await produce(pool, [cancelled(caller.workspace_id), created(caller.workspace_id)])
 
-    async with platform(api) as ops, httpx2.AsyncClient() as scraper:
+    async with platform(api) as ops:
 
         async def audit() -> dict[str, object]:
             lanes = (await ops.get("/v1/platform/lanes")).json()["lanes"]
@@ -197,8 +196,7 @@ async def test_lane_health_is_exposed_in_status_and_metrics(
 
         await until(has_reported)
         status = await audit()
-        lanes_metrics = await scraper.get(f"http://127.0.0.1:{port}/metrics")
-        missing = await scraper.get(f"http://127.0.0.1:{port}/other")
+        lanes_text = render_metrics(await collect_bus_metrics(pool, settings.redis_url)).decode()
         api_metrics = await ops.get("/v1/platform/metrics")
     stop.set()
     await process
@@ -206,7 +204,7 @@ async def test_lane_health_is_exposed_in_status_and_metrics(
     assert (status["health"], status["lost"], status["dead_letters"]) == ("ok", 0, 0)
     assert int(str(status["skipped"])) >= 1
     assert api_metrics.headers["content-type"].startswith("text/plain; version=0.0.4")
-    for text in (api_metrics.text, lanes_metrics.text):
+    for text in (api_metrics.text, lanes_text):
         assert 'bridge_lane_up{lane="audit"} 1' in text
         assert 'bridge_lane_lag_events{lane="audit"} 0' in text
         assert 'bridge_outcome_total{lane="audit",outcome="lost"} 0' in text
@@ -214,11 +212,10 @@ async def test_lane_health_is_exposed_in_status_and_metrics(
         assert "runlane_commands_parked 0" in text
         assert "# TYPE bridge_epoch gauge" in text
         assert 'bridge_redacted_total{kind="dropped",stage="event"} ' in text
-    assert "# TYPE bridge_handler_seconds histogram" in lanes_metrics.text
-    assert "# TYPE bridge_publish_seconds histogram" in lanes_metrics.text
-    assert 'bridge_handler_seconds_count{lane="audit"} ' in lanes_metrics.text
-    assert "bridge_retention_seconds " in lanes_metrics.text
-    assert missing.status_code == 404
+    assert "# TYPE bridge_handler_seconds histogram" in lanes_text
+    assert "# TYPE bridge_publish_seconds histogram" in lanes_text
+    assert 'bridge_handler_seconds_count{lane="audit"} ' in lanes_text
+    assert "bridge_retention_seconds " in lanes_text
     assert_problem(await caller.http.get("/v1/platform/lanes"), 403, "key.scope")
     assert_problem(await caller.http.get("/v1/platform/metrics"), 403, "key.scope")
 

@@ -1,7 +1,6 @@
-"""Supervision, shutdown and the metrics port of the lanes process."""
+"""Supervision and shutdown of the lanes process."""
 
 import asyncio
-import socket
 from functools import partial
 from pathlib import Path
 from uuid import UUID
@@ -10,14 +9,12 @@ import pytest
 import structlog.testing
 from redis.asyncio import Redis
 
-from lanes import metrics
 from lanes.consumer.base import IDLE_WAIT
 from lanes.runner import run_lanes, supervise
 from runlane.core.errors import Invalid
 from runlane.db.connection import Pool
 from runlane.settings import Settings
 from tests.support.bus.event_bus import audited, cancelled, checkpoint, cluster, produce, running
-from tests.support.scanner.worker_harness import free_port
 from tests.support.waiting import WAIT_S, until
 
 pytestmark = [pytest.mark.integration, pytest.mark.slow]
@@ -112,25 +109,3 @@ async def test_a_cancellation_is_not_lost_when_the_clean_up_fails() -> None:
     async with asyncio.timeout(WAIT_S):
         with pytest.raises(asyncio.CancelledError):
             await task
-
-
-async def test_metrics_port_disconnects_a_client_that_trickles_its_request(
-    pool: Pool, settings: Settings, monkeypatch: pytest.MonkeyPatch
-) -> None:
-    monkeypatch.setattr(metrics, "REQUEST_TIMEOUT_S", 1.0)
-    port = free_port()
-    server = partial(metrics.serve_metrics, settings.model_copy(update={"lanes_metrics_port": port}), pool)
-
-    with structlog.testing.capture_logs() as lines:
-        async with running(server):
-            await until(lambda: any(line["event"] == "metrics_server_started" for line in lines))
-            with socket.create_connection(("127.0.0.1", port)) as client:
-
-                def is_next_byte_rejected() -> bool:
-                    try:
-                        client.send(b"G")
-                    except ConnectionError:
-                        return True
-                    return False
-
-                await until(is_next_byte_rejected)

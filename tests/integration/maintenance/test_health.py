@@ -36,7 +36,7 @@ async def hang(settings, stop):
     await asyncio.Event().wait()
 
 processes.SHUTDOWN_TIMEOUT_S = 0.1
-processes._run(hang)
+processes._run("test", hang)
 """
 
 

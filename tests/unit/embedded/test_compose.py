@@ -162,7 +162,27 @@ def test_services_use_only_known_settings(compose: Compose) -> None:
     known = {f"RUNLANE_{name.upper()}" for name in Settings.model_fields}
     for name, service in _runlane_services(compose):
         secrets = {secret.upper() for secret in service.secrets}
-        assert (set(service.environment) | secrets) <= known, name
+        variables = {variable for variable in service.environment if not variable.startswith("OTEL_")}
+        assert (variables | secrets) <= known, name
+
+
+def test_every_process_has_a_readiness_check(compose: Compose) -> None:
+    for name, service in _runlane_services(compose):
+        if name != "migrate":
+            port = 8300 if name == "api" else service.environment["RUNLANE_METRICS_PORT"]
+            assert f"http://127.0.0.1:{port}/readyz" in str(service.healthcheck), name
+
+
+def test_prometheus_reaches_the_metrics_ports_and_scan_workers_do_not(compose: Compose) -> None:
+    config = yaml.safe_load((ROOT / "deploy" / "monitoring" / "prometheus.yml").read_text())
+    exposed = {
+        f"{name}:{service.environment['RUNLANE_METRICS_PORT']}": service
+        for name, service in _runlane_services(compose)
+        if "RUNLANE_METRICS_HOST" in service.environment
+    }
+
+    assert set(config["scrape_configs"][0]["static_configs"][0]["targets"]) == exposed.keys()
+    assert not any("scan" in service.networks for service in exposed.values())
 
 
 def test_ports_are_published_only_on_loopback(compose: Compose) -> None:

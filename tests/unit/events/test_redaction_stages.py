@@ -157,7 +157,7 @@ def test_fatal_process_error_is_logged_redacted(
     monkeypatch.setattr("os.umask", lambda _mask: 0)
 
     with pytest.raises(SystemExit) as ended:
-        processes._run(die)
+        processes._run("test", die)
 
     assert ended.value.code == ExitCode.UNEXPECTED
     line = json.loads(capsys.readouterr().err.splitlines()[-1])

@@ -85,6 +85,12 @@ class TestRequests:
         assert sent.worker_instance_key != "key"
         assert sent.worker_control_task_queue.startswith("temporal-sys/worker-commands/default/")
 
+    def test_task_reaches_the_worker_without_its_trace_context(self) -> None:
+        task = api.PollActivityTaskQueueResponse(task_token=b"task")
+        task.header.fields["_tracer-data"].data = b"traceparent"
+
+        assert b"traceparent" not in rule("PollActivityTaskQueue").outbound(task.SerializeToString(), CALLER)
+
     def test_pushed_cancel_uses_signed_token(self) -> None:
         commands = ExecuteCommandsRequest()
         commands.commands.add().cancel_activity.task_token = b"task"

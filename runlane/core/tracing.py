@@ -1,0 +1,67 @@
+"""Distributed tracing. Unless it is enabled, these functions do nothing and import nothing.
+
+The trace context travels in Temporal headers, in start commands and in the `traceparent` attribute of events.
+Span names and attributes must hold only IDs and values from fixed sets, never URLs, targets or messages.
+"""
+
+from collections.abc import Iterator, Mapping
+from contextlib import AbstractContextManager, contextmanager, nullcontext
+from datetime import datetime
+from typing import TYPE_CHECKING, Literal
+
+if TYPE_CHECKING:
+    from opentelemetry.trace import Span
+    from temporalio.contrib.opentelemetry import TracingInterceptor
+
+    from runlane.telemetry.otlp import OtlpTracer
+
+Attributes = Mapping[str, str | int]
+SpanKind = Literal["server", "client"]
+
+_tracer: "OtlpTracer | None" = None
+
+
+def use_tracer(tracer: "OtlpTracer | None") -> None:
+    """Enable tracing in this process, or disable it with None."""
+    global _tracer  # noqa: PLW0603  # One per process, like the logging configuration.
+    _tracer = tracer
+
+
+def is_enabled() -> bool:
+    return _tracer is not None
+
+
+def temporal_interceptors() -> "list[TracingInterceptor]":
+    """Return the interceptors for a Temporal client. Its workers inherit them."""
+    return [] if _tracer is None else [_tracer.interceptor]
+
+
+def current_traceparent() -> str | None:
+    """Return the W3C `traceparent` of the current span, or None if there is no sampled span."""
+    return None if _tracer is None else _tracer.current_traceparent()
+
+
+def resume_trace(traceparent: str | None) -> AbstractContextManager[None]:
+    """Make a stored context the parent of the block's spans. Without a valid one, a new trace starts."""
+    return nullcontext() if _tracer is None else _tracer.resume(traceparent)
+
+
+@contextmanager
+def start_span(name: str, kind: SpanKind, attributes: Attributes) -> "Iterator[Span | None]":
+    """Run the block in a child of the current span. Yields None if tracing is off."""
+    with nullcontext() if _tracer is None else _tracer.start_span(name, kind, attributes) as span:
+        yield span
+
+
+def mark_failed(span: "Span", error_type: str) -> None:
+    """Give a span the error status. `error_type` must come from a fixed set."""
+    from opentelemetry.trace import StatusCode
+
+    span.set_status(StatusCode.ERROR)
+    span.set_attribute("error.type", error_type)
+
+
+def record_span(name: str, started_at: datetime, ended_at: datetime | None, attributes: Attributes) -> None:
+    """Add a child of the current span for work that another process has done. The end defaults to now."""
+    if _tracer is not None:
+        _tracer.record_span(name, started_at, ended_at, attributes)

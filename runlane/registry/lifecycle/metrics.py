@@ -1,0 +1,89 @@
+"""Prometheus metrics of runs, jobs and scan workers, across all workspaces."""
+
+from datetime import timedelta
+from itertools import product
+from typing import Final
+
+from prometheus_client import Counter, Histogram
+from prometheus_client.core import GaugeMetricFamily
+
+from runlane.db.connection import Connection
+from runlane.db.tables import job_histories
+from runlane.registry.lifecycle.states import RUNS, JobStatus, Outcome, RunStatus
+from runlane.telemetry.metrics import DURATION_BUCKETS_S
+from runlane.tools import Category, Toolset
+
+RUN_DURATION: Final = (job_histories.c.closed_at - job_histories.c.created_at).label("duration")
+
+_RUN_SECONDS: Final = Histogram(
+    "runlane_run_duration_seconds",
+    "Time from the acceptance of a run to its end.",
+    ["status"],
+    buckets=DURATION_BUCKETS_S,
+)
+_ATTEMPTS: Final = Counter("runlane_job_attempts_total", "Finalized job attempts.", ["category", "outcome"])
+_ATTEMPT_SECONDS: Final = Histogram(
+    "runlane_job_attempt_duration_seconds",
+    "Time from the claim of a job to the arrival of its result.",
+    ["category"],
+    buckets=DURATION_BUCKETS_S,
+)
+
+# Indexes: job_histories_open, jobs_live, workers_live.
+_OPEN_RUNS: Final = """
+SELECT CASE WHEN blocked_reason IS NULL THEN status ELSE 'blocked' END AS state, count(*) AS runs,
+  extract(epoch FROM statement_timestamp() - min(created_at))::float8 AS oldest_s
+FROM job_histories WHERE closed_at IS NULL GROUP BY 1
+"""
+_OPEN_JOBS: Final = "SELECT toolset, status, count(*) FROM jobs WHERE completed_at IS NULL GROUP BY 1, 2"
+_WORKERS: Final = """
+SELECT count(*) FILTER (WHERE status = 'online' AND not_polling = '{}') AS online,
+  count(*) FILTER (WHERE status = 'online' AND not_polling <> '{}') AS not_polling,
+  count(*) FILTER (WHERE status = 'draining') AS draining
+FROM workers WHERE status IN ('online', 'draining')
+"""
+
+
+def initialize_run_metrics() -> None:
+    """Export zeros, because Prometheus does not count the first increment of a new series."""
+    for status in RUNS.terminal:
+        _RUN_SECONDS.labels(status)
+
+
+def initialize_job_metrics() -> None:
+    """Export zeros, because Prometheus does not count the first increment of a new series."""
+    for category, outcome in product(Category, Outcome):
+        _ATTEMPTS.labels(category, outcome)
+
+
+def record_run_end(status: RunStatus, duration: timedelta) -> None:
+    _RUN_SECONDS.labels(status).observe(duration.total_seconds())
+
+
+def record_attempt(category: str, outcome: Outcome, duration: timedelta | None) -> None:
+    """Count a finalized attempt. `duration` is None if no result arrived."""
+    _ATTEMPTS.labels(category, outcome).inc()
+    if duration is not None:
+        _ATTEMPT_SECONDS.labels(category).observe(duration.total_seconds())
+
+
+async def registry_metrics(conn: Connection) -> list[GaugeMetricFamily]:
+    """Return gauges of the open runs, unfinished jobs and connected workers. Finished rows are not read."""
+    runs = GaugeMetricFamily("runlane_open_runs", "Unfinished runs.", labels=["state"])
+    oldest = GaugeMetricFamily("runlane_oldest_run_seconds", "Age of the oldest open run.", labels=["state"])
+    by_state = {state: (count, age_s) for state, count, age_s in await conn.fetch(_OPEN_RUNS)}
+    for state in (RunStatus.ACCEPTED, RunStatus.RUNNING, "blocked"):
+        count, age_s = by_state.get(state, (0, 0))
+        runs.add_metric([state], count)
+        oldest.add_metric([state], age_s)
+
+    jobs = GaugeMetricFamily("runlane_open_jobs", "Unfinished jobs.", labels=["toolset", "status"])
+    counts = {(toolset, status): count for toolset, status, count in await conn.fetch(_OPEN_JOBS)}
+    for labels in product(Toolset, (JobStatus.PENDING, JobStatus.IN_PROGRESS)):
+        jobs.add_metric(labels, counts.get(labels, 0))
+
+    workers = GaugeMetricFamily("runlane_scan_workers", "Connected scan workers.", labels=["state"])
+    for row in await conn.fetch(_WORKERS):
+        for state, count in row.items():
+            workers.add_metric([state], count)
+    return [runs, oldest, jobs, workers]

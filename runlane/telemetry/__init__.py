@@ -1,0 +1,1 @@
+"""Metrics, health checks and traces, shared by all server processes."""

@@ -1,0 +1,64 @@
+"""The readiness of this process.
+
+Components register checks while they run. A background loop instead reports each successful iteration, so it
+counts as stalled whether it is failing, blocked or dead.
+"""
+
+import asyncio
+import time
+from collections.abc import Awaitable, Callable, Iterator, Sequence
+from contextlib import AbstractContextManager, contextmanager
+from typing import Final
+
+CHECK_TIMEOUT_S: Final = 5.0
+LOOP_TIMEOUT_S: Final = 60.0
+"""The progress timeout of a loop that runs every few seconds."""
+POLLING_TIMEOUT_S: Final = 150.0
+"""The progress timeout of a Temporal worker. A poll on an empty queue takes about a minute."""
+
+Check = Callable[[], Awaitable[Sequence[str]]]
+"""Returns problem codes, such as `api_pool.read_only`."""
+
+_checks: Final[list[tuple[str, Check]]] = []
+_progressed_at: Final[dict[str, float]] = {}
+
+
+@contextmanager
+def register_check(name: str, check: Check) -> Iterator[None]:
+    """Run `check` on each probe during the block. An error or timeout is reported as `<name>.unavailable`."""
+    _checks.append((name, check))
+    try:
+        yield
+    finally:
+        _checks.remove((name, check))
+
+
+def expect_progress(name: str, timeout_s: float = LOOP_TIMEOUT_S) -> AbstractContextManager[None]:
+    """Report `<name>.stalled` whenever `report_progress(name)` has not been called for `timeout_s`."""
+
+    async def check() -> list[str]:
+        return [f"{name}.stalled"] if time.monotonic() - _progressed_at[name] > timeout_s else []
+
+    report_progress(name)
+    return register_check(name, check)
+
+
+def report_progress(name: str) -> None:
+    """Record a successful iteration of a loop, including one that found no work."""
+    _progressed_at[name] = time.monotonic()
+
+
+async def find_problems() -> list[str]:
+    """Run all checks and return their sorted problem codes. A process without checks is `not_running`."""
+    if not _checks:
+        return ["not_running"]
+    results = await asyncio.gather(*(_run_check(name, check) for name, check in _checks))
+    return sorted({problem for problems in results for problem in problems})
+
+
+async def _run_check(name: str, check: Check) -> Sequence[str]:
+    try:
+        async with asyncio.timeout(CHECK_TIMEOUT_S):
+            return await check()
+    except Exception:  # noqa: BLE001  # Each client library has its own errors, and all mean the same here.
+        return [f"{name}.unavailable"]

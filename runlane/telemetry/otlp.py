@@ -1,0 +1,117 @@
+"""The OpenTelemetry SDK behind `runlane.core.tracing`. Imported only if tracing is enabled.
+
+The provider is not installed globally, because FastAPI and the MCP SDK would then record paths, query strings
+and error messages, which can contain credentials.
+"""
+
+from collections.abc import Iterator, Sequence
+from contextlib import AbstractContextManager, contextmanager
+from datetime import datetime
+from importlib.metadata import version
+from typing import Any, Final
+
+from opentelemetry import context, trace
+from opentelemetry.exporter.otlp.proto.http.trace_exporter import OTLPSpanExporter
+from opentelemetry.sdk.resources import SERVICE_NAME, SERVICE_VERSION, OTELResourceDetector, Resource
+from opentelemetry.sdk.trace import ReadableSpan, TracerProvider
+from opentelemetry.sdk.trace.export import BatchSpanProcessor, SpanExportResult
+from opentelemetry.sdk.trace.sampling import ALWAYS_OFF, Sampler, SamplingResult
+from opentelemetry.trace.propagation.tracecontext import TraceContextTextMapPropagator
+from temporalio.contrib.opentelemetry import TracingInterceptor
+
+from runlane.core import names
+from runlane.core.tracing import Attributes, SpanKind
+
+_PROPAGATOR: Final = TraceContextTextMapPropagator()
+_RUN_START: Final = f"StartWorkflow:{names.RUN_WORKFLOW}"
+
+
+class OtlpTracer:
+    """A tracer that exports in the background. The SDK reads its other `OTEL_*` variables itself."""
+
+    def __init__(self, default_service_name: str) -> None:
+        defaults = Resource.create({SERVICE_NAME: default_service_name, SERVICE_VERSION: version("runlane")})
+        resource = defaults.merge(OTELResourceDetector().detect())
+        self._provider = TracerProvider(resource=resource, shutdown_on_exit=False)
+        self._provider.sampler = _RootFilter(self._provider.sampler)
+        self._provider.add_span_processor(BatchSpanProcessor(_RedactingExporter()))
+        self._tracer = self._provider.get_tracer("runlane")
+        self.interceptor = TracingInterceptor(self._tracer)
+
+    def shutdown(self) -> None:
+        self._provider.shutdown()
+
+    def current_traceparent(self) -> str | None:
+        carrier: dict[str, str] = {}
+        if trace.get_current_span().get_span_context().trace_flags.sampled:
+            _PROPAGATOR.inject(carrier)
+        return carrier.get("traceparent")
+
+    @contextmanager
+    def resume(self, traceparent: str | None) -> Iterator[None]:
+        token = context.attach(_PROPAGATOR.extract({"traceparent": traceparent or ""}, context.Context()))
+        try:
+            yield
+        finally:
+            context.detach(token)
+
+    def start_span(
+        self, name: str, kind: SpanKind, attributes: Attributes
+    ) -> AbstractContextManager[trace.Span]:
+        span_kind = trace.SpanKind[kind.upper()]
+        return self._tracer.start_as_current_span(name, kind=span_kind, attributes=attributes)
+
+    def record_span(
+        self, name: str, started_at: datetime, ended_at: datetime | None, attributes: Attributes
+    ) -> None:
+        span = self._tracer.start_span(name, attributes=attributes, start_time=_to_ns(started_at))
+        span.end(_to_ns(ended_at) if ended_at else None)
+
+
+def _to_ns(time: datetime) -> int:
+    return round(time.timestamp() * 1e6) * 1_000
+
+
+class _RootFilter(Sampler):
+    """Lets only requests and runs start a trace. Sweeps, polls and signals would each add one per second."""
+
+    def __init__(self, sampler: Sampler) -> None:
+        self._sampler = sampler
+
+    def should_sample(
+        self, parent_context: context.Context | None, trace_id: int, name: str, *args: Any, **kwargs: Any
+    ) -> SamplingResult:
+        has_parent = trace.get_current_span(parent_context).get_span_context().is_valid
+        is_allowed = has_parent or name in (names.REQUEST_SPAN, _RUN_START)
+        sampler = self._sampler if is_allowed else ALWAYS_OFF
+        return sampler.should_sample(parent_context, trace_id, name, *args, **kwargs)
+
+    def get_description(self) -> str:
+        return f"RootFilter{{{self._sampler.get_description()}}}"
+
+
+class _RedactingExporter(OTLPSpanExporter):
+    """Drops exception events and error messages, which may quote credentials or text from a scan host."""
+
+    def export(self, spans: Sequence[ReadableSpan]) -> SpanExportResult:
+        return super().export([_without_messages(span) for span in spans])
+
+
+def _without_messages(span: ReadableSpan) -> ReadableSpan:
+    attributes = dict(span.attributes or {})
+    for event in span.events:
+        if error_type := (event.attributes or {}).get("exception.type"):
+            attributes["error.type"] = error_type
+    return ReadableSpan(
+        span.name,
+        span.context,
+        span.parent,
+        span.resource,
+        attributes,
+        links=span.links,
+        kind=span.kind,
+        status=trace.Status(span.status.status_code),
+        start_time=span.start_time,
+        end_time=span.end_time,
+        instrumentation_scope=span.instrumentation_scope,
+    )
