@@ -42,7 +42,8 @@ processes._run("test", hang)
 
 @pytest.mark.parametrize("role", ["api", "system"])
 @pytest.mark.parametrize(
-    ("suffix", "problem"), [("_missing", "unavailable"), ("?default_transaction_read_only=on", "read_only")]
+    ("suffix", "problem"),
+    [("_missing", "unavailable"), ("?options=--default_transaction_read_only%3Don", "read_only")],
 )
 async def test_both_pools_are_checked(
     settings: Settings, pool: Pool, role: str, suffix: str, problem: str
