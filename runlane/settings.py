@@ -441,7 +441,7 @@ class Settings(BaseSettings):
             raise ValueError("Set both RUNLANE_S3_ACCESS_KEY and RUNLANE_S3_SECRET_KEY, or neither.")
         buckets = list(self.storage.buckets.values())
         if len(set(buckets)) < len(buckets) and not self.s3_prefix:
-            raise ValueError("Set RUNLANE_S3_PREFIX to use one bucket for several purposes.")
+            raise ValueError("Set RUNLANE_S3_PREFIX, or give each RUNLANE_S3_*_BUCKET a different bucket.")
         return self
 
     @model_validator(mode="after")

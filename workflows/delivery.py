@@ -1,7 +1,8 @@
-"""The workflow that sends an integration's due deliveries. A command starts or signals it.
+"""The workflow that sends an integration's due deliveries.
 
-Deliveries that are due later have their own command, so the workflow never sleeps and its history stays
-short. It continues as new only between activities.
+It is started or signaled through the command outbox (`runlane.db.commands`). A delivery that is due later has
+its own outbox entry, so the workflow never sleeps and its history stays short. It continues as new only
+between activities.
 """
 
 from dataclasses import dataclass

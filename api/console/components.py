@@ -222,7 +222,7 @@ def id_link(collection: str, resource_id: object) -> Link | None:
 
 
 def run_tabs(run_id: object) -> list[Link]:
-    """Return the tabs of a run, which lists also show while they are filtered by it."""
+    """Return the tabs for a run's pages, including list pages that are filtered by that run."""
     if run_id is None:
         return []
     return [

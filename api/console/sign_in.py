@@ -48,7 +48,10 @@ async def sign_in(request: Request) -> Response:
 
 
 async def start_oidc(request: Request) -> Response:
-    """Redirect to the provider. This is a link, because the CSP forbids forms that redirect off-site."""
+    """Redirect the browser to the OpenID Connect provider.
+
+    The route uses GET because the Content Security Policy forbids forms that redirect to another site.
+    """
     values = await _read_oidc_request(request)
     from api.console import oidc
 

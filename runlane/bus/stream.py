@@ -247,9 +247,9 @@ class StreamPublisher:
         return memory_usage(await self._redis.info("memory"))
 
     async def trim(self, keep: int) -> int:
-        """Drop all but the newest `keep` entries and return their number. This works on a full server.
+        """Drop all but the newest `keep` entries and return the number dropped.
 
-        The newest entry always stays, because it records where the stream ends.
+        Works even if Redis is out of memory. The newest entry always stays, to record where the stream ends.
         """
         return int(await self._redis.xtrim(names.EVENT_STREAM, maxlen=max(keep, 1), approximate=False))
 

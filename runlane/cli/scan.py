@@ -202,7 +202,10 @@ async def _allow(state_dir: Path, workspace_id: UUID, networks: Sequence[str]) -
 
 
 def _refused_addresses(report: Json) -> list[str]:
-    """Return the address-like words of the workers' refusals. Only a worker knows what a name resolves to."""
+    """Split the errors of out-of-scope jobs into words, some of which are the refused addresses.
+
+    The addresses must come from these messages, because only the worker knows what a name resolved to.
+    """
     return [
         word.rstrip(".")
         for gap in get_field(get_field(report, "summary", Json), "gaps", list[Json])

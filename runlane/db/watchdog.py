@@ -106,7 +106,10 @@ class Watchdog:
         conn.terminate()
 
     async def _is_dropped(self, conn: "WatchedConnection", *, end_session: bool = False) -> bool:
-        """Return False if in doubt. Ending the abandoned session releases its locks."""
+        """Return whether the server has stopped working on `conn`'s statement, or False if that is unknown.
+
+        With `end_session`, also terminate the abandoned session to release its locks.
+        """
         with suppress(*DRIVER_ERRORS):
             async with self._lock:
                 if conn.is_closed() or conn.is_sending():

@@ -3,4 +3,12 @@
 `handlers` is the entry point. It parses documents in handler processes, using `readers`, `renderers` and
 `extraction`. The queue worker stores the results through `ingestion`, `claims`, `truth`, `patches`, `wiki`
 and `maintenance`. The API uses `service`, `queries` and `exposures`.
+
+Terms:
+    subject: The topic of a fact, such as a CVE.
+    predicate: A kind of fact, such as the severity or the affected versions.
+    claim: One document's value for a predicate of a subject. Until it is validated, it is a candidate.
+    slot: The row that groups the claims about one fact and stores their reconciled value.
+    pack: A workspace's YAML definition of subjects, products and predicates.
+    model: The optional language model.
 """

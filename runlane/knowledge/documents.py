@@ -74,7 +74,7 @@ async def get_source_document(session: Session, source_ref: object, doc_ref: obj
 
 
 async def find_displaced_sources(session: Session, source_id: UUID) -> list[Source]:
-    """Return the other sources whose latest document is a copy or another version of this one's."""
+    """Return the other sources whose latest document is unused because this source has a current version."""
     own = docs.alias()
     displaced = select(docs.c.id).where(
         session.owns(docs),

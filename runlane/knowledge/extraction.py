@@ -85,7 +85,7 @@ def find_products(text: str, pack: Pack) -> set[str]:
 
 
 def _nearest(scopes: Iterable[set[str]], default: str = "") -> str:
-    """Return the name in the first scope that has any, or nothing if that scope has several."""
+    """Return the only name in the first non-empty set: '' if it has several, `default` if all are empty."""
     found = next(filter(None, scopes), {default})
     return next(iter(found)) if len(found) == 1 else ""
 

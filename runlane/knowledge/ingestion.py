@@ -42,7 +42,10 @@ async def receive(session: Session, received: ops.Received) -> None:
 
 
 async def _find_in_effect(session: Session, doc: Document) -> Document | None:
-    """Return the current document with the same content and options, unless `doc` has one to replace."""
+    """Return a current document with the same content and options as `doc`, so ingestion can be skipped.
+
+    Another source's copy counts only if `doc`'s source has no current document that must be replaced.
+    """
     source = await get_source(session, doc.source_id)
     has_own = await query.exists(
         session.conn, docs, session.owns(docs), docs.c.source_id == source.id, docs.c.is_current

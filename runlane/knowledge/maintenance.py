@@ -118,5 +118,5 @@ async def start_sweeps(conn: Connection, workspace_ids: Sequence[UUID]) -> list[
 
 
 async def refresh_exposures(conn: Connection, workspace_ids: Sequence[UUID]) -> list[UUID]:
-    """Catch up with inventory changes outside finished runs. Return the workspaces that changed."""
+    """Match these workspaces' services against advisories again. Return those whose exposures changed."""
     return [each for each in workspace_ids if await exposures.refresh(conn, each)]

@@ -51,7 +51,11 @@ class DocumentFormat(StrEnum):
 
 
 class IngestMode(StrEnum):
-    """How far a document is processed: not at all, its title and dates, also search, or also claims."""
+    """How far a document is processed.
+
+    `metadata` reads its title and dates, `retrieval` also makes it searchable, and `graph` also extracts
+    its claims.
+    """
 
     SKIP = "skip"
     METADATA = "metadata"

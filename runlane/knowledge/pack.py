@@ -126,7 +126,10 @@ class Predicate(StrictModel):
 
 
 class QuestionTemplate(StrictModel):
-    """Asks the model what a value found by `pattern` means. `answers` maps each answer to a predicate."""
+    """A multiple-choice question with which the language model classifies text that `pattern` matches.
+
+    `answers` maps each choice to the kind of fact (predicate) that the text states, or to None for no fact.
+    """
 
     pattern: _ValuePattern
     instruction: str = Field(max_length=1_000)

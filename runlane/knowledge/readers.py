@@ -225,7 +225,7 @@ class _Statements:
         self.bundle.unreadable_ranges.append((self.subject, product))
 
     def add_ranges(self, at: Json) -> None:
-        """State each product's merged range, and the fixes that no other interval contradicts."""
+        """Add candidates for each product's merged range and for fixes that no other interval contradicts."""
         for product, ranges in self.ranges.items():
             merged = VersionRange.union(self.pack.scheme(product), ranges)
             if merged.intervals:
@@ -235,7 +235,7 @@ class _Statements:
                     self.add(FIXED_IN, fix, product=product)
 
     def add_severity(self, labels: list[Json], vectors: list[Json]) -> None:
-        """State all vectors and one severity: the first known label, or else the rating of a vector."""
+        """Add all CVSS vectors and one severity: the first known label, or else the rating of a vector."""
         for vector in vectors:
             self.add(CVSS, vector, re.sub(r"/[A-Z]+:X\b", "", vector.text))  # X means "not defined".
         for label in labels:

@@ -30,7 +30,10 @@ MAX_LISTED_FAILURES: Final = 20
 
 @dataclass(frozen=True, slots=True)
 class NewSource:
-    """A document to ingest. Without `content`, `uri` is downloaded. Unset options keep their values."""
+    """A document to ingest. If `content` is None, it is downloaded from `uri`.
+
+    If the URI was added before, a `publisher`, `rank` or `mode` of None keeps the stored value.
+    """
 
     uri: str
     content: bytes | None = None
@@ -115,7 +118,7 @@ async def upgrade_source(
 async def remove_source(session: Session, source_id: UUID, audit: AuditContext) -> None:
     """Delete a source with its documents and claims, or raise `NotFound`.
 
-    Copies and other versions of its record, which it kept out of effect, are ingested again.
+    Other sources that were skipped as copies or other versions of its document are ingested again.
     """
     source = await documents.get_source(session, source_id)
     for other in await documents.find_displaced_sources(session, source_id):

@@ -121,7 +121,7 @@ class Session:
 
     @property
     def claim_counts(self) -> Condition:
-        """Selects the claims that facts are computed from."""
+        """The SQL condition for claims that count toward a fact's value."""
         status = knowledge_claims.c.status
         is_counted = (
             status != ClaimStatus.RETRACTED if self.settings.trust_model else status == ClaimStatus.ACTIVE
@@ -153,7 +153,7 @@ class Session:
     async def enqueue(
         self, kind: WorkKind[Any], payloads: Sequence[Payload], source_id: UUID | None = None
     ) -> list[UUID]:
-        """Enqueue items, labeled with the given source or else like the current item."""
+        """Enqueue work items labeled with `source_id`. Without it, they inherit the current item's label."""
         if not payloads:
             return []
         label = f"{LABEL_PREFIX}{source_id}" if source_id else None

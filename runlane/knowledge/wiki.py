@@ -23,7 +23,7 @@ _INSERT: Final = (
 
 
 async def request_reconciliation(session: Session) -> None:
-    """Queue a reconciliation, unless the wiki is disabled or one has yet to commit."""
+    """Queue an update of the articles, unless the wiki is disabled or an update is still unfinished."""
     settings = session.settings
     is_open = (
         session.owns(work_items),

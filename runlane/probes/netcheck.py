@@ -46,7 +46,7 @@ async def run_job(job: ProbeJob, emit: Emit) -> ProbeResult:
     """Check one port of one host. The coverage lists only the checks that were conclusive."""
     host, port = target_host(job.target), job.target.port
     if port is None:
-        raise BadInput("The probe needs target.port, but the job has none.")
+        raise BadInput("The probe needs a port, but the job's target has none.")
     if port in PRINTER_PORTS:
         raise EgressDenied(f"Port {port} receives no data, because a printer would print it.")
     egress = Egress(job.options)

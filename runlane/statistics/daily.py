@@ -100,7 +100,7 @@ async def increment_counters(conn: Connection, counts: Counter[CounterKey]) -> N
 
 
 async def read_series(conn: Connection, workspace_id: UUID, request: SeriesQuery) -> list[SeriesPoint]:
-    """Return points by metric and then time, omitting periods without data. Index: the primary key."""
+    """Return one point per metric and period that has data, sorted by metric and then time."""
     rows = await conn.fetch(
         _READ_SERIES, workspace_id, request.metrics, request.until, request.days, request.by.value
     )

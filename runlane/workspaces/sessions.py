@@ -44,7 +44,7 @@ class Session:
 
 @dataclass(frozen=True, slots=True)
 class RedeemedLink(MemberRow):
-    """The member of a sign-in link, and the limit that their session inherits from it."""
+    """The member that a link signs in. The session inherits the link's `max_scopes` (see `create_link`)."""
 
     max_scopes: list[str] | None
 

@@ -30,7 +30,7 @@ def system_ca_file() -> str | None:
 
 
 def ssl_context() -> "ssl.SSLContext | None":
-    """Create a client context. None selects the client's own defaults.
+    """Create a TLS client context, or return None if the caller's defaults should be used.
 
     Raises:
         NotConfigured: `RUNLANE_CA_FILE` is unreadable or contains no certificate.

@@ -20,7 +20,7 @@ class ProjectAssets(ProjectPayload):
 
 
 class ProjectTriggerMatched(ProjectPayload):
-    """An event of the type `cause` matched a project's trigger."""
+    """An event matched a project's trigger. `cause` is that event's type."""
 
     cause: Text
     definition_id: UUID

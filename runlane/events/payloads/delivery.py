@@ -6,7 +6,7 @@ from runlane.events.payloads.base import Count, ErrorText, Payload, Text
 
 
 class NotificationPayload(Payload):
-    """A notification about an event of the type `cause`."""
+    """A notification about an event. `cause` is that event's type."""
 
     notification_id: UUID
     cause: Text
@@ -27,7 +27,7 @@ class IntegrationSettingsUpdated(IntegrationPayload):
 
 
 class IntegrationDelivered(IntegrationPayload):
-    """An external system accepted an event of the type `cause`."""
+    """An external system accepted an event. `cause` is that event's type."""
 
     delivery_id: UUID
     cause: Text
@@ -40,7 +40,7 @@ class IntegrationFailed(IntegrationPayload):
 
 
 class IntegrationDeliveryFailed(IntegrationFailed):
-    """Delivery of an event of the type `cause` failed permanently."""
+    """Delivery of an event failed permanently. `cause` is that event's type."""
 
     delivery_id: UUID
     cause: Text

@@ -32,7 +32,7 @@ from runlane.events.redaction.tokens import (
     looks_random,
     mask_words,
 )
-from runlane.events.redaction.values import JUDGED_LENGTH, ValuePredicate
+from runlane.events.redaction.values import MAX_INSPECTED_LENGTH, ValuePredicate
 
 MAX_DEPTH: Final = 32
 """Values nested more deeply are replaced by `[max depth]`."""
@@ -154,7 +154,7 @@ def _mask_text(text: str) -> str:
 
 
 def _mask_value(text: str) -> str:
-    """Mask a field's value. Only in a sentence are single words judged, so that URLs and ids stay intact."""
+    """Mask a field's value. Single words are checked only in sentences, so URLs and ids stay intact."""
     masked = mask_embedded(text)
     bare = masked.strip()
     return mask_words(masked, looks_random) if " " in bare or "\n" in bare else masked
@@ -263,7 +263,7 @@ class _Scrubber:
                 continue
             depth = _HASH_DEPTH if key.is_hash else hash_depth
             if type(value) is str:
-                if key.is_secret and key.is_secret(value[:JUDGED_LENGTH]):
+                if key.is_secret and key.is_secret(value[:MAX_INSPECTED_LENGTH]):
                     self.masked += 1
                     result[key.name] = MASK
                 else:

@@ -1,4 +1,4 @@
-"""Locating the value that follows a name in text, and judging whether it could be a secret.
+"""Locating the value that follows a name in text, and deciding whether it could be a secret.
 
 Some notations also occur in ordinary text ("password authentication failed", `?key=title`). There the value
 decides, through one of the predicates below.
@@ -16,8 +16,8 @@ ValuePredicate = Callable[[str], bool]
 QUOTE: Final = r"(?:\\{0,8}[\"'`]|&quot;|%22)"
 """A quotation mark, which may be escaped for an enclosing string, HTML or a URL."""
 
-JUDGED_LENGTH: Final = 64
-"""Only this much of a value is judged, so that rejecting many overlapping values takes linear time."""
+MAX_INSPECTED_LENGTH: Final = 64
+"""Only this much of a value is inspected, so that rejecting many overlapping values takes linear time."""
 
 _VALUE: Final = re.compile(
     r"(?:(?:[A-Za-z]{1,24}\()?[bur]?(?=\\*+[\"'`]))?"  # b'…' and SecretStr('…')
@@ -75,7 +75,7 @@ def find_value(text: str, start: int, is_secret: ValuePredicate) -> Span | None:
     """Return the span of the value at `start`, without its quotes, if `is_secret` accepts the value."""
     if is_secret is is_anything and text.startswith(("{", "[", "("), start):
         return start, _find_closing_bracket(text, start)
-    head = _VALUE.match(text, start, start + JUDGED_LENGTH)
+    head = _VALUE.match(text, start, start + MAX_INSPECTED_LENGTH)
     if head is None or not is_secret(head[head.lastgroup or 0]):
         return None
     value = _VALUE.match(text, start) or head

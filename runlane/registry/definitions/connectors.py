@@ -181,7 +181,8 @@ async def _upsert_tool(conn: Connection, request: NewConnector) -> None:
         .on_conflict_do_update(index_elements=["id"], set_=settings, where=is_same_tool)
     )
     if not await query.execute(conn, statement):
-        raise Conflict(f"Tool id '{request.tool_id}' is in use. Choose another slug.", code="connector.taken")
+        detail = f"Another tool has the id '{request.tool_id}'. Change `slug` in the connector's manifest."
+        raise Conflict(detail, code="connector.taken")
 
 
 async def _audit(conn: Connection, row: ConnectorRow, audit: AuditContext, action: AuditAction) -> None:

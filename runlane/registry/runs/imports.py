@@ -223,7 +223,7 @@ def _at_address(entry: ScanEntry) -> ScanEntry:
 def _plan_jobs(
     request: ScanImport, entries: Sequence[ScanEntry], target_ids: Mapping[str, UUID]
 ) -> list[_Job]:
-    """Return one job per subject and category, after one for the file that carries its rejected records."""
+    """Return a job that reports the file's rejected records, followed by one per subject and category."""
     rejected = request.file.rejected
     reason = "The address is outside the network." if request.create_targets else "The host has no target."
     groups: dict[tuple[UUID, str, Category], list[ScanEntry]] = defaultdict(list)

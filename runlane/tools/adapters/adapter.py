@@ -211,19 +211,19 @@ def read_job(job_id: str, spec: Mapping[str, object]) -> ToolJob:
 
 def require_address(job: ToolJob) -> str:
     if job.address is None:
-        raise BadTarget("The tool needs target.address, but the job has none.")
+        raise BadTarget("The tool needs an IP address, but the job's target has none.")
     return job.address
 
 
 def require_port(job: ToolJob) -> int:
     if job.port is None:
-        raise BadTarget("The tool needs target.port, but the job has none.")
+        raise BadTarget("The tool needs a port, but the job's target has none.")
     return job.port
 
 
 def require_url(job: ToolJob) -> str:
     if job.url is None:
-        raise BadTarget("The tool needs target.url, but the job has none.")
+        raise BadTarget("The tool needs a URL, but the job's target has none.")
     return job.url
 
 

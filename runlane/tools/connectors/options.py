@@ -195,7 +195,7 @@ def expand_arguments(
         elif isinstance(option, FlagOption):
             yield from option.argv if value else ()
         elif value is None:
-            raise BadTarget(f"The connector needs target.{name}, but the job has none.")
+            raise BadTarget(f"The connector's arguments use {{{name}}}, but this job has no value for it.")
         elif str(value).startswith("-"):
             raise BadTarget(f"The value of {{{name}}} must not start with a hyphen.")
         else:

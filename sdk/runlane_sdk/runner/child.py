@@ -94,7 +94,7 @@ class Attempt:
         self._replies: dict[int, Future[Any]] = {}
 
     def send(self, message: AttemptMessage) -> None:
-        """Send a message unless the attempt has ended, when it would be attributed to the next attempt."""
+        """Send a message. After the attempt ends, drop it so that it is not attributed to the next one."""
         with self._lock:
             if not self._has_ended:
                 self._channel.send(message)
