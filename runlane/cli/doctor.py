@@ -13,7 +13,7 @@ from runlane.doctor.checks import Diagnostic, run_checks
 from runlane.doctor.containers import check_containers
 from runlane.doctor.host import check_toolsets
 from runlane.doctor.processes import PROCESS_CHECKS
-from runlane.doctor.results import CheckLevel, CheckResult
+from runlane.doctor.results import CheckLevel, CheckResult, describe_error
 from runlane.doctor.temporal import check_gateway
 from runlane.embedded.urls import adopt_running_stack
 from runlane.maintenance.invariants import INVARIANTS, check
@@ -45,7 +45,10 @@ async def _check_invariants(settings: Settings, *, at_rest: bool) -> list[CheckR
         finally:
             await pool.close()
     except (*DRIVER_ERRORS, RedisError) as error:
-        return [CheckResult("invariants", CheckLevel.FAIL, f"The check could not run: {error}")]
+        detail = (
+            f"The check could not run: {describe_error(error)} Check PostgreSQL and Redis, then try again."
+        )
+        return [CheckResult("invariants", CheckLevel.FAIL, detail)]
     finally:
         await redis.aclose()
     if not violations:

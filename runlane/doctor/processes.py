@@ -18,9 +18,9 @@ from runlane.db import query
 from runlane.db.connection import register_json_codecs
 from runlane.db.errors import DRIVER_ERRORS
 from runlane.db.tables import workers
-from runlane.doctor.results import CheckLevel, CheckResult
+from runlane.doctor.results import CheckLevel, CheckResult, describe_error
 from runlane.doctor.servers import open_connection
-from runlane.doctor.temporal import CONNECT_TIMEOUT_S
+from runlane.doctor.temporal import CONNECT_TIMEOUT_S, TEMPORAL_REMEDY
 from runlane.maintenance.progress import get_progress
 from runlane.registry.automation.schedules import list_all_schedules
 from runlane.registry.fleet.service import WorkerStatus
@@ -66,7 +66,12 @@ async def check_pollers(settings: Settings) -> list[CheckResult]:
     try:
         async with (
             Worker(
-                client, task_queue=name, workflows=[PingWorkflow], workflow_runner=UnsandboxedWorkflowRunner()
+                client,
+                task_queue=name,
+                workflows=[PingWorkflow],
+                workflow_runner=UnsandboxedWorkflowRunner(),
+                # The default hashes every loaded module, which blocks the loop until other checks time out.
+                build_id="runlane-doctor",
             ),
             asyncio.timeout(limit_s),
         ):
@@ -78,7 +83,8 @@ async def check_pollers(settings: Settings) -> list[CheckResult]:
                 execution_timeout=timedelta(seconds=limit_s),
             )
     except (RPCError, RuntimeError, TimeoutError, WorkflowFailureError) as error:
-        return [CheckResult("workers", CheckLevel.FAIL, f"Temporal did not run a test workflow: {error!r}")]
+        detail = f"Temporal did not run a test workflow: {describe_error(error)} {TEMPORAL_REMEDY}"
+        return [CheckResult("workers", CheckLevel.FAIL, detail)]
     return [
         _evaluate_worker(worker, [queue for queue in queues if queue in silent])
         for worker, queues in WORKER_QUEUES.items()
@@ -147,7 +153,8 @@ async def check_schedules(settings: Settings) -> list[CheckResult]:
         async with asyncio.timeout(COMPARISON_TIMEOUT_S):
             drift = await find_drift(client, rows)
     except (RPCError, TimeoutError) as error:
-        return [CheckResult("schedules", CheckLevel.FAIL, f"Cannot read Temporal's schedules: {error!r}")]
+        detail = f"Cannot read Temporal's schedules: {describe_error(error)} {TEMPORAL_REMEDY}"
+        return [CheckResult("schedules", CheckLevel.FAIL, detail)]
     if not drift:
         return [CheckResult("schedules", CheckLevel.OK, f"{len(rows)} match Temporal")]
     groups = {kind: [str(key) for key in drift if drift[key] is kind] for kind in Drift}

@@ -24,6 +24,14 @@ class CheckResult:
     detail: str
 
 
+def describe_error(error: Exception) -> str:
+    """Return a sentence about an error. Timeouts and some connection errors have no message of their own."""
+    fallback = (
+        "The server did not respond in time" if isinstance(error, TimeoutError) else type(error).__name__
+    )
+    return f"{str(error).strip().rstrip('.') or fallback}."
+
+
 def worst_level(checks: Sequence[CheckResult]) -> CheckLevel:
     order = (CheckLevel.FAIL, CheckLevel.WARN, CheckLevel.OK)
     levels = {check.level for check in checks}

@@ -20,7 +20,7 @@ from runlane.db import connection as db
 from runlane.db import migrate
 from runlane.db.connection import Connection
 from runlane.db.errors import DRIVER_ERRORS
-from runlane.doctor.results import CHECK_TIMEOUT_S, CheckLevel, CheckResult
+from runlane.doctor.results import CHECK_TIMEOUT_S, CheckLevel, CheckResult, describe_error
 from runlane.maintenance.db_health import (
     MINIMUM_POSTGRES,
     OpenTransaction,
@@ -30,8 +30,8 @@ from runlane.maintenance.db_health import (
     oldest_transaction,
     probe_disk,
 )
-from runlane.settings import DIRECT_URL_REQUIRED, Settings
-from runlane.storage import CorruptObject, Storage
+from runlane.settings import DIRECT_URL_REQUIRED, Settings, variable
+from runlane.storage import CorruptObject, Storage, StorageRejected
 from runlane.work.queries import find_unclaimed_kinds
 
 MINIMUM_REDIS: Final = (7, 0)
@@ -55,17 +55,19 @@ def open_connection(url: str) -> AbstractAsyncContextManager[Connection]:
 async def check_postgres(settings: Settings) -> list[CheckResult]:
     """Check the server version, the privileges of the three roles, the schema revision and disk space."""
     roles = await asyncio.gather(
-        _check_role("owner", settings.database_url, bypasses_rls=False),
-        _check_role("runlane_api", settings.database_api_url, bypasses_rls=False),
-        _check_role("runlane_system", settings.database_system_url, bypasses_rls=True),
+        _check_role("owner", settings, "database_url", bypasses_rls=False),
+        _check_role("runlane_api", settings, "database_api_url", bypasses_rls=False),
+        _check_role("runlane_system", settings, "database_system_url", bypasses_rls=True),
     )
     pooler = await _check_pooler(settings)
     return [*roles, *pooler, *await _check_schema(settings), *await _check_disk(settings)]
 
 
 async def _check_pooler(settings: Settings) -> list[CheckResult]:
-    if url := settings.database_direct_url:
-        return [await _check_role("runlane_system (direct)", url, bypasses_rls=True)]
+    if settings.database_direct_url:
+        return [
+            await _check_role("runlane_system (direct)", settings, "database_direct_url", bypasses_rls=True)
+        ]
     with suppress(*DRIVER_ERRORS, ValueError):  # Reported by the check of the role.
         async with open_connection(settings.database_system_url) as connection:
             if await db.is_behind_pooler(connection):
@@ -81,7 +83,8 @@ async def check_redis(settings: Settings) -> list[CheckResult]:
     try:
         info = await client.info()
     except (redis.exceptions.RedisError, OSError) as error:
-        return [CheckResult("redis", CheckLevel.FAIL, f"Cannot connect: {error}")]
+        detail = f"Cannot connect: {describe_error(error)} Check RUNLANE_REDIS_URL and the server."
+        return [CheckResult("redis", CheckLevel.FAIL, detail)]
     finally:
         await client.aclose()
     fields = {str(name): str(value) for name, value in info.items()}
@@ -96,20 +99,24 @@ async def check_s3(settings: Settings) -> list[CheckResult]:
         for bucket in (names.RESULTS_BUCKET, names.SCREENSHOTS_BUCKET):
             await _round_trip(Storage(settings.storage, bucket, timeout_s=S3_TIMEOUT_S))
     except (Unavailable, CorruptObject) as error:
-        return [CheckResult("s3", CheckLevel.FAIL, f"{settings.s3_endpoint}: {error}")]
+        detail = f"{settings.s3_endpoint}: {describe_error(error)}"
+        if not isinstance(error, StorageRejected):  # It has its own remedy.
+            detail += " Check RUNLANE_S3_ENDPOINT and the server."
+        return [CheckResult("s3", CheckLevel.FAIL, detail)]
     buckets = f"{settings.s3_results_bucket} and {settings.s3_screenshots_bucket}"
     return [CheckResult("s3", CheckLevel.OK, f"Buckets {buckets} are writable at {settings.s3_endpoint}")]
 
 
-async def _check_role(name: str, url: str, *, bypasses_rls: bool) -> CheckResult:
+async def _check_role(name: str, settings: Settings, field: str, *, bypasses_rls: bool) -> CheckResult:
     title = f"postgres as {name}"
-    if not url:
-        return CheckResult(title, CheckLevel.FAIL, f"The database URL {UNSET}")
+    if not (url := getattr(settings, field)):
+        return CheckResult(title, CheckLevel.FAIL, f"{variable(field)} {UNSET}")
     try:
         async with open_connection(url) as connection:
             role, can_write = await describe_role(connection), await is_writable(connection)
     except (*DRIVER_ERRORS, ValueError) as error:
-        return CheckResult(title, CheckLevel.FAIL, f"Cannot connect: {error}")
+        detail = f"Cannot connect: {describe_error(error)} Check {variable(field)} and the server."
+        return CheckResult(title, CheckLevel.FAIL, detail)
     if not can_write:
         detail = "The server is read-only. Finish the failover, or point the URL at the primary."
         return CheckResult(title, CheckLevel.FAIL, detail)
@@ -133,7 +140,10 @@ async def _check_schema(settings: Settings) -> list[CheckResult]:
         async with open_connection(settings.database_url) as connection:
             revision = await migrate.get_revision(connection)
     except (*DRIVER_ERRORS, ValueError) as error:
-        return [CheckResult("schema", CheckLevel.FAIL, f"Cannot read the revision: {error}")]
+        detail = (
+            f"Cannot read the revision: {describe_error(error)} Check RUNLANE_DATABASE_URL and the server."
+        )
+        return [CheckResult("schema", CheckLevel.FAIL, detail)]
     if revision is None:
         return [CheckResult("schema", CheckLevel.FAIL, "The database is empty. Run `runlane migrate`.")]
     if revision != head:

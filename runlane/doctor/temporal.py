@@ -23,13 +23,14 @@ from temporalio.service import RPCError
 
 from runlane import temporal
 from runlane.core.config import TemporalConfig
-from runlane.doctor.results import CHECK_TIMEOUT_S, CheckLevel, CheckResult
+from runlane.doctor.results import CHECK_TIMEOUT_S, CheckLevel, CheckResult, describe_error
 from runlane.embedded.temporal_settings import SEARCH_ATTRIBUTES
 from runlane.maintenance.model import SWEEPS
 from runlane.settings import Settings
 from workflows.sweep_schedules import SweepState, has_failed, read_schedule
 
 CONNECT_TIMEOUT_S: Final = 5.0
+TEMPORAL_REMEDY: Final = "Check RUNLANE_TEMPORAL_ADDRESS, the other Temporal settings and the server."
 CAPABILITIES: Final[Mapping[str, str]] = {
     "worker_commands": (
         "Cancellations wait for the next heartbeat (up to 24 s). Enable frontend.WorkerCommandsEnabled and "
@@ -70,7 +71,8 @@ async def check_temporal(settings: Settings) -> list[CheckResult]:
         partitions = await _count_partitions(client)
         return [*checks, _evaluate_partitions(partitions), await _check_fairness(client, partitions)]
     except (RPCError, RuntimeError, TimeoutError) as error:
-        return [CheckResult("temporal", CheckLevel.FAIL, f"{settings.temporal_address}: {error}")]
+        detail = f"{settings.temporal_address}: {describe_error(error)} {TEMPORAL_REMEDY}"
+        return [CheckResult("temporal", CheckLevel.FAIL, detail)]
 
 
 async def _check_version(client: Client) -> CheckResult:

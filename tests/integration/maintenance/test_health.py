@@ -86,12 +86,14 @@ async def test_doctor_names_stopped_workers(
     settings: Settings, temporal_client: Client, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     monkeypatch.setattr(processes, "PING_TIMEOUT_S", 2.0)
+    # Computing the default build ID would block the event loop that all checks share.
+    monkeypatch.delattr("temporalio.worker._worker.load_default_build_id")
 
     async def has_levels(*expected: CheckLevel) -> bool:
         levels = {check.name: check.level for check in await processes.check_pollers(settings)}
         return (levels["core worker"], levels["results worker"]) == expected
 
-    async with Worker(temporal_client, task_queue=names.CORE_QUEUE, activities=[ping]):
+    async with Worker(temporal_client, task_queue=names.CORE_QUEUE, activities=[ping], build_id="test"):
         await until(lambda: has_levels(CheckLevel.OK, CheckLevel.FAIL))
 
     assert await has_levels(CheckLevel.FAIL, CheckLevel.FAIL)
