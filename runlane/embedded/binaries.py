@@ -93,6 +93,7 @@ def from_variable(server: str, env: Mapping[str, str]) -> Binary | None:
 
 def from_conda(server: str, env: Mapping[str, str]) -> Binary:
     """Return the executable in the conda environment, which must be installed."""
+    conda.check_ownership(env)
     return inspect(server, conda.prefix(env) / "bin" / _EXECUTABLES[server][0], Source.CONDA_FORGE)
 
 

@@ -5,6 +5,7 @@ import fcntl
 import hashlib
 import os
 import shutil
+import stat
 import time
 from collections.abc import Callable, Mapping
 from contextlib import suppress
@@ -45,12 +46,29 @@ def is_installed(env: Mapping[str, str]) -> bool:
     return os.path.exists(prefix(env) / _COMPLETE_MARKER)
 
 
+def check_ownership(env: Mapping[str, str]) -> None:
+    """Refuse a cache in which another user could have placed executables, for example one under /tmp.
+
+    Raises:
+        StackError: The cache belongs to neither this user nor root, or everyone may write to it.
+    """
+    for folder in (prefix(env).parent, prefix(env)):
+        try:
+            status = folder.stat()
+        except OSError:
+            return  # Nothing can be run from it.
+        if status.st_uid not in (0, os.geteuid()) or status.st_mode & stat.S_IWOTH:
+            raise StackError(f"Another user can modify {folder}. Set XDG_CACHE_HOME to a folder of your own.")
+
+
 async def install(env: Mapping[str, str], report: Report) -> None:
     """Install the servers unless they are in the cache. Concurrent callers wait for one installation.
 
     Raises:
-        StackError: There is no installer, the cache is not writable, or the installer failed or timed out.
+        StackError: There is no installer, the cache is unsafe or not writable, or the installer failed or
+            timed out.
     """
+    check_ownership(env)
     if is_installed(env):
         return
     installer, folder = find_installer(env), prefix(env)
@@ -58,7 +76,9 @@ async def install(env: Mapping[str, str], report: Report) -> None:
         raise StackError("Neither micromamba nor conda is on PATH.")
     try:
         folder.parent.mkdir(parents=True, exist_ok=True)
-        folder.parent.chmod(0o755)
+        check_ownership(env)  # Another user may have created it in the meantime.
+        # Many packaged files are group-writable. Only root has to admit another user, for PostgreSQL.
+        folder.parent.chmod(0o755 if os.geteuid() == 0 else 0o700)
         with folder.with_suffix(".lock").open("w") as lock:
             async with asyncio.timeout(INSTALL_TIMEOUT_S):
                 await _acquire(lock, report)

@@ -158,6 +158,42 @@ async def test_unwritable_cache_falls_back(machine: Machine) -> None:
     assert "XDG_CACHE_HOME" in machine.messages[0]
 
 
+@pytest.mark.parametrize("level", [0, 1], ids=["environment", "parent"])
+@pytest.mark.parametrize("problem", ["mode", "owner"])
+async def test_cache_that_another_user_controls_is_never_run(
+    machine: Machine, level: int, problem: str
+) -> None:
+    machine.add_installer()
+    binary = await machine.start("s3")
+    _script(binary.path, f"touch {machine.root}/executed")
+    folder = binary.path.parents[1 + level]
+    if problem == "mode":
+        folder.chmod(0o777)
+    elif os.geteuid() == 0:
+        os.chown(folder, 12345, 12345)
+    else:
+        pytest.skip("Only root can give a folder away.")
+
+    assert (await machine.start("s3", "second")).source is Source.WHEELS
+    with pytest.raises(StackError, match="Another user can modify"):
+        await machine.start("s3")
+    with pytest.raises(StackError, match="Another user can modify"):
+        predict_binary(machine.root / "state", "s3", machine.env)
+    assert not (machine.root / "executed").exists()
+
+
+async def test_cache_of_an_ordinary_user_is_private(
+    machine: Machine, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    user = os.geteuid() or 12345
+    monkeypatch.setattr(os, "geteuid", lambda: user)
+    machine.add_installer()
+
+    await conda.install(machine.env, machine.messages.append)
+
+    assert conda.prefix(machine.env).parent.stat().st_mode & 0o777 == 0o700
+
+
 async def test_cache_that_postgres_cannot_enter_falls_back(
     machine: Machine, monkeypatch: pytest.MonkeyPatch
 ) -> None:
