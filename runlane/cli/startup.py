@@ -17,6 +17,8 @@ from runlane.settings import DIRECT_URL_REQUIRED, Settings, invalid_settings, va
 
 CHECK_TIMEOUT_S: Final = 3.0
 SDK_SHUTDOWN_DELAY_S: Final = 0.2
+TEMPORAL_ATTEMPTS: Final = 30
+"""A server that rejects a connection also closes it, and the SDK sometimes reports only the closing."""
 
 _CA_REMEDY: Final = (
     "Check the host name, and set RUNLANE_CA_FILE if the certificate is from a private authority."
@@ -32,6 +34,7 @@ _TEMPORAL_REJECTIONS: Final = {
     "FRAME_SIZE_ERROR": "It does not answer gRPC without TLS. Use https://host:port, or check the port.",
     "with status: 40": f"A proxy refused the call. {_TEMPORAL_CREDENTIALS}",
 }
+_CONNECTION_CLOSED: Final = ("hyper::Error(Canceled", "ConnectionReset", "BrokenPipe", "UnexpectedEof")
 
 
 def check_values(settings: Settings, required: Collection[str]) -> None:
@@ -66,7 +69,7 @@ def check_values(settings: Settings, required: Collection[str]) -> None:
 
 
 async def check_servers(settings: Settings, required: Collection[str]) -> None:
-    """Try each server that a process needs once.
+    """Try each server that a process needs.
 
     Raises:
         Invalid: A server rejected the settings.
@@ -182,18 +185,23 @@ async def _check_temporal(settings: Settings) -> str | None:
     from runlane import temporal
 
     namespace = settings.temporal_namespace
-    try:
-        client = await temporal.connect(settings.temporal)
-        await client.workflow_service.describe_namespace(DescribeNamespaceRequest(namespace=namespace))
-    except RuntimeError as error:
-        return next((text for sign, text in _TEMPORAL_REJECTIONS.items() if sign in str(error)), None)
-    except RPCError as error:
-        return {
-            RPCStatusCode.NOT_FOUND: f"It has no namespace '{namespace}'. Create it with "
-            "deploy/temporal-namespace.sh, or correct RUNLANE_TEMPORAL_NAMESPACE.",
-            RPCStatusCode.UNAUTHENTICATED: _TEMPORAL_REJECTIONS["Unauthenticated"],
-            RPCStatusCode.PERMISSION_DENIED: _TEMPORAL_REJECTIONS["PermissionDenied"],
-        }.get(error.status)
+    for _ in range(TEMPORAL_ATTEMPTS):
+        try:
+            client = await temporal.connect(settings.temporal)
+            await client.workflow_service.describe_namespace(DescribeNamespaceRequest(namespace=namespace))
+        except RuntimeError as error:
+            problem = next((text for sign, text in _TEMPORAL_REJECTIONS.items() if sign in str(error)), None)
+            if problem or not any(sign in str(error) for sign in _CONNECTION_CLOSED):
+                return problem
+        except RPCError as error:
+            return {
+                RPCStatusCode.NOT_FOUND: f"It has no namespace '{namespace}'. Create it with "
+                "deploy/temporal-namespace.sh, or correct RUNLANE_TEMPORAL_NAMESPACE.",
+                RPCStatusCode.UNAUTHENTICATED: _TEMPORAL_REJECTIONS["Unauthenticated"],
+                RPCStatusCode.PERMISSION_DENIED: _TEMPORAL_REJECTIONS["PermissionDenied"],
+            }.get(error.status)
+        else:
+            break
     return None
 
 

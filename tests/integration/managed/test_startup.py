@@ -3,6 +3,7 @@
 import asyncio
 from collections.abc import Awaitable, Callable
 from pathlib import Path
+from unittest.mock import AsyncMock
 from urllib.parse import urlsplit
 
 import pytest
@@ -86,6 +87,20 @@ async def test_rejected_settings_are_named(settings: Settings) -> None:
 
         assert f"RUNLANE_{name.upper()}" in message
         assert remedy in message
+
+
+@pytest.mark.parametrize("closed", [3, startup.TEMPORAL_ATTEMPTS])
+async def test_closed_temporal_connection_is_retried_for_its_cause(
+    settings: Settings, monkeypatch: pytest.MonkeyPatch, closed: int
+) -> None:
+    errors = [RuntimeError('hyper::Error(Canceled, "connection closed")')] * closed
+    connect = AsyncMock(side_effect=[*errors, RuntimeError('GoAway(b"", FRAME_SIZE_ERROR, Library)')])
+    monkeypatch.setattr("runlane.temporal.connect", connect)
+
+    if closed < startup.TEMPORAL_ATTEMPTS:
+        assert "Use https://" in await rejection(settings, temporal_tls=False)
+    else:  # A proxy whose server is still starting closes every connection.
+        await startup.check_servers(settings, ["temporal_address"])
 
 
 async def test_pooler_problems_are_named(settings: Settings, authority: Authority, tmp_path: Path) -> None:
