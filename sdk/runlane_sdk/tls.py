@@ -4,6 +4,7 @@ These are the system's, or those in `SSL_CERT_FILE`, and additionally those in `
 """
 
 import os
+from functools import cache
 from pathlib import Path
 from typing import TYPE_CHECKING, Final
 
@@ -30,6 +31,19 @@ def system_ca_file() -> str | None:
 
 
 def ssl_context() -> "ssl.SSLContext | None":
+    """Like `create_ssl_context`, but the context is shared and must not be changed.
+
+    Loading the authorities takes tens of milliseconds, so they are read once per process.
+    """
+    return _shared_context(os.environ.get("SSL_CERT_FILE"), ca_file())
+
+
+@cache
+def _shared_context(*_cache_key: str | None) -> "ssl.SSLContext | None":
+    return create_ssl_context()
+
+
+def create_ssl_context() -> "ssl.SSLContext | None":
     """Create a TLS client context, or return None if the caller's defaults should be used.
 
     Raises:
