@@ -188,6 +188,7 @@ async def test_roles_have_expected_privileges(stack: Stack) -> None:
         "runlane": (False, False, True),
         "runlane_api": (False, False, True),
         "runlane_system": (False, True, True),
+        "runlane_backup": (False, True, False),  # It can log in only once it is given a password.
     }
     assert stack.database_admin is not None
     wrong = stack.urls.database_api.replace(":", ":wrong", 2).replace("postgresql:wrong", "postgresql:")
