@@ -37,7 +37,7 @@ hypothesis_settings.load_profile("runlane")
 
 TEMPLATE = "runlane_template"
 TEST_REDIS_DB = 9
-FIRST_E2E_GROUP = ("chaos.py", "rolling_upgrade.py", "example_kinds.py", "wheel.py")
+FIRST_E2E_GROUP = ("chaos.py", "managed_services.py", "real_servers.py", "rolling_upgrade.py", "wheel.py")
 """File name endings that account for about half of the end-to-end running time."""
 
 
