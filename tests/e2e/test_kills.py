@@ -2,7 +2,6 @@
 
 from collections.abc import AsyncIterator
 
-import psutil
 import pytest
 import pytest_asyncio
 
@@ -63,23 +62,6 @@ async def test_scan_survives_core_worker_killed_mid_transaction(
 
     await installation.assert_matches_lab(run_id)
     await installation.assert_at_rest(run_id)
-
-
-async def test_batches_restart_when_the_launcher_is_killed(
-    installation: Installation,
-) -> None:
-    run_id = await installation.start_scan_until_busy("launcher")
-    scan_worker = psutil.Process(installation.platform.stack.pid("scan"))
-    (launcher,) = scan_worker.children()
-
-    launcher.kill()
-
-    await installation.assert_matches_lab(run_id)
-    await installation.assert_at_rest(run_id)
-    assert scan_worker.is_running()
-    assert await installation.outcomes(run_id) == {
-        "completed": sum((await installation.jobs(run_id)).values())
-    }
 
 
 async def test_listeners_reconnect_after_a_database_restart(installation: Installation) -> None:

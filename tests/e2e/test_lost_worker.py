@@ -1,20 +1,21 @@
 """A dead scan worker is detected through its control stream, long before its heartbeats time out.
 
-The heartbeat timeout here is five minutes, and all results are staged in S3.
+The heartbeat timeout here is 90 seconds, and all results are staged in S3.
 """
 
 from collections.abc import AsyncIterator
 from uuid import UUID
 
+import psutil
 import pytest
 import pytest_asyncio
 
 from runlane.db.connection import Record
-from tests.e2e.installation import Installation, open_installation, until
+from tests.e2e.installation import RUN_LIMIT_S, Installation, open_installation, until
 
 pytestmark = [pytest.mark.e2e, pytest.mark.slow]
 
-HEARTBEAT_S = 300
+HEARTBEAT_S = 90
 DETECTION_TIMEOUT_S = 45.0
 """Longer than the 2 s reconnect grace, but too short for detection by heartbeat or sweep."""
 
@@ -65,9 +66,27 @@ async def test_killed_worker_loses_its_jobs_before_heartbeat_timeout(
     outcomes = set(await get_outcomes(installation, lost))
     assert "lost" in outcomes
     assert outcomes <= {"lost", "completed"}  # A result that was already in flight is accepted.
+    # A batch that the worker had received but not yet claimed has no attempt, so only its heartbeats end it.
+    await installation.wait_closed(run_id, HEARTBEAT_S + RUN_LIMIT_S)
     await installation.assert_matches_lab(run_id)
     await installation.assert_at_rest(run_id, after_sweep=True)
     assert not await installation.pool.fetchval("SELECT bool_or(charged) FROM job_attempts")
+
+
+async def test_batches_restart_when_the_launcher_is_killed(installation: Installation) -> None:
+    """Batches send no heartbeats until the launcher is back, so this needs the long heartbeat timeout."""
+    run_id = await installation.start_scan_until_busy("launcher")
+    scan_worker = psutil.Process(installation.platform.stack.pid("scan"))
+    (launcher,) = scan_worker.children()
+
+    launcher.kill()
+
+    await installation.assert_matches_lab(run_id)
+    await installation.assert_at_rest(run_id)
+    assert scan_worker.is_running()
+    assert await installation.outcomes(run_id) == {
+        "completed": sum((await installation.jobs(run_id)).values())
+    }
 
 
 async def test_results_survive_an_object_storage_outage(installation: Installation) -> None:
