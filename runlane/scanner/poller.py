@@ -123,7 +123,8 @@ class QueuePoller:
             if not worker.task.done():
                 log.warning("polls_renewed", task_queue=queue.task_queue)
                 group.create_task(worker.shut_down(self.drain_s + _SHUTDOWN_MARGIN_S))
-                client = await connect(self.gateway, stop) or client
+            # A worker that failed at startup stays registered with its client, which then rejects another.
+            client = await connect(self.gateway, stop) or client
 
     def _build_worker(self, client: Client, queue: AssignedQueue) -> Worker:
         return Worker(

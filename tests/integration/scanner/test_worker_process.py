@@ -7,6 +7,7 @@ from uuid import uuid4
 
 import pytest
 import structlog.testing
+from temporalio.bridge.worker import Worker as BridgeWorker
 
 from runlane.core.errors import Conflict
 from runlane.scanner.credentials import SavedCredential, load_credential, save_credential
@@ -82,6 +83,26 @@ async def test_revoked_worker_exits(deployment: WorkerHarness) -> None:
     async with asyncio.timeout(WAIT_S):
         with pytest.raises(JoinFailed, match=r"worker\.revoked"):
             await running
+
+
+async def test_polling_restarts_after_a_failed_namespace_check(
+    deployment: WorkerHarness, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    validate, checks = BridgeWorker.validate, 0
+
+    async def fail_once(worker: BridgeWorker) -> object:
+        nonlocal checks
+        checks += 1
+        if checks == 1:
+            raise RuntimeError("Worker validation failed")
+        return await validate(worker)
+
+    monkeypatch.setattr(BridgeWorker, "validate", fail_once)
+    stop = asyncio.Event()
+    async with asyncio.TaskGroup() as group:
+        group.create_task(run_scan_worker(deployment.scan_settings(), stop))
+        await until(lambda: checks > 1)
+        stop.set()
 
 
 async def test_worker_waits_for_api_at_startup(deployment: WorkerHarness) -> None:
