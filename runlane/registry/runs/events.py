@@ -41,19 +41,19 @@ _NEXT_TARGETS: Final = """
 SELECT target_id FROM run_targets WHERE run_id = $1 AND target_id > $2 ORDER BY target_id LIMIT $3
 """
 
+# There is no join with the targets: statistics rarely know a new run, and a nested loop would be quadratic.
 _JOB_COUNTS_BY_TARGET: Final = f"""
-SELECT r.target_id, count(j.id)::int AS jobs,
+SELECT j.target_id, count(*)::int AS jobs,
        count(*) FILTER (WHERE j.status = {COMPLETED})::int AS completed,
        count(*) FILTER (WHERE j.status = {FAILED})::int AS failed,
        count(*) FILTER (WHERE j.status = {_SKIPPED}
                               AND j.reason IS DISTINCT FROM '{OUT_OF_SCOPE}')::int AS skipped,
        count(*) FILTER (WHERE j.status = {_CANCELLED}
                               AND j.cause IS DISTINCT FROM '{CAUSE_SCOPE}')::int AS cancelled
-FROM ({_NEXT_TARGETS}) AS r
-LEFT JOIN jobs j ON j.run_id = $1 AND j.completed_at IS NOT NULL AND j.target_id = r.target_id
+FROM jobs j
+WHERE j.run_id = $1 AND j.completed_at IS NOT NULL AND j.target_id BETWEEN $2 AND $3
   AND (j.status IN ({COMPLETED}, {_SKIPPED}) OR NOT {is_rerun("j")})
-GROUP BY r.target_id
-ORDER BY r.target_id
+GROUP BY j.target_id
 """
 
 _RUN_PROJECT: Final = (
@@ -102,11 +102,8 @@ async def emit_scan_events(conn: Connection) -> bool:
     run = await conn.fetchrow(_LOCK_NEXT_RUN)
     if run is None:
         return False
-    statement = _NEXT_TARGETS if run["is_start"] else _JOB_COUNTS_BY_TARGET
-    rows = await conn.fetch(statement, run["run_id"], run["after_id"], TARGETS_PER_CHUNK)
-    scanned = [
-        row for row in rows if run["is_start"] or (row["completed"] + row["failed"] and not row["cancelled"])
-    ]
+    rows = await conn.fetch(_NEXT_TARGETS, run["run_id"], run["after_id"], TARGETS_PER_CHUNK)
+    scanned = rows if run["is_start"] or not rows else await _count_jobs(conn, run["run_id"], rows)
     await outbox.insert(conn, [_scan_event(run, row) for row in scanned])
     key = {"run_id": run["run_id"], "is_start": run["is_start"]}
     if len(rows) < TARGETS_PER_CHUNK:
@@ -115,6 +112,16 @@ async def emit_scan_events(conn: Connection) -> bool:
         cursor = {"after_id": rows[-1]["target_id"], "due_at": query.clock_timestamp()}
         await query.execute(conn, update(pending_scan_events).filter_by(**key).values(cursor))
     return True
+
+
+async def _count_jobs(conn: Connection, run_id: UUID, targets: list[Record]) -> list[Record]:
+    """Return the job counts of those of the sorted `targets` that get a final event."""
+    ids = [target["target_id"] for target in targets]
+    counts = {
+        row["target_id"]: row for row in await conn.fetch(_JOB_COUNTS_BY_TARGET, run_id, ids[0], ids[-1])
+    }
+    rows = (counts[target_id] for target_id in ids if target_id in counts)
+    return [row for row in rows if row["completed"] + row["failed"] and not row["cancelled"]]
 
 
 def _scan_event(run: Record, counts: Record) -> Envelope:
