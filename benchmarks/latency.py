@@ -35,18 +35,19 @@ class Latency:
 
 async def measure(platform: Platform, pool: Pool, target_id: UUID, runs: int) -> Latency:
     """Time `runs` sequential one-job runs, then half as many job cancellations."""
-    posts: list[float] = []
-    rows: list[float] = []
     async with open_client(platform) as http:
-        for _ in range(runs):
-            sent = datetime.now(UTC)
-            response = await http.post("/v1/runs", json={**BODY, "targets": [str(target_id)]})
-            response.raise_for_status()
-            job = await _claimed(pool, UUID(response.json()["run_id"]))
-            posts.append(1000 * (job[1] - sent).total_seconds())
-            rows.append(1000 * (job[1] - job[0]).total_seconds())
+        timings = [await time_run(http, pool, target_id) for _ in range(runs)]
         cancels = [await _cancel(http, pool, target_id) for _ in range(runs // 2)]
+    posts, rows = map(list, zip(*timings, strict=True))
     return Latency(runs, *percentiles(posts), *percentiles(rows), *percentiles(cancels))
+
+
+async def time_run(http: httpx2.AsyncClient, pool: Pool, target_id: UUID) -> tuple[float, float]:
+    """Run one job, and return the milliseconds until its claim from the request and from its insertion."""
+    sent = datetime.now(UTC)
+    response = await http.post("/v1/runs", json={**BODY, "targets": [str(target_id)]})
+    created, claimed = await _claimed(pool, UUID(response.raise_for_status().json()["run_id"]))
+    return 1000 * (claimed - sent).total_seconds(), 1000 * (claimed - created).total_seconds()
 
 
 def open_client(platform: Platform) -> httpx2.AsyncClient:

@@ -1,4 +1,4 @@
-"""No-op job throughput, from admission to event publication."""
+"""No-op job throughput, from admission until every lane has consumed the events."""
 
 import asyncio
 import time
@@ -8,7 +8,8 @@ from uuid import UUID
 from temporalio.client import Client
 
 from benchmarks import cpu
-from runlane.bus.queries import count_unpublished
+from benchmarks.cost import Cost, measure_cost, wait_until_drained
+from benchmarks.waiting import TIMEOUT_S
 from runlane.cli.platform import Platform
 from runlane.core import names
 from runlane.db.connection import Pool
@@ -17,8 +18,7 @@ from runlane.registry.inventory.assets import ensure_primary_assets
 from runlane.registry.runs.start import StartRun, start_run
 from workflows.starters import RunToStart, start_run_workflow
 
-TIMEOUT_S = 900
-DRAIN_POLL_S = 0.02
+_SKIP_COMMAND = "UPDATE commands SET done_at = clock_timestamp() WHERE done_at IS NULL AND workflow_id = $1"
 
 
 @dataclass(frozen=True, slots=True)
@@ -37,12 +37,16 @@ class Load:
 @dataclass(frozen=True, slots=True)
 class Throughput:
     load: Load
-    jobs_per_s: float
-    """Measured until the run ends."""
-    drained_per_s: float
-    """Measured until the last event is published."""
-    cpu_per_thousand: dict[str, float]
+    cost: Cost
+    run_s: float
+    """Seconds until the run ended. The cost also covers the lanes' remaining work."""
     batches: int
+
+    def line(self) -> str:
+        return (
+            f"batch {self.load.batch}: {self.cost.line()}; {self.batches:,} batches; "
+            f"drained {self.cost.seconds - self.run_s:.1f} s after the run"
+        )
 
 
 async def make_targets(pool: Pool, workspace_id: UUID, count: int) -> list[UUID]:
@@ -63,45 +67,47 @@ async def make_targets(pool: Pool, workspace_id: UUID, count: int) -> list[UUID]
 async def measure(
     platform: Platform, pool: Pool, client: Client, load: Load, targets: list[UUID]
 ) -> Throughput:
-    """Run one load and wait for the outbox to drain."""
+    """Run one load on an idle platform."""
+    run_id, run_s = UUID(int=0), 0.0
+
+    async def run_and_drain() -> None:
+        nonlocal run_id, run_s
+        began = time.perf_counter()
+        run_id = await start(platform, pool, client, load, platform.workspace_id, targets)
+        await wait_for_run(client, run_id)
+        run_s = time.perf_counter() - began
+        await wait_until_drained(pool, began)
+
+    await wait_until_drained(pool)
+    cost = await measure_cost(pool, lambda: cpu.spent(platform.stack), load.jobs, run_and_drain)
+    await check_completed(pool, [run_id], load.jobs)
+    batches = await pool.fetchval("SELECT count(*) FROM dispatches WHERE run_id = $1", run_id)
+    return Throughput(load, cost, run_s, batches)
+
+
+async def start(
+    platform: Platform, pool: Pool, client: Client, load: Load, workspace_id: UUID, targets: list[UUID]
+) -> UUID:
+    """Start a run and return its ID. The command relay is bypassed in order to set the batch size."""
     jobs = {f"s{n}": {"run": "noop"} for n in range(load.steps)}
     definition = parse_definition({"name": "bench", "jobs": jobs})
-    request = StartRun(
-        platform.workspace_id, definition, targets[: load.jobs_per_step], "bench", kind="bench"
-    )
-    before = cpu.spent(platform.stack)
-    began = time.perf_counter()
+    request = StartRun(workspace_id, definition, targets[: load.jobs_per_step], "bench", kind="bench")
     async with pool.acquire() as conn, conn.transaction():
         started = await start_run(conn, request)
-        await conn.execute("UPDATE commands SET done_at = clock_timestamp() WHERE done_at IS NULL")
+        await conn.execute(_SKIP_COMMAND, names.run_workflow_id(started.run_id))
     limits = platform.settings.dispatch_limits
     limits.min_batch_size = load.batch
-    run = RunToStart(started.run_id, platform.workspace_id, "bench", "bench")
-    await start_run_workflow(client, run, limits)
-    handle = client.get_workflow_handle(names.run_workflow_id(started.run_id))
-    await asyncio.wait_for(handle.result(), TIMEOUT_S)
-    ended = time.perf_counter()
-    await _drained(pool)
-    drained = time.perf_counter()
-    await _check(pool, started.run_id, load)
-    batches = await pool.fetchval("SELECT count(*) FROM dispatches WHERE run_id = $1", started.run_id)
-    return Throughput(
-        load=load,
-        jobs_per_s=load.jobs / (ended - began),
-        drained_per_s=load.jobs / (drained - began),
-        cpu_per_thousand=cpu.per_thousand(before, cpu.spent(platform.stack), load.jobs),
-        batches=batches,
-    )
+    await start_run_workflow(client, RunToStart(started.run_id, workspace_id, "bench", "bench"), limits)
+    return started.run_id
 
 
-async def _drained(pool: Pool) -> None:
-    async with pool.acquire() as conn:
-        while await count_unpublished(conn):  # noqa: ASYNC110  # another process drains it
-            await asyncio.sleep(DRAIN_POLL_S)
+async def wait_for_run(client: Client, run_id: UUID) -> None:
+    await asyncio.wait_for(client.get_workflow_handle(names.run_workflow_id(run_id)).result(), TIMEOUT_S)
 
 
-async def _check(pool: Pool, run_id: UUID, load: Load) -> None:
-    rows = await pool.fetch("SELECT status, count(*) FROM jobs WHERE run_id = $1 GROUP BY 1", run_id)
+async def check_completed(pool: Pool, run_ids: list[UUID], jobs: int) -> None:
+    """Raise `RuntimeError` unless the runs have exactly `jobs` jobs, all of them completed."""
+    rows = await pool.fetch("SELECT status, count(*) FROM jobs WHERE run_id = ANY($1) GROUP BY 1", run_ids)
     counts = {row[0]: row[1] for row in rows}
-    if counts != {"completed": load.jobs}:
-        raise RuntimeError(f"The benchmark run did not complete every job: {counts}.")
+    if counts != {"completed": jobs}:
+        raise RuntimeError(f"The benchmark did not complete exactly {jobs} jobs: {counts}.")

@@ -8,6 +8,7 @@ from dataclasses import asdict, dataclass
 
 from benchmarks.gateway import GatewayLatency
 from benchmarks.latency import Latency
+from benchmarks.publishing import markdown_table
 from benchmarks.registry import Throughput
 
 
@@ -34,13 +35,13 @@ class Result:
 
     @property
     def ratio(self) -> float:
-        """Jobs per second, until the outbox is drained, in multiples of bare activities per second."""
-        return self.load.drained_per_s / self.bare_per_s
+        """Jobs per second, until the lanes are drained, in multiples of bare activities per second."""
+        return self.load.cost.jobs_per_s / self.bare_per_s
 
     @property
     def cpu_ratio(self) -> float:
         """CPU of a job in multiples of the CPU of a bare activity."""
-        own = sum(self.load.cpu_per_thousand.values())
+        own = self.load.cost.cpu_ms_per_job
         return own / ((self.before.cpu_per_thousand + self.after.cpu_per_thousand) / 2)
 
 
@@ -61,7 +62,19 @@ class Bound:
     def line(self) -> str:
         sign = "≥" if self.is_floor else "≤"
         mark = "ok  " if self.holds else "MISS"
-        return f"{mark} {self.name:<44} {self.value:10.2f} {self.unit:<3} {sign} {self.limit:g}"
+        return f"{mark} {self.name:<60} {self.value:10.2f} {self.unit:<3} {sign} {self.limit:g}"
+
+
+def bounds_table(checks: Sequence[Bound]) -> str:
+    rows = [
+        (
+            check.name,
+            f"{check.value:,.{2 if abs(check.value) < 100 else 0}f} {check.unit}".strip(),
+            f"{'≥' if check.is_floor else '≤'} {check.limit:,.4g}{'' if check.holds else ', **missed**'}",
+        )
+        for check in checks
+    ]
+    return markdown_table(("Measurement", "Result", "Target"), rows)
 
 
 FLOORS = {1: 0.3, 25: 4.0, 100: 7.0}
@@ -83,19 +96,7 @@ def bounds(results: Sequence[Result], latency: Latency) -> list[Bound]:
 
 
 def table(results: Sequence[Result], latency: Latency, gateway: GatewayLatency) -> str:
-    lines = [
-        f"{os.cpu_count()} cores, {host.machine()}, Python {host.python_version()}",
-        "",
-        "batch   jobs  batches   jobs/s  drained/s   bare/s  ÷ bare  CPU s per 1,000 jobs (÷ bare)",
-    ]
-    for r in results:
-        t = r.load
-        total = sum(t.cpu_per_thousand.values())
-        parts = ", ".join(f"{name} {value:.2f}" for name, value in t.cpu_per_thousand.items())
-        lines.append(
-            f"{t.load.batch:>5} {t.load.jobs:>6} {t.batches:>8} {t.jobs_per_s:>8.1f} {t.drained_per_s:>10.1f}"
-            f" {r.bare_per_s:>8.1f} {r.ratio:>7.2f}  {total:.2f} ({r.cpu_ratio:.2f}): {parts}"
-        )
+    lines = [r.load.line() for r in results]
     lines += [
         "",
         f"idle, {latency.runs} one-job runs: POST → claim p50 {latency.post_to_claim_p50:.0f} ms, "

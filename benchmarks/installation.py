@@ -1,0 +1,31 @@
+"""The temporary installation that a benchmark measures, and its progress messages."""
+
+import os
+import tempfile
+import time
+from collections.abc import AsyncIterator, Mapping
+from contextlib import asynccontextmanager
+from pathlib import Path
+from typing import Final
+
+from runlane.cli.platform import Platform, PlatformOptions, open_platform
+
+_BEGAN: Final = time.monotonic()
+
+
+def announce(message: str) -> None:
+    """Print a message at once, with the minutes and seconds since the benchmark began."""
+    minutes, seconds = divmod(round(time.monotonic() - _BEGAN), 60)
+    print(f"[{minutes}:{seconds:02}] {message}", flush=True)
+
+
+@asynccontextmanager
+async def open_installation(settings: Mapping[str, str]) -> AsyncIterator[Platform]:
+    """Run a new installation with these RUNLANE_* variables, and delete it afterwards."""
+    os.environ.setdefault("RUNLANE_SERVER_SOURCE", "wheels")  # The published results use their versions.
+    environment = {**os.environ, "RUNLANE_LOG_LEVEL": "warning", **settings}
+    announce("Starting a temporary installation")
+    with tempfile.TemporaryDirectory(prefix="runlane-bench-", ignore_cleanup_errors=True) as folder:
+        options = PlatformOptions(Path(folder) / "state", ("127.0.0.0/8",), guarded=True)
+        async with open_platform(options, environment) as platform:
+            yield platform

@@ -1,0 +1,180 @@
+"""`make bench-peers`: Runlane and other Python queues, taking turns on the same servers.
+
+Exits non-zero if Runlane misses a target.
+"""
+
+import argparse
+import asyncio
+import os
+import re
+import time
+from collections.abc import Mapping
+from contextlib import AsyncExitStack
+from dataclasses import asdict
+from typing import Final
+
+from temporalio.client import Client
+
+from benchmarks import docs, latency, publishing, registry, work_kinds
+from benchmarks.installation import announce, open_installation
+from benchmarks.peers import work_kinds as recovery_kinds
+from benchmarks.peers.contenders import Contender, Registry, WorkQueue, open_peer
+from benchmarks.peers.model import HELD_JOBS, RECOVERY_LIMIT_S, Comparison, System, Workload
+from benchmarks.waiting import wait_until
+from runlane.db.connection import open_pool
+from tests.support.paths import ROOT
+
+JOBS: Final = {
+    System.REGISTRY: 10_000,
+    System.PGQUEUER: 10_000,
+    System.WORK: 5_000,
+    System.PROCRASTINATE: 2_000,
+    System.DBOS: 2_000,
+    System.TEMPORAL: 750,
+}
+"""Jobs per measurement, in the order of the turns. Each measurement takes a few seconds."""
+WARM_UP: Final = 0.1
+"""The size of the unmeasured load after processes have started, relative to a measured one."""
+LATENCY_JOBS: Final = 60
+PARTS: Final = ("throughput", "latency", "recovery")
+
+Contenders = Mapping[System, Contender]
+
+
+def _parser() -> argparse.ArgumentParser:
+    parser = argparse.ArgumentParser(
+        prog="bench-peers",
+        description="Compare Runlane with other queues. A run without options also updates the docs.",
+    )
+    systems, workloads = list(map(str, JOBS)), list(map(str, Workload))
+    parser.add_argument("--only", nargs="+", choices=PARTS, default=PARTS, help="the parts to run")
+    parser.add_argument("--systems", nargs="+", choices=systems, default=systems)
+    parser.add_argument("--workloads", nargs="+", choices=workloads, default=workloads, help="of the peers")
+    parser.add_argument("--rounds", type=int, choices=range(1, 10), default=3, metavar="N")
+    parser.add_argument("--scale", type=_scale, default=1.0, help="multiplies the numbers of jobs")
+    parser.add_argument("--smoke", action="store_true", help="one round at a tenth of the size")
+    return parser
+
+
+def _scale(text: str) -> float:
+    if not 0.02 <= float(text) <= 100:
+        raise argparse.ArgumentTypeError(f"{text} is not between 0.02 and 100")
+    return float(text)
+
+
+async def _open_contenders(options: argparse.Namespace, resources: AsyncExitStack) -> Contenders:
+    apps = f"{work_kinds.__name__},{recovery_kinds.__name__}"
+    platform = await resources.enter_async_context(
+        open_installation({"RUNLANE_WORK_APPS": apps, "RUNLANE_WORK_APP_DIR": str(ROOT)})
+    )
+    pool = await open_pool(platform.settings.database_system_url, size=4, name="bench")
+    resources.push_async_callback(pool.close)
+    http = await resources.enter_async_context(latency.open_client(platform))
+    contenders: dict[System, Contender] = {}
+    for system in map(System, options.systems):
+        if system is System.REGISTRY:
+            targets = await registry.make_targets(pool, platform.workspace_id, _jobs(system, options.scale))
+            client = await Client.connect(platform.settings.temporal_address)
+            contenders[system] = Registry(platform, pool, http, client, targets)
+        elif system is System.WORK:
+            contenders[system] = WorkQueue(platform, pool, http)
+        else:
+            contenders[system] = await open_peer(system, platform, resources)
+    return contenders
+
+
+def _jobs(system: System, scale: float) -> int:
+    return max(HELD_JOBS, round(JOBS[system] * scale))
+
+
+async def _take_turns(contenders: Contenders, options: argparse.Namespace, results: Comparison) -> None:
+    """Measure throughput in every round, and latency in the last one."""
+    rounds = options.rounds if "throughput" in options.only else 1
+    for number in range(1, rounds + 1):
+        for system, contender in contenders.items():
+            workloads = [Workload.EVENTS] if system.is_runlane else list(map(Workload, options.workloads))
+            async with contender.running(workers=os.cpu_count() or 1):
+                if number == 1 or not system.is_runlane:
+                    await contender.run(Workload.WRITES, _jobs(system, WARM_UP * options.scale))
+                for workload in workloads if "throughput" in options.only else ():
+                    cost = await contender.run(workload, _jobs(system, options.scale))
+                    results.rounds.setdefault(system, {}).setdefault(workload, []).append(cost)
+                    announce(f"Round {number} of {rounds}, {system}, {workload}: {cost.line()}")
+                if number == rounds and "latency" in options.only:
+                    waits = await contender.latencies_ms(max(10, round(LATENCY_JOBS * options.scale)))
+                    p50, p99 = latency.percentiles(waits)
+                    results.latency_ms[system] = [round(p50, 1), round(p99, 1)]
+                    announce(f"Latency, {system}: p50 {p50:.1f} ms, p99 {p99:.1f} ms")
+
+
+async def _measure_recovery(contenders: Contenders, results: Comparison) -> None:
+    """Kill one worker of each system in turn. The waits for the recovery overlap, since they need no CPU."""
+
+    async def has_started(contender: Contender, jobs: int) -> bool:
+        return len(await contender.start_times()) >= jobs
+
+    async def watch(system: System, contender: Contender, killed_at: float) -> None:
+        try:
+            async with asyncio.timeout(killed_at + RECOVERY_LIMIT_S - time.time()):
+                while not await has_started(contender, 2 * HELD_JOBS):  # noqa: ASYNC110  # polling
+                    await asyncio.sleep(0.5)
+        except TimeoutError:
+            results.recovery_s[system] = None
+            announce(f"Recovery, {system}: not within {RECOVERY_LIMIT_S} s")
+        else:
+            results.recovery_s[system] = round(max(await contender.start_times()) - killed_at, 1)
+            announce(f"Recovery, {system}: {results.recovery_s[system]} s")
+
+    async def kill(system: System, contender: Contender) -> None:
+        await contender.hold_jobs()
+        await wait_until(lambda: has_started(contender, HELD_JOBS))
+        await asyncio.sleep(0.5)  # A claimed job's handler may not have started yet.
+        killed_at = time.time()
+        await contender.replace_worker()
+        group.create_task(watch(system, contender, killed_at))
+
+    announce(f"Killing each system's worker while it runs {HELD_JOBS} jobs")
+    async with AsyncExitStack() as running:
+        for contender in contenders.values():
+            await running.enter_async_context(contender.running(workers=1))
+        async with asyncio.TaskGroup() as group:
+            for system, contender in contenders.items():
+                await kill(system, contender)
+
+
+def _versions() -> dict[str, str]:
+    lock = (ROOT / "benchmarks" / "peers" / "requirements.lock").read_text()
+    return dict(re.findall(r"^(pgqueuer|procrastinate|dbos|temporalio)==(\S+)", lock, re.MULTILINE))
+
+
+async def _compare(options: argparse.Namespace, results: Comparison) -> None:
+    async with AsyncExitStack() as resources:
+        contenders = await _open_contenders(options, resources)
+        if {"throughput", "latency"} & set(options.only):
+            await _take_turns(contenders, options, results)
+        if "recovery" in options.only:
+            await _measure_recovery(contenders, results)
+        announce("Stopping")
+
+
+def main() -> int:
+    parser = _parser()
+    options = parser.parse_args()
+    has_defaults = options == parser.parse_args([])
+    if options.smoke:
+        options.rounds, options.scale = 1, 0.1
+    results, is_complete = Comparison(_versions()), False
+    try:
+        asyncio.run(_compare(options, results))
+        is_complete = has_defaults
+    finally:  # An interrupted comparison keeps the results that it has.
+        publishing.save("peers", asdict(results), is_complete=is_complete)
+    if is_complete:
+        docs.regenerate()
+    bounds = results.bounds()
+    print("\n".join(bound.line() for bound in bounds))
+    return 0 if all(bound.holds for bound in bounds) else 1
+
+
+if __name__ == "__main__":
+    raise SystemExit(main())

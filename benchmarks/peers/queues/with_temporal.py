@@ -1,0 +1,79 @@
+"""Bare Temporal with one activity per job, uvloop and no workflow sandbox.
+
+Workflows and activities share a task queue, which lets a worker start activities eagerly.
+"""
+
+import asyncio
+import os
+from datetime import timedelta
+from typing import Final
+from uuid import uuid4
+
+from temporalio import activity, workflow
+from temporalio.client import Client
+from temporalio.worker import UnsandboxedWorkflowRunner, Worker
+
+from benchmarks.peers.queues.application import TEMPORAL_VARIABLE, Job, main, open_handler, report_ready
+
+TASK_QUEUE: Final = "bench-peer"
+JOBS_PER_WORKFLOW: Final = 50
+HEARTBEAT_TIMEOUT: Final = timedelta(seconds=30)
+"""The same as Runlane's. Temporal has no default."""
+
+
+@workflow.defn
+class Jobs:
+    @workflow.run
+    async def run(self, jobs: list[Job]) -> None:
+        timeout = timedelta(hours=1)
+        await asyncio.gather(
+            *(
+                workflow.execute_activity(
+                    "job", job, start_to_close_timeout=timeout, heartbeat_timeout=HEARTBEAT_TIMEOUT
+                )
+                for job in jobs
+            )
+        )
+
+
+class Producer:
+    def __init__(self, client: Client) -> None:
+        self._client = client
+        self._results: list[asyncio.Task[None]] = []
+
+    async def enqueue(self, jobs: list[Job]) -> None:
+        for offset in range(0, len(jobs), JOBS_PER_WORKFLOW):
+            handle = await self._client.start_workflow(
+                Jobs.run, jobs[offset : offset + JOBS_PER_WORKFLOW], id=str(uuid4()), task_queue=TASK_QUEUE
+            )
+            self._results.append(asyncio.create_task(handle.result()))
+
+    async def is_idle(self) -> bool:
+        await asyncio.gather(*self._results)
+        return True
+
+
+async def open_producer() -> Producer:
+    return Producer(await Client.connect(os.environ[TEMPORAL_VARIABLE]))
+
+
+async def work(_name: str) -> None:
+    handle = await open_handler()
+
+    @activity.defn(name="job")
+    async def run_job(job: Job) -> None:
+        await handle(job)
+
+    worker = Worker(
+        await Client.connect(os.environ[TEMPORAL_VARIABLE]),
+        task_queue=TASK_QUEUE,
+        workflows=[Jobs],
+        activities=[run_job],
+        workflow_runner=UnsandboxedWorkflowRunner(),
+    )
+    report_ready()
+    await worker.run()
+
+
+if __name__ == "__main__":
+    main(open_producer, work)

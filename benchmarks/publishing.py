@@ -1,0 +1,74 @@
+"""Recorded results, and the parts of the documentation that are generated from them."""
+
+import json
+import os
+import platform as host
+import re
+import subprocess
+from collections.abc import Iterable, Mapping
+from dataclasses import dataclass
+from datetime import UTC, datetime
+from pathlib import Path
+from typing import Any, Final
+
+from tests.support.paths import ROOT
+
+README: Final = ROOT / "benchmarks" / "README.md"
+RECORDED: Final = ROOT / "benchmarks" / "results"
+LATEST: Final = Path("bench-results.json")
+"""The results of the latest benchmark, whether or not it was complete. Git ignores this file."""
+
+Document = Mapping[str, Any]
+
+
+def save(name: str, results: Document, *, is_complete: bool) -> None:
+    """Write results with their origin. Those of a complete benchmark replace the recorded ones."""
+    describe = ["git", "describe", "--always", "--dirty", "--exclude=*"]
+    try:
+        commit = subprocess.run(describe, cwd=ROOT, capture_output=True, text=True, check=False).stdout
+    except FileNotFoundError:
+        commit = ""
+    origin = {
+        "date": datetime.now(UTC).date().isoformat(),
+        "commit": commit.strip() or "unknown",
+        "cores": os.cpu_count(),
+        "machine": host.machine(),
+        "python": host.python_version(),
+    }
+    for path in [LATEST, RECORDED / f"{name}.json"] if is_complete else [LATEST]:
+        path.parent.mkdir(exist_ok=True)
+        path.write_text(json.dumps({"origin": origin, **results}, indent=1, ensure_ascii=False) + "\n")
+        print(f"Wrote {path}")
+
+
+def load(name: str) -> Document | None:
+    """Return the recorded results of a benchmark, if there are any."""
+    path = RECORDED / f"{name}.json"
+    return json.loads(path.read_text()) if path.exists() else None
+
+
+def describe_origin(document: Document) -> str:
+    return "Measured on {date} at commit `{commit}`, on {cores} {machine} cores with Python {python}.".format(
+        **document["origin"]
+    )
+
+
+def markdown_table(header: Iterable[str], rows: Iterable[Iterable[str]]) -> str:
+    first, *others = (list(row) for row in (header, *rows))
+    lines = [f"| {' | '.join(row)} |" for row in (first, *others)]
+    return "\n".join([lines[0], "|-" * len(first) + "|", *lines[1:]])
+
+
+@dataclass(frozen=True, slots=True)
+class Section:
+    """The text of a page between `<!-- generated: NAME -->` and `<!-- end -->`."""
+
+    page: Path
+    name: str
+
+    def replace(self, page_text: str, content: str) -> str:
+        pattern = re.compile(rf"(<!-- generated: {self.name} -->\n).*?(<!-- end -->)", re.DOTALL)
+        text, found = pattern.subn(lambda match: f"{match[1]}\n{content}\n\n{match[2]}", page_text)
+        if found != 1:
+            raise ValueError(f"{self.page} needs exactly one generated section named {self.name!r}.")
+        return text
