@@ -203,9 +203,9 @@ class OutboxRelay:
             )
         if sequenced is None or sequenced.before != position.last:
             return None
-        self._watermark.observe_batch(sequenced, limit)
+        self._watermark.observe_batch(sequenced)
         self._workspace_cursor = sequenced.workspace_cursor
-        return sequenced.events
+        return sequenced.events[:limit]
 
     async def _publish(self, position: _Position, events: list[BusEvent]) -> _Position | None:
         """Publish events in chunks. Return the new position, or None if the stream rejected an event."""

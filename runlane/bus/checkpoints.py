@@ -11,6 +11,7 @@ from sqlalchemy import delete, select, tuple_, update
 
 from runlane.bus.audit import AuditAction, AuditContext, AuditEntry, record_audit
 from runlane.bus.dead_letters import DeadLetterStatus
+from runlane.bus.outbox import OLDEST_UNPUBLISHED_AT, UNSEQUENCED_EVENTS
 from runlane.core import names
 from runlane.db import query
 from runlane.db.connection import Connection
@@ -75,12 +76,10 @@ ON CONFLICT (lane) DO UPDATE SET
   reported_at = clock_timestamp()
 """
 
-_BUS_STATUS: Final = """
+_BUS_STATUS: Final = f"""
 SELECT b.last_seq, b.published_seq, b.epoch,
-  (SELECT count(*) FROM outbox WHERE bus_seq IS NULL) + b.last_seq - b.published_seq AS unpublished,
-  coalesce(extract(epoch FROM clock_timestamp() - least(
-    (SELECT created_at FROM outbox WHERE bus_seq > b.published_seq ORDER BY bus_seq LIMIT 1),
-    (SELECT created_at FROM outbox WHERE bus_seq IS NULL ORDER BY id LIMIT 1))), 0)::float8
+  {UNSEQUENCED_EVENTS} + b.last_seq - b.published_seq AS unpublished,
+  coalesce(extract(epoch FROM clock_timestamp() - {OLDEST_UNPUBLISHED_AT}), 0)::float8
     AS oldest_unpublished_s,
   (SELECT count(*) FROM commands WHERE done_at IS NULL AND parked_at IS NOT NULL) AS commands_parked
 FROM bus_state b
@@ -109,8 +108,8 @@ FROM lane_checkpoints c
 CROSS JOIN bus_state b
 LEFT JOIN lane_reports r ON r.lane = c.lane
 LEFT JOIN LATERAL (
-  SELECT extract(epoch FROM clock_timestamp() - o.created_at) AS age_s FROM outbox o
-  WHERE o.bus_seq > c.last_seq ORDER BY o.bus_seq LIMIT 1
+  SELECT extract(epoch FROM clock_timestamp() - o.created_at) AS age_s FROM outbox_batches o
+  WHERE o.last_seq > c.last_seq ORDER BY o.last_seq LIMIT 1
 ) AS oldest ON true
 ORDER BY c.lane
 """
@@ -179,7 +178,7 @@ async def write_report(conn: Connection, lane_report: LaneReport) -> None:
 
 
 async def get_bus_status(conn: Connection) -> BusStatus:
-    """Read bus and lane health. Indexes: outbox_bus_seq, outbox_unsequenced, dead_letters_by_status."""
+    """Read bus and lane health. Indexes: outbox_by_sequence, outbox_unsequenced, dead_letters_by_status."""
     (bus,) = await conn.fetch(_BUS_STATUS)
     return BusStatus(await query.fetch_all(conn, _LANE_STATUS, LaneStatus), *bus.values())
 
@@ -187,7 +186,8 @@ async def get_bus_status(conn: Connection) -> BusStatus:
 _ENSURE: Final = """
 INSERT INTO lane_checkpoints (lane, last_seq, read_seq, start_seq, heartbeat_at)
 SELECT $1, start.seq, start.seq, start.seq, clock_timestamp()
-FROM (SELECT coalesce((SELECT min(bus_seq) - 1 FROM outbox WHERE bus_seq IS NOT NULL AND $2),
+FROM (SELECT coalesce((SELECT last_seq - size FROM outbox_batches
+                       WHERE last_seq IS NOT NULL AND $2 ORDER BY last_seq LIMIT 1),
                       (SELECT last_seq FROM bus_state)) AS seq) AS start
 ON CONFLICT (lane) DO NOTHING
 """

@@ -3,16 +3,19 @@
 
 Producers insert events in the transaction that causes them, so both commit or neither does. The leading
 relay later gives each event a gapless sequence number (`bus_seq`). Source: Event bridge, Publishing.
+
+Events that are inserted together share a compressed row of `outbox_batches`, which is sequenced as a whole.
+The view `outbox` shows one row per event.
 """
 
 import asyncio
-from collections.abc import Sequence
-from dataclasses import dataclass
+from collections.abc import Iterator, Sequence
+from dataclasses import dataclass, field
 from datetime import timedelta
-from typing import Final, cast
+from typing import Final
 from uuid import UUID
 
-from sqlalchemy import select, update
+from sqlalchemy import update
 
 from runlane.bus.counters import OVERSIZED_EVENTS, SWALLOWED_EVENTS, UNKNOWN_EVENTS
 from runlane.core import names, tracing
@@ -21,12 +24,19 @@ from runlane.db import query
 from runlane.db.connection import Connection, Record, encode_json
 from runlane.db.errors import DRIVER_ERRORS
 from runlane.db.locks import RELAY_ITERATION, try_lock
-from runlane.db.tables import bus_state, outbox
+from runlane.db.tables import bus_state
 from runlane.events import BusEvent, Envelope, require_publishable
 from runlane.events.sizes import MAX_DATA_BYTES, is_too_large
 
 PARTITION_DAYS_AHEAD: Final = 7
 INSERT_CHUNK: Final = 1_000
+
+MAX_BATCH_EVENTS: Final = 100
+"""Events per row. Lookups by sequence rely on this bound, so lowering it requires splitting existing rows."""
+
+MAX_BATCH_LENGTH: Final = 262_144
+"""Characters of JSON at which a row is full, so that reading one event never decompresses much more."""
+
 BEST_EFFORT_TIMEOUT_S: Final = 2.0
 
 LANE_DEAD_AFTER: Final = timedelta(minutes=10)
@@ -42,14 +52,35 @@ MIN_WORKSPACE_ID: Final = UUID(int=0)
 
 _INSERT: Final = """
 WITH written AS (
-  INSERT INTO outbox (workspace_id, event_id, type, subject, attributes, data)
-  SELECT e.workspace_id, e.event_id, e.type, e.subject, e.attributes::jsonb, e.data::jsonb
-  FROM unnest($1::uuid[], $2::uuid[], $3::text[], $4::text[], $5::text[], $6::text[])
-    WITH ORDINALITY AS e (workspace_id, event_id, type, subject, attributes, data, ordinal)
-  ORDER BY e.ordinal
+  INSERT INTO outbox_batches (workspace_id, size, types, events)
+  SELECT b.workspace_id, b.size, string_to_array(b.types, ' '), b.events::jsonb
+  FROM unnest($1::uuid[], $2::int[], $3::text[], $4::text[])
+    WITH ORDINALITY AS b (workspace_id, size, types, events, ordinal)
+  ORDER BY b.ordinal
 )
-SELECT pg_notify($7, '')
+SELECT pg_notify($5, '')
 """
+
+_TRACEPARENTS: Final = f"""
+SELECT e.bus_seq, e.traceparent
+FROM unnest($2::bigint[]) AS wanted (sequence) CROSS JOIN LATERAL (
+  SELECT wanted.sequence AS bus_seq,
+    events -> (wanted.sequence - last_seq + size - 1)::int -> 3 ->> 'traceparent' AS traceparent
+  FROM outbox_batches
+  WHERE workspace_id = $1 AND last_seq BETWEEN wanted.sequence AND wanted.sequence + {MAX_BATCH_EVENTS}
+    AND last_seq - size < wanted.sequence
+) AS e
+"""
+
+
+@dataclass(slots=True)
+class _NewBatch:
+    """Encoded events of one workspace that will share a row."""
+
+    workspace_id: UUID
+    types: set[str] = field(default_factory=set)
+    events: list[str] = field(default_factory=list)
+    length: int = 0
 
 
 async def insert(conn: Connection, envelopes: Sequence[Envelope]) -> None:
@@ -64,7 +95,9 @@ async def insert(conn: Connection, envelopes: Sequence[Envelope]) -> None:
     """
     for name in {e.type for e in envelopes}:
         _require_publishable(name)
-    texts = [_encode(e) for e in envelopes]
+    traceparent = tracing.current_traceparent()
+    trace = {"traceparent": traceparent} if traceparent else {}
+    texts = [_encode(e, trace) for e in envelopes]
     for start in range(0, len(envelopes), INSERT_CHUNK):
         chunk = slice(start, start + INSERT_CHUNK)
         await _insert(conn, envelopes[chunk], texts[chunk])
@@ -87,11 +120,8 @@ async def publish_best_effort(conn: Connection, envelopes: Sequence[Envelope]) -
 
 async def get_traceparents(conn: Connection, workspace_id: UUID, sequences: Sequence[int]) -> dict[int, str]:
     """Return the W3C trace contexts of those events that have one, by sequence number."""
-    traceparent = outbox.c.attributes["traceparent"].astext
-    statement = select(outbox.c.bus_seq, traceparent).where(
-        outbox.c.workspace_id == workspace_id, query.any_of(outbox.c.bus_seq, sequences)
-    )
-    return {sequence: text for sequence, text in await query.fetch_records(conn, statement) if text}
+    rows = await conn.fetch(_TRACEPARENTS, workspace_id, sequences)
+    return {sequence: text for sequence, text in rows if text}
 
 
 def _require_publishable(name: str) -> None:
@@ -102,9 +132,10 @@ def _require_publishable(name: str) -> None:
         raise
 
 
-def _encode(envelope: Envelope) -> str:
-    text = encode_json(envelope.data)
-    if is_too_large(text):
+def _encode(envelope: Envelope, trace: dict[str, str]) -> str:
+    attributes = envelope.attributes | trace
+    text = encode_json((str(envelope.id), envelope.type, envelope.subject, attributes, envelope.data))
+    if is_too_large(text) and is_too_large(encode_json(envelope.data)):
         OVERSIZED_EVENTS.record(envelope.type)
         detail = f"The data of event '{envelope.type}' exceeds {MAX_DATA_BYTES} bytes. Use a smaller payload."
         raise TooLarge(detail, code="event.too_large")
@@ -112,16 +143,23 @@ def _encode(envelope: Envelope) -> str:
 
 
 async def _insert(conn: Connection, envelopes: Sequence[Envelope], texts: Sequence[str]) -> None:
-    traceparent = tracing.current_traceparent()
-    trace = {"traceparent": traceparent} if traceparent else {}
+    batches: list[_NewBatch] = []
+    batch = None
+    for envelope, text in zip(envelopes, texts, strict=True):
+        if batch is None or batch.workspace_id != envelope.workspace_id:
+            batch = _NewBatch(envelope.workspace_id)
+            batches.append(batch)
+        batch.types.add(envelope.type)
+        batch.events.append(text)
+        batch.length += len(text)
+        if len(batch.events) == MAX_BATCH_EVENTS or batch.length >= MAX_BATCH_LENGTH:
+            batch = None
     await conn.execute(
         _INSERT,
-        [e.workspace_id for e in envelopes],
-        [e.id for e in envelopes],
-        [e.type for e in envelopes],
-        [e.subject for e in envelopes],
-        [encode_json(e.attributes | trace) if e.attributes or trace else "{}" for e in envelopes],
-        texts,
+        [b.workspace_id for b in batches],
+        [len(b.events) for b in batches],
+        [" ".join(b.types) for b in batches],
+        [f"[{','.join(b.events)}]" for b in batches],
         names.OUTBOX_CHANNEL,
     )
 
@@ -160,6 +198,7 @@ class SequencedBatch:
     before: int
     events: list[BusEvent]
     complete_to_id: int  # Every visible row up to this id now has a sequence number.
+    is_complete: bool = True  # Whether every visible row now has one.
     workspace_cursor: UUID = MIN_WORKSPACE_ID  # The next iteration starts after this workspace.
 
 
@@ -188,10 +227,10 @@ class Watermark:
         if not bus.has_more:
             self._advance()
 
-    def observe_batch(self, sequenced: SequencedBatch, limit: int) -> None:
+    def observe_batch(self, sequenced: SequencedBatch) -> None:
         """Account for a batch that was sequenced after the latest snapshot."""
         self._sequenced_id = max(self._sequenced_id, sequenced.complete_to_id)
-        if len(sequenced.events) < limit or sequenced.complete_to_id > self._candidate_id:
+        if sequenced.is_complete or sequenced.complete_to_id > self._candidate_id:
             self._advance()
 
     def reset(self) -> None:
@@ -202,7 +241,7 @@ class Watermark:
             self.last_id, self._required_xmin, self._writers_ended = self._candidate_id, None, False
 
 
-_COLUMNS: Final = "bus_seq, event_id, type, workspace_id, subject, data, attributes, occurred_at"
+_COLUMNS: Final = "last_seq, workspace_id, occurred_at, events"
 
 _SNAPSHOT: Final = """
 SELECT b.last_seq,
@@ -213,7 +252,7 @@ SELECT b.last_seq,
    WHERE c.updated_at > clock_timestamp() - $4::interval AND c.paused_at IS NULL
      AND c.read_seq >= b.last_seq - $5::bigint) AS slowest_active,
   CASE WHEN b.published_seq < b.last_seq THEN b.published_seq + 1 END AS oldest_unpublished,
-  EXISTS (SELECT 1 FROM outbox o WHERE o.bus_seq IS NULL AND o.id > $1) AS has_more,
+  EXISTS (SELECT 1 FROM outbox_batches o WHERE o.last_seq IS NULL AND o.id > $1) AS has_more,
   pg_snapshot_xmin(pg_current_snapshot())::text::bigint AS oldest_running,
   pg_snapshot_xmax(pg_current_snapshot())::text::bigint AS next_transaction
 FROM bus_state b
@@ -222,21 +261,23 @@ FROM bus_state b
 # The row comparison forces the workspace index regardless of statistics. With the id index, each lookup for a
 # workspace with few events would scan the whole backlog.
 _WORKSPACE_BACKLOG: Final = """
-SELECT created_at, id, workspace_id FROM outbox
-WHERE (workspace_id, id) > (w.id, (SELECT id FROM window_end)) AND workspace_id <= w.id AND bus_seq IS NULL
+SELECT created_at, id, workspace_id, size FROM outbox_batches
+WHERE (workspace_id, id) > (w.id, (SELECT id FROM window_end)) AND workspace_id <= w.id AND last_seq IS NULL
 ORDER BY workspace_id, id
 """
 
-# Selects the oldest events and, if they fill the batch, also the first events of other workspaces, so that no
-# workspace waits for another's backlog. The round-robin order continues from the previous iteration;
-# otherwise the workspaces with the oldest events would always come first.
+# Reads the oldest rows and, if they fill the window, also the first rows of other workspaces, so that no
+# workspace waits for another's backlog. A row's turn is the number of its workspace's events before it. The
+# round-robin order continues from the previous iteration; otherwise the workspaces with the oldest events
+# would always come first. Among the chosen rows, short queues are numbered ahead of large batches.
 _ASSIGN_SEQUENCES: Final = f"""
 WITH oldest AS MATERIALIZED (
-  SELECT created_at, id, workspace_id FROM outbox WHERE bus_seq IS NULL AND id > $3 ORDER BY id LIMIT $1
+  SELECT created_at, id, workspace_id, size FROM outbox_batches
+  WHERE last_seq IS NULL AND id > $3 ORDER BY id LIMIT $1
 ), window_end AS MATERIALIZED (
-  SELECT max(id) AS id, count(*) AS events FROM oldest
+  SELECT max(id) AS id, count(*) = $1 AS is_full FROM oldest
 ), page AS MATERIALIZED (
-  SELECT id FROM workspaces WHERE id > $4 AND (SELECT events FROM window_end) = $1 ORDER BY id LIMIT $5
+  SELECT id FROM workspaces WHERE id > $4 AND (SELECT is_full FROM window_end) ORDER BY id LIMIT $5
 ), waiting AS MATERIALIZED (
   SELECT w.id FROM page w CROSS JOIN LATERAL ({_WORKSPACE_BACKLOG} LIMIT 1) o
 ), behind AS MATERIALIZED (
@@ -244,33 +285,54 @@ WITH oldest AS MATERIALIZED (
     {_WORKSPACE_BACKLOG} LIMIT (SELECT $1 / greatest(count(*), 1) + 1 FROM waiting)
   ) o
 ), seen AS MATERIALIZED (
-  SELECT *, row_number() OVER (PARTITION BY workspace_id ORDER BY id) AS turn
+  SELECT *, sum(size) OVER (PARTITION BY workspace_id ORDER BY id) - size AS turn
   FROM (TABLE oldest UNION ALL TABLE behind) each
-), numbered AS MATERIALIZED (
-  SELECT created_at, id, workspace_id, turn,
-    row_number() OVER (ORDER BY turn, workspace_id <= $4, workspace_id) AS place
-  FROM seen ORDER BY place LIMIT $1
+), chosen AS MATERIALIZED (
+  SELECT * FROM (
+    SELECT *, sum(size) OVER (ORDER BY turn, workspace_id <= $4, workspace_id) AS place FROM seen
+  ) ranked
+  WHERE place <= $1 OR place = size
 ), left_over AS (
-  SELECT min(id) AS id FROM oldest WHERE id NOT IN (SELECT id FROM numbered)
+  SELECT min(id) AS id FROM oldest WHERE id NOT IN (SELECT id FROM chosen)
 ), served AS (
   SELECT CASE
-    WHEN (SELECT count(*) FROM seen WHERE turn = 1) > (SELECT count(*) FROM numbered WHERE turn = 1)
-      THEN (SELECT workspace_id FROM numbered ORDER BY place DESC LIMIT 1)
+    WHEN (SELECT count(*) FROM seen WHERE turn = 0) > (SELECT count(*) FROM chosen WHERE turn = 0)
+      THEN (SELECT workspace_id FROM chosen ORDER BY place DESC LIMIT 1)
     WHEN (SELECT count(*) FROM page) = $5 THEN (SELECT id FROM page ORDER BY id DESC LIMIT 1)
     ELSE '{MIN_WORKSPACE_ID}'
   END AS served_to
 ), given AS (
-  UPDATE outbox SET bus_seq = $2::bigint + n.place FROM (SELECT created_at, id, place FROM numbered) n
-  WHERE outbox.created_at = n.created_at AND outbox.id = n.id
+  UPDATE outbox_batches b SET last_seq = $2::bigint + n.position
+  FROM (SELECT created_at, id, sum(size) OVER (ORDER BY turn + size, place) AS position FROM chosen) n
+  WHERE b.created_at = n.created_at AND b.id = n.id
   RETURNING {_COLUMNS}
 )
-SELECT given.*, coalesce(left_over.id - 1, window_end.id) AS none_left_to, served.served_to
+SELECT given.*, coalesce(left_over.id - 1, window_end.id) AS none_left_to, served.served_to,
+  left_over.id IS NULL AND NOT window_end.is_full AS is_complete
 FROM given, left_over, window_end, served
 """
 
+# The range starts at the first event that exists, because older ones may have been pruned.
 _READ_RANGE: Final = f"""
-SELECT {_COLUMNS} FROM outbox WHERE bus_seq BETWEEN $1 AND $2 ORDER BY bus_seq LIMIT $3
+WITH start AS (
+  SELECT greatest($1, last_seq - size + 1) AS sequence FROM outbox_batches
+  WHERE last_seq >= $1 ORDER BY last_seq LIMIT 1
+), range AS (
+  SELECT sequence AS first, least($2, sequence + $3 - 1) AS last FROM start
+)
+SELECT {_COLUMNS} FROM outbox_batches
+WHERE last_seq BETWEEN (SELECT first FROM range) AND (SELECT last FROM range) + {MAX_BATCH_EVENTS}
+  AND last_seq - size < (SELECT last FROM range)
+ORDER BY last_seq
 """
+
+UNSEQUENCED_EVENTS: Final = "(SELECT coalesce(sum(size), 0) FROM outbox_batches WHERE last_seq IS NULL)"
+"""SQL for the number of events without a sequence number. Index: outbox_unsequenced."""
+
+OLDEST_UNPUBLISHED_AT: Final = """least(
+  (SELECT created_at FROM outbox_batches WHERE last_seq > b.published_seq ORDER BY last_seq LIMIT 1),
+  (SELECT created_at FROM outbox_batches WHERE last_seq IS NULL ORDER BY id LIMIT 1))"""
+"""SQL for the time of the next event to publish, given `bus_state b`. NULL if there is none."""
 
 
 async def read_snapshot(
@@ -288,8 +350,8 @@ async def assign_sequences(
 ) -> SequencedBatch | None:
     """Assign sequence numbers to up to `limit` events, round-robin by workspace and in id order within each.
 
-    Run this in its own transaction: the numbers become final on commit, and a rollback leaves no gap. Returns
-    None if another relay holds the lock.
+    Rows are not split, so a single row may exceed `limit`. Run this in its own transaction: the numbers
+    become final on commit, and a rollback leaves no gap. Returns None if another relay holds the lock.
     """
     if not await try_lock(conn, RELAY_ITERATION):
         return None
@@ -298,22 +360,27 @@ async def assign_sequences(
     rows = await conn.fetch(_ASSIGN_SEQUENCES, limit, before, after_id, after_workspace, WORKSPACE_PAGE_SIZE)
     if not rows:
         return SequencedBatch(before, [], 0)
+    rows.sort(key=lambda row: row["last_seq"])
     await conn.execute(
-        "UPDATE bus_state SET last_seq = $1, updated_at = clock_timestamp()", before + len(rows)
+        "UPDATE bus_state SET last_seq = $1, updated_at = clock_timestamp()", rows[-1]["last_seq"]
     )
-    events = sorted((_to_event(row) for row in rows), key=lambda event: event.sequence)
-    return SequencedBatch(before, events, rows[0]["none_left_to"], rows[0]["served_to"])
+    events = [event for row in rows for event in _to_events(row)]
+    summary = rows[0]
+    return SequencedBatch(
+        before, events, summary["none_left_to"], summary["is_complete"], summary["served_to"]
+    )
 
 
 async def read(conn: Connection, first: int, last: int, limit: int) -> list[BusEvent]:
-    """Read up to `limit` events from sequence `first` to `last` inclusive. Index: outbox_bus_seq."""
-    return [_to_event(row) for row in await conn.fetch(_READ_RANGE, first, last, limit)]
+    """Read up to `limit` events from sequence `first` to `last` inclusive. Index: outbox_by_sequence."""
+    rows = await conn.fetch(_READ_RANGE, first, last, limit)
+    return [event for row in rows for event in _to_events(row) if first <= event.sequence <= last][:limit]
 
 
 async def get_event_id(conn: Connection, number: int) -> UUID | None:
     """Return the id of the event with this sequence number, or None if it has been pruned."""
-    statement = select(outbox.c.event_id).where(outbox.c.bus_seq == number)
-    return cast("UUID | None", await query.fetch_value(conn, statement))
+    events = await read(conn, number, number, 1)
+    return events[0].envelope.id if events else None
 
 
 async def mark_published(conn: Connection, last: int) -> None:
@@ -335,13 +402,10 @@ async def ensure_partitions(conn: Connection) -> int:
     return int(await conn.fetchval("SELECT runlane_ensure_outbox_partitions($1)", PARTITION_DAYS_AHEAD))
 
 
-def _to_event(row: Record) -> BusEvent:
-    envelope = Envelope(
-        id=row["event_id"],
-        type=row["type"],
-        workspace_id=row["workspace_id"],
-        subject=row["subject"],
-        data=row["data"],
-        attributes=row["attributes"],
-    )
-    return BusEvent(envelope, row["bus_seq"], row["occurred_at"])
+def _to_events(row: Record) -> Iterator[BusEvent]:
+    events, workspace_id, time = row["events"], row["workspace_id"], row["occurred_at"]
+    first = row["last_seq"] - len(events) + 1
+    for sequence, (event_id, name, subject, attributes, data) in enumerate(events, first):
+        yield BusEvent(
+            Envelope(UUID(event_id), name, workspace_id, subject, data, attributes), sequence, time
+        )

@@ -6,14 +6,15 @@ from datetime import datetime
 from typing import Final
 from uuid import UUID
 
-from sqlalchemy import func, select
+from sqlalchemy import select
 
+from runlane.bus.outbox import MAX_BATCH_EVENTS, UNSEQUENCED_EVENTS
 from runlane.core.errors import Invalid
 from runlane.db import query
 from runlane.db.connection import Connection
 from runlane.db.crud import not_found
 from runlane.db.pagination import PageRequest
-from runlane.db.tables import bus_state, outbox
+from runlane.db.tables import bus_state
 
 _NO_CURSOR: Final = 2**63 - 1
 
@@ -31,9 +32,11 @@ SELECT * FROM (
   (SELECT bus_seq AS sequence, event_id, workspace_id, type, subject, occurred_at, attributes, data,
      'outbox' AS stored_in
    FROM outbox
-   WHERE {workspace} AND bus_seq < $6 AND bus_seq > (SELECT pruned_seq FROM bus_state) AND {_MATCHES}
-     AND {_RANGE.format(column="created_at")}
-   ORDER BY bus_seq DESC LIMIT $7)
+   WHERE {workspace} AND bus_seq < $6::bigint AND {_MATCHES} AND {_RANGE.format(column="created_at")}
+     AND batch_last_seq < least($6, {2**62}) + {MAX_BATCH_EVENTS}
+     AND batch_last_seq > (SELECT pruned_seq FROM bus_state)
+     AND ($2 IS NULL OR $2 = ANY (batch_types))
+   ORDER BY batch_last_seq DESC, bus_seq DESC LIMIT $7)
   UNION ALL
   (SELECT bus_seq, event_id, workspace_id, type, subject, occurred_at,
      jsonb_strip_nulls(jsonb_build_object('actorid', actor_id, 'actortype', actor_type, 'outcome', outcome)),
@@ -51,7 +54,11 @@ LIST_EVENTS: Final = _build_list_query("workspace_id = $1")
 """Indexes: outbox_by_workspace, audit_events_bus."""
 
 LIST_ALL_EVENTS: Final = _build_list_query("$1::uuid IS NULL")
-"""The listing across all workspaces. Indexes: outbox_bus_seq, audit_events_all."""
+"""The listing across all workspaces. Indexes: outbox_by_sequence, audit_events_all."""
+
+_COUNT_BY_TYPE: Final = (
+    "SELECT type, count(*) FROM outbox WHERE workspace_id = $1 GROUP BY type ORDER BY type"
+)
 
 
 @dataclass(frozen=True, slots=True)
@@ -117,16 +124,13 @@ async def get_event(conn: Connection, workspace_id: UUID, sequence: int) -> Even
 
 async def count_events(conn: Connection, workspace_id: UUID) -> dict[str, int]:
     """Count a workspace's events in the outbox by type."""
-    statement = select(outbox.c.type, func.count()).where(outbox.c.workspace_id == workspace_id)
-    rows = await query.fetch_records(conn, statement.group_by(outbox.c.type).order_by(outbox.c.type))
+    rows = await conn.fetch(_COUNT_BY_TYPE, workspace_id)
     return {row[0]: row[1] for row in rows}
 
 
 async def count_unpublished(conn: Connection) -> int:
     """Count the events of all workspaces that are not on the stream yet."""
-    unsequenced = select(func.count()).where(outbox.c.bus_seq.is_(None)).scalar_subquery()
-    total = unsequenced + bus_state.c.last_seq - bus_state.c.published_seq
-    return int(await query.fetch_value(conn, select(total)))
+    return int(await conn.fetchval(f"SELECT {UNSEQUENCED_EVENTS} + last_seq - published_seq FROM bus_state"))
 
 
 def _parse_cursor(after: str | None) -> int:

@@ -142,10 +142,10 @@ _PAST_EVENTS: Final = """
 SELECT * FROM (
   (SELECT o.bus_seq, o.event_id, o.workspace_id, o.type, o.subject, o.data, o.attributes, o.occurred_at
    FROM outbox o JOIN unnest($3::text[], $4::text[]) AS p (type, severity) ON p.type = o.type
-   WHERE o.workspace_id = $1 AND o.bus_seq > (SELECT pruned_seq FROM bus_state)
-     AND o.created_at >= $6 AND o.created_at < $7
+   WHERE o.workspace_id = $1 AND o.batch_last_seq > (SELECT pruned_seq FROM bus_state)
+     AND o.created_at >= $6 AND o.created_at < $7 AND o.batch_types && $3
      AND {is_severe_enough} AND {is_new}
-   ORDER BY o.bus_seq LIMIT $8)
+   ORDER BY o.batch_last_seq, o.bus_seq LIMIT $8)
   UNION ALL
   (SELECT o.bus_seq, o.event_id, o.workspace_id, o.type, o.subject, o.data,
      jsonb_strip_nulls(

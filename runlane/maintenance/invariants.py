@@ -466,7 +466,7 @@ async def check(
 
 async def check_stream(conn: Connection, redis: Redis, *, dead_letters: int = 0) -> list[Violation]:
     """Check the Redis stream and its consumer groups. Valid only while the system is idle."""
-    newest: int | None = await query.fetch_value(conn, select(func.max(tables.outbox.c.bus_seq)))
+    newest: int | None = await query.fetch_value(conn, select(func.max(tables.outbox_batches.c.last_seq)))
     violations = await _check_bus(redis, newest)
     pending = [lane for lane in Lane if newest is not None and await _is_pending(redis, lane)]
     if pending:

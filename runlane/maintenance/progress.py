@@ -1,3 +1,4 @@
+# ruff: noqa: S608  # SQL interpolates only constants; values are bound parameters.
 """Cheap checks that the background processes are making progress, for `/readyz` and `runlane doctor`."""
 
 from dataclasses import dataclass
@@ -5,17 +6,16 @@ from datetime import timedelta
 from typing import Final
 
 from runlane.bus import checkpoints, leadership
+from runlane.bus.outbox import OLDEST_UNPUBLISHED_AT
 from runlane.db import query
 from runlane.db.connection import Connection
 
 DELAYED_AFTER: Final = timedelta(seconds=checkpoints.LAGGING_AFTER_S)
 
-_PROGRESS: Final = """
+_PROGRESS: Final = f"""
 SELECT b.leader_until IS NOT NULL AS has_relay_started,
   (b.leader_until < clock_timestamp() + $1::interval) IS TRUE AS is_relay_silent,
-  (least((SELECT created_at FROM outbox WHERE bus_seq > b.published_seq ORDER BY bus_seq LIMIT 1),
-         (SELECT created_at FROM outbox WHERE bus_seq IS NULL ORDER BY id LIMIT 1))
-    < clock_timestamp() - $2::interval) IS TRUE AS are_events_delayed,
+  ({OLDEST_UNPUBLISHED_AT} < clock_timestamp() - $2::interval) IS TRUE AS are_events_delayed,
   EXISTS (SELECT FROM commands WHERE done_at IS NULL AND due_at < statement_timestamp() - $2::interval)
     AS are_commands_delayed,
   ARRAY(SELECT lane FROM lane_checkpoints
@@ -49,7 +49,7 @@ class Progress:
 
 
 async def get_progress(conn: Connection) -> Progress:
-    """Read the progress of all workspaces. Indexes: outbox_bus_seq, outbox_unsequenced, commands_open."""
+    """Read the progress of all workspaces. Indexes: outbox_by_sequence, outbox_unsequenced, commands_open."""
     return await query.fetch_one(
         conn, _PROGRESS, Progress, 0.4 * leadership.LEASE, DELAYED_AFTER, checkpoints.DOWN_AFTER_S
     )

@@ -30,7 +30,7 @@ OUTBOX_DAYS: Final = 7
 
 _OLD_PARTITIONS: Final = f"""
 SELECT c.relname FROM pg_inherits i JOIN pg_class c ON c.oid = i.inhrelid
-WHERE i.inhparent = 'outbox'::regclass AND c.relname ~ '^outbox_[0-9]{{8}}$'
+WHERE i.inhparent = 'outbox_batches'::regclass AND c.relname ~ '^outbox_[0-9]{{8}}$'
   AND c.relname < 'outbox_' || to_char(clock_timestamp() - interval '{OUTBOX_DAYS} days', 'YYYYMMDD')
 ORDER BY 1
 """
@@ -45,11 +45,11 @@ WITH handled AS (
   DELETE FROM outbox_default WHERE ctid = ANY(ARRAY(
     SELECT ctid FROM outbox_default
     WHERE created_at < clock_timestamp() - interval '{OUTBOX_DAYS} days'
-      AND bus_seq <= (SELECT seq FROM handled)
+      AND last_seq <= (SELECT seq FROM handled)
     LIMIT $1))
-  RETURNING bus_seq
+  RETURNING last_seq
 ), noted AS (
-  UPDATE bus_state SET pruned_seq = greatest(pruned_seq, (SELECT max(bus_seq) FROM gone))
+  UPDATE bus_state SET pruned_seq = greatest(pruned_seq, (SELECT max(last_seq) FROM gone))
   WHERE EXISTS (SELECT FROM gone)
 )
 SELECT count(*) FROM gone
@@ -77,7 +77,7 @@ async def drop_partition(conn: Connection, partition: str) -> bool | None:
 
 
 async def prune_default_partition(conn: Connection, limit: int) -> int:
-    """Delete up to `limit` old events from the default partition, and return their number."""
+    """Delete up to `limit` old batches from the default partition, and return their number."""
     return int(await conn.fetchval(_PRUNE_DEFAULT_PARTITION, limit, LANE_DEAD_AFTER))
 
 

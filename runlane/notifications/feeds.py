@@ -1,3 +1,4 @@
+# ruff: noqa: S608  # SQL interpolates only constants; values are bound parameters.
 """Ordered feeds of bus events and notifications, for streaming to subscribers.
 
 If a position is visible, so are all lower ones. Each feed has a single writer (the leading relay or the
@@ -11,6 +12,7 @@ from uuid import UUID
 
 import orjson
 
+from runlane.bus.outbox import MAX_BATCH_EVENTS
 from runlane.db.connection import Connection, Record
 from runlane.events import Severity
 from runlane.events.digests import get_severity, severities_from
@@ -78,10 +80,11 @@ class Feed(Protocol):
 
 _BUS_RANGE: Final = "SELECT pruned_seq + 1, last_seq, last_seq FROM bus_state"
 
-_BUS_EVENTS: Final = """
+_BUS_EVENTS: Final = f"""
 SELECT bus_seq AS position, workspace_id, event_id, type, subject, attributes, data, occurred_at
 FROM outbox
-WHERE bus_seq BETWEEN $1 AND $2 AND ($3::uuid IS NULL OR workspace_id = $3)
+WHERE bus_seq BETWEEN $1 AND $2 AND batch_last_seq BETWEEN $1 AND $2 + {MAX_BATCH_EVENTS}
+  AND ($3::uuid IS NULL OR workspace_id = $3)
 ORDER BY bus_seq
 """
 
@@ -102,7 +105,7 @@ ORDER BY seq
 
 
 class BusFeed:
-    """Bus events by sequence number. Index: `outbox_bus_seq`."""
+    """Bus events by sequence number. Index: `outbox_by_sequence`."""
 
     name = "event"
 

@@ -14,7 +14,7 @@ from runlane.db.tables.bus import (
     lane_checkpoints,
     lane_inbox,
     lane_reports,
-    outbox,
+    outbox_batches,
 )
 from runlane.db.tables.definitions import (
     config_profiles,
@@ -136,7 +136,8 @@ __all__ = [
     "knowledge_subjects",
     "lane_checkpoints", "lane_inbox", "lane_reports", "limit_claims",
     "limit_waiters", "limits", "members", "metadata", "notification_mutes", "notification_rules",
-    "notification_state", "notifications", "operations", "outages", "outbox", "pauses", "pending_scan_events",
+    "notification_state", "notifications", "operations", "outages", "outbox_batches", "pauses",
+    "pending_scan_events",
     "pending_summary_runs", "pending_triggers", "permission_groups", "port_observations", "ports",
     "project_assets", "project_scopes", "projects", "rate_shares", "rate_waiters", "rates", "run_needs",
     "run_observations", "run_shards", "run_steps",

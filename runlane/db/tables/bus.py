@@ -1,7 +1,7 @@
 """Tables for the outbox, lanes, dead letters and the audit log."""
 
 import sqlalchemy as sa
-from sqlalchemy.dialects.postgresql import JSONB
+from sqlalchemy.dialects.postgresql import ARRAY, JSONB
 
 from runlane.db.tables.base import (
     NOW,
@@ -16,25 +16,24 @@ from runlane.db.tables.base import (
     workspace_id,
 )
 
-# An event, written in the transaction that caused it. Partitioned by day.
-outbox = table(
-    "outbox",
+# Events of one workspace, written together in the transaction that caused them. Partitioned by day.
+# The view `outbox` shows one row per event.
+outbox_batches = table(
+    "outbox_batches",
     # Assigned under the row lock of the subject, which orders its events.
     required("id", sa.BigInteger, sa.Identity(always=True)),
     created_at(),
     required("workspace_id", sa.Uuid),
-    required("event_id", sa.Uuid),
-    required("type", sa.Text),
-    required("subject", sa.Text),
-    required("attributes", JSONB, default="'{}'"),  # CloudEvents extension attributes.
-    required("data", JSONB),
+    required("types", ARRAY(sa.Text)),  # The distinct event types.
+    required("events", JSONB),  # One [id, type, subject, extension attributes, data] array per event.
     required("occurred_at", Timestamp, default=NOW),
-    nullable("bus_seq", sa.BigInteger),  # Gapless bus position, assigned by the leading relay.
+    nullable("last_seq", sa.BigInteger),  # Bus position of the last event, assigned by the leading relay.
+    required("size", sa.Integer, default="1"),  # The number of events.
     sa.PrimaryKeyConstraint("created_at", "id"),
-    index("outbox_unsequenced", "id", where="bus_seq IS NULL"),
-    index("outbox_unsequenced_by_workspace", "workspace_id, id", where="bus_seq IS NULL"),
-    index("outbox_bus_seq", "bus_seq", where="bus_seq IS NOT NULL"),
-    index("outbox_by_workspace", "workspace_id, bus_seq", where="bus_seq IS NOT NULL"),
+    index("outbox_unsequenced", "id", where="last_seq IS NULL"),
+    index("outbox_unsequenced_by_workspace", "workspace_id, id", where="last_seq IS NULL"),
+    index("outbox_by_sequence", "last_seq", where="last_seq IS NOT NULL"),
+    index("outbox_by_workspace", "workspace_id, last_seq", where="last_seq IS NOT NULL"),
     postgresql_partition_by="RANGE (created_at)",
 )
 

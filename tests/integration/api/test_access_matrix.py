@@ -25,6 +25,7 @@ from tests.support.api_resources import (
     worker_bodies,
     worker_operations,
 )
+from tests.support.bus.outbox_edits import on_event_rows
 from tests.support.factories import insert_workspace
 from tests.support.scanner.worker_harness import WorkerHarness
 from tests.support.scanner.worker_host import JoinedWorker, claimed_host, joined_host
@@ -329,7 +330,9 @@ async def test_id_of_another_workspace_in_a_body_or_query_acts_like_an_unknown_i
         foreign = await create_resources(api, theirs)
     foreign["asset_id"] = str(await api.pool.fetchval("SELECT id FROM assets"))
     foreign["notification_id"] = await insert_notification(api, theirs)
-    await api.pool.execute("UPDATE outbox SET bus_seq = bus_seq - 1")  # `create_resources` reuses its number.
+    await api.pool.execute(
+        on_event_rows("UPDATE outbox SET bus_seq = bus_seq - 1")
+    )  # `create_resources` reuses its number.
     own = await create_resources(api, caller)
     before = await dump_database(api.pool, theirs.workspace_id)
 

@@ -23,7 +23,7 @@ SELECT EXISTS (SELECT FROM pg_stat_activity WHERE datname = current_database()
                AND pid <> pg_backend_pid() AND wait_event_type = 'Lock')
 """
 WRITTEN: Final = (
-    *("targets", "workers", "rates", "exclusions", "outbox"),
+    *("targets", "workers", "rates", "exclusions", "outbox_batches"),
     *("blackout_windows", "notification_rules", "schedules", "projects", "target_group_members"),
 )
 WEEKLY: Final = {"weekdays": [1], "begins": "22:00", "ends": "23:00"}

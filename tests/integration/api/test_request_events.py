@@ -38,9 +38,9 @@ pytestmark = pytest.mark.integration
 async def refusing(database: Database, role: str) -> AsyncIterator[None]:
     """Make the outbox reject inserts by a role."""
     owner = await asyncpg.connect(database.owner)
-    await owner.execute(f"REVOKE INSERT ON outbox FROM {role}")
+    await owner.execute(f"REVOKE INSERT ON outbox_batches FROM {role}")
     yield
-    await owner.execute(f"GRANT INSERT ON outbox TO {role}")
+    await owner.execute(f"GRANT INSERT ON outbox_batches TO {role}")
     await owner.close()
 
 

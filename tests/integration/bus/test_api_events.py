@@ -14,6 +14,7 @@ from redis.asyncio import Redis
 
 from lanes.metrics import collect_bus_metrics
 from lanes.runner import run_lanes
+from runlane.bus import outbox
 from runlane.bus import queries as bus_queries
 from runlane.db.connection import Pool
 from runlane.settings import Settings
@@ -39,12 +40,8 @@ async def platform(api: ApiHarness) -> AsyncIterator[httpx2.AsyncClient]:
 
 async def publish(pool: Pool) -> int:
     """Sequence all events as the relay would, and return the highest number."""
-    await pool.execute(
-        """WITH numbered AS (
-             SELECT id, row_number() OVER (ORDER BY id) AS n FROM outbox WHERE bus_seq IS NULL)
-           UPDATE outbox o SET bus_seq = n + (SELECT last_seq FROM bus_state) FROM numbered
-           WHERE numbered.id = o.id"""
-    )
+    async with pool.acquire() as conn, conn.transaction():
+        await outbox.assign_sequences(conn, 10_000)
     newest: int = await pool.fetchval(
         "UPDATE bus_state SET last_seq = (SELECT max(bus_seq) FROM outbox),"
         " published_seq = (SELECT max(bus_seq) FROM outbox) RETURNING last_seq"
@@ -154,7 +151,7 @@ async def test_event_page_does_not_scan_other_workspaces(
            WHERE bus_seq IS NOT NULL"""
     )
     owner = await asyncpg.connect(settings.database_url)
-    await owner.execute("ANALYZE outbox; ANALYZE audit_events")
+    await owner.execute("ANALYZE outbox_batches; ANALYZE audit_events")
     await owner.close()
 
     async def read(statement: str, workspace_id: UUID | None, cursor: int) -> int:

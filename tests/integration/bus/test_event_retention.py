@@ -11,7 +11,7 @@ from tests.support.databases import Database
 pytestmark = pytest.mark.integration
 
 OLD_DAY = """
-CREATE TABLE outbox_20200101 PARTITION OF outbox FOR VALUES FROM ('2020-01-01') TO ('2020-01-02')
+CREATE TABLE outbox_20200101 PARTITION OF outbox_batches FOR VALUES FROM ('2020-01-01') TO ('2020-01-02')
 """
 OLD_EVENT = """
 INSERT INTO outbox (created_at, workspace_id, event_id, type, subject, data, bus_seq)
@@ -54,7 +54,7 @@ async def test_fully_handled_partition_is_dropped(pool: Pool, old_day: str) -> N
     [
         "INSERT INTO lane_checkpoints (lane, last_seq, heartbeat_at) VALUES ('audit', 6, now())",
         "UPDATE bus_state SET published_seq = 6",
-        "UPDATE outbox SET bus_seq = NULL",
+        "UPDATE outbox_batches SET last_seq = NULL",
     ],
     ids=["a live lane is behind", "not published", "not sequenced"],
 )

@@ -22,6 +22,7 @@ from tests.support.bus.event_bus import (
     relay,
     running,
 )
+from tests.support.bus.outbox_edits import on_event_rows
 from tests.support.waiting import until
 
 pytestmark = [pytest.mark.integration, pytest.mark.each_redis]
@@ -41,7 +42,7 @@ async def test_external_entry_is_redacted_before_it_is_audited(
 ) -> None:
     # Assign sequence number 1 so that the lane accepts the forged entry.
     await produce(pool, [cancelled(workspace_id)])
-    await pool.execute("UPDATE outbox SET bus_seq = 1")
+    await pool.execute(on_event_rows("UPDATE outbox SET bus_seq = 1"))
     await pool.execute("UPDATE bus_state SET last_seq = 1")
     await redis.xadd(
         names.EVENT_STREAM,

@@ -83,7 +83,7 @@ class PipelineRunner:
         self.bound.observe_snapshot(bus)
         sequenced = await self._count("relay", self._sequence())
         assert sequenced is not None
-        self.bound.observe_batch(sequenced, RELAYED)
+        self.bound.observe_batch(sequenced)
 
     async def _sequence(self) -> outbox.SequencedBatch | None:
         """Sequence events with the relay's planner settings."""

@@ -30,6 +30,7 @@ from tests.support.bus.event_bus import (
     running,
     wait_for_checkpoint,
 )
+from tests.support.bus.outbox_edits import on_event_rows
 from tests.support.waiting import until
 
 pytestmark = [pytest.mark.integration, pytest.mark.each_redis, pytest.mark.slow]
@@ -63,7 +64,7 @@ class FailingSink(AuditSink):
 async def assign_first_sequence(pool: Pool, workspace_id: UUID) -> None:
     """Assign sequence number 1 so that the lane accepts a forged entry."""
     await produce(pool, [cancelled(workspace_id)])
-    await pool.execute("UPDATE outbox SET bus_seq = 1")
+    await pool.execute(on_event_rows("UPDATE outbox SET bus_seq = 1"))
     await pool.execute("UPDATE bus_state SET last_seq = 1")
 
 

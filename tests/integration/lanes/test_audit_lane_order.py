@@ -24,6 +24,7 @@ from tests.support.bus.event_bus import (
     running,
     wait_for_checkpoint,
 )
+from tests.support.bus.outbox_edits import on_event_rows
 from tests.support.waiting import until
 
 pytestmark = [pytest.mark.integration, pytest.mark.each_redis]
@@ -160,7 +161,9 @@ async def test_events_missing_from_stream_and_outbox_are_counted_as_lost(
         await wait_for_checkpoint(pool, 10)
     await publish(pool, settings, workspace_id, 90)
     await redis.xdel(names.EVENT_STREAM, *(await entry_ids(redis))[20:60])
-    await pool.execute("DELETE FROM outbox WHERE bus_seq BETWEEN 31 AND 40 OR bus_seq BETWEEN 51 AND 55")
+    await pool.execute(
+        on_event_rows("DELETE FROM outbox WHERE bus_seq BETWEEN 31 AND 40 OR bus_seq BETWEEN 51 AND 55")
+    )
 
     async with running(lane(settings)):
         await wait_for_checkpoint(pool, 100)
@@ -174,7 +177,7 @@ async def test_new_lane_starts_at_the_oldest_retained_event(
     pool: Pool, redis: Redis, settings: Settings, workspace_id: UUID
 ) -> None:
     await publish(pool, settings, workspace_id, 100)
-    await pool.execute("DELETE FROM outbox WHERE bus_seq <= 60")
+    await pool.execute(on_event_rows("DELETE FROM outbox WHERE bus_seq <= 60"))
     await redis.xtrim(names.EVENT_STREAM, maxlen=40, approximate=False)
 
     async with running(lane(settings)):

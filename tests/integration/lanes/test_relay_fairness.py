@@ -2,7 +2,7 @@
 
 import random
 from collections import defaultdict
-from collections.abc import AsyncIterator, Iterator, Sequence
+from collections.abc import AsyncIterator, Awaitable, Callable, Iterator, Sequence
 from typing import Any
 from uuid import UUID
 
@@ -39,6 +39,17 @@ async def write(pool: Pool, workspace_id: UUID, count: int) -> None:
     await produce(pool, [created(workspace_id) for _ in range(count)])
 
 
+async def write_singly(pool: Pool, workspace_id: UUID, count: int) -> None:
+    """Write one row per event, as separate transactions would."""
+    await pool.execute(
+        """INSERT INTO outbox (workspace_id, event_id, type, subject, data)
+           SELECT $1, gen_random_uuid(), 'job.created', 'job/' || n, '{}'
+           FROM generate_series(1, $2::int) n""",
+        workspace_id,
+        count,
+    )
+
+
 class Sequencer:
     """The database half of the relay's iterations."""
 
@@ -52,7 +63,7 @@ class Sequencer:
         async with self._conn.transaction():
             batch = await bus_outbox.assign_sequences(self._conn, limit, self.watermark.last_id, self._cursor)
         assert batch is not None
-        self.watermark.observe_batch(batch, limit)
+        self.watermark.observe_batch(batch)
         self._cursor = batch.workspace_cursor
         return batch.events
 
@@ -72,8 +83,12 @@ def by_workspace(events: Sequence[BusEvent]) -> dict[UUID, list[UUID]]:
     return found
 
 
+Writer = Callable[[Pool, UUID, int], Awaitable[None]]
+
+
+@pytest.mark.parametrize("write", [write, write_singly])
 async def test_backlog_does_not_delay_other_workspaces(
-    pool: Pool, conn: Connection, workspace_id: UUID, neighbors: list[UUID]
+    pool: Pool, conn: Connection, workspace_id: UUID, neighbors: list[UUID], write: Writer
 ) -> None:
     await write(pool, workspace_id, 2_000)
     for neighbor in neighbors:
@@ -81,7 +96,7 @@ async def test_backlog_does_not_delay_other_workspaces(
 
     events = await Sequencer(conn).next_batch(500)
 
-    assert len(events) == 500
+    assert 500 - bus_outbox.MAX_BATCH_EVENTS < len(events) <= 500
     found = by_workspace(events)
     assert {tenant: len(found[tenant]) for tenant in neighbors} == dict.fromkeys(
         neighbors, CREATION_EVENTS + 5
@@ -91,8 +106,9 @@ async def test_backlog_does_not_delay_other_workspaces(
     )
 
 
+@pytest.mark.parametrize(("write", "share"), [(write, 200), (write_singly, 247)])
 async def test_two_backlogs_share_a_batch(
-    pool: Pool, conn: Connection, workspace_id: UUID, neighbors: list[UUID]
+    pool: Pool, conn: Connection, workspace_id: UUID, neighbors: list[UUID], write: Writer, share: int
 ) -> None:
     await write(pool, workspace_id, 1_000)
     await write(pool, neighbors[0], 1_000)
@@ -100,7 +116,7 @@ async def test_two_backlogs_share_a_batch(
     found = by_workspace(await Sequencer(conn).next_batch(500))
 
     assert 200 <= len(found[neighbors[0]]) <= 250 + CREATION_EVENTS
-    assert len(found[workspace_id]) >= 500 / 2 - len(neighbors)
+    assert len(found[workspace_id]) >= share
 
 
 @pytest.mark.parametrize("seed", range(6))
@@ -138,7 +154,7 @@ async def test_watermark_catches_up_after_a_backlog(
     for _ in range(3):
         await sequencer.next_batch(61)
 
-    assert sequencer.watermark.last_id == await conn.fetchval("SELECT max(id) FROM outbox")
+    assert sequencer.watermark.last_id == await conn.fetchval("SELECT max(id) FROM outbox_batches")
 
 
 async def test_small_batches_rotate_through_workspaces(
@@ -146,8 +162,8 @@ async def test_small_batches_rotate_through_workspaces(
 ) -> None:
     """Without rotation, the workspaces with the oldest events would always come first."""
     for tenant in neighbors:
-        await write(pool, tenant, 100)
-    await write(pool, workspace_id, 1)
+        await write_singly(pool, tenant, 100)
+    await write_singly(pool, workspace_id, 1)
     sequencer = Sequencer(conn)
 
     found = [await sequencer.next_batch(1) for _ in range(2 * (1 + len(neighbors)))]
@@ -155,14 +171,28 @@ async def test_small_batches_rotate_through_workspaces(
     assert workspace_id in {event.envelope.workspace_id for events in found for event in events}
 
 
+async def test_large_batch_is_not_starved_by_a_flow_of_single_events(
+    pool: Pool, conn: Connection, workspace_id: UUID, neighbors: list[UUID]
+) -> None:
+    await write(pool, workspace_id, 100)
+    sequencer, events = Sequencer(conn), list[BusEvent]()
+
+    for _ in range(2 * (1 + len(neighbors))):
+        for tenant in neighbors:
+            await write_singly(pool, tenant, 10)
+        events += await sequencer.next_batch(10)
+
+    assert len(by_workspace(events)[workspace_id]) >= 100
+
+
 async def test_workspaces_beyond_the_page_size_are_served(
     pool: Pool, conn: Connection, workspace_id: UUID, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     monkeypatch.setattr(bus_outbox, "WORKSPACE_PAGE_SIZE", 5)
-    await write(pool, workspace_id, 1_000)
+    await write_singly(pool, workspace_id, 1_000)
     others = await add_workspaces(conn, 38)
     for tenant in others:
-        await write(pool, tenant, 2)
+        await write_singly(pool, tenant, 2)
     sequencer = Sequencer(conn)
 
     found = by_workspace([event for _ in range(9) for event in await sequencer.next_batch(60)])
@@ -174,9 +204,9 @@ async def test_events_of_a_deleted_workspace_are_sequenced_in_order(
     pool: Pool, conn: Connection, workspace_id: UUID
 ) -> None:
     (gone,) = await add_workspaces(conn, 1)
-    await write(pool, workspace_id, 100)
-    await write(pool, gone, 30)
-    await write(pool, workspace_id, 100)
+    await write_singly(pool, workspace_id, 100)
+    await write_singly(pool, gone, 30)
+    await write_singly(pool, workspace_id, 100)
     await conn.execute("DELETE FROM workspaces WHERE id = $1", gone)
     sequencer, events = Sequencer(conn), list[BusEvent]()
 
@@ -199,13 +229,13 @@ async def test_sequencing_cost_does_not_grow_with_the_backlog(
     pool: Pool, conn: Connection, workspace_id: UUID, neighbors: list[UUID]
 ) -> None:
     touched = []
-    await write(pool, workspace_id, 3_000)
+    await write_singly(pool, workspace_id, 3_000)
     for _ in range(2):
-        await write(pool, neighbors[0], 3)
-        await conn.execute("ANALYZE outbox")
+        await write_singly(pool, neighbors[0], 3)
+        await conn.execute("ANALYZE outbox_batches")
         touched.append(await _count_buffers(conn))
         for _ in range(9):
-            await write(pool, workspace_id, 3_000)
+            await write_singly(pool, workspace_id, 3_000)
 
     assert touched[1] <= 1.2 * touched[0]
 
@@ -213,12 +243,12 @@ async def test_sequencing_cost_does_not_grow_with_the_backlog(
 async def test_sequencing_cost_does_not_grow_with_the_workspace_count(
     pool: Pool, conn: Connection, workspace_id: UUID
 ) -> None:
-    await write(pool, workspace_id, 2_000)
+    await write_singly(pool, workspace_id, 2_000)
     touched = []
     for count in (1_000, 5_000):
         others = await add_workspaces(conn, count)
         await produce(pool, [created(tenant) for tenant in others])
-        await conn.execute("ANALYZE outbox, workspaces")
+        await conn.execute("ANALYZE outbox_batches, workspaces")
         touched.append(await _count_buffers(conn))
 
     assert touched[1] <= 1.2 * touched[0], touched
@@ -229,9 +259,9 @@ async def test_rows_read_from_many_backlogs_are_bounded_by_the_batch_size(
 ) -> None:
     others = [workspace_id, *await add_workspaces(conn, 40)]
     for tenant in others:
-        await write(pool, tenant, 2 * READ_LIMIT // len(others))
+        await write_singly(pool, tenant, 2 * READ_LIMIT // len(others))
     for tenant in others:
-        await write(pool, tenant, 200)
+        await write_singly(pool, tenant, 200)
 
     (seen,) = [
         node for node in plan_nodes(await _explain_sequencing(conn)) if node.get("Subplan Name") == "CTE seen"
@@ -245,10 +275,10 @@ async def test_stale_statistics_do_not_cause_a_backlog_scan(
 ) -> None:
     while await Sequencer(conn).next_batch(500):
         pass
-    await write(pool, workspace_id, 20_000)
-    await conn.execute("ANALYZE outbox")
+    await write_singly(pool, workspace_id, 20_000)
+    await conn.execute("ANALYZE outbox_batches")
     for tenant in neighbors:
-        await write(pool, tenant, 1)
+        await write_singly(pool, tenant, 1)
 
     scans = [node for node in plan_nodes(await _explain_sequencing(conn)) if node.get("Relation Name")]
 

@@ -195,7 +195,7 @@ async def test_relay_creates_upcoming_partitions(
 ) -> None:
     async def partitions() -> int:
         count: int = await pool.fetchval(
-            "SELECT count(*) FROM pg_inherits WHERE inhparent = 'outbox'::regclass"
+            "SELECT count(*) FROM pg_inherits WHERE inhparent = 'outbox_batches'::regclass"
         )
         return count
 
@@ -203,7 +203,7 @@ async def test_relay_creates_upcoming_partitions(
     owner = await asyncpg.connect(database.owner)
     last = await owner.fetchval(
         "SELECT max(inhrelid::regclass::text) FROM pg_inherits"
-        " WHERE inhparent = 'outbox'::regclass AND inhrelid::regclass::text <> 'outbox_default'"
+        " WHERE inhparent = 'outbox_batches'::regclass AND inhrelid::regclass::text <> 'outbox_default'"
     )
     await owner.execute(f"DROP TABLE {last}")
     await owner.close()

@@ -19,6 +19,7 @@ from tests.support.bus.event_bus import (
     running,
     sequences,
 )
+from tests.support.bus.outbox_edits import on_event_rows
 from tests.support.waiting import until
 
 pytestmark = [pytest.mark.integration, pytest.mark.each_redis, pytest.mark.slow]
@@ -117,7 +118,7 @@ async def test_stream_ahead_of_a_restored_database_is_recreated(
     pool: Pool, redis: Redis, settings: Settings, workspace_id: UUID
 ) -> None:
     await publish(pool, settings, workspace_id, 50)
-    await pool.execute("DELETE FROM outbox WHERE bus_seq > 20")
+    await pool.execute(on_event_rows("DELETE FROM outbox WHERE bus_seq > 20"))
     await pool.execute("UPDATE bus_state SET last_seq = 20")
     await set_checkpoint(pool, 10)
     await produce(pool, [created(workspace_id)])
@@ -132,7 +133,7 @@ async def test_stream_with_different_event_ids_is_recreated(
     pool: Pool, redis: Redis, settings: Settings, workspace_id: UUID
 ) -> None:
     await publish(pool, settings, workspace_id, 50)
-    await pool.execute("UPDATE outbox SET event_id = uuidv7()")
+    await pool.execute(on_event_rows("UPDATE outbox SET event_id = uuidv7()"))
     await set_checkpoint(pool, 0)
 
     async with running(relay(settings)):
@@ -153,7 +154,7 @@ async def test_stream_older_than_the_outbox_is_recreated(
 ) -> None:
     await publish(pool, settings, workspace_id, 50)
     await redis.xdel(names.EVENT_STREAM, *(await entry_ids(redis))[10:])
-    await pool.execute("DELETE FROM outbox WHERE bus_seq <= 30")
+    await pool.execute(on_event_rows("DELETE FROM outbox WHERE bus_seq <= 30"))
     await set_checkpoint(pool, 30)
 
     async with running(relay(settings)):

@@ -12,6 +12,7 @@ from runlane.core import names
 from runlane.db.connection import Connection, Pool
 from runlane.events import Lane
 from runlane.maintenance.invariants import INVARIANTS, check
+from tests.support.bus.outbox_edits import on_event_rows
 
 pytestmark = [pytest.mark.integration, pytest.mark.breaks_invariants, pytest.mark.slow]
 
@@ -219,7 +220,7 @@ class InvariantHarness:
 
     async def plant(self, sql: str) -> None:
         """Execute SQL after replacing each `{role}` with its id."""
-        await self.conn.execute(sql.format(**self.ids))
+        await self.conn.execute(on_event_rows(sql.format(**self.ids)))
 
     async def violations(self, *, at_rest: bool = True, dead_letters: int = 0) -> set[str]:
         """Return the names of the violated invariants."""

@@ -246,8 +246,10 @@ async def test_audit_events_are_kept_if_the_archive_cannot_be_written(
 
 
 OLD_DAYS = """
-CREATE TABLE outbox_20200101 PARTITION OF outbox FOR VALUES FROM ('2020-01-01') TO ('2020-01-02');
-CREATE TABLE outbox_20200102 PARTITION OF outbox FOR VALUES FROM ('2020-01-02') TO ('2020-01-03')
+CREATE TABLE outbox_20200101 PARTITION OF outbox_batches
+  FOR VALUES FROM ('2020-01-01') TO ('2020-01-02');
+CREATE TABLE outbox_20200102 PARTITION OF outbox_batches
+  FOR VALUES FROM ('2020-01-02') TO ('2020-01-03')
 """
 OLD_EVENT = """
 INSERT INTO outbox (created_at, workspace_id, event_id, type, subject, data, bus_seq)

@@ -63,7 +63,7 @@ _ROWS: Final = """
 SELECT id, status, open_deps, attempt, failures, losses, epoch, lease_token, archived_at IS NOT NULL
 FROM work_items
 """
-_EMPTY: Final = "DELETE FROM work_items; DELETE FROM outbox"
+_EMPTY: Final = "DELETE FROM work_items; DELETE FROM outbox_batches"
 
 
 SHORT: Final = GRACE / 2

@@ -88,7 +88,9 @@ class OutboxModel:
         self.waiting -= selected
         left_over = sorted(set(window) - selected)
         complete_to_id = left_over[0] - 1 if left_over else max(window, default=0)
-        self.watermark.observe_batch(SequencedBatch(0, [EVENT] * len(selected), complete_to_id), limit)
+        self.watermark.observe_batch(
+            SequencedBatch(0, [EVENT] * len(selected), complete_to_id, len(selected) < limit)
+        )
 
 
 def select_round_robin(waiting: list[int], limit: int) -> tuple[list[int], set[int]]:
