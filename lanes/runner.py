@@ -72,7 +72,9 @@ async def run_lanes(settings: Settings, stop: asyncio.Event) -> None:
         database_url, size=TASK_POOL_SIZE, name="runlane-tasks", min_size=0, planner=STALL_SETTINGS
     )
     tasks: dict[str, BackgroundTask] = {
-        "relay": partial(run_relay, RelayConfig(database_url, redis_url, settings.stream_max_length)),
+        "relay": partial(
+            run_relay, RelayConfig(database_url, redis_url, settings.stream_max_length, config.cache)
+        ),
         "commands": partial(run_command_relay, settings),
         "outage_monitor": partial(run_outage_monitor, settings),
         **{f"lane_{sink.lane}": partial(run_lane, sink, config) for sink in SINKS},

@@ -5,6 +5,9 @@ are acknowledged after the commit. If that fails, the checkpoint or inbox identi
 
 New events reach the sink as a batch. A redelivered or backfilled event may have crashed a process, so it is
 marked as in flight (see `runlane.bus.retries`). After a failure, events are handled one at a time.
+
+A lane that has nothing pending takes its next events from the publish cache if it can, and moves its consumer
+group past them after the commit. After a failure or crash the group has not moved, so they are read as usual.
 """
 
 import asyncio
@@ -25,13 +28,14 @@ from lanes.consumer.entries import LaneMessage, classify_entry, consecutive_pref
 from lanes.consumer.redrive import Redriver
 from lanes.consumer.sink import Sink
 from lanes.outages import is_lock_lost, is_outage, is_transient, new_backoff
+from lanes.publish_cache import CachedEvents, PublishCache
 from runlane.bus import checkpoints, outbox, stream
 from runlane.bus.checkpoints import LanePosition
 from runlane.bus.retries import FailureTracker
 from runlane.bus.stream import StreamEntry
 from runlane.core.backoff import pause
 from runlane.db.connection import Connection
-from runlane.events import BusEvent, is_subscribed
+from runlane.events import EVENT_POLICY, BusEvent, is_subscribed
 from runlane.telemetry import health
 
 log = structlog.get_logger(__name__)
@@ -43,6 +47,7 @@ BATCH_SIZE: Final = 200
 """Entries per iteration of an unordered lane."""
 
 BACKFILL_BATCH_SIZE: Final = 500
+CACHED_BATCH_SIZE: Final = 500
 
 IDLE_WAIT: Final = timedelta(seconds=2)
 """How long an idle lane waits for entries. It waits outside a transaction so as not to hold back vacuum."""
@@ -71,13 +76,23 @@ class HandledBatch:
 
     messages: list[LaneMessage] = field(default_factory=list)
     attempted: list[int] = field(default_factory=list)
+    cached: CachedEvents | None = None  # Events that were handled without being delivered by Redis.
 
 
 class LaneConsumer(ABC):
     """One instance of a lane, with dedicated PostgreSQL and Redis connections."""
 
-    def __init__(self, sink: Sink, conn: Connection, redis: Redis, counters: LaneCounters) -> None:
+    def __init__(
+        self,
+        sink: Sink,
+        conn: Connection,
+        redis: Redis,
+        counters: LaneCounters,
+        cache: PublishCache | None = None,
+    ) -> None:
         self._sink = sink
+        self._cache = cache or PublishCache()
+        self._accepted_types = {name for name in EVENT_POLICY if self._accepts(name)}
         self._conn = conn
         self._reader = stream.LaneReader(redis, sink.lane)
         self._failures = FailureTracker(redis, sink.lane)
@@ -105,6 +120,7 @@ class LaneConsumer(ABC):
             try:
                 if self._is_idle:
                     await self._reader.wait(IDLE_WAIT)
+                await self._cache.wait_until_settled()
                 is_active = await self.run_once()
             except Exception as error:
                 await self._record_error(error)
@@ -132,17 +148,53 @@ class LaneConsumer(ABC):
                 if self._needs_recovery:
                     await self._failures.record_crash()
                     self._pending_cursor, self._needs_recovery = "0", False
-                done = await self._process_batch(position)
+                done = await self._process_cached(position) or await self._process_batch(position)
         except stream.GroupLost:
             await self._recreate_group()
             return True
         except asyncio.CancelledError:
             await self._failures.clear_in_flight()
             raise
+        if done.cached:
+            await self._skip(done.cached)
         await self._reader.acknowledge([message.entry.id for message in done.messages if message.entry])
         await self._failures.clear(done.attempted)
         self._counters.counts.update(message.outcome for message in done.messages if not message.is_trimmed)
         return True
+
+    async def _process_cached(self, position: LanePosition) -> HandledBatch | None:
+        """Handle the next events from the publish cache. Return None if the stream must be read instead."""
+        # After a failover, the cache may hold events that the database has lost.
+        count = min(CACHED_BATCH_SIZE, position.published_seq - position.read_seq)
+        cached = self._cache.read(position.read_seq + 1, count) if count > 0 else None
+        if cached is None or position.read_seq < self._isolate_until:
+            return None
+        events = [event for event in cached.events if event.envelope.type in self._accepted_types]
+        # The failure of a single event counts as an attempt, so its entry must be pending for the retry.
+        if len(events) == 1 or not await self._reader.is_caught_up_to(cached.entry_ids[0]):
+            return None
+        if events and (limit := await self._sink.get_batch_limit(self._conn, events)) < len(events):
+            if limit == 1:
+                return None
+            count = events[limit].sequence - position.read_seq - 1
+            events, cached = (
+                events[:limit],
+                CachedEvents(cached.events[:count], cached.entry_ids[: count + 1]),
+            )
+        last = cached.events[-1].sequence
+        if events:
+            self._sink_call = SinkCall(events, last)
+            await self._deliver(events)
+        progress = checkpoints.CheckpointUpdate(last, cached.entry_ids[-1])
+        await checkpoints.advance(self._conn, self._lane, progress, read_seq=last)
+        return HandledBatch(cached=cached)
+
+    async def _skip(self, cached: CachedEvents) -> None:
+        """Move the group past cached events. If that fails, they are delivered and found to be duplicates."""
+        if await self._reader.skip(cached.entry_ids[0], cached.entry_ids[1:]):
+            handled = len(self._sink_call.events)
+            self._counters.counts.update(acked=handled, skipped=len(cached.events) - handled)
+            self._is_idle = self._cache.read(cached.events[-1].sequence + 1, 1) is None
 
     async def _recreate_group(self) -> None:
         """Recreate the consumer group at the start of the stream.

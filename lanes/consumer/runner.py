@@ -8,6 +8,7 @@ from lanes.consumer.counters import LaneCounters
 from lanes.consumer.ordered import OrderedConsumer
 from lanes.consumer.sink import Sink
 from lanes.consumer.unordered import UnorderedConsumer
+from lanes.publish_cache import PublishCache
 from runlane.bus import checkpoints, stream
 from runlane.db import connection
 
@@ -17,6 +18,7 @@ class LaneConfig:
     database_url: str
     redis_url: str
     counters: dict[str, LaneCounters] = field(default_factory=dict)
+    cache: PublishCache = field(default_factory=PublishCache)
 
 
 async def run_lane(sink: Sink, config: LaneConfig, stop: asyncio.Event) -> None:
@@ -28,6 +30,7 @@ async def run_lane(sink: Sink, config: LaneConfig, stop: asyncio.Event) -> None:
             await checkpoints.set_stall_timeout(conn, base.STALL_TIMEOUT)
             await checkpoints.ensure(conn, sink.lane, from_oldest=sink.from_oldest)
             consumer = OrderedConsumer if sink.is_ordered else UnorderedConsumer
-            await consumer(sink, conn, redis, config.counters.setdefault(sink.lane, LaneCounters())).run(stop)
+            counters = config.counters.setdefault(sink.lane, LaneCounters())
+            await consumer(sink, conn, redis, counters, config.cache).run(stop)
     finally:
         await redis.aclose()

@@ -11,7 +11,7 @@ class Sink(Protocol):
     """The event handler of a lane. Source: Event bridge, Lanes.
 
     Events are redelivered after a failure or crash, so side effects must be idempotent or part of the
-    consumer's transaction. A sink never commits.
+    consumer's transaction. A sink never commits, and never modifies an event, which lanes may share.
     """
 
     lane: Lane

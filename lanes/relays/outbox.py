@@ -6,7 +6,8 @@ only once. If the stream ends earlier than expected, the relay refills it from t
 """
 
 import asyncio
-from dataclasses import dataclass
+from collections.abc import Sequence
+from dataclasses import dataclass, field
 from datetime import timedelta
 from time import perf_counter
 from typing import Final
@@ -17,6 +18,7 @@ import structlog
 from prometheus_client import Counter, Histogram
 from redis.exceptions import OutOfMemoryError
 
+from lanes.publish_cache import CachedEvents, PublishCache
 from lanes.relays.backpressure import HoldReason, Pacer
 from runlane.bus import checkpoints, dead_letters, leadership, outbox, stream
 from runlane.core import names
@@ -24,7 +26,7 @@ from runlane.core.backoff import pause
 from runlane.core.errors import Defect
 from runlane.db.connection import Connection, open_pool
 from runlane.db.listener import listening
-from runlane.events import BusEvent
+from runlane.events import BusEvent, find_leaf
 from runlane.events.wire import to_fields, validate
 from runlane.telemetry import health
 
@@ -37,7 +39,7 @@ POLL_INTERVAL: Final = timedelta(milliseconds=500)
 
 LINGER_PER_EVENT: Final = timedelta(milliseconds=15)
 MAX_LINGER: Final = timedelta(milliseconds=150)
-"""Delay after a small batch, per event and in total.
+"""Delay after a batch that is not full, per event and in total.
 
 Each batch costs every lane a transaction, so a busy system should publish few large batches, while a quiet
 one publishes immediately.
@@ -61,6 +63,7 @@ class RelayConfig:
     database_url: str
     redis_url: str
     cap: int  # Maximum length of the stream.
+    cache: PublishCache = field(default_factory=PublishCache)
 
 
 async def run_relay(config: RelayConfig, stop: asyncio.Event) -> None:
@@ -75,7 +78,7 @@ async def run_relay(config: RelayConfig, stop: asyncio.Event) -> None:
         pool = await open_pool(config.database_url, size=1, name="runlane-relay", planner=PLANNER_SETTINGS)
         async with pool, pool.acquire() as conn:
             publisher = stream.StreamPublisher(redis, cap=config.cap)
-            await OutboxRelay(conn, publisher, cap=config.cap).run(stop)
+            await OutboxRelay(conn, publisher, cap=config.cap, cache=config.cache).run(stop)
     finally:
         await redis.aclose()
 
@@ -91,10 +94,19 @@ class _Position:
 class OutboxRelay:
     """A relay on one database connection, which also receives notifications."""
 
-    def __init__(self, conn: Connection, publisher: stream.StreamPublisher, *, cap: int) -> None:
+    def __init__(
+        self,
+        conn: Connection,
+        publisher: stream.StreamPublisher,
+        *,
+        cap: int,
+        cache: PublishCache | None = None,
+    ) -> None:
         self._conn = conn
         self._publisher = publisher
+        self._cache = cache or PublishCache()
         self._pacer = Pacer(cap)
+        self._has_backlog = False
         self._wake = asyncio.Event()
         self._position: _Position | None = None
         """None if the position must be read from Redis before the next publish."""
@@ -150,7 +162,7 @@ class OutboxRelay:
             health.report_progress("relay")
             if self._pacer.hold is HoldReason.PACE:
                 await pause(PACE_INTERVAL, stop)
-            elif published < PUBLISH_CHUNK_SIZE:
+            elif not self._has_backlog:
                 await self._wait_for_events(stop, self._linger(published))
 
     async def _free_memory(self) -> int:
@@ -172,6 +184,7 @@ class OutboxRelay:
     async def run_once(self) -> int:
         """Publish one batch and return its size."""
         self._wake.clear()
+        self._has_backlog = False
         if not await self._hold_lease():
             return 0
         position = self._position or await self._find_position()
@@ -183,8 +196,11 @@ class OutboxRelay:
         events = await self._next_events(position, bus, limit) if limit else []
         if events is None:
             return 0
-        self._position = await self._publish(position, events)
-        return self._position.last - position.last if self._position else 0
+        with self._cache.publishing():
+            self._position = await self._publish(position, events)
+        published = self._position.last - position.last if self._position else 0
+        self._has_backlog = published >= max(limit - outbox.MAX_BATCH_EVENTS, PUBLISH_CHUNK_SIZE)
+        return published
 
     async def _next_events(
         self, position: _Position, bus: outbox.BusSnapshot, limit: int
@@ -211,7 +227,8 @@ class OutboxRelay:
         """Publish events in chunks. Return the new position, or None if the stream rejected an event."""
         for start in range(0, len(events), self._chunk_size):
             chunk = events[start : start + self._chunk_size]
-            entries = [(e.sequence, _encode(e)) for e in chunk]
+            entries = [(event.sequence, to_fields(event)) for event in chunk]
+            is_valid = _validate(chunk, entries)
             started = perf_counter()
             result = await self._publisher.publish(entries, position.base)
             _PUBLISHED.inc(result.accepted)
@@ -225,6 +242,9 @@ class OutboxRelay:
                 log.warning("stream_sequence_rejected", expected=chunk[0].sequence, last=result.last)
                 return None
             position = _Position(chunk[-1].sequence)
+            if is_valid:
+                length = sum(len(fields["data"]) for _, fields in entries)
+                self._cache.add(CachedEvents(chunk, result.entry_ids), length)
         if events:
             await outbox.mark_published(self._conn, position.last)
         return position
@@ -290,11 +310,25 @@ class OutboxRelay:
             self._position = None  # Use the idle time to check that the stream still exists.
 
 
-def _encode(event: BusEvent) -> dict[str, str]:
-    fields = to_fields(event)
-    try:
-        validate(event, fields)
-    except Defect as error:
-        # Skipping the event would leave a gap. Lanes dead-letter entries that they cannot decode.
-        log.error("event_invalid", event_id=str(event.envelope.id), error=error.detail)  # noqa: TRY400
-    return fields
+def _validate(events: Sequence[BusEvent], entries: Sequence[tuple[int, dict[str, str]]]) -> bool:
+    """Log invalid events, and return whether all are valid and in the catalog.
+
+    Invalid events are published anyway, because skipping one would leave a gap. Lanes dead-letter entries
+    that they cannot decode. Of the events that share a type and attributes, the SDK validates only the first.
+    """
+    is_valid = True
+    checked: set[tuple[object, ...]] = set()
+    for event, (_, fields) in zip(events, entries, strict=True):
+        envelope = event.envelope
+        shape = (envelope.type, *envelope.attributes.items())
+        if shape in checked and envelope.subject and envelope.subject.isprintable():
+            continue
+        try:
+            validate(event, fields)
+        except Defect as error:
+            log.error("event_invalid", event_id=str(envelope.id), error=error.detail)  # noqa: TRY400
+            is_valid = False
+        else:
+            checked.add(shape)
+            is_valid = is_valid and find_leaf(envelope.type) is not None
+    return is_valid

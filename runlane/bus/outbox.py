@@ -247,10 +247,10 @@ _SNAPSHOT: Final = """
 SELECT b.last_seq,
   (SELECT min(c.last_seq) FROM lane_checkpoints c
    WHERE c.heartbeat_at > clock_timestamp() - $2::interval AND c.paused_at IS NULL
-     AND c.last_seq >= b.last_seq - $3::bigint) AS slowest,
+     AND c.last_seq >= b.published_seq - $3::bigint) AS slowest,
   (SELECT min(c.read_seq) FROM lane_checkpoints c
    WHERE c.updated_at > clock_timestamp() - $4::interval AND c.paused_at IS NULL
-     AND c.read_seq >= b.last_seq - $5::bigint) AS slowest_active,
+     AND c.read_seq >= b.published_seq - $5::bigint) AS slowest_active,
   CASE WHEN b.published_seq < b.last_seq THEN b.published_seq + 1 END AS oldest_unpublished,
   EXISTS (SELECT 1 FROM outbox_batches o WHERE o.last_seq IS NULL AND o.id > $1) AS has_more,
   pg_snapshot_xmin(pg_current_snapshot())::text::bigint AS oldest_running,

@@ -7,8 +7,9 @@ command; the relay decides which events to send again.
 import re
 from collections.abc import Awaitable, Iterator, Mapping, Sequence
 from contextlib import contextmanager
-from dataclasses import dataclass
+from dataclasses import dataclass, field
 from datetime import UTC, datetime, timedelta
+from itertools import chain
 from typing import Any, Final, TypeAlias, cast
 from uuid import UUID
 
@@ -49,9 +50,10 @@ Fields: TypeAlias = Mapping[bytes, bytes]
 
 _PUBLISH: Final = """
 local stream, base, cap, ttl_ms = KEYS[1], tonumber(ARGV[1]), ARGV[2], ARGV[3]
-local last, upper = nil, '+'
+local last, upper, ids = nil, '+', {}
 while not last do
   local page = redis.call('XREVRANGE', stream, upper, '-', 'COUNT', 10)
+  ids[1] = ids[1] or (page[1] and page[1][1] or '0-0')
   if #page == 0 then break end
   for _, entry in ipairs(page) do
     for i = 1, #entry[2], 2 do
@@ -66,21 +68,38 @@ while not last do
 end
 local begun = 0
 if not last then
-  if base < 1 then return {0, -1, 0} end
+  if base < 1 then return {0, -1, 0, ''} end
   last = base - 1
   begun = 1
 end
 local accepted = 0
 for _, entry in ipairs(cjson.decode(ARGV[4])) do
   if tonumber(entry[1]) ~= last + 1 then break end
-  redis.call('XADD', stream, 'MAXLEN', '~', cap, '*', unpack(entry, 2))
+  ids[#ids + 1] = redis.call('XADD', stream, 'MAXLEN', '~', cap, '*', unpack(entry, 2))
   last = last + 1
   accepted = accepted + 1
 end
 if accepted > 0 then redis.call('PEXPIRE', stream, ttl_ms) end
-return {accepted, last, begun}
+return {accepted, last, begun, table.concat(ids, ' ')}
 """
 
+# Returns 1 if the group has nothing pending and its last delivered id is ARGV[2]. If ARGV[3] is given, the
+# group then moves to that id, which is ARGV[4] entries later.
+_SKIP_ENTRIES: Final = """
+local groups = redis.pcall('XINFO', 'GROUPS', KEYS[1])
+for _, fields in ipairs(groups) do
+  local group = {}
+  for i = 1, #fields, 2 do group[fields[i]] = fields[i + 1] end
+  if group['name'] == ARGV[1] and group['pending'] == 0 and group['last-delivered-id'] == ARGV[2] then
+    if ARGV[3] then
+      local read = group['entries-read'] and string.format('%d', group['entries-read'] + ARGV[4]) or '-1'
+      redis.call('XGROUP', 'SETID', KEYS[1], ARGV[1], ARGV[3], 'ENTRIESREAD', read)
+    end
+    return 1
+  end
+end
+return 0
+"""
 
 _WRITE_COPY: Final = """
 local letters, index, key, cap, ttl_ms = KEYS[1], KEYS[2], ARGV[1], ARGV[2], ARGV[3]
@@ -134,6 +153,8 @@ class PublishResult:
     accepted: int
     last: int | None  # The stream's newest sequence number, or None if it is empty.
     is_new_stream: bool  # Whether this call wrote the stream's first entry.
+    entry_ids: Sequence[str] = field(default=(), compare=False)
+    """The id of the entry that was the newest before the call, then those of the accepted entries."""
 
 
 @dataclass(frozen=True, slots=True)
@@ -229,19 +250,17 @@ class StreamPublisher:
         An empty stream accepts entries only if `base` gives its first sequence number. Retrying after a lost
         reply is safe: nothing is appended, and the result reports where the stream ends.
         """
-        batch = [
-            [str(sequence), *(text for field in fields.items() for text in field)]
-            for sequence, fields in events
-        ]
+        batch = [[str(sequence), *chain.from_iterable(fields.items())] for sequence, fields in events]
         ttl_ms = int(RETENTION.total_seconds() * 1000)
         try:
-            accepted, last, was_empty = await self._script(
+            accepted, last, was_empty, ids = await self._script(
                 keys=[names.EVENT_STREAM], args=[base or 0, self._cap, ttl_ms, orjson.dumps(batch)]
             )
         except ResponseError as error:
             await self._delete_if_corrupt(error)
             return PublishResult(0, None, is_new_stream=False)
-        return PublishResult(accepted, None if last < 0 else last, bool(was_empty and accepted))
+        is_new_stream = bool(was_empty and accepted)
+        return PublishResult(accepted, None if last < 0 else last, is_new_stream, ids.decode().split())
 
     async def get_memory_usage(self) -> float:
         return memory_usage(await self._redis.info("memory"))
@@ -290,6 +309,7 @@ class LaneReader:
         self._lane = lane
         self._claim_from: Any = "0-0"
         self._last_seen_id = "0-0"
+        self._skip_entries = redis.register_script(_SKIP_ENTRIES)
         self._write_copy = redis.register_script(_WRITE_COPY)
         self._delete_copy = redis.register_script(_DELETE_COPY)
 
@@ -318,6 +338,21 @@ class LaneReader:
             )
         streams = cast("list[tuple[bytes, object]]", reply)  # RESP2 returns one pair per stream.
         return _parse_entries(streams[0][1]) if streams else []
+
+    async def is_caught_up_to(self, entry_id: str) -> bool:
+        """Return whether the group has acknowledged every entry up to this one and received no later one."""
+        return bool(await self._skip_entries(keys=[names.EVENT_STREAM], args=[self._lane, entry_id]))
+
+    async def skip(self, after: str, entry_ids: Sequence[str]) -> bool:
+        """Move the group past the entries that directly follow the id `after`, without delivering them.
+
+        Returns False, and changes nothing, unless the group is caught up to `after`.
+        """
+        args: list[str | int] = [self._lane, after, entry_ids[-1], len(entry_ids)]
+        if not await self._skip_entries(keys=[names.EVENT_STREAM], args=args):
+            return False
+        self._last_seen_id = entry_ids[-1]
+        return True
 
     async def claim_idle(self, count: int, idle: timedelta) -> list[StreamEntry]:
         """Claim entries that have been pending for `idle`, continuing from the previous call.
@@ -366,7 +401,7 @@ class LaneReader:
         """
         cap = DLQ_MAX_LENGTH if copy.workspace_id else UNROUTABLE_MAX_LENGTH
         record = {**copy.fields, **copy.details, "dlqlane": self._lane, "dlqkey": copy.key}
-        pairs = orjson.dumps([text for field in record.items() for text in field])
+        pairs = orjson.dumps(list(chain.from_iterable(record.items())))
         ttl_ms = int(DLQ_RETENTION.total_seconds() * 1000)
         call = self._write_copy(keys=_dlq_keys(copy.workspace_id), args=[copy.key, cap, ttl_ms, pairs])
         return await self._try_dlq_command(copy.key, call)

@@ -127,6 +127,7 @@ def _parse_workspace_id(text: bytes) -> UUID:
     return UUID(text.decode())
 
 
+@lru_cache(maxsize=100)  # The events of a batch share their time.
 def format_time(timestamp: datetime) -> str:
     """Format a time as RFC 3339 in UTC, with microseconds and a `Z` suffix."""
     return timestamp.astimezone(UTC).isoformat(timespec="microseconds").removesuffix("+00:00") + "Z"

@@ -299,3 +299,22 @@ async def test_only_administrators_keep_their_access_to_policies(unmigrated: Dat
             ("leads", ["policies:write", "runs:write", "workspace:admin"]),
             ("people", ["workspace:admin"]),
         ]
+
+
+async def test_events_survive_the_move_to_batches(unmigrated: Database) -> None:
+    insert = """
+    INSERT INTO outbox (workspace_id, event_id, type, subject, attributes, data, bus_seq)
+    SELECT uuidv7(), uuidv7(), 'job.created', 'job/' || n, '{"cause": "run"}', '{"a": [1]}', nullif(n, 3)
+    FROM generate_series(1, 3) n
+    """
+    select = """
+    SELECT workspace_id, event_id, type, subject, attributes, data, bus_seq, created_at, occurred_at
+    FROM outbox ORDER BY id
+    """
+    await asyncio.to_thread(command.upgrade, _config(unmigrated.owner), "0936_list_indexes")
+    await execute(unmigrated.system, insert)
+    before = await fetch(unmigrated, select)
+
+    await upgrade(unmigrated.owner)
+
+    assert await fetch(unmigrated, select) == before

@@ -43,7 +43,7 @@ async def write_singly(pool: Pool, workspace_id: UUID, count: int) -> None:
     """Write one row per event, as separate transactions would."""
     await pool.execute(
         """INSERT INTO outbox (workspace_id, event_id, type, subject, data)
-           SELECT $1, gen_random_uuid(), 'job.created', 'job/' || n, '{}'
+           SELECT $1, gen_random_uuid(), 'job.created', 'job/' || gen_random_uuid(), '{}'
            FROM generate_series(1, $2::int) n""",
         workspace_id,
         count,

@@ -1,0 +1,82 @@
+"""The events that the relay in this process has just published, so that its lanes need not read them back.
+
+Reading and decoding every entry once per lane costs more than the lanes' actual work. The cache is only an
+optimization: a lane that does not find its next event here reads the stream.
+"""
+
+import asyncio
+from collections import deque
+from collections.abc import Iterator, Sequence
+from contextlib import contextmanager
+from dataclasses import dataclass
+from datetime import timedelta
+from typing import Final
+
+from runlane.core.backoff import pause
+from runlane.events import BusEvent
+
+MAX_EVENTS: Final = 3_000
+"""Enough for a lane that lags as far as the relay's pacing allows."""
+
+MAX_LENGTH: Final = 4_000_000
+"""Characters of event data."""
+
+MAX_PUBLISH_WAIT: Final = timedelta(milliseconds=200)
+
+
+@dataclass(frozen=True, slots=True)
+class CachedEvents:
+    """Consecutive events. `entry_ids` has the id of the preceding stream entry, then one id per event."""
+
+    events: Sequence[BusEvent]
+    entry_ids: Sequence[str]
+
+
+class PublishCache:
+    """A bounded window of adjacent stream entries. Lanes share the events and must not modify them."""
+
+    def __init__(self) -> None:
+        self._events: list[BusEvent] = []
+        self._entry_ids: list[str] = []
+        self._chunks: deque[tuple[int, int]] = deque()  # The event count and data length of each addition.
+        self._length = 0
+        self._is_settled = asyncio.Event()
+        self._is_settled.set()
+
+    @contextmanager
+    def publishing(self) -> Iterator[None]:
+        """Make `wait_until_settled` block, so that lanes take the relay's batch in one transaction."""
+        self._is_settled.clear()
+        try:
+            yield
+        finally:
+            self._is_settled.set()
+
+    async def wait_until_settled(self) -> None:
+        if not self._is_settled.is_set():
+            await pause(MAX_PUBLISH_WAIT, self._is_settled)
+
+    def add(self, published: CachedEvents, length: int) -> None:
+        """Add events whose data has `length` characters. Older ones are dropped unless they are adjacent."""
+        if not (
+            self._events
+            and self._entry_ids[-1] == published.entry_ids[0]
+            and self._events[-1].sequence + 1 == published.events[0].sequence
+        ):
+            self._events, self._entry_ids, self._length = [], [published.entry_ids[0]], 0
+            self._chunks.clear()
+        self._events += published.events
+        self._entry_ids += published.entry_ids[1:]
+        self._chunks.append((len(published.events), length))
+        self._length += length
+        while len(self._events) > MAX_EVENTS or self._length > MAX_LENGTH:
+            count, oldest_length = self._chunks.popleft()
+            del self._events[:count], self._entry_ids[:count]
+            self._length -= oldest_length
+
+    def read(self, first: int, limit: int) -> CachedEvents | None:
+        """Return up to `limit` events from sequence number `first` on, or None if it is not cached."""
+        if not self._events or not self._events[0].sequence <= first <= self._events[-1].sequence:
+            return None
+        start = first - self._events[0].sequence
+        return CachedEvents(self._events[start : start + limit], self._entry_ids[start : start + limit + 1])

@@ -1,0 +1,188 @@
+"""Lanes that share a process with the relay take events from its cache, with the same guarantees."""
+
+from collections.abc import AsyncIterator, Iterator, Sequence
+from dataclasses import replace
+from datetime import timedelta
+from uuid import UUID
+
+import pytest
+import pytest_asyncio
+from redis.asyncio import Redis
+
+from lanes import publish_cache
+from lanes.consumer.base import MAX_ATTEMPTS, LaneConsumer
+from lanes.consumer.counters import LaneCounters
+from lanes.consumer.ordered import OrderedConsumer
+from lanes.consumer.unordered import UnorderedConsumer
+from lanes.publish_cache import PublishCache
+from lanes.relays.outbox import OutboxRelay
+from lanes.sinks.audit import AuditSink
+from runlane.bus import checkpoints, stream
+from runlane.core import names
+from runlane.db.connection import Connection, Pool
+from runlane.events import BusEvent, Envelope
+from runlane.events.wire import decode
+from tests.support.bus.event_bus import CAP, cancelled, checkpoint, created, entries, produce, quick_lanes
+
+pytestmark = [pytest.mark.integration, pytest.mark.each_redis, pytest.mark.breaks_invariants]
+
+
+@pytest.fixture(autouse=True)
+def _quick_lane(monkeypatch: pytest.MonkeyPatch) -> Iterator[None]:
+    with quick_lanes(monkeypatch, idle=timedelta(0)):
+        yield
+
+
+class RecordingSink(AuditSink):
+    """Accepts only `job.cancelled`, and fails on the events in `failing`."""
+
+    def __init__(self) -> None:
+        self.handled: list[BusEvent] = []
+        self.failing: set[UUID] = set()
+        self.batch_limit = 1_000
+
+    def accepts(self, event_type: str) -> bool:
+        return event_type == "job.cancelled"
+
+    async def get_batch_limit(self, conn: Connection, events: Sequence[BusEvent]) -> int:
+        return min(len(events), self.batch_limit)
+
+    async def handle(self, conn: Connection, events: Sequence[BusEvent]) -> None:
+        if self.failing & {event.envelope.id for event in events}:
+            raise ValueError("no")
+        self.handled += events
+
+
+class Harness:
+    """A relay and a lane with a shared cache, run one iteration at a time."""
+
+    def __init__(self, pool: Pool, conn: Connection, redis: Redis, kind: type[LaneConsumer]) -> None:
+        cache = PublishCache()
+        self.pool, self.sink, self.counters = pool, RecordingSink(), LaneCounters()
+        self.relay = OutboxRelay(conn, stream.StreamPublisher(redis, cap=CAP), cap=CAP, cache=cache)
+        self.lane = kind(self.sink, conn, redis, self.counters, cache)
+
+    async def publish(self, events: Sequence[Envelope]) -> None:
+        await produce(self.pool, events)
+        while await self.relay.run_once():
+            pass
+
+    async def consume(self, until: int) -> None:
+        for _ in range(100):
+            try:
+                await self.lane.run_once()
+            except ValueError as error:
+                await self.lane._record_error(error)
+            if await checkpoint(self.pool) == until:
+                return
+        pytest.fail(f"The lane stopped at {await checkpoint(self.pool)} instead of {until}.")
+
+    def handled_ids(self) -> list[UUID]:
+        return [event.envelope.id for event in self.sink.handled]
+
+
+@pytest_asyncio.fixture(params=[OrderedConsumer, UnorderedConsumer])
+async def bus(
+    request: pytest.FixtureRequest, pool: Pool, redis: Redis, workspace_id: UUID
+) -> AsyncIterator[Harness]:
+    await pool.execute("DELETE FROM outbox_batches")
+    async with pool.acquire() as conn:
+        await checkpoints.ensure(conn, "audit", from_oldest=True)
+        await stream.LaneReader(redis, "audit").ensure_group()
+        yield Harness(pool, conn, redis, request.param)
+
+
+async def get_group(redis: Redis) -> dict[str, int]:
+    (group,) = await redis.xinfo_groups(names.EVENT_STREAM)
+    return group
+
+
+async def test_cached_events_equal_the_stream_and_are_not_read_from_it(
+    bus: Harness, redis: Redis, workspace_id: UUID
+) -> None:
+    events = [make(workspace_id) for _ in range(125) for make in (created, cancelled)]
+    await bus.publish([replace(event, attributes={"cause": "run"}) for event in events])
+
+    await bus.consume(250)
+
+    assert bus.sink.handled == [decode(fields) for fields in await entries(redis)][1::2]
+    group = await get_group(redis)
+    assert (group["consumers"], group["pending"], group["lag"]) == (0, 0, 0)
+    assert (bus.counters.counts["acked"], bus.counters.counts["skipped"]) == (125, 125)
+
+
+async def test_sink_limits_the_size_of_a_cached_batch(bus: Harness, workspace_id: UUID) -> None:
+    events = [make(workspace_id) for _ in range(10) for make in (cancelled, created)]
+    await bus.publish(events)
+    bus.sink.batch_limit = 3
+
+    await bus.lane.run_once()
+    assert (len(bus.sink.handled), await checkpoint(bus.pool)) == (3, 6)
+    await bus.consume(20)
+
+    assert bus.handled_ids() == [event.id for event in events[::2]]
+
+
+async def test_failing_cached_event_is_retried_and_dead_lettered(bus: Harness, workspace_id: UUID) -> None:
+    events = [cancelled(workspace_id) for _ in range(5)]
+    bus.sink.failing.add(events[2].id)
+    await bus.publish(events)
+
+    await bus.consume(5)
+
+    assert bus.handled_ids() == [event.id for event in events if event is not events[2]]
+    (letter,) = await bus.pool.fetch("SELECT event_id, attempts FROM dead_letters")
+    assert tuple(letter) == (events[2].id, MAX_ATTEMPTS)
+
+
+async def test_events_are_not_repeated_if_the_group_was_not_moved(
+    bus: Harness, redis: Redis, workspace_id: UUID
+) -> None:
+    events = [cancelled(workspace_id) for _ in range(6)]
+    await bus.publish(events[:3])
+    await bus.consume(3)
+    await redis.xgroup_setid(names.EVENT_STREAM, "audit", "0")
+    await bus.publish(events[3:])
+
+    await bus.consume(6)
+
+    assert bus.handled_ids() == [event.id for event in events]
+
+
+@pytest.mark.parametrize("is_lane_idle", [True, False])
+async def test_entry_from_another_writer_is_not_skipped(
+    bus: Harness, redis: Redis, workspace_id: UUID, is_lane_idle: bool
+) -> None:
+    await bus.publish([cancelled(workspace_id) for _ in range(3)])
+    if is_lane_idle:
+        await bus.consume(3)
+    await redis.xadd(names.EVENT_STREAM, {"type": "foreign"})
+    await bus.publish([cancelled(workspace_id) for _ in range(3)])
+
+    await bus.consume(6)
+
+    assert len(bus.sink.handled) == 6
+    assert await bus.pool.fetchval("SELECT count(*) FROM dead_letters WHERE workspace_id IS NULL") == 1
+
+
+async def test_cached_events_that_the_database_lost_are_not_handled(bus: Harness, workspace_id: UUID) -> None:
+    await bus.publish([cancelled(workspace_id) for _ in range(3)])
+    await bus.pool.execute("DELETE FROM outbox_batches; UPDATE bus_state SET last_seq = 0, published_seq = 0")
+
+    await bus.lane.run_once()
+
+    assert (bus.sink.handled, await checkpoint(bus.pool)) == ([], 0)
+
+
+@pytest.mark.parametrize(("limit", "value"), [("MAX_EVENTS", 150), ("MAX_LENGTH", 30_000)])
+async def test_lane_reads_evicted_events_from_the_stream(
+    bus: Harness, redis: Redis, workspace_id: UUID, monkeypatch: pytest.MonkeyPatch, limit: str, value: int
+) -> None:
+    monkeypatch.setattr(publish_cache, limit, value)
+    events = [cancelled(workspace_id) for _ in range(300)]
+    await bus.publish(events)
+
+    await bus.consume(300)
+
+    assert bus.handled_ids() == [event.id for event in events]
+    assert (await get_group(redis))["consumers"] == 1
