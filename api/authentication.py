@@ -4,22 +4,26 @@ This is middleware because FastAPI parses the body before it resolves dependenci
 anonymous caller have its body read and validated.
 """
 
+from contextlib import suppress
 from typing import Final, TypeAlias
+from urllib.parse import quote
 
 import structlog
 from fastapi import Request
 from starlette.datastructures import Headers
 from starlette.types import ASGIApp, Receive, Scope, Send
 
+from api.cookies import load_session
 from api.rate_limits import get_client_address
 from api.resources import Resources
+from runlane.bus.audit import AuditAction
 from runlane.core import names
-from runlane.core.errors import Unauthenticated
-from runlane.db.connection import Connection
+from runlane.core.errors import RateLimited, Unauthenticated
+from runlane.db.connection import Connection, workspace_transaction
 from runlane.registry.fleet import credentials
 from runlane.registry.fleet import service as fleet_service
 from runlane.registry.fleet.service import TokenGeneration, Worker
-from runlane.workspaces import api_keys
+from runlane.workspaces import api_keys, sessions
 from runlane.workspaces.api_keys import Principal
 
 ROOT: Final = "/v1/"
@@ -48,6 +52,7 @@ class AuthenticationMiddleware:
             try:
                 caller = await _authenticate(scope["path"], credential, resources)
             except Unauthenticated:
+                await _audit_session_cookie(Request(scope), resources)
                 # Only failures are limited by address, so nobody can lock out others behind the same NAT.
                 resources.rate_limits.failures.consume(get_client_address(scope))
                 raise
@@ -107,6 +112,23 @@ async def _authenticate_worker(conn: Connection, credential: str, path: str, pep
         async with conn.transaction():
             await credentials.replace_token(conn, worker, credential, pepper)
     return worker
+
+
+async def _audit_session_cookie(request: Request, resources: Resources) -> None:
+    """Audit a refused request that carries the cookie of a current console session.
+
+    Other cookies identify nobody and are ignored, so anonymous callers cannot write to the audit log. The
+    limit per member stops another site from filling the log through a member's browser.
+    """
+    if (session := await load_session(request)) is None:
+        return
+    with suppress(RateLimited):
+        resources.rate_limits.cookie_audits.consume(session.member_id)
+        value = f"Session cookie sent to {quote(request.scope['path'])[:200]}"
+        async with workspace_transaction(resources.api_pool, session.workspace_id) as conn:
+            await sessions.record_member_action(
+                conn, session.member, AuditAction.MEMBER_REQUEST_REFUSED, value
+            )
 
 
 def _parse_bearer(headers: Headers) -> str:

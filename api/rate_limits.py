@@ -14,6 +14,8 @@ from runlane.settings import Settings
 
 MAX_BUCKETS: Final = 50_000
 """Beyond this many callers, a limiter forgets the one that has been idle longest."""
+COOKIE_AUDITS_PER_MINUTE: Final = 10
+"""Audit records per member for session cookies that were sent instead of an API key."""
 
 
 class RateLimiter:
@@ -50,6 +52,7 @@ class RateLimits:
         self.workers = RateLimiter(settings.api_worker_requests_per_minute, "worker requests")
         self.sign_ins = RateLimiter(settings.api_sign_ins_per_minute, "sign-in attempts")
         self.failures = RateLimiter(settings.api_auth_failures_per_minute, "failed authentication attempts")
+        self.cookie_audits = RateLimiter(COOKIE_AUDITS_PER_MINUTE, "audit records")
 
 
 def get_client_address(scope: Scope) -> str:

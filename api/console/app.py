@@ -13,6 +13,7 @@ from starlette.middleware.exceptions import ExceptionMiddleware
 from starlette.routing import Route, Router
 from starlette.types import ASGIApp
 
+from api import cookies
 from api.console import forms, pages, security
 from api.console.components import View
 from api.console.forms import Done, Form
@@ -54,7 +55,7 @@ def create_console() -> ASGIApp:
 async def _dispatch(route: ConsoleRoute, request: Request) -> Response:
     resources = get_resources(request)
     await resources.schema.require()
-    session = await security.load_session(request, is_activity=not security.is_background(request))
+    session = await cookies.load_session(request, is_activity=not security.is_background(request))
     if session is None:
         return await ask_to_sign_in(request)
     request.state.session = session
@@ -113,7 +114,7 @@ async def _submit(route: ConsoleRoute, context: Context, form: Form) -> Response
     done = result if isinstance(result, Done) else Done(form.message)
     response = redirect(done.path or _return_path(context))
     response.background = context.background
-    security.set_cookie(request, response, "flash", done.message[:300], max_age_s=60)
+    cookies.set_cookie(request, response, "flash", done.message[:300], max_age_s=60)
     return response
 
 
@@ -138,7 +139,7 @@ async def _show_form(
         error=scrub_text(error.detail) if error else "",
         errors={name: scrub_text(message) for name, message in errors.items()},
         back=_return_path(context),
-        csrf=security.csrf_token(request, security.get_cookie(request, security.SESSION_COOKIE)),
+        csrf=security.csrf_token(request, cookies.get_cookie(request, cookies.SESSION_COOKIE)),
     )
 
 
@@ -146,10 +147,10 @@ async def _show(context: Context, template: str, status: int = 200, **variables:
     request = context.request
     if context.can(Scope.NOTIFICATIONS_READ):
         variables["unread"] = (await count_unread_notifications(context.access)).unread
-    flash = "" if security.is_background(request) else security.get_cookie(request, "flash")
+    flash = "" if security.is_background(request) else cookies.get_cookie(request, "flash")
     response = render(request, template, status, flash=flash, **variables)
     if flash:
-        security.set_cookie(request, response, "flash", "")
+        cookies.set_cookie(request, response, "flash", "")
     return response
 
 

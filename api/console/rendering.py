@@ -10,7 +10,8 @@ from fastapi import Request, Response
 from fastapi.responses import HTMLResponse, RedirectResponse
 from jinja2 import Environment, PackageLoader, StrictUndefined
 
-from api.console import formatting, forms, security
+from api import cookies
+from api.console import formatting, forms
 from api.console.routing import NAVIGATION, ConsoleRoute, find_route
 from runlane.core.errors import NotFound, Refused
 from runlane.core.names import CONSOLE_PATH
@@ -82,7 +83,7 @@ def render(request: Request, template: str, status: int = 200, **variables: obje
         is_menu_link=any(f"{path}?{request.url.query}" in links for links in NAVIGATION.values()),
         allowed=allowed,
         here=lambda changes: formatting.with_query(path, **query | changes),
-        theme=security.get_cookie(request, "theme"),
+        theme=cookies.get_cookie(request, "theme"),
         **variables,
     )
     return HTMLResponse(formatting.reveal_controls(html), status)
@@ -96,6 +97,6 @@ async def serve_static(request: Request) -> Response:
     """Serve a static file. Pages request it with a content hash, so it can be cached indefinitely."""
     name = request.path_params["name"]
     if name not in _STATIC:
-        raise NotFound("This file does not exist.")
+        raise NotFound(f"Static file {name[:64]!r} not found.")
     headers = {"Cache-Control": "public, max-age=31536000, immutable"}
     return Response(_STATIC[name], media_type=_MEDIA_TYPES[name], headers=headers)

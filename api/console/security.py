@@ -1,23 +1,19 @@
-"""Session cookies, CSRF protection and security headers."""
+"""CSRF protection, safe redirects and security headers."""
 
 import hmac
-from datetime import timedelta
 from ipaddress import ip_address
 from typing import Final
-from urllib.parse import quote, unquote
 
 from fastapi import Request, Response
 from starlette.datastructures import MutableHeaders
 from starlette.types import ASGIApp, Message, Receive, Scope, Send
 
 from api.console.routing import find_route
+from api.cookies import SESSION_COOKIE, get_cookie, is_https
 from api.dependencies import get_resources
 from runlane.core.errors import Forbidden
-from runlane.workspaces import sessions
 from runlane.workspaces.api_keys import hash_secret
-from runlane.workspaces.sessions import Session
 
-SESSION_COOKIE: Final = "session"
 MAX_RETURN_PATH_LENGTH: Final = 3_500
 """Keeps a redirect within the 4 KiB that proxies commonly allow for response headers."""
 
@@ -55,10 +51,6 @@ class SecurityHeadersMiddleware:
         await self._app(scope, receive, send_with_headers)
 
 
-def _is_https(request: Request) -> bool:
-    return request.url.scheme == "https" or get_resources(request).settings.browser_url.startswith("https:")
-
-
 def require_secure_transport(request: Request) -> None:
     """Raise `console.insecure` for plain HTTP, except on loopback."""
     host = request.url.hostname or ""
@@ -66,52 +58,17 @@ def require_secure_transport(request: Request) -> None:
         is_loopback = ip_address(host).is_loopback
     except ValueError:
         is_loopback = host == "localhost"
-    if not (is_loopback or _is_https(request)):
+    if not (is_loopback or is_https(request)):
         raise Forbidden(
             f"Signing in at '{host}' requires HTTPS. Use a TLS proxy and set RUNLANE_PUBLIC_URL to its URL.",
             code="console.insecure",
         )
 
 
-def _cookie_name(request: Request, name: str) -> str:
-    # Browsers share cookies between ports, so local installations would otherwise sign each other out.
-    port = get_resources(request).settings.api_port
-    return f"__Host-runlane-{name}" if _is_https(request) else f"runlane-{port}-{name}"
-
-
-def get_cookie(request: Request, name: str) -> str:
-    return unquote(request.cookies.get(_cookie_name(request, name), ""))
-
-
-def set_cookie(
-    request: Request, response: Response, name: str, value: str, max_age_s: int | None = None
-) -> None:
-    """Set a cookie that scripts cannot read. An empty value deletes it."""
-    response.set_cookie(
-        _cookie_name(request, name),
-        quote(value, safe=""),
-        max_age=max_age_s if value else 0,
-        secure=_is_https(request),
-        httponly=True,
-        samesite="lax",
-    )
-
-
 def is_background(request: Request) -> bool:
     """Return whether the request may be part of a live update, which does not keep the session alive."""
     is_resource = request.headers.get("accept", "").startswith(("text/event-stream", "image/"))
     return is_resource or "x-live-update" in request.headers
-
-
-async def load_session(request: Request, *, is_activity: bool = False) -> Session | None:
-    resources = get_resources(request)
-    if not (token := get_cookie(request, SESSION_COOKIE)):
-        return None
-    idle_timeout = timedelta(minutes=resources.settings.session_idle_minutes)
-    async with resources.system_pool.acquire() as conn:
-        return await sessions.find_session(
-            conn, token, resources.pepper, idle_timeout=idle_timeout, is_activity=is_activity
-        )
 
 
 def csrf_token(request: Request, cookie_value: str) -> str:
@@ -121,7 +78,7 @@ def csrf_token(request: Request, cookie_value: str) -> str:
 
 def require_same_origin(request: Request) -> None:
     """Raise `console.cross_origin` if the browser reports that another site made the request."""
-    scheme = "https" if _is_https(request) else "http"
+    scheme = "https" if is_https(request) else "http"
     origins = (None, f"{scheme}://{request.url.netloc}", get_resources(request).settings.browser_url)
     site = request.headers.get("sec-fetch-site", "same-origin")
     if site != "same-origin" or request.headers.get("origin") not in origins:

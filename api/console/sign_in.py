@@ -9,6 +9,7 @@ from typing import Final
 from fastapi import Request, Response
 from fastapi.responses import RedirectResponse
 
+from api import cookies
 from api.console import security
 from api.console.formatting import with_query
 from api.console.rendering import get_path, read_values, redirect, render
@@ -64,7 +65,7 @@ async def start_oidc(request: Request) -> Response:
         return _show_form(request, next_path, error.status, error=error.detail)
     response = RedirectResponse(url, HTTPStatus.SEE_OTHER)
     for name, value in ((_OIDC_COOKIE, seed), (_RETURN_COOKIE, next_path)):
-        security.set_cookie(request, response, name, value, _OIDC_LIFETIME.seconds)
+        cookies.set_cookie(request, response, name, value, _OIDC_LIFETIME.seconds)
     return response
 
 
@@ -72,7 +73,7 @@ async def finish_oidc(request: Request) -> Response:
     """Handle the provider's redirect. A member of several workspaces is asked to choose one."""
     values, resources = await _read_oidc_request(request), get_resources(request)
     settings = resources.settings
-    next_path = security.safe_return_path(security.get_cookie(request, _RETURN_COOKIE))
+    next_path = security.safe_return_path(cookies.get_cookie(request, _RETURN_COOKIE))
     try:
         account, email = await _verify_callback(request, values)
         async with resources.system_pool.acquire() as conn:
@@ -89,7 +90,7 @@ async def finish_oidc(request: Request) -> Response:
     except (Refused, Unavailable) as error:
         response = _show_form(request, next_path, error.status, error=error.detail)
     for name in (_OIDC_COOKIE, _RETURN_COOKIE):
-        security.set_cookie(request, response, name, "")
+        cookies.set_cookie(request, response, name, "")
     return response
 
 
@@ -106,7 +107,7 @@ async def _read_oidc_request(request: Request) -> dict[str, str]:
 async def _verify_callback(request: Request, values: dict[str, str]) -> tuple[str, str]:
     from api.console import oidc
 
-    seed = security.get_cookie(request, _OIDC_COOKIE)
+    seed = cookies.get_cookie(request, _OIDC_COOKIE)
     state, nonce, verifier = _derive_secrets(request, seed)
     if not seed or not hmac.compare_digest(values.get("state", "").encode(), state.encode()):
         raise Unauthenticated("This sign-in has expired or began elsewhere. Try again.", code="sign_in.state")
@@ -128,13 +129,13 @@ async def start_session(
     """Replace the browser's session with a new one for an authenticated member, and redirect."""
     resources = get_resources(request)
     lifetime = timedelta(hours=resources.settings.session_max_hours)
-    previous = await security.load_session(request)
+    previous = await cookies.load_session(request)
     async with resources.system_pool.acquire() as conn, conn.transaction():
         token = await sessions.open_session(conn, member, lifetime, resources.pepper, max_scopes)
         if previous:
             await sessions.close_session(conn, previous)
     response = redirect(security.safe_return_path(next_path))
-    security.set_cookie(request, response, security.SESSION_COOKIE, token, int(lifetime.total_seconds()))
+    cookies.set_cookie(request, response, cookies.SESSION_COOKIE, token, int(lifetime.total_seconds()))
     return response
 
 
@@ -155,7 +156,7 @@ async def ask_to_sign_in(request: Request) -> Response:
 
 
 def _show_form(request: Request, next_path: str, status: int = 200, **variables: object) -> Response:
-    nonce = security.get_cookie(request, _CSRF_COOKIE) or secrets.token_urlsafe(32)
+    nonce = cookies.get_cookie(request, _CSRF_COOKIE) or secrets.token_urlsafe(32)
     csrf = security.csrf_token(request, nonce)
     settings = get_resources(request).settings
     if settings.oidc_issuer:
@@ -164,5 +165,5 @@ def _show_form(request: Request, next_path: str, status: int = 200, **variables:
             settings.browser_url + CONSOLE_PATH + with_query("/sign-in/oidc", next=next_path)
         )
     response = render(request, "sign_in.html", status, next_path=next_path, csrf=csrf, **variables)
-    security.set_cookie(request, response, _CSRF_COOKIE, nonce)
+    cookies.set_cookie(request, response, _CSRF_COOKIE, nonce)
     return response

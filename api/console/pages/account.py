@@ -4,7 +4,7 @@ from typing import Final, Literal
 
 from fastapi import Response
 
-from api.console import security
+from api import cookies
 from api.console.components import ExternalLink, Facts, Mono, View
 from api.console.forms import Field, Form
 from api.console.rendering import redirect
@@ -41,10 +41,10 @@ async def show_account(context: Context) -> View:
 async def change_theme(context: Context) -> Form:
     async def submit(body: ThemeForm) -> Response:
         response = redirect("/account")
-        security.set_cookie(context.request, response, "theme", body.theme, _THEME_MAX_AGE_S)
+        cookies.set_cookie(context.request, response, "theme", body.theme, _THEME_MAX_AGE_S)
         return response
 
-    theme = Field("theme", default=security.get_cookie(context.request, "theme") or "system")
+    theme = Field("theme", default=cookies.get_cookie(context.request, "theme") or "system")
     return Form("The theme applies to this browser.", submit, model=ThemeForm, fields=[theme])
 
 
@@ -56,7 +56,7 @@ async def sign_out(context: Context) -> Form:
         if body.everywhere:
             await members.close_all_sessions(conn, session.workspace_id, session.member_id)
         response = redirect("/sign-in")
-        security.set_cookie(context.request, response, security.SESSION_COOKIE, "")
+        cookies.set_cookie(context.request, response, cookies.SESSION_COOKIE, "")
         return response
 
     everywhere = Field("everywhere", "Also sign out of all other browsers")

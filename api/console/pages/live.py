@@ -10,7 +10,7 @@ from uuid import UUID
 from fastapi import Request, Response
 from fastapi.sse import format_sse_event
 
-from api.console import security
+from api import cookies
 from api.console.routing import Context, Deferred, page
 from api.dependencies import JobReader
 from api.streaming.feed_hub import FeedHub
@@ -69,7 +69,7 @@ def _respond(request: Request, events: AsyncGenerator[bytes, None]) -> Response:
                 async for event in events:
                     if time.monotonic() - checked_at >= SESSION_CHECK_INTERVAL_S:
                         # A change of permissions also ends the stream and makes the page reload.
-                        if await security.load_session(request) != request.state.session:
+                        if await cookies.load_session(request) != request.state.session:
                             yield format_sse_event(event="signed-out", data_str="{}")
                             return
                         checked_at = time.monotonic()
