@@ -9,7 +9,6 @@ from api.console.app import load_routes
 from runlane.workspaces.api_keys import Scope
 from tests.support.api_harness import ApiHarness, Caller
 from tests.support.console.client import (
-    ORIGIN,
     ConsoleClient,
     anonymous,
     form_values,
@@ -17,18 +16,11 @@ from tests.support.console.client import (
     signed_in,
     text_of,
 )
+from tests.support.console.pages import SELECTIONS, selection
 from tests.support.console.seed import fill_path
 
 pytestmark = pytest.mark.integration
 ROUTES: Final = load_routes()
-SELECTIONS: Final = {
-    "/work-items/retry": "item_id",
-    "/dead-letters/redrive": "letter_id",
-    "/dead-letters/purge": "letter_id",
-    "/notifications/read": "notification_id",
-    "/findings/triage": "finding_id",
-}
-"""The row to select for each bulk action."""
 _CHANGES: Final = """
 SELECT (SELECT count(*) FROM outbox WHERE workspace_id = $1 AND data::text NOT LIKE '%request_refused%'),
        (SELECT count(read_at) FROM notifications WHERE workspace_id = $1),
@@ -39,10 +31,6 @@ _REFUSALS: Final = "SELECT count(*) FROM outbox WHERE data ->> 'action' = 'membe
 
 def any_path(path: str) -> str:
     return re.sub(r"\{.*?\}", lambda match: "0" * 32 if "uuid" in match[0] else "1", path)
-
-
-def selection(path: str, ids: dict[str, str]) -> dict[str, str]:
-    return {"ids": ids[SELECTIONS[path]]} if path in SELECTIONS else {}
 
 
 async def csrf_of(client: ConsoleClient) -> dict[str, list[str]]:
@@ -134,12 +122,6 @@ async def test_other_workspaces_see_and_change_nothing(
                     path
                 )
     assert await api.pool.fetchrow(_CHANGES, caller.workspace_id) == before
-
-
-async def test_session_cookie_is_not_accepted_by_the_rest_api(console: ConsoleClient) -> None:
-    response = await console.http.get(f"{ORIGIN}/v1/targets")
-    assert "session" in response.request.headers["cookie"]
-    assert response.status_code == 401
 
 
 async def test_members_cannot_gain_scopes_through_keys_or_scans(

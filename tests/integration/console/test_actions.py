@@ -138,6 +138,7 @@ async def test_invalid_forms_keep_their_input_name_the_field_and_change_nothing(
         ("/runs/new", {"hosts": "good.test", "resolver": "no where"}, "resolver"),
         ("/runs/new", {"priority": "low"}, "hosts"),
         ("/targets/new", {"text": f"good.test\n{HOSTILE}"}, "text"),
+        ("/targets/new", {"text": f"good.test,{HOSTILE}"}, "text"),
         ("/schedules/new", {"name": "n", "hosts": "good.test", "cron": "often"}, "cron"),
         ("/schedules/new", {"name": "n", "hosts": "good.test", "time_zone": "Mars"}, "time_zone"),
         ("/keys/new", {"name": "k", "scopes": "runs:read", "days": "0"}, "days"),

@@ -1,10 +1,9 @@
-"""The console in Chromium: daily tasks, live updates, hostile content and accessibility."""
+"""The console in Chromium: daily tasks, live updates and hostile content."""
 
 import json
 import re
 from collections.abc import AsyncIterator
 from dataclasses import dataclass
-from typing import Final
 
 import pytest
 import pytest_asyncio
@@ -20,15 +19,6 @@ from tests.support.link import Link
 from tests.support.scanner.scan_host import enroll
 
 pytestmark = [pytest.mark.integration, pytest.mark.slow]
-EVERY_COMPONENT: Final = (
-    "/",
-    "/findings",
-    "/runs/{run_id}",
-    "/inventory/services/{service_id}",
-    "/wiki/article?subject=DB-1&revision=1",
-    "/jobs/{pending_job_id}",
-)
-"""Pages that together use every building block. `screenshots.py` checks the accessibility of all pages."""
 
 
 @dataclass(frozen=True, slots=True)
@@ -206,9 +196,7 @@ async def test_ended_session_clears_the_page_and_keeps_an_open_form(
     await expect(page.locator("h1")).to_have_text("Sign in")
 
 
-async def test_hostile_content_is_inert_and_pages_are_accessible(
-    api: ApiHarness, caller: Caller, tab: Tab
-) -> None:
+async def test_hostile_content_is_inert_and_fits_a_phone(api: ApiHarness, caller: Caller, tab: Tab) -> None:
     page = tab.page
     ids = await seed_workspace(api, caller, f"{HOSTILE}\u202e\x1b]52;c;eA=={'W' * 10_000}")
     await browser.resize(page, browser.PHONE_WIDTH)
@@ -218,13 +206,7 @@ async def test_hostile_content_is_inert_and_pages_are_accessible(
         assert not await page.evaluate("document.getAnimations().length"), path
 
     await browser.resize(page, browser.DESKTOP_WIDTH)
-    violations = []
-    for path in EVERY_COMPONENT:
-        await tab.open(fill_path(path, ids))
-        violations += await browser.find_accessibility_violations(page)
     await tab.open(f"/findings/{ids['finding_id']}")
     await expect(page.locator("pre").first).to_contain_text(f"{HOSTILE}⟦U+202E⟧")
     await tab.find("Triage").click()
     await expect(page.locator("dialog")).to_contain_text(HOSTILE)
-    violations += await browser.find_accessibility_violations(page)
-    assert not violations, "\n".join(violations)

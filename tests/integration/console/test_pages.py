@@ -10,7 +10,7 @@ from api.console import security
 from api.console.app import load_routes
 from api.console.routing import find_route
 from tests.support.api_harness import ApiHarness, Caller
-from tests.support.console.client import ConsoleClient, links_of, select, signed_in, text_of
+from tests.support.console.client import ConsoleClient, anonymous, links_of, select, signed_in, text_of
 from tests.support.console.pages import CONTENT
 from tests.support.console.seed import fill_path
 
@@ -30,11 +30,25 @@ NOT_HTML: Final = {
     "/jobs/{job_id:uuid}/result",
     "/screenshots/{screenshot_id:uuid}",
 }
+POLICY: Final = (
+    "default-src 'none'; script-src 'self'; style-src 'self'; img-src 'self'; connect-src 'self'; "
+    "form-action 'self'; base-uri 'none'; frame-ancestors 'none'; require-trusted-types-for 'script'; "
+    "trusted-types 'none'"
+)
+"""Repeated here so that weakening the policy fails a test."""
+
+
+def assert_headers(response: httpx2.Response, policy: str = POLICY) -> None:
+    assert response.headers["content-security-policy"] == policy, response.url
+    assert response.headers["x-content-type-options"] == "nosniff", response.url
+    assert response.headers["x-frame-options"] == "DENY", response.url
 
 
 def assert_safe(response: httpx2.Response) -> None:
+    assert_headers(response)
     assert {name: response.headers[name] for name in security.HEADERS} == security.HEADERS
-    assert not select(response, "body script, style, [style], [onerror], [onload], [href^=javascript]")
+    assert not select(response, "script:not([src]), body script, style, [style], [href^=javascript]")
+    assert not [name for node in select(response, "*") for name in node.attributes if re.match("on.", name)]
     assert not re.search("[\u202e\x1b]", response.text)
 
 
@@ -43,7 +57,13 @@ async def test_every_page_shows_its_data_as_text(console: ConsoleClient, ids: di
         response = await console.open(fill_path(path, ids))
         assert expected in text_of(response), path
         assert_safe(response)
-    assert (await console.open(f"/screenshots/{ids['screenshot_id']}")).content.startswith(b"\x89PNG")
+    screenshot = await console.open(f"/screenshots/{ids['screenshot_id']}")
+    assert screenshot.content.startswith(b"\x89PNG")
+    assert screenshot.headers["content-type"] == "image/png"
+    assert_headers(screenshot, "sandbox")
+    for download in (await console.submit("/report"), await console.submit("/audit/export")):
+        assert download.headers["content-disposition"].startswith("attachment")
+        assert_headers(download, "sandbox")
     for path, rows in SEARCHES.items():
         assert len(select(await console.open(path), "tbody tr, figure")) == rows, path
     for stat in select(await console.open("/"), ".stats a"):
@@ -72,6 +92,14 @@ async def test_every_link_that_a_member_sees_works(
                         pending += links_of(response)
             assert ("/runs//cancel" in seen) == (group == "operators")
             assert bool(select(await client.open("/work-items"), "#bulk")) == (group == "operators")
+
+
+async def test_responses_without_a_session_have_security_headers(api: ApiHarness) -> None:
+    async with anonymous(api) as client:
+        for path in ("/sign-in", "/sign-in?token=x", "/sign-in/oidc", "/sign-in/callback"):
+            assert_safe(await client.http.get(path))
+        for path in ("/runs", "/live", "/static/console.js", "/static/icon.svg"):
+            assert_headers(await client.http.get(path, follow_redirects=False))
 
 
 async def test_unusable_filters_are_named(console: ConsoleClient) -> None:

@@ -113,6 +113,8 @@ async def test_streams_signal_changes_and_end_at_sign_out(
         http.stream("GET", "/console/live") as changes,
         http.stream("GET", f"/console/jobs/{job_id}/output") as output,
     ):
+        for stream in (changes, output):
+            assert stream.headers["content-security-policy"].startswith("default-src 'none'")
         lines = changes.aiter_lines()
         while await anext(lines) != "data: idle":
             pass

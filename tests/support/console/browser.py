@@ -94,7 +94,8 @@ async def scrolls_sideways(page: Page) -> bool:
 
 async def find_accessibility_violations(page: Page) -> list[str]:
     """Return the serious and critical violations that axe-core finds in any theme."""
-    await page.evaluate(AXE_SCRIPT)
+    if not await page.evaluate("'axe' in window"):
+        await page.evaluate(AXE_SCRIPT)
     colors = {"runOnly": ["color-contrast", "link-in-text-block"]}
     runs: dict[Theme, dict[str, list[str]]] = {"forced": colors, "dark": colors, "light": {}}
     violations = []

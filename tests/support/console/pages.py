@@ -31,7 +31,7 @@ CONTENT: Final = {
     "/jobs/{completed_job_id}": "merged: 2",
     "/jobs/{pending_job_id}": "Why this job is waiting",
     "/schedules": "0 2 * * * (UTC)",
-    "/schedules/{schedule_id}": "02:00:00 UTC Scan type perimeter Targets acme.test",
+    "/schedules/{schedule_id}": f"02:00:00 UTC Scan type perimeter{HOSTILE}",
     "/workers": f"Online edge-01{HOSTILE}",
     "/workers/{worker_id}": "probe × 8",
     "/backlog": "nmap Firewall maintenance",
@@ -49,3 +49,15 @@ CONTENT: Final = {
     "/audit/{sequence}": "All events of this subject",
 }
 """Text that each page shows in a workspace seeded with `HOSTILE`."""
+SELECTIONS: Final = {
+    "/work-items/retry": "item_id",
+    "/dead-letters/redrive": "letter_id",
+    "/dead-letters/purge": "letter_id",
+    "/notifications/read": "notification_id",
+    "/findings/triage": "finding_id",
+}
+"""The row to select for each bulk action."""
+
+
+def selection(path: str, ids: dict[str, str]) -> dict[str, str]:
+    return {"ids": ids[SELECTIONS[path]]} if path in SELECTIONS else {}

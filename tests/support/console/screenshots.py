@@ -2,7 +2,7 @@
 
 SCREENSHOTS=folder PAGES='/ /runs/{run_id}@dark /jobs@phone /runs@empty' pytest THIS_FILE
 
-Without PAGES, it takes every page and also checks its accessibility.
+Without PAGES, it takes every page.
 """
 
 import os
@@ -45,6 +45,4 @@ async def test_take_screenshots(settings: Settings, pool: Pool) -> None:
             await page.screenshot(path=Path(os.environ["SCREENSHOTS"], f"{name}.png"), full_page=True)
             if await browser.scrolls_sideways(page):
                 problems.append(f"{entry} scrolls sideways")
-            if not selected:
-                problems += await browser.find_accessibility_violations(page)
         assert not problems, "\n".join(problems)

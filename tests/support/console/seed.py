@@ -117,7 +117,8 @@ async def seed_workspace(api: ApiHarness, caller: Caller, suffix: str = "") -> d
         f"edge-01{label}",
         {"probe": 8, "browser": 1},
     )
-    scan = {"definition": {"name": "perimeter", "jobs": STEPS}, "targets": [target]}
+    steps = {**STEPS, "ports": {"name": f"ports{label}", "run": "portprobe", "needs": ["subdomains"]}}
+    scan = {"definition": {"name": f"perimeter{label}", "jobs": steps}, "targets": [target]}
     ids = {"target_id": target, "worker_id": str(worker.worker_id), "lane": "audit", "kind": "webhook"}
     scanner = FakeScanner(api, worker, suffix)
     ids["run_id"] = await post("/runs", name=f"Weekly perimeter scan{label}", **scan)
