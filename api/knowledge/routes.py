@@ -198,6 +198,6 @@ async def refresh_knowledge(access: WriteKnowledge) -> QueuedWork:
 
 @router.post("/knowledge/reprocess", status_code=202)
 async def reprocess_knowledge(access: WriteKnowledge) -> QueuedWork:
-    """Read all stored documents again with the current pack and model."""
+    """Extract claims from all stored documents again, with the current settings and language model."""
     item_id = await service.start_maintenance(await _lock(access), "reprocess", access.audit_context(None))
     return QueuedWork(item_id=item_id)

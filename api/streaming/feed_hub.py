@@ -42,8 +42,9 @@ class CloseReason(Enum):
 class FeedSubscriber:
     """One client's queue of the items after position `start`.
 
-    `first` is the oldest position that the feed had when the client subscribed. `start` is the hub's position
-    at that time, or the client's if another replica had already sent it more.
+    `first` is the oldest position that the feed retained when the client subscribed. `start` is the last
+    position that this process had distributed by then. It is higher if the client resumes a stream from an
+    API replica that was further ahead.
     """
 
     feed_filter: FeedFilter

@@ -18,7 +18,10 @@ _SEGMENT: Final = r"[A-Za-z0-9][\w.-]*"
 
 
 def checked(check: Callable[[str], object]) -> AfterValidator:
-    """Build a validator that strips the value and, unless it is empty, lets `check` raise ValueError."""
+    """Build a validator that strips whitespace and calls `check` on non-empty values.
+
+    `check` rejects a value by raising `ValueError`.
+    """
 
     def validate(value: str) -> str:
         if value := value.strip():

@@ -87,7 +87,9 @@ async def install(env: Mapping[str, str], report: Report) -> None:
     except TimeoutError as error:
         raise StackError(f"The installation did not finish within {INSTALL_TIMEOUT_S:g} s.") from error
     except OSError as error:
-        raise StackError(f"Cannot install into {folder} ({error}). XDG_CACHE_HOME moves it.") from error
+        raise StackError(
+            f"Cannot install into {folder} ({error}). Set XDG_CACHE_HOME to use another folder."
+        ) from error
 
 
 async def _acquire(lock: TextIO, report: Report) -> None:

@@ -75,12 +75,13 @@ DELETE FROM knowledge_claims WHERE workspace_id = $1 AND id IN (
 async def activate(
     session: Session, doc: Document, bundles: Mapping[UUID, Bundle], *, used_model: bool = False
 ) -> None:
-    """Make a document current, and replace the claims of its previous version with `bundles` (by node).
+    """Make a document the current version of its record, and replace the previous version's claims.
 
+    `bundles` holds the claims extracted from each section of the document, keyed by the section's node id.
     A document that is older than the current version, or comes from a lower-ranked source, is skipped.
 
     Raises:
-        MalformedDocument: It makes too many claims, or would replace a range with one that cannot be read.
+        MalformedDocument: It has too many claims, or would replace a version range with an unparsable one.
     """
     source = await get_source(session, doc.source_id)
     same_record = (docs.c.lineage == doc.lineage, docs.c.is_current, docs.c.id != doc.id)

@@ -139,7 +139,10 @@ def _parse_intervals(text: str, scheme: Scheme) -> list[tuple[_Bound, _Bound]]:
 
 
 def _next_branch(fix: str, next_fix: str) -> str:
-    """Return the start of the branch after that of `fix`: 9.0 for the fixes 8.5.13 and 9.1.6."""
+    """Return the first version of the release branch that follows the one fixed in version `fix`.
+
+    If an advisory lists fixes in 8.5.13 and 9.1.6, the second affected range starts at 9.0.
+    """
     numbers, next_numbers = (re.findall(r"\d+", each) for each in (fix, next_fix))
     for index, (number, next_number) in enumerate(zip(numbers, next_numbers, strict=False)):
         if number != next_number:

@@ -103,7 +103,7 @@ class _Draft:
 
     @property
     def event_ids(self) -> str:
-        """The first ids as an array literal, because `unnest` would flatten a nested array."""
+        """Up to `MAX_DIGEST_IDS` event ids as PostgreSQL array text. `unnest` would flatten nested lists."""
         return "{" + ",".join(str(item.event.envelope.id) for item in self.items[:MAX_DIGEST_IDS]) + "}"
 
     @property
@@ -218,7 +218,7 @@ async def mark_notifications(
 
 
 async def choose_batch_size(conn: Connection, events: Sequence[BusEvent]) -> int:
-    """Return how many leading events the lane can handle within `MAX_ROWS_PER_BATCH` rows."""
+    """Return how many events, from the start, produce at most `MAX_ROWS_PER_BATCH` notifications."""
     sizes = await count_recipients(conn, sorted({event.envelope.workspace_id for event in events}))
     return count_within_row_limit(events, sizes, MAX_ROWS_PER_BATCH)
 
@@ -245,7 +245,7 @@ def _in_inbox(workspace_id: UUID, recipient: str) -> Condition:
 
 
 def _split_audiences(audiences: dict[UUID, Audience], size: int) -> Iterator[dict[UUID, Audience]]:
-    """Yield copies of the audiences with at most `size` recipients in total."""
+    """Split the workspaces' recipients into chunks of at most `size`, each keyed by workspace."""
     recipients = [(key, name) for key, audience in audiences.items() for name in sorted(audience.eligible)]
     for start in range(0, len(recipients), size):
         chunk: dict[UUID, set[str]] = defaultdict(set)
@@ -257,7 +257,7 @@ def _split_audiences(audiences: dict[UUID, Audience], size: int) -> Iterator[dic
 async def _load_facts(
     conn: Connection, events: Sequence[BusEvent], audiences: dict[UUID, Audience]
 ) -> list[_RoutedEvent]:
-    """Attach the facts that rules match on. Targets and groups are queried only when needed."""
+    """Add the attributes that notification rules test. Targets and groups are queried only if needed."""
     envelopes = [event.envelope for event in events]
     targets = {event.id: target for event in envelopes if (target := _read_id(event, "target_id"))}
     unresolved = [

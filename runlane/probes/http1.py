@@ -56,7 +56,7 @@ class BoundedBody:
         try:
             data = self._decode(chunk, remaining + 1)
         except (zlib.error, brotli.error) as error:
-            raise ValueError(f"The body is not valid {self._encoding} data.") from error
+            raise ValueError(f"The response body is not valid {self._encoding} data.") from error
         self._bytes += data[:remaining]
         # zlib buffers whatever follows the end of its stream, so the input needs a limit too.
         self._received_bytes += len(chunk)
@@ -138,7 +138,7 @@ class ResponseReader:
         line = await stream.readline()
         self._head_bytes += len(line)
         if self._head_bytes > MAX_HEAD_BYTES:
-            raise ValueError(f"The headers exceed {MAX_HEAD_BYTES} bytes.")
+            raise ValueError(f"The response headers exceed {MAX_HEAD_BYTES} bytes.")
         return line
 
     def _add_header(self, name: str, value: str) -> None:
@@ -161,13 +161,13 @@ class ResponseReader:
             terminator = await stream.readline()
             if size == 0:
                 return not terminator.strip()  # Trailers are left unread.
-        raise EOFError("The body ended before its last chunk.")
+        raise EOFError("The response body ended before its last chunk.")
 
     async def _read_exactly(self, stream: asyncio.StreamReader, size: int) -> bool:
         while size:
             data = await stream.read(min(size, _READ_BYTES))
             if not data:
-                raise EOFError("The body is shorter than its declared length.")
+                raise EOFError("The response body is shorter than its declared length.")
             if not self.body.feed(data):
                 return False
             size -= len(data)

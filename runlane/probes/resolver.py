@@ -89,7 +89,9 @@ class Resolver:
             raise DnsLookupError(f"{failed}: {error}") from error
         response = answer.response
         if not response.answer and not response.flags & (dns.flags.AA | dns.flags.RA):
-            raise DnsLookupError(f"{failed}: The DNS server is neither authoritative for it nor recursive.")
+            raise DnsLookupError(
+                f"{failed}: The DNS server is not authoritative for this name and does not offer recursion."
+            )
         return response
 
     def _client(self) -> dns.asyncresolver.Resolver:
@@ -176,7 +178,7 @@ async def _records(
             if message.id != query.id or message.rcode() == dns.rcode.SERVFAIL:
                 return
             if message.rcode() != dns.rcode.NOERROR or not message.answer:
-                raise ConnectionRefusedError("The server refused the transfer.")
+                raise ConnectionRefusedError("The server refused the zone transfer.")
             for rrset in message.answer:
                 yield rrset
             count += len(message.answer)

@@ -112,11 +112,11 @@ async def _read_version(program: Program, path: str, launcher: Launcher) -> str:
             lines = [line async for line in child.lines()]
             await child.wait()
     except TimeoutError as error:
-        raise Unavailable("Its version check timed out.") from error
+        raise Unavailable("The program did not report its version in time.") from error
     output = b"\n".join([*lines, child.stderr_tail]).decode(errors="replace")
     match = re.search(program.version_pattern, output)
     if match is None:
-        raise Unavailable(f"Its version output is not recognized: {output.strip()[:_MAX_REASON_CHARS]!r}.")
+        raise Unavailable(f"The program's version is not recognized: {output.strip()[:_MAX_REASON_CHARS]!r}.")
     return _NOT_PRINTABLE.sub("", match[1])[:_MAX_VERSION_CHARS]
 
 
@@ -144,4 +144,4 @@ async def _run_self_test(program: Program, path: str, launcher: Launcher, work_d
     if info.wall_exceeded and not fatal:
         raise TimeoutError
     output = fatal[0][:_MAX_REASON_CHARS] if fatal else stderr[-_MAX_REASON_CHARS:]
-    raise Unavailable(f"Its self-test ended with code {info.code} and no result. Output: {output!r}.")
+    raise Unavailable(f"The self-test ended with code {info.code} and no result. Output: {output!r}.")

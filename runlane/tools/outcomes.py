@@ -12,7 +12,7 @@ OTHER_REASONS: Final = "Other reasons."
 
 
 class JobReason(StrEnum):
-    """Why a completed job could not scan all of its subject. It describes the host and is not a failure."""
+    """Why a job scanned its host only partly or not at all. The job still counts as completed."""
 
     UNREACHABLE = "unreachable"
     UNRESOLVED = "unresolved"  # the name has no address

@@ -193,7 +193,7 @@ def _read_object(file: ScanFile, fields: Fields) -> None:
             file.entries.append(ScanEntry(Category.VULNERABILITIES, host, record, time))
         case ScanFormat.HTTPX:
             if (record := httpx.read_response(fields)) is None:
-                raise MalformedRecord("The request failed.")
+                raise MalformedRecord("The record describes an HTTP request that got no response.")
             file.add(ScanEntry(Category.HTTP_PROBE, fields.url("url").host, record, time))
         case ScanFormat.NAABU:
             record = naabu.read_port(fields)

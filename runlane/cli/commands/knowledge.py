@@ -239,7 +239,7 @@ def show(
     revision: Annotated[int | None, typer.Option(min=1, help="An earlier revision of the article.")] = None,
     as_json: JsonFlag = False,
 ) -> None:
-    """Show a subject's wiki article: its facts, dissent and sources."""
+    """Show a subject's wiki article: its facts, conflicting claims and sources."""
     path = f"{PATH}/subjects/{quote(subject, safe='')}"
     with open_client() as client:
         found = client.get(f"{path}/articles/{revision}" if revision else path)
@@ -286,7 +286,7 @@ def list_claims(
     limit: Limit = 50,
     as_json: JsonFlag = False,
 ) -> None:
-    """List what each source says."""
+    """List the claims extracted from each source document."""
     print_list(
         Listing(CLAIMS, CLAIM_COLUMNS, limit, None, as_json), without_none(subject=subject, status=status)
     )
@@ -323,7 +323,7 @@ def _review(action: str, claims: list[str], reason: str | None, as_json: bool) -
 
 @app.command("accept")
 def accept(claims: ClaimIds, reason: Reason = None, as_json: JsonFlag = False) -> None:
-    """Put proposed or retracted claims into effect."""
+    """Accept proposed or retracted claims, so that they count as evidence for facts."""
     _review("accept", claims, reason, as_json)
 
 
@@ -342,7 +342,7 @@ def pin(
     reason: Reason = None,
     as_json: JsonFlag = False,
 ) -> None:
-    """Set a fact, whatever the sources say."""
+    """Set a fact manually, overriding the source documents."""
     slot: Json = {"subject": subject, "predicate": predicate, "product": product}
     _patch([{"action": "pin", **slot, "value": value}], reason, f"Pinned {predicate} of {subject}.", as_json)
 
@@ -355,7 +355,7 @@ def unpin(
     reason: Reason = None,
     as_json: JsonFlag = False,
 ) -> None:
-    """Let the sources decide a fact again."""
+    """Remove a manual override, so that the fact follows the source documents again."""
     slot: Json = {"subject": subject, "predicate": predicate, "product": product}
     _patch([{"action": "pin", **slot, "value": None}], reason, f"Unpinned {predicate} of {subject}.", as_json)
 
@@ -369,7 +369,7 @@ def bind(kind: NameType, name: str, target: str, reason: Reason = None, as_json:
 
 @app.command("unbind")
 def unbind(kind: NameType, name: str, reason: Reason = None, as_json: JsonFlag = False) -> None:
-    """Undo a binding, and reprocess the documents."""
+    """Remove an alternative name that `bind` added, and reprocess the documents."""
     _patch(
         [{"action": "bind", "type": kind, "name": name, "target": None}], reason, f"Unbound {name}.", as_json
     )
@@ -383,7 +383,7 @@ def refresh(wait: Wait = True, as_json: JsonFlag = False) -> None:
 
 @app.command("reprocess")
 def reprocess(wait: Wait = True, as_json: JsonFlag = False) -> None:
-    """Read all stored documents again with the current pack and model."""
+    """Extract claims from all stored documents again, with the current settings and language model."""
     _run(f"{PATH}/reprocess", None, "Reprocessed all documents.", wait=wait, as_json=as_json)
 
 

@@ -73,7 +73,7 @@ class TicketContent:
 class Ticket:
     """An existing ticket. `key` identifies it in the tracker's API, and `ref` is its link for users.
 
-    `is_new` means that it contains the current event's marker, so it was created for that event.
+    `is_new` means that it was created for the event being delivered, possibly by an earlier attempt.
     """
 
     key: str
@@ -146,7 +146,9 @@ def parse_response(model: type[ModelT], response: bytes | Mapping[str, object]) 
         return model.model_validate(response)
     except ValidationError:
         # The cause is dropped because it would include the response body.
-        raise EndpointUnreachable("The response does not match the tracker's API. Check the URL.") from None
+        raise EndpointUnreachable(
+            "The issue tracker sent a response in an unexpected format. Check the integration's URL."
+        ) from None
 
 
 class TicketTransport(BaseTransport[ConfigT, SecretsT]):

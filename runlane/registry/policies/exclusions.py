@@ -18,7 +18,10 @@ from runlane.tools.exclusions import Exclusion, ExclusionKind
 
 
 def covers_sql(job: str) -> str:
-    """Build a SQL condition for whether exclusion `x` covers the job with this alias."""
+    """Build a SQL condition that is true if an exclusion applies to a job.
+
+    The query must alias the exclusions table as `x`. `job` is its alias for the jobs table.
+    """
     host, address = f"{job}.spec ->> 'host'", f"{job}.spec ->> 'address'"
     return f"""(x.workspace_id IS NULL OR x.workspace_id = {job}.workspace_id)
   AND (x.target_id IS NULL OR x.target_id = {job}.target_id)

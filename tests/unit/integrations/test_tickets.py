@@ -250,7 +250,7 @@ async def test_error_response_maps_to_status_and_retry_after(
 @pytest.mark.parametrize("kind", KINDS)
 @pytest.mark.parametrize("body", [b"", b"<html>", b"[1]", b'{"data": 1}', b"{" * 10_000])
 async def test_malformed_response_counts_as_unreachable(kind: IntegrationKind, body: bytes) -> None:
-    with pytest.raises(EndpointUnreachable, match="does not match the tracker's API"):
+    with pytest.raises(EndpointUnreachable, match="response in an unexpected format"):
         await send_with_reply(kind, Reply(200, body))
 
 
