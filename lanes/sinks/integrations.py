@@ -1,6 +1,7 @@
 """The integrations lane, which queues one delivery per event and endpoint. A workflow sends them later."""
 
 from collections.abc import Mapping, Sequence
+from functools import partial
 from uuid import UUID
 
 from lanes.consumer.sink import Sink
@@ -34,7 +35,7 @@ def _to_outbound_event(event: BusEvent) -> OutboundEvent:
         severity=get_severity(envelope.type, envelope.data),
         run_id=_parse_run_id(envelope.data),
         is_bulk="cause" in envelope.attributes,
-        body=outbound_body(event),
+        build_body=partial(outbound_body, event),
     )
 
 

@@ -10,7 +10,7 @@ from runlane.core.errors import Defect
 from runlane.events.catalog import require_publishable
 from runlane.events.leaf import Leaf, PayloadT
 from runlane.events.redaction.event_data import RedactionStage, scrub_data
-from runlane.events.redaction.scrub import scrub_text
+from runlane.events.redaction.scrub import is_plain_record, scrub_text
 
 ATTRIBUTE_NAME: Final = re.compile(r"[a-z0-9]{1,20}")
 """Grammar of CloudEvents attribute names (full match). Source: CloudEvents 1.0.2, Naming Conventions."""
@@ -75,11 +75,12 @@ def envelope(
         attributes |= {"actorid": scrub_text(actor.id), "actortype": actor.type}
     if actor is not None and actor.traceparent is not None:
         attributes["traceparent"] = actor.traceparent
+    data = payload.model_dump(mode="json")
     return Envelope(
         id=names.event_id(leaf.name, subject, ordinal),
         type=leaf.name,
         workspace_id=workspace_id,
         subject=subject,
-        data=dict(scrub_data(payload.model_dump(mode="json"), RedactionStage.EVENT)),
+        data=data if is_plain_record(data) else dict(scrub_data(data, RedactionStage.EVENT)),
         attributes=attributes,
     )

@@ -9,7 +9,7 @@ that moves it earlier writes a command. A sender clears it under the row lock, s
 the wake-up was for.
 """
 
-from collections.abc import Mapping, Sequence
+from collections.abc import Callable, Mapping, Sequence
 from dataclasses import dataclass
 from datetime import datetime, timedelta
 from typing import Final
@@ -53,7 +53,7 @@ class OutboundEvent:
     severity: Severity
     run_id: UUID | None
     is_bulk: bool
-    body: Mapping[str, object]
+    build_body: Callable[[], Mapping[str, object]]  # Deferred, because most events have no subscriber.
 
 
 @dataclass(frozen=True, slots=True)
@@ -290,7 +290,7 @@ def _to_values(draft: _Draft) -> tuple[object, ...]:
         most_severe.severity,
         most_severe.subject,
         first.sequence,
-        encode_json(most_severe.body),
+        encode_json(most_severe.build_body()),
         draft.digest,
         len(draft.events),
         draft.due_at,

@@ -142,6 +142,16 @@ def scrub_with_paths(value: object) -> ScrubResult:
     return ScrubResult(scrubbed, tuple(scrubber.dropped), scrubber.masked)
 
 
+def is_plain_record(values: Mapping[str, object]) -> bool:
+    """Return True for a flat mapping that redaction would leave unchanged. False may also mean "unknown"."""
+    if not _ordinary_names.issuperset(values) or len(values) == 2:  # Two fields may be a name and its value.
+        return False
+    for value in values.values():
+        if not (_is_plain(value) if type(value) is str else value is None or type(value) is int):
+            return False
+    return True
+
+
 def scrub_text(text: str) -> str:
     """Mask credentials and long tokens in free text, such as an error message. Idempotent."""
     masked = _repeat_until_stable(_mask_text, text[:MAX_SCAN_LENGTH])

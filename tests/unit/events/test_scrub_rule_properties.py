@@ -14,7 +14,7 @@ from hypothesis import strategies as st
 
 from runlane.events import Redaction, scrub, scrub_argv, scrub_data, scrub_text, use_redaction
 from runlane.events.redaction.named_values import has_name_hint
-from runlane.events.redaction.scrub import is_credential_name
+from runlane.events.redaction.scrub import is_credential_name, is_plain_record
 
 pytestmark = pytest.mark.slow
 
@@ -247,3 +247,20 @@ def test_text_without_long_words_prefixes_or_names_is_left_alone(text: str) -> N
         r"sk-|AKIA|-----BEGIN|\S{20}|[=:]|[Bb]earer|[Bb]asic|-[A-Za-z]", text
     ) and not has_name_hint(text):
         assert scrub_text(text) == text
+
+
+@given(
+    st.dictionaries(
+        st.sampled_from(["job_id", "name", "value", "password", "key", "sha256", "attempt"]),
+        st.none()
+        | st.integers()
+        | st.sampled_from(["Password", "hunter2", *_generate_secrets(1)])
+        | st.text(),
+    )
+)
+@example({"name": "Password", "value": "hunter2"})
+@example({"job_id": None, "attempt": 1, "value": "shop.example.test"})
+def test_plain_record_needs_no_redaction(record: dict[str, object]) -> None:
+    redacted = scrub_data(record)  # This also classifies the field names.
+
+    assert not is_plain_record(record) or redacted == record
