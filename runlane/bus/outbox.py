@@ -61,15 +61,13 @@ WITH written AS (
 SELECT pg_notify($5, '')
 """
 
-_TRACEPARENTS: Final = f"""
-SELECT e.bus_seq, e.traceparent
+_TRACEPARENTS: Final = """
+SELECT wanted.sequence, b.events -> (wanted.sequence - b.first_seq)::int -> 3 ->> 'traceparent'
 FROM unnest($2::bigint[]) AS wanted (sequence) CROSS JOIN LATERAL (
-  SELECT wanted.sequence AS bus_seq,
-    events -> (wanted.sequence - last_seq + size - 1)::int -> 3 ->> 'traceparent' AS traceparent
-  FROM outbox_batches
-  WHERE workspace_id = $1 AND last_seq BETWEEN wanted.sequence AND wanted.sequence + {MAX_BATCH_EVENTS}
-    AND last_seq - size < wanted.sequence
-) AS e
+  SELECT last_seq - size + 1 AS first_seq, events FROM outbox_batches
+  WHERE workspace_id = $1 AND last_seq >= wanted.sequence ORDER BY last_seq LIMIT 1
+) AS b
+WHERE b.first_seq <= wanted.sequence
 """
 
 

@@ -1,6 +1,7 @@
 """Events that share a row of the outbox can be read one by one."""
 
 from dataclasses import replace
+from functools import partial
 from uuid import UUID, uuid4
 
 import pytest
@@ -75,3 +76,39 @@ async def test_trace_contexts_are_found_within_their_workspace(pool: Pool, works
         found = await outbox.get_traceparents(conn, workspace_id, range(260))
         assert found == {number: f"trace-{number}" for number in range(7, 251, 7)}
         assert await outbox.get_traceparents(conn, uuid4(), range(260)) == {}
+
+
+_ROWS_READ = """
+SELECT sum(seq_tup_read + coalesce(idx_tup_fetch, 0)) FROM pg_stat_xact_user_tables WHERE relname ~ '^outbox_'
+"""
+
+
+@pytest.mark.parametrize("plans", ["force_custom_plan", "force_generic_plan"])
+async def test_reads_touch_few_rows_of_an_outbox_without_statistics(
+    pool: Pool, workspace_id: UUID, plans: str
+) -> None:
+    await pool.execute("DELETE FROM outbox_batches")
+    await produce(pool, [created(workspace_id)] * 100)
+    await pool.execute(
+        """INSERT INTO outbox_batches (workspace_id, size, types, events, last_seq)
+           SELECT workspace_id, size, types, events, 100 * n FROM outbox_batches, generate_series(1, 300) n;
+           DELETE FROM outbox_batches WHERE last_seq IS NULL"""
+    )
+    page = PageRequest(limit=50, after="15000")
+    async with pool.acquire() as conn, conn.transaction():
+        await conn.execute("SELECT set_config('plan_cache_mode', $1, true)", plans)
+        reads = {
+            "range": partial(outbox.read, conn, 10_000, 30_000, 150),
+            "feed": partial(BusFeed().read, conn, 10_000, 10_150),
+            "page": partial(queries.list_events, conn, workspace_id, queries.EventFilter(), page),
+            "all": partial(queries.list_events, conn, None, queries.EventFilter(), page),
+            "event": partial(queries.get_event, conn, workspace_id, 20_001),
+            "traces": partial(outbox.get_traceparents, conn, workspace_id, [5, 20_000]),
+        }
+        rows = {}
+        for name, read in reads.items():
+            before = await conn.fetchval(_ROWS_READ)
+            await read()
+            rows[name] = await conn.fetchval(_ROWS_READ) - before
+
+    assert max(rows.values()) <= 10, rows
