@@ -151,6 +151,8 @@ async def _store_screenshots(
     """Upload screenshots before any row refers to them, and return their keys by job id. Idempotent."""
     keys: dict[UUID, str] = {}
     for attempt in attempts:
+        if attempt.category != Category.SCREENSHOT:
+            continue
         first = next(iter(outputs.get(attempt.job_id, NO_OUTPUT).parsed.records), None)
         if isinstance(first, ScreenshotRecord):
             key = names.screenshot_key(attempt.workspace_id, attempt.run_id, attempt.job_id, attempt.attempt)
@@ -211,7 +213,7 @@ class _Merge:
                 outcome = _get_unstaged_outcome(attempt, endings)
                 loss_count = losses.get(attempt.job_id, 0)
                 decisions.append(finalization.decide(attempt, outcome, lost_incarnations=loss_count))
-        await lock_subjects(self._conn, to_merge)
+        await lock_subjects(self._conn, {kind: to_merge[kind] for kind in to_merge.keys() - {Category.BENCH}})
         for category, members in sorted(to_merge.items()):
             decisions += await self._merge_category(category, members)
         return decisions
@@ -232,7 +234,7 @@ class _Merge:
         self, category: Category, attempts: Sequence[OpenAttempt]
     ) -> list[FinalizedAttempt]:
         good = [attempt for attempt in attempts if attempt.result_id not in self._corrupt]
-        bad = {a.job_id: self._corrupt[a.result_id] for a in attempts if a.result_id and a not in good}
+        bad = {a.job_id: why for a in attempts if a.result_id and (why := self._corrupt.get(a.result_id))}
         decisions: list[FinalizedAttempt] = []
         try:
             decisions += await self._merge_together(category, good)

@@ -26,7 +26,7 @@ from benchmarks import (
     large_report,
     latency,
     lists,
-    merge_memory,
+    merges,
     redaction,
     registry,
     report,
@@ -110,8 +110,11 @@ async def _measure(platform: Platform) -> int:
     return 0 if all(check.holds for check in checks) else 1
 
 
-async def _measure_part(platform: Platform, part: str) -> int:
-    checks = await PARTS[part](platform)
+async def _measure_part(platform: Platform, part: str, records: int) -> int:
+    if part == "merges":
+        checks = await merges.measure(platform.stack, platform.settings.storage, records)
+    else:
+        checks = await PARTS[part](platform)
     print("\n".join(check.line() for check in checks))
     return 0 if all(check.holds for check in checks) else 1
 
@@ -165,12 +168,10 @@ async def _measure_large(platform: Platform, sizes: large.Sizes) -> int:
 
 def _options() -> argparse.Namespace:
     parser = argparse.ArgumentParser(prog="bench", description="Benchmark a temporary installation.")
-    parser.add_argument(
-        "--large", action="store_true", help="a run of 100,000 jobs and merges of 300,000 records"
-    )
-    parser.add_argument("--only", choices=sorted(PARTS), help="run only this benchmark")
+    parser.add_argument("--large", action="store_true", help="a run of 100,000 jobs")
+    parser.add_argument("--only", choices=sorted([*PARTS, "merges"]), help="run only this benchmark")
     parser.add_argument("--jobs", type=int, default=large.JOBS, help="jobs of the large run")
-    parser.add_argument("--records", type=int, default=merge_memory.RECORDS, help="records of each merge")
+    parser.add_argument("--records", type=int, default=merges.RECORDS, help="records of each merge")
     return parser.parse_args()
 
 
@@ -185,9 +186,9 @@ async def main() -> int:
         platform_options = PlatformOptions(Path(folder) / "state", ("127.0.0.0/8",), guarded=True)
         async with open_platform(platform_options, environment) as platform:
             if options.only:
-                return await _measure_part(platform, options.only)
+                return await _measure_part(platform, options.only, options.records)
             if options.large:
-                return await _measure_large(platform, large.Sizes(options.jobs, options.records))
+                return await _measure_large(platform, large.Sizes(options.jobs))
             return await _measure(platform)
 
 

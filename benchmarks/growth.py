@@ -154,9 +154,9 @@ async def temporary_database(stack: Stack, name: str) -> AsyncIterator[tuple[str
     admin = await asyncpg.connect(stack.database_admin)
     await admin.execute(f"CREATE DATABASE {name} OWNER runlane")
     try:
-        owner_url = _database_url(stack.urls.database_owner, name)
+        owner_url = database_url(stack.urls.database_owner, name)
         await upgrade(owner_url)
-        pool = await open_pool(_database_url(stack.urls.database_system, name), size=2, name="bench")
+        pool = await open_pool(database_url(stack.urls.database_system, name), size=2, name="bench")
         await seed_tools(pool)
         yield owner_url, pool
         await pool.close()
@@ -165,7 +165,7 @@ async def temporary_database(stack: Stack, name: str) -> AsyncIterator[tuple[str
         await admin.close()
 
 
-def _database_url(url: str, name: str) -> str:
+def database_url(url: str, name: str) -> str:
     return urlunsplit(urlsplit(url)._replace(path=f"/{name}"))
 
 

@@ -1,4 +1,4 @@
-"""`make bench ARGS=--large`: a 100,000-job run, a run cancelled halfway, and large merges.
+"""`make bench ARGS=--large`: a 100,000-job run and a run cancelled halfway.
 
 One job of the first run is held until all others have completed. Compare counts (history events, memory,
 buffers), since times depend on the machine.
@@ -17,10 +17,9 @@ import httpx2
 from redis.asyncio import Redis
 from temporalio.client import Client
 
-from benchmarks import cpu, growth, large_bus, memory, merge_memory, registry
+from benchmarks import cpu, growth, large_bus, memory, registry
 from benchmarks.histories import History, fetch_histories
 from benchmarks.large_bus import LargeBus, Neighbor
-from benchmarks.merge_memory import MergeCost
 from runlane.bus.queries import count_unpublished
 from runlane.cli.platform import Platform
 from runlane.core import names
@@ -82,7 +81,6 @@ ORDER BY d.id DESC LIMIT 1
 @dataclass(frozen=True, slots=True)
 class Sizes:
     jobs: int
-    records: int
 
 
 @dataclass(frozen=True, slots=True)
@@ -90,7 +88,6 @@ class LargeResults:
     run: "LargeRun"
     cancelled: "CancelledRun"
     bus: LargeBus
-    merges: list[MergeCost]
 
 
 @dataclass(frozen=True, slots=True)
@@ -138,7 +135,7 @@ class CancelledRun:
 
 
 async def measure(platform: Platform, pool: Pool, client: Client, sizes: Sizes) -> LargeResults:
-    """Measure both runs and then the merges, on an otherwise idle platform."""
+    """Measure both runs on an otherwise idle platform."""
     targets = await registry.make_targets(pool, platform.workspace_id, sizes.jobs)
     neighbor = await Neighbor.make(platform, pool)
     run = await measure_run(platform, pool, client, targets, neighbor)
@@ -154,7 +151,7 @@ async def measure(platform: Platform, pool: Pool, client: Client, sizes: Sizes) 
         notified=await large_bus.count_notifications(pool, cancelled.run_id),
         cancelled=cancelled.jobs,
     )
-    return LargeResults(run, cancelled, bridge, await merge_memory.measure(platform, pool, sizes.records))
+    return LargeResults(run, cancelled, bridge)
 
 
 async def measure_run(

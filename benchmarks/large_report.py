@@ -5,14 +5,11 @@ from typing import Final
 
 from benchmarks.histories import History
 from benchmarks.large import EDGE, LargeResults
-from benchmarks.merge_memory import MergeCost
 from benchmarks.report import Bound
 
 MAX_EVENTS: Final = 4_096
 MAX_PARENT_EVENTS: Final = 2_000
 MAX_CORE_MIB: Final = 600.0
-MAX_MERGE_MIB: Final = 300.0
-"""The memory allowed for a merge, above that of the idle process."""
 
 MAX_FIRST_CLAIM_S: Final = 5.0
 """The first claim must not wait for full admission, which took 12 s for 100,000 jobs."""
@@ -41,10 +38,6 @@ def bounds(large: LargeResults) -> list[Bound]:
         Bound("cancelled jobs without exactly one event", missing, 0, False, ""),
         Bound("invariant violations at rest", violations, 0, False, ""),
         *large.bus.bounds(),
-        *(
-            Bound(f"memory of {m.records:,} {m.category}", m.growth_mib, MAX_MERGE_MIB, False, "MiB")
-            for m in large.merges
-        ),
     ]
 
 
@@ -63,7 +56,6 @@ def table(large: LargeResults) -> str:
         f"{cancelled.rest_s:.1f} s",
         *_histories(cancelled.histories),
         *large.bus.lines(),
-        *(_merge(cost) for cost in large.merges),
         *run.violations,
         *cancelled.violations,
     ]
@@ -75,8 +67,3 @@ def _histories(histories: Sequence[History]) -> list[str]:
         f"  {history.events:>6} events {history.size_bytes:>9,} bytes  {history.workflow_id}"
         for history in histories
     ]
-
-
-def _merge(cost: MergeCost) -> str:
-    label = f"merge of {cost.records:,} {cost.category}, {cost.body_mib:.0f} MiB"
-    return f"{label}: {cost.growth_mib:.0f} MiB more memory, {cost.seconds:.0f} s"

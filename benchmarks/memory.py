@@ -7,24 +7,29 @@ from typing import Final
 
 from runlane.embedded.supervisor import Stack
 
-MEBIBYTE: Final = 1024 * 1024
-
 _PEAK: Final = re.compile(r"^VmHWM:\s+(\d+) kB$", re.MULTILINE)
 _RESET: Final = "5"
 """Resets the peak resident set size. Source: proc(5), clear_refs."""
 
 
+def reset_peak(pid: int) -> None:
+    Path(f"/proc/{pid}/clear_refs").write_text(_RESET)
+
+
+def peak(pid: int) -> float:
+    """Return a process's peak resident MiB since the last reset, excluding children. 0 if it has exited."""
+    match = _PEAK.search(Path(f"/proc/{pid}/status").read_text())
+    return int(match[1]) / 1024 if match else 0.0
+
+
 def reset_peaks(stack: Stack) -> None:
     for pid in _pids(stack).values():
-        Path(f"/proc/{pid}/clear_refs").write_text(_RESET)
+        reset_peak(pid)
 
 
 def peaks(stack: Stack) -> dict[str, float]:
-    """Return each process's peak resident MiB since the last reset, excluding children."""
-    matches = {
-        name: _PEAK.search(Path(f"/proc/{pid}/status").read_text()) for name, pid in _pids(stack).items()
-    }
-    return {name: int(match.group(1)) / 1024 for name, match in matches.items() if match is not None}
+    """Return the `peak` of each process by name."""
+    return {name: peak(pid) for name, pid in _pids(stack).items()}
 
 
 def _pids(stack: Stack) -> Mapping[str, int]:

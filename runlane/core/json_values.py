@@ -86,6 +86,8 @@ def sanitize_json(value: object) -> JsonValue:
 
 def clean_text(text: str, max_bytes: int = MAX_STRING_BYTES) -> str:
     """Replace unstorable characters and truncate to `max_bytes` of UTF-8 on a character boundary."""
+    if type(text) is str and len(text) <= max_bytes and text.isascii() and "\x00" not in text:
+        return text
     storable = UNSTORABLE.sub("\ufffd", text[:max_bytes])
     encoded = storable.encode()
     if len(encoded) <= max_bytes:
@@ -94,22 +96,19 @@ def clean_text(text: str, max_bytes: int = MAX_STRING_BYTES) -> str:
 
 
 def _clean(value: object, depth: int, budget: _Budget) -> JsonValue:
+    # This runs for every field of every record, and `isinstance` is several times faster than `match`.
     budget.take(1)
-    match value:
-        case bool() | None:
-            return value
-        case int():
-            return _clean_integer(value, budget)
-        case float():
-            return value if math.isfinite(value) else None
-        case str():
-            return _clean_string(value, budget)
-        case list() | tuple() if depth:
-            return _clean_list(value, depth - 1, budget)
-        case dict() if depth:
-            return _clean_object(value, depth - 1, budget)
-        case _:
-            return None
+    if isinstance(value, str):
+        return _clean_string(value, budget)
+    if value is None or isinstance(value, bool):
+        return value
+    if isinstance(value, int):
+        return _clean_integer(value, budget)
+    if isinstance(value, float):
+        return value if math.isfinite(value) else None
+    if isinstance(value, dict):
+        return _clean_object(value, depth - 1, budget) if depth else None
+    return _clean_list(value, depth - 1, budget) if depth and isinstance(value, list | tuple) else None
 
 
 def _clean_integer(value: int, budget: _Budget) -> JsonValue:

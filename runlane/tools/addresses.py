@@ -55,10 +55,16 @@ _NOT_GLOBAL_V6: Final = tuple(
     IPv6Network(text) for text in ("2001::/23", "2001:db8::/32", "2002::/16", "3fff::/20")
 )
 _NAT64: Final = IPv6Network("64:ff9b::/96")
+_MAX_ADDRESS_LENGTH: Final = len("ffff:ffff:ffff:ffff:ffff:ffff:255.255.255.255")
 
 
 def parse_address(text: str) -> Address | None:
     """Parse an IP address. Return None for invalid text and for scoped addresses such as `fe80::1%eth0`."""
+    return _parse_address(text) if len(text) <= _MAX_ADDRESS_LENGTH else None
+
+
+@lru_cache(maxsize=4_096)
+def _parse_address(text: str) -> Address | None:
     try:
         address = ip_address(text)
     except ValueError:

@@ -1,6 +1,7 @@
 """Normalization of host names and IP addresses for comparison, storage and network requests."""
 
 import re
+from functools import lru_cache
 from typing import Final
 
 import idna
@@ -34,13 +35,14 @@ def normalize_name(text: str, *, underscores: bool = False) -> str:
         raise MalformedHost(f"A name must have 1 to {MAX_NAME_LENGTH} characters, not {len(name)}.")
     labels = name.split(".")
     pattern = _SERVICE_LABEL if underscores else _LABEL
-    if not all(pattern.fullmatch(label) for label in labels):
+    if not all(map(pattern.fullmatch, labels)):
         raise MalformedHost("Each label of a name must have 1 to 63 letters, digits or inner hyphens.")
     if _NUMBER.fullmatch(labels[-1]):
         raise MalformedHost(f"Name {name!r} ends in a number and could be mistaken for an IP address.")
     return name
 
 
+@lru_cache(maxsize=4_096)  # A result names the same few hosts in every record.
 def normalize_host(text: str) -> str:
     """Normalize a name or address, or raise `MalformedHost`. IPv4-mapped addresses become IPv4."""
     address = parse_address(text.removeprefix("[").removesuffix("]"))

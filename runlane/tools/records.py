@@ -75,7 +75,7 @@ def digest(*parts: str | int) -> bytes:
     B-tree entries are limited to 2.7 kB, and scanned hosts control the length of URLs. The separator is NUL,
     which sanitized values never contain.
     """
-    return hashlib.sha256("\x00".join(str(part) for part in parts).encode()).digest()
+    return hashlib.sha256("\x00".join(map(str, parts)).encode()).digest()
 
 
 @dataclass(frozen=True, slots=True)
@@ -141,7 +141,9 @@ class Fields:
 
     def texts(self, name: str, limit: int, count: int) -> tuple[str, ...]:
         """Return the first `count` strings of an optional list, each truncated to `limit` characters."""
-        return tuple(item[:limit] for item in self._items(name, count, str, "strings"))
+        if self.values.get(name) is None:
+            return ()
+        return tuple([item[:limit] for item in self._items(name, count, str, "strings")])
 
     def objects(self, name: str, count: int) -> list["Fields"]:
         """Return the first `count` objects of an optional list."""
@@ -222,8 +224,11 @@ def parse_subdomain_record(raw: object) -> SubdomainRecord:
     """Parse `{"name": "app.example.com", "records": {"A": ["192.0.2.7"]}}`, ignoring unknown types."""
     fields = Fields.from_raw(raw)
     name, records = fields.domain("name"), fields.child("records") or Fields({})
-    by_type = {kind: sorted(set(records.texts(kind, limit=2_000, count=200))) for kind in RECORD_TYPES}
-    present = {kind: tuple(values) for kind, values in by_type.items() if values}
+    present = {
+        kind: tuple(sorted(set(values)))
+        for kind in RECORD_TYPES
+        if kind in records.values and (values := records.texts(kind, limit=2_000, count=200))
+    }
     return SubdomainRecord(name, present, absent=bool(fields.flag("absent")) and not present)
 
 
@@ -338,9 +343,10 @@ def parse_http_record(raw: object) -> HttpRecord:
     """Parse an HTTP record. Scheme, host, port and path are always derived from its URL."""
     fields = Fields.from_raw(raw)
     url = fields.url("url")
+    text = str(url)
     return HttpRecord(
-        key=digest(str(url)),
-        url=str(url),
+        key=digest(text),
+        url=text,
         scheme=url.scheme,
         host=url.host,
         port=url.port,
@@ -420,9 +426,10 @@ class UrlRecord:
 def parse_url_record(raw: object) -> UrlRecord:
     fields = Fields.from_raw(raw)
     url = fields.url("url")
+    text = str(url)
     return UrlRecord(
-        key=digest(str(url)),
-        url=str(url),
+        key=digest(text),
+        url=text,
         host=url.host,
         port=url.port,
         status=fields.integer_or_none("status", 100, 999),
@@ -535,7 +542,7 @@ def _parse_sent_url(text: str) -> Url:
 
 
 def _parse_identifiers(fields: Fields, name: str, pattern: re.Pattern[str]) -> tuple[str, ...]:
-    values = (text.strip().upper() for text in fields.texts(name, 50, 100))
+    values = [text.strip().upper() for text in fields.texts(name, 50, 100)]
     return tuple(dict.fromkeys(filter(pattern.fullmatch, values)))
 
 

@@ -20,6 +20,7 @@ _TRIPLET: Final = re.compile(r"%([0-9A-Fa-f]{2})")
 _STRAY_PERCENT: Final = re.compile(r"%(?![0-9A-Fa-f]{2})")
 _UNRESERVED: Final = frozenset("ABCDEFGHIJKLMNOPQRSTUVWXYZabcdefghijklmnopqrstuvwxyz0123456789-._~")
 _SAFE: Final = "/%:@!$&'()*+,;=~-._"
+_NEEDS_NO_ESCAPES: Final = re.compile(f"[A-Za-z0-9{re.escape(_SAFE.replace('%', ''))}]*+")
 
 
 class MalformedUrl(ValueError):
@@ -85,6 +86,8 @@ def parse_url(text: str) -> Url:
 
 
 def _normalize_percent(text: str, extra_safe: str = "") -> str:
+    if _NEEDS_NO_ESCAPES.fullmatch(text):
+        return text
     decoded = _TRIPLET.sub(_normalize_triplet, _STRAY_PERCENT.sub("%25", text))
     return quote(decoded, safe=_SAFE + extra_safe, errors="replace")
 
@@ -95,6 +98,8 @@ def _normalize_triplet(match: re.Match[str]) -> str:
 
 
 def _remove_dot_segments(path: str) -> str:
+    if "/." not in path:
+        return path or "/"
     output: list[str] = []
     segments = path.split("/")[1:]
     for segment in segments:

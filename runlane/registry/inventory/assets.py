@@ -68,23 +68,20 @@ RETURNING id, target_id, value
 _IS_RESOLVED: Final = "excluded.last_seen >= a.last_seen AND excluded.records <> '{}'"
 
 _UPSERT: Final = f"""
-WITH merged AS (
-  INSERT INTO assets AS a (workspace_id, target_id, run_id, value, is_primary, records, addresses,
-                           first_seen, last_seen)
-  SELECT r.workspace_id, r.target_id, r.run_id, r.value, r.is_primary, r.records::jsonb,
-         r.addresses::inet[], r.first_seen, r.last_seen
-  FROM unnest($1::uuid[], $2::uuid[], $3::uuid[], $4::text[], $5::boolean[], $6::text[], $7::text[],
-              $8::timestamptz[], $9::timestamptz[])
-    AS r (workspace_id, target_id, run_id, value, is_primary, records, addresses, first_seen, last_seen)
-  ORDER BY r.workspace_id, r.target_id, r.value
-  ON CONFLICT (workspace_id, target_id, value) DO UPDATE SET
-    is_primary = a.is_primary OR excluded.is_primary,
-    {assign_sql("a", ("records", "addresses"), _IS_RESOLVED)},
-    {entry_presence_sql("a", "gone_at")}
-  RETURNING a.workspace_id, a.id, a.target_id, a.value, a.last_seen AS at, old.id IS NULL AS is_new,
-            old.gone_at IS NOT NULL AND a.gone_at IS NULL AS is_back
-)
-SELECT * FROM merged WHERE is_new OR is_back
+INSERT INTO assets AS a (workspace_id, target_id, run_id, value, is_primary, records, addresses,
+                         first_seen, last_seen)
+SELECT r.workspace_id, r.target_id, r.run_id, r.value, r.is_primary, r.records::jsonb,
+       r.addresses::inet[], r.first_seen, r.last_seen
+FROM unnest($1::uuid[], $2::uuid[], $3::uuid[], $4::text[], $5::boolean[], $6::text[], $7::text[],
+            $8::timestamptz[], $9::timestamptz[])
+  AS r (workspace_id, target_id, run_id, value, is_primary, records, addresses, first_seen, last_seen)
+ORDER BY r.workspace_id, r.target_id, r.value
+ON CONFLICT (workspace_id, target_id, value) DO UPDATE SET
+  is_primary = a.is_primary OR excluded.is_primary,
+  {assign_sql("a", ("records", "addresses"), _IS_RESOLVED)},
+  {entry_presence_sql("a", "gone_at")}
+RETURNING a.workspace_id, a.id, a.target_id, a.value, a.last_seen AS at, old.id IS NULL AS is_new,
+          old.gone_at IS NOT NULL AND a.gone_at IS NULL AS is_back
 """
 
 # The first miss already drops the addresses, because they may have a new owner.
@@ -224,8 +221,8 @@ async def merge_subdomains(conn: Connection, jobs: Sequence[MergeJob], tracker: 
             else:
                 seen.append(((job.target_id, record.name), job, record))
         if seen:
-            await _upsert(conn, deduplicate(seen, _rank), targets, tracker)
-            await history.record_assets(conn, seen)
+            ids = await _upsert(conn, deduplicate(seen, _rank), targets, tracker)
+            await history.record_assets(conn, ((ids[key], job, record) for key, job, record in seen))
             await tracker.flush()
     for workspace_id, run_id, target_ids in _by_run(jobs, targets):
         tracker.events += await ensure_primary_assets(conn, workspace_id, target_ids, run_id=run_id)
@@ -237,21 +234,20 @@ async def _upsert(
     unique: dict[_Key, Observation[SubdomainRecord]],
     targets: dict[UUID, PinnedTarget],
     tracker: MergeTracker,
-) -> None:
+) -> dict[_Key, UUID]:
+    ids: dict[_Key, UUID] = {}
     values = [_row(key, observed, targets[key[0]].value) for key, observed in unique.items()]
     for row in await conn.fetch(_UPSERT, *columns(values)):
-        observed = unique[row["target_id"], row["value"]]
-        if not row["is_new"]:
-            tracker.events.append(
-                events.asset_reappeared(query.to_row(row, events.AssetChange), observed.newest.run_id)
-            )
-            continue
-        job = observed.oldest
-        tracker.count_new(job)
-        event = events.asset_discovered(
-            job.workspace_id, job.run_id, row["id"], row["target_id"], row["value"]
-        )
-        tracker.events.append(event)
+        key = (row["target_id"], row["value"])
+        ids[key] = row["id"]
+        if row["is_new"]:
+            job = unique[key].oldest
+            tracker.count_new(job)
+            tracker.events.append(asset_discovered(job.workspace_id, job.run_id, row["id"], *key))
+        elif row["is_back"]:
+            change = query.to_row(row, events.AssetChange)
+            tracker.events.append(events.asset_reappeared(change, unique[key].newest.run_id))
+    return ids
 
 
 async def _close(

@@ -134,11 +134,12 @@ def asset_stale(row: AssetChange, counts: Counter[str]) -> Envelope:
 
 def port_opened(row: PortChange, run_id: UUID | None = None) -> Envelope:
     """Build the event for a port that run `run_id` discovered or, if that is None, for a reopened port."""
+    address = str(row.address)
     payload = AssetPortOpened(
-        asset_id=row.asset_id, address=str(row.address), port=row.port, protocol=row.protocol, run_id=run_id
+        asset_id=row.asset_id, address=address, port=row.port, protocol=row.protocol, run_id=run_id
     )
     subject = names.asset_subject(row.asset_id)
-    ordinal = (run_id or row.at, row.address, row.port, row.protocol)
+    ordinal = (run_id or row.at, address, row.port, row.protocol)
     return _event(EVENT_CATALOG.asset.port.opened, payload, row.workspace_id, subject, *ordinal)
 
 
@@ -153,6 +154,8 @@ def port_closed(row: PortChange) -> Envelope:
 
 def service_seen(row: Record, host: str, observed: Observation[RecordT]) -> list[Envelope]:
     """Build the events for an upserted service. `row` has `is_new`, `is_back` and `CERTIFICATE_COLUMNS`."""
+    if not (row["is_new"] or row["is_back"] or row["is_expired"]):
+        return []
     service, found = to_row(row, ServiceChange), []
     if row["is_new"] or row["is_back"]:
         found.append(service_discovered(service, host, observed.oldest.run_id if row["is_new"] else None))
@@ -262,6 +265,6 @@ def _event(
     leaf: Leaf[PayloadT], payload: PayloadT, workspace_id: UUID, subject: str, *ordinal_parts: object
 ) -> Envelope:
     ordinal = "/".join(
-        part.isoformat() if isinstance(part, datetime) else str(part) for part in ordinal_parts
+        [part.isoformat() if isinstance(part, datetime) else str(part) for part in ordinal_parts]
     )
     return envelope(leaf, payload, workspace_id=workspace_id, subject=subject, ordinal=ordinal)

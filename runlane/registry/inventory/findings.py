@@ -59,24 +59,21 @@ _LATEST_MATCHES: Final = """CASE WHEN excluded.last_seen > v.last_seen THEN excl
   WHEN excluded.last_seen = v.last_seen THEN v.matches || excluded.matches ELSE v.matches END"""
 
 _UPSERT: Final = f"""
-WITH merged AS (
-  INSERT INTO vulnerabilities AS v ({_COLUMNS}, {_MATCH_COLUMNS})
-  SELECT {_COLUMNS}, matched.*
-  FROM json_populate_recordset(NULL::vulnerabilities, $1::text::json) AS r,
-    LATERAL ({_matches_sql("r.matches")}) AS matched
-  ORDER BY r.workspace_id, r.fingerprint
-  ON CONFLICT (workspace_id, fingerprint) DO UPDATE SET
-    service_id = coalesce(excluded.service_id, v.service_id),
-    {assign_sql("v", ("tool_id", "reference_urls", *_RECORD_COLUMNS))},
-    {assign_sql("v", ("profile_key",), "excluded.last_seen >= v.last_seen AND excluded.profile_key NOTNULL")},
-    ({_MATCH_COLUMNS}) = ({_matches_sql(_LATEST_MATCHES)}),
-    status = CASE WHEN excluded.last_seen >= v.resolved_at THEN 'open' ELSE v.status END,
-    triage = CASE WHEN excluded.last_seen >= v.resolved_at THEN NULL ELSE v.triage END,
-    {entry_presence_sql("v", "resolved_at")}
-  RETURNING v.workspace_id, v.id, v.asset_id, v.check_id, v.severity, v.fingerprint, v.last_seen AS at,
-            old.id IS NULL AS is_new, old.status = 'resolved' AND v.status = 'open' AS is_back
-)
-SELECT * FROM merged WHERE is_new OR is_back
+INSERT INTO vulnerabilities AS v ({_COLUMNS}, {_MATCH_COLUMNS})
+SELECT {_COLUMNS}, matched.*
+FROM json_populate_recordset(NULL::vulnerabilities, $1::text::json) AS r,
+  LATERAL ({_matches_sql("r.matches")}) AS matched
+ORDER BY r.workspace_id, r.fingerprint
+ON CONFLICT (workspace_id, fingerprint) DO UPDATE SET
+  service_id = coalesce(excluded.service_id, v.service_id),
+  {assign_sql("v", ("tool_id", "reference_urls", *_RECORD_COLUMNS))},
+  {assign_sql("v", ("profile_key",), "excluded.last_seen >= v.last_seen AND excluded.profile_key NOTNULL")},
+  ({_MATCH_COLUMNS}) = ({_matches_sql(_LATEST_MATCHES)}),
+  status = CASE WHEN excluded.last_seen >= v.resolved_at THEN 'open' ELSE v.status END,
+  triage = CASE WHEN excluded.last_seen >= v.resolved_at THEN NULL ELSE v.triage END,
+  {entry_presence_sql("v", "resolved_at")}
+RETURNING v.workspace_id, v.id, v.asset_id, v.check_id, v.severity, v.fingerprint, v.last_seen AS at,
+          old.id IS NULL AS is_new, old.status = 'resolved' AND v.status = 'open' AS is_back
 """
 
 # Only open findings resolve automatically. Accepted and false positive ones keep their status.
@@ -125,8 +122,8 @@ async def merge_findings(conn: Connection, jobs: Sequence[MergeJob], tracker: Me
             for asset_id, job, record in filter_own_records(chunk, assets, tracker)
         ]
         if seen:
-            await _upsert(conn, seen, services, coverages, tracker)
-            await history.record_findings(conn, seen)
+            ids = await _upsert(conn, seen, services, coverages, tracker)
+            await history.record_findings(conn, ((ids[key], job, record) for key, job, record in seen))
             await tracker.flush()
     await _close(conn, jobs, coverages, tracker)
 
@@ -137,7 +134,7 @@ async def _upsert(
     services: ServiceIds,
     coverages: Mapping[UUID, CheckCoverage],
     tracker: MergeTracker,
-) -> None:
+) -> dict[bytes, UUID]:
     unique = deduplicate(seen, _rank)
     matches: dict[bytes, list[object]] = defaultdict(list)
     for key, job, record in seen:
@@ -153,17 +150,19 @@ async def _upsert(
         {"fingerprint": _bytea(key), "matches": matches[key], **_row(observed, services, coverages)}
         for key, observed in unique.items()
     ]
-    for row in await conn.fetch(_UPSERT, to_json(values)):
+    rows = await conn.fetch(_UPSERT, to_json(values))
+    for row in rows:
         observed = unique[row["fingerprint"]]
-        if not row["is_new"]:
+        if row["is_new"]:
+            tracker.count_new(observed.oldest)
+            tracker.events.append(
+                events.vulnerability_detected(observed.oldest, row["id"], row["asset_id"], observed.record)
+            )
+        elif row["is_back"]:
             tracker.events.append(
                 events.vulnerability_reopened(to_row(row, events.FindingChange), observed.newest.run_id)
             )
-            continue
-        tracker.count_new(observed.oldest)
-        tracker.events.append(
-            events.vulnerability_detected(observed.oldest, row["id"], row["asset_id"], observed.record)
-        )
+    return {row["fingerprint"]: row["id"] for row in rows}
 
 
 async def _close(

@@ -38,7 +38,7 @@ UPDATE asset_services o
 SET (scheme, url, status, title, server, web_seen_at) = (NULL, NULL, NULL, NULL, NULL, NULL)
 FROM ({_SERVICES}) s
 WHERE o.id = s.id AND o.web_seen_at < s.at
-RETURNING o.asset_id, o.port
+RETURNING o.id, o.asset_id, o.port
 """
 
 
@@ -84,7 +84,7 @@ async def merge_former_web_services(
     if not probes:
         return
     keys = columns([(j.workspace_id, j.asset_id, port, j.run_id, j.observed_at) for j, port in probes])
-    cleared = {tuple(row) for row in await conn.fetch(_CLEAR_SERVICES, *keys)}
+    cleared = {(row["asset_id"], row["port"]): row["id"] for row in await conn.fetch(_CLEAR_SERVICES, *keys)}
     await conn.execute(_CLOSE_URLS, *keys, MISSES_TO_CLOSE)
     for row in await conn.fetch(_REMOVE_TECHNOLOGIES, *keys, MISSES_TO_CLOSE):
         if row["at"] is not None:
@@ -93,6 +93,8 @@ async def merge_former_web_services(
         if row["at"] is not None:
             change = to_row(row, events.FindingChange)
             tracker.events.append(events.vulnerability_resolved(change, row["run_id"]))
-    if changed := [(job, port) for job, port in probes if (job.asset_id, port) in cleared]:
+    if changed := [
+        (cleared[job.asset_id, port], job) for job, port in probes if (job.asset_id, port) in cleared
+    ]:
         await history.record_non_http(conn, changed)
     await history.record_absences(conn, [job for job, _ in probes])

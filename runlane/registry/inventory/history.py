@@ -62,41 +62,19 @@ class RunDiff:
     changes: list[Change]
 
 
-def _record_sql(kind: EntryKind, asset_id: str, lookup: str) -> str:
-    """Build the upsert for the entries `e` that `lookup` finds by parent and key, and for their assets."""
-    return f"""
-WITH seen AS (
-  SELECT r.workspace_id, r.run_id, e.id, e.asset_id, r.attributes, r.observed_at
-  FROM unnest($1::uuid[], $2::uuid[], $3::timestamptz[], $4::uuid[], $5::text[], $6::jsonb[])
-    AS r (workspace_id, run_id, observed_at, parent_id, key, attributes)
-  CROSS JOIN LATERAL (
-    SELECT e.id, {asset_id} AS asset_id FROM {lookup} AND e.workspace_id = r.workspace_id OFFSET 0) e
-)
+_RECORD_SEEN: Final = """
 INSERT INTO run_observations AS o (workspace_id, run_id, entry_id, asset_id, kind, is_present, attributes,
                                    observed_at)
-SELECT DISTINCT ON (run_id, entry.id)
-  workspace_id, run_id, entry.id, asset_id, entry.kind, true, entry.attributes, observed_at
-FROM seen, LATERAL (VALUES (id, '{kind}', attributes), (asset_id, 'asset', '{{}}'))
-  AS entry (id, kind, attributes)
-ORDER BY run_id, entry.id, entry.attributes DESC
+SELECT DISTINCT ON (run_id, entry_id)
+  workspace_id, run_id, entry_id, asset_id, CASE WHEN entry_id = asset_id THEN 'asset' ELSE $7 END, true,
+  attributes, observed_at
+FROM unnest($1::uuid[], $2::uuid[], $3::timestamptz[], $4::uuid[], $5::uuid[], $6::jsonb[])
+  AS r (workspace_id, run_id, observed_at, entry_id, asset_id, attributes)
+ORDER BY run_id, entry_id, attributes DESC
 ON CONFLICT (run_id, entry_id) DO UPDATE SET
   is_present = true, attributes = o.attributes || excluded.attributes,
   observed_at = GREATEST(o.observed_at, excluded.observed_at)
 """
-
-
-_RECORD_ASSETS: Final = _record_sql(
-    EntryKind.ASSET, "e.id", "assets e WHERE e.target_id = r.parent_id AND e.value = r.key"
-)
-_RECORD_SERVICES: Final = _record_sql(
-    EntryKind.SERVICE,
-    "e.asset_id",
-    """asset_services e WHERE e.asset_id = r.parent_id
-    AND e.port = split_part(r.key, '/', 1)::int AND e.protocol = split_part(r.key, '/', 2)""",
-)
-_RECORD_FINDINGS: Final = _record_sql(
-    EntryKind.FINDING, "e.asset_id", "vulnerabilities e WHERE e.fingerprint = decode(r.key, 'hex')"
-)
 
 # An entry is missing if it, its service or its asset has been missed. Being seen in the same run wins.
 _RECORD_ABSENCES: Final = """
@@ -129,45 +107,57 @@ ON CONFLICT (run_id, entry_id) DO NOTHING
 """
 
 
-async def record_assets(conn: Connection, seen: Iterable[tuple[object, MergeJob, SubdomainRecord]]) -> None:
-    """Record a chunk of merged names."""
+async def record_assets(conn: Connection, seen: Iterable[tuple[UUID, MergeJob, SubdomainRecord]]) -> None:
+    """Record a chunk of merged names, each with its asset's ID."""
     rows = []
-    for _, job, record in seen:
-        attributes = {"addresses": sorted(record.addresses)} if record.addresses else {}
-        rows.append(_row(job, job.target_id, record.name, attributes))
-    await conn.execute(_RECORD_ASSETS, *columns(rows))
+    for asset_id, job, record in seen:
+        addresses = sorted(record.addresses)
+        rows.append(_row(job, asset_id, asset_id, {"addresses": addresses} if addresses else {}))
+    await conn.execute(_RECORD_SEEN, *columns(rows), EntryKind.ASSET)
 
 
-async def record_ports(conn: Connection, seen: Iterable[tuple[object, MergeJob, PortRecord]]) -> None:
-    """Record a chunk of merged ports."""
-    rows = []
-    for _, job, record in seen:
-        attributes = {"product": record.product, "version": record.version} if record.product else {}
-        rows.append(_row(job, job.asset_id, f"{record.port}/{record.protocol}", attributes))
-    await conn.execute(_RECORD_SERVICES, *columns(rows))
+async def record_ports(conn: Connection, seen: Iterable[tuple[UUID, MergeJob, PortRecord]]) -> None:
+    """Record a chunk of merged ports, each with its service's ID."""
+    entries = (
+        (service_id, job, {"product": record.product, "version": record.version} if record.product else {})
+        for service_id, job, record in seen
+    )
+    await _record_with_assets(conn, EntryKind.SERVICE, entries)
 
 
-async def record_responses(conn: Connection, seen: Iterable[tuple[object, MergeJob, HttpRecord]]) -> None:
-    """Record a chunk of merged HTTP responses."""
-    rows = []
-    for _, job, record in seen:
+async def record_responses(conn: Connection, seen: Iterable[tuple[UUID, MergeJob, HttpRecord]]) -> None:
+    """Record a chunk of merged HTTP responses, each with its service's ID."""
+    entries = []
+    for service_id, job, record in seen:
         labels = sorted(f"{each.name} {each.version or ''}".strip() for each in record.technologies)
         attributes = {"status": record.status, "title": record.title, "server": record.server}
-        rows.append(_row(job, job.asset_id, f"{record.port}/tcp", {**attributes, "technologies": labels}))
-    await conn.execute(_RECORD_SERVICES, *columns(rows))
+        entries.append((service_id, job, {**attributes, "technologies": labels}))
+    await _record_with_assets(conn, EntryKind.SERVICE, entries)
 
 
-async def record_non_http(conn: Connection, ports: Iterable[tuple[MergeJob, int]]) -> None:
-    """Record that web services now speak another protocol."""
+async def record_non_http(conn: Connection, services: Iterable[tuple[UUID, MergeJob]]) -> None:
+    """Record that the web services with these IDs now speak another protocol."""
     attributes: Attributes = {"status": None, "title": None, "server": None, "technologies": []}
-    rows = [_row(job, job.asset_id, f"{port}/tcp", attributes) for job, port in ports]
-    await conn.execute(_RECORD_SERVICES, *columns(rows))
+    entries = ((service_id, job, attributes) for service_id, job in services)
+    await _record_with_assets(conn, EntryKind.SERVICE, entries)
 
 
-async def record_findings(conn: Connection, seen: Iterable[tuple[bytes, MergeJob, FindingRecord]]) -> None:
-    """Record a chunk of merged findings, each with its fingerprint."""
-    rows = [_row(job, None, key.hex(), {"severity": record.severity.value}) for key, job, record in seen]
-    await conn.execute(_RECORD_FINDINGS, *columns(rows))
+async def record_findings(conn: Connection, seen: Iterable[tuple[UUID, MergeJob, FindingRecord]]) -> None:
+    """Record a chunk of merged findings, each with its ID."""
+    entries = ((finding_id, job, {"severity": record.severity}) for finding_id, job, record in seen)
+    await _record_with_assets(conn, EntryKind.FINDING, entries)
+
+
+async def _record_with_assets(
+    conn: Connection, kind: EntryKind, entries: Iterable[tuple[UUID, MergeJob, Mapping[str, object]]]
+) -> None:
+    """Record that jobs saw these entries, and therefore also their own assets."""
+    rows, jobs = [], {}
+    for entry_id, job, attributes in entries:
+        rows.append(_row(job, entry_id, job.asset_id, attributes))
+        jobs[job.job_id] = job
+    rows += [_row(job, job.asset_id, job.asset_id, {}) for job in jobs.values()]
+    await conn.execute(_RECORD_SEEN, *columns(rows), kind)
 
 
 async def record_absences(conn: Connection, jobs: Sequence[MergeJob]) -> None:

@@ -5,11 +5,13 @@ from typing import Final, TypeAlias
 from uuid import UUID
 
 from runlane.db.connection import Connection
+from runlane.events import Envelope
 from runlane.registry.inventory.assets import add_mentioned_names, confirm_assets, merge_subdomains
 from runlane.registry.inventory.cascade import cascade_closures
 from runlane.registry.inventory.findings import merge_findings
 from runlane.registry.inventory.history import record_absences
 from runlane.registry.inventory.observations import MergeJob, MergeSummary, MergeTracker, PublishEvents
+from runlane.registry.inventory.planner_statistics import analyze_outgrown_tables
 from runlane.registry.inventory.ports import merge_ports
 from runlane.registry.inventory.screenshots import merge_screenshots
 from runlane.registry.inventory.subjects import lock_subjects
@@ -54,7 +56,12 @@ async def merge(
         Defect: A record belongs to another category.
     """
     kind = Category(category)
-    tracker = MergeTracker(jobs, publish)
+
+    async def end_chunk(envelopes: Sequence[Envelope]) -> None:
+        await publish(envelopes)
+        await analyze_outgrown_tables(conn)
+
+    tracker = MergeTracker(jobs, end_chunk)
     if jobs:
         await lock_subjects(conn, {kind: jobs})
         await MERGERS[kind](conn, jobs, tracker)
@@ -65,5 +72,5 @@ async def merge(
         await cascade_closures(conn, scanned, tracker)
         if kind in (Category.SUBDOMAINS, Category.PORTS_SCANNER, Category.VULNERABILITIES):
             await record_absences(conn, jobs)
-        await tracker.flush()
+        await publish(tracker.events)
     return tracker.summaries()

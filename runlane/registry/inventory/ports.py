@@ -62,29 +62,26 @@ _HAS_TLS_RESULT: Final = (
 )
 
 _UPSERT_SERVICES: Final = f"""
-WITH merged AS (
-  INSERT INTO asset_services AS s (workspace_id, asset_id, run_id, port, protocol, address, banner, is_tls,
-                                   first_seen, last_seen, service, product, version, cpe, tls)
-  SELECT r.workspace_id, r.asset_id, r.run_id, r.port, r.protocol, r.address::inet, r.banner, r.is_tls,
-         r.first_seen, r.last_seen, r.service, r.product, r.version,
-         ARRAY(SELECT jsonb_array_elements_text(r.cpe::jsonb)), r.tls::jsonb
-  FROM unnest($1::uuid[], $2::uuid[], $3::uuid[], $4::int[], $5::text[], $6::text[], $7::text[],
-              $8::boolean[], $9::timestamptz[], $10::timestamptz[], $11::text[], $12::text[], $13::text[],
-              $14::text[], $15::text[])
-    AS r (workspace_id, asset_id, run_id, port, protocol, address, banner, is_tls, first_seen, last_seen,
-          service, product, version, cpe, tls)
-  ORDER BY r.workspace_id, r.asset_id, r.port, r.protocol
-  ON CONFLICT (workspace_id, asset_id, port, protocol) DO UPDATE SET
-    {assign_sql("s", ("address", "banner"))},
-    {assign_sql("s", ("service", "product", "version", "cpe"), _IS_IDENTIFIED)},
-    {assign_sql("s", ("is_tls",), "excluded.last_seen >= s.last_seen AND excluded.is_tls IS NOT NULL")},
-    {assign_sql("s", ("tls",), _HAS_TLS_RESULT)},
-    {entry_presence_sql("s", "closed_at")}
-  RETURNING s.workspace_id, s.id, s.asset_id, s.port, s.protocol, s.last_seen AS at,
-            old.id IS NULL AS is_new, old.closed_at IS NOT NULL AND s.closed_at IS NULL AS is_back,
-            {CERTIFICATE_COLUMNS}
-)
-SELECT * FROM merged WHERE is_new OR is_back OR is_expired
+INSERT INTO asset_services AS s (workspace_id, asset_id, run_id, port, protocol, address, banner, is_tls,
+                                 first_seen, last_seen, service, product, version, cpe, tls)
+SELECT r.workspace_id, r.asset_id, r.run_id, r.port, r.protocol, r.address::inet, r.banner, r.is_tls,
+       r.first_seen, r.last_seen, r.service, r.product, r.version,
+       ARRAY(SELECT jsonb_array_elements_text(r.cpe::jsonb)), r.tls::jsonb
+FROM unnest($1::uuid[], $2::uuid[], $3::uuid[], $4::int[], $5::text[], $6::text[], $7::text[],
+            $8::boolean[], $9::timestamptz[], $10::timestamptz[], $11::text[], $12::text[], $13::text[],
+            $14::text[], $15::text[])
+  AS r (workspace_id, asset_id, run_id, port, protocol, address, banner, is_tls, first_seen, last_seen,
+        service, product, version, cpe, tls)
+ORDER BY r.workspace_id, r.asset_id, r.port, r.protocol
+ON CONFLICT (workspace_id, asset_id, port, protocol) DO UPDATE SET
+  {assign_sql("s", ("address", "banner"))},
+  {assign_sql("s", ("service", "product", "version", "cpe"), _IS_IDENTIFIED)},
+  {assign_sql("s", ("is_tls",), "excluded.last_seen >= s.last_seen AND excluded.is_tls IS NOT NULL")},
+  {assign_sql("s", ("tls",), _HAS_TLS_RESULT)},
+  {entry_presence_sql("s", "closed_at")}
+RETURNING s.workspace_id, s.id, s.asset_id, s.port, s.protocol, s.last_seen AS at,
+          old.id IS NULL AS is_new, old.closed_at IS NOT NULL AND s.closed_at IS NULL AS is_back,
+          {CERTIFICATE_COLUMNS}
 """
 
 _OBSERVE: Final = """
@@ -193,7 +190,6 @@ async def merge_ports(conn: Connection, jobs: Sequence[MergeJob], tracker: Merge
         if seen:
             await _upsert_ports(conn, seen, tracker)
             await _upsert_services(conn, seen, hosts, tracker)
-            await history.record_ports(conn, seen)
             await tracker.flush()
     await _record_observations(conn, jobs, hosts)
     await _close(conn, jobs, hosts, tracker)
@@ -230,12 +226,15 @@ async def _upsert_ports(conn: Connection, seen: Sequence[_Seen], tracker: MergeT
 async def _upsert_services(
     conn: Connection, seen: Sequence[_Seen], hosts: Mapping[UUID, _ScannedHost], tracker: MergeTracker
 ) -> None:
-    keyed = (((host.asset_id, port.port, port.protocol), job, port) for host, job, port in seen)
+    keyed = [((host.asset_id, port.port, port.protocol), job, port) for host, job, port in seen]
     unique: dict[_Service, Observation[PortRecord]] = deduplicate(keyed, _rank)
     values = [_service_row(hosts[observed.newest.job_id], observed) for observed in unique.values()]
+    ids: dict[_Service, UUID] = {}
     for row in await conn.fetch(_UPSERT_SERVICES, *columns(values)):
-        observed = unique[row["asset_id"], row["port"], row["protocol"]]
+        key = (row["asset_id"], row["port"], row["protocol"])
+        ids[key], observed = row["id"], unique[key]
         tracker.events += events.service_seen(row, hosts[observed.oldest.job_id].value, observed)
+    await history.record_ports(conn, ((ids[key], job, port) for key, job, port in keyed))
 
 
 async def _record_observations(

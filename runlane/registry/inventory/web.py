@@ -36,6 +36,8 @@ from runlane.tools.urls import parse_url
 CHUNK_SIZE: Final = 500
 """Records per statement. Small, because one response can hold hundreds of kilobytes of headers."""
 
+_RESPONSE_FIELDS: Final = tuple(field.name for field in fields(HttpRecord) if field.name != "key")
+
 _IS_LATEST: Final = "(s.web_seen_at IS NULL OR s.web_seen_at <= excluded.web_seen_at)"
 
 # A port scan keeps the known product when it sees no greeting, so only an HTTP response shows the change.
@@ -128,7 +130,7 @@ async def merge_web(conn: Connection, jobs: Sequence[MergeJob], tracker: MergeTr
             services = await _upsert(conn, deduplicate(seen, _rank), assets, tracker)
             await _record_responses(conn, seen, services)
             await _upsert_technologies(conn, seen, services, tracker)
-            await history.record_responses(conn, seen)
+            await history.record_responses(conn, ((services[key], job, record) for key, job, record in seen))
             await tracker.flush()
             for key, job, record in seen:
                 tracker.count_accepted(job, key)
@@ -245,6 +247,4 @@ def _row(asset_id: UUID, observed: Observation[HttpRecord]) -> tuple[object, ...
 
 def _response(record: HttpRecord) -> str:
     """Serialize the record without its key, which is only a hash of the URL."""
-    return to_json(
-        {field.name: getattr(record, field.name) for field in fields(record) if field.name != "key"}
-    )
+    return to_json({name: getattr(record, name) for name in _RESPONSE_FIELDS})

@@ -1,0 +1,75 @@
+"""The rows that a merge reads do not grow with the inventory, even with missing or outdated statistics."""
+
+from collections.abc import Callable, Mapping
+
+import pytest
+
+from runlane.db.connection import Connection, Pool, open_connection
+from runlane.registry.inventory.merge import merge
+from runlane.tools import Category
+from tests.support.databases import Database
+from tests.support.registry.merge_harness import MergeHarness, discard_events
+from tests.support.scanner.scan_records import ORIGIN, finding
+
+pytestmark = pytest.mark.integration
+
+HOST = "app.lab.test"
+GROWTH = 800
+SAMPLE = 200
+MAX_ROWS_PER_RECORD = 50
+"""A merge ends with a few passes over the entries of its subject. A bad plan reads hundreds per record."""
+CUSTOM_PLANS = 5
+"""PostgreSQL caches a statement's plan after this many executions."""
+
+RECORDS: Mapping[Category, Callable[[int], object]] = {
+    Category.SUBDOMAINS: lambda n: {"name": f"host-{n}.lab.test"},
+    Category.PORTS_SCANNER: lambda n: {"port": 8_080 + n, "protocol": "tcp", "address": "127.7.0.3"},
+    Category.HTTP_PROBE: lambda n: {"url": f"http://{HOST}:{8_080 + n}/", "status": 200},
+    Category.URL_DISCOVERY: lambda n: {"url": f"{ORIGIN}{n}", "depth": 1, "source": "link"},
+    Category.VULNERABILITIES: lambda n: finding(url=f"{ORIGIN}{n}"),
+}
+
+ROWS_READ = "SELECT sum(seq_tup_read + idx_tup_fetch) FROM pg_stat_xact_user_tables"
+
+
+async def count_rows_read(
+    conn: Connection, harness: MergeHarness, category: Category, start: int, count: int
+) -> int:
+    job = harness.job(category, *map(RECORDS[category], range(start, start + count)))
+    async with conn.transaction():
+        before = await conn.fetchval(ROWS_READ)
+        await merge(conn, category, [job], discard_events)
+        return int(await conn.fetchval(ROWS_READ) - before)
+
+
+@pytest.mark.parametrize("is_analyzed", [False, pytest.param(True, marks=pytest.mark.slow)])
+async def test_plans_cached_for_tiny_tables_are_not_used_on_large_ones(
+    pool: Pool, database: Database, is_analyzed: bool
+) -> None:
+    harness = await MergeHarness.create(pool)
+    async with pool.acquire() as conn, open_connection(database.owner) as owner:
+        for number in range(CUSTOM_PLANS + 2):
+            for category in RECORDS:
+                await count_rows_read(conn, harness, category, number, 1)
+            if is_analyzed and number == 0:
+                await owner.execute("ANALYZE")
+        for category in RECORDS:
+            await count_rows_read(conn, harness, category, 0, GROWTH)
+
+        rows_per_record = {
+            category: await count_rows_read(conn, harness, category, GROWTH, SAMPLE) / SAMPLE
+            for category in RECORDS
+        }
+
+    assert max(rows_per_record.values()) < MAX_ROWS_PER_RECORD, rows_per_record
+
+
+async def test_merge_does_not_wait_to_analyze_a_locked_table(pool: Pool) -> None:
+    harness, category = await MergeHarness.create(pool), Category.SUBDOMAINS
+    job = harness.job(category, *map(RECORDS[category], range(GROWTH)))
+
+    async with pool.acquire() as other, other.transaction():
+        await other.execute("ANALYZE assets")
+        merged = await harness.merge(category, job)
+
+    assert merged.summaries[job.job_id].new == GROWTH
