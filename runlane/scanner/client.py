@@ -2,17 +2,23 @@
 
 Calls raise `Refused` or a subclass for permanent errors and `Unavailable` for transient ones. Every call is
 safe to retry: claims carry an idempotency key and results identify their attempt.
+
+This client uses aiohttp, which needs a fraction of httpx's CPU time for the two requests of each batch.
 """
 
 import asyncio
 import base64
 import hashlib
+import io
+import ssl
 from collections.abc import AsyncIterator, Awaitable, Callable, Mapping, Sequence
 from datetime import timedelta
 from typing import Final, Self, TypeVar
 
-import httpx2
+import aiohttp
 import orjson
+from aiohttp.http import HttpProcessingError
+from yarl import URL
 
 from runlane import protocol
 from runlane.core import names
@@ -28,19 +34,26 @@ from runlane.core.errors import (
     Unauthenticated,
     Unavailable,
 )
-from runlane_sdk.tls import ssl_context
+from runlane_sdk.tls import ssl_context, system_ca_file
 
 ResultT = TypeVar("ResultT")
 
 _PREFIX: Final = "/v1/worker"
 _MAX_CONNECTIONS: Final = 16
-"""Pool size, including the control stream. Small, because every request scans all connections."""
+"""Pool size, including the control stream."""
 
-_TIMEOUT: Final = httpx2.Timeout(15.0, connect=5.0)
-_UPLOAD_TIMEOUT: Final = httpx2.Timeout(120.0, connect=5.0)
+_CONNECT_TIMEOUT_S: Final = 5.0
+_KEEPALIVE_S: Final = 4.0
+"""Idle connections are closed before the server closes them, which could fail a request in flight."""
+
+_TIMEOUT: Final = aiohttp.ClientTimeout(total=30.0, sock_connect=_CONNECT_TIMEOUT_S, sock_read=15.0)
+_UPLOAD_TIMEOUT: Final = aiohttp.ClientTimeout(total=240.0, sock_connect=_CONNECT_TIMEOUT_S, sock_read=120.0)
 _STREAM_IDLE_TIMEOUT_S: Final = 8.0
 """The API sends a message every 2 s, so a longer silence means that the stream is broken."""
 
+_STREAM_TIMEOUT: Final = aiohttp.ClientTimeout(
+    connect=_STREAM_IDLE_TIMEOUT_S, sock_connect=_CONNECT_TIMEOUT_S, sock_read=_STREAM_IDLE_TIMEOUT_S
+)
 _MAX_STREAM_LINE: Final = 65_536
 _MAX_RESPONSE_BYTES: Final = 64 * 1024 * 1024
 """Far above the largest legitimate response, a claim of 100 jobs."""
@@ -56,6 +69,7 @@ _ERRORS_BY_STATUS: Final[Mapping[int, type[Refused]]] = {
     413: TooLarge,
     422: Invalid,
 }
+_TRANSPORT_ERRORS: Final = (aiohttp.ClientError, HttpProcessingError, OSError)
 _RETRYABLE_STATUSES: Final = frozenset({408, 425, 429})
 
 
@@ -63,27 +77,16 @@ class WorkerApi:
     """Client with one connection pool for the API and one for uploads to the bucket."""
 
     def __init__(self, base_url: str) -> None:
-        # Close idle connections before the server does, which could fail a request in flight.
-        limits = httpx2.Limits(
-            max_connections=_MAX_CONNECTIONS, max_keepalive_connections=_MAX_CONNECTIONS, keepalive_expiry=4.0
-        )
-        verify = ssl_context() or True
-        self._http = httpx2.AsyncClient(
-            base_url=base_url,
-            timeout=_TIMEOUT,
-            trust_env=False,
-            verify=verify,
-            limits=limits,
-            headers={"Accept-Encoding": "identity"},  # Compression would bypass the response size limit.
-        )
-        self._bucket = httpx2.AsyncClient(timeout=_UPLOAD_TIMEOUT, trust_env=False, verify=verify)
+        self._url = base_url.rstrip("/") + _PREFIX
+        self._http = _open_session(_TIMEOUT)
+        self._bucket = _open_session(_UPLOAD_TIMEOUT)
 
     async def __aenter__(self) -> Self:
         return self
 
     async def __aexit__(self, *_: object) -> None:
-        await self._http.aclose()
-        await self._bucket.aclose()
+        await self._http.close()
+        await self._bucket.close()
 
     async def join(self, request: protocol.JoinRequest, credential: str) -> protocol.JoinResponse:
         """Join with an enrollment key or worker token, and authenticate later calls as that worker."""
@@ -131,12 +134,14 @@ class WorkerApi:
         request = {"dispatch_id": dispatch_id, "size": len(body), "sha256": sha256}
         slot = protocol.parse_response(protocol.UploadSlot, await self._post("/uploads", request))
         try:
-            response = await self._bucket.put(slot.url, content=body)
-        except httpx2.TransportError as error:
-            raise Unavailable(f"The object store is unreachable: {error!r}") from error
-        if not response.is_success:
+            url = URL(slot.url, encoded=True)  # Normalizing it would invalidate the signature.
+            async with self._bucket.put(url, data=io.BytesIO(body), allow_redirects=False) as response:
+                pass
+        except _TRANSPORT_ERRORS as error:
+            raise Unavailable(f"The object store is unreachable: {_describe(error)}") from error
+        if not _is_success(response):
             # Always retryable: the next attempt requests a new URL, which also fixes an expired signature.
-            raise Unavailable(f"The object store returned HTTP {response.status_code}.")
+            raise Unavailable(f"The object store returned HTTP {response.status}.")
         return protocol.StagedObject(slot.key, len(body), sha256)
 
     async def tail(self, job_id: str, attempt: int, first: int, lines: Sequence[str]) -> None:
@@ -155,32 +160,34 @@ class WorkerApi:
         Raises:
             Unavailable: The stream failed or timed out.
         """
-        timeout = httpx2.Timeout(_STREAM_IDLE_TIMEOUT_S, connect=5.0)
         try:
-            async with self._http.stream("GET", f"{_PREFIX}/stream", timeout=timeout) as response:
-                if not response.is_success:
-                    raise _parse_error(response.status_code, await _read_body(response))
+            async with self._http.get(
+                f"{self._url}/stream", timeout=_STREAM_TIMEOUT, allow_redirects=False
+            ) as response:
+                if not _is_success(response):
+                    body = await asyncio.wait_for(_read_body(response), _STREAM_IDLE_TIMEOUT_S)
+                    raise _parse_error(response.status, body)
                 rest = b""
-                async for chunk in response.aiter_raw():
+                while chunk := await _read_chunk(response):
                     *lines, rest = (rest + chunk).split(b"\n")
                     if len(rest) > _MAX_STREAM_LINE:
                         raise Unavailable(f"A control message exceeds {_MAX_STREAM_LINE} bytes.")
                     for line in lines:
                         yield _parse_object(line)
-        except httpx2.TransportError as error:
-            raise Unavailable(f"The control stream failed: {error!r}") from error
+        except _TRANSPORT_ERRORS as error:
+            raise Unavailable(f"The control stream failed: {_describe(error)}") from error
 
     async def _post(self, path: str, body: Mapping[str, object]) -> Mapping[str, object]:
-        content = orjson.dumps(body)
+        content = io.BytesIO(orjson.dumps(body))
         headers = {"Content-Type": "application/json"}
-        call = self._http.stream("POST", f"{_PREFIX}{path}", content=content, headers=headers)
+        call = self._http.post(self._url + path, data=content, headers=headers, allow_redirects=False)
         try:
             async with call as response:
                 text = await _read_body(response)
-        except httpx2.TransportError as error:
-            raise Unavailable(f"The API is unreachable: {error!r}") from error
-        if not response.is_success:
-            raise _parse_error(response.status_code, text)
+        except _TRANSPORT_ERRORS as error:
+            raise Unavailable(f"The API is unreachable: {_describe(error)}") from error
+        if not _is_success(response):
+            raise _parse_error(response.status, text)
         return _parse_object(text) if text else {}
 
 
@@ -208,9 +215,41 @@ def new_backoff(max_delay: timedelta = _MAX_DELAY) -> Backoff:
     return Backoff(_INITIAL_DELAY, max_delay, jitter=(0.5, 1.0))
 
 
-async def _read_body(response: httpx2.Response) -> bytes:
+def _open_session(timeout: aiohttp.ClientTimeout) -> aiohttp.ClientSession:
+    context = ssl_context()
+    if context is None and ssl.get_default_verify_paths().cafile is None:
+        context = ssl.create_default_context(cafile=system_ca_file())
+    connector = aiohttp.TCPConnector(
+        ssl=context or True, limit=_MAX_CONNECTIONS, keepalive_timeout=_KEEPALIVE_S, use_dns_cache=False
+    )
+    return aiohttp.ClientSession(
+        connector=connector,
+        timeout=timeout,
+        headers={"Accept-Encoding": "identity"},
+        auto_decompress=False,  # Compression would bypass the response size limit.
+        skip_auto_headers=["Content-Type"],
+        cookie_jar=aiohttp.DummyCookieJar(),
+    )
+
+
+def _is_success(response: aiohttp.ClientResponse) -> bool:
+    return 200 <= response.status < 300
+
+
+def _describe(error: Exception) -> str:
+    """Describe a transport error. Most of them would otherwise quote the token or a presigned URL."""
+    return str(error) if isinstance(error, aiohttp.ClientConnectorError) else type(error).__name__
+
+
+async def _read_chunk(response: aiohttp.ClientResponse) -> bytes:
+    # After a malformed chunk, aiohttp drops its own read timeout without waking the reader.
+    async with asyncio.timeout(_STREAM_IDLE_TIMEOUT_S):
+        return await response.content.readany()
+
+
+async def _read_body(response: aiohttp.ClientResponse) -> bytes:
     body = bytearray()
-    async for chunk in response.aiter_raw():
+    async for chunk in response.content.iter_any():
         body += chunk
         if len(body) > _MAX_RESPONSE_BYTES:
             raise Unavailable(f"The API response has more than {_MAX_RESPONSE_BYTES} bytes.")

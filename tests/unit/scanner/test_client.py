@@ -185,7 +185,7 @@ class TestResponse:
         assert TOKEN not in joining.value.detail
         assert "Signature" not in uploading.value.detail
 
-    async def test_malformed_control_stream_is_retryable(self) -> None:
+    async def test_malformed_control_stream_is_retryable(self, monkeypatch: pytest.MonkeyPatch) -> None:
         received = asyncio.Event()
 
         async def break_off(server: Server, head: str) -> AsyncIterator[bytes]:
@@ -196,6 +196,7 @@ class TestResponse:
         async with served(break_off) as server, WorkerApi(server.url) as api:
             messages = api.stream()
             assert await anext(messages) == {"hello": 1}
+            monkeypatch.setattr("runlane.scanner.client._STREAM_IDLE_TIMEOUT_S", 0.2)
             received.set()
             with pytest.raises(Unavailable, match="The control stream failed"):
                 await anext(messages)
