@@ -61,24 +61,24 @@ async def _cancel(http: httpx2.AsyncClient, pool: Pool, target_id: UUID) -> floa
     response = await http.post("/v1/runs", json={**BODY, "targets": [str(target_id)], "config": ENDLESS})
     response.raise_for_status()
     job = await _in_progress(pool, UUID(response.json()["run_id"]))
-    while not _has_tool(job["worker_id"]):  # noqa: ASYNC110  # polling
+    while not _has_tool(job):  # noqa: ASYNC110  # polling
         await asyncio.sleep(POLL_S)
     sent = time.monotonic()
     (await http.post(f"/v1/jobs/{job['id']}/cancel")).raise_for_status()
-    while _has_tool(job["worker_id"]):  # noqa: ASYNC110  # polling
+    while _has_tool(job):  # noqa: ASYNC110  # polling
         await asyncio.sleep(POLL_S)
     return 1000 * (time.monotonic() - sent)
 
 
-def _has_tool(worker_id: UUID) -> bool:
-    return any(mark.startswith(f"{worker_id}/") for _, mark in marked_processes())
+def _has_tool(job: Record) -> bool:
+    return any(mark == f"{job['worker_id']}/{job['dispatch_id']}" for _, mark in marked_processes())
 
 
 async def _in_progress(pool: Pool, run_id: UUID) -> Record:
     """Wait until the run's job is claimed, and return it."""
     while True:
         job = await pool.fetchrow(
-            "SELECT id, worker_id FROM jobs WHERE run_id = $1 AND status = 'in_progress'", run_id
+            "SELECT id, worker_id, dispatch_id FROM jobs WHERE run_id = $1 AND status = 'in_progress'", run_id
         )
         if job is not None:
             return job

@@ -1,10 +1,10 @@
-"""The entry point for a process that imports all probes once and forks for each batch.
+"""The entry point for a process that imports all probes once and forks to run them.
 
 Importing this module starts no threads and opens no files, so it is safe to fork afterwards.
 """
 
 import os
-from collections.abc import Mapping
+from collections.abc import Callable, Mapping
 from contextlib import suppress
 from importlib import import_module
 from typing import Final
@@ -75,8 +75,8 @@ def _run_empty_job() -> None:
             os.close(fd)
 
 
-def serve(tool: str) -> int:
+def serve(tool: str, on_mark: Callable[[str], None]) -> int:
     """Run a probe on standard input and output until input ends, and return the exit code."""
     if tool == BROWSER_PROBE:
         return screenshot.serve()
-    return serve_stream(TOOLS[tool], PROBES[tool])
+    return serve_stream(TOOLS[tool], PROBES[tool], on_mark=on_mark)

@@ -36,23 +36,28 @@ def serve_stream(
     source: int = 0,
     sink: int = 1,
     cleanup: Callable[[], Awaitable[None]] | None = None,
+    *,
+    on_mark: Callable[[str], None] = lambda mark: None,
 ) -> int:
     """Run the jobs read from file descriptor `source` and write their output to `sink`, then await `cleanup`.
+
+    `on_mark` receives the value of each `{"mark": ...}` line, which names the batch whose jobs follow.
 
     Returns:
         Exit code 0 when input has ended and all jobs are done, or 1 if the reader closed `sink`.
     """
     code = 0
     try:
-        asyncio.run(_Stream(tool, run_job, sink).run(source, cleanup))
+        asyncio.run(_Stream(tool, run_job, sink, on_mark).run(source, cleanup))
     except* (BrokenPipeError, ConnectionResetError):
         code = 1
     return code
 
 
 class _Stream:
-    def __init__(self, tool: Tool, run_job: RunJob, sink: int) -> None:
+    def __init__(self, tool: Tool, run_job: RunJob, sink: int, on_mark: Callable[[str], None]) -> None:
         self._tool = tool
+        self._on_mark = on_mark
         self._run_job = run_job
         self._slots = asyncio.Semaphore(tool.parallelism)
         self._jobs: dict[str, asyncio.Task[None]] = {}
@@ -84,6 +89,8 @@ class _Stream:
             task = group.create_task(self._work(job_id, fields))
             self._jobs[job_id] = task
             task.add_done_callback(lambda finished: self._on_job_done(job_id, finished))
+        elif isinstance(mark := fields.get("mark"), str):
+            self._on_mark(mark)
         else:
             sys.stderr.write(f"Ignored an invalid or duplicate input line: {line[:200]!r}\n")
 

@@ -235,6 +235,7 @@ class BatchExecution:
             redacted_options=claimed.options,
             mark=f"{self._host.worker_id}/{self._batch.dispatch_id}",
             limits=self._host.limits,
+            run_id=claimed.run_id,
             on_output=lambda job_id, line: tails.append(
                 (job_id, attempts.get(job_id, 0)), masker.mask_line(line)
             ),

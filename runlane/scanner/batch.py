@@ -3,6 +3,7 @@
 import asyncio
 from abc import ABC, abstractmethod
 from collections.abc import Callable, Mapping
+from contextlib import AsyncExitStack
 from dataclasses import dataclass, field, replace
 from typing import Final
 
@@ -24,6 +25,7 @@ from runlane.scanner.lines import (
     append_stderr,
     encode_cancel,
     encode_jobs,
+    encode_mark,
     parse_line,
 )
 from runlane.scanner.tracker import BatchTracker, ProbeTracker
@@ -40,6 +42,12 @@ _LIVENESS_WINDOW_S: Final = 5.0
 MAX_LAUNCHER_LOSSES: Final = 2
 """Launcher crashes after which the affected jobs are abandoned."""
 
+_BACKSTOP_MARGIN_S: Final = 60.0
+"""Added to the time that a probe's jobs may take, to give the time after which the launcher kills it."""
+
+_REUSE_WINDOW_S: Final = 30.0
+"""How much of that margin a reused probe may have spent on earlier batches."""
+
 
 @dataclass(frozen=True, slots=True)
 class BatchSpec:
@@ -55,6 +63,8 @@ class BatchSpec:
     """Called with the job ID for each line of output."""
     redacted_options: Mapping[str, object] | None = None
     """The options with secret references unresolved, safe to record. Defaults to `options`."""
+    run_id: str | None = None
+    """If set, the batch may take over a probe process from an earlier batch of this run."""
 
     @property
     def timeout_s(self) -> float:
@@ -111,7 +121,11 @@ class ToolBatch(ABC):
 
 
 class ProbeBatch(ToolBatch):
-    """A batch run by one probe process. A crash fails the running jobs; a new process gets the rest."""
+    """A batch run by one probe process. A crash fails the running jobs; a new process gets the rest.
+
+    A process that completed all its jobs is offered to the next batch of the same tool and run, because
+    forking costs more than most batches. It never sees the targets or secrets of another run.
+    """
 
     _tracker: ProbeTracker
     _waits_for_exit = False
@@ -129,6 +143,8 @@ class ProbeBatch(ToolBatch):
         self._last_output_at = self._loop.time()
         self._is_silent = False
         self._launcher_losses = 0
+        self._reuse_key = (spec.run_id, spec.tool.name)
+        self._is_reusable = spec.run_id is not None and not self._waits_for_exit
         self._pending_cancels: dict[str, float] = {}
         """Cancellation times of the jobs whose cancellation the child has not confirmed yet."""
 
@@ -147,15 +163,27 @@ class ProbeBatch(ToolBatch):
     async def run(self) -> None:
         while not (self._tracker.is_done or self._is_stopped or self._launcher_losses >= MAX_LAUNCHER_LOSSES):
             try:
-                child = await self._launcher.launch_with_retries(self._child_spec())
+                child = await self._start_child()
             except Unavailable as error:
                 self._tracker.fail_all(Outcome.REJECTED, f"The host cannot start the tool: {error.detail}")
                 self._on_finished()
                 return
-            async with child:
+            async with AsyncExitStack() as cleanup:
+                await cleanup.enter_async_context(child)
                 info = await self._read_output(child)
+                if info is None and self._is_reusable and not self._is_stopped:
+                    cleanup.pop_all()
+                    self._launcher.keep_idle(self._reuse_key, child)
             if info is not None:
                 self._handle_crash(child, info)
+
+    async def _start_child(self) -> ChildProcess:
+        spec = self._child_spec()
+        child = self._launcher.take_idle(self._reuse_key, spec.timeout_s - _REUSE_WINDOW_S)
+        if child is None:
+            return await self._launcher.launch_with_retries(spec)
+        child.stdin.write(encode_mark(spec.attempt))
+        return child
 
     def _cancel_job(self, job_id: str) -> None:
         now = self._pending_cancels[job_id] = self._loop.time()
@@ -167,7 +195,7 @@ class ProbeBatch(ToolBatch):
         rounds = -(-len(self._tracker.open_jobs()) // tool.parallelism)
         return ChildSpec(
             attempt=self._spec.mark,
-            timeout_s=rounds * (self._spec.timeout_s + 10.0) + 60.0,  # A backstop for the job timeouts.
+            timeout_s=rounds * (self._spec.timeout_s + 10.0) + _BACKSTOP_MARGIN_S,
             probe=tool.name,
             output_cap_bytes=self._spec.limits.batch_output_bytes,
             limits=ResourceLimits(address_space_bytes=self._spec.limits.memory_bytes),
@@ -189,7 +217,7 @@ class ProbeBatch(ToolBatch):
                     if self._tracker.is_done and self._waits_for_exit:
                         child.stdin.close()
                     elif self._tracker.is_done:
-                        return None  # The caller's context manager kills the child.
+                        return None  # The caller kills or keeps the child.
                 return await child.wait()
         finally:
             self._child = None
@@ -207,9 +235,11 @@ class ProbeBatch(ToolBatch):
                 self._spec.on_output(done.job_id, done.summary)
                 if (cancelled_at := self._pending_cancels.pop(done.job_id, None)) is not None:
                     log.info("job_dropped", job_id=done.job_id, after_ms=round(1000 * (now - cancelled_at)))
+                self._is_reusable &= done.outcome is Outcome.COMPLETED
                 self._tracker.on_done(done, now)
                 self._on_finished()
             case InvalidLine():
+                self._is_reusable = False
                 self._tracker.on_invalid_line()
 
     def _check_timeouts(self, was_paused: bool) -> None:
@@ -227,12 +257,14 @@ class ProbeBatch(ToolBatch):
 
     def _send_cancel(self, job_id: str) -> None:
         """Ask the child to cancel a job, or kill the child if no other job is left."""
+        self._is_reusable = False
         if self._tracker.is_done:
             self._kill()
         elif self._child is not None:
             self._child.stdin.write(encode_cancel(job_id))
 
     def _kill(self) -> None:
+        self._is_reusable = False
         if self._child is not None:
             self._child.kill()
 

@@ -7,7 +7,7 @@ import socket
 import subprocess
 import tempfile
 from collections import deque
-from collections.abc import AsyncIterator, Callable, Iterator, Mapping, Sequence
+from collections.abc import AsyncIterator, Callable, Hashable, Iterator, Mapping, Sequence
 from contextlib import contextmanager
 from dataclasses import asdict, dataclass, field
 from typing import Final, Self
@@ -29,6 +29,11 @@ _START_ATTEMPTS: Final = 3
 _START_RETRY_S: Final = 0.2
 CHECK_INTERVAL_S: Final = 0.5
 """How often running tools are checked for timeouts."""
+
+IDLE_TIMEOUT_S: Final = 1.0
+"""How long a child without work is kept for reuse."""
+
+MAX_IDLE_CHILDREN: Final = 32
 
 log = structlog.get_logger(__name__)
 
@@ -177,6 +182,8 @@ class ChildProcess:
         self._number = child_id
         self._pipes = pipes
         self._ended: asyncio.Future[ExitInfo] = asyncio.get_running_loop().create_future()
+        self.deadline = asyncio.get_running_loop().time() + spec.timeout_s
+        """The event loop time at which the launcher terminates the child."""
         self.pid = 0
         """The process and process group ID, or 0 until the launcher reports it."""
         self._output = LineSplitter(spec.output_cap_bytes, spec.max_line_bytes)
@@ -222,6 +229,16 @@ class ChildProcess:
         if not self._ended.done():
             self._connection.send({"kill": self._number})
 
+    def close(self) -> None:
+        """Kill the child and close its pipes, without waiting for it to exit."""
+        self.kill()
+        self._pipes.close()
+
+    def reset_output(self) -> None:
+        """Forget the output so far, so that it counts neither against the limit nor as an error's cause."""
+        self._output.received_bytes = self._pipes.stderr.received_bytes = 0
+        self._pipes.stderr.tail.clear()
+
     async def __aenter__(self) -> Self:
         return self
 
@@ -243,6 +260,7 @@ class Launcher:
     def __init__(self) -> None:
         self._connection: _Connection | None = None
         self._starting = asyncio.Lock()
+        self._idle: dict[ChildProcess, tuple[Hashable, asyncio.TimerHandle]] = {}
 
     async def launch(self, spec: ChildSpec) -> ChildProcess:
         """Start a child process.
@@ -262,6 +280,29 @@ class Launcher:
             await asyncio.sleep(_START_RETRY_S)
         return await self.launch(spec)
 
+    def keep_idle(self, key: Hashable, child: ChildProcess) -> None:
+        """Take over a child that has no work left, and kill it unless `take_idle` asks for it soon."""
+        if len(self._idle) >= MAX_IDLE_CHILDREN:
+            self._remove_idle(next(iter(self._idle))).close()
+        timer = asyncio.get_running_loop().call_later(
+            IDLE_TIMEOUT_S, lambda: self._remove_idle(child).close()
+        )
+        self._idle[child] = key, timer
+
+    def take_idle(self, key: Hashable, timeout_s: float) -> ChildProcess | None:
+        """Return an idle child with this key that may run for another `timeout_s`, if there is one."""
+        deadline = asyncio.get_running_loop().time() + timeout_s
+        for child, (child_key, _) in reversed(self._idle.items()):
+            if child_key == key and child.deadline >= deadline and not child.has_ended:
+                child.reset_output()
+                return self._remove_idle(child)
+        return None
+
+    def _remove_idle(self, child: ChildProcess) -> ChildProcess:
+        _, timer = self._idle.pop(child)
+        timer.cancel()
+        return child
+
     @property
     def pid(self) -> int | None:
         return None if self._connection is None else self._connection.process.pid
@@ -272,6 +313,8 @@ class Launcher:
 
     async def __aexit__(self, *_: object) -> None:
         """Stop the launcher, which kills every child."""
+        for child in list(self._idle):
+            self._remove_idle(child).close()
         if self._connection is not None:
             await self._connection.close()
 
@@ -321,8 +364,7 @@ class _Connection:
             child.pid = await started
         except BaseException:
             # The launch failed or was cancelled. Kill the child in case it starts anyway.
-            child.kill()
-            pipes.close()
+            child.close()
             raise
         finally:
             self._starting.pop(child_id, None)

@@ -28,6 +28,7 @@ _PR_SET_PDEATHSIG: Final = 1
 _PR_SET_NAME: Final = 15
 _LIBC: Final = ctypes.CDLL(None, use_errno=True)
 _LIBC.getenv.restype = ctypes.c_void_p
+_MARK_ADDRESS: Final = _LIBC.getenv(MARK.encode()) if os.environ.get(MARK) == BLANK_MARK else None
 
 
 @dataclass(frozen=True, slots=True)
@@ -74,16 +75,20 @@ def apply_limits(limits: ResourceLimits) -> None:
 
 
 def replace_environment(environment: Mapping[str, str], mark: str) -> None:
-    """Replace this process's environment, and set `RUNLANE_ATTEMPT` to the identifier `mark`.
+    """Replace this process's environment, and set its mark."""
+    os.environ.clear()
+    os.environ.update(environment)
+    set_mark(mark)
+
+
+def set_mark(mark: str) -> None:
+    """Set `RUNLANE_ATTEMPT` to the identifier `mark`.
 
     The mark is also written to the memory behind `/proc/<pid>/environ`. Without an exec, that file would
     otherwise keep showing the launcher's environment.
     """
-    address = _LIBC.getenv(MARK.encode()) if os.environ.get(MARK) == BLANK_MARK else None
-    if address:
-        ctypes.memmove(address, mark.encode()[: MARK_BYTES - 1].ljust(MARK_BYTES, b"\x00"), MARK_BYTES)
-    os.environ.clear()
-    os.environ.update(environment)
+    if _MARK_ADDRESS:
+        ctypes.memmove(_MARK_ADDRESS, mark.encode()[: MARK_BYTES - 1].ljust(MARK_BYTES, b"\x00"), MARK_BYTES)
     os.environ[MARK] = mark
 
 

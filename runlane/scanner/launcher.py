@@ -1,7 +1,7 @@
 """The launcher: a resident fork server that starts and reaps a scan worker's tools.
 
 Forking the worker itself is unsafe and slow because it has threads and a Temporal client. The launcher is
-single-threaded and preloads the probes, so a probe batch costs only a fork. If the worker dies, the socket
+single-threaded and preloads the probes, so starting one costs only a fork. If the worker dies, the socket
 closes and the launcher kills every process group.
 
 The protocol is JSON Lines over a socket pair. Requests are `{"kill": id}`, or a `LaunchRequest` with the
@@ -162,7 +162,7 @@ class LauncherLoop:
             confinement.apply_limits(request.limits)
             os.chdir(request.cwd)
             confinement.replace_environment(_minimal_environment() | dict(request.env), request.attempt)
-            code = serve(request.probe) if request.probe else _exec(request.argv)
+            code = serve(request.probe, confinement.set_mark) if request.probe else _exec(request.argv)
             sys.stdout.flush()
         except Exception:  # noqa: BLE001  # The child must never return to the launcher's loop.
             traceback.print_exc()

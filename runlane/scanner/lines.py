@@ -142,6 +142,10 @@ def encode_cancel(job_id: str) -> bytes:
     return orjson.dumps({"cancel": job_id}) + b"\n"
 
 
+def encode_mark(mark: str) -> bytes:
+    return orjson.dumps({"mark": mark}) + b"\n"
+
+
 class ProbeArgv:
     """Builder of the command line recorded for a probe job: the probe's module and its input line.
 

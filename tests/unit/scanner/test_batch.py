@@ -13,10 +13,11 @@ import structlog.testing
 
 from runlane.protocol import AttemptResult, ClaimedJob
 from runlane.registry.lifecycle.states import Outcome
+from runlane.scanner import children
 from runlane.scanner.batch import BatchSpec, ProbeBatch
 from runlane.scanner.children import Launcher
 from runlane.scanner.config import ScanLimits
-from runlane.scanner.confinement import marked_processes
+from runlane.scanner.confinement import marked_processes, read_mark
 from runlane.tools import TOOLS, Tool
 from tests.support.waiting import WAIT_S, until
 
@@ -62,6 +63,65 @@ async def test_batch_completes_every_job_with_its_records(launcher: Launcher) ->
     assert outcomes(results) == {f"j{number}": Outcome.COMPLETED for number in range(25)}
     assert all(result.records == (b'{"number":0}', b'{"number":1}', b'{"number":2}') for result in results)
     assert all(result.complete and result.reachable for result in results)
+
+
+async def run_in(launcher: Launcher, run_id: str, batch_spec: BatchSpec) -> set[int]:
+    """Run a batch of a run, and return the processes that had its mark while they wrote output."""
+    pids: set[int] = set()
+    watched = replace(batch_spec, run_id=run_id, on_output=lambda *_: pids.update(batch_pids(batch_spec)))
+    assert len(await run(launcher, watched)) == len(batch_spec.jobs)
+    return pids
+
+
+class TestProcessReuse:
+    @pytest.fixture(autouse=True)
+    def keep_idle_processes(self, monkeypatch: pytest.MonkeyPatch) -> None:
+        monkeypatch.setattr(children, "IDLE_TIMEOUT_S", 600.0)
+        monkeypatch.setattr("runlane.scanner.batch._REUSE_WINDOW_S", 600.0)
+
+    async def test_next_batch_of_the_run_takes_over_the_process(self, launcher: Launcher) -> None:
+        (first,) = await run_in(launcher, "a", spec(2))
+
+        assert await run_in(launcher, "a", spec(2)) == {first}
+
+    @pytest.mark.parametrize(("run_id", "name"), [("b", "noop"), ("a", "webprobe")])
+    async def test_other_run_or_tool_gets_a_new_process(
+        self, launcher: Launcher, run_id: str, name: str
+    ) -> None:
+        (first,) = await run_in(launcher, "a", spec(1))
+
+        assert await run_in(launcher, run_id, spec(1, {"timeout_s": "bad"}, kind=tool(name=name))) - {first}
+
+    @pytest.mark.parametrize("options", [{"fail_first": 1}, {"sleep_ms": 600_000, "timeout_s": 0.1}])
+    async def test_process_ends_after_a_failure(self, launcher: Launcher, options: dict[str, object]) -> None:
+        (pid,) = await run_in(launcher, "a", spec(1, options))
+
+        assert read_mark(pid) is None
+
+    async def test_process_near_its_deadline_is_not_reused(self, launcher: Launcher) -> None:
+        (first,) = await run_in(launcher, "a", spec(1, {"timeout_s": 60}))
+
+        assert await run_in(launcher, "a", spec(1, {"timeout_s": 3_600})) - {first}
+
+    async def test_output_limit_applies_to_each_batch(self, launcher: Launcher) -> None:
+        for _ in range(4):
+            limited = replace(spec(1, {"records": 1_000}, batch_output_bytes=60_000), run_id="a")
+            assert outcomes(await run(launcher, limited)) == {"j0": Outcome.COMPLETED}
+
+    async def test_idle_process_is_killed(self, launcher: Launcher, monkeypatch: pytest.MonkeyPatch) -> None:
+        monkeypatch.setattr(children, "IDLE_TIMEOUT_S", 0.01)
+        (pid,) = await run_in(launcher, "a", spec(1))
+
+        await until(lambda: read_mark(pid) is None)
+
+    async def test_oldest_idle_process_makes_room(
+        self, launcher: Launcher, monkeypatch: pytest.MonkeyPatch
+    ) -> None:
+        monkeypatch.setattr(children, "MAX_IDLE_CHILDREN", 1)
+        (oldest,) = await run_in(launcher, "a", spec(1))
+        await run_in(launcher, "b", spec(1))
+
+        await until(lambda: read_mark(oldest) is None)
 
 
 async def test_result_records_command_line(launcher: Launcher) -> None:
