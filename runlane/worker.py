@@ -11,8 +11,7 @@ import structlog
 from temporalio.api.workflowservice.v1 import GetSystemInfoRequest
 from temporalio.client import Client
 from temporalio.service import RPCError
-from temporalio.worker import PollerBehaviorAutoscaling, Worker
-from temporalio.worker.workflow_sandbox import SandboxedWorkflowRunner, SandboxRestrictions
+from temporalio.worker import PollerBehaviorAutoscaling, UnsandboxedWorkflowRunner, Worker
 
 from activities.deliveries import DeliveryActivities, SenderResources
 from activities.failures import DATA_CONVERTER
@@ -53,9 +52,10 @@ SHUTDOWN_GRACE = timedelta(seconds=10)
 MIN_RETRY_DELAY = timedelta(milliseconds=100)
 MAX_RETRY_DELAY = timedelta(seconds=2)
 
-RUNNER = SandboxedWorkflowRunner(
-    restrictions=SandboxRestrictions.default.with_passthrough_modules("runlane", "activities")
-)
+RUNNER = UnsandboxedWorkflowRunner()
+"""The SDK's sandbox reloads the workflow's modules for each run and is entered for each payload, which
+doubles this worker's CPU time. Its purpose is to detect nondeterministic code, so the replay tests use it.
+"""
 
 
 async def connect_temporal(settings: Settings) -> Client:

@@ -1,4 +1,4 @@
-"""A script that prints, as JSON, the modules that the production sandbox reloads or wraps per workflow."""
+"""A script that prints, as JSON, the modules that the sandbox reloads or wraps per workflow."""
 
 import asyncio
 import json
@@ -10,7 +10,7 @@ from temporalio import workflow
 from temporalio.worker import WorkflowInstance, WorkflowInstanceDetails
 from temporalio.worker.workflow_sandbox import SandboxedWorkflowRunner
 
-from runlane.worker import RUNNER
+from tests.replay.sandbox import SANDBOX
 from workflows.registration import WORKFLOWS
 
 
@@ -28,7 +28,7 @@ class _RecordingRunner(SandboxedWorkflowRunner):
 
 
 def sandboxed_modules(cls: type) -> list[str]:
-    runner = _RecordingRunner(restrictions=RUNNER.restrictions)
+    runner = _RecordingRunner(restrictions=SANDBOX.restrictions)
     runner.prepare_workflow(workflow._Definition.must_from_class(cls))
     return sorted(
         name

@@ -1,4 +1,4 @@
-"""Imports of workflow modules under the core worker's sandbox configuration."""
+"""Imports of workflow modules under the sandbox."""
 
 import json
 import subprocess
@@ -9,7 +9,7 @@ from functools import cache
 import pytest
 from temporalio import workflow
 
-from runlane.worker import RUNNER
+from tests.replay.sandbox import SANDBOX
 from tests.support.paths import ROOT
 from workflows.registration import WORKFLOWS
 
@@ -37,11 +37,11 @@ def sandboxed_modules() -> dict[str, list[str]]:
 
 
 async def test_workflow_prepares_without_unintentional_passthrough(cls: type) -> None:
-    restrictions = RUNNER.restrictions.with_import_notification_policy(
+    restrictions = SANDBOX.restrictions.with_import_notification_policy(
         workflow.SandboxImportNotificationPolicy.WARN_ON_DYNAMIC_IMPORT
         | workflow.SandboxImportNotificationPolicy.RAISE_ON_UNINTENTIONAL_PASSTHROUGH
     )
-    runner = replace(RUNNER, restrictions=restrictions)
+    runner = replace(SANDBOX, restrictions=restrictions)
     definition = workflow._Definition.must_from_class(cls)
 
     runner.prepare_workflow(definition)

@@ -6,8 +6,8 @@ from typing import Final
 from temporalio.client import WorkflowHistory
 from temporalio.worker import Interceptor, Replayer
 
-from runlane.worker import RUNNER
 from tests.replay.record import FOLDER
+from tests.replay.sandbox import SANDBOX
 from workflows.registration import WORKFLOWS
 
 STORED: Final = {path.stem: path.read_text() for path in sorted(FOLDER.glob("*.json"))}
@@ -28,11 +28,11 @@ def get_workflow_type(text: str) -> str:
 async def replay(
     text: str, workflows: Sequence[type] = WORKFLOWS, interceptors: Sequence[Interceptor] = ()
 ) -> None:
-    """Replay a history in the core worker's sandbox.
+    """Replay a history in the sandbox.
 
     Debug mode disables the SDK's two-second deadlock detector, which a busy machine can trigger.
     """
     replayer = Replayer(
-        workflows=workflows, workflow_runner=RUNNER, interceptors=interceptors, debug_mode=True
+        workflows=workflows, workflow_runner=SANDBOX, interceptors=interceptors, debug_mode=True
     )
     await replayer.replay_workflow(parse_history(text))
