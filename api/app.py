@@ -71,6 +71,8 @@ def create_app(settings: Settings) -> FastAPI:
     problems.install(app)
     app.add_middleware(RequestIdMiddleware)
     app.add_middleware(TelemetryMiddleware)
+    # Included routers check all their routes for changes on each request, which slows down this hot path.
+    app.router.routes.extend(worker.routes)
     app.include_router(health)
     app.include_router(_build_v1_router())
     mcp = LazyApp("api.mcp.server:McpEndpoint", limit_bytes=settings.body_limit_bytes)
@@ -85,8 +87,7 @@ def create_app(settings: Settings) -> FastAPI:
 def _build_v1_router() -> APIRouter:
     common_errors = problems.problems(Unauthenticated, Forbidden, Invalid, RateLimited, Unavailable)
     router = APIRouter(prefix="/v1", responses=common_errors)
-    # Routes match in order: the busy worker protocol first, and `/events/stream` before `/events/{sequence}`.
-    router.include_router(worker)
+    # Routes match in order, so `/events/stream` precedes `/events/{sequence}`.
     for resource in (
         streaming,
         targets,

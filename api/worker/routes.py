@@ -45,7 +45,7 @@ from runlane.workspaces.api_keys import Principal, Scope
 HEARTBEAT_S: Final = 5.0
 """Interval between worker heartbeats, which bounds the delay caused by a lost cancellation message."""
 
-router = APIRouter(prefix="/worker", tags=["worker"], include_in_schema=False)
+router = APIRouter(prefix="/v1/worker", tags=["worker"], include_in_schema=False)
 
 BodyT = TypeVar("BodyT", bound=BaseModel)
 

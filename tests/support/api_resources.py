@@ -207,7 +207,7 @@ def worker_operations() -> Iterator[tuple[str, str]]:
     """Yield the method and path of each operation for scan workers, which the OpenAPI document omits."""
     for route in worker_routes.router.routes:
         assert isinstance(route, APIRoute)
-        yield from ((method, f"/v1{route.path}") for method in route.methods or ())
+        yield from ((method, route.path) for method in route.methods or ())
 
 
 def worker_bodies(dispatch_id: str, job_id: str, incarnation: str) -> dict[str, dict[str, object]]:
