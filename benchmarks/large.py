@@ -71,7 +71,7 @@ WHERE j.run_id = $1 AND j.spec ->> 'host' = $2
 _WAITING: Final = """
 SELECT d.id, d.size, w.id AS worker_id, w.incarnation
 FROM dispatches d JOIN workers w ON w.workspace_id = d.workspace_id AND w.status = 'online'
-WHERE d.run_id = $1 AND d.closed_at IS NULL
+WHERE d.run_id = $1 AND d.closed_at IS NULL AND d.size = coalesce($2, d.size)
   AND d.size = (SELECT count(*) FROM jobs j WHERE j.dispatch_id = d.id AND j.completed_at IS NULL
                                               AND j.status = 'pending')
 ORDER BY d.id DESC LIMIT 1
@@ -105,7 +105,7 @@ class LargeRun:
     """CPU seconds per 1,000 jobs in the first and last fifth."""
     claim_first: int
     claim_last: int
-    """Buffers per claim near 10% and 90% of the run."""
+    """Buffers per claim near 10% of the run, and for the last batch of the same size."""
     first_claim_s: float
     """Measured from the commit of the run."""
     held: str
@@ -233,6 +233,7 @@ class _ProgressMonitor:
         self._platform, self._pool, self._run_id, self._jobs = platform, pool, run_id, jobs
         self._spent: list[tuple[int, float]] = [(0, self._cpu())]
         self.claims: list[int] = []
+        self._claim_size: int | None = None
 
     def _cpu(self) -> float:
         return sum(cpu.spent(self._platform.stack).values())
@@ -250,7 +251,7 @@ class _ProgressMonitor:
                 self._spent.append((done, self._cpu()))
             if done >= jobs:
                 return
-            if (not self.claims and await self._is_steady(done)) or done >= 0.9 * self._jobs:
+            if (not self.claims and await self._is_steady(done)) or done >= 0.8 * self._jobs:
                 await self._claim()
             await asyncio.sleep(POLL_S)
 
@@ -259,7 +260,8 @@ class _ProgressMonitor:
         return done >= self._jobs // 10 and await self._pool.fetchval(_IS_ADMITTED, self._run_id)
 
     async def _claim(self) -> None:
-        row = await self._pool.fetchrow(_WAITING, self._run_id)
+        # Batches shrink at the end of a run. A claim has a fixed cost, so only equal sizes are comparable.
+        row = await self._pool.fetchrow(_WAITING, self._run_id, self._claim_size)
         if row is None:
             return
         request = ClaimRequest(
@@ -273,6 +275,7 @@ class _ProgressMonitor:
         touched = await growth.count_buffers(self._pool, call)
         # Discard the sample if a worker claimed some of the jobs first.
         if set(claimed) == {row["size"]}:
+            self._claim_size = row["size"]
             self.claims.append(round(touched * 100 / row["size"]))
 
 
