@@ -6,7 +6,8 @@ a workflow, its shards and a retry never select the same job. Jobs held back by 
 fair sharing are filtered in the same statement, so they never block the jobs behind them.
 """
 
-from collections.abc import Iterable, Sequence
+from collections.abc import AsyncIterator, Iterable, Sequence
+from contextlib import asynccontextmanager
 from dataclasses import dataclass, field
 from typing import Final
 from uuid import UUID
@@ -18,7 +19,7 @@ from runlane.registry.fleet import routing
 from runlane.registry.fleet.routing import WORKSPACE_ONLY, ZONE_SQL, Routes, describe_unserved_zones
 from runlane.registry.lifecycle.guards import LIVE_JOB, PENDING
 from runlane.registry.lifecycle.pending_reason import describe_disabled_tool, describe_no_worker
-from runlane.registry.lifecycle.step_graph import BATCHES_PER_SLOT, BatchLimits, batch_size
+from runlane.registry.lifecycle.step_graph import BATCHES_PER_SLOT, LARGE_STEP, BatchLimits, batch_size
 from runlane.registry.policies import concurrency, rate_limits
 from runlane.registry.policies.blackouts import defer_step_jobs
 from runlane.registry.policies.concurrency import JobCapacity, LimitWaiter
@@ -53,6 +54,7 @@ _COUNT_DUE = f"""
 SELECT count(*) FROM (
   SELECT 1 FROM jobs
   WHERE {_ELIGIBLE} AND NOT ({SUSPECT}) AND due_at <= clock_timestamp()
+  ORDER BY priority, created_at, id
   LIMIT $6
 ) due
 """
@@ -179,6 +181,18 @@ async def has_live_jobs(conn: Connection, run_id: UUID, step_id: str) -> bool:
     return bool(await conn.fetchval(_HAS_LIVE_JOBS, run_id, step_id))
 
 
+@asynccontextmanager
+async def _without_sorting(conn: Connection) -> AsyncIterator[None]:
+    """Make statements read `jobs_dispatchable` in order, so that they stop at their limit.
+
+    A new run is missing from the statistics. The planner expects it to have few jobs and would read and sort
+    all of them in each call. After an error, the rollback resets the setting.
+    """
+    await conn.execute("SET LOCAL enable_sort = off")
+    yield
+    await conn.execute("SET LOCAL enable_sort TO DEFAULT")
+
+
 class BatchSelector:
     """Selection of batches from the due jobs of one step."""
 
@@ -216,6 +230,8 @@ class BatchSelector:
         step_id = self._step_id
         if self._due > sum(len(batch.rows) for batch in selected) and self._recheck_s is None:
             return StepBacklog(step_id, is_live=True, has_more=True)
+        if capacity == 0 and self._recheck_s is None and await self._has_due():
+            return StepBacklog(step_id, is_live=True, has_more=True)  # Saves reading the whole backlog below.
         if not selected and not await has_live_jobs(self._conn, self._call.run_id, step_id):
             return StepBacklog(step_id, is_live=False)
         next_due_s = await self._get_next_due_s()
@@ -246,7 +262,7 @@ class BatchSelector:
         step = (self._call.run_id, self._step_id)
         rates = await rate_limits.get_capacity(self._conn, workspace_id, tool_id, step, count_unclaimed=True)
         self._exhausted = rates.exhausted_keys()
-        if workspace_id in self._exhausted or (self._exhausted and not await self._count_due(1)):
+        if workspace_id in self._exhausted or (self._exhausted and not await self._has_due()):
             self._wait(rate_limits.RECHECK_S, await rate_limits.describe_wait(self._conn, rates))
         return rates
 
@@ -254,7 +270,7 @@ class BatchSelector:
         call = self._call
         waiter = LimitWaiter(call.workflow_id, call.workspace_id, self._toolset, self._step["priority"])
         limit = await concurrency.lock_dispatch_capacity(self._conn, waiter)
-        if limit.jobs == 0 and await self._count_due(1):
+        if limit.jobs == 0 and await self._has_due():
             self._wait(limit.wait_s, limit.reason or "")
             if capacity > 0 or not self._step["queues"]:
                 await concurrency.add_waiter(self._conn, waiter, limit)
@@ -272,18 +288,19 @@ class BatchSelector:
     async def _select_jobs(
         self, capacity: int, limit: JobCapacity, rates: RateCapacity | None
     ) -> list[list[Record]]:
-        step, slots = self._step, sum(self._routes.slots.values())
-        max_size = BatchLimits(step["max_batch"], step["large_max_batch"]).max_size(step["jobs_total"])
-        spread = BATCHES_PER_SLOT * max(1, slots) * max_size
+        step, slots, min_size = self._step, sum(self._routes.slots.values()), self._call.min_batch_size
+        max_size = BatchLimits(step["max_batch"], step["large_max_batch"]).max_size(step["expected_jobs"])
+        spread = BATCHES_PER_SLOT * max(1, slots) * max_size if min_size < max_size else 0
         count_limit = max(min(spread, MAX_DUE_COUNT), capacity * max_size) + 1
-        self._due = due = await self._count_due(count_limit)
-        size = max_size if due == count_limit else batch_size(due, slots, max_size, self._call.min_batch_size)
-        if limit.lowest_limit is not None:
-            size = max(1, min(size, limit.lowest_limit // BATCHES_PER_SLOT))
-        if rates is not None and runs_sequentially(step["tool_id"]):
-            size = 1
-        count = capacity * size if limit.jobs is None else min(capacity * size, limit.jobs)
-        rows = await self._conn.fetch(_SELECT_DUE, *self._filter_args, count) if due else []
+        async with _without_sorting(self._conn):
+            self._due = due = await self._conn.fetchval(_COUNT_DUE, *self._filter_args, count_limit)
+            size = max_size if due == count_limit else batch_size(due, slots, max_size, min_size)
+            if limit.lowest_limit is not None:
+                size = max(1, min(size, limit.lowest_limit // BATCHES_PER_SLOT))
+            if rates is not None and runs_sequentially(step["tool_id"]):
+                size = 1
+            count = capacity * size if limit.jobs is None else min(capacity * size, limit.jobs)
+            rows = await self._conn.fetch(_SELECT_DUE, *self._filter_args, count) if due else []
         fitting = rows if rates is None else rates.select_fitting(rows)
         batches = list(_group_jobs(fitting, size))[:capacity]
         if step["has_suspects"] and len(batches) < capacity and len(rows) != limit.jobs:
@@ -322,8 +339,9 @@ class BatchSelector:
     async def _is_suspect_dispatched(self) -> bool:
         return bool(await self._conn.fetchval(_IS_SUSPECT_DISPATCHED, self._call.workspace_id, self._toolset))
 
-    async def _count_due(self, count_limit: int) -> int:
-        return int(await self._conn.fetchval(_COUNT_DUE, *self._filter_args, count_limit))
+    async def _has_due(self) -> bool:
+        async with _without_sorting(self._conn):
+            return bool(await self._conn.fetchval(_COUNT_DUE, *self._filter_args, 1))
 
     def _wait(self, recheck_s: float, reason: str) -> None:
         self._recheck_s = recheck_s
@@ -372,9 +390,12 @@ WHERE d.workflow_run_id = $1 AND d.call_number = $2
 ORDER BY d.id
 """
 
+# While the jobs of a step are still being created, the number of targets tells whether it will be large.
 _STEP = f"""
-SELECT s.tool_id, s.jobs_total, t.toolset, t.enabled, t.timeout_s, t.parallelism, t.max_batch,
-  t.large_max_batch,
+SELECT s.tool_id, t.toolset, t.enabled, t.timeout_s, t.parallelism, t.max_batch, t.large_max_batch,
+       CASE WHEN s.admitted_at IS NOT NULL OR s.jobs_total > {LARGE_STEP} THEN s.jobs_total
+            ELSE (SELECT count(*) FROM (SELECT FROM run_targets WHERE run_id = $1 LIMIT {LARGE_STEP + 1}) r)
+       END AS expected_jobs,
        w.allow_shared, h.blocked_reason, h.priority,
        ARRAY(SELECT DISTINCT d.task_queue FROM dispatches d
              WHERE d.run_id = s.run_id AND d.step_id = s.step_id AND d.workflow_id = $4

@@ -56,6 +56,27 @@ async def test_due_job_selection_uses_dispatchable_index(pool: Pool, many_finish
     assert "Seq Scan" not in query_plan
 
 
+async def test_dispatch_reads_few_jobs_of_a_step_without_statistics(
+    pool: Pool, workspace_id: UUID, many_finished: UUID
+) -> None:
+    await pool.execute(
+        """UPDATE job_histories SET owner = 'owner';
+           INSERT INTO run_steps (workspace_id, run_id, step_id, position, name, tool_id)
+           SELECT workspace_id, run_id, 'b', 1, 'b', 'noop' FROM run_steps;
+           UPDATE jobs SET step_id = 'b' WHERE status = 'pending'"""
+    )
+    rows_read = "SELECT seq_tup_read + idx_tup_fetch FROM pg_stat_xact_user_tables WHERE relname = 'jobs'"
+
+    for batches in (0, 2):
+        request = dispatch.DispatchRequest(many_finished, workspace_id, "w", "r", "owner", 1, {"b": batches})
+        async with pool.acquire() as conn, conn.transaction():
+            before = await conn.fetchval(rows_read)
+            result = await dispatch.next_batches(conn, request)
+
+            assert await conn.fetchval(rows_read) - before < 1_000
+        assert (len(result.dispatches), result.steps[0].has_more) == (batches, True)
+
+
 async def test_claim_reads_only_rows_of_its_dispatch(pool: Pool, many_finished: UUID) -> None:
     query_plan = await plan(pool, claims._CLAIM, uuid4(), uuid4(), uuid4(), 100, "key", None)
 
