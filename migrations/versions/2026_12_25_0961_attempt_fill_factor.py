@@ -1,7 +1,7 @@
-"""Leave enough room on a page of `job_attempts` for both updates of each attempt to be HOT.
+"""Leave enough room on the pages of `jobs` and `job_attempts` for HOT updates.
 
-An attempt triples in size when it is staged and finalized. A third of them used to move to another page, which
-wrote index entries and took more space than the lower fill factor does.
+A claim writes the third version of a job, often before the first can be pruned. An attempt triples in size
+when it is staged and finalized. About a third of these updates used to move the row and write index entries.
 """
 
 from migrations.sql import execute
@@ -10,6 +10,7 @@ revision = "0961_attempt_fill_factor"
 down_revision = "0960_merge_statistics"
 
 SQL = """
+ALTER TABLE jobs SET (fillfactor = 30);
 ALTER TABLE job_attempts SET (fillfactor = 15);
 """
 
