@@ -12,7 +12,7 @@ from api.statistics.routes import get_target_summary
 from api.targets import routes as rest
 from api.targets.schemas import Target, TargetImport, TargetQuery, UpdateTagsRequest
 from runlane.core.errors import Invalid
-from runlane.registry.targets.service import get_target_values
+from runlane.registry.targets.service import count_assets, get_target_values
 from runlane.tools.targets import FileFormat
 from runlane.workspaces.api_keys import Scope
 
@@ -121,6 +121,6 @@ async def delete_target(context: Context, target_id: UUID) -> Form:
         await rest.delete_target(context.access, target_id)
         return Done("Target deleted.", "/targets")
 
-    return Form(
-        f"Delete {target.value}? Its assets and findings disappear from lists and reports.", submit, fields=[]
-    )
+    count = await count_assets(context.access.conn, context.access.workspace_id, target_id)
+    text = f"Delete {target.value}? Its {plural(count, 'asset')} and their findings will no longer be shown."
+    return Form(text, submit, fields=[], count=count)

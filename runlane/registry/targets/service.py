@@ -20,7 +20,7 @@ from runlane.db import commands, query
 from runlane.db.connection import Connection, Record
 from runlane.db.crud import not_found, require_found
 from runlane.db.pagination import Orders, Page, PageRequest, Statement, fetch_page
-from runlane.db.tables import jobs, target_group_members, targets
+from runlane.db.tables import assets, jobs, target_group_members, targets
 from runlane.events import EVENT_CATALOG, Actor, Envelope, envelope
 from runlane.events.payloads.administration import TargetDeleted
 from runlane.events.payloads.inventory import TargetCreated
@@ -149,6 +149,13 @@ async def get_target(conn: Connection, workspace_id: UUID, target_id: UUID) -> T
     statement = select_targets(workspace_id).where(targets.c.id == target_id)
     target = await query.fetch_optional(conn, statement, TargetRow)
     return require_found(target, "target", target_id, _NOT_FOUND_HINT)
+
+
+async def count_assets(conn: Connection, workspace_id: UUID, target_id: UUID) -> int:
+    """Count a target's assets, including those that have disappeared."""
+    return await query.count(
+        conn, assets, assets.c.workspace_id == workspace_id, assets.c.target_id == target_id
+    )
 
 
 async def get_target_values(conn: Connection, workspace_id: UUID, ids: Collection[UUID]) -> dict[UUID, str]:

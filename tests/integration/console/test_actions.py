@@ -160,6 +160,26 @@ async def test_invalid_forms_keep_their_input_name_the_field_and_change_nothing(
     assert not await api.pool.fetch("SELECT FROM targets")
 
 
+async def test_deleting_a_target_with_over_a_thousand_assets_needs_their_number(
+    api: ApiHarness, caller: Caller, console: ConsoleClient
+) -> None:
+    target_id = await api.pool.fetchval(
+        """WITH target AS (
+             INSERT INTO targets (workspace_id, kind, value) VALUES ($1, 'domain', 'big.test') RETURNING id)
+           INSERT INTO assets (workspace_id, target_id, value, first_seen, last_seen)
+           SELECT $1, id, n || '.big.test', now(), now() FROM target, generate_series(1, 1001) n
+           RETURNING target_id""",
+        caller.workspace_id,
+    )
+    is_deleted = "SELECT deleted_at IS NOT NULL FROM targets"
+
+    refused = await console.submit(f"/targets/{target_id}/delete")
+    assert "Type 1001" in text_of(refused, "[role=alert]")
+    assert not await api.pool.fetchval(is_deleted)
+    await console.submit(refused, {"_typed": "1001"})
+    assert await api.pool.fetchval(is_deleted)
+
+
 async def test_cancelling_over_a_thousand_jobs_needs_their_number(
     api: ApiHarness, caller: Caller, console: ConsoleClient
 ) -> None:
