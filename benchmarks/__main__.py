@@ -1,196 +1,215 @@
-"""`make bench`: end-to-end throughput and latency, relative to bare Temporal on the same server.
+"""`make bench`: throughput, latency and growth of a temporary installation. Exits non-zero on a missed bound.
 
-Compare ratios, since absolute rates depend on the machine. The baseline is measured before and after each
-load so that background activity affects both. Exits non-zero if a bound is missed.
+Compare ratios, since absolute rates depend on the machine. The baseline, bare Temporal on the same server, is
+measured before and after each load so that background activity affects both.
 """
 
 import argparse
 import asyncio
 import os
-import subprocess
-import sys
-import tempfile
-from collections.abc import Awaitable, Callable, Iterator, Mapping
-from contextlib import contextmanager
-from pathlib import Path
+from collections.abc import Awaitable, Callable, Mapping
+from dataclasses import asdict, dataclass
+from typing import Final
+from uuid import UUID
 
 from temporalio.client import Client
 
 from benchmarks import (
-    bare,
     bus,
-    cpu,
     deliveries,
+    docs,
+    gateway,
     growth,
     large,
     large_report,
     latency,
     lists,
     merges,
+    publishing,
     redaction,
     registry,
-    report,
+    scaling,
+    throughput,
     work,
 )
-from benchmarks import gateway as benchmark_gateway
-from benchmarks.registry import Load
-from benchmarks.report import Baseline, Bound, Result
-from runlane.cli.platform import Platform, PlatformOptions, open_platform
-from runlane.db.connection import open_pool
+from benchmarks.cost import wait_until_drained
+from benchmarks.installation import announce, open_installation
+from benchmarks.report import Bound
+from runlane.cli.platform import Platform
+from runlane.db.connection import Pool, open_pool
 
-LOADS = (Load(1, 500), Load(25, 5_000, steps=2), Load(100, 10_000))
-WARM_UP = Load(25, 500)
-BARE_ACTIVITIES = 1_000
-LATENCY_RUNS = 60
-RESULTS = Path("bench-results.json")
-SCAN_BATCHES = 128
-"""Enough concurrent batches for 500 jobs to be dispatched individually."""
+LATENCY_RUNS: Final = 60
+DEFAULT_PARTS: Final = ["latency", "throughput", "deliveries", "bus", "work", "growth", "lists"]
 
 
-@contextmanager
-def _bare_workers(address: str) -> Iterator[list[int]]:
-    """Run the two baseline workers and yield their pids."""
-    processes = [
-        subprocess.Popen([sys.executable, "-m", "benchmarks.bare", kind, address], start_new_session=True)
-        for kind in ("workflow", "activity")
-    ]
-    try:
-        yield [process.pid for process in processes]
-    finally:
-        for process in processes:
-            process.terminate()
-        for process in processes:
-            process.wait()
+@dataclass(slots=True)
+class Session:
+    """What the parts share."""
+
+    platform: Platform
+    pool: Pool
+    client: Client
+    options: argparse.Namespace
+    details: dict[str, object]
+    """Figures for the results file, besides the bounds."""
+    _targets: list[UUID] | None = None
+
+    async def targets(self) -> list[UUID]:
+        """Return the targets of no-op runs. The first call creates them and warms the processes up."""
+        if self._targets is None:
+            self._targets = await registry.make_targets(self.pool, self.platform.workspace_id, 10_000)
+            await registry.measure(self.platform, self.pool, self.client, throughput.WARM_UP, self._targets)
+        return self._targets
 
 
-async def _bare(platform: Platform, client: Client) -> Baseline:
-    """Warm up the workers and measure the baseline."""
-    with _bare_workers(platform.settings.temporal_address) as pids:
-        await bare.measure(client, 100)
-        before = cpu.spent(platform.stack)["temporal"] + cpu.spent_by(pids)
-        rate = await bare.measure(client, BARE_ACTIVITIES)
-        spent = cpu.spent(platform.stack)["temporal"] + cpu.spent_by(pids) - before
-    return Baseline(rate, 1000 * spent / BARE_ACTIVITIES)
+async def _latency(session: Session) -> list[Bound]:
+    idle = await latency.measure(session.platform, session.pool, (await session.targets())[0], LATENCY_RUNS)
+    announce(idle.line())
+    proxied = await gateway.measure(session.platform)
+    announce(proxied.line())
+    session.details |= {"latency_ms": asdict(idle), "gateway_ms": asdict(proxied)}
+    return idle.bounds()
 
 
-async def _measure(platform: Platform) -> int:
-    client = await Client.connect(platform.settings.temporal_address)
-    pool = await open_pool(platform.settings.database_system_url, size=4, name="bench")
-    targets = await registry.make_targets(pool, platform.workspace_id, 10_000)
-    await registry.measure(platform, pool, client, WARM_UP, targets)
-    idle = await latency.measure(platform, pool, targets[0], LATENCY_RUNS)
-    gateway = await benchmark_gateway.measure(platform)
-    results: list[Result] = []
-    before = await _bare(platform, client)
-    for load in LOADS:
-        measured = await registry.measure(platform, pool, client, load, targets)
-        after = await _bare(platform, client)
-        results.append(Result(measured, before, after))
-        before = after
-    delivered = await deliveries.measure(platform, pool)
-    await pool.close()
-    table_growth = await growth.measure(platform.stack)
+async def _throughput(session: Session) -> list[Bound]:
+    results = await throughput.measure(
+        session.platform, session.pool, session.client, await session.targets()
+    )
+    session.details["loads"] = [result.summary() for result in results]
+    return [result.bound() for result in results]
+
+
+async def _deliveries(session: Session) -> list[Bound]:
+    return (await deliveries.measure(session.platform, session.pool)).bounds()
+
+
+async def _bus(session: Session) -> list[Bound]:
     redaction_cost = redaction.measure()
-    bridge = await bus.measure(platform.stack)
-    checks = [
-        *report.bounds(results, idle),
-        *growth.bounds(table_growth),
-        *delivered.bounds(),
-        redaction_cost.bound(),
-        *bridge.bounds(),
-        *await _work(platform),
-        *await _lists(platform),
-    ]
-    print(report.table(results, idle, gateway))
-    print(growth.table(table_growth))
-    print(delivered.line())
-    print(redaction_cost.line())
-    print("\n".join(check.line() for check in checks))
-    RESULTS.write_text(report.as_json(results, idle, gateway, checks))  # noqa: ASYNC240  # nothing else runs now
-    return 0 if all(check.holds for check in checks) else 1
+    announce(redaction_cost.line())
+    return [redaction_cost.bound(), *(await bus.measure(session.platform.stack)).bounds()]
 
 
-async def _measure_part(platform: Platform, part: str, records: int) -> int:
-    if part == "merges":
-        checks = await merges.measure(platform.stack, platform.settings.storage, records)
-    else:
-        checks = await PARTS[part](platform)
-    print("\n".join(check.line() for check in checks))
-    return 0 if all(check.holds for check in checks) else 1
-
-
-async def _bus(platform: Platform) -> list[Bound]:
-    return (await bus.measure(platform.stack)).bounds()
-
-
-async def _deliveries(platform: Platform) -> list[Bound]:
-    async with await open_pool(platform.settings.database_system_url, size=4, name="bench") as pool:
-        delivered = await deliveries.measure(platform, pool)
-    print(delivered.line())
-    return delivered.bounds()
-
-
-async def _growth(platform: Platform) -> list[Bound]:
-    table_growth = await growth.measure(platform.stack)
-    print(growth.table(table_growth))
-    return growth.bounds(table_growth)
-
-
-async def _lists(platform: Platform) -> list[Bound]:
-    return [timing.bound() for timing in await lists.measure(platform)]
-
-
-async def _work(platform: Platform) -> list[Bound]:
-    measured = await work.measure(platform.stack.folder.parent, os.environ)
-    print(measured.line())
+async def _work(session: Session) -> list[Bound]:
+    measured = await work.measure(session.platform.stack.folder.parent, os.environ)
+    announce(measured.line())
     return measured.bounds()
 
 
-PARTS: Mapping[str, Callable[[Platform], Awaitable[list[Bound]]]] = {
-    "bus": _bus,
+async def _growth(session: Session) -> list[Bound]:
+    table_growth = await growth.measure(session.platform.stack)
+    announce(growth.table(table_growth))
+    return growth.bounds(table_growth)
+
+
+async def _lists(session: Session, meanwhile: Awaitable[None] | None = None) -> list[Bound]:
+    return [timing.bound() for timing in await lists.measure(session.platform, meanwhile)]
+
+
+async def _scaling(session: Session) -> list[Bound]:
+    curves = await scaling.measure(session.platform, session.pool, session.client, session.options.scale)
+    session.details |= curves.as_document()
+    return curves.bounds()
+
+
+async def _merges(session: Session) -> list[Bound]:
+    platform = session.platform
+    return await merges.measure(platform.stack, platform.settings.storage, session.options.records)
+
+
+async def _large(session: Session) -> list[Bound]:
+    sizes = large.Sizes(session.options.jobs)
+    measured = await large.measure(session.platform, session.pool, session.client, sizes)
+    print(large_report.table(measured))
+    return large_report.bounds(measured)
+
+
+PARTS: Final[Mapping[str, Callable[[Session], Awaitable[list[Bound]]]]] = {
+    "latency": _latency,
+    "throughput": _throughput,
     "deliveries": _deliveries,
+    "bus": _bus,
+    "work": _work,
     "growth": _growth,
     "lists": _lists,
-    "work": _work,
+    "scaling": _scaling,
+    "merges": _merges,
+    "large": _large,
 }
 
 
-async def _measure_large(platform: Platform, sizes: large.Sizes) -> int:
-    client = await Client.connect(platform.settings.temporal_address)
-    pool = await open_pool(platform.settings.database_system_url, size=4, name="bench")
-    measured = await large.measure(platform, pool, client, sizes)
-    await pool.close()
-    checks = large_report.bounds(measured)
-    print(large_report.table(measured))
-    print("\n".join(check.line() for check in checks))
-    return 0 if all(check.holds for check in checks) else 1
+async def _measure(
+    options: argparse.Namespace, bounds: dict[str, list[Bound]], details: dict[str, object]
+) -> None:
+    """Run the selected parts, and add their results to `bounds` and `details` as they arrive."""
+
+    async def run(name: str, part: Awaitable[list[Bound]]) -> None:
+        announce(f"Measuring: {name}")
+        bounds[name] = await part
+        print("\n".join(bound.line() for bound in bounds[name]), flush=True)
+
+    settings = {"RUNLANE_OUTBOUND_ALLOWED_NETWORKS": "127.0.0.0/8"}  # For the webhook receivers.
+    if set(options.only) <= set(DEFAULT_PARTS):  # The other parts use the default number of slots.
+        settings["RUNLANE_WORKER_TOOLSETS"] = f"probe={throughput.SCAN_SLOTS}"
+    async with (
+        open_installation(settings) as platform,
+        await open_pool(platform.settings.database_system_url, size=4, name="bench") as pool,
+    ):
+        client = await Client.connect(platform.settings.temporal_address)
+        session = Session(platform, pool, client, options, details)
+        # Growth is measured in buffers, not in time, so it can run while the lists' tables are filled.
+        overlaps = {"growth", "lists"} <= set(options.only)
+        for name in options.only:
+            await wait_until_drained(pool)
+            if overlaps and name == "lists":
+                await run(name, _lists(session, run("growth", _growth(session))))
+            elif not (overlaps and name == "growth"):
+                await run(name, PARTS[name](session))
+        announce("Stopping")
 
 
 def _options() -> argparse.Namespace:
-    parser = argparse.ArgumentParser(prog="bench", description="Benchmark a temporary installation.")
-    parser.add_argument("--large", action="store_true", help="a run of 100,000 jobs")
-    parser.add_argument("--only", choices=sorted([*PARTS, "merges"]), help="run only this benchmark")
+    parser = argparse.ArgumentParser(
+        prog="bench",
+        description="Benchmark a temporary installation. A default run and `--only scaling` update the docs.",
+    )
+    parser.add_argument(
+        "--only",
+        nargs="+",
+        choices=PARTS,
+        default=DEFAULT_PARTS,
+        help=f"default: {' '.join(DEFAULT_PARTS)}",
+    )
+    parser.add_argument("--large", action="store_const", dest="only", const=["large"], help="--only large")
     parser.add_argument("--jobs", type=int, default=large.JOBS, help="jobs of the large run")
     parser.add_argument("--records", type=int, default=merges.RECORDS, help="records of each merge")
-    return parser.parse_args()
+    parser.add_argument("--scale", type=float, default=1.0, help="multiplies the sizes of the scaling curves")
+    options = parser.parse_args()
+    if len(options.only) > 1 and not set(options.only) <= set(DEFAULT_PARTS):
+        parser.error(f"{' '.join(sorted(set(options.only) - set(DEFAULT_PARTS)))}: run such a part by itself")
+    if not 0.01 <= options.scale <= 10:
+        parser.error(f"--scale {options.scale} is not between 0.01 and 10")
+    return options
 
 
-async def main() -> int:
+def main() -> int:
     options = _options()
-    os.environ.setdefault("RUNLANE_SERVER_SOURCE", "wheels")  # The published results use their versions.
-    environment = {**os.environ, "RUNLANE_LOG_LEVEL": "warning"}
-    environment["RUNLANE_OUTBOUND_ALLOWED_NETWORKS"] = "127.0.0.0/8"  # the webhook receivers
-    if not options.large:  # The large run uses default settings.
-        environment["RUNLANE_WORKER_TOOLSETS"] = f"probe={SCAN_BATCHES}"
-    with tempfile.TemporaryDirectory(prefix="runlane-bench-", ignore_cleanup_errors=True) as folder:
-        platform_options = PlatformOptions(Path(folder) / "state", ("127.0.0.0/8",), guarded=True)
-        async with open_platform(platform_options, environment) as platform:
-            if options.only:
-                return await _measure_part(platform, options.only, options.records)
-            if options.large:
-                return await _measure_large(platform, large.Sizes(options.jobs))
-            return await _measure(platform)
+    bounds: dict[str, list[Bound]] = {}
+    details: dict[str, object] = {}
+    name, is_complete = "scaling" if options.only == ["scaling"] else "bench", False
+    try:
+        asyncio.run(_measure(options, bounds, details))
+        is_complete = options.only in (DEFAULT_PARTS, ["scaling"]) and options.scale == 1
+    finally:  # An interrupted benchmark keeps the results that it has.
+        by_part = {part: list(map(asdict, checks)) for part, checks in bounds.items()}
+        publishing.save(name, {**details, "bounds": by_part}, is_complete=is_complete)
+    if is_complete:
+        docs.regenerate()
+    missed = [bound for checks in bounds.values() for bound in checks if not bound.holds]
+    announce(f"{len(missed)} of {sum(map(len, bounds.values()))} bounds were missed")
+    for bound in missed:
+        print(bound.line())
+    return 1 if missed else 0
 
 
 if __name__ == "__main__":
-    raise SystemExit(asyncio.run(main()))
+    raise SystemExit(main())

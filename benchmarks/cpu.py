@@ -1,6 +1,6 @@
 """CPU time per platform process, including exited children."""
 
-from collections.abc import Iterable, Mapping
+from collections.abc import Iterable
 
 import psutil
 
@@ -33,8 +33,3 @@ def _own(process: psutil.Process) -> float:
     except psutil.NoSuchProcess:
         return 0.0
     return float(times.user + times.system + times.children_user + times.children_system)
-
-
-def per_thousand(before: Mapping[str, float], after: Mapping[str, float], jobs: int) -> dict[str, float]:
-    """CPU seconds per 1,000 jobs between two readings."""
-    return {name: 1000 * (after[name] - before.get(name, 0.0)) / jobs for name in sorted(after)}

@@ -8,13 +8,15 @@ import statistics
 import time
 from collections import defaultdict
 from collections.abc import AsyncIterator
-from contextlib import asynccontextmanager
+from contextlib import asynccontextmanager, suppress
 from dataclasses import dataclass, field
 from typing import Final
 from uuid import UUID, uuid4
 
 import orjson
 
+from benchmarks.cost import wait_until_drained
+from benchmarks.installation import announce
 from benchmarks.report import Bound
 from runlane.bus import outbox
 from runlane.bus.audit import AuditContext
@@ -35,7 +37,10 @@ ENDPOINTS: Final = 50
 EVENTS: Final = 12
 """Per round, which gives more than 500 deliveries."""
 
-SPACING_S: Final = 2.0
+WARM_UP_EVENTS: Final = 3
+MAX_SPACING_S: Final = 2.0
+PAUSE_S: Final = 0.25
+"""The next event follows this long after the previous one has arrived everywhere or is that old."""
 ROUNDS: Final = 3
 
 LIMIT_S: Final = 120.0
@@ -62,10 +67,6 @@ class DeliveryLatency:
             Bound("deliveries blocked by a dead endpoint", self.blocked, 0, False, ""),
         ]
 
-    def line(self) -> str:
-        healthy, dead = (", ".join(f"{ms:.0f}" for ms in kind) for kind in (self.all_healthy, self.one_dead))
-        return f"p95 delivery latency in ms: {healthy} (all healthy); {dead} (1 of {ENDPOINTS} dead)"
-
 
 @dataclass(slots=True)
 class _Receivers:
@@ -74,6 +75,12 @@ class _Receivers:
     port: int = 0
     dead: str = ""
     arrived: dict[str, dict[UUID, float]] = field(default_factory=lambda: defaultdict(dict))
+    round_ended: asyncio.Event = field(default_factory=asyncio.Event)
+    """Releases the dead endpoint's requests, so that they cannot slow the next round."""
+
+    async def wait_for(self, paths: list[str], events: int) -> None:
+        while any(len(self.arrived[path]) < events for path in paths):  # noqa: ASYNC110  # In-memory state.
+            await asyncio.sleep(0.02)
 
 
 async def measure(platform: Platform, pool: Pool) -> DeliveryLatency:
@@ -81,22 +88,26 @@ async def measure(platform: Platform, pool: Pool) -> DeliveryLatency:
     p95s: dict[bool, list[float]] = {False: [], True: []}
     blocked = 0
     async with _receivers() as receivers:
-        await _round(platform, pool, receivers, has_dead=False)  # warm-up
+        await _round(platform, pool, receivers, WARM_UP_EVENTS, has_dead=False)
         for _ in range(ROUNDS):
             for has_dead in (False, True):
-                latencies = await _round(platform, pool, receivers, has_dead=has_dead)
+                latencies = await _round(platform, pool, receivers, EVENTS, has_dead=has_dead)
                 p95s[has_dead].append(statistics.quantiles(latencies, n=20, method="inclusive")[18])
+                announce(f"{has_dead:d} of {ENDPOINTS} endpoints dead: p95 {p95s[has_dead][-1]:.0f} ms")
                 blocked += has_dead and sum(ms >= 1000 * ATTEMPT_TIMEOUT_S for ms in latencies)
     return DeliveryLatency(p95s[False], p95s[True], blocked)
 
 
-async def _round(platform: Platform, pool: Pool, receivers: _Receivers, *, has_dead: bool) -> list[float]:
+async def _round(
+    platform: Platform, pool: Pool, receivers: _Receivers, events: int, *, has_dead: bool
+) -> list[float]:
     """Return the latencies of deliveries to healthy endpoints, in ms."""
     keyring, workspace_id = (
         Keyring.from_passphrases(platform.settings.secret_key_texts),
         platform.workspace_id,
     )
     receivers.arrived.clear()
+    receivers.round_ended.clear()
     paths = [f"/{uuid4()}" for _ in range(ENDPOINTS)]
     receivers.dead = paths[0] if has_dead else ""
     integrations: list[IntegrationRef] = []
@@ -109,17 +120,19 @@ async def _round(platform: Platform, pool: Pool, receivers: _Receivers, *, has_d
             row = await integration_service.create_integration(conn, request, keyring, AuditContext())
         integrations.append(IntegrationRef(workspace_id, row.id))
     sent: dict[UUID, float] = {}
-    for _ in range(EVENTS):
-        await asyncio.sleep(SPACING_S)
+    healthy = paths[1:]
+    await wait_until_drained(pool)
+    for _ in range(events):
+        await asyncio.sleep(PAUSE_S)
         began = time.perf_counter()
         sent[await _publish(pool, workspace_id)] = began
-    healthy = paths[1:]
-    async with asyncio.timeout(LIMIT_S):
-        while any(len(receivers.arrived[path]) < EVENTS for path in healthy):  # noqa: ASYNC110  # polling
-            await asyncio.sleep(0.05)
+        with suppress(TimeoutError):
+            await asyncio.wait_for(receivers.wait_for(healthy, len(sent)), MAX_SPACING_S)
+    await asyncio.wait_for(receivers.wait_for(healthy, events), LIMIT_S)
     for integration in integrations:
         async with pool.acquire() as conn, conn.transaction():
             await integration_service.delete_integration(conn, integration, AuditContext())
+    receivers.round_ended.set()
     return [
         1000 * (at - sent[event_id]) for path in healthy for event_id, at in receivers.arrived[path].items()
     ]
@@ -154,7 +167,7 @@ async def _receivers() -> AsyncIterator[_Receivers]:
                 orjson.loads(await reader.readexactly(int(headers["content-length"])))
                 path = head[0].split(" ")[1]
                 if path == receivers.dead:
-                    await asyncio.Event().wait()
+                    await receivers.round_ended.wait()
                 receivers.arrived[path].setdefault(UUID(headers["webhook-id"]), time.perf_counter())
                 writer.write(b"HTTP/1.1 204 No Content\r\n\r\n")
                 await writer.drain()

@@ -1,28 +1,61 @@
 """The documentation's tables and chart, generated from the results in `benchmarks/results/`."""
 
 from collections.abc import Callable
+from functools import partial
 from pathlib import Path
+from statistics import median
 from typing import Final
 
-from benchmarks import publishing
+from benchmarks import publishing, scaling, throughput
 from benchmarks.peers import rendering
-from benchmarks.publishing import README, Document, Section
+from benchmarks.publishing import README, Document, Section, describe_origin
+from benchmarks.report import Bound, bounds_table
 from tests.support.paths import ROOT
 
 CHART: Final = ROOT / "docs" / "images" / "peers.svg"
-_SECTIONS: Final[dict[Section, Callable[[Document], str]]] = {
-    Section(README, "peers"): rendering.tables,
+SIZING_GUIDE: Final = ROOT / "docs" / "operations" / "sizing.md"
+
+
+def _bounds(document: Document, *, parts: tuple[str, ...]) -> str:
+    bounds = [Bound(**bound) for part in parts for bound in document["bounds"][part]]
+    return f"{bounds_table(bounds)}\n\n{describe_origin(document)}"
+
+
+def _throughput(document: Document) -> str:
+    return f"{throughput.table(document)}\n\n{_bounds(document, parts=('throughput',))}"
+
+
+def _lists(document: Document) -> str:
+    ratios = [bound["value"] for bound in document["bounds"]["lists"]]
+    limit = document["bounds"]["lists"][0]["limit"]
+    bounds = [
+        Bound(
+            f"time with 100,000 rows ÷ time with 1,000, {name} of {len(ratios)} pages", r, limit, False, "×"
+        )
+        for name, r in (("median", median(ratios)), ("maximum", max(ratios)))
+    ]
+    return f"{bounds_table(bounds)}\n\n{describe_origin(document)}"
+
+
+_SECTIONS: Final[dict[Section, tuple[str, Callable[[Document], str]]]] = {
+    Section(README, "peers"): ("peers", rendering.tables),
+    Section(README, "throughput"): ("bench", _throughput),
+    Section(README, "latency"): ("bench", partial(_bounds, parts=("latency",))),
+    Section(README, "growth"): ("bench", partial(_bounds, parts=("growth",))),
+    Section(README, "bridge"): ("bench", partial(_bounds, parts=("bus", "deliveries"))),
+    Section(README, "work"): ("bench", partial(_bounds, parts=("work",))),
+    Section(README, "lists"): ("bench", _lists),
+    Section(SIZING_GUIDE, "scaling"): ("scaling", scaling.tables),
 }
-"""Each section is named after the results that it shows."""
+"""The name of the results that each section shows, and the function that formats them."""
 
 
 def render() -> dict[Path, str]:
-    """Return the up-to-date content of each file."""
-    files: dict[Path, str] = {}
-    for section, to_markdown in _SECTIONS.items():
-        document = publishing.load(section.name)
-        content = to_markdown(document) if document else "No results have been recorded yet."
-        files[section.page] = section.replace(files.get(section.page) or section.page.read_text(), content)
+    """Return the up-to-date content of each file. A section without recorded results is left as it is."""
+    files = {section.page: section.page.read_text() for section in _SECTIONS}
+    for section, (name, to_markdown) in _SECTIONS.items():
+        if document := publishing.load(name):
+            files[section.page] = section.replace(files[section.page], to_markdown(document))
     if peers := publishing.load("peers"):
         files[CHART] = rendering.chart(peers)
     return files
@@ -30,8 +63,9 @@ def render() -> dict[Path, str]:
 
 def regenerate() -> None:
     for path, content in render().items():
-        path.write_text(content)
-        print(f"Wrote {path}")
+        if not path.exists() or path.read_text() != content:
+            path.write_text(content)
+            print(f"Wrote {path}")
 
 
 if __name__ == "__main__":

@@ -31,6 +31,12 @@ class GatewayLatency:
     through_p50: float
     through_p99: float
 
+    def line(self) -> str:
+        return (
+            f"Temporal calls: direct p50 {self.direct_p50:.2f} ms, p99 {self.direct_p99:.1f} ms; "
+            f"proxied p50 {self.through_p50:.2f} ms, p99 {self.through_p99:.1f} ms"
+        )
+
 
 async def measure(platform: Platform) -> GatewayLatency:
     """Make the calls as a temporary scan worker that takes no jobs."""

@@ -142,7 +142,11 @@ async def measure(stack: Stack, finished: int = FINISHED) -> Growth:
         workspace_id = await pool.fetchval("INSERT INTO workspaces (name) VALUES ('growth') RETURNING id")
         dataset = await create_dataset(pool, owner_url, workspace_id)
         without = await buffers(pool, dataset)
-        await add_finished(pool, dataset, finished)
+        # Skipping the foreign key checks, which takes a superuser, makes the inserts much faster.
+        admin_url = urlunsplit(urlsplit(str(stack.database_admin))._replace(path="/growth"))
+        no_checks = {"session_replication_role": "replica"}
+        async with await open_pool(admin_url, size=1, name="bench", planner=no_checks) as loader:
+            await add_finished(loader, dataset, finished)
         return Growth(finished, without, await buffers(pool, dataset))
 
 

@@ -18,9 +18,9 @@ from redis.asyncio import Redis
 from temporalio.client import Client
 
 from benchmarks import cpu, growth, large_bus, memory, registry
+from benchmarks.cost import wait_until_drained
 from benchmarks.histories import History, fetch_histories
 from benchmarks.large_bus import LargeBus, Neighbor
-from runlane.bus.queries import count_unpublished
 from runlane.cli.platform import Platform
 from runlane.core import names
 from runlane.db.connection import Connection, Pool
@@ -54,8 +54,6 @@ _CANCELLED: Final = "SELECT count(*)::int FROM jobs WHERE run_id = $1 AND status
 _CANCEL_EVENTS: Final = """
 SELECT count(*)::int FROM outbox WHERE type = 'job.cancelled' AND data ->> 'run_id' = $1::text
 """
-
-_HAS_LANE_LAG: Final = "SELECT min(last_seq) < (SELECT last_seq FROM bus_state) FROM lane_checkpoints"
 
 _IS_ADMITTED: Final = "SELECT bool_and(admitted_at IS NOT NULL) FROM run_steps WHERE run_id = $1"
 
@@ -297,8 +295,7 @@ async def _wait_until_idle(pool: Pool, client: Client, run_id: UUID) -> float:
     async with asyncio.timeout(TIMEOUT_S), pool.acquire() as conn:
         while await conn.fetchval(_HAS_BACKGROUND_WORK):  # noqa: ASYNC110  # polling
             await asyncio.sleep(0.1)
-        while await count_unpublished(conn) or await conn.fetchval(_HAS_LANE_LAG):  # noqa: ASYNC110  # polling
-            await asyncio.sleep(0.1)
+    await wait_until_drained(pool)
     return time.monotonic() - ended
 
 

@@ -9,11 +9,14 @@ from uuid import UUID
 
 import httpx2
 
+from benchmarks.report import Bound
 from runlane.cli.platform import Platform
 from runlane.db.connection import Pool, Record
 from runlane.scanner.confinement import marked_processes
 
 POLL_S = 0.02
+QUIET_S = 0.2
+"""How long a run is left alone before polling for its end. Its times are read from the database."""
 BODY = {"definition": {"name": "bench", "jobs": {"only": {"run": "noop"}}}}
 ENDLESS = {"*": {"sleep_ms": 600_000}}
 """Options of a job that runs until it is cancelled."""
@@ -32,6 +35,21 @@ class Latency:
     """From the cancel request until the job's process exits."""
     cancel_to_dead_p99: float
 
+    def bounds(self) -> list[Bound]:
+        return [
+            Bound("row → claim p50, idle", self.row_to_claim_p50, 100, False, "ms"),
+            Bound("POST → claim p50, idle", self.post_to_claim_p50, 150, False, "ms"),
+            Bound("POST → claim p99, idle", self.post_to_claim_p99, 400, False, "ms"),
+            Bound("job cancel → process exit p99, idle", self.cancel_to_dead_p99, 1000, False, "ms"),
+        ]
+
+    def line(self) -> str:
+        """Format the results that have no bound."""
+        return (
+            f"{self.runs} one-job runs: row → claim p99 {self.row_to_claim_p99:.0f} ms; "
+            f"job cancel → process exit p50 {self.cancel_to_dead_p50:.0f} ms"
+        )
+
 
 async def measure(platform: Platform, pool: Pool, target_id: UUID, runs: int) -> Latency:
     """Time `runs` sequential one-job runs, then half as many job cancellations."""
@@ -46,6 +64,7 @@ async def time_run(http: httpx2.AsyncClient, pool: Pool, target_id: UUID) -> tup
     """Run one job, and return the milliseconds until its claim from the request and from its insertion."""
     sent = datetime.now(UTC)
     response = await http.post("/v1/runs", json={**BODY, "targets": [str(target_id)]})
+    await asyncio.sleep(QUIET_S)
     created, claimed = await _claimed(pool, UUID(response.raise_for_status().json()["run_id"]))
     return 1000 * (claimed - sent).total_seconds(), 1000 * (claimed - created).total_seconds()
 

@@ -4,10 +4,11 @@ Each size has its own database and in-process API. A request includes the sessio
 and rendering. The two sizes take turns, so that background load affects both.
 """
 
+import asyncio
 import base64
 import json
 import time
-from collections.abc import AsyncIterator
+from collections.abc import AsyncIterator, Awaitable
 from contextlib import asynccontextmanager
 from dataclasses import dataclass
 from statistics import median
@@ -17,6 +18,7 @@ import asyncpg
 import httpx2
 
 from benchmarks.growth import temporary_database
+from benchmarks.installation import announce
 from benchmarks.report import Bound
 from runlane.cli.platform import Platform
 from runlane.db.connection import Connection
@@ -141,7 +143,7 @@ class Timing:
 
     def bound(self) -> Bound:
         name = f"{self.page}: {self.small_ms:.0f} ms, then {self.large_ms:.0f} ms"
-        return Bound(f"{name:<64}", self.large_ms / self.small_ms, MAX_RATIO, False, "×")
+        return Bound(name, self.large_ms / self.small_ms, MAX_RATIO, False, "×")
 
 
 @dataclass(frozen=True, slots=True)
@@ -169,10 +171,12 @@ class _Console:
         return elapsed_ms
 
 
-async def measure(platform: Platform) -> list[Timing]:
-    """Time the first and last page of every list."""
-    timings = []
+async def measure(platform: Platform, meanwhile: Awaitable[None] | None = None) -> list[Timing]:
+    """Time the first and last page of every list. `meanwhile` runs while the tables are filled."""
+    timings, other_work = [], asyncio.ensure_future(meanwhile or asyncio.sleep(0))
     async with _open_console(platform, SMALL) as small, _open_console(platform, LARGE) as large:
+        await other_work
+        announce(f"Timing {len(LISTS)} lists")
         for path, order in LISTS.items():
             pages = await small.find_pages(path, order), await large.find_pages(path, order)
             for label, small_url, large_url in zip(("first", "last"), *pages, strict=True):

@@ -28,6 +28,8 @@ class Load:
     batch: int
     jobs_per_step: int
     steps: int = 1
+    sleep_ms: int = 0
+    """How long each job waits."""
 
     @property
     def jobs(self) -> int:
@@ -89,7 +91,8 @@ async def start(
     platform: Platform, pool: Pool, client: Client, load: Load, workspace_id: UUID, targets: list[UUID]
 ) -> UUID:
     """Start a run and return its ID. The command relay is bypassed in order to set the batch size."""
-    jobs = {f"s{n}": {"run": "noop"} for n in range(load.steps)}
+    config = {"sleep_ms": load.sleep_ms} if load.sleep_ms else {}
+    jobs = {f"s{n}": {"run": "noop", "config": config} for n in range(load.steps)}
     definition = parse_definition({"name": "bench", "jobs": jobs})
     request = StartRun(workspace_id, definition, targets[: load.jobs_per_step], "bench", kind="bench")
     async with pool.acquire() as conn, conn.transaction():
