@@ -34,12 +34,12 @@ from runlane.integrations.transports.transport import ATTEMPT_TIMEOUT_S
 from runlane.integrations.transports.webhook_signing import generate_signing_key
 
 ENDPOINTS: Final = 50
-EVENTS: Final = 12
+EVENTS: Final = 11
 """Per round, which gives more than 500 deliveries."""
 
 WARM_UP_EVENTS: Final = 3
 MAX_SPACING_S: Final = 2.0
-PAUSE_S: Final = 0.25
+PAUSE_S: Final = 0.2
 """The next event follows this long after the previous one has arrived everywhere or is that old."""
 ROUNDS: Final = 3
 

@@ -3,6 +3,7 @@
 The real functions run in transactions that are rolled back.
 """
 
+import asyncio
 from collections.abc import AsyncIterator, Awaitable, Callable, Mapping
 from contextlib import asynccontextmanager
 from dataclasses import dataclass
@@ -37,6 +38,8 @@ CLAIM: Final = "claim"
 
 _START: Final = UUID(int=0)
 _PAGE: Final = 1_000
+_MIGRATING: Final = asyncio.Lock()
+"""Alembic has global state, so a process can migrate only one database at a time."""
 
 Call = Callable[[Connection], Awaitable[object]]
 
@@ -143,7 +146,7 @@ async def measure(stack: Stack, finished: int = FINISHED) -> Growth:
         dataset = await create_dataset(pool, owner_url, workspace_id)
         without = await buffers(pool, dataset)
         # Skipping the foreign key checks, which takes a superuser, makes the inserts much faster.
-        admin_url = urlunsplit(urlsplit(str(stack.database_admin))._replace(path="/growth"))
+        admin_url = database_url(str(stack.database_admin), "growth")
         no_checks = {"session_replication_role": "replica"}
         async with await open_pool(admin_url, size=1, name="bench", planner=no_checks) as loader:
             await add_finished(loader, dataset, finished)
@@ -159,7 +162,8 @@ async def temporary_database(stack: Stack, name: str) -> AsyncIterator[tuple[str
     await admin.execute(f"CREATE DATABASE {name} OWNER runlane")
     try:
         owner_url = database_url(stack.urls.database_owner, name)
-        await upgrade(owner_url)
+        async with _MIGRATING:
+            await upgrade(owner_url)
         pool = await open_pool(database_url(stack.urls.database_system, name), size=2, name="bench")
         await seed_tools(pool)
         yield owner_url, pool

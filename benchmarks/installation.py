@@ -1,5 +1,6 @@
 """The temporary installation that a benchmark measures, and its progress messages."""
 
+import logging
 import os
 import tempfile
 import time
@@ -7,6 +8,8 @@ from collections.abc import AsyncIterator, Mapping
 from contextlib import asynccontextmanager
 from pathlib import Path
 from typing import Final
+
+import structlog
 
 from runlane.cli.platform import Platform, PlatformOptions, open_platform
 
@@ -24,6 +27,7 @@ async def open_installation(settings: Mapping[str, str]) -> AsyncIterator[Platfo
     """Run a new installation with these RUNLANE_* variables, and delete it afterwards."""
     os.environ.setdefault("RUNLANE_SERVER_SOURCE", "wheels")  # The published results use their versions.
     environment = {**os.environ, "RUNLANE_LOG_LEVEL": "warning", **settings}
+    structlog.configure(wrapper_class=structlog.make_filtering_bound_logger(logging.WARNING))
     announce("Starting a temporary installation")
     with tempfile.TemporaryDirectory(prefix="runlane-bench-", ignore_cleanup_errors=True) as folder:
         options = PlatformOptions(Path(folder) / "state", ("127.0.0.0/8",), guarded=True)

@@ -28,14 +28,14 @@ JOBS: Final = {
     System.REGISTRY: 10_000,
     System.PGQUEUER: 10_000,
     System.WORK: 5_000,
-    System.PROCRASTINATE: 2_000,
-    System.DBOS: 2_000,
-    System.TEMPORAL: 750,
+    System.PROCRASTINATE: 1_500,
+    System.DBOS: 1_500,
+    System.TEMPORAL: 500,
 }
 """Jobs per measurement, in the order of the turns. Each measurement takes a few seconds."""
 WARM_UP: Final = 0.1
 """The size of the unmeasured load after processes have started, relative to a measured one."""
-LATENCY_JOBS: Final = 60
+LATENCY_JOBS: Final = 50
 PARTS: Final = ("throughput", "latency", "recovery")
 
 Contenders = Mapping[System, Contender]

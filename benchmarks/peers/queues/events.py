@@ -18,7 +18,7 @@ from benchmarks.peers.queues.application import REDIS_VARIABLE, database_url, re
 STREAM: Final = "events"
 GROUP: Final = "consumer"
 BATCH: Final = 1_000
-IDLE_POLL_S: Final = 0.02
+IDLE_POLL_S: Final = 0.05
 
 _TAKE: Final = """
 DELETE FROM outbox WHERE id = ANY(ARRAY(SELECT id FROM outbox ORDER BY id LIMIT $1)) RETURNING event::text

@@ -31,8 +31,8 @@ pytestmark = pytest.mark.integration
 
 # Measured values plus a margin. `pytest -s` prints the current ones.
 MAX_STATEMENTS_PER_JOB = 2.4
-MAX_ROWS_PER_JOB = 18.0
-MAX_WAL_BYTES_PER_JOB = 9_000
+MAX_ROWS_PER_JOB = 12.3
+MAX_WAL_BYTES_PER_JOB = 5_000
 
 JOBS = 400
 BATCH = 25

@@ -1,0 +1,65 @@
+"""The benchmarks' verdicts, and the documentation that is generated from their results."""
+
+import json
+from dataclasses import asdict
+from xml.etree import ElementTree
+
+import pytest
+
+from benchmarks import docs
+from benchmarks.cost import Cost
+from benchmarks.peers import rendering
+from benchmarks.peers.model import Comparison, System, Workload
+from benchmarks.scaling import Point, Scaling
+
+ORIGIN = {"date": "2026-12-01", "commit": "abc1234", "cores": 2, "machine": "x86_64", "python": "3.11.7"}
+
+
+def cost(jobs_per_s: float = 100, cpu_ms: float = 1, wal_bytes: int = 5_000) -> Cost:
+    return Cost(1_000, 1_000 / jobs_per_s, {"postgres": cpu_ms}, 0.0, 1_000 * wal_bytes)
+
+
+def comparison() -> Comparison:
+    results = Comparison({"pgqueuer": "1.6.0"})
+    for system in System:
+        workloads = [Workload.EVENTS] if system.is_runlane else list(Workload)
+        results.rounds[system] = {workload: [cost()] for workload in workloads}
+        results.latency_ms[system] = [5.0, 9.0]
+        results.recovery_s[system] = None if system is System.WORK else 2.5
+    results.rounds[System.REGISTRY][Workload.EVENTS] = [cost(10), cost(9_000), cost(1_000)]
+    results.rounds[System.PGQUEUER] |= {Workload.WRITES: [cost(2_000)], Workload.EVENTS: [cost(800)]}
+    results.rounds[System.DBOS][Workload.EMPTY] = [cost(40)]
+    return results
+
+
+def test_generated_benchmark_docs_match_the_recorded_results() -> None:
+    stale = [path.name for path, content in docs.render().items() if path.read_text() != content]
+
+    assert stale == [], "Run `make bench-docs`."
+
+
+def test_peer_targets_compare_the_medians_of_the_right_workloads() -> None:
+    bounds = comparison().bounds()
+
+    assert [bound.value for bound in bounds] == pytest.approx([1.25, 0.5, 1.0, 2.5, 5.0])
+    assert [bound.holds for bound in bounds] == [True, False, False, True, True]
+
+
+def test_peer_tables_and_chart_show_losses() -> None:
+    document = json.loads(json.dumps({"origin": ORIGIN, **asdict(comparison())}))
+
+    tables = rendering.tables(document)
+    chart = ElementTree.fromstring(rendering.chart(document))  # noqa: S314
+
+    assert "| Runlane registry ÷ pgqueuer, equal writes | 0.50 × | ≥ 0.6, **missed** |" in tables
+    assert "| Runlane work queue | 5 ms | 9 ms | Over 40 s |" in tables
+    texts = [element.text for element in chart.findall("{*}text")]
+    start = texts.index("Equal writes: jobs per second")
+    assert texts[start + 1 : start + 5] == ["pgqueuer", "2,000", "Runlane registry", "1,000"]
+
+
+@pytest.mark.parametrize(("cpu_ms", "growth"), [((4, 2, 2), 1.0), ((4, 2, 3), 1.5), ((2, 3, 2), 1.5)])
+def test_cost_of_small_runs_does_not_hide_growth(cpu_ms: tuple[int, ...], growth: float) -> None:
+    curve = Scaling([Point("run_size", 10**n, 1, cost(cpu_ms=ms)) for n, ms in enumerate(cpu_ms)])
+
+    assert curve.bounds()[0].value == pytest.approx(growth)
