@@ -99,7 +99,7 @@ class DeliveryActivities:
 
     @activity.defn
     async def deliver(self, request: SendRequest) -> SendSummary:
-        """Send due deliveries until none remain or time runs out, then schedule the next wake-up.
+        """Send an integration's due deliveries until none remain or time is up, then schedule the next call.
 
         Delivery is at least once: after a crash, unfinalized attempts are repeated with the same event id.
         """
@@ -134,7 +134,7 @@ class DeliveryActivities:
     async def _attempt_in_trace(
         self, batch: DeliveryBatch, delivery: ClaimedDelivery, traceparent: str | None
     ) -> DeliveryAttempt:
-        """Make an attempt in the trace of its event, because one activity sends the events of many traces."""
+        """Send a delivery within its event's trace, because one activity sends the events of many traces."""
         attributes: tracing.Attributes = {
             "runlane.integration_id": str(batch.ref.integration_id),
             "runlane.event_id": str(delivery.event_id),
@@ -152,7 +152,10 @@ class DeliveryActivities:
         return attempt
 
     async def _attempt(self, batch: DeliveryBatch, delivery: ClaimedDelivery) -> DeliveryAttempt:
-        """Make one timed attempt. Every failure becomes its outcome instead of an exception."""
+        """Try once to send a delivery, and time the attempt.
+
+        Failures are returned as outcomes, not raised.
+        """
         clock = asyncio.get_running_loop().time
         started = clock()
 

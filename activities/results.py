@@ -1,4 +1,4 @@
-"""The activity that merges staged results and finalizes batches.
+"""The activity that merges the results submitted by scan workers and records each job's outcome.
 
 It runs on the `job-result` queue in a separate process, so parsing never delays a workflow task. Each run or
 shard has one merge in flight; batches that end meanwhile form the next group.
@@ -162,7 +162,7 @@ async def _store_screenshots(
 
 
 async def _discard(storage: Storage, keys: list[str]) -> None:
-    """Delete unreferenced objects. A retry would not know the keys, so failures are left to the sweep."""
+    """Delete unreferenced objects from the bucket. If that fails, a periodic sweep deletes them later."""
     try:
         await storage.discard(keys)
     except Unavailable as error:
@@ -170,13 +170,13 @@ async def _discard(storage: Storage, keys: list[str]) -> None:
 
 
 def _endings(batches: Sequence[EndedBatch]) -> dict[UUID, BatchEnding]:
-    """Map dispatch ids to endings. If a batch is listed as both running and ended, the ending wins."""
+    """Map each batch's dispatch id to how it ended. An entry that says it ended overrides a running one."""
     running_first = sorted(batches, key=lambda batch: batch.ending != BatchEnding.RUNNING)
     return {UUID(batch.dispatch_id): BatchEnding(batch.ending) for batch in running_first}
 
 
 def _find_staged_late(attempts: Sequence[OpenAttempt], locked: Sequence[OpenAttempt]) -> set[UUID]:
-    """Return the dispatches with a job that was staged or cancelled between the read and the lock."""
+    """Return the dispatches with a job that got a result or was cancelled between being read and locked."""
     decided = {attempt.job_id for attempt in locked}
     return {a.dispatch_id for a in attempts if a.staged is None and a.job_id not in decided}
 
@@ -186,7 +186,7 @@ def _get_unstaged_outcome(attempt: OpenAttempt, endings: Mapping[UUID, BatchEndi
 
 
 class _Merge:
-    """One finalization transaction. If a category's merge fails, each job is retried in its own savepoint."""
+    """One transaction that merges job results. If a merge fails, each job is retried in its own savepoint."""
 
     def __init__(
         self, conn: Connection, outputs: Mapping[UUID, AttemptOutput], corrupt: Mapping[UUID, str]
@@ -314,7 +314,7 @@ def _to_merge_job(attempt: OpenAttempt, parsed: ParsedRecords) -> MergeJob:
 
 
 def _decide_completed(attempt: OpenAttempt, parsed: ParsedRecords, counts: MergeSummary) -> FinalizedAttempt:
-    """Complete a job and account for its records: `read` = `merged` + `duplicate` + `rejected`."""
+    """Mark a job as completed, with its record counts: `read` = `merged` + `duplicate` + `rejected`."""
     reasons = sum_rejections(
         {OUTSIDE_SUBJECT: counts.outside}, attempt.rejected, scrub_rejections(parsed.reasons)
     )

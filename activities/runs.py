@@ -76,7 +76,7 @@ class SkipStepsInput:
 
 @dataclass
 class CloseRunInput:
-    """A run to close. `verb` is a `RunVerb` value."""
+    """A run to close. `verb` is the state transition to apply, as a `RunVerb` value."""
 
     run_id: str
     verb: str
@@ -159,7 +159,7 @@ class RunActivities:
 
     @activity.defn
     async def resync_run(self, ref: RunRef) -> RunView:
-        """Acknowledge a reload signal and return the run, with this workflow's orphaned and slow batches."""
+        """Acknowledge a reload signal and return the run's state, including batches that are lost or slow."""
         async with self._transaction() as conn:
             return _run_view(await run_service.resync_run(conn, UUID(ref.run_id), ref.workflow_id))
 
@@ -170,7 +170,7 @@ class RunActivities:
 
     @activity.defn
     async def admit_chunk(self, ref: StepRef) -> AdmissionResult:
-        """Create up to 1,000 jobs, starting from the step's cursor."""
+        """Create up to 1,000 more jobs for a step, continuing where the previous call stopped."""
         async with self._transaction() as conn:
             return await admission.admit_chunk(conn, UUID(ref.run_id), ref.step_id)
 
@@ -244,7 +244,7 @@ class RunActivities:
 
     @activity.defn
     async def open_shards(self, request: OpenShardsInput) -> list[int]:
-        """Ensure that `count` shards are open, and return their numbers, including those already open."""
+        """Ensure that a step has `count` open shards (child workflows), and return all their numbers."""
         async with self._transaction() as conn:
             return await shards.open_shards(conn, UUID(request.run_id), request.step_id, request.count)
 

@@ -1,4 +1,4 @@
-"""The activity that processes a schedule firing."""
+"""The activity that decides whether to start a run when a schedule fires."""
 
 from dataclasses import dataclass
 from datetime import datetime

@@ -59,7 +59,7 @@ class LargeList:
 
 @dataclass(frozen=True, slots=True)
 class LargeRecords(Collection[Record]):
-    """The valid records of a large list, parsed again on each iteration."""
+    """The valid records of a large JSON list. To save memory, they are parsed again on each iteration."""
 
     category: Category
     values: LargeList
@@ -99,7 +99,7 @@ NO_OUTPUT: Final = AttemptOutput(ParsedRecords((), {}), None)
 
 
 def take_within_budget(bodies: Sequence[StagedBody]) -> list[StagedBody]:
-    """Return the leading bodies that fit into `MAX_FINALIZE_BYTES`, always including the first."""
+    """Return as many leading result bodies as fit into `MAX_FINALIZE_BYTES`, and at least one."""
     size = 0
     fits: list[StagedBody] = []
     for staged in bodies:
@@ -113,7 +113,10 @@ def take_within_budget(bodies: Sequence[StagedBody]) -> list[StagedBody]:
 async def read_bodies(
     storage: Storage, bodies: Sequence[StagedBody], attempts: Sequence[OpenAttempt]
 ) -> tuple[dict[UUID, AttemptOutput], dict[UUID, str]]:
-    """Parse bodies. Return the output by job id, and an error message for each unreadable result id."""
+    """Parse result bodies.
+
+    Return the output by job id, and an error message for each unreadable result id.
+    """
     outputs: dict[UUID, AttemptOutput] = {}
     corrupt: dict[UUID, str] = {}
     for staged in bodies:
@@ -177,7 +180,11 @@ def _parse_values(attempt: OpenAttempt, values: list[object] | LargeList) -> Par
 
 
 def _build_excerpt(values: list[object]) -> str:
-    """Build an excerpt with a margin for redaction, cut at a quote so that no partial token remains."""
+    """Return the first records as JSON text for the error log.
+
+    The text is longer than the log keeps, because redaction comes later. It is cut at a quotation mark, so
+    that no partial credential remains.
+    """
     text = orjson.dumps(values[:_PARTIAL_RECORDS])
     if len(text) <= 4 * MAX_PARTIAL_CHARS:
         return text.decode()

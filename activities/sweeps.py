@@ -1,4 +1,4 @@
-"""The sweep activity. Each call does a bounded amount of work and returns a cursor for the next call.
+"""The activity for maintenance sweeps. Each call does a bounded amount of work and returns a cursor.
 
 A page of rows is changed in one transaction. If that fails, each row is retried in its own transaction, so
 one bad row cannot block the rest. It is counted as failed and is found again by the next sweep.
@@ -61,7 +61,7 @@ class SweepBuckets:
 
 @dataclass
 class SweepPartInput:
-    """The part to run, and the cursor from the previous call. An empty cursor starts from the beginning."""
+    """The maintenance task (`part`) to run, and the previous call's cursor, which is empty at the start."""
 
     part: str
     cursor: str = ""
@@ -69,7 +69,7 @@ class SweepPartInput:
 
 @dataclass
 class SweepPartResult:
-    """The counts of one call. An empty cursor means that the part is finished."""
+    """The row counts of one sweep call. An empty cursor means that the maintenance task is finished."""
 
     examined: int = 0
     changed: int = 0
@@ -125,7 +125,7 @@ class SweepActivities:
 
     @activity.defn
     async def sweep(self, request: SweepPartInput) -> SweepPartResult:
-        """Run one iteration of a sweep part.
+        """Run one iteration of a maintenance task.
 
         Idempotent and safe to run concurrently, because every change rechecks its condition on the row.
         """
@@ -150,7 +150,10 @@ class SweepActivities:
                 return _to_result(counts, str(after))
 
     async def _apply(self, found: Sequence[UUID], action: PageAction[ResultT]) -> tuple[list[ResultT], int]:
-        """Change all rows, or one by one if that fails. Return the results and the failure count."""
+        """Apply an action to all rows, or to each separately if that fails.
+
+        Return the results and failure count.
+        """
         if not found:
             return [], 0
         try:
@@ -176,7 +179,7 @@ class SweepActivities:
             return await action(conn, found)
 
     async def _each_knowledge_base(self, action: PageAction[UUID], cursor: str) -> SweepPartResult:
-        """Process workspaces one per transaction, because each stays locked until its transaction ends."""
+        """Apply `action` to each workspace's knowledge base in its own transaction, to keep locks short."""
         return await self._process_pages(knowledge.find_workspaces, action, cursor, page_size=1)
 
     async def _nudge(self, nudge: Callable[[Connection, int], Awaitable[int]], _: str) -> SweepPartResult:
@@ -224,7 +227,7 @@ class SweepActivities:
         return described.status is WorkflowExecutionStatus.RUNNING
 
     async def _recover_orphans(self, cursor: str) -> SweepPartResult:
-        """Wake the workflows whose worker is gone, and finalize batches that no workflow is waiting for."""
+        """Wake the workflows whose scan worker is gone, and finalize batches that no workflow awaits."""
         async with self._pool.acquire() as conn, conn.transaction():
             nudged = 0 if cursor else await recovery.nudge_unowned(conn, PAGE_SIZE)
             found = await recovery.find_orphaned(conn, _parse_cursor(cursor), PAGE_SIZE)
@@ -250,7 +253,10 @@ class SweepActivities:
         return SweepPartResult(len(found), len(nudged), failed)
 
     async def _remove_results(self, cursor: str) -> SweepPartResult:
-        """Delete rows, then their objects. A later sweep removes objects left by a crash in between."""
+        """Delete unused job results: first the rows, then their objects.
+
+        A later sweep cleans up after a crash.
+        """
         days = self._periods.results_days
         async with self._pool.acquire() as conn:
             found = await retention.find_orphaned_results(conn, _parse_cursor(cursor), PAGE_SIZE, days)

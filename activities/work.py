@@ -20,7 +20,7 @@ RECHECK_INTERVAL_S: Final = 1.0  # Delayed items become due without a notificati
 
 @dataclass
 class WorkPollInput:
-    """The lane to poll."""
+    """The work lane (a class of work items) to claim items for."""
 
     lane: str
 

@@ -115,7 +115,7 @@ async def _authenticate_worker(conn: Connection, credential: str, path: str, pep
 
 
 async def _audit_session_cookie(request: Request, resources: Resources) -> None:
-    """Audit a refused request that carries the cookie of a current console session.
+    """Record in the audit log that a refused request carried the cookie of a valid console session.
 
     Other cookies identify nobody and are ignored, so anonymous callers cannot write to the audit log. The
     limit per member stops another site from filling the log through a member's browser.

@@ -32,7 +32,7 @@ _bearer = HTTPBearer(auto_error=False, scheme_name=SECURITY_SCHEME, description=
 
 @dataclass(frozen=True, slots=True)
 class Access:
-    """A workspace caller and the request's open transaction.
+    """A caller that is authorized for one workspace, and the request's open transaction.
 
     The transaction commits after the route returns and before the response is sent. An error rolls it back.
     """
@@ -53,7 +53,7 @@ class Access:
 
 @dataclass(frozen=True, slots=True)
 class PlatformAccess:
-    """A platform caller and the request's open transaction, which uses the system role."""
+    """A caller with platform-wide access, and the request's transaction, which can see all workspaces."""
 
     conn: Connection
     principal: Principal
@@ -106,7 +106,7 @@ async def _authenticated(
 
 
 def caller_with(scope: Scope) -> params.Security:
-    """Return a dependency on the authenticated caller that lists `scope` in the OpenAPI document."""
+    """Return a dependency that provides the caller and documents `scope` as required in OpenAPI."""
     return params.Security(_authenticated, scopes=[scope.value])
 
 

@@ -124,7 +124,7 @@ def _reference_errors(operation: dict[str, Any]) -> None:
 
 
 def _describe_scopes(path: str, operation: dict[str, Any]) -> None:
-    """Repeat the scopes in the description, because Swagger UI shows them only for OAuth."""
+    """Append the required scopes to an operation's description. Swagger UI shows them only for OAuth."""
     (requirement,) = operation["security"]
     # A handler with two paths declares only its workspace scope.
     if path.startswith(PLATFORM_ROOT) and requirement[SECURITY_SCHEME] != [Scope.PLATFORM_METRICS]:

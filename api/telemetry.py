@@ -74,7 +74,7 @@ def _record(scope: Scope, status: int, duration_s: float, span: "Span | None") -
 
 
 def _get_route(scope: Scope) -> str:
-    """Return the matched template. A request that is rejected before routing, as with 401, is `unmatched`."""
+    """Return the route's path template, or `unmatched` if the request was rejected before routing."""
     route = scope.get("route")
     if route is None or isinstance(route, Mount):
         return "unmatched"

@@ -1,1 +1,1 @@
-"""The lanes process: the outbox and command relays, the event consumers and background tasks."""
+"""The `lanes` process, which runs the event consumers (lanes), the outbox relays and background tasks."""

@@ -25,7 +25,10 @@ def is_transient(error: BaseException) -> bool:
 
 
 def is_outage(error: BaseException) -> bool:
-    """Return whether an error must not count against an event. A statement timeout does count."""
+    """Return whether an error is an outage, which uses up none of an event's attempts.
+
+    A statement timeout is not an outage.
+    """
     return is_transient(error) and not errors.is_timeout(error)
 
 

@@ -45,7 +45,7 @@ class PublishCache:
 
     @contextmanager
     def publishing(self) -> Iterator[None]:
-        """Make `wait_until_settled` block, so that lanes take the relay's batch in one transaction."""
+        """Block `wait_until_settled` while the relay publishes, so that lanes get the whole batch at once."""
         self._is_settled.clear()
         try:
             yield
@@ -57,7 +57,10 @@ class PublishCache:
             await pause(MAX_PUBLISH_WAIT, self._is_settled)
 
     def add(self, published: CachedEvents, length: int) -> None:
-        """Add events whose data has `length` characters. Older ones are dropped unless they are adjacent."""
+        """Cache published events whose data totals `length` characters.
+
+        If they do not directly follow the cached events, the cache is emptied first.
+        """
         if not (
             self._events
             and self._entry_ids[-1] == published.entry_ids[0]

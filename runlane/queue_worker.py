@@ -38,7 +38,7 @@ MAX_CONCURRENT_POLLS: Final = 2 * len(ClaimLane)
 
 
 def build_functions(settings: Settings) -> WorkerFunctions:
-    """Return the functions and writers that the built-in handlers use."""
+    """Return the read and write operations that built-in handlers can ask the queue worker to run."""
     functions = WorkerFunctions()
     policy = EgressPolicy.from_settings(settings.outbound_allowed_networks, settings.platform_urls)
     knowledge.register(functions, policy, settings.llm, settings.outbound_ca_file)

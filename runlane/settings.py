@@ -495,7 +495,7 @@ class Settings(BaseSettings):
 
     @property
     def session_database_url(self) -> str:
-        """URL of runlane_system for connections whose state outlives a transaction."""
+        """Database URL of the `runlane_system` role, for connections whose state outlives a transaction."""
         return self.database_direct_url or self.database_system_url
 
     @property
@@ -560,7 +560,7 @@ class Settings(BaseSettings):
 
     @property
     def sweep_config(self) -> SweepConfig:
-        """Retention periods, poll timeout and aging policy for the sweeps."""
+        """The maintenance settings: retention periods, worker poll timeout and work item priority aging."""
         return SweepConfig(
             self.retention,
             self.worker_poll_timeout_s,

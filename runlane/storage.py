@@ -1,4 +1,4 @@
-"""S3 object storage for staged results, screenshots and audit archives.
+"""S3 object storage for job results that await merging, screenshots and audit archives.
 
 Result keys contain the dispatch id and a random part, so results are never overwritten. The database decides
 which upload counts.
@@ -190,10 +190,11 @@ def parse_workspace_id(key: str) -> UUID | None:
 
 
 class Storage:
-    """The objects of one purpose, which `bucket` names by its default bucket.
+    """A client for one kind of stored object, such as job results. `bucket` is that kind's default bucket.
 
-    With a configured prefix they are stored under `<prefix>/<default bucket>/`. Keys never include that part.
-    Methods raise `Unavailable` if the server is unreachable or rejects the request.
+    If a prefix is configured, the objects are stored under `<prefix>/<default bucket>/`. The keys that
+    callers use never include that prefix. Methods raise `Unavailable` if the server is unreachable or rejects
+    the request.
     """
 
     def __init__(

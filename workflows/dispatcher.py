@@ -60,7 +60,7 @@ class RunIdentity:
 
 
 class Dispatcher:
-    """One workflow's batches. Setting `changed` wakes the workflow from `wait`."""
+    """The dispatcher of one workflow's job batches. Setting `changed` wakes the workflow from `wait`."""
 
     def __init__(self, run: RunIdentity, limits: DispatchLimits) -> None:
         self.changed = False
@@ -162,14 +162,15 @@ class Dispatcher:
             self._ended.append(EndedBatch(dispatch_id, ending))
 
     def finalize_partial(self, dispatch_ids: Sequence[str]) -> None:
-        """Finalize the results that batches have staged so far, and leave the batches running."""
+        """Merge the results that running batches have submitted so far, and leave the batches running."""
         running = [dispatch_id for dispatch_id in dispatch_ids if dispatch_id in self._running]
         self._ended += [EndedBatch(dispatch_id, BatchEnding.RUNNING) for dispatch_id in running]
 
     def reset(self) -> None:
         """Cancel and forget all batches without finalizing them.
 
-        Adopting the run again recovers their jobs.
+        Their jobs are recovered when the run is reloaded with `load_run`. Adopting the run again recovers
+        their jobs.
         """
         for running in self._running.values():
             _cancel_and_detach(running)
@@ -258,7 +259,10 @@ def _cancel_and_detach(running: RunningBatch) -> None:
 
 
 def _classify_ending(handle: workflow.ActivityHandle[RawValue]) -> BatchEnding:
-    """Classify how an activity ended. This affects only jobs that have no staged outcome."""
+    """Classify how a batch activity ended.
+
+    This affects only jobs for which the worker submitted no outcome.
+    """
     if handle.cancelled():
         return BatchEnding.CANCELLED
     error = handle.exception()

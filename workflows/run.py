@@ -239,7 +239,7 @@ class RunWorkflow:
         self._is_closed = RunStatus(self._status) in RUNS.terminal
 
     async def _open_shards(self, work: NextBatchesResult) -> None:
-        """Delegate large steps to shards once this workflow's batch budget is spent.
+        """Hand large steps to child workflows (shards) once this workflow has started its maximum of batches.
 
         All of a step's jobs must exist first. Shards end when nothing is due and would otherwise keep
         restarting.

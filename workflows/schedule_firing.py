@@ -1,4 +1,4 @@
-"""The workflow of one schedule firing. It stays open while the firing is buffered behind an earlier run."""
+"""The workflow that starts when a schedule fires. It stays open while waiting for an earlier run to end."""
 
 import asyncio
 from contextlib import suppress
@@ -27,7 +27,7 @@ RECHECK_INTERVAL: Final = timedelta(minutes=10)
 
 @dataclass
 class FiringInput:
-    """A firing. `due_at` is set for manual firings and after continue-as-new."""
+    """One time at which a schedule fired. `due_at` is set for manual firings and after continue-as-new."""
 
     schedule_id: str
     due_at: datetime | None = None

@@ -1,4 +1,4 @@
-"""Keep Temporal's schedules equal to the rows, after either side has lost data or been restored.
+"""Repair of differences between the schedules in Temporal and in the database, after data loss or a restore.
 
 Calls raise `RPCError` if Temporal is unavailable.
 """
@@ -53,7 +53,7 @@ async def reconcile_schedules(pool: Pool, client: Client) -> None:
 
 
 async def find_drift(client: Client, rows: Sequence[ScheduleRow]) -> dict[UUID, Drift]:
-    """Compare all live rows with Temporal, and return the differences by schedule id."""
+    """Compare the database's schedules with Temporal's, and return the differences by schedule id."""
     listed: dict[UUID, ScheduleListSchedule] = {}
     starts_firing = ScheduleListActionStartWorkflow(names.SCHEDULE_FIRING_WORKFLOW)
     async for entry in await client.list_schedules():

@@ -63,7 +63,7 @@ async def sync_schedule(client: Client, desired: DesiredSchedule) -> None:
 
 
 async def start_firing_workflow(client: Client, workflow_id: str, payload: Mapping[str, object]) -> None:
-    """Start the workflow of a buffered firing, unless it is already running."""
+    """Start the workflow of a schedule firing that is waiting for an earlier run. Idempotent."""
     due_at = datetime.fromisoformat(str(payload["due_at"]))
     with suppress(WorkflowAlreadyStartedError):
         await client.start_workflow(

@@ -1,4 +1,4 @@
-"""The child workflow that dispatches a fixed budget of a large step's batches on behalf of its run.
+"""A shard: a child workflow that dispatches a limited number of a large step's batches for its run.
 
 A slow job delays only its own shard. Jobs in back-off are left for a later shard, so shards use no timers.
 """
@@ -46,7 +46,7 @@ class StepShard:
 
     @workflow.run
     async def run(self, request: ShardInput) -> ShardResult:
-        """Dispatch until the budget is spent or nothing is due, and all batches are finalized."""
+        """Dispatch batches until the limit is reached or no job is due, then wait until all are finalized."""
         self._finalizer = asyncio.create_task(self._dispatcher.finalize_forever())
         while not await self._iterate():
             pass

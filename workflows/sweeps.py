@@ -1,4 +1,4 @@
-"""The workflow of a maintenance sweep, which runs its parts in order, each in resumable iterations.
+"""The workflow of a maintenance sweep, which runs its tasks (parts) in order, in resumable iterations.
 
 A failing part does not block the others. The workflow fails at the end so that the failure is visible.
 """
@@ -34,7 +34,7 @@ class SweepInput:
 
 @dataclass
 class PartReport:
-    """The totals of one part, and the error that stopped it, if any."""
+    """The row counts of one maintenance task, and the error that stopped it, if any."""
 
     examined: int = 0
     changed: int = 0

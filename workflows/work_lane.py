@@ -1,4 +1,4 @@
-"""The workflow that runs poll activities on the workers of one work lane, for all workspaces.
+"""The workflow that has queue workers claim the items of one lane (class of work items), in all workspaces.
 
 A worker requests a poll when items are due, it has capacity and no poll is running on it. The workflow ends
 when there are no requests, so an idle platform costs nothing. Polls only claim items from the database.
@@ -33,7 +33,7 @@ NO_RETRY: Final = RetryPolicy(maximum_attempts=1)
 
 @dataclass
 class WorkLaneInput:
-    """A lane, the task queues of the workers to poll on, and the poll limit of this execution."""
+    """A lane of work items, the task queues of the workers to poll on, and this execution's poll limit."""
 
     lane: str
     queues: list[str] = field(default_factory=list)

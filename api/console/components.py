@@ -205,7 +205,7 @@ class Output(Block):
 
 @dataclass(frozen=True)
 class View:
-    """A page. `actions` holds the paths of its buttons, whose labels come from their routes."""
+    """A page. `actions` lists the URL paths of its buttons; each button takes its label from that route."""
 
     title: str
     blocks: Sequence[Block | None]
@@ -217,7 +217,7 @@ class View:
 
 
 def id_link(collection: str, resource_id: object) -> Link | None:
-    """Link to a resource by the end of its id, because time-ordered ids all start alike."""
+    """Link to a resource, labeled with the end of its id, because time-ordered ids all start alike."""
     return Link(Mono(f"…{str(resource_id)[-8:]}"), f"{collection}/{resource_id}") if resource_id else None
 
 

@@ -49,7 +49,7 @@ IDS: Final = Field("ids", "Selection", kind="hidden")
 
 @dataclass(frozen=True)
 class Done:
-    """The outcome of an action: a message, shown on the page at `path` or else where the action started."""
+    """The outcome of an action: a message to show on the page at `path`, or else on the previous page."""
 
     message: str
     path: str | None = None
@@ -94,7 +94,7 @@ def _properties(model: type[BaseModel]) -> dict[str, dict[str, Any]]:
 
 
 def describe(model: type[BaseModel], field: Field) -> Field:
-    """Complete a field from the model."""
+    """Fill in a form field's missing label, help text, input type and choices from the model's schema."""
     schema = _properties(model)[field.name]
     choices = field.choices or {value: humanize(value) for value in schema.get("enum") or ()}
     kind = _INPUT_TYPES.get(schema.get("format") or schema.get("type", ""), "text")
@@ -157,7 +157,7 @@ def invalid_fields(messages: dict[str, str]) -> Invalid:
 
 
 def assign_errors(fields: Sequence[Field], errors: Mapping[str, str]) -> dict[str, str]:
-    """Key errors such as `config.url` by the form field that they belong to, if there is one."""
+    """Map validation errors to form fields, so that an error for `config.url` appears next to its field."""
     names = {field.name for field in fields}
     return {
         next(
@@ -182,6 +182,6 @@ def get_selection(values: Values) -> list[UUID]:
 
 
 def report_bulk(verb: str, changed: int, selected: int, noun: str, requirement: str) -> Done:
-    """Report a bulk action, including the selected rows that it did not apply to."""
+    """Build the message for a bulk action, mentioning any selected rows that it did not apply to."""
     skipped = f" Skipped {selected - changed} (not {requirement})." if changed < selected else ""
     return Done(f"{verb} {plural(changed, noun)}.{skipped}")

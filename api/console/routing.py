@@ -52,13 +52,16 @@ class Context:
         return self.access.principal.has(scope)
 
     def query(self, model: type[ModelT]) -> ModelT:
-        """Validate the query parameters. A page that does not call this accepts none."""
+        """Parse the query parameters into `model`. Pages that never call this reject all query parameters."""
         self.is_query_parsed = True
         return parse(model, self.values)
 
     @asynccontextmanager
     async def platform(self) -> AsyncIterator[PlatformAccess]:
-        """Open a transaction across workspaces, or raise `member.scope`."""
+        """Open a transaction across all workspaces.
+
+        Raise `member.scope` unless the member is a platform admin.
+        """
         self.access.principal.require(Scope.PLATFORM_ADMIN)
         async with self.resources.system_pool.acquire() as conn, conn.transaction():
             yield PlatformAccess(conn, self.access.principal)
@@ -113,7 +116,7 @@ def find_route(url: str) -> ConsoleRoute | None:
 
 
 def find_parent(path: str) -> str:
-    """Return the closest page above a path."""
+    """Return the nearest page whose path is a parent of this path."""
     while path := path.rpartition("/")[0]:
         if (route := find_route(path)) and not route.is_action:
             return path

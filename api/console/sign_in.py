@@ -118,7 +118,7 @@ async def _verify_callback(request: Request, values: dict[str, str]) -> tuple[st
 
 
 def _derive_secrets(request: Request, seed: str) -> list[str]:
-    """Derive the state, nonce and PKCE verifier from a cookie, so that any replica can finish the sign-in."""
+    """Derive the OIDC state, nonce and PKCE verifier from a cookie, so any replica can finish a sign-in."""
     pepper = get_resources(request).pepper
     return [hash_secret(f"oidc/{purpose}/{seed}", pepper).hex() for purpose in ("state", "nonce", "verifier")]
 
@@ -140,7 +140,7 @@ async def start_session(
 
 
 async def ask_to_sign_in(request: Request) -> Response:
-    """Respond to a request without a session. A submitted form is shown again after sign-in, not replayed."""
+    """Ask a visitor without a session to sign in. A form they submitted is shown again, not resubmitted."""
     if security.is_background(request):
         # Without a type, Chromium parses the body as XML, and its error message violates the CSP.
         return Response(status_code=HTTPStatus.UNAUTHORIZED, media_type="text/plain")

@@ -61,7 +61,7 @@ class Graph(Block):
 
 
 def lay_out(steps: Sequence[Step], run_id: UUID) -> Graph:
-    """Place each step one column after its latest dependency, in the first free row at or below theirs."""
+    """Lay out a run's steps: each goes one column to the right of its dependencies, in the first free row."""
     by_id = {step.step_id: step for step in steps}
     nodes: dict[str, Node] = {}
     occupied: defaultdict[int, set[int]] = defaultdict(set)

@@ -1,1 +1,1 @@
-"""The API for events, lanes and dead letters."""
+"""The API for events, their consumers (lanes) and the events that consumers failed on (dead letters)."""

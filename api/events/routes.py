@@ -1,4 +1,4 @@
-"""Routes for events, lanes and dead letters."""
+"""Routes for events, their consumers (lanes) and the events that consumers failed on (dead letters)."""
 
 from typing import Annotated
 from uuid import UUID
@@ -57,13 +57,13 @@ async def list_platform_events(
 
 @router.get("/platform/lanes")
 async def list_lanes(access: PlatformAdmin) -> BusStatus:
-    """Get the health and lag of each lane. Requires a platform key."""
+    """Get the health and lag of each lane (event consumer). Requires a platform key."""
     return BusStatus.model_validate(await checkpoints.get_bus_status(access.conn))
 
 
 @router.post("/platform/lanes/{lane}/pause", responses=problems(NotFound))
 async def pause_lane(access: PlatformAdmin, lane: LaneName, body: ReasonRequest | None = None) -> LaneChanged:
-    """Pause a lane after its current batch. Requires a platform key.
+    """Pause a lane (event consumer) after its current batch. Requires a platform key.
 
     Other lanes keep running. Resume the lane within 7 days, or it loses the events that expire from the
     outbox. The request is idempotent and is audited in every workspace.
@@ -92,7 +92,7 @@ DeadLetterId = Annotated[UUID, Path(description="ID of the dead letter.")]
 async def list_dead_letters(
     access: ReadEvents, query: Annotated[DeadLettersQuery, Query()]
 ) -> PageOf[DeadLetterSummary]:
-    """List events that a lane failed to handle. Sortable by `created_at`."""
+    """List events that a lane (event consumer) failed to handle. Sortable by `created_at`."""
     page = await dead_letters.list_dead_letters(access.conn, access.workspace_id, query.filters, query.page)
     return PageOf[DeadLetterSummary].model_validate(page)
 
@@ -129,6 +129,6 @@ async def list_unroutable_entries(access: PlatformAdmin) -> Items[UnroutableEntr
 
 @router.post("/platform/dead-letters/purge")
 async def purge_unroutable_entries(access: PlatformAdmin, body: DeadLetterSelection) -> DeadLetterCount:
-    """Delete unroutable entries and their copies in Redis. Requires a platform key."""
+    """Delete stream entries that have no workspace or known event type. Requires a platform key."""
     audit = access.audit_context(body.reason)
     return DeadLetterCount(count=await dead_letters.purge(access.conn, None, body.filters, audit))

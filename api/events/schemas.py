@@ -51,7 +51,7 @@ class DeadLetterCount(ResponseModel):
 
 
 class DeadLetterSummary(ResponseModel):
-    """An event that a lane failed to handle."""
+    """An event that a lane (event consumer) failed to handle."""
 
     id: UUID
     lane: str
@@ -136,7 +136,7 @@ class EventPage(ResponseModel):
 
 
 class LaneStatus(ResponseModel):
-    """The health, lag and counters of a lane."""
+    """The health, lag and counters of a lane (event consumer)."""
 
     lane: str
     health: str = Field(description="`ok`, `failing`, `lagging`, `down` or `paused`.")
@@ -164,7 +164,7 @@ class LaneStatus(ResponseModel):
 
 
 class LaneChanged(ResponseModel):
-    """The result of pausing or resuming a lane."""
+    """The result of pausing or resuming a lane (event consumer)."""
 
     lane: str
     changed: bool = Field(description="False if the lane was already in the requested state.")

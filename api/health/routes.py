@@ -98,7 +98,7 @@ async def _collect_metrics(resources: Resources) -> list[Metric]:
 
 @contextmanager
 def monitor_api(resources: Resources) -> Iterator[None]:
-    """Offer the API's readiness and metrics on the metrics port too."""
+    """Expose the API's readiness check and metrics on the separate metrics port during the block."""
 
     async def check() -> list[str]:
         return (await _get_readiness(resources)).problems

@@ -35,8 +35,8 @@ async def start_import(
 ) -> ImportStarted:
     """Import nmap XML, or JSON from nuclei, httpx, naabu or subfinder. The body is the file, up to 64 MiB.
 
-    Nothing is scanned, no trigger fires and nothing is closed. A malformed file changes nothing.
-    Unless `create_targets` is false, the key also needs `targets:write`.
+    An import scans nothing, triggers no runs and closes no existing findings or services. A malformed file
+    changes nothing. Unless `create_targets` is false, the key also needs `targets:write`.
     """
     workspace_id = require_workspace(principal, Scope.INVENTORY_WRITE)
     if query.create_targets:

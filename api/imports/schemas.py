@@ -27,7 +27,7 @@ class ImportQuery(BaseModel):
 
 
 class ImportStarted(ResponseModel):
-    """An import whose records are staged and will be merged."""
+    """An accepted import. Its records are stored and will be merged into the inventory in the background."""
 
     run_id: UUID
     format: ScanFormat | None = Field(description="Null for an empty file.")
@@ -35,7 +35,7 @@ class ImportStarted(ResponseModel):
 
 
 class ImportSummary(ResponseModel):
-    """The records of an import so far. `read` is the sum of `merged`, `duplicate` and `rejected`."""
+    """The record counts of an import so far. `read` is the sum of `merged`, `duplicate` and `rejected`."""
 
     run_id: UUID
     status: RunStatus

@@ -209,7 +209,7 @@ def _unwrap(secrets: Mapping[str, SecretStr]) -> dict[str, str]:
 
 
 def _mask_for_readers(access: Access, row: service.IntegrationRow) -> Integration:
-    """Mask URLs for read-only keys, because a path or query may contain a credential."""
+    """Mask an integration's URLs for read-only API keys, because a path or query may contain a credential."""
     if not access.principal.has(Scope.INTEGRATIONS_WRITE):
         row = replace(row, config=mask_config(row.config))
     return Integration.model_validate(row)

@@ -96,7 +96,10 @@ async def triage_finding(
     finding_id: Annotated[UUID, Path(description="The finding's ID.")],
     body: TriageRequest,
 ) -> TriageResponse:
-    """Set a finding's status. Scans keep it, except that a resolved finding reopens if seen again."""
+    """Set a finding's status.
+
+    Later scans do not change it, but they reopen a resolved finding that recurs.
+    """
     return await _triage(access, body, [finding_id])
 
 

@@ -135,7 +135,7 @@ class Url(_AssetEntry):
 
 
 class FindingMatch(ResponseModel):
-    """One of the matches that make up a finding."""
+    """One place where a scanner's check matched. A finding can have several."""
 
     matched_at: str | None = None
     evidence: str | None = None
@@ -177,7 +177,7 @@ class Finding(_AssetEntry):
 
 
 class FindingDetail(Finding):
-    """A finding, and the knowledge base's view of its CVEs. The finding keeps the scanner's severity."""
+    """A finding, with what advisories say about its CVEs. Its severity is always the one the scanner gave."""
 
     advisories: list[SubjectRow]
 

@@ -127,7 +127,7 @@ async def remerge_job(
     body: ReasonRequest | None = None,
     key: IdempotencyKey = None,
 ) -> Rerun:
-    """Retry a failed merge from the job's stored result. This creates a new job but does not scan again."""
+    """Retry adding a job's stored result to the inventory. This creates a new job but does not scan again."""
     options = body or ReasonRequest()
     conn, audit = access.conn, access.audit_context(options.reason)
     request = idempotent_request(access, f"POST /v1/jobs/{job_id}/remerge", key, options)

@@ -22,7 +22,7 @@ class PendingCheck(ResponseModel):
 
 
 class PendingExplanation(ResponseModel):
-    """The first blocking check, and all checks in order."""
+    """The reason why a job is pending (the first check that blocks it), and the results of all checks."""
 
     reason: PendingReason
     text: str
@@ -104,7 +104,7 @@ class Job(ResponseModel):
 
 
 class RecordCounts(ResponseModel):
-    """The records of a completed attempt: `read` = `merged` + `duplicate` + `rejected`."""
+    """The record counts of a completed attempt: `read` = `merged` + `duplicate` + `rejected`."""
 
     read: int = 0
     merged: int = 0
@@ -131,7 +131,7 @@ class Attempt(ResponseModel):
 
 
 class AttemptDetail(Attempt):
-    """An attempt with its worker and staged result."""
+    """A job attempt, with its worker and the result that the worker submitted."""
 
     worker: str | None = Field(description="The worker's name; null for a shared worker.")
     incarnation: UUID = Field(description="Identifies the worker process that claimed the job.")

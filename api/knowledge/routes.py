@@ -71,7 +71,7 @@ async def get_knowledge_status(access: ReadKnowledge, resources: AppResources) -
 async def change_knowledge_settings(
     access: WriteKnowledge, body: KnowledgeSettingsRequest, resources: AppResources
 ) -> KnowledgeStatus:
-    """Change settings. A new pack reprocesses all documents in the background."""
+    """Change the knowledge base's settings. A new `pack` reprocesses all documents in the background."""
     changes = body.model_dump(exclude_unset=True, exclude={"reason"})
     await service.configure(await _lock(access), changes, access.audit_context(body.reason))
     return await get_knowledge_status(access, resources)
@@ -79,7 +79,7 @@ async def change_knowledge_settings(
 
 @router.get("/knowledge/pack")
 async def get_pack(access: ReadKnowledge) -> KnowledgePack:
-    """Get the pack that defines subjects, products and predicates."""
+    """Get the pack: the YAML that defines which subjects, products and kinds of facts are extracted."""
     session = await read_session(access.conn, access.workspace_id)
     return KnowledgePack(yaml=session.settings.pack or default_pack_text())
 
@@ -126,7 +126,7 @@ async def get_source(access: ReadKnowledge, source_id: SourceId) -> SourceRow:
     "/knowledge/sources/{source_id}/upgrade", status_code=202, responses=problems(NotFound, Conflict)
 )
 async def upgrade_source(access: WriteKnowledge, source_id: SourceId, body: UpgradeRequest) -> SourceRow:
-    """Raise a source's ingestion mode."""
+    """Process a source further: make its text searchable, or also extract its claims."""
     await service.upgrade_source(await _lock(access), source_id, body.mode, access.audit_context(None))
     return await get_source(access, source_id)
 
@@ -147,7 +147,7 @@ async def search_knowledge(access: ReadKnowledge, query: Annotated[SearchQuery, 
 
 @router.get("/knowledge/subjects")
 async def list_subjects(access: ReadKnowledge, query: Annotated[SubjectQuery, Query()]) -> PageOf[SubjectRow]:
-    """List the subjects that have facts."""
+    """List the subjects, such as CVEs, that the knowledge base has facts about."""
     page = await queries.list_subjects(
         access.conn,
         access.workspace_id,
@@ -175,7 +175,7 @@ async def get_article(
 
 @router.get("/knowledge/claims")
 async def list_claims(access: ReadKnowledge, query: Annotated[ClaimQuery, Query()]) -> PageOf[ClaimRow]:
-    """List the claims of current documents. Those with status `proposed` await review."""
+    """List the claims (statements) extracted from current documents. Those marked `proposed` await review."""
     page = await queries.list_claims(
         access.conn, access.workspace_id, query.page, subject=query.subject, status=query.status
     )
@@ -184,14 +184,14 @@ async def list_claims(access: ReadKnowledge, query: Annotated[ClaimQuery, Query(
 
 @router.post("/knowledge/patches", status_code=202, responses=problems(NotFound, Conflict))
 async def submit_patches(access: WriteKnowledge, body: PatchRequest) -> QueuedWork:
-    """Accept or retract claims, pin facts or bind names."""
+    """Correct the knowledge base: accept or retract claims, override facts or declare alternative names."""
     item_id = await patches.submit(await _lock(access), body.patches, access.audit_context(body.reason))
     return QueuedWork(item_id=item_id)
 
 
 @router.post("/knowledge/refresh", status_code=202)
 async def refresh_knowledge(access: WriteKnowledge) -> QueuedWork:
-    """Run the daily freshness sweep now."""
+    """Flag stale facts and download URL sources again now, instead of waiting for the daily refresh."""
     item_id = await service.start_maintenance(await _lock(access), "refresh", access.audit_context(None))
     return QueuedWork(item_id=item_id)
 

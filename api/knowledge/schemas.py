@@ -30,13 +30,13 @@ class SourceRequest(RequestModel):
 
 
 class UpgradeRequest(RequestModel):
-    """`retrieval` makes a document searchable, and `graph` also extracts its claims."""
+    """The ingestion mode: `retrieval` makes a document searchable, and `graph` also extracts its claims."""
 
     mode: Literal["retrieval", "graph"] = "graph"
 
 
 class PatchRequest(ReasonRequest):
-    """Corrections that are applied in order, all or none."""
+    """Corrections to the knowledge base, which are applied in order and atomically."""
 
     patches: list[Patch] = Field(min_length=1, max_length=100)
 
@@ -53,7 +53,7 @@ class KnowledgeSettingsRequest(ReasonRequest):
 
 
 class KnowledgePack(ResponseModel):
-    """The workspace's pack."""
+    """The workspace's pack: YAML that defines which subjects, products and kinds of facts are extracted."""
 
     yaml: str
 

@@ -236,7 +236,7 @@ TOOLS: Final = {tool.run.__name__: tool for tool in _TOOLS}
 
 
 def _truncate_item(item: WorkItemDetail) -> GetItemResult:
-    """Truncate an item's lists and large objects, and name them in `partial`."""
+    """Truncate a work item's lists and large objects, and list the truncated fields in `partial`."""
     full = item.model_dump(mode="json")
     truncated = {name: _truncate_value(value) for name, value in full.items()}
     partial = [name for name, value in full.items() if truncated[name] != value]

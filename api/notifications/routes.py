@@ -33,7 +33,7 @@ MuteId = Annotated[UUID, Path(description="The mute's ID.")]
 
 @router.get("/notifications")
 async def list_notifications(access: ReadNotifications, query: Inbox) -> PageOf[Notification]:
-    """List the caller's notifications, newest first. Sort by `-updated_at` to move growing digests up."""
+    """List the caller's notifications, newest first. Sort by `-updated_at` to see updated digests first."""
     page = await service.list_inbox(
         access.conn, access.workspace_id, access.principal.inbox, query.page, only_unread=query.unread
     )

@@ -1,4 +1,4 @@
-"""The idempotent response handling that the rerun and re-merge routes share."""
+"""Idempotent responses for the routes that rerun a job or run, or retry a failed merge."""
 
 from collections.abc import Awaitable, Callable
 from dataclasses import dataclass

@@ -110,7 +110,7 @@ class RunOutcome(ResponseModel):
 
 
 class RunDetail(Run):
-    """A run with its steps, and its jobs counted by status."""
+    """A run with its steps and its job counts by status."""
 
     targets: list[UUID] = Field(description="The ids of the first 1,000 targets.")
     target_values: list[str] = Field(description="Domains, addresses or networks of the first 10 targets.")
@@ -190,7 +190,7 @@ class RunProgress(ResponseModel):
 
 
 class RoutePlan(ResponseModel):
-    """Jobs of a step that would go to the same queue."""
+    """The jobs of a step that would be sent to the same task queue."""
 
     task_queue: str
     network: str | None = Field(description="The internal network of the targets.")

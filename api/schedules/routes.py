@@ -97,7 +97,10 @@ async def trigger_schedule(
 async def list_schedule_firings(
     access: ReadRuns, schedule_id: ScheduleId, query: Paging
 ) -> PageOf[ScheduleFiring]:
-    """List a schedule's firings with their outcome: ran, skipped, buffered or missed. Sort by `due_at`."""
+    """List the times a schedule was due, and the outcome: ran, skipped, buffered or missed.
+
+    Sort by `due_at`.
+    """
     page = await firings.list_firings(access.conn, access.workspace_id, schedule_id, query.page)
     return PageOf[ScheduleFiring].model_validate(page)
 

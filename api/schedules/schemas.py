@@ -79,12 +79,12 @@ class NewSchedule(NewRun):
 
     @property
     def run(self) -> dict[str, object]:
-        """The run template in its stored form."""
+        """The settings of the runs to start, in the form stored in the database."""
         return self.model_dump(mode="json", include=_RUN_FIELDS)
 
     @property
     def spec(self) -> dict[str, object]:
-        """The timing in its stored form."""
+        """The schedule's timing, in the form stored in the database."""
         return self.model_dump(mode="json", exclude={"name", *_RUN_FIELDS})
 
 
@@ -168,7 +168,7 @@ class Schedule(ResponseModel):
 
 
 class ScheduleFiring(ResponseModel):
-    """An entry of a schedule's firing history."""
+    """One time at which a schedule was due, and whether it started a run."""
 
     due_at: datetime = Field(description="The scheduled time, without jitter.")
     outcome: FiringOutcome

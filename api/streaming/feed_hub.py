@@ -1,4 +1,4 @@
-"""Fan-out of a feed to the subscribers in this process.
+"""Fan-out of a feed (events or notifications) to the subscribers in this process.
 
 One task polls the database, and only while there are subscribers. A slow subscriber is disconnected so that
 it delays nobody else. Clients that reconnect catch up from the database.

@@ -1,4 +1,4 @@
-"""A feed as server-sent events: missed items first, then live ones."""
+"""A feed of events or notifications as server-sent events: first the missed items, then live ones."""
 
 import asyncio
 from collections.abc import AsyncGenerator, AsyncIterator

@@ -93,7 +93,7 @@ async def list_work_kinds(access: ReadWorkItems, resources: AppResources) -> Ite
 async def list_work_dead_letters(
     access: ReadWorkItems, query: Annotated[WorkDeadLetterQuery, Query()]
 ) -> PageOf[WorkDeadLetter]:
-    """List the final failures of work items, newest first. To redrive one, retry its item."""
+    """List work items' permanent failures, newest first. To redrive a failure, retry its work item."""
     page = await dead_letters.list_dead_letters(
         access.conn, access.workspace_id, query.page, kind=query.kind, reason=query.reason, is_open=query.open
     )

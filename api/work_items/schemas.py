@@ -178,7 +178,7 @@ class RelatedWorkItem(ResponseModel):
 
 
 class WorkItemBlocker(ResponseModel):
-    """An item that keeps another pending. A failed or cancelled blocker needs an operator's attention."""
+    """A work item that keeps another one pending. If it failed or was cancelled, an operator must act."""
 
     id: UUID
     kind: str
@@ -212,7 +212,7 @@ class WorkDeadLetterSummary(ResponseModel):
 
 
 class WorkDeadLetter(WorkDeadLetterSummary):
-    """A final failure, with the item it belongs to."""
+    """A permanent failure, with the work item that it belongs to."""
 
     item_id: UUID
     is_open: bool = Field(description="True until the item is retried.")
@@ -253,7 +253,7 @@ class WorkCounts(ResponseModel):
 
 
 class WorkKindInfo(ResponseModel):
-    """A work kind with its effective limits."""
+    """A type of work item, with the limits that apply to it."""
 
     name: str
     lane: ClaimLane

@@ -188,7 +188,7 @@ class ControlHub:
             await asyncio.sleep(PING_S)
 
     async def _confirm(self) -> None:
-        """Record which workers are connected here, then disconnect those that no replica has reported.
+        """Record which workers are connected to this replica, and disconnect those that no replica reports.
 
         After a database outage, the second step waits until every replica has had time to confirm its own.
         """
@@ -234,7 +234,10 @@ class ControlHub:
                 log.warning("control_message_unknown", size_bytes=len(text.encode()))
 
     async def _cancel_run(self, run_id: UUID) -> None:
-        """Notify only the workers that could have jobs of the run. Other tenants must not learn its id."""
+        """Send a run's cancellation to the workers that could have its jobs.
+
+        Other tenants must not see its id.
+        """
         streams = self._list_streams()
         if not streams:
             return

@@ -161,7 +161,7 @@ async def _stream_lines(hub: ControlHub, worker: Worker) -> AsyncIterator[bytes]
 
 @router.post("/claims")
 async def claim(request: Request) -> Response:
-    """Claim up to `slots` jobs of a dispatch. Idempotent per claim key."""
+    """Claim up to `slots` jobs of a dispatched batch. Repeating a claim key returns the same jobs."""
     worker = _require_worker(request)
     body = await _read_body(request, ClaimBody)
     async with get_resources(request).system_pool.acquire() as conn:

@@ -112,7 +112,7 @@ class JobOutcomeBody(_Body):
 
     @property
     def staged(self) -> staging.JobOutcome:
-        """The sanitized outcome."""
+        """The sanitized outcome, ready to be stored."""
         coverage = sanitize_json(self.coverage)
         return staging.JobOutcome(
             job_id=self.job_id,

@@ -1,4 +1,4 @@
-"""The consumer loop shared by ordered and unordered lanes.
+"""The loop shared by all event consumers (lanes), whether ordered or unordered.
 
 Each iteration is one transaction that covers the lane's lock, the sink's writes and the checkpoint. Entries
 are acknowledged after the commit. If that fails, the checkpoint or inbox identifies them as duplicates.
@@ -63,7 +63,7 @@ _HANDLER_SECONDS: Final = Histogram("bridge_handler_seconds", "Duration of handl
 
 @dataclass(frozen=True, slots=True)
 class SinkCall:
-    """The events passed to the sink, and the last sequence number of the batch that they came from."""
+    """The events passed to the lane's handler (sink), and the last sequence number of their batch."""
 
     events: Sequence[BusEvent] = ()
     last: int = 0
@@ -80,7 +80,7 @@ class HandledBatch:
 
 
 class LaneConsumer(ABC):
-    """One instance of a lane, with dedicated PostgreSQL and Redis connections."""
+    """One instance of an event consumer (lane), with dedicated PostgreSQL and Redis connections."""
 
     def __init__(
         self,
@@ -190,7 +190,10 @@ class LaneConsumer(ABC):
         return HandledBatch(cached=cached)
 
     async def _skip(self, cached: CachedEvents) -> None:
-        """Move the group past cached events. If that fails, they are delivered and found to be duplicates."""
+        """Advance the Redis consumer group past events handled from the cache.
+
+        If that fails, Redis delivers them and the lane discards them as duplicates.
+        """
         if await self._reader.skip(cached.entry_ids[0], cached.entry_ids[1:]):
             handled = len(self._sink_call.events)
             self._counters.counts.update(acked=handled, skipped=len(cached.events) - handled)
@@ -209,7 +212,10 @@ class LaneConsumer(ABC):
         await self._reader.ensure_group()
 
     async def _classify(self, entries: Sequence[StreamEntry]) -> list[LaneMessage]:
-        """Classify entries. A sequence number that the relay never assigned must not move the checkpoint."""
+        """Classify stream entries as subscribed, skipped or undecodable.
+
+        A sequence number that the relay never assigned must not move the checkpoint.
+        """
         messages = [classify_entry(entry, self._accepts) for entry in entries]
         if any(message.sequence > self._max_sequence for message in messages):
             # Read this after the entries, because numbers are committed before they are published.
@@ -246,8 +252,8 @@ class LaneConsumer(ABC):
     ) -> HandledBatch:
         """Pass consecutive events to the sink and advance the checkpoint. A failure aborts the iteration.
 
-        `is_new` means that none of them was delivered before. If the first one has failed before, the batch
-        is handled one event at a time to isolate the cause.
+        `is_new` means that none of the events was delivered before. If the first one has failed before, the
+        batch is handled one event at a time to isolate the cause.
         """
         batch = await self._limit_batch(batch)
         done = HandledBatch(batch)
@@ -306,7 +312,10 @@ class LaneConsumer(ABC):
             await self._dead_letters.write_event(message.event, entry_id, history, MAX_ATTEMPTS)
 
     async def _record_error(self, error: Exception) -> None:
-        """Count a failed iteration against its event, or re-raise the error if it was an outage."""
+        """Count a failed iteration as a failure of the event being handled.
+
+        Re-raise the error of an outage.
+        """
         call = self._sink_call
         self._needs_recovery = True
         if is_outage(error) or (not call.events and is_transient(error)):

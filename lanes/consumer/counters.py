@@ -1,4 +1,4 @@
-"""Per-lane outcome counts that the process periodically writes to the database."""
+"""Event counts by outcome for each lane (event consumer), written to the database periodically."""
 
 from collections import Counter
 from dataclasses import dataclass, field

@@ -1,4 +1,4 @@
-"""Dead-lettering: a row in the lane's transaction and a copy in Redis.
+"""Storage of events that a lane could not handle (dead letters): a database row and a copy in Redis.
 
 The copy is written before the commit. It is deduplicated, because a rollback dead-letters the event again.
 """

@@ -15,7 +15,7 @@ NO_SEQUENCE: Final = 0
 
 @dataclass(frozen=True, slots=True)
 class LaneMessage:
-    """An event as a lane received it."""
+    """An event as a lane (event consumer) received it."""
 
     sequence: int
     event: BusEvent | None = None  # None if the lane is not subscribed to it or cannot decode it.

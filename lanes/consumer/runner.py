@@ -1,4 +1,4 @@
-"""The entry point of a lane, which opens its connections and runs its consumer."""
+"""The entry point of a lane (event consumer), which opens its connections and runs its loop."""
 
 import asyncio
 from dataclasses import dataclass, field

@@ -8,7 +8,7 @@ from runlane.events import BusEvent, Lane
 
 
 class Sink(Protocol):
-    """The event handler of a lane. Source: Event bridge, Lanes.
+    """The handler to which a lane (event consumer) passes its events. Source: Event bridge, Lanes.
 
     Events are redelivered after a failure or crash, so side effects must be idempotent or part of the
     consumer's transaction. A sink never commits, and never modifies an event, which lanes may share.

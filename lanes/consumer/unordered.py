@@ -59,7 +59,7 @@ class UnorderedConsumer(LaneConsumer):
         return replace(position, last_seq=max(position.last_seq, min(position.read_seq, oldest.sequence - 1)))
 
     async def _read_retries(self) -> list[LaneMessage]:
-        """Read pending entries whose retry is due, or that a previous instance left without a failure."""
+        """Read pending entries whose retry is due, or that a previous instance read but did not finish."""
         limit = base.BATCH_SIZE // 2  # Retries fill at most half a batch, so they cannot starve new events.
         if self._pending_cursor is not None:
             page = await self._reader.read_pending(limit, after=self._pending_cursor)
@@ -81,7 +81,7 @@ class UnorderedConsumer(LaneConsumer):
         """Handle redelivered events and the new events that directly follow the read position.
 
         An event before the checkpoint may still be unhandled, because a Redis crash can lose pending entries.
-        The inbox decides.
+        The inbox (the table of handled event ids) decides whether it is a duplicate.
         """
         await self._dead_letters.write_unroutable(
             [message for message in messages if message.sequence == NO_SEQUENCE]

@@ -1,4 +1,4 @@
-"""Backpressure that holds events in the outbox while lanes catch up.
+"""Backpressure that holds events in the outbox while the consumers (lanes) catch up.
 
 The outbox serves workspaces round-robin, but the stream is first in, first out, so fairness requires a short
 stream backlog. Every wait is bounded. A lane that falls far behind reads trimmed events from the outbox.
@@ -99,7 +99,7 @@ class Pacer:
     def _is_pacing(self, last: int, bus: BusSnapshot, now: float) -> bool:
         """Return whether to delay publishing because the stream is too far ahead of an active lane.
 
-        Sequenced events never wait: their order is already fixed.
+        Events that already have a sequence number never wait, because their order is fixed.
         """
         is_near = bus.slowest_active is None or last < bus.slowest_active + self._pace_lead
         since = now if self._paced_since is None else self._paced_since

@@ -168,7 +168,8 @@ class OutboxRelay:
     async def _free_memory(self) -> int:
         """Trim the entries that all running lanes have handled, and return the number trimmed.
 
-        If Redis is still full, the others go too. Lanes read trimmed events from the outbox.
+        If Redis is still full, the remaining entries are trimmed too. Lanes read trimmed events from the
+        outbox.
         """
         newest = await self._publisher.get_newest()
         if newest is None:
@@ -205,7 +206,7 @@ class OutboxRelay:
     async def _next_events(
         self, position: _Position, bus: outbox.BusSnapshot, limit: int
     ) -> list[BusEvent] | None:
-        """Return the next events to publish, sequencing more if needed. None means the position is stale."""
+        """Return the next events to publish, numbering more if needed. None means the position is stale."""
         if bus.last_seq > position.last:
             return await outbox.read(self._conn, position.last + 1, bus.last_seq, limit)
         if not bus.has_more:

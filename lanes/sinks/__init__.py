@@ -1,1 +1,1 @@
-"""The event handler of each lane."""
+"""The event handler (sink) of each event consumer (lane)."""

@@ -1,4 +1,4 @@
-"""The audit lane, which appends persisted events to the audit log in strict order."""
+"""The event consumer that appends audited events to the audit log in strict order."""
 
 from collections.abc import Sequence
 

@@ -1,4 +1,4 @@
-"""The integrations lane, which queues one delivery per event and endpoint. A workflow sends them later."""
+"""The event consumer that queues one delivery per event and integration. A workflow sends them later."""
 
 from collections.abc import Mapping, Sequence
 from functools import partial

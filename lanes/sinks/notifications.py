@@ -1,4 +1,4 @@
-"""The notifications lane, which notifies each recipient of an event or adds the event to a digest."""
+"""The event consumer that notifies each recipient of an event, or adds the event to a digest."""
 
 from collections.abc import Sequence
 
@@ -16,7 +16,7 @@ class NotificationSink(Sink):
         return may_notify(event_type)
 
     async def get_batch_limit(self, conn: Connection, events: Sequence[BusEvent]) -> int:
-        """Limit the batch by the rows that it creates: one per event and recipient."""
+        """Return how many events fit in one transaction, given that each creates one row per recipient."""
         return await notification_service.choose_batch_size(conn, events)
 
     async def handle(self, conn: Connection, events: Sequence[BusEvent]) -> None:

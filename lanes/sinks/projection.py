@@ -1,4 +1,4 @@
-"""The projection lane, which updates daily statistics and marks the affected summaries as stale."""
+"""The event consumer that updates daily statistics and marks the affected summaries as stale."""
 
 from collections.abc import Sequence
 
@@ -17,6 +17,9 @@ class ProjectionSink(Sink):
         return event_type in PROJECTED_EVENTS
 
     async def handle(self, conn: Connection, events: Sequence[BusEvent]) -> None:
-        """Increment the counters. This is not idempotent and relies on the inbox to filter out duplicates."""
+        """Increment the daily counters.
+
+        Not idempotent: the consumer must filter out duplicate events first.
+        """
         await daily.increment_counters(conn, count_events(events))
         await summaries.mark_stale(conn, find_affected(events))

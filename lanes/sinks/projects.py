@@ -1,4 +1,4 @@
-"""The projects lane, which keeps project membership current as assets and rules change."""
+"""The event consumer that keeps project membership current as assets and rules change."""
 
 from collections import defaultdict
 from collections.abc import Mapping, Sequence

@@ -38,7 +38,7 @@ async def run_reports(pool: Pool, config: LaneConfig, stop: asyncio.Event) -> No
 
 
 async def write_reports(pool: Pool, redis: Redis, counters_by_lane: dict[str, LaneCounters]) -> None:
-    """Move each lane's counts to the database. Counts added during the write remain for the next report."""
+    """Add each lane's in-memory counts to the database. Counts made meanwhile go into the next report."""
     for lane, counters in list(counters_by_lane.items()):
         pending = oldest_s = None
         with suppress(RedisError, OSError):

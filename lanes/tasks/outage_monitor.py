@@ -39,6 +39,8 @@ class _ServerState:
 async def run_outage_monitor(settings: Settings, stop: asyncio.Event) -> None:
     """Probe the servers until `stop` is set.
 
+    The monitor has its own pool, because waiting for a shared connection would look like an outage.
+
     The pool is dedicated, since a wait would look like an outage.
     """
     pool = await open_pool(settings.database_system_url, size=1, name="runlane-outage-monitor")
@@ -60,7 +62,7 @@ async def run_outage_monitor(settings: Settings, stop: asyncio.Event) -> None:
 
 
 async def _check_server(pool: Pool, server: str, probe: Probe, state: _ServerState) -> None:
-    """Probe a server and record any change. If PostgreSQL is down, a later check records it."""
+    """Probe a server and record the start or end of an outage. PostgreSQL's own outage is recorded later."""
     is_up = await _is_reachable(probe)
     if is_up:
         health.report_progress(f"{server}_probe")

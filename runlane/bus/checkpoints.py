@@ -1,5 +1,5 @@
 # ruff: noqa: S608  # SQL interpolates only constants; values are bound parameters.
-"""Lane state in PostgreSQL: pauses, health reports, checkpoints and the deduplication inbox."""
+"""The state of each event consumer (lane) in PostgreSQL: pause, health, checkpoint and handled event ids."""
 
 from collections.abc import Mapping, Sequence
 from dataclasses import dataclass
@@ -230,7 +230,8 @@ class CheckpointUpdate:
 class LanePosition:
     """A lane's progress: events are handled up to `last_seq` and read up to `read_seq`.
 
-    A redelivered event up to `inbox_start_seq` is always a duplicate. For later ones, the inbox decides.
+    A redelivered event up to `inbox_start_seq` is always a duplicate. A later one is a duplicate only if its
+    id is in the lane's inbox table.
     """
 
     last_seq: int
@@ -243,7 +244,11 @@ class LanePosition:
 
 
 async def ensure(conn: Connection, lane: str, *, from_oldest: bool) -> None:
-    """Create the lane's checkpoint if it is missing, at the oldest event in the outbox or at the next one."""
+    """Create the lane's checkpoint if it is missing.
+
+    The lane starts at the oldest event in the outbox if `from_oldest` is set, and otherwise at the next new
+    event.
+    """
     await conn.execute(_ENSURE, lane, from_oldest)
 
 
@@ -281,7 +286,7 @@ async def advance(conn: Connection, lane: str, progress: CheckpointUpdate, *, re
 
 
 async def prune_inbox(conn: Connection, limit: int) -> int:
-    """Delete up to `limit` expired inbox rows and return their number."""
+    """Delete up to `limit` expired deduplication rows and return their number."""
     key, received_at = (lane_inbox.c.lane, lane_inbox.c.event_id), lane_inbox.c.received_at
     expired = (
         select(*key).where(received_at < query.clock_timestamp() - INBOX_RETENTION).order_by(received_at)

@@ -1,4 +1,4 @@
-"""Dead letters: events that a lane could not handle.
+"""Dead letters: events that a consumer (lane) could not handle.
 
 A lane writes the row in the transaction that moves it past the event. The row is authoritative; Redis holds
 a copy. A redrive or purge request only sets the status, and the lane then carries it out. Stream entries
@@ -177,7 +177,7 @@ async def create(conn: Connection, event: FailedEvent, failure: HandlerFailure) 
 async def create_unroutable(
     conn: Connection, lane: str, entry_id: str, fields: dict[str, str], error: str
 ) -> None:
-    """Store an unroutable entry once, under the first lane that reads it."""
+    """Store a stream entry that has no workspace or known type. Only the first lane to read it stores it."""
     statement = (
         insert(dead_letters)
         .values(lane=lane, type=fields.get("type"), entry_id=entry_id, fields=fields)
@@ -257,7 +257,7 @@ async def get_dead_letter(conn: Connection, workspace_id: UUID, letter_id: UUID)
 
 
 async def list_unroutable(conn: Connection, limit: int) -> list[UnroutableRow]:
-    """List the newest unroutable entries."""
+    """List the newest stream entries that had no workspace or known event type."""
     newest = _select(None, DeadLetterFilter()).order_by(
         dead_letters.c.created_at.desc(), dead_letters.c.id.desc()
     )

@@ -30,5 +30,8 @@ async def acquire(conn: Connection, relay_id: UUID) -> bool:
 
 
 async def fence(conn: Connection, relay_id: UUID) -> bool:
-    """Prevent a takeover until the current transaction ends. Return False if one has already happened."""
+    """Prevent other relays from taking the lease until the transaction ends.
+
+    Return False if one already has.
+    """
     return bool(await conn.fetchval(_FENCE, relay_id, f"{TRANSACTION_TIMEOUT.total_seconds()}s"))

@@ -51,7 +51,7 @@ class FailureHistory:
 
 
 class FailureTracker:
-    """The failure counts of one lane. Only the instance that holds the lane's lock updates them."""
+    """The failure counts of one lane's events. Only the instance that holds the lane's lock updates them."""
 
     def __init__(self, redis: Redis, lane: str, kind: str = "failures") -> None:
         self._redis = redis
@@ -84,7 +84,7 @@ class FailureTracker:
         return await self._record(str(sequence), error)
 
     async def record_crash(self) -> None:
-        """Count a failure against the event that a previous instance left in flight, if any."""
+        """Count a failure for the event, if any, that a previous instance was handling when it crashed."""
         await self._record("", CRASH_ERROR)
 
     async def _record(self, event: str, error: str) -> int:

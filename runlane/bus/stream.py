@@ -302,7 +302,10 @@ class StreamPublisher:
 
 
 class LaneReader:
-    """A lane's consumer group. The consumer name is fixed, so a new instance inherits pending entries."""
+    """A reader of one lane's consumer group.
+
+    The consumer name is fixed, so a new instance inherits the pending entries.
+    """
 
     def __init__(self, redis: Redis, lane: str) -> None:
         self._redis = redis

@@ -1,4 +1,4 @@
-"""Scan the lab through the API and read the results for comparison with its manifest."""
+"""Scan the lab (a local test network) through the API, and read the results to check them."""
 
 from runlane.cli.client import ApiClient, Json, get_field
 from runlane.lab.manifest import (
@@ -43,7 +43,7 @@ def start_scan(client: ApiClient, manifest: LabManifest, resolver: str, *, name:
 
 
 def target_id(client: ApiClient, manifest: LabManifest) -> str:
-    """Return the ID of the lab's target, creating it if necessary."""
+    """Return the ID of the target for the lab's domain, creating the target if necessary."""
     known = list(client.items("/v1/targets", {"value": manifest.target}))
     target = known[0] if known else client.post("/v1/targets", {"value": manifest.target})
     return str(target["id"])

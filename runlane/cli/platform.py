@@ -86,7 +86,7 @@ class PlatformOptions:
 
 @dataclass(frozen=True, slots=True)
 class Platform:
-    """A running platform."""
+    """A running local installation."""
 
     stack: Stack
     settings: Settings
@@ -100,7 +100,7 @@ class Platform:
 
 @asynccontextmanager
 async def open_platform(options: PlatformOptions, env: Mapping[str, str]) -> AsyncIterator[Platform]:
-    """Run the platform for the duration of the context. Its data is kept for the next start.
+    """Run a local installation for the duration of the context. Its data is kept for the next start.
 
     Raises:
         StackBusy: Another process is using the state directory.
@@ -192,7 +192,7 @@ class _Seeder:
     pepper: bytes
 
     async def key(self, known: str, name: str, scopes: list[str]) -> str:
-        """Return the known key if it is valid for this workspace; otherwise create one."""
+        """Return the API key `known` if it is valid for this workspace; otherwise create a new key."""
         async with self.pool.acquire() as conn, conn.transaction():
             try:
                 principal = await api_keys.authenticate(conn, known, self.pepper)

@@ -70,7 +70,7 @@ def run_scan(request: ScanRequest, state_dir: Path, *, as_json: bool) -> ExitCod
 
 
 def exit_code(report: Json, failing_severities: Sequence[str]) -> ExitCode:
-    """Return the exit code for a run's report. A failed scan takes precedence over its findings."""
+    """Return the exit code for a run's report. The code for a failed scan overrides the one for findings."""
     if get_field(report, "run", Json)["status"] == RunStatus.CANCELLED:
         return ExitCode.RUN_CANCELLED
     if get_field(report, "summary", Json)["warning"]:
@@ -191,7 +191,10 @@ def _running_profile(state_dir: Path) -> ClientProfile | None:
 
 
 async def _allow(state_dir: Path, workspace_id: UUID, networks: Sequence[str]) -> None:
-    """Allow networks through the database, since an API key may not widen its own workspace's scope."""
+    """Add networks to those that a workspace may scan.
+
+    Uses the database, because API keys may not do this.
+    """
     url = running_environment(state_dir)["RUNLANE_DATABASE_SYSTEM_URL"]
     pool = await open_pool(url, size=1, name="runlane-cli")
     try:
@@ -202,7 +205,7 @@ async def _allow(state_dir: Path, workspace_id: UUID, networks: Sequence[str]) -
 
 
 def _refused_addresses(report: Json) -> list[str]:
-    """Split the errors of out-of-scope jobs into words, some of which are the refused addresses.
+    """Return the words in the error messages of out-of-scope jobs, which include the refused addresses.
 
     The addresses must come from these messages, because only the worker knows what a name resolved to.
     """
@@ -217,7 +220,7 @@ def _refused_addresses(report: Json) -> list[str]:
 
 
 def _missing_networks(values: Iterable[str], allow: Sequence[str]) -> list[str]:
-    """Return the CIDRs to allow for the addresses and networks among `values`."""
+    """Return the addresses and networks in `values` that are not allowed yet but could be, as CIDRs."""
     missing = []
     for value in dict.fromkeys(values):
         with suppress(ValueError):

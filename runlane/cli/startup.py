@@ -1,7 +1,7 @@
 """Start-up checks, which stop a process with the name of a bad setting and a remedy.
 
-Processes may start in any order, so a server that does not answer is not an error. One that rejects the
-settings is.
+Processes may start in any order, so a server that does not answer is not an error. A server that rejects the
+settings is an error.
 """
 
 import asyncio
@@ -72,7 +72,7 @@ def check_values(settings: Settings, required: Collection[str]) -> None:
 
 
 async def check_servers(settings: Settings, required: Collection[str]) -> None:
-    """Try each server that a process needs.
+    """Connect to each server that a process needs, to check its settings.
 
     Raises:
         Invalid: A server rejected the settings.

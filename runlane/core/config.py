@@ -1,4 +1,4 @@
-"""Configuration values that `Settings` builds for layers that it must not import."""
+"""Configuration types that `Settings` fills in, defined here so that it need not import their users."""
 
 from collections.abc import Mapping
 from dataclasses import dataclass, field

@@ -68,7 +68,10 @@ class _Budget:
     left: int
 
     def take(self, size: int) -> bool:
-        """Subtract `size` if enough is left, and return whether it was."""
+        """Subtract `size` from the remaining budget.
+
+        Return False, and subtract nothing, if it does not fit.
+        """
         if size > self.left:
             return False
         self.left -= size

@@ -153,7 +153,7 @@ def shard_workflow_id(run_id: UUID, step_id: str, number: int) -> str:
 
 
 def work_lane_workflow_id(lane: str) -> str:
-    """Return the id of the workflow that schedules a work lane's polls for all workspaces."""
+    """Return the id of the workflow that has queue workers poll for one lane (class) of work items."""
     return f"work/{lane}"
 
 
@@ -178,7 +178,7 @@ def parse_schedule_id(temporal_id: str) -> UUID:
 
 
 def firing_workflow_id(schedule_id: UUID) -> str:
-    """Return the workflow id prefix of a schedule's firings. Temporal appends the nominal time."""
+    """Return the id prefix of the workflows that a schedule starts. Temporal appends the scheduled time."""
     return f"{SCHEDULE_PREFIX}{schedule_id}/fire"
 
 
@@ -203,7 +203,7 @@ def queue_label(queue: str) -> str:
 
 
 def polling_check(queue: str) -> str:
-    """Return the name of the health check that a worker's polls on a task queue succeed."""
+    """Return the name of the health check that verifies that a worker is polling a task queue."""
     return f"polling.{queue_label(queue)}"
 
 

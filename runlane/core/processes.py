@@ -1,7 +1,7 @@
 """Helpers for starting child processes and killing them with all their descendants.
 
-Descendants that leave their process group are found by a mark, an inherited environment variable. Marks and
-orphan adoption need Linux; elsewhere only the process group can be killed.
+Descendants that leave their process group are found by a "mark": an environment variable that they inherit.
+Marks and orphan adoption need Linux; elsewhere only the process group can be killed.
 """
 
 import ctypes
@@ -64,7 +64,7 @@ def read_mark(pid: int, variable: str) -> str | None:
 
 
 def marked_processes(variable: str) -> Iterator[tuple[int, str]]:
-    """Yield the PID and mark of each of this user's processes that has the variable."""
+    """Yield the PID and the variable's value for each of this user's processes that has the variable set."""
     for directory in Path("/proc").glob("[0-9]*"):
         mark = read_mark(int(directory.name), variable)
         if mark is not None:
@@ -72,7 +72,7 @@ def marked_processes(variable: str) -> Iterator[tuple[int, str]]:
 
 
 def kill_marked(variable: str, mark: str) -> None:
-    """Kill all other processes with the mark, repeating a bounded number of times to catch new forks."""
+    """Kill all other processes whose environment has this mark. Repeats a few times to catch new forks."""
     for _ in range(_MAX_KILL_PASSES):
         pids = [pid for pid, value in marked_processes(variable) if value == mark and pid != os.getpid()]
         if not pids:

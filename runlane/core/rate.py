@@ -42,7 +42,7 @@ class RateBudget:
         return max(0, self.per_second - self.used)
 
     def share(self, min_share: int = 1) -> int:
-        """Return the share that this limit allows the next job, or 0 if the job must wait.
+        """Return the rate that this limit can grant the next job, or 0 if the job must wait.
 
         The share is at least `min_share`, unless the whole limit is lower.
         """
@@ -62,13 +62,13 @@ class RateAllocator:
         return any(key in self._rates for key in keys)
 
     def share(self, keys: Sequence[Hashable]) -> int | None:
-        """Return the share available to a job with these keys: None if unlimited, 0 if it must wait."""
+        """Return the rate that the limits in `keys` allow a job: None if unlimited, 0 if it must wait."""
         return min(
             (self._rates[key].share(self._min_share) for key in keys if key in self._rates), default=None
         )
 
     def allocate(self, keys: Sequence[Hashable]) -> int | None:
-        """Compute a job's `share` and subtract it from every limit that applies."""
+        """Grant a job its rate (see `share`) and subtract that rate from every limit that applies."""
         share = self.share(keys)
         for key in keys:
             if share and key in self._rates:
@@ -76,7 +76,7 @@ class RateAllocator:
         return share
 
     def exhausted_keys(self) -> list[Hashable]:
-        """Return the keys whose limits cannot fit another job."""
+        """Return the keys of the rate limits that have too little capacity left for another job."""
         return [key for key, rate in self._rates.items() if rate.share(self._min_share) == 0]
 
 

@@ -13,7 +13,7 @@ VerbT = TypeVar("VerbT", bound=StrEnum)
 
 @dataclass(frozen=True, slots=True)
 class StateMachine(Generic[StatusT, VerbT]):
-    """A transition table that maps a status and a verb to the next status."""
+    """A transition table that maps a status and an action (`verb`) to the next status."""
 
     name: str
     initial: StatusT
@@ -32,7 +32,7 @@ class StateMachine(Generic[StatusT, VerbT]):
             raise ImpossibleTransition(f"Cannot {verb} a {self.name} with status {status}.") from error
 
     def source_statuses(self, verb: VerbT) -> tuple[StatusT, ...]:
-        """Return the statuses that allow `verb`, in declaration order, for guarding conditional writes."""
+        """Return the statuses from which the transition `verb` is allowed, in declaration order."""
         return tuple(status for status, v in self.transitions if v is verb)
 
     def target_status(self, verb: VerbT) -> StatusT:

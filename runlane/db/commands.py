@@ -54,7 +54,7 @@ class OpenRun:
 
 @dataclass(frozen=True, slots=True)
 class TemporalCommand:
-    """One command that is due."""
+    """A command for Temporal that is due to be sent."""
 
     command_id: int
     kind: CommandKind
@@ -129,7 +129,7 @@ async def enqueue_schedule_sync(conn: Connection, workspace_id: UUID, schedule_i
 async def enqueue_firing(
     conn: Connection, workspace_id: UUID, workflow_id: str, payload: Mapping[str, object]
 ) -> int:
-    """Enqueue the start of a waiting firing's workflow, and return the command id."""
+    """Enqueue the start of the workflow for a schedule firing that has to wait, and return the command id."""
     return await _enqueue(conn, workspace_id, CommandKind.FIRE, workflow_id, payload=dict(payload))
 
 
@@ -158,7 +158,7 @@ async def mark_done(conn: Connection, command_ids: Sequence[int]) -> None:
 
 
 async def postpone(conn: Connection, errors: Mapping[int, str], max_delay_s: float) -> None:
-    """Record errors by command id and retry after a delay that doubles from 0.5 s to `max_delay_s`."""
+    """Record each command's error and postpone it, by a delay that doubles from 0.5 s to `max_delay_s`."""
     if errors:
         await conn.execute(_POSTPONE, list(errors), list(errors.values()), max_delay_s, False)
 
@@ -245,7 +245,7 @@ SELECT workflow_id FROM run_shards WHERE run_id = ANY($1::uuid[]) AND closed_at 
 
 
 async def nudge(conn: Connection, workflow_ids: Sequence[str]) -> int:
-    """Signal workflows to reload their rows, and return how many were not already flagged.
+    """Signal workflows to reload their state from the database. Return how many had no signal pending.
 
     Call it in the transaction that makes the change. It locks runs and then shards, each in id order, so a
     workflow's next read waits for the commit.
@@ -256,8 +256,8 @@ async def nudge(conn: Connection, workflow_ids: Sequence[str]) -> int:
 async def nudge_nowait(conn: Connection, workflow_ids: Sequence[str]) -> int:
     """Queue reload signals without waiting for locks, which could deadlock a caller that has locked jobs.
 
-    A workflow whose row is locked is signaled regardless of its flag, because the lock holder may clear the
-    flag or commit its own signal before this transaction ends.
+    A workflow whose row is locked is signaled even if it has a signal pending, because the lock holder may
+    acknowledge that signal or commit its own signal before this transaction ends.
     """
     return int(await conn.fetchval(_NUDGE_NOWAIT, list(workflow_ids), _parse_run_ids(workflow_ids)))
 

@@ -75,7 +75,7 @@ async def open_connection(
 
 
 async def is_behind_pooler(conn: "Connection") -> bool:
-    """Return whether a pooler such as PgBouncer, which invents its own process ids, is in between."""
+    """Return whether the connection goes through a pooler such as PgBouncer, which fakes process ids."""
     # Without arguments, the statement is not prepared.
     return await conn.execute(f"SELECT WHERE pg_backend_pid() = {conn.get_server_pid():d}") == "SELECT 0"
 

@@ -18,12 +18,15 @@ _INVENTORY_NAMESPACE: Final = 0x494E_5645
 
 
 def lane_consumer(lane: str) -> str:
-    """Name the lock that lets one process at a time consume a lane."""
+    """Return the name of the lock that lets one process at a time run an event consumer (lane)."""
     return f"lane.{lane}"
 
 
 def run_dispatch(run_id: UUID) -> str:
-    """Name the lock that dispatch calls share and that adopting the run takes exclusively.
+    """Return the name of a run's dispatch lock.
+
+    Dispatch calls hold it in shared mode. A new workflow holds it exclusively while it takes over (adopts)
+    the run.
 
     Adoption therefore waits for calls that an earlier workflow left running. Locking the run's row instead
     would also block result merges, which refer to it.

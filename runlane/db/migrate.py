@@ -48,7 +48,10 @@ def _config(url: str) -> "Config":
 
 
 async def upgrade(url: str) -> None:
-    """Apply missing migrations as the owner role. Uses a thread, because they start their own event loop."""
+    """Apply missing migrations as the owner role.
+
+    They run in a thread, as they start their own event loop.
+    """
     from alembic import command
 
     await asyncio.to_thread(command.upgrade, _config(url), "head")

@@ -94,7 +94,7 @@ async def execute(conn: Connection, statement: Query, /, *args: object, **params
 async def fetch_records(
     conn: Connection, statement: Query, /, *args: object, **params: object
 ) -> list[Record]:
-    """Return untyped records, for results that are unpacked on the spot."""
+    """Run a query and return its rows as untyped asyncpg records."""
     return await conn.fetch(*to_sql(statement, *args, **params))
 
 
@@ -201,7 +201,10 @@ def any_of(column: ColumnElement[Any], values: Iterable[object]) -> Condition:
 
 
 def inline(constant: str) -> ColumnElement[str]:
-    """Write a constant into the SQL text, so that generic plans can use partial indexes. Never pass input."""
+    """Write a constant into the SQL text, so that generic plans can use partial indexes.
+
+    Never pass user input.
+    """
     return literal_column("'" + constant.replace("'", "''") + "'", Text)
 
 
@@ -211,5 +214,5 @@ def clock_timestamp() -> ColumnElement[datetime]:
 
 
 def old(column: ColumnElement[Any]) -> ColumnElement[Any]:
-    """Refer, in RETURNING, to a column's value before the statement. It is NULL for an inserted row."""
+    """Build an expression for RETURNING that gives a column's value before the statement (NULL on insert)."""
     return literal_column(f'old."{column.name}"', column.type)

@@ -89,7 +89,7 @@ def _check_address(address: str) -> None:
 
 
 def _choose_root_certificates(parameters: dict[str, str]) -> None:
-    """Resolve `sslrootcert=system`, and default to the process's authorities if libpq would have none."""
+    """Set `sslrootcert`: resolve the value `system`, or use `RUNLANE_CA_FILE` if no CA file is given."""
     mode = parameters.get("sslmode") or os.environ.get("PGSSLMODE", "")
     roots = parameters.get("sslrootcert") or os.environ.get("PGSSLROOTCERT")
     if roots == "system":

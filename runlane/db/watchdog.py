@@ -94,7 +94,10 @@ class Watchdog:
         await self.expire_pool()
 
     async def watch(self, conn: "WatchedConnection") -> None:
-        """Abort `conn` once the server is not working on its statement. A response cancels this task."""
+        """Abort `conn` if the server is no longer working on its statement.
+
+        This task is cancelled on a response.
+        """
         while True:
             if await self._is_dropped(conn):
                 await asyncio.sleep(CONFIRM_AFTER_S)

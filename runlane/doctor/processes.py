@@ -37,7 +37,10 @@ WORKER_QUEUES: Final = {
 
 @workflow.defn(name="RunlaneDoctorPing")
 class PingWorkflow:
-    """Runs inside the doctor, so that it does not depend on the workers that it checks."""
+    """A workflow that pings task queues.
+
+    The doctor runs it itself, so it needs none of the checked workers.
+    """
 
     @workflow.run
     async def run(self, queues: list[str], timeout_s: float) -> list[str]:
@@ -59,7 +62,7 @@ class PingWorkflow:
 
 
 async def check_pollers(settings: Settings) -> list[CheckResult]:
-    """Send a task to each worker's queues. Temporal's own list of pollers is up to five minutes old."""
+    """Check that workers respond, by sending a task to each queue. Temporal's poller list can be outdated."""
     if (client := await _connect(settings)) is None:
         return []
     name, limit_s = f"runlane-doctor-{secrets.token_hex(8)}", PING_TIMEOUT_S + COMPARISON_TIMEOUT_S
@@ -120,7 +123,7 @@ async def check_scan_workers(settings: Settings) -> list[CheckResult]:
 
 
 async def check_relay(settings: Settings) -> list[CheckResult]:
-    """Check that events, lanes and commands are moving."""
+    """Check that events are being published and consumed, and that commands are reaching Temporal."""
     if not settings.database_system_url:
         return []
     try:

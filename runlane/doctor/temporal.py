@@ -122,7 +122,9 @@ def _evaluate_partitions(count: int) -> CheckResult:
 
 
 async def _check_fairness(client: Client, partitions: int) -> CheckResult:
-    """Detect fairness by queuing one task behind another key's backlog, since no API reports the setting.
+    """Check whether Temporal's task queue fairness is enabled, which no API reports.
+
+    The check queues one task behind the backlog of another fairness key.
 
     Tasks reach the queue asynchronously, hence the delays. An unfair server with one partition never delivers
     the task early, so one early delivery is proof.

@@ -79,7 +79,7 @@ class Binary:
 
 
 def from_variable(server: str, env: Mapping[str, str]) -> Binary | None:
-    """Return the executable that the server's variable names, or None if the variable is not set."""
+    """Return the executable set in the server's environment variable, or None if the variable is not set."""
     variable = PATH_VARIABLES[server]
     if not (value := env.get(variable)):
         return None

@@ -1,4 +1,4 @@
-"""Installation of the servers from conda-forge into a cache that all state folders share."""
+"""Installation of the servers from conda-forge into a cache that all local installations share."""
 
 import asyncio
 import fcntl

@@ -82,7 +82,10 @@ class ForkServer:
         return self._process.pid
 
     async def can_run(self, argv: Sequence[str], env: Mapping[str, str]) -> bool:
-        """Return whether forking is equivalent to executing the command, waiting for the imports if so."""
+        """Return whether this server can fork the command instead of executing it.
+
+        If so, wait until it is ready.
+        """
         if not any(tuple(argv[: len(_PYTHON) + 1]) == python_argv(module) for module in self._modules):
             return False
         if _interpreter_settings(env) != self._interpreter_settings:

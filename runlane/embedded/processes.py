@@ -1,4 +1,4 @@
-"""Launch, readiness checks and termination of a stack process."""
+"""Launch, readiness checks and termination of a process in the local installation."""
 
 import asyncio
 import os
@@ -30,7 +30,7 @@ log = structlog.get_logger(__name__)
 
 @dataclass(frozen=True, slots=True)
 class ProcessSpec:
-    """The command, environment and lifecycle hooks of a stack process."""
+    """The command, environment and lifecycle hooks of a process in the local installation."""
 
     name: str
     argv: tuple[str, ...]

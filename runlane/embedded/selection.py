@@ -1,7 +1,7 @@
 """The choice of executables for a state folder, which is recorded in its `servers.json`.
 
-A server's variable takes precedence. Otherwise a server that has data keeps its source, and a new one comes
-from conda-forge if possible and from the wheels if not.
+An executable set by environment variable takes precedence. Otherwise a server that already has data keeps the
+same source, and a new server comes from conda-forge if possible and from the wheels if not.
 """
 
 import asyncio

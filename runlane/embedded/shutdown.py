@@ -1,4 +1,4 @@
-"""Shutdown of a stack from another process, whether or not its supervisor is still running."""
+"""Shutdown of a local installation from another process, whether or not its supervisor is still running."""
 
 import asyncio
 import signal

@@ -1,4 +1,4 @@
-"""The stack's state folder. Ports and secrets are generated once, so addresses survive restarts.
+"""The state folder of a local installation. Ports and secrets are generated once and survive restarts.
 
 ```
 lock          flock held by the supervisor; contains its PID and start time

@@ -48,7 +48,7 @@ log = structlog.get_logger(__name__)
 
 
 class Stack:
-    """A running stack, created by `Stack.open` and bound to that event loop."""
+    """A running local installation, created by `Stack.open` and bound to the event loop that opened it."""
 
     def __init__(
         self, folder: Path, env: Mapping[str, str], state: StackState, binaries: Mapping[str, Binary]

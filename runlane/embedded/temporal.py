@@ -50,7 +50,7 @@ class TemporalServer(EmbeddedServer):
         return ProcessSpec(self.name, tuple(argv), env, ready=self._ready)
 
     async def provision(self) -> None:
-        """Verify that our process owns the port, since no password would reveal a different server."""
+        """Verify that the process listening on Temporal's port is ours. Temporal has no password to check."""
         port = self.state.port("temporal")
         record = self.state.processes.get(self.name)
         if record is not None and not await asyncio.to_thread(_is_listening, record.pid, port):

@@ -1,4 +1,4 @@
-"""The catalog of all event types: a tree in which a leaf's path is its name (`EVENT_CATALOG.job.created`).
+"""The catalog of all event types, as a tree. An event type's path is its name: `EVENT_CATALOG.job.created`.
 
 Names are `<domain>.<action>` or `<domain>.<part>.<action>`, in lowercase and past tense. The branches are
 defined in `runlane.events.leaves`.

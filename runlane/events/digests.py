@@ -19,7 +19,7 @@ SEVERITY_ORDER: Final = tuple(Severity)
 
 
 def count_individual(events: int, recent: int, *, is_bulk: bool, is_digest_open: bool = False) -> int:
-    """Return how many of `events` similar events to send individually, after `recent` in the same window.
+    """Return how many of `events` new, similar events to send individually, if `recent` were just sent.
 
     Events from a bulk action, such as cancelling a run, always go into a digest.
     """
@@ -29,7 +29,7 @@ def count_individual(events: int, recent: int, *, is_bulk: bool, is_digest_open:
 
 
 def get_severity(event_type: str, data: Mapping[str, object]) -> Severity:
-    """Return the severity of an event's finding or exposure, and otherwise that of the event's policy."""
+    """Return the severity of the finding or exposure in an event, or else the default for its event type."""
     severity = data.get("severity")
     if event_type.startswith(("vulnerability.", "exposure.")) and severity in get_args(FindingSeverity):
         return Severity(str(severity))

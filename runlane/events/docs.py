@@ -47,7 +47,7 @@ def _render_row(leaf: Leaf[Payload]) -> str:
 
 
 def _sink_accepts(lane: Lane, leaf: Leaf[Payload]) -> bool:
-    """Return whether the lane's sink accepts this event type, assuming that it subscribes to the domain."""
+    """Return whether a lane's handler accepts this event type, assuming the lane subscribes to its domain."""
     if lane is Lane.AUDIT:
         return leaf.policy.persist
     if lane is Lane.NOTIFICATIONS:

@@ -179,7 +179,7 @@ def _command_poll(raw: bytes, caller: GatewayCaller) -> bytes:
 
 
 def _command(raw: bytes, caller: GatewayCaller) -> bytes:
-    """Sign the task tokens in pushed cancellations, so that they match those the worker received."""
+    """Sign the task tokens in cancellations that Temporal pushes, to match the tokens the worker holds."""
     task = _parse(PollNexusTaskQueueResponse, raw)
     task.task_token = caller.signer.sign(_NEXUS, task.task_token)
     task.ClearField("poller_group_infos")

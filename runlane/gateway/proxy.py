@@ -64,7 +64,7 @@ class _Call:
 
     @property
     def polled(self) -> WorkerPoll | None:
-        """The worker and toolset of an activity poll, or None for other calls."""
+        """The worker and toolset if this call polls an activity task queue, and None otherwise."""
         queue, worker = polled_queue(self.method, self.request), self.state.worker
         toolset = next((toolset for toolset, name in worker.queues.items() if name == queue), None)
         return WorkerPoll(worker.worker_id, self.caller.signer.incarnation, toolset) if toolset else None
@@ -160,7 +160,10 @@ class Gateway(grpc.GenericRpcHandler):
                 return await self._call_upstream(call, call.timeout_s)
 
     async def _poll(self, call: _Call, poll: OpenPoll) -> bytes:
-        """Forward a poll once the worker is connected and not draining. Abort the poll if that changes."""
+        """Forward a poll to Temporal once the worker is connected and not draining.
+
+        Abort it if that changes.
+        """
         loop = asyncio.get_running_loop()
         ends_at_s = loop.time() + call.timeout_s
         try:

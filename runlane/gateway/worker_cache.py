@@ -45,7 +45,7 @@ _READ_TIMEOUT_S: Final = 5.0
 
 @dataclass(eq=False, slots=True)
 class OpenPoll:
-    """An open poll, waiting either for its worker to be present or for a task."""
+    """A worker's open long poll, which is waiting for the worker to be connected or for a task."""
 
     incarnation: UUID
     upstream_call: asyncio.Task[bytes] | None = None
@@ -83,7 +83,7 @@ class _CacheEntry:
     reload_lock: asyncio.Lock = field(default_factory=asyncio.Lock)
 
     def update(self, state: WorkerState | None, began_s: float) -> None:
-        """Store the result of a read that started at `began_s` and revalidate the open polls."""
+        """Store the worker state that was read at `began_s`, and abort polls that are no longer allowed."""
         if began_s < self.read_at_s:
             return  # A newer read has already finished.
         self.read_at_s = self.tried_at_s = began_s

@@ -1,8 +1,9 @@
 # ruff: noqa: S608  # SQL interpolates only constants; values are bound parameters.
 """The delivery queue: one row per integration and matching event, or per integration and digest.
 
-The lane enqueues deliveries but never sends them. It locks the integrations first, so that none is disabled
-between being read and getting a row, and no digest is sent while events are added to it.
+The integrations event consumer enqueues deliveries but never sends them. It locks the integrations first, so
+that none is disabled between being read and getting a row, and no digest is sent while events are added to
+it.
 
 A workflow per integration sends them. `integrations.wakeup_at` holds the next start, and only a statement
 that moves it earlier writes a command. A sender clears it under the row lock, so it sees every delivery that
@@ -253,7 +254,7 @@ async def find_overdue(conn: Connection, after: UUID, limit: int) -> list[UUID]:
 
 
 async def reschedule_senders(conn: Connection, integration_ids: Sequence[UUID]) -> list[UUID]:
-    """Schedule lost delivery workflows again, and return the given integration ids. Idempotent."""
+    """Restart the lost delivery workflows of these integrations, and return the same ids. Idempotent."""
     clear = update(integrations).where(
         query.any_of(integrations.c.id, integration_ids),
         integrations.c.wakeup_at < query.clock_timestamp() - OVERDUE_AFTER,
@@ -264,7 +265,7 @@ async def reschedule_senders(conn: Connection, integration_ids: Sequence[UUID]) 
 
 
 async def _assign_digest_windows(conn: Connection, events: Sequence[OutboundEvent]) -> dict[UUID, datetime]:
-    """Count events in their windows, and map the id of each one that needs a digest to its window's start."""
+    """Find the events that belong in a digest, and map each one's id to the start of the digest's window."""
     groups: dict[tuple[UUID, str, UUID | None], list[OutboundEvent]] = {}
     for event in events:
         groups.setdefault((event.workspace_id, event.type, event.run_id), []).append(event)

@@ -1,8 +1,8 @@
-"""Claiming of due deliveries and recording of their outcomes.
+"""Claiming of due integration deliveries and recording of their outcomes.
 
-A claim numbers the attempt and leases the delivery. If the sender dies, the next one resends it and counts a
-loss, which does not use up a retry. Claiming and finalizing both lock the integration's row, which keeps its
-health consistent with its deliveries.
+A claim numbers the attempt and leases the delivery. If the sender dies, the next sender resends the delivery
+and counts the crash, which does not use up a retry. Claiming and finalizing both lock the integration's row,
+which keeps its health consistent with its deliveries.
 """
 
 from collections.abc import Mapping, Sequence

@@ -1,4 +1,4 @@
-"""Replacement of a document's claims, and the alternative names that decide which slots they belong to."""
+"""Storage of the claims (statements) extracted from documents, and of aliases for subjects and products."""
 
 import asyncio
 from collections.abc import Collection, Iterable, Mapping
@@ -153,7 +153,7 @@ def _find_objection(doc: Document, source: Source, current: Document) -> str | N
 
 
 async def _require_readable_ranges(session: Session, doc: Document, bundles: Collection[Bundle]) -> None:
-    """Reject a version that would close exposures only because one of its ranges is malformed."""
+    """Reject a document update that would close exposures only because a version range in it is malformed."""
     missing = {key for bundle in bundles for key in bundle.unreadable_ranges} - {
         (each.subject, each.product)
         for bundle in bundles
@@ -181,7 +181,10 @@ async def _require_readable_ranges(session: Session, doc: Document, bundles: Col
 async def _write_claims(
     session: Session, source: Source, doc: Document, bundles: Mapping[UUID, Bundle]
 ) -> list[UUID]:
-    """Store each distinct candidate with its first citation. Return one slot ID per claim."""
+    """Store each distinct extracted statement as a claim with its first citation.
+
+    Return their fact slot IDs.
+    """
     node_ids = [node_id for node_id, bundle in bundles.items() for _ in bundle.candidates]
     if not node_ids:
         return []
@@ -207,7 +210,10 @@ async def _write_claims(
 
 
 async def ensure_slots(session: Session, keys: Iterable[SlotKey]) -> dict[SlotKey, UUID]:
-    """Create missing slots and mark all as pending. The caller must have them recomputed."""
+    """Create missing slots (one row per fact) and mark all as pending.
+
+    The caller must queue a recomputation.
+    """
     rows = await session.conn.fetch(_ENSURE_SLOTS, session.workspace_id, *zip(*set(keys), strict=True))
     return {(row["subject"], row["predicate"], row["product"]): row["id"] for row in rows}
 
@@ -218,13 +224,13 @@ async def has_claims(session: Session, lineage: str | None) -> bool:
 
 
 async def find_slots(session: Session, source_id: UUID) -> list[UUID]:
-    """Return the slots about which a source has made claims."""
+    """Return the slots (facts) about which a source has made claims."""
     statement = select(claims.c.slot_id).where(session.owns(claims), claims.c.source_id == source_id)
     return await query.fetch_values(session.conn, statement.distinct())
 
 
 async def resolve_names(session: Session, kind: NameType, wanted: Iterable[str]) -> dict[str, str]:
-    """Map each name to the one that it is bound to, or else to itself."""
+    """Map each alias of a subject or product to its canonical name. Other names map to themselves."""
     resolved = {name: name for name in wanted}
     statement = select(names.c.name, names.c.target).where(
         session.owns(names), names.c.type == kind, query.any_of(names.c.name, resolved)
@@ -235,7 +241,10 @@ async def resolve_names(session: Session, kind: NameType, wanted: Iterable[str])
 
 
 async def bind_name(session: Session, kind: NameType, name: str, target: str) -> set[UUID]:
-    """Bind an unbound name and move its claims and pins to `target`. Return the slots to recompute."""
+    """Make `name` an alias of `target`, and move its claims and manual overrides there.
+
+    Returns the IDs of the slots (facts) to recompute. The name must not be an alias already.
+    """
     await session.update(names, names.c.type == kind, names.c.target == name, target=target)
     binding = insert(names).values(workspace_id=session.workspace_id, type=kind, name=name, target=target)
     await query.execute(session.conn, binding)

@@ -74,7 +74,7 @@ async def get_source_document(session: Session, source_ref: object, doc_ref: obj
 
 
 async def find_displaced_sources(session: Session, source_id: UUID) -> list[Source]:
-    """Return the other sources whose latest document is unused because this source has a current version."""
+    """Return the sources whose latest document is unused because this source supplies the same record."""
     own = docs.alias()
     displaced = select(docs.c.id).where(
         session.owns(docs),
@@ -92,7 +92,7 @@ async def update_document(session: Session, doc_id: UUID, **values: object) -> N
 
 
 async def resubmit(session: Session, source_id: UUID, **values: object) -> None:
-    """Start a new submission, so that earlier failures no longer determine the source's status."""
+    """Mark a source as submitted now, so that earlier failures no longer determine its status."""
     await session.update(sources, sources.c.id == source_id, submitted_at=query.clock_timestamp(), **values)
 
 

@@ -1,7 +1,8 @@
 """Exposures: services whose version an advisory lists as affected.
 
-They are updated in the transaction that settles a subject's facts, before a run closes, and by a sweep. They
-are kept apart from findings, because a version number reveals neither backported fixes nor preconditions.
+They are updated in the transaction that changes an advisory's facts, before a run closes, and by a sweep.
+They are kept apart from findings, because a version number reveals neither backported fixes nor
+preconditions.
 """
 
 import asyncio
@@ -40,7 +41,7 @@ _Key = tuple[UUID, str, str]  # Service, subject and product.
 
 
 class ExposureSource(TypedDict):
-    """One publisher's range, and whether it contains the service's version."""
+    """The affected versions according to one publisher, and whether they include the service's version."""
 
     publisher: str
     uri: str
@@ -165,7 +166,7 @@ async def count_exposures(conn: Connection, workspace_id: UUID, filters: Exposur
 
 
 async def refresh(conn: Connection, workspace_id: UUID, target_ids: Sequence[UUID] | None = None) -> int:
-    """Match the services of some or all targets after an inventory change. Return the number of changes."""
+    """Update the exposures of some or all targets after an inventory change. Return the number of changes."""
     if await find_settings(conn, workspace_id) is None:
         return 0
     return await match(await write_session(conn, workspace_id), target_ids=target_ids)
@@ -178,7 +179,7 @@ WHERE run_id = $1 GROUP BY workspace_id
 
 
 async def refresh_run(conn: Connection, run_id: UUID) -> None:
-    """Match the services of a run's targets."""
+    """Update the exposures of a run's targets by matching their services against advisories."""
     for workspace_id, target_ids in await conn.fetch(_RUN_TARGETS, run_id):
         await refresh(conn, workspace_id, target_ids)
 
@@ -192,7 +193,7 @@ class _Advisory:
 
 
 async def _load_advisories(session: Session, *conditions: Condition) -> dict[str, _Advisory]:
-    """Load the subjects that have a range for one of the pack's products."""
+    """Load the advisories that list affected versions for a product that the workspace's pack defines."""
     is_matchable = (
         session.owns(slots),
         slots.c.predicate == AFFECTED,
@@ -308,7 +309,8 @@ async def match(
 ) -> int:
     """Open, change and close the exposures of some or all subjects and targets. Return the number of events.
 
-    Subjects with a pending slot are left for the transaction that settles it, so events carry final values.
+    A subject (advisory) with a fact that awaits recomputation is matched after that recomputation, so events
+    carry final values.
     """
     of_subjects = [] if subjects is None else [query.any_of(slots.c.subject, subjects)]
     unsettled = select(slots.c.subject).where(session.owns(slots), slots.c.is_pending, *of_subjects)

@@ -1,6 +1,7 @@
-"""Extraction of candidates from prose, and validation of all candidates.
+"""Extraction of statements (candidates) from prose, and validation of candidates from any document.
 
-Code finds every value, its position, subject and product. A model only says what a value means.
+Patterns find each value with its position, subject and product. The language model only classifies what a
+value means.
 """
 
 import re
@@ -62,14 +63,14 @@ _EXCLUSIVE: Final = re.compile(r"[ ,(]+(?:exclu[a-z]+|not included)(?:[).]|$)", 
 
 @dataclass(frozen=True, slots=True)
 class OpenQuestion:
-    """A question for the model, and the candidate that each answer yields."""
+    """A multiple-choice question for the language model, and the statement that each answer would yield."""
 
     question: Question
     candidates: dict[str, Candidate]
 
 
 def find_subjects(text: str, pack: Pack) -> set[str]:
-    """Return the IDs found by the first of the pack's subject patterns that finds any."""
+    """Return the subject IDs, such as CVE IDs, in a text. Only the first pattern that matches is used."""
     for pattern in pack.subjects:
         if found := {match[0].upper() for match in compile_pattern(pattern).finditer(text)}:
             return found
@@ -85,7 +86,10 @@ def find_products(text: str, pack: Pack) -> set[str]:
 
 
 def _nearest(scopes: Iterable[set[str]], default: str = "") -> str:
-    """Return the only name in the first non-empty set: '' if it has several, `default` if all are empty."""
+    """Return the single name in the first non-empty set.
+
+    Returns an empty string if that set has several names, and `default` if all sets are empty.
+    """
     found = next(filter(None, scopes), {default})
     return next(iter(found)) if len(found) == 1 else ""
 
@@ -122,10 +126,11 @@ class _ProseReader:
         return before.rpartition("\n\n")[2] + match[0] + after.partition("\n\n")[0]
 
     def attribute(self, match: re.Match[str], predicate: str, *, is_list: bool = False) -> Candidate:
-        """Attribute a match to the nearest subject and product. Either is left empty if it is ambiguous.
+        """Build a statement from a match, with the nearest subject and product.
 
-        A section's heading outranks the IDs in its paragraphs, which are usually cross-references. In a list
-        of advisories (`is_list`), a paragraph without an ID does not borrow its neighbor's.
+        Ambiguous ones are left empty. A section's heading outranks the IDs in its paragraphs, which are
+        usually cross-references. In a list of advisories (`is_list`), a paragraph without an ID does not
+        borrow its neighbor's.
         """
         node, pack = self.node, self.pack
         sentence, paragraph, headings = self.sentence(match), self.paragraph(match), node.headings[:0:-1]
@@ -190,7 +195,7 @@ class _ProseReader:
         return self.node.text[max(start, position - _CONTEXT_LENGTH) : position]
 
     def _check_start(self, match: re.Match[str], pattern: str) -> str | None:
-        """Return a problem if the words before a version, which the pattern skips, may change its meaning."""
+        """Return a warning if the unmatched words before a version may change its meaning, or else None."""
         if match.start("value") > match.start() and "{words}" not in pattern:
             return None
         before = self._before(match.start("value"))
@@ -235,21 +240,24 @@ class _ProseReader:
 
 
 def extract(node: Node, kind: DocumentFormat, pack: Pack, topic: DocumentTopic) -> Bundle:
-    """Return the candidates that readers and patterns find in a node."""
+    """Return the statements that the JSON readers or text patterns find in one section of a document."""
     if kind.is_structured:
         return readers.read_claims(node, kind, pack)
     return _ProseReader(node, pack, topic).read_patterns()
 
 
 def find_questions(node: Node, pack: Pack, topic: DocumentTopic, found: Bundle) -> list[OpenQuestion]:
-    """Return questions about unexplained values in prose, or in a record's description if it has no range."""
+    """Return questions for the language model about values in the text that no pattern has classified.
+
+    For a structured record, the description is used only if the record lists no affected versions.
+    """
     if node.data and (not node.headings or any(each.product for each in found.candidates)):
         return []
     return list(_ProseReader(node, pack, topic).find_questions([] if node.data else found.candidates))
 
 
 def validate(bundle: Bundle, node: Node | None, pack: Pack) -> Bundle:
-    """Normalize the candidates, and replace those with a bad subject, value or citation with warnings.
+    """Normalize extracted statements, replacing those with a bad subject, value or citation with warnings.
 
     Raises:
         MalformedDocument: There are too many candidates, or the modification time is in the future, which
@@ -303,7 +311,7 @@ def _validate_candidate(found: Candidate, node: Node, entries: dict[str, object]
 
 
 def merge_ranges(candidates: Sequence[Candidate], pack: Pack) -> list[Candidate]:
-    """Give a publisher's ranges for one subject and product their combined value, keeping the order."""
+    """Set each version range to the union of its publisher's ranges for that subject and product."""
     groups: dict[tuple[str, ...], list[str]] = defaultdict(list)
     keys = [(each.predicate, each.product, each.method, each.subject, each.publisher) for each in candidates]
     for key, candidate in zip(keys, candidates, strict=True):
@@ -323,7 +331,7 @@ def merge_ranges(candidates: Sequence[Candidate], pack: Pack) -> list[Candidate]
 
 
 def _without_fixes(affected: VersionRange, fixes: Sequence[str]) -> VersionRange:
-    """Apply fixes that prose lists separately, as in "Vulnerable: 1.5-1.27.0. Not vulnerable: 1.26.2+".
+    """Subtract fixed versions from a range, as in "Vulnerable: 1.5-1.27.0. Not vulnerable: 1.26.2+".
 
     Each fix clears the rest of its branch. The highest one also ends an open range such as "since 1.5".
     """

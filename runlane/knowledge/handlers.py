@@ -23,7 +23,7 @@ MAX_PARSE_CPU: Final = timedelta(seconds=60)
 
 
 class _CpuLimitExceeded(BaseException):
-    """Not an `Exception`, so that lenient parsers do not swallow it."""
+    """The parser used too much CPU time. Not an `Exception`, so that lenient parsers do not swallow it."""
 
 
 @contextmanager
@@ -65,13 +65,13 @@ async def _ask(context: HandlerContext[Any], question: Question) -> str:
 
 @handler(kinds.INGEST_SOURCE_STUB)
 async def ingest_source_stub(context: HandlerContext[payloads.SourceStub]) -> None:
-    """Record a source and take its uploaded or downloaded content."""
+    """Record a source and store its content, downloading the content if necessary."""
     context.commit(ops.RECEIVE, await context.call(ops.FETCH, context.item.payload))
 
 
 @handler(kinds.TRIAGE_SOURCE)
 async def triage_source(context: HandlerContext[payloads.Source]) -> None:
-    """Detect the format and choose the ingestion mode."""
+    """Detect a document's format and choose how far to process it (its ingestion mode)."""
     from runlane.knowledge import planning
 
     document = await context.call(ops.LOAD_SOURCE, context.item.payload)
@@ -81,7 +81,7 @@ async def triage_source(context: HandlerContext[payloads.Source]) -> None:
 
 @handler(kinds.INGEST_METADATA)
 async def ingest_metadata(context: HandlerContext[payloads.Source]) -> None:
-    """Stage the title, record ID, modification time and withdrawal."""
+    """Read a document's title, record ID, modification time and withdrawal, and store them for validation."""
     from runlane.knowledge import renderers
 
     document = await context.call(ops.LOAD_SOURCE, context.item.payload)
@@ -92,13 +92,13 @@ async def ingest_metadata(context: HandlerContext[payloads.Source]) -> None:
 
 @handler(kinds.UPGRADE_INGEST_MODE)
 async def upgrade_ingest_mode(context: HandlerContext[payloads.ModeUpgrade]) -> None:
-    """Continue a document into retrieval or graph processing."""
+    """Process a document further: make it searchable (`retrieval`) or also extract its claims (`graph`)."""
     context.commit(ops.UPGRADE_MODE, context.item.payload)
 
 
 @handler(kinds.RENDER_DOC)
 async def render_doc(context: HandlerContext[payloads.Document]) -> None:
-    """Render a document into a searchable tree of nodes."""
+    """Split a document into a tree of searchable sections (nodes)."""
     from runlane.knowledge import renderers
 
     document = await context.call(ops.LOAD_DOCUMENT, context.item.payload)
@@ -109,7 +109,7 @@ async def render_doc(context: HandlerContext[payloads.Document]) -> None:
 
 @handler(kinds.PLAN_EXTRACTION)
 async def plan_extraction(context: HandlerContext[payloads.Revision]) -> None:
-    """Select the nodes to extract from and estimate their token cost."""
+    """Select the document sections to extract claims from, and estimate the language model tokens needed."""
     from runlane.knowledge import planning
 
     revision = await context.call(ops.LOAD_REVISION, context.item.payload)
@@ -119,7 +119,7 @@ async def plan_extraction(context: HandlerContext[payloads.Revision]) -> None:
 
 @handler(kinds.EXTRACT_ASSERTIONS)
 async def extract_assertions(context: HandlerContext[payloads.PlannedNode]) -> None:
-    """Stage the cited candidates that readers, patterns and the model find in a node."""
+    """Extract statements with citations from one document section, and store them for validation."""
     from runlane.knowledge import extraction
     from runlane.knowledge.pack import load_pack
 
@@ -143,7 +143,7 @@ async def extract_assertions(context: HandlerContext[payloads.PlannedNode]) -> N
 
 @handler(kinds.VALIDATE_ARTIFACTS)
 async def validate_artifacts(context: HandlerContext[payloads.ArtifactBundle]) -> None:
-    """Check staged metadata, or each candidate's subject, predicate, value and citation."""
+    """Validate extracted metadata, or the subject, predicate, value and citation of extracted statements."""
     from runlane.knowledge import extraction
     from runlane.knowledge.pack import load_pack
 
@@ -155,13 +155,13 @@ async def validate_artifacts(context: HandlerContext[payloads.ArtifactBundle]) -
 
 @handler(kinds.COMMIT_ARTIFACTS)
 async def commit_artifacts(context: HandlerContext[payloads.ArtifactBundle]) -> None:
-    """Commit a bundle. A plan's last bundle replaces the document's earlier claims."""
+    """Commit one validated extraction result. The document's last result replaces its earlier claims."""
     context.commit(ops.COMMIT_BUNDLE, context.item.payload)
 
 
 @handler(kinds.VALIDATE_RESOLUTION_PATCHES)
 async def validate_resolution_patches(context: HandlerContext[payloads.ResolutionPatches]) -> None:
-    """Check an analyst's corrections."""
+    """Validate an analyst's corrections to the knowledge base."""
     context.commit(ops.VALIDATE_PATCHES, context.item.payload)
 
 
@@ -173,13 +173,13 @@ async def commit_resolution_patches(context: HandlerContext[payloads.ResolutionP
 
 @handler(kinds.TM_DETECT_CONFLICTS)
 async def tm_detect_conflicts(context: HandlerContext[payloads.OutboxEvents]) -> None:
-    """Group new claims by value, commit those that agree and queue the conflicts."""
+    """Compare new claims about each fact. Store the value if they agree, and queue a resolution if not."""
     context.commit(ops.DETECT_CONFLICTS, context.item.payload)
 
 
 @handler(kinds.TM_RESOLVE_SLOT)
 async def tm_resolve_slot(context: HandlerContext[payloads.ClaimSet]) -> None:
-    """Resolve a conflict by the model's verdict or the predicate's policy."""
+    """Resolve conflicting claims about a fact, using the language model or the pack's conflict policy."""
     conflict = await context.call(ops.LOAD_CONFLICT, context.item.payload)
     choice = failure = None
     try:
@@ -194,13 +194,13 @@ async def tm_resolve_slot(context: HandlerContext[payloads.ClaimSet]) -> None:
 
 @handler(kinds.TM_COMMIT)
 async def tm_commit(context: HandlerContext[payloads.ResolvedSlot]) -> None:
-    """Store a resolution, unless the slot's claims have changed since."""
+    """Store the resolution of a conflict, unless the claims about the fact have changed since."""
     context.commit(ops.COMMIT_RESOLUTION, context.item.payload)
 
 
 @handler(kinds.TM_RECOMPUTE)
 async def tm_recompute(context: HandlerContext[payloads.StaleSlots]) -> None:
-    """Recompute slots from their current claims, without calling the model."""
+    """Recompute facts from their current claims, without calling the language model."""
     context.commit(ops.RECOMPUTE, context.item.payload)
 
 
@@ -212,11 +212,11 @@ async def freshness_sweep(context: HandlerContext[payloads.WholeWorkspace]) -> N
 
 @handler(kinds.EXECUTE_REPROCESS_JOB)
 async def execute_reprocess_job(context: HandlerContext[payloads.ReprocessJob]) -> None:
-    """Read the stored documents again with the current pack and model."""
+    """Process the stored documents again with the current settings and language model."""
     context.commit(ops.REPROCESS, context.item.payload)
 
 
 @handler(kinds.RECONCILE_LIVING_WIKI)
 async def reconcile_living_wiki(context: HandlerContext[payloads.WikiGrant]) -> None:
-    """Rewrite the articles of changed subjects."""
+    """Regenerate the wiki articles of subjects whose facts have changed."""
     context.commit(ops.RECONCILE_WIKI, context.item.payload)

@@ -22,7 +22,10 @@ from runlane.work import kinds, payloads
 
 
 async def receive(session: Session, received: ops.Received) -> None:
-    """Send a document to triage. Content that is already in effect is only confirmed."""
+    """Store a received document and queue its processing.
+
+    If the same content has already been ingested, it is only marked as confirmed.
+    """
     stub = received.stub
     if received.content is None:
         doc = await documents.get_source_document(session, stub.source_id, stub.doc_id)
@@ -99,7 +102,7 @@ def require_processable(doc: Document) -> None:
 
 
 async def upgrade_mode(session: Session, payload: payloads.ModeUpgrade) -> None:
-    """Raise a document's mode, never lowering it, and queue its next stage."""
+    """Raise a document's ingestion mode, never lowering it, and queue its next processing stage."""
     doc = await documents.get_source_document(session, payload.source_id, payload.doc_id)
     require_processable(doc)
     mode = _deeper(IngestMode(payload.mode), doc.mode)
@@ -216,7 +219,10 @@ async def mark_valid(session: Session, valid: ops.ValidBundle) -> None:
 
 
 async def commit_bundle(session: Session, payload: payloads.ArtifactBundle) -> None:
-    """Commit a validated bundle. Claims take effect only when all bundles of their plan are committed."""
+    """Commit one validated extraction result (bundle).
+
+    A document's claims take effect only when the bundles of all its planned sections are committed.
+    """
     artifact = await session.get_artifact(ArtifactType.BUNDLE, payload.bundle_id)
     if artifact.status is ArtifactStatus.STAGED:
         detail = f"Bundle {artifact.id} has not been validated. Run validate_artifacts first."

@@ -53,7 +53,7 @@ def _build_request(model: ModelConfig, question: Question) -> dict[str, object]:
 
 
 async def complete(model: ModelConfig, question: Question) -> Answer:
-    """Ask one question. If the server reports no usage, the estimate is used.
+    """Ask the language model one question. If the server reports no token usage, an estimate is used.
 
     Raises:
         TransientError: The server is unreachable, too slow, overloaded or failing.

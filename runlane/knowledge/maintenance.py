@@ -1,4 +1,7 @@
-"""Freshness, retention and reprocessing. Source: work queue specification, "Maintenance"."""
+"""Maintenance of the knowledge base: flagging stale facts, deleting old data and reprocessing documents.
+
+Source: work queue specification, "Maintenance".
+"""
 
 from collections.abc import Sequence
 from datetime import timedelta
@@ -31,9 +34,9 @@ SLOTS_PER_SWEEP: Final = 5_000
 
 
 async def sweep_freshness(session: Session, payload: payloads.WholeWorkspace) -> None:
-    """Score one page of slots. The last page also downloads due URLs and deletes expired data.
+    """Update the staleness of one page of facts. The last page also refreshes URLs and deletes expired data.
 
-    Stale facts are flagged, never retracted. Slots whose work failed or was cancelled are recomputed.
+    Stale facts are flagged, never retracted. Facts whose update failed or was cancelled are recomputed.
     """
     after = parse_ref(payload.after or UUID(int=0), "slot")
     statement = select(slots.c.id, or_(slots.c.is_pending, slots.c.input_hash.is_(None)))
@@ -71,7 +74,7 @@ async def _refetch(session: Session) -> int:
 
 
 async def request_sweep(session: Session) -> UUID:
-    """Queue a freshness sweep and return its work item's ID."""
+    """Queue a check for stale facts and outdated URL sources, and return its work item's ID."""
     return (await session.enqueue(kinds.FRESHNESS_SWEEP, [payloads.WholeWorkspace()]))[0]
 
 
@@ -83,7 +86,7 @@ async def request_reprocessing(session: Session) -> UUID:
 
 
 async def reprocess(session: Session, payload: payloads.ReprocessJob) -> None:
-    """Queue the job's next page of documents. Each keeps its claims until it has been read successfully."""
+    """Queue the next page of documents for reprocessing. Each keeps its old claims until that succeeds."""
     job = await session.get_artifact(ArtifactType.REPROCESS_JOB, payload.reprocess_job_id)
     if job.status is ArtifactStatus.COMMITTED:
         return
@@ -107,7 +110,7 @@ async def reprocess(session: Session, payload: payloads.ReprocessJob) -> None:
 
 
 async def find_workspaces(conn: Connection, after: UUID, limit: int) -> list[UUID]:
-    """Return the next workspaces that use the pipeline, for the periodic sweeps."""
+    """Return the next page of workspaces that have a knowledge base, for the periodic sweeps."""
     statement = select(workspaces.c.id).select_from(workspaces.join(knowledge_settings))
     statement = statement.where(workspaces.c.deleted_at.is_(None), workspaces.c.id > after)
     return await query.fetch_values(conn, statement.order_by(workspaces.c.id).limit(limit))

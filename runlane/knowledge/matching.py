@@ -30,7 +30,7 @@ class Fingerprint:
     technologies: Mapping[str, str] | None = None
 
     def mentions(self) -> Iterator[tuple[str, str]]:
-        """Yield names and versions. The headers come first, because every scan refreshes them."""
+        """Yield the service's product names and versions. HTTP headers come first, as they are freshest."""
         yield from _PRODUCT_TOKEN.findall(self.server or "")
         yield from (self.technologies or {}).items()
         yield self.product or "", self.version or ""
@@ -42,7 +42,7 @@ class Fingerprint:
 
 
 def identify(fingerprint: Fingerprint, pack: Pack, aliases: Mapping[str, str]) -> dict[str, str]:
-    """Return the exact upstream version of each of the pack's products that a service runs."""
+    """Return the exact upstream version of each known product (see `Pack`) that a service runs."""
     found: dict[str, str] = {}
     for name, text in fingerprint.mentions():
         product, version = aliases.get(normalize_product(name), ""), _UPSTREAM.match(text)

@@ -68,7 +68,10 @@ class IngestMode(StrEnum):
 
 
 class SourceRank(StrEnum):
-    """A publisher's authority, highest first. A CVE's CNA is the vendor and ADPs are analysts."""
+    """A publisher's authority, highest first.
+
+    In a CVE record, the CNA ranks as vendor and ADPs as analysts.
+    """
 
     VENDOR = "vendor"
     ANALYST = "analyst"
@@ -98,7 +101,7 @@ class ExtractionMethod(StrEnum):
 
 
 class ClaimStatus(StrEnum):
-    """`proposed` claims come from a model and await review. Analysts set `retracted`."""
+    """A claim's review status. `proposed` claims come from the language model; analysts set `retracted`."""
 
     ACTIVE = "active"
     PROPOSED = "proposed"
@@ -138,7 +141,7 @@ class Node:
 
 @dataclass(frozen=True, slots=True, kw_only=True)
 class Candidate:
-    """A statement found in a node. It becomes a claim once it is validated and committed."""
+    """A statement extracted from a document. It becomes a claim once it is validated and committed."""
 
     subject: str
     predicate: str
@@ -154,7 +157,7 @@ class Candidate:
 
 @dataclass(slots=True)
 class Bundle:
-    """The staged output of one metadata or extraction item. Warnings explain everything that was left out."""
+    """The statements or metadata that one work item extracted, with warnings about anything left out."""
 
     candidates: list[Candidate] = field(default_factory=list)
     aliases: dict[str, str] = field(default_factory=dict)  # Alternative ID to subject.
@@ -165,7 +168,7 @@ class Bundle:
 
 @dataclass(frozen=True, slots=True)
 class Question:
-    """A multiple-choice question for the model. Examples are pairs of a prompt and its answer."""
+    """A multiple-choice question for the language model. Examples are pairs of a prompt and its answer."""
 
     instruction: str
     prompt: str
@@ -174,14 +177,17 @@ class Question:
 
     @property
     def estimated_tokens(self) -> int:
-        """A deliberately high estimate, including the chat template and the answer."""
+        """A deliberately high estimate of the tokens needed, including the chat template and the answer."""
         turns = [self.instruction, self.prompt, *(text for example in self.examples for text in example)]
         return sum(len(turn.encode()) // 2 + 10 for turn in turns) + 32
 
 
 @dataclass(frozen=True, slots=True)
 class DocumentTopic:
-    """The only subject and the only product that a document names. Empty if it names none or several."""
+    """The subject and product that a document is about.
+
+    Each is empty if the document names none or several.
+    """
 
     subject: str = ""
     product: str = ""

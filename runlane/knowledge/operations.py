@@ -1,4 +1,7 @@
-"""The functions and writers that the handlers invoke in the queue worker. `worker` binds them."""
+"""Declarations of the operations that knowledge handlers ask the queue worker to run.
+
+`runlane.knowledge.worker` registers their implementations.
+"""
 
 from dataclasses import dataclass
 from typing import Final
@@ -11,7 +14,10 @@ from runlane_sdk.effects import Function, Writer
 
 @dataclass(frozen=True, slots=True)
 class Environment:
-    """A workspace's pack (None for the built-in one), the model's name, if any, and today's budget."""
+    """A workspace's extraction settings: its pack, its language model and the tokens left for today.
+
+    `pack` is None for the built-in pack, and `model` is None if no model is configured.
+    """
 
     pack: str | None
     model: str | None
@@ -61,7 +67,10 @@ class LoadedRevision:
 
 @dataclass(frozen=True, slots=True)
 class Plan:
-    """The nodes to extract from. It is void once the document's generation or the pack changes."""
+    """The document sections to extract from.
+
+    Obsolete once the document's `generation` or the pack changes.
+    """
 
     doc_id: UUID
     generation: int
@@ -114,7 +123,10 @@ class Answer:
 
 @dataclass(frozen=True, slots=True)
 class Conflict:
-    """`questions` presents a conflict in both orders. It is empty if the model is not needed."""
+    """Conflicting claims about a fact, as questions for the language model.
+
+    `questions` lists the options in two opposite orders. It is empty if the model is not needed.
+    """
 
     input_hash: str
     questions: list[Question]

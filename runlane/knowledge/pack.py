@@ -93,7 +93,7 @@ _ValuePattern = Annotated[_Pattern, AfterValidator(_check_value_group)]
 
 
 def normalize_product(name: str) -> str:
-    """Make `HTTP_Server` and `http server` equal."""
+    """Normalize a product name, so that `HTTP_Server` and `http server` both become `http-server`."""
     return re.sub(r"[\s_-]+", "-", one_line(name, MAX_NAME_LENGTH).lower())
 
 
@@ -182,7 +182,7 @@ class Pack(StrictModel):
 
     @cached_property
     def product_pattern(self) -> str:
-        """Finds the longest alias in prose."""
+        """A pattern that finds product names in prose, preferring the longest alias."""
         names = "|".join(map(re.escape, sorted(self.aliases, key=len, reverse=True)))
         return r"(?<![\w./-])(?:" + names.replace(r"\-", r"[\s_-]") + r")(?!\w|-[a-z])"
 

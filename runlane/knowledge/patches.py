@@ -1,7 +1,7 @@
 """Resolution patches: an analyst's corrections to claims, facts and names.
 
-A batch is applied in order, all or none. Validation is a trial run that is rolled back, so it also finds
-problems between patches, and committing repeats every check.
+A batch of patches is applied in order and atomically. Validation is a trial run that is rolled back, so it
+also finds problems between patches, and committing repeats every check.
 """
 
 from collections.abc import Sequence
@@ -41,7 +41,7 @@ class ReviewPatch(_PatchModel):
 
 
 class PinPatch(_PatchModel):
-    """Set a fact regardless of its claims. A null value removes the pin."""
+    """Override a fact's value regardless of what the sources claim. A null value removes the override."""
 
     action: Literal["pin"]
     subject: _Name
@@ -51,7 +51,7 @@ class PinPatch(_PatchModel):
 
 
 class BindPatch(_PatchModel):
-    """Declare another name for a subject or for one of the pack's products. A null target removes it."""
+    """Declare an alias for a subject or product. A null target removes the alias."""
 
     action: Literal["bind"]
     type: claims.NameType
@@ -69,7 +69,7 @@ class _StagedPatch:
 
 
 async def submit(session: Session, patches: Sequence[Patch], audit: AuditContext) -> UUID:
-    """Stage and queue patches. Return the ID of the validating work item.
+    """Store an analyst's corrections and queue their validation. Return the ID of that work item.
 
     Raises:
         Invalid, NotFound, Conflict: A patch cannot be applied at the moment.
@@ -125,7 +125,7 @@ async def _try_out(session: Session, patches: Sequence[Patch]) -> None:
 
 
 async def _apply(session: Session, patch: Patch) -> set[UUID]:
-    """Apply one patch and return the slots to recompute."""
+    """Apply one correction and return the slots (facts) to recompute."""
     if isinstance(patch, PinPatch):
         return await _pin(session, patch)
     if isinstance(patch, BindPatch):

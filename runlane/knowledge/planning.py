@@ -14,7 +14,10 @@ from runlane.knowledge.pack import load_pack
 
 
 def triage(document: LoadedDocument) -> Triage:
-    """Choose the requested mode or the pack's. Prose that only the model can read needs enough budget."""
+    """Detect a document's format and choose its ingestion mode: the requested one, or the pack's default.
+
+    Prose that only the language model can read also needs enough token budget.
+    """
     environment, pack = document.environment, load_pack(document.environment.pack)
     kind = renderers.detect_format(document.content, document.uri)
 
@@ -50,7 +53,9 @@ def triage(document: LoadedDocument) -> Triage:
 
 
 def plan(revision: LoadedRevision) -> Plan:
-    """Select the nodes that have something to extract. The model is used only if the budget covers them all.
+    """Select the document sections that have something to extract.
+
+    The language model is used only if the token budget covers all sections that need it.
 
     Raises:
         MalformedDocument: Too many nodes were selected, or an unrelated text would replace claims.

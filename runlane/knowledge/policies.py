@@ -1,4 +1,4 @@
-"""Grouping of one slot's claims by value, and the policies that settle conflicts between the groups."""
+"""Grouping of the claims about one fact by value, and the policies that settle conflicts between them."""
 
 from collections.abc import Sequence
 from dataclasses import dataclass
@@ -33,7 +33,10 @@ def distinct_values(claims: Sequence[Claim]) -> list[str]:
 
 
 def decide_uncontested(predicate: Predicate, claims: Sequence[Claim], pin: str | None) -> Decision | None:
-    """Decide a slot that is pinned, empty or agreed. Return None for a conflict."""
+    """Decide a fact that is overridden, has no claims or has only agreeing claims.
+
+    Return None on a conflict.
+    """
     if pin is not None:
         return Decision(SlotState.PINNED, [pin], "Pinned by an analyst.")
     values = distinct_values(claims)
@@ -44,7 +47,7 @@ def decide_uncontested(predicate: Predicate, claims: Sequence[Claim], pin: str |
 
 
 def _best_first(predicate: Predicate, claims: Sequence[Claim]) -> list[Claim]:
-    """Sort by the policy. The value breaks ties, so the result does not depend on the order of arrival."""
+    """Sort claims by the predicate's policy, best first. Ties do not depend on the order of arrival."""
 
     def key(claim: Claim) -> tuple[object, ...]:
         level = predicate.values.index(claim.value) if claim.value in predicate.values else -1
@@ -59,7 +62,7 @@ def _best_first(predicate: Predicate, claims: Sequence[Claim]) -> list[Claim]:
 
 
 def apply_policy(predicate: Predicate, claims: Sequence[Claim]) -> Decision:
-    """Settle a conflict without the model."""
+    """Settle conflicting claims by the predicate's policy, without the language model."""
     if predicate.policy in ("parallel", "review"):
         advice = "All values are kept." if predicate.policy == "parallel" else "Pin the correct value."
         return Decision(SlotState.DISPUTED, distinct_values(claims), f"The sources disagree. {advice}")
@@ -73,9 +76,12 @@ def apply_policy(predicate: Predicate, claims: Sequence[Claim]) -> Decision:
 
 
 def build_questions(subject: str, predicate: Predicate, claims: Sequence[Claim]) -> list[Question]:
-    """Present the leading values in both orders, because models favor a position.
+    """Build questions that ask the language model to choose among conflicting values.
 
-    Empty for the policies `parallel` and `highest`, where choosing wrongly would hide an exposure.
+    The values are presented in two opposite orders, because models favor certain positions.
+
+    The result is empty for the policies `parallel` and `highest`, where choosing wrongly would hide an
+    exposure.
     """
     if predicate.policy not in ("rank", "newest", "review"):
         return []

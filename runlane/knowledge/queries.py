@@ -40,7 +40,7 @@ from runlane.work.states import WorkStatus
 
 @dataclass(frozen=True, slots=True)
 class SourceRow:
-    """A file or URL and the result of its latest submission. `claims` counts those in effect."""
+    """An ingested file or URL and the result of its latest submission. `claims` counts its active claims."""
 
     id: UUID
     uri: str
@@ -83,7 +83,7 @@ class ClaimRow:
 
 @dataclass(frozen=True, slots=True)
 class FactRow:
-    """The reconciled value of one predicate. `staleness` ranges from 0 to 1."""
+    """One fact about a subject, reconciled from all sources. `staleness` ranges from 0 to 1."""
 
     id: UUID
     subject: str
@@ -235,7 +235,7 @@ async def list_claims(
     subject: str | None = None,
     status: ClaimStatus | None = None,
 ) -> Page[ClaimRow]:
-    """List the claims of current documents."""
+    """List the claims (statements) extracted from the current version of each document."""
     statement = _CLAIMS.where(claims.c.workspace_id == workspace_id, claims.c.superseded_at.is_(None))
     if subject:
         statement = statement.where(slots.c.subject == await _resolve_subject(conn, workspace_id, subject))
@@ -263,7 +263,10 @@ def _has_slot(condition: query.Condition) -> query.Condition:
 
 
 def _any_slot(condition: query.Condition) -> ColumnElement[bool]:
-    """Like `_has_slot`, for a column. PostgreSQL would answer EXISTS there by hashing all subjects' slots."""
+    """Build a column that tells whether any of a subject's facts meets the condition.
+
+    This avoids EXISTS, which PostgreSQL would answer in a select list by hashing the facts of all subjects.
+    """
     return select(func.bool_or(condition)).where(_OWN_SLOTS).scalar_subquery()
 
 

@@ -161,7 +161,7 @@ def _description(entry: Json, kind: DocumentFormat) -> str:
 
 
 def split_nodes(root: Json, kind: DocumentFormat) -> list[Node]:
-    """Return one node per CVE or OSV record, or per 100 entries of a catalog."""
+    """Split a JSON document into sections: one per CVE or OSV record, or per 100 entries of a catalog."""
     entries = _entries(root, kind)
     size = 1 if kind in (DocumentFormat.CVE, DocumentFormat.OSV) else ENTRIES_PER_NODE
     nodes = []
@@ -225,7 +225,7 @@ class _Statements:
         self.bundle.unreadable_ranges.append((self.subject, product))
 
     def add_ranges(self, at: Json) -> None:
-        """Add candidates for each product's merged range and for fixes that no other interval contradicts."""
+        """Add a statement for each product's affected versions, and for each fix that lies outside them."""
         for product, ranges in self.ranges.items():
             merged = VersionRange.union(self.pack.scheme(product), ranges)
             if merged.intervals:
@@ -255,7 +255,7 @@ class _Statements:
 
 
 def read_claims(node: Node, kind: DocumentFormat, pack: Pack) -> Bundle:
-    """Read the candidates in a node of a structured document."""
+    """Read the statements in one section of a structured (JSON) document."""
     bundle = Bundle()
     for pointer, value in orjson.loads(node.data or "{}").items():
         entry = Json(value, pointer)
@@ -430,7 +430,7 @@ def _read_osv_package(affected: Json, out: _Statements) -> None:
 
 
 def _read_osv_events(events: Json, scheme: Scheme) -> VersionRange:
-    """Evaluate events, which may be in any order. Source: OSV schema, "Evaluation"."""
+    """Convert OSV range events, which may be in any order, to versions. Source: OSV schema, "Evaluation"."""
     operators = {"fixed": "<", "introduced": ">=", "last_affected": "<="}  # In order for equal versions.
     timeline = sorted(
         (event[key].text != "0", parse_version(event[key].text, scheme), order, operator + event[key].text)

@@ -52,7 +52,10 @@ class FailedItem:
 
 @dataclass(frozen=True, slots=True)
 class KnowledgeStatus:
-    """The workspace's settings and progress. Facts and exposures are current when `queued_items` is 0."""
+    """The status of a workspace's knowledge base.
+
+    Facts and exposures are current when `queued_items` is 0.
+    """
 
     pack: str
     sources: int
@@ -133,7 +136,7 @@ async def remove_source(session: Session, source_id: UUID, audit: AuditContext) 
 async def start_maintenance(
     session: Session, task: Literal["refresh", "reprocess"], audit: AuditContext
 ) -> UUID:
-    """Queue a freshness sweep or a reprocess job, and return its work item's ID."""
+    """Queue a check for stale facts or a reprocessing of all documents, and return its work item's ID."""
     await audit_change(session, audit, AuditAction.KNOWLEDGE_PROCESS, task)
     return await (maintenance.request_sweep if task == "refresh" else maintenance.request_reprocessing)(
         session

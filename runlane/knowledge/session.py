@@ -1,4 +1,4 @@
-"""A transaction on one workspace's knowledge, with its settings, artifacts and follow-up items.
+"""A transaction on one workspace's knowledge base, with its settings and intermediate results (artifacts).
 
 Writers hold one advisory lock per workspace, so there is no lock order to observe. Parsing, downloads and
 model calls happen outside it.
@@ -84,7 +84,7 @@ class Artifact:
     node_id: UUID | None
 
     def read(self, kind: type[T]) -> T:
-        """Return the body as the type that it was stored from."""
+        """Parse the artifact's JSON body as `kind`, the type that was stored."""
         hashable: type = kind
         body: T = _adapter(hashable).validate_python(self.body)
         return body
@@ -121,7 +121,7 @@ class Session:
 
     @property
     def claim_counts(self) -> Condition:
-        """The SQL condition for claims that count toward a fact's value."""
+        """The SQL condition that selects the claims that contribute to a fact's value."""
         status = knowledge_claims.c.status
         is_counted = (
             status != ClaimStatus.RETRACTED if self.settings.trust_model else status == ClaimStatus.ACTIVE
@@ -169,7 +169,7 @@ class Session:
     async def stage(
         self, kind: ArtifactType, body: object, key: str | None = None, **references: UUID | None
     ) -> UUID | None:
-        """Store an artifact and return its ID, or None if one with this key exists."""
+        """Store an intermediate result (artifact) and return its ID, or None if one with this key exists."""
         statement = insert(knowledge_artifacts).values(
             workspace_id=self.workspace_id, type=kind, key=key or str(uuid4()), body=_dump(body), **references
         )

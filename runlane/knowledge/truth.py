@@ -1,4 +1,4 @@
-"""Truth maintenance: keeps each slot's value consistent with its claims.
+"""Truth maintenance, which keeps the value of each fact (stored in a "slot") consistent with its claims.
 
 Whatever changes a slot's inputs marks it as pending and queues its recomputation in the same transaction. A
 resolution records the hash of the inputs that it saw, and is discarded if they have changed.
@@ -94,7 +94,7 @@ async def _load_one(session: Session, ref: str) -> _Inputs:
 
 
 async def request_recompute(session: Session, slot_ids: Collection[UUID]) -> None:
-    """Mark slots as pending and queue their recomputation."""
+    """Mark slots (facts) as pending and queue their recomputation."""
     if refs := tuple(sorted(map(str, slot_ids))):
         await session.update(slots, query.any_of(slots.c.id, slot_ids), is_pending=True)
         pages = [refs[start : start + PAGE_SIZE] for start in range(0, len(refs), PAGE_SIZE)]
@@ -113,7 +113,7 @@ async def detect_conflicts(session: Session, payload: payloads.OutboxEvents) -> 
 
 
 async def recompute(session: Session, payload: payloads.StaleSlots) -> None:
-    """Recompute slots. Those that do not exist are skipped."""
+    """Recompute the values of slots (facts) from their claims. Slots that do not exist are skipped."""
     await _regroup(session, [parse_ref(ref, "slot") for ref in payload.slot_ids])
 
 
@@ -144,7 +144,10 @@ async def load_conflict(session: Session, payload: payloads.ClaimSet) -> ops.Con
 
 
 async def save_resolution(session: Session, verdict: ops.Verdict) -> None:
-    """Stage a decision. The model's choice is only noted unless the workspace trusts the model."""
+    """Store the decision on a conflict, to be committed later.
+
+    The language model's choice decides only if the workspace trusts the model; otherwise it is only noted.
+    """
     inputs = await _load_one(session, verdict.claims.slot_id)
     is_current = inputs.hash == verdict.input_hash and inputs.is_conflict_of(verdict.claims.claim_ids)
     if inputs.predicate is None or not is_current:
@@ -226,7 +229,7 @@ ON CONFLICT (workspace_id, subject) DO UPDATE SET title = excluded.title, needs_
 
 
 async def _propagate(session: Session, changed: Sequence[Slot]) -> None:
-    """Update everything that is derived from these slots."""
+    """Update the staleness scores, subjects, exposures and wiki articles that depend on these facts."""
     if subjects := sorted({slot.subject for slot in changed}):
         await update_staleness(session, [slot.id for slot in changed])
         await session.conn.execute(_UPDATE_SUBJECTS, session.workspace_id, subjects, list(SourceRank))
@@ -253,7 +256,7 @@ RETURNING s.id, old.is_stale <> new.is_stale AS is_flipped
 
 
 async def update_staleness(session: Session, slot_ids: Sequence[UUID]) -> list[UUID]:
-    """Score slots as 1 - 2^(-age / half-life), and return those that became stale or fresh.
+    """Score each fact's staleness as 1 - 2^(-age / half-life). Return the facts that became stale or fresh.
 
     The age is the time since a document that supports the value was last uploaded or downloaded.
     """

@@ -37,7 +37,9 @@ async def request_reconciliation(session: Session) -> None:
 
 
 async def reconcile(session: Session, payload: payloads.WikiGrant) -> None:
-    """Add a revision to each article whose text has changed. Subjects with pending slots follow later.
+    """Add a revision to each wiki article whose text has changed.
+
+    Subjects with facts that await recomputation are left for a later call.
 
     Raises:
         Forbidden: The grant is not the workspace's current one (`knowledge.grant`).
@@ -72,7 +74,7 @@ def _code(text: str) -> str:
 
 
 def render_article(subject: SubjectDetail, pack: Pack, *, trust_model: bool) -> str:
-    """Render the values, dissent and history of a subject, each with numbered citations."""
+    """Render a subject's article: its facts, conflicting claims and history, with numbered citations."""
     references: dict[str, int] = {}
 
     def cite(claims: Iterable[ClaimRow]) -> str:

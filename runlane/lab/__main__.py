@@ -1,4 +1,4 @@
-"""Run the lab until SIGTERM, SIGINT or the end of standard input.
+"""Run the lab (a local test network) until SIGTERM, SIGINT or the end of standard input.
 
 When ready, it prints `{"resolver": "127.7.0.1:40053", "manifest": {…}}`. Logs go to standard error. Start it
 with an open pipe as standard input, so that it also exits if its parent is killed.

@@ -1,4 +1,4 @@
-"""Invented advisories for the lab's software, and the exposures that they cause in the full scenario."""
+"""Fictitious advisories for the test network's software, and the exposures that they should cause."""
 
 from pathlib import Path
 from typing import Final

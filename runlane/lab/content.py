@@ -1,4 +1,4 @@
-"""Pure rendering of the lab's HTTP responses, shared by the servers and the manifest."""
+"""Rendering of the test network's HTTP responses, for both its servers and its expected results. No I/O."""
 
 from collections.abc import Mapping
 from dataclasses import dataclass

@@ -1,4 +1,4 @@
-"""Derivation of a scenario's manifest, using the same functions as the lab's servers.
+"""Derivation of the expected scan results (the manifest) of a test network, using its servers' own code.
 
 A complete scan must find:
 

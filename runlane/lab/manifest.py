@@ -1,4 +1,4 @@
-"""The expected results of scanning a lab, and their comparison with an actual inventory."""
+"""The expected results of scanning the test network (lab), and their comparison with an actual inventory."""
 
 from collections.abc import Mapping
 from dataclasses import dataclass, field, replace
@@ -18,7 +18,7 @@ class ExpectedAsset:
 
 @dataclass(frozen=True, slots=True)
 class ExpectedService:
-    """An open port. Assets that share a machine each list all of its ports."""
+    """An open port that a scan must find. Assets that share a machine each list all of its ports."""
 
     host: str
     port: int

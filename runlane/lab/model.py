@@ -108,7 +108,7 @@ class WebConfig:
 
 @dataclass(frozen=True, slots=True)
 class Banner:
-    """A line protocol reduced to two fixed lines, given without line endings."""
+    """A service that sends only a fixed greeting and a fixed reply, both given without line endings."""
 
     greeting: str | None
     """Sent on connect. None for a service that waits for the client."""
@@ -165,7 +165,7 @@ class Zone:
 
 @dataclass(frozen=True, slots=True)
 class Scenario:
-    """A complete lab network. The first zone is the scan target."""
+    """A complete test network. The first DNS zone is the scan target."""
 
     name: str
     zones: tuple[Zone, ...]

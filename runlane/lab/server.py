@@ -31,7 +31,7 @@ log = structlog.get_logger(__name__)
 
 @dataclass(frozen=True, slots=True)
 class Lab:
-    """A running lab, created by `Lab.open`."""
+    """A running test network, created by `Lab.open`."""
 
     resolver: str
     """The DNS server's `address:port`, for UDP and TCP."""

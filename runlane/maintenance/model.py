@@ -14,7 +14,7 @@ from runlane.work.states import AgingPolicy
 
 
 class SweepPart(StrEnum):
-    """One task of a sweep."""
+    """One maintenance task. A sweep runs several of them in order."""
 
     SILENT_WORKERS = "silent_workers"
     MISSING_POLLS = "missing_polls"
@@ -44,7 +44,7 @@ class SweepPart(StrEnum):
 
 @dataclass(frozen=True, slots=True)
 class Sweep:
-    """A list of parts that runs at a fixed interval."""
+    """A list of maintenance tasks that runs at a fixed interval."""
 
     name: str
     every: timedelta

@@ -85,7 +85,7 @@ FROM run_steps WHERE run_id = $1 AND step_id = $2
 
 
 async def find_failed_merges(conn: Connection, after: UUID, limit: int) -> list[UUID]:
-    """Find jobs whose merge failed and that have retries left. Index: `jobs_retryable`."""
+    """Find jobs whose results could not be merged and that have retries left. Index: `jobs_retryable`."""
     return await query.fetch_values(conn, _FIND_FAILED_MERGES, after, limit)
 
 
@@ -342,7 +342,7 @@ async def restart_runs(conn: Connection, run_ids: Sequence[UUID]) -> list[UUID]:
 
 
 async def nudge_unowned(conn: Connection, limit: int) -> int:
-    """Wake the workflows whose jobs are held by a lost worker. Index: `jobs_dispatched`."""
+    """Wake the workflows that have jobs running on a worker that is gone. Index: `jobs_dispatched`."""
     rows = await conn.fetch(_UNOWNED, limit)
     return await commands.nudge(conn, [row["workflow_id"] for row in rows]) if rows else 0
 
@@ -364,6 +364,6 @@ async def find_stalled(conn: Connection) -> list[UUID]:
 
 
 async def nudge_runs(conn: Connection, run_ids: Sequence[UUID]) -> list[UUID]:
-    """Signal runs to reload. Only the result's length is meaningful: the number of new signals queued."""
+    """Signal runs' workflows to reload. Only the result's length matters: it is the number of new signals."""
     nudged = await commands.nudge(conn, [names.run_workflow_id(run_id) for run_id in run_ids])
     return list(run_ids[:nudged])

@@ -68,7 +68,7 @@ async def find_old_partitions(conn: Connection) -> list[str]:
 
 
 async def drop_partition(conn: Connection, partition: str) -> bool | None:
-    """Drop an outbox partition. Return False if a lane still needs it, or None if it is locked."""
+    """Drop an outbox partition. Return False if an event consumer still needs it, or None if it is locked."""
     try:
         async with conn.transaction():
             return bool(await conn.fetchval("SELECT runlane_drop_outbox_partition($1)", partition))
@@ -183,7 +183,7 @@ async def prune_rows(conn: Connection, rule: PruneRule, limit: int) -> int:
 
 
 async def find_orphaned_results(conn: Connection, after: UUID, limit: int, days: int) -> list[UUID]:
-    """Find old staged results that neither an open attempt nor a failed merge needs."""
+    """Find old job results that neither a running attempt nor the retry of a failed merge needs."""
     result = job_results.c
     statement = select(result.id).where(result.id > after, _is_orphaned(days))
     return await query.fetch_values(conn, statement.order_by(result.id).limit(limit))

@@ -90,7 +90,7 @@ async def find_not_polling(conn: Connection, after: UUID, limit: int, poll_s: fl
 
 
 async def handle_not_polling(conn: Connection, worker_ids: Sequence[UUID], poll_s: float) -> list[UUID]:
-    """Tell workers to renew their polls, and mark those flagged `poll_s` ago as offline.
+    """Tell workers to restart their polling, and mark those that were first told `poll_s` ago as offline.
 
     The message can be lost, so it is repeated on every sweep. Return the workers that were newly flagged or
     marked.
@@ -133,7 +133,7 @@ RETURNING *, clock_timestamp() AS gone_at
 
 
 async def record_replica_health(conn: Connection, replica: str, healthy_s: float) -> None:
-    """Record that an API replica has confirmed its worker streams without a failure for `healthy_s`."""
+    """Record that an API replica has monitored its workers' connections without a failure for `healthy_s`."""
     now = query.clock_timestamp()
     new = insert(api_replicas).values(replica=replica, healthy_since=now - timedelta(seconds=healthy_s))
     changes = {"healthy_since": new.excluded.healthy_since, "seen_at": now}

@@ -1,8 +1,8 @@
 # ruff: noqa: S608  # SQL interpolates only constants; values are bound parameters.
 """Ordered feeds of bus events and notifications, for streaming to subscribers.
 
-If a position is visible, so are all lower ones. Each feed has a single writer (the leading relay or the
-notifications lane), which holds a lock until it commits.
+If a position is visible, so are all lower ones. Each feed has a single writer (the leading relay or the event
+consumer for notifications), which holds a lock until it commits.
 """
 
 from collections.abc import Sequence

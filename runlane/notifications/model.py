@@ -123,7 +123,10 @@ def is_known_pattern(pattern: str) -> bool:
 
 
 def is_own_dead_letter(event: BusEvent) -> bool:
-    """Detect a dead letter of the notifications lane. Notifying about it could fail too, in a loop."""
+    """Return whether an event reports a failure of the notification consumer.
+
+    Notifying about it could loop.
+    """
     envelope = event.envelope
     return envelope.type.startswith("dead_letter.") and envelope.data.get("lane") == Lane.NOTIFICATIONS
 

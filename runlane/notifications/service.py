@@ -1,7 +1,8 @@
 # ruff: noqa: S608  # SQL interpolates only constants; values are bound parameters.
 """Notification inboxes: one row per recipient and event, or per recipient and digest.
 
-A recipient is a `Principal.inbox` and sees only its own rows. Only the notifications lane creates rows.
+A recipient is a `Principal.inbox` and sees only its own rows. Only the event consumer for notifications
+creates rows.
 """
 
 from collections import defaultdict
@@ -218,13 +219,16 @@ async def mark_notifications(
 
 
 async def choose_batch_size(conn: Connection, events: Sequence[BusEvent]) -> int:
-    """Return how many events, from the start, produce at most `MAX_ROWS_PER_BATCH` notifications."""
+    """Return how many leading events can be handled without exceeding `MAX_ROWS_PER_BATCH` notifications."""
     sizes = await count_recipients(conn, sorted({event.envelope.workspace_id for event in events}))
     return count_within_row_limit(events, sizes, MAX_ROWS_PER_BATCH)
 
 
 async def create_notifications(conn: Connection, events: Sequence[BusEvent]) -> None:
-    """Write the notifications for events, in chunks of recipients. The caller must hold the lane's lock."""
+    """Write the notifications for events, in chunks of recipients.
+
+    The caller must hold the consumer's lock.
+    """
     events = [event for event in events if not is_own_dead_letter(event)]
     audiences = await load_audiences(conn, sorted({event.envelope.workspace_id for event in events}))
     events = [event for event in events if audiences[event.envelope.workspace_id].eligible]
@@ -288,7 +292,7 @@ async def _load_facts(
 
 
 async def _write_groups(conn: Connection, groups: dict[_DigestGroup, list[_RoutedEvent]]) -> None:
-    """Write each group's first events individually, and the rest into its open digest or a new one."""
+    """Write each group's first events as separate notifications, and add the rest to a digest."""
     states = await conn.fetch(
         _DIGEST_STATE,
         [group.workspace_id for group in groups],

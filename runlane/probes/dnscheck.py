@@ -17,7 +17,10 @@ MAX_ALIASES: Final = 16
 
 
 async def run_job(job: ProbeJob, emit: Emit) -> ProbeResult:
-    """Check one name. The coverage lists only the conclusive checks. An IP address gives an empty result."""
+    """Run the DNS checks on one name. An IP address gives an empty result.
+
+    The result's `coverage` lists only the checks that gave a definite answer.
+    """
     host = target_host(job.target)
     if parse_address(host) is not None:
         return ProbeResult()

@@ -161,7 +161,10 @@ class _ZoneScan:
         return max(copies, key=lambda copy: (copy.is_complete, len(copy.names)), default=None)
 
     async def _report_copy(self, copy: ZoneTransfer) -> None:
-        """Report the transferred names. Delegated names and known names that are missing are queried."""
+        """Report the names from a zone transfer.
+
+        Delegated names, and known names that it lacks, are looked up.
+        """
         delegations = copy.delegations()
         delegated = {name for name in (*copy.names, *self._known) if is_below_any(name, delegations)}
         for name, records in copy.names.items():
@@ -173,7 +176,7 @@ class _ZoneScan:
                 await self._report(name, {} if answer and await self._is_wildcard(name, answer) else answer)
 
     async def _guess_names(self, words: Sequence[str]) -> list[str]:
-        """Return the guessed names that exist, and one representative of the wildcard if there is one."""
+        """Return the guessed names that exist and, if the zone has a wildcard, one name that matches it."""
         await self._get_wildcard(self._zone)  # Sample first, because the guesses may use up the time.
         answers = await self._resolve(f"{word}.{self._zone}" for word in words)
         hits = {

@@ -28,7 +28,7 @@ _REMEDY = "Check the exclusions and the allowed networks."
 
 
 class Egress:
-    """The connections of one job, subject to its allow-list, exclusions and rate limit."""
+    """The outbound connections of one job, subject to its allow-list, exclusions and rate limit."""
 
     def __init__(self, options: ProbeOptions) -> None:
         self._allow = options.allow
@@ -122,7 +122,7 @@ class Egress:
 class Scope:
     """The hosts that redirects and page content may lead to, each pinned to one address.
 
-    These are the keys of `addresses` and, if a `domain` is given, the names in that domain.
+    The allowed hosts are the keys of `addresses` and, if a `domain` is given, the names in that domain.
     """
 
     def __init__(self, egress: Egress, addresses: Mapping[str, str], domain: str | None = None) -> None:

@@ -1,4 +1,4 @@
-"""TLS handshakes that yield information even if they fail.
+"""TLS handshakes that reveal the server's certificate and protocol version even if they fail.
 
 The `ssl` module hides the certificate of a failed handshake, and OpenSSL builds omit old protocol versions.
 This module therefore also reads the server's unencrypted messages itself (RFC 5246, sections 6.2 and 7.4).

@@ -1,4 +1,4 @@
-"""A probe's job and outcome, and the parsing of job lines from the tool stream."""
+"""A probe's job and outcome, and the parsing of the JSON lines in which a probe receives jobs."""
 
 from collections.abc import Awaitable, Callable, Mapping
 from dataclasses import dataclass, field, replace
@@ -49,7 +49,7 @@ class ProbeResult:
     """The number of records that were read but not reported, by reason."""
 
     def as_json(self) -> dict[str, object]:
-        """Return the stream's `done` object."""
+        """Return the `done` object that ends the job's output."""
         return {
             "outcome": self.outcome.value,
             "error": self.error[:MAX_ERROR_LENGTH] if self.error else None,

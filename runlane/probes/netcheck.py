@@ -43,7 +43,10 @@ _STARTTLS: Final = {
 
 
 async def run_job(job: ProbeJob, emit: Emit) -> ProbeResult:
-    """Check one port of one host. The coverage lists only the checks that were conclusive."""
+    """Check one port of one host.
+
+    The result's `coverage` lists only the checks that gave a definite answer.
+    """
     host, port = target_host(job.target), job.target.port
     if port is None:
         raise BadInput("The probe needs a port, but the job's target has none.")

@@ -94,7 +94,7 @@ CheckResults = dict[Check, str | None]
 async def emit_findings(
     results: CheckResults, location: Mapping[str, object], emit: Emit
 ) -> dict[str, object]:
-    """Emit the findings at `location` (`host` and optionally `port`) and return the job's coverage."""
+    """Emit the findings at `location` (`host` and optionally `port`). Return which checks were conclusive."""
     for check, evidence in results.items():
         if evidence is not None:
             await emit({**check.describe(evidence), **location})

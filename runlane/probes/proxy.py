@@ -118,7 +118,10 @@ async def _read_request(reader: asyncio.StreamReader, writer: asyncio.StreamWrit
 
 
 async def _tunnel(reader: asyncio.StreamReader, writer: asyncio.StreamWriter, sock: socket.socket) -> None:
-    """Relay until either side closes. Half-closed tunnels would let a silent server hold every slot."""
+    """Relay data in both directions, and close both sides as soon as one closes.
+
+    Otherwise a silent server could keep half-closed tunnels open until the proxy is at its connection limit.
+    """
     remote_reader, remote_writer = await asyncio.open_connection(sock=sock)
     relays = [
         asyncio.create_task(_relay(reader, remote_writer)),

@@ -60,7 +60,7 @@ _FIREWALL_ERROR: Final = re.compile(
 
 @dataclass(frozen=True, slots=True)
 class Inconclusive:
-    """The reason why a request does not show that something is absent."""
+    """The reason why a response cannot be trusted to show that a page or vulnerability is absent."""
 
     reason: JobReason
     detail: str
@@ -118,7 +118,7 @@ class WebResponse:
 
     @cached_property
     def inconclusive(self) -> Inconclusive | None:
-        """Set for rate limits, firewall blocks, server errors and interrupted responses."""
+        """Why this response is inconclusive (rate limit, firewall, server error or interruption), or None."""
         summary = f"{self.url} returned HTTP {self.status}"
         if self.status in (420, 429):
             return Inconclusive(JobReason.RATE_LIMITED, f"{summary}. Lower the scan's rate.")

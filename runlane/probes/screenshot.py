@@ -129,7 +129,10 @@ def _find_browser() -> str:
 
 
 async def _filter_request(session: "CDPSession", event: dict[str, Any], exclusions: PathExclusions) -> None:
-    """Block excluded paths, form submissions and modifying methods. Scripts may POST, as GraphQL requires."""
+    """Block browser requests for excluded paths, form submissions and methods that modify data.
+
+    Scripts may still send POST requests, because GraphQL needs them.
+    """
     from playwright.async_api import Error
 
     method = event["request"]["method"]
@@ -214,7 +217,7 @@ class _PageVisit:
         return png
 
     def proxy_error(self) -> str | None:
-        """Return the reason why the proxy did not connect to the page's latest location, if it did not."""
+        """Return why the proxy did not connect to the page's latest URL, or None if it had no error."""
         try:
             url = parse_url(self._navigation.url if self._navigation else "")
         except MalformedUrl:

@@ -90,7 +90,7 @@ def candidate_urls(target: ProbeTarget) -> list[Url]:
 def web_result(
     coverage: Mapping[str, object], problem: Inconclusive | None, *, reachable: bool
 ) -> ProbeResult:
-    """Build a completed job's result, which is incomplete if there was a problem."""
+    """Build a completed job's result, marked as incomplete if a request was inconclusive."""
     if problem is None:
         return ProbeResult(reachable=reachable, coverage=coverage)
     return ProbeResult(
@@ -156,7 +156,7 @@ class WebClient:
         return response
 
     async def find_ban(self, response: WebResponse) -> Inconclusive | None:
-        """Return a problem if a refusal applies to the whole site, rather than being a rule for one path."""
+        """Return a `BLOCKED` reason if the site refuses all requests, not just this path, or else None."""
         if not response.is_refusal or await self.serves_other_paths(response.url):
             return None
         detail = f"{response.url.origin} refuses all requests with HTTP {response.status}."

@@ -159,7 +159,7 @@ class _Checker:
             self._covered.append(check)
 
     async def _is_conclusive(self, response: WebResponse) -> bool:
-        """Return whether the response is about its URL, rather than about the server or the scanner."""
+        """Return whether a response is usable, rather than a server error or a block of the scanner."""
         problem = response.inconclusive
         if problem is None and response.redirect is not None:
             _, problem = await follow_redirects(self._client, response, same_origin=True)
@@ -179,7 +179,7 @@ class _Checker:
         return response
 
     async def _request(self, url: Url, headers: Mapping[str, str]) -> WebResponse:
-        """Treat a path as refused if the server twice closes the connection for it but serves other paths."""
+        """Request a URL, treating it as refused if the server drops it twice but serves other paths."""
         try:
             return await self._client.get(url, _MAX_BODY_BYTES, headers)
         except ClosedWithoutResponse:
@@ -195,7 +195,7 @@ class _Checker:
 
 
 def _finding_directory(url: Url) -> str:
-    """Return the directory whose checks report findings at `url`."""
+    """Return the directory that must be checked to reproduce a finding at `url`."""
     return url.path.removesuffix(".git/HEAD").rpartition("/")[0] + "/"
 
 

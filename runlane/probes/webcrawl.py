@@ -109,7 +109,7 @@ class Crawler:
         self.problem = self.problem or Inconclusive(reason, detail)
 
     def _take_new(self, links: Iterable[Link], depth: int) -> Iterator[Link]:
-        """Yield the unseen same-origin links, up to `MAX_URLS` in total."""
+        """Yield the same-origin links that have not been seen yet, up to `MAX_URLS` in total."""
         for link in links:
             if link.url.origin != self._start.origin or link.url in self._found:
                 continue

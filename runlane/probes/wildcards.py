@@ -24,7 +24,7 @@ _SAMPLES_PER_ANSWER: Final = 16
 
 @dataclass(frozen=True, slots=True)
 class Wildcard:
-    """The answers for nonexistent names directly below one name. `values` is empty if there are none."""
+    """The DNS answers for nonexistent names directly below one name. `values` is empty without a wildcard."""
 
     values: frozenset[tuple[str, str]]
     is_unbounded: bool = False

@@ -1,7 +1,7 @@
 # ruff: noqa: S608  # SQL interpolates only constants; values are bound parameters.
 """Evaluation of which assets belong to which projects, and the triggers that follow from it.
 
-The projects lane evaluates the assets that events mention; a background task evaluates all assets in chunks.
+An event consumer evaluates the assets that events mention; a background task evaluates all assets in chunks.
 Both lock the project rows, which excludes rule changes and each other. Both derive membership from the
 current rules and inventory, so they are idempotent.
 """
@@ -53,7 +53,10 @@ class AffectedAsset:
 
 @dataclass(frozen=True, slots=True)
 class _AssetOrigin:
-    """The run that changed an asset, and the number of triggers between that run and a user's action."""
+    """The run that changed an asset.
+
+    `hops` counts the triggered runs between a user's action and that run.
+    """
 
     asset_id: UUID
     run_id: UUID | None
@@ -208,7 +211,7 @@ _QUEUE_FINDING_TRIGGERS: Final = _queue_triggers_sql(
 
 
 async def apply_asset_changes(conn: Connection, workspace_id: UUID, changes: Sequence[AffectedAsset]) -> None:
-    """Evaluate the changed assets against all projects of a workspace, in the lane's transaction."""
+    """Update the project membership of changed assets, in the event consumer's transaction."""
     project_names = {row["id"]: row["name"] for row in await conn.fetch(_LOCK_PROJECTS, workspace_id)}
     if not project_names:
         return

@@ -156,7 +156,10 @@ async def list_project_assets(
 async def _resolve_rules(
     conn: Connection, workspace_id: UUID, rules: Sequence[MembershipRule]
 ) -> list[MembershipRule]:
-    """Validate, normalize and deduplicate rules. Groups are pinned and replaced by their ids."""
+    """Validate, normalize and deduplicate rules.
+
+    Groups are locked against deletion and replaced by their ids.
+    """
     parsed, errors = parse_rules(rules)
     targets = [UUID(rule.value) for rule in parsed.values() if rule.kind is RuleKind.TARGET]
     missing = await find_missing_targets(conn, workspace_id, targets)

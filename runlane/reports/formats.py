@@ -19,7 +19,7 @@ if TYPE_CHECKING:
 
 
 class ReportFormat(StrEnum):
-    """The values are also the file extensions."""
+    """A report format. The values are also the file extensions."""
 
     HTML = "html"
     JSON = "json"

@@ -34,7 +34,10 @@ _EntryT = TypeVar("_EntryT", AssetRow, ServiceRow, FindingRow)
 
 @dataclass(frozen=True, slots=True)
 class Report:
-    """Also the shape of the JSON format. `run`, `summary` and `diff` are set only in the report of a run."""
+    """A report's content, which is also its JSON format.
+
+    Only a run's report has `run`, `summary` and `diff`.
+    """
 
     generated_at: datetime
     targets: list[str]

@@ -23,7 +23,7 @@ _PROPERTIES: Final = (
 
 
 def build_sarif(report: Report) -> dict[str, object]:
-    """Return a log with a rule per check, a result per finding and a notification per coverage gap."""
+    """Return a SARIF log with a rule per check, a result per finding and notices of what was not scanned."""
     rules: dict[str, object] = {}
     for finding in (*report.findings, *report.suppressed):
         if finding.check_id not in rules:

@@ -1,4 +1,4 @@
-"""The scan worker's Temporal activity: claim a batch, run its jobs and stage their results.
+"""The scan worker's Temporal activity: claim a batch, run its jobs and submit their results to the API.
 
 The database, not the activity result, is authoritative. Jobs without a staged outcome are dispatched again.
 """
@@ -124,7 +124,7 @@ class ScanActivities:
 
 
 class BatchExecution:
-    """The execution of one batch, from the claim to the last delivery."""
+    """The execution of one batch, from claiming its jobs to submitting its last result."""
 
     def __init__(self, host: ScanResources, batch: BatchInput, claim_key: str) -> None:
         self._host = host
@@ -163,7 +163,7 @@ class BatchExecution:
             self._jobs.stop()
 
     async def run(self) -> int:
-        """Run the batch and return the number of staged outcomes."""
+        """Run the batch and return the number of job outcomes that the API accepted."""
         self._host.batches.executions.add(self)
         try:
             claimed = await self._claim()

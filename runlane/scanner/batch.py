@@ -1,4 +1,4 @@
-"""The batch base class, and the batch that streams jobs to a built-in probe."""
+"""The base class for running a batch of jobs, and the subclass that streams jobs to a built-in probe."""
 
 import asyncio
 from abc import ABC, abstractmethod

@@ -1,4 +1,4 @@
-"""The batch of the screenshot probe, whose jobs share one browser."""
+"""Execution of screenshot jobs. The jobs of a batch share one browser."""
 
 from collections.abc import Callable
 from dataclasses import replace

@@ -235,7 +235,7 @@ class ChildProcess:
         self._pipes.close()
 
     def reset_output(self) -> None:
-        """Forget the output so far, so that it counts neither against the limit nor as an error's cause."""
+        """Reset the output byte counts and saved stderr, so that old output does not affect a new batch."""
         self._output.received_bytes = self._pipes.stderr.received_bytes = 0
         self._pipes.stderr.tail.clear()
 
@@ -281,7 +281,7 @@ class Launcher:
         return await self.launch(spec)
 
     def keep_idle(self, key: Hashable, child: ChildProcess) -> None:
-        """Take over a child that has no work left, and kill it unless `take_idle` asks for it soon."""
+        """Keep an idle child process for reuse, and kill it unless `take_idle` asks for it soon."""
         if len(self._idle) >= MAX_IDLE_CHILDREN:
             self._remove_idle(next(iter(self._idle))).close()
         timer = asyncio.get_running_loop().call_later(

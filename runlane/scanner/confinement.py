@@ -75,7 +75,7 @@ def apply_limits(limits: ResourceLimits) -> None:
 
 
 def replace_environment(environment: Mapping[str, str], mark: str) -> None:
-    """Replace this process's environment, and set its mark."""
+    """Replace this process's environment, and set the variable that identifies it (see `set_mark`)."""
     os.environ.clear()
     os.environ.update(environment)
     set_mark(mark)

@@ -150,7 +150,7 @@ class _RunningWorker:
         return cls(worker, asyncio.create_task(worker.run()))
 
     async def wait(self, stop: asyncio.Event, renewal: asyncio.Event) -> None:
-        """Wait until the worker fails or shuts down on `stop`. On `renewal`, return and leave it running."""
+        """Wait until the Temporal worker fails, or shut it down on `stop`. On `renewal`, leave it running."""
         is_renewed = False
         waits = [asyncio.create_task(event.wait()) for event in (stop, renewal)]
         try:

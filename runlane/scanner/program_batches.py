@@ -254,7 +254,7 @@ class SharedProcessBatch(ProgramBatch):
                 self._on_finished()
 
     def _group_jobs(self) -> list[list[ToolJob]]:
-        """Group the jobs that can share a command, which has one exclusion list, rate and address per name.
+        """Group the jobs that can share a process: they must agree on exclusions, rate and addresses.
 
         Rate-limited jobs run alone, because a program could spend a combined rate on a single target.
         """
@@ -344,7 +344,10 @@ class SharedProcessBatch(ProgramBatch):
                 self._execution = None
 
     def _handle_line(self, by_key: Mapping[str, Sequence[str]], line: bytes) -> None:
-        """Add a record to the jobs that match its key. Without any, the first job counts it as rejected."""
+        """Parse an output line and add its record to the jobs with the same key.
+
+        A record that matches no job is counted as rejected for the first unfinished job.
+        """
         if not line.strip():
             return
         try:

@@ -28,7 +28,7 @@ class ProgramNetwork:
         )
 
     def annotate(self, job: ToolJob, outcome: ToolOutcome, *, has_records: bool) -> ToolOutcome:
-        """Add what the program does not report: unscanned addresses, and failed and blocked connections."""
+        """Add what the program does not report to an outcome: unscanned addresses and proxy errors."""
         if outcome.failure is not None:
             return outcome
         if job.other_addresses and "address" in outcome.coverage:
@@ -67,7 +67,7 @@ async def open_network(
 
 
 def _add_unscanned(job: ToolJob, outcome: ToolOutcome) -> ToolOutcome:
-    """Keep a port scan of one address from closing the services on the host's other addresses."""
+    """Note the host's unscanned addresses in the outcome, so that their services are not marked as closed."""
     note = f"Only {job.address} was scanned, not {', '.join(job.other_addresses[:_MAX_LISTED])}."
     return replace(
         outcome,

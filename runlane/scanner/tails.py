@@ -44,7 +44,7 @@ class _RingBuffer:
             self.size_bytes -= len(self.lines.popleft())
 
     def since(self, number: int) -> tuple[int, list[str]]:
-        """Return the first buffered line number at or after `number`, and the lines from there on."""
+        """Return the buffered lines from line `number` on, as (number of the first line, lines)."""
         first = max(number, self.next_number - len(self.lines))
         skipped = len(self.lines) - (self.next_number - first)
         return first, [line.decode(errors="replace") for line in list(self.lines)[skipped:]]

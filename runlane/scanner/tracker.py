@@ -120,7 +120,10 @@ class BatchTracker:
             entry.first_parse_error = entry.first_parse_error or reason
 
     def reject(self, job_id: str, reason: str) -> None:
-        """Count a record that an open job does not report. Its result stays complete."""
+        """Count a record that was rejected for an unfinished job.
+
+        The job's result still counts as complete.
+        """
         add_rejection(self._open[job_id].rejected, reason)
 
     def has_records(self, job_id: str) -> bool:

@@ -1,4 +1,4 @@
-"""Daily statistics: counters that the projection lane increments, and gauges from a daily snapshot."""
+"""Daily statistics: counters that an event consumer increments, and gauges from a daily snapshot."""
 
 from collections import Counter
 from collections.abc import Sequence
@@ -94,7 +94,10 @@ SELECT workspace_id, day, clock_timestamp() AS taken_at FROM kept WHERE metric =
 
 
 async def increment_counters(conn: Connection, counts: Counter[CounterKey]) -> None:
-    """Add to the counters. Not idempotent: the lane's inbox deduplicates events in the same transaction."""
+    """Add to the daily counters.
+
+    Not idempotent: the caller must deduplicate events in the same transaction.
+    """
     if rows := [(key.workspace_id, key.metric, key.day, value) for key, value in counts.items()]:
         await conn.execute(_INCREMENT, *zip(*rows, strict=True))
 

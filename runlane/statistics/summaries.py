@@ -2,8 +2,8 @@
 """Precomputed inventory counts per target, and their totals per workspace.
 
 Events only mark a summary as stale; a background task recounts it from the inventory. The result therefore
-does not depend on the order or repetition of events. A run can have 100,000 targets, so the lane only queues
-the run, and the task applies it to the summaries in chunks.
+does not depend on the order or repetition of events. A run can have 100,000 targets, so the event consumer
+only queues the run, and the task applies it to the summaries in chunks.
 """
 
 from collections.abc import Collection

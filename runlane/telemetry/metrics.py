@@ -48,7 +48,10 @@ def register_collector(collector: Collector) -> Iterator[None]:
 
 
 async def collect_metrics() -> list[Metric]:
-    """Run the collectors. One that fails is left out, because the other metrics matter most in an outage."""
+    """Run all metric collectors.
+
+    A failing one is skipped, so the other metrics stay available in an outage.
+    """
     metrics: list[Metric] = []
     failures = 0
     for collector in list(_collectors):

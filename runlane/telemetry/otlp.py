@@ -73,7 +73,10 @@ def _to_ns(time: datetime) -> int:
 
 
 class _RootFilter(Sampler):
-    """Lets only requests and runs start a trace. Sweeps, polls and signals would each add one per second."""
+    """A sampler that lets only requests and runs start a trace.
+
+    Background activity would add one per second.
+    """
 
     def __init__(self, sampler: Sampler) -> None:
         self._sampler = sampler

@@ -60,7 +60,7 @@ class ProcessMode(StrEnum):
 
 
 class FanOut(StrEnum):
-    """The unit of fan-out: a step creates one job for each of these."""
+    """What a tool scans. A step creates one job for each target, asset, service or web service."""
 
     TARGETS = "targets"
     ASSETS = "assets"

@@ -491,7 +491,7 @@ class FindingRecord:
 def parse_finding_record(raw: object) -> FindingRecord:
     """Parse a finding located by `url`, or else by `host` with an optional `port` and `protocol`.
 
-    Invalid CVE IDs, CWE IDs and scores are left out, so that they do not cost the whole finding.
+    Invalid CVE IDs, CWE IDs and scores are left out, instead of invalidating the whole finding.
     """
     fields = Fields.from_raw(raw)
     check = fields.text("check", 200)
@@ -530,7 +530,7 @@ def parse_finding_record(raw: object) -> FindingRecord:
 
 
 def _parse_sent_url(text: str) -> Url:
-    """Normalize an attack URL, which may have credentials, whitespace or an overlong payload."""
+    """Normalize a URL that a scanner sent. It may contain credentials, whitespace or an overlong payload."""
     if match := _URL_PARTS.fullmatch(text):
         scheme, authority, rest = match.groups()
         text = scheme + authority + _NOT_PRINTABLE.sub(lambda found: quote(found[0]), rest)

@@ -215,7 +215,7 @@ def _name_or_none(text: str | None) -> str | None:
 
 
 def _separate_pages(entries: Sequence[ScanEntry]) -> Iterator[ScanEntry]:
-    """Let the shortest URL of each origin describe its service, and turn the others into URL records."""
+    """Keep each origin's shortest URL as its service's HTTP record, and turn the others into URL records."""
     shortest: dict[str, str] = {}
     responses = [(str(entry.record["url"]), entry.record, entry) for entry in entries if entry.record]
     for url, record, entry in sorted(responses, key=lambda response: len(response[0])):
@@ -248,7 +248,7 @@ def _read_nmap(text: str) -> ScanFile:
 
 
 def _has_responded(host: Element) -> bool:
-    """With -Pn, nmap reports every address as up for the reason `user-set`."""
+    """Return whether the host really responded. With -Pn, nmap reports every address as up (`user-set`)."""
     status = host.find("status[@state='up']")
     return status is not None and status.get("reason") != "user-set"
 

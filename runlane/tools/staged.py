@@ -1,4 +1,4 @@
-"""Splitting of a batch's staged result into lines and record chunks without parsing its JSON."""
+"""Splitting of a batch's submitted result into lines and record chunks without parsing its JSON."""
 
 import re
 from collections.abc import Iterator

@@ -168,7 +168,10 @@ async def _get_status(conn: Connection, workspace_id: UUID, item_id: UUID) -> Wo
 
 
 def _selector_args(workspace_id: UUID, selector: ItemSelector) -> tuple[object, ...]:
-    """Return the arguments $1 to $7. An empty selector is rejected because it would match every item."""
+    """Return the query arguments $1 to $7 for a selector.
+
+    Reject an empty one, which would match every item.
+    """
     if selector == ItemSelector():
         detail = "The filter is empty. Select work items by id, kind, lane or source."
         raise Invalid(detail, code="filter.empty", fields={"filter": detail})

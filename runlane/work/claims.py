@@ -241,7 +241,7 @@ END
 
 
 async def time_until_due(conn: Connection, worker: str, lane: str, kinds: Sequence[str]) -> timedelta | None:
-    """Return the time until the worker can claim an item for a lane, or None if no item is expected.
+    """Return the time until an item of a lane can be claimed by this worker, or None if no item is expected.
 
     The result is zero or negative if an item is due now, although another worker may claim it first.
     """

@@ -126,7 +126,7 @@ async def complete_items(conn: Connection, reports: Sequence[AttemptSuccess]) ->
 
 
 async def _release_dependents(conn: Connection, done: Sequence[Record]) -> None:
-    """Decrement the dependents' open dependencies, and wake the workers if any became runnable."""
+    """Decrement each dependent item's count of open dependencies. Wake workers if any became runnable."""
     if not done:
         return
     edges = await conn.fetch(
@@ -144,7 +144,7 @@ async def _release_dependents(conn: Connection, done: Sequence[Record]) -> None:
 async def enqueue_follow_ups(
     conn: Connection, reports: Iterable[AttemptSuccess]
 ) -> dict[ClaimRef, tuple[EnqueueResult, ...]]:
-    """Enqueue all follow-ups in as few calls as possible."""
+    """Enqueue the items that completed handlers requested (follow-ups), in as few calls as possible."""
     enqueued: dict[ClaimRef, tuple[EnqueueResult, ...]] = {}
     for chunk in _chunk_reports(reports):
         items: list[NewItem] = []
@@ -209,7 +209,7 @@ LEFT JOIN work_attempts a ON a.workspace_id = w.workspace_id AND a.item_id = w.i
 async def explain_rejections(
     conn: Connection, refs: Sequence[ClaimRef]
 ) -> dict[ClaimRef, RejectionReason | None]:
-    """Return why each claim is no longer valid, or None for a claim that completed its item."""
+    """Return why each claim on a work item is no longer valid, or None if that claim completed the item."""
     if not refs:
         return {}
     rows = await conn.fetch(_CLAIM_STATES, *claim_arrays(refs))

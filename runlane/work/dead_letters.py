@@ -1,8 +1,9 @@
 # ruff: noqa: S608  # SQL interpolates only constants; values are bound parameters.
 """Failed attempts and dead-lettering.
 
-A transient failure is retried until the item has used all its attempts. Any other failure fails the item,
-blocks its dependents and writes a dead letter, which is kept even after a manual retry.
+A transient failure is retried until the item has used all its attempts. A permanent failure, or that of the
+last attempt, fails the item, blocks its dependents and writes a dead letter, which is kept even after a
+manual retry.
 """
 
 from collections.abc import Sequence
@@ -127,7 +128,7 @@ _IS_OPEN: Final = exists().where(
 
 @dataclass(frozen=True, slots=True)
 class WorkDeadLetterRow:
-    """One final failure of an item. It is open until the item is retried."""
+    """One permanent failure of a work item. The record stays open until the item is retried."""
 
     item_id: UUID
     epoch: int

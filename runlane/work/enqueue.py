@@ -30,7 +30,7 @@ _MAX_LISTED_IN_ERROR: Final = 20
 
 @dataclass(frozen=True, slots=True)
 class EnqueuePlan:
-    """A validated batch of items, identified by their index in `items`."""
+    """A validated batch of work items to enqueue. Items are identified by their index in `items`."""
 
     items: Sequence[NewItem]
     order: tuple[int, ...]  # Indexes without duplicate keys, dependencies first.
@@ -38,7 +38,7 @@ class EnqueuePlan:
     hashes: dict[int, bytes]  # Body hashes of the items that have a key.
 
     def resolve(self, dep: UUID | int, ids: Mapping[int, UUID]) -> UUID:
-        """Return a dependency's id, looking an index up in `ids`."""
+        """Return a dependency's item id. A dependency given as a batch index is looked up in `ids`."""
         return ids[self.first_index[dep]] if isinstance(dep, int) else dep
 
 
@@ -104,7 +104,7 @@ def _hash_item(items: Sequence[NewItem], index: int) -> bytes:
 
 
 def _dependency_identity(items: Sequence[NewItem], index: int, dep: UUID | int) -> str:
-    """Identify a dependency regardless of batch position: by id, key or relative offset."""
+    """Describe a dependency by id, key or relative offset, so that its batch position does not matter."""
     return f"#{items[dep].key or dep - index}" if isinstance(dep, int) else str(dep)
 
 

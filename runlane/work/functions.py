@@ -16,7 +16,7 @@ from runlane_sdk.kinds import Payload, WorkKind
 
 @dataclass(frozen=True, slots=True)
 class CallContext:
-    """The database and the item for which a function runs."""
+    """The database pool and the work item for a function that a handler calls through `context.call`."""
 
     pool: Pool
     workspace_id: UUID
@@ -25,7 +25,10 @@ class CallContext:
 
 @dataclass(frozen=True, slots=True)
 class CommitContext:
-    """The transaction that completes an item. It may be repeated, so writers must only run SQL."""
+    """The transaction that completes a work item.
+
+    It may be retried, so code that uses it must only run SQL.
+    """
 
     conn: Connection
     workspace_id: UUID
@@ -45,7 +48,7 @@ class CommitContext:
 
 
 class WorkerFunctions:
-    """The functions and writers that handlers may invoke, by name."""
+    """The operations that handlers may invoke by name: functions (`call`) and database writers (`commit`)."""
 
     def __init__(self) -> None:
         self._functions: dict[str, Callable[[CallContext, str], Awaitable[str]]] = {}
@@ -64,7 +67,7 @@ class WorkerFunctions:
     def add_writer(
         self, writer: Writer[ArgsT], run: Callable[[CommitContext, ArgsT], Awaitable[object]]
     ) -> None:
-        """Register a writer's implementation."""
+        """Register the implementation of a database write that handlers request through `context.commit`."""
         self._writers[writer.name] = lambda context, args: run(context, writer.args.decode(args))
 
     async def call(self, context: CallContext, name: str, args: str) -> str:
@@ -74,7 +77,7 @@ class WorkerFunctions:
         return await self._functions[name](context, args)
 
     async def write(self, context: CommitContext, name: str, args: str) -> None:
-        """Run a writer. Its arguments are JSON text."""
+        """Run a registered database write. Its arguments are JSON text."""
         if name not in self._writers:
             detail = f"Unknown writer or statement {name!r:.200}. Create statements at import time."
             raise PermanentError(detail, code="work.unknown_writer")

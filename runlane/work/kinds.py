@@ -18,7 +18,7 @@ EXTRACTION_SLOTS: Final = 3
 
 
 def eligible_lanes(lane: str) -> list[str]:
-    """Return the lanes whose items may use a lane's capacity. `general` accepts all lanes."""
+    """Return the lanes (classes of items) that may use a lane's worker slots. `general` accepts all lanes."""
     return list(ClaimLane) if lane == ClaimLane.GENERAL else [lane]
 
 
@@ -36,7 +36,7 @@ class AttemptLimits:
 
 @dataclass(frozen=True, slots=True)
 class ProcessLimits:
-    """A handler process's memory limit, and the growth, item count and idle time after which it ends."""
+    """A handler process's memory limit, and the memory growth, item count and idle time that retire it."""
 
     memory_limit_mb: int = 2048
     recycle_memory_mb: int = 512

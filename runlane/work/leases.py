@@ -82,7 +82,7 @@ async def renew_leases(conn: Connection, renewals: Sequence[LeaseRenewal]) -> se
 
 
 async def find_lost_claims(conn: Connection, refs: Sequence[ClaimRef]) -> set[ClaimRef]:
-    """Return the claims that can no longer complete their items."""
+    """Return the claims that are no longer valid, so that the worker's results for them would be rejected."""
     if not refs:
         return set()
     rows = await conn.fetch(_FIND_VALID_CLAIMS, *claim_arrays(refs))

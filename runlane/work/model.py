@@ -73,7 +73,7 @@ class WorkClaimRequest:
 
 @dataclass(frozen=True, slots=True)
 class ClaimRef:
-    """One claim of an item. The token stays valid at most until the item is claimed again."""
+    """A worker's claim on a work item. The token stays valid at most until the item is claimed again."""
 
     workspace_id: UUID
     id: UUID
@@ -143,7 +143,7 @@ class AttemptFailure:
 
 @dataclass(frozen=True, slots=True)
 class AttemptUsage:
-    """The usage of an attempt that is still running or was stopped."""
+    """The usage counters, such as tokens, of an attempt that is still running or was stopped."""
 
     ref: ClaimRef
     usage: Mapping[str, float]
@@ -199,14 +199,14 @@ class ItemSelector:
 def new_item(
     kind: WorkKind[Payload], payload: Payload, *, source: str | None = None, key: str | None = None
 ) -> NewItem:
-    """Build an item with its kind's lane and priority."""
+    """Build a work item with the lane and priority that its kind defines."""
     return NewItem(
         kind.name, kind.lane, kind.priority, validate_payload(kind, kind.dump(payload)), key, source
     )
 
 
 def encode_provenance(value: Mapping[str, object]) -> str:
-    """Sanitize and serialize an item's provenance.
+    """Sanitize and serialize an item's provenance (JSON that describes where the item came from).
 
     Raises:
         Invalid: It is too large (`work.provenance`).
@@ -232,7 +232,7 @@ def clean_error(error: str) -> str:
 
 
 def clean_usage(usage: Mapping[str, float]) -> dict[str, float]:
-    """Keep only the amounts that are finite numbers and small enough to accumulate."""
+    """Keep only the usage counters whose values are finite and small enough to be summed safely."""
     return {
         str(sanitize_json(str(name)))[:_MAX_USAGE_NAME_LENGTH]: amount
         for name, amount in list(usage.items())[:MAX_USAGE_COUNTERS]

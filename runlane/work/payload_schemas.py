@@ -1,4 +1,4 @@
-"""Validation of payloads against the JSON Schema of an application's kind."""
+"""Validation of work item payloads against the JSON Schema that an application registered for their kind."""
 
 from collections.abc import Iterator, Mapping
 from contextlib import suppress
@@ -22,7 +22,10 @@ _FORMATS: Final = {
 
 @lru_cache(maxsize=1024)
 def _compile(pattern: str) -> SchemaValidator | None:
-    """Compile with pydantic's linear-time engine. Patterns that it rejects are left to the handler."""
+    """Compile a regex with pydantic's linear-time engine.
+
+    If that fails, only the handler checks the pattern.
+    """
     with suppress(pydantic_core.SchemaError):
         return SchemaValidator(core_schema.str_schema(pattern=pattern))
     return None

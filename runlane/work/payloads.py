@@ -37,7 +37,7 @@ class Source(Payload):
 
 
 class ModeUpgrade(Payload):
-    """A source to upgrade from metadata-only ingestion."""
+    """A source to process further than its metadata: to make it searchable or to extract its claims."""
 
     source_id: Ref
     mode: Literal["retrieval", "graph"]
@@ -46,26 +46,26 @@ class ModeUpgrade(Payload):
 
 
 class Document(Payload):
-    """A document to render into a revision."""
+    """A document to split into searchable sections."""
 
     doc_id: Ref
 
 
 class Revision(Payload):
-    """A rendered revision and its node tree."""
+    """A document revision that has been split into sections."""
 
     doc_revision_id: Ref
 
 
 class PlannedNode(Payload):
-    """A document node selected by an extraction plan."""
+    """A document section from which to extract claims."""
 
     plan_id: Ref
     doc_node_id: Ref
 
 
 class ArtifactBundle(Payload):
-    """Staged artifacts that are validated and committed together."""
+    """Extracted statements or metadata that are validated and committed together."""
 
     bundle_id: Ref
 
@@ -77,20 +77,20 @@ class ResolutionPatches(Payload):
 
 
 class OutboxEvents(Payload):
-    """Outbox events whose claims are grouped by value."""
+    """The events of newly committed documents, whose claims are to be checked for conflicts."""
 
     event_ids: Refs
 
 
 class ClaimSet(Payload):
-    """A slot's claims at the time the conflict was detected."""
+    """The claims about one fact at the time when a conflict between them was detected."""
 
     slot_id: Ref
     claim_ids: Refs
 
 
 class ResolvedSlot(Payload):
-    """A resolution that applies only while the slot still has exactly these claims."""
+    """The resolution of a conflict. It applies only while the fact still has exactly these claims."""
 
     slot_id: Ref
     claim_ids: Refs
@@ -98,7 +98,7 @@ class ResolvedSlot(Payload):
 
 
 class StaleSlots(Payload):
-    """Slots to recompute."""
+    """The facts (slots) whose values must be recomputed."""
 
     slot_ids: Refs
 
@@ -117,6 +117,6 @@ class ReprocessJob(Payload):
 
 
 class WikiGrant(Payload):
-    """The service grant under which wiki articles are reconciled."""
+    """The authorization to update wiki articles, which is revoked when the workspace disables the wiki."""
 
     grant_id: Ref

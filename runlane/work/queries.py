@@ -40,7 +40,10 @@ _STATUS_ORDERS: Final[Orders] = {"created_at": (work_items.c.status, work_items.
 
 @dataclass(frozen=True, slots=True)
 class ItemFilter:
-    """A selector narrowed by idempotency key and enqueue time. None matches any value."""
+    """Conditions for listing items: `ItemSelector`'s, plus idempotency key and enqueue time.
+
+    None matches all.
+    """
 
     selector: ItemSelector = field(default_factory=ItemSelector)
     key: str | None = None

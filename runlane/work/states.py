@@ -77,13 +77,13 @@ class AgingPolicy:
 
 
 def allows_sql(verb: WorkVerb, alias: str = "work_items") -> str:
-    """Return a SQL condition that matches the statuses that allow `verb`."""
+    """Return a SQL condition that matches the statuses that allow the transition `verb`."""
     statuses = ", ".join(f"'{status}'" for status in WORK_ITEMS.source_statuses(verb))
     return f"{alias}.status IN ({statuses})"
 
 
 def row_allows_sql(verb: WorkVerb) -> str:
-    """Return `allows_sql` for an item `w` that is looked up by id, in a form that cannot use an index.
+    """Like `allows_sql`, for an item `w` that is looked up by id, but written to avoid the status indexes.
 
     With the statistics of an idle queue, the planner would prefer a status index and scan the whole backlog.
     """

@@ -1,5 +1,5 @@
 # ruff: noqa: S608  # SQL interpolates only constants; values are bound parameters.
-"""Work queue sweeps: priority aging and archiving.
+"""Periodic work queue maintenance: raising the priority of waiting items (aging), and archiving old ones.
 
 Aging raises the stored priority of items that have been due for long, so claims cost the same with or without
 it. It stops at a ceiling. A limit on the number of steps would not prevent starvation, because the backlog

@@ -141,7 +141,10 @@ class Principal:
 
     @property
     def inbox(self) -> str:
-        """The caller's notification inbox. A key's is its name, so that it survives rotation."""
+        """The name of the caller's notification inbox.
+
+        An API key uses its own name, which survives rotation.
+        """
         return names.member_subject(self.id) if self.actor_type == "member" else self.name
 
     def has(self, scope: Scope) -> bool:

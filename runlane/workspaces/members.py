@@ -215,7 +215,7 @@ async def find_member(conn: Connection, workspace_id: UUID, subject: str) -> Mem
 
 
 async def save_member(conn: Connection, workspace_id: UUID, subject: str, group: str) -> MemberRow:
-    """Add a member, or move one to `group`, without permission checks. For the server's operator.
+    """Add a member, or move one to `group`, without checking permissions. Used by the operator's CLI.
 
     Raises:
         Invalid: `member.subject`.
@@ -321,9 +321,12 @@ async def record_sign_in(conn: Connection, member: MemberRow, max_scopes: Collec
 
 
 async def bind_identity(conn: Connection, issuer: str, account: str, email: str) -> dict[str, MemberRow]:
-    """Return the memberships and invitations of a verified address by workspace name. Needs the system role.
+    """Return the memberships and invitations of a verified email address, by workspace name.
 
-    They are bound to the provider's `account`, so that a later owner of the address does not inherit them.
+    Needs the system database role.
+
+    The memberships are bound to the provider's `account`, so that a later owner of the address does not
+    inherit them.
 
     Raises:
         Invalid: `member.email`.

@@ -1,4 +1,4 @@
-"""Operations that the queue worker performs for a handler, and the buffer of one attempt's effects."""
+"""Operations that the queue worker performs for a handler, and a buffer of those that an attempt requests."""
 
 import json
 import re

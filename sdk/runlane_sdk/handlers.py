@@ -142,7 +142,10 @@ HandlerFunction = Callable[[HandlerContext[PayloadT]], Any]
 
 
 class WorkHandler(Generic[PayloadT]):
-    """A kind and the function that processes its items. `run` returns the result or an awaitable of it."""
+    """A kind of work item and the function that processes it.
+
+    `run` returns the result or an awaitable of it.
+    """
 
     def __init__(self, kind: WorkKind[PayloadT], run: HandlerFunction[PayloadT]) -> None:
         self.kind = kind
@@ -150,7 +153,7 @@ class WorkHandler(Generic[PayloadT]):
 
 
 def handler(kind: WorkKind[PayloadT]) -> Callable[[HandlerFunction[PayloadT]], WorkHandler[PayloadT]]:
-    """Declare a sync or async function as a kind's handler. Its return value is stored as JSON.
+    """Declare a sync or async function as the handler of a kind of work item. Its result is stored as JSON.
 
     Handlers run at least once, so their external effects must be idempotent.
 

@@ -53,7 +53,7 @@ class _KindSettings(Payload):
 
 
 class KindSpec(_KindSettings):
-    """A kind as the server sees it, with a JSON Schema instead of the payload class."""
+    """A kind of work item as the server sees it, with a JSON Schema instead of the payload class."""
 
     payload_schema: dict[str, Any]
 
@@ -112,7 +112,11 @@ class WorkKind(Generic[PayloadT_co]):
             raise InvalidInput.from_validation(error, f"payload for {self.name}", "work.payload") from None
 
     def dump(self, payload: Payload) -> dict[str, Any]:
-        """Convert the fields that were set to JSON values, so that a new default keeps item keys valid."""
+        """Convert a payload's explicitly set fields to JSON values.
+
+        Defaults are omitted, so that changing one does not make a repeated idempotency key look like a
+        different request.
+        """
         if type(payload) is not self.payload:
             detail = f"{self.name} takes a {self.payload.__name__}, not a {type(payload).__name__}."
             raise InvalidInput(detail, code="work.payload")

@@ -104,7 +104,7 @@ Usage = dict[str, Annotated[int | float, Field(ge=0, le=MAX_AMOUNT)]]
 
 
 class ReadyMessage(Payload):
-    """The child has imported its handlers. Only an application describes its kinds."""
+    """The child has imported its handlers. `kinds` is set only for an application's handlers."""
 
     type: Literal["ready"] = "ready"
     kinds: tuple[KindSpec, ...] = ()
@@ -145,7 +145,7 @@ class CallMessage(Payload):
 
 
 class WriteSpec(Payload):
-    """A writer's name or a statement's SQL, and its arguments as JSON text."""
+    """A requested database write: a `Writer`'s name or a `Statement`'s SQL, and its arguments as JSON."""
 
     name: str
     args: str

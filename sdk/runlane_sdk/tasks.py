@@ -1,4 +1,4 @@
-"""The `@task` decorator, which derives a kind and its handler from an ordinary function."""
+"""The `@task` decorator, which turns an ordinary function into a kind of work item and its handler."""
 
 import inspect
 from collections.abc import Callable, Coroutine, Sequence

@@ -19,12 +19,12 @@ _SYSTEM_FILES: Final = ("/etc/ssl/certs/ca-certificates.crt", "/etc/pki/tls/cert
 
 
 def ca_file() -> str | None:
-    """Return the path of the additional authorities, if there are any."""
+    """Return the path in `RUNLANE_CA_FILE`, which holds additional CA certificates, if it is set."""
     return os.environ.get(CA_FILE_VARIABLE) or None
 
 
 def system_ca_file() -> str | None:
-    """Return the path of the system's authorities, if it has such a file."""
+    """Return the path of the system's CA certificate bundle, if it has one."""
     import ssl
 
     return ssl.get_default_verify_paths().cafile or next(filter(os.path.isfile, _SYSTEM_FILES), None)
@@ -65,7 +65,7 @@ def create_ssl_context() -> "ssl.SSLContext | None":
 
 
 def root_certificates() -> bytes | None:
-    """Return all trusted authorities as PEM, for gRPC clients. None selects the client's own defaults."""
+    """Return all trusted CA certificates as PEM for gRPC clients, or None to use the client's defaults."""
     if not _is_customized():
         return None
     return b"\n".join(Path(path).read_bytes() for path in (system_ca_file(), ca_file()) if path)

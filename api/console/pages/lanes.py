@@ -1,4 +1,4 @@
-"""The event bus's lanes and their dead letters."""
+"""The event consumers (lanes) and the events that they failed to handle (dead letters)."""
 
 from uuid import UUID
 

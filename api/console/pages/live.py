@@ -45,7 +45,10 @@ async def stream_output(context: Context, job_id: UUID) -> Deferred:
 
 
 async def _signal_changes(hub: FeedHub, workspace_id: UUID) -> AsyncGenerator[bytes, None]:
-    """Yield `changed` or `idle`, or `busy` if the hub is full. No data is sent, so no scope is needed."""
+    """Yield `changed` when the workspace has new events, `idle` as a keepalive, or `busy` at capacity.
+
+    The messages carry no event data, so the member needs no permission to receive them.
+    """
     async with hub.subscribe(FeedFilter(workspace_id)) as subscriber:
         # Start with a change, to cover everything that happened while the browser was not connected.
         yield format_sse_event(data_str="busy" if subscriber.is_closed else "changed", retry=500)

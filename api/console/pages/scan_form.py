@@ -52,7 +52,7 @@ async def load_scan_fields(context: Context) -> list[Field]:
 
 
 async def resolve_scan(context: Context, body: ScanForm) -> dict[str, object]:
-    """Return the form's values as the fields of a request, creating the targets that are new."""
+    """Convert the scan form's values to the fields of a run request, creating any targets that are new."""
     if not (body.hosts or body.tags or body.groups):
         raise invalid_fields({"hosts": "Enter at least one target, tag or group."})
     access, ids = context.access, set()

@@ -213,7 +213,10 @@ def triage_findings(
     reason: Annotated[str, typer.Option("--reason", help="Reason to record in the audit log.")],
     as_json: JsonFlag = False,
 ) -> None:
-    """Set the status of findings. Later scans keep it, but reopen resolved findings that recur."""
+    """Set the status of findings.
+
+    Later scans do not change it, but they reopen resolved findings that recur.
+    """
     with open_client() as client:
         ids = [client.resolve("/v1/findings", each) for each in findings]
         body: Json = {"status": status, "reason": reason}

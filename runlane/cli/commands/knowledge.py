@@ -183,7 +183,10 @@ def _wait_until_idle(client: ApiClient, timeout_s: float) -> Json:
 
 
 def _run(path: str, body: Json | None, done: str, *, wait: bool, as_json: bool) -> None:
-    """Start background work. After waiting, report the items that have failed in the meantime."""
+    """Start background work through the API.
+
+    With `wait`, wait for it and report any work items that failed.
+    """
     with open_client() as client:
         earlier = get_field(client.get(PATH), "recent_failures", list[Json]) if wait else []
         result = client.post(path, body)
@@ -262,7 +265,7 @@ def list_subjects(
     limit: Limit = 50,
     as_json: JsonFlag = False,
 ) -> None:
-    """List subjects."""
+    """List the subjects, such as CVEs, that the knowledge base has facts about."""
     print_list(
         Listing(f"{PATH}/subjects", SUBJECT_COLUMNS, limit, None, as_json),
         {"conflicts": conflicts, "stale": stale},
@@ -299,7 +302,7 @@ def upgrade(
     wait: Wait = True,
     as_json: JsonFlag = False,
 ) -> None:
-    """Index a source's text or extract its claims, if it was added with a lower mode."""
+    """Index a source's text or extract its claims, if its original --mode skipped those steps."""
     _run(f"{_source_path(source)}/upgrade", {"mode": mode}, f"Upgraded {source}.", wait=wait, as_json=as_json)
 
 

@@ -23,7 +23,7 @@ COLUMNS = (
 
 @app.command("status")
 def status(as_json: JsonFlag = False) -> None:
-    """Show the lag and health of each lane. Requires a platform key."""
+    """Show the lag and health of each lane (event consumer). Requires a platform key."""
     with open_client() as client:
         found = client.get("/v1/platform/lanes")
     if as_json:

@@ -38,7 +38,7 @@ def create(
 def delete(
     toolset: Toolset = None, platform: PlatformFlag = False, reason: Reason = None, as_json: JsonFlag = False
 ) -> None:
-    """Delete a pause and resume dispatch. Pass the options that created it."""
+    """Delete a pause, so that jobs start again. Pass the same options as when you created it."""
     path = _path(platform, toolset)
     with open_client() as client:
         result = client.delete(f"{path}/{_find(client, path, toolset)}", reason)

@@ -1,4 +1,4 @@
-"""Tables for the read models of the projection lane."""
+"""Tables for daily statistics and inventory summaries."""
 
 import sqlalchemy as sa
 

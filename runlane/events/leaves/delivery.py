@@ -1,7 +1,7 @@
 """Event types for notifications, integrations and dead letters.
 
-Delivery failures are never outbound, which prevents feedback loops. `integration.sync.failed` is safe,
-because only the delivery of a finding can cause it.
+Delivery failures are never sent to integrations, which prevents feedback loops. `integration.sync.failed` is
+safe, because only the delivery of a finding can cause it.
 """
 
 from typing import Final

@@ -54,7 +54,7 @@ class IntegrationTicket(IntegrationPayload):
 
 
 class DeadLetterCreated(Payload):
-    """A lane dead-lettered an event after repeated failures."""
+    """A lane (event consumer) gave up on an event after repeated failures and stored it as a dead letter."""
 
     letter_id: UUID
     lane: str
@@ -66,7 +66,7 @@ class DeadLetterCreated(Payload):
 
 
 class DeadLetterRedriven(Payload):
-    """A lane retried a dead letter, successfully or not."""
+    """A lane (event consumer) retried a dead letter, successfully or not."""
 
     letter_id: UUID
     lane: str

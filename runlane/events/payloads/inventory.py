@@ -34,7 +34,7 @@ class AssetUpdated(AssetPayload):
 
 
 class AssetStale(AssetPayload):
-    """No recent scan has confirmed an asset, or the given numbers of its services, URLs and findings."""
+    """An asset, or some of its services, URLs and findings, has not been seen by any recent scan."""
 
     includes_asset: bool
     services: Count

@@ -7,7 +7,7 @@ from runlane.events.payloads.base import Count, Payload, Text
 
 
 class DocumentCommitted(Payload):
-    """A document became current, and its claims replaced those of its previous version."""
+    """A document became the current version, and its claims replaced those of the previous version."""
 
     source_id: UUID
     doc_id: UUID
@@ -17,7 +17,7 @@ class DocumentCommitted(Payload):
 
 
 class FactChanged(Payload):
-    """The reconciled value of a fact changed. `value` and `previous` are comma-separated lists."""
+    """A fact in the knowledge base changed its value. `value` and `previous` are comma-separated lists."""
 
     name: Text
     predicate: Text

@@ -108,7 +108,7 @@ class JobRetried(JobPayload):
 
 
 class JobReleased(JobPayload):
-    """A job is pending again without using up a retry. `free_attempts` counts such attempts."""
+    """A job is pending again without using up a retry. `free_attempts` is how often that has happened."""
 
     outcome: Text
     free_attempts: Count
@@ -133,7 +133,7 @@ class JobResetStuck(JobPayload):
 
 
 class JobResultCleaned(Payload):
-    """An unused staged result was deleted. `run_id` is null if no row referred to the object."""
+    """An unused job result was deleted from storage. `run_id` is null if no row referred to the object."""
 
     result_ref: Text
     run_id: UUID | None

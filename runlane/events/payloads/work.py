@@ -6,7 +6,7 @@ from runlane.events.payloads.base import Count, ErrorText, Payload, Text
 
 
 class WorkItemPayload(Payload):
-    """The work item that an event refers to. `attempt` counts its claims."""
+    """The work item that an event refers to. `attempt` is the number of times it has been claimed."""
 
     item_id: UUID
     kind: Text
@@ -14,7 +14,7 @@ class WorkItemPayload(Payload):
 
 
 class WorkItemDone(WorkItemPayload):
-    """A work item completed. `is_late` means that it had lost its lease but was not yet reclaimed."""
+    """A work item completed. `is_late` means that it finished after its lease had expired or was released."""
 
     is_late: bool
 
@@ -53,7 +53,7 @@ class WorkItemCancelled(WorkItemPayload):
 
 
 class WorkItemEmitted(WorkItemPayload):
-    """An application's own event, committed with its item's completion. The handler chooses both fields."""
+    """A custom event, with its own name and data, that a handler published when its work item completed."""
 
     name: Text
     data: dict[str, object]

@@ -91,7 +91,7 @@ _HARMLESS_KEYS: Final = _words(
 
 
 class NameKind(Enum):
-    """What a name says about its value."""
+    """How strongly a field's name indicates that its value is a credential."""
 
     PASSWORD = auto()  # db_password
     CREDENTIAL = auto()  # apiKey
@@ -140,7 +140,11 @@ def _fold(name: str) -> str:
 
 
 def _is_credential(words: list[str], flat: list[str]) -> bool:
-    """Check a name split by case (`words`) and by separators only (`flat`), which catches `PassWord`."""
+    """Return whether a name denotes a credential.
+
+    The name is given in two forms: `words` is split at case changes too, and `flat` only at separators, which
+    catches `PassWord`.
+    """
     last = words[-1] if words else ""
     describes = last in _DESCRIPTIVE
     all_words = {*words, *flat}

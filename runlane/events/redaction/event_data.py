@@ -44,7 +44,10 @@ def count_redactions(stage: RedactionStage, *, dropped: int, masked: int) -> Non
 
 
 def scrub_data(data: Mapping[str, object], stage: RedactionStage | None = None) -> dict[str, Scrubbed]:
-    """Return a redacted copy that lists its dropped fields, and count them under `stage`. Idempotent."""
+    """Return a redacted copy of event data that lists the dropped fields. Idempotent.
+
+    The redactions are counted in the metric under the label `stage`.
+    """
     scrubbed = scrub_with_paths(data)
     if stage is not None:
         count_redactions(stage, dropped=len(scrubbed.dropped), masked=scrubbed.masked)

@@ -1,4 +1,4 @@
-"""The specification's redaction rule taken literally, which strict mode adds to the precise rule.
+"""Strict-mode redaction, which follows the specification literally and applies on top of the default rule.
 
 Names are matched by case-insensitive substring, so `certificate` and `tokenizer` count as credentials. Any 40
 characters without a delimiter count as a token, including hashes. Only Runlane's own ids are exempt.

@@ -1,8 +1,8 @@
 """The redaction applied to all events, error messages and log lines.
 
-Fields with a credential name are dropped. Credentials in values are replaced by `***`. The precise rule
-matches names by word and preserves hashes; strict mode also applies the rule in `literal`.
-Source: Event bridge, Redaction happens at the producer.
+Fields with a credential name are dropped. Credentials in values are replaced by `***`. The default rule
+matches names by word and preserves hashes; strict mode also applies the rule in `literal`. Source: Event
+bridge, Redaction happens at the producer.
 """
 
 import re
@@ -164,7 +164,11 @@ def _mask_text(text: str) -> str:
 
 
 def _mask_value(text: str) -> str:
-    """Mask a field's value. Single words are checked only in sentences, so URLs and ids stay intact."""
+    """Mask credentials in a field's value.
+
+    Random-looking words are masked only in text with several words, so a value that is a URL or id stays
+    intact.
+    """
     masked = mask_embedded(text)
     bare = masked.strip()
     return mask_words(masked, looks_random) if " " in bare or "\n" in bare else masked

@@ -41,7 +41,10 @@ Credential = Annotated[str, StringConstraints(pattern=r"^[!-~]+$", max_length=1_
 
 
 class BaseTransport(Generic[ConfigT, SecretsT]):
-    """The validation half of a `Transport`. Subclasses name their two models and implement `send`."""
+    """The base class of transports, which validates settings.
+
+    Subclasses name their configuration and secret models and implement `send`.
+    """
 
     config_model: type[ConfigT]
     secrets_model: type[SecretsT]

@@ -1,6 +1,7 @@
 """The GitHub Issues tracker. Source: GitHub REST API, "Issues", version 2022-11-28.
 
-The finding's marker is a label, because listing by label is immediately consistent and search is not.
+Each issue has a label that identifies its finding, because listing by label is immediately consistent and
+search is not.
 """
 
 from datetime import datetime
@@ -86,7 +87,7 @@ class GithubTracker:
         return _ticket(issue, is_new=True)
 
     async def has_comment(self, ticket: Ticket, finding: TicketContent) -> bool:
-        """Search the first 100 comments since the event."""
+        """Return whether the issue has a comment for this event, checking the first 100 made since then."""
         since = quote(finding.since, safe="")
         url = f"{self._issues}/{ticket.key}/comments?since={since}&per_page=100"
         comments = await self._client.fetch("GET", url, None, RootModel[list[_Comment]])

@@ -1,6 +1,7 @@
 """The Jira tracker. Source: Jira Cloud platform REST API v3; Atlassian Document Format.
 
-The finding's marker is a label. Jira's search lags by seconds; the first retry comes after about five.
+Each issue has a label that identifies its finding. A new issue takes seconds to appear in Jira's search; the
+first retry comes after about five seconds.
 """
 
 import base64
@@ -101,7 +102,7 @@ class JiraTracker:
         return self._ticket(issue.key, is_open=True, is_new=True)
 
     async def has_comment(self, ticket: Ticket, finding: TicketContent) -> bool:
-        """Search the latest 100 comments."""
+        """Return whether the issue has a comment for this event, among its latest 100 comments."""
         url = f"{self._api}/issue/{ticket.key}/comment?orderBy=-created&maxResults=100"
         response = await self._client.request("GET", url)
         return finding.event_marker.encode() in response.body

@@ -191,7 +191,10 @@ class LinearTracker:
         return parse_response(model, parse_response(_Reply, response.body).data)
 
     def _id(self, marker: str) -> str:
-        """Derive the UUIDv4 that Linear requires. It includes the team, because Linear's ids are global."""
+        """Derive a deterministic UUIDv4 for an issue or comment.
+
+        The team is an input, as Linear's ids are global.
+        """
         digest = sha256(f"{self._config.team_id}/{marker}".encode()).digest()
         return str(UUID(bytes=digest[:16], version=4))
 

@@ -128,7 +128,10 @@ class TrackerClient:
         return parse_response(model, response.body)
 
     async def request(self, method: str, url: str, body: object = None) -> OutboundResponse:
-        """Send a request. Raises `TrackerError` on an error response, `EndpointUnreachable` on none."""
+        """Send a request.
+
+        Raise `TrackerError` on an error response and `EndpointUnreachable` on no response.
+        """
         headers = {"Content-Type": "application/json", **self.headers}
         content = b"" if body is None else orjson.dumps(body)
         request = OutboundRequest(method, url, headers, content, self.sensitive, MAX_TRACKER_RESPONSE_BYTES)
@@ -218,7 +221,7 @@ async def _sync_ticket(tracker: Tracker, event_type: str, finding: TicketContent
 
 
 def format_code_block(lines: list[str]) -> str:
-    """Wrap lines in a Markdown code block that they cannot close, which disables mentions and links."""
+    """Wrap lines in a Markdown code block that their content cannot close, to disable mentions and links."""
     longest = max((len(run) for line in lines for run in _BACKTICKS.findall(line)), default=0)
     fence = "`" * max(3, longest + 1)
     return "\n".join((f"{fence}text", *lines, fence))

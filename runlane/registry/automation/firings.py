@@ -1,5 +1,5 @@
 # ruff: noqa: S608  # SQL interpolates only constants; values are bound parameters.
-"""Schedule firings, each of which adds one row to the firing history and starts at most one run.
+"""Schedule firings: each time a schedule is due, it adds a history row and starts at most one run.
 
 The history is keyed by schedule and scheduled time, so a firing that is delivered twice is processed once.
 Lock order: the schedule, then its open runs.
@@ -126,7 +126,7 @@ SELECT pg_notify('{names.COMMANDS_CHANNEL}', '') FROM written
 
 
 async def process_firing(conn: Connection, firing: DueFiring) -> FiringResult:
-    """Apply the overlap policy to a firing, record it and start its run.
+    """Record that a schedule was due, and start its run if the overlap policy allows.
 
     Idempotent for a firing that ran or was skipped. A buffered or missed firing is evaluated again.
     """
@@ -183,7 +183,10 @@ async def list_firings(
 
 
 async def find_overdue(conn: Connection, after: UUID, limit: int) -> list[UUID]:
-    """Return schedules with an unrecorded firing past its catch-up window. Index: `schedules_expected`."""
+    """Return the schedules that should have fired but did not, and are too late to catch up.
+
+    Index: `schedules_expected`.
+    """
     return await query.fetch_values(conn, _OVERDUE, after, limit)
 
 
@@ -216,7 +219,7 @@ async def _insert_missed(conn: Connection, schedule: ScheduleRow, times: list[da
 
 
 def list_late_firings(schedule: ScheduleRow) -> list[datetime]:
-    """Return the times since `expected_at` that are overdue but still within the catch-up window."""
+    """Return the scheduled times since `expected_at` that are overdue but recent enough to be caught up."""
     if schedule.expected_at is None or schedule.expected_at > schedule.as_of:
         return []
     timing = schedule.timing
@@ -231,7 +234,10 @@ def list_late_firings(schedule: ScheduleRow) -> list[datetime]:
 
 
 async def catch_up(conn: Connection, schedule_id: UUID, *, is_paused_in_temporal: bool) -> None:
-    """Process firings that Temporal did not deliver, or record them as missed if paused. Idempotent."""
+    """Process firings that Temporal did not deliver. If the schedule is paused, record them as missed.
+
+    Idempotent.
+    """
     lock = LIVE_SCHEDULES.with_for_update(key_share=True, of=schedules)
     schedule = await query.fetch_optional(conn, lock.where(schedules.c.id == schedule_id), ScheduleRow)
     if schedule is None or not (late := list_late_firings(schedule)):
@@ -247,9 +253,9 @@ async def catch_up(conn: Connection, schedule_id: UUID, *, is_paused_in_temporal
 
 
 async def request_resync(conn: Connection, schedule_ids: Sequence[UUID]) -> None:
-    """Have schedules copied to Temporal again, with the workflows of their buffered firings.
+    """Queue commands that copy schedules to Temporal again and restart the workflows of waiting firings.
 
-    A schedule without a live row is deleted there.
+    A schedule that is deleted or missing in the database is deleted in Temporal.
     """
     await conn.execute(_REQUEST_SYNC, schedule_ids)
     buffered = select(schedule_firings).where(
@@ -263,7 +269,10 @@ async def request_resync(conn: Connection, schedule_ids: Sequence[UUID]) -> None
 async def _fire(
     conn: Connection, schedule: ScheduleRow, due_at: datetime, requested_by: str | None = None
 ) -> FiringRow:
-    """Process a firing that has no workflow, and start one if the firing has to wait."""
+    """Process a firing that Temporal did not deliver.
+
+    If it must wait for an earlier run, start a workflow.
+    """
     workflow_id = f"{names.firing_workflow_id(schedule.id)}-{due_at.isoformat()}"
     firing = DueFiring(schedule.id, due_at, workflow_id, requested_by)
     row = await _record(conn, schedule, firing, await _execute(conn, schedule, firing))

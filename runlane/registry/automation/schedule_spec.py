@@ -104,7 +104,7 @@ class ScheduleTiming:
         return None if found is None or (self.ends_at is not None and found > self.ends_at) else found
 
     def normalize(self, due_at: datetime) -> datetime:
-        """Map the second occurrence of a repeated local time to the firing at its first occurrence."""
+        """Map a local time that repeats when daylight saving ends to the firing at its first occurrence."""
         local = due_at.astimezone(ZoneInfo(self.time_zone))
         if not local.fold or self.calendar is None or self.calendar.is_hourly:
             return due_at
@@ -232,7 +232,7 @@ def _has_day(calendar: Calendar, day: date) -> bool:
 def _first_in_hour(
     calendar: Calendar, zone: ZoneInfo, day: date, hour: int, after: datetime
 ) -> datetime | None:
-    """Return a local hour's first firing later than `after`, in UTC. Fold 0 is the offset before a change."""
+    """Return the first scheduled time in a local hour that is later than `after`, in UTC, or None."""
     folds = (0, 1) if calendar.is_hourly else (0,)
     times = (time(hour, minute, fold=fold) for fold in folds for minute in calendar.minutes)
     moments = {datetime.combine(day, value, tzinfo=zone).astimezone(UTC) for value in times}
@@ -251,7 +251,10 @@ class FiringDecision:
 
 
 def decide_firing(overlap: Overlap, *, is_paused: bool, open_runs: int, waiting: int) -> FiringDecision:
-    """Decide whether a firing runs, is skipped or is buffered. `waiting` counts other buffered firings."""
+    """Decide whether a firing runs, is skipped or waits (is buffered).
+
+    `waiting` counts those already waiting.
+    """
     if is_paused:
         return FiringDecision(FiringOutcome.SKIPPED, "the schedule is paused")
     if open_runs == 0 or overlap in {Overlap.ALLOW, Overlap.CANCEL_OTHER}:

@@ -38,7 +38,7 @@ ORDERS: Final[Orders] = {"created_at": (schedules.c.id,), "name": (schedules.c.n
 
 @dataclass(frozen=True, slots=True)
 class NewSchedule:
-    """A request for a schedule. `run` is the run template and `spec` the timing, both as typed by the API."""
+    """A request for a schedule. `run` holds the run settings and `spec` the timing, as parsed by the API."""
 
     workspace_id: UUID
     name: str
@@ -201,7 +201,7 @@ async def get_schedule(
 
 
 async def set_expected_firing(conn: Connection, schedule_id: UUID, due_at: datetime | None) -> None:
-    """Set the time from which the sweep looks for missed firings."""
+    """Set the time from which the maintenance sweep looks for a schedule's missed firings."""
     await query.execute(conn, update(schedules).filter_by(id=schedule_id).values(expected_at=due_at))
 
 

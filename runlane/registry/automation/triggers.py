@@ -112,7 +112,9 @@ async def create_trigger_commands(conn: Connection) -> None:
 
 
 async def start_triggered_run(conn: Connection, payload: Mapping[str, Any]) -> UUID | None:
-    """Dequeue a command's events and start their run. Return None if none remain or the hop limit is reached.
+    """Dequeue the events of a trigger command and start their run.
+
+    Returns None if no events remain, or if the chain of runs that trigger each other is too long.
 
     Raises:
         Conflict: `run.too_many_open`. Retry later.
@@ -143,7 +145,10 @@ async def start_triggered_run(conn: Connection, payload: Mapping[str, Any]) -> U
 
 
 async def discard_triggers(conn: Connection, payload: Mapping[str, Any], error: Refused) -> None:
-    """Discard the events of a permanently rejected run. This is reported unless no target matched."""
+    """Discard the trigger events of a run that can never start.
+
+    An event reports this unless no target matched.
+    """
     await _discard(conn, _parse_key(payload), None if error.code == NO_TARGET else error.code)
 
 

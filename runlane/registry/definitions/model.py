@@ -171,7 +171,7 @@ class _DefinitionDocument(StrictModel):
 
 @dataclass(frozen=True, slots=True)
 class StepDefinition:
-    """One step: a tool run over everything in its scope."""
+    """One step of a definition: a tool that runs on every target, asset or service in the step's scope."""
 
     step_id: str
     name: str

@@ -79,7 +79,7 @@ class DiscoverySource:
 async def queue_target_triggers(
     conn: Connection, workspace_id: UUID, event: str, target_ids: Sequence[UUID], *, hops: int = 0
 ) -> None:
-    """Queue the triggers that match an event on each of the targets."""
+    """Queue a run trigger for each target and each definition that reacts to this event."""
     if target_ids:
         nulls = [None] * len(target_ids)
         columns = ([event] * len(target_ids), list(target_ids), nulls, nulls, nulls)
@@ -89,7 +89,7 @@ async def queue_target_triggers(
 async def queue_discovery_triggers(
     conn: Connection, source: DiscoverySource, envelopes: Sequence[Envelope]
 ) -> None:
-    """Queue the triggers that match the events from a run's results."""
+    """Queue a run trigger for each definition that reacts to the events from a run's results."""
     found = [event for event in envelopes if event.type in EVENTS]
     if not found:
         return
@@ -102,7 +102,7 @@ async def queue_discovery_triggers(
 
 
 async def queue_run_triggers(conn: Connection, run_id: UUID, event: str) -> None:
-    """Queue the triggers that match the end of a run, once for each of its targets."""
+    """Queue a run trigger for each of a finished run's targets and each definition that reacts to its end."""
     await conn.execute(_QUEUE_RUN_END, run_id, event)
 
 

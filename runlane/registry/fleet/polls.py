@@ -39,7 +39,7 @@ WHERE w.id = $1 AND w.not_polling <> '{}' AND NOT EXISTS (
 
 @dataclass(frozen=True, slots=True)
 class WorkerPoll:
-    """A task queue poll by one worker process for one toolset."""
+    """A task queue poll by one worker process for one toolset (group of tools)."""
 
     worker_id: UUID
     incarnation: UUID

@@ -110,7 +110,7 @@ _DISCONNECT: Final = (
 
 
 async def record_losses(conn: Connection, worker_ids: Sequence[UUID]) -> None:
-    """Record that these workers were just lost. A loss that is detected twice counts once."""
+    """Record that these workers just disconnected or died. A loss that is detected twice counts once."""
     if worker_ids:
         await conn.execute(_RECORD_LOSSES, sorted(set(worker_ids)))
 
@@ -136,7 +136,10 @@ def _build_timeout_events(row: Record, reason: LossReason) -> list[Envelope]:
 
 
 async def count_lost_incarnations(conn: Connection, job_ids: Sequence[UUID]) -> Mapping[UUID, int]:
-    """Count the worker processes that died running each job, outside outages. Includes the open attempt."""
+    """Count, per job, the worker processes that died while running it, including in the current attempt.
+
+    Deaths during a server outage are not counted.
+    """
     if not job_ids:
         return {}
     rows = await conn.fetch(_COUNT_LOST_INCARNATIONS, list(job_ids))
@@ -177,7 +180,10 @@ async def open_stream(conn: Connection, worker_id: UUID, incarnation: UUID, repl
 
 
 async def touch_streams(conn: Connection, replica: str, streams: Sequence[tuple[UUID, UUID]]) -> set[UUID]:
-    """Confirm open streams, given as (worker id, incarnation). Return the workers that are still valid."""
+    """Record that these control streams, given as (worker id, incarnation), are still open.
+
+    Returns the workers that are still valid.
+    """
     worker_ids, incarnations = [worker for worker, _ in streams], [incarnation for _, incarnation in streams]
     rows = await conn.fetch(_TOUCH_STREAMS, replica, worker_ids, incarnations)
     await routing.nudge_blocked_workflows(conn, [row["id"] for row in rows if row["is_back"]])
@@ -201,7 +207,7 @@ async def disconnect_if_gone(conn: Connection, worker_id: UUID, incarnation: UUI
 
 
 async def disconnect_silent(conn: Connection, silent_s: float) -> list[UUID]:
-    """Disconnect and return the workers whose stream no replica has confirmed for `silent_s` seconds."""
+    """Disconnect and return the workers whose control stream has not been seen for `silent_s` seconds."""
     last_contact = func.greatest(workers.c.heartbeat_at, workers.c.joined_at)
     is_silent = func.coalesce(workers.c.stream_seen_at, last_contact) < _NOW - timedelta(seconds=silent_s)
     statement = _DISCONNECT.where(workers.c.deleted_at.is_(None), is_silent)
@@ -228,5 +234,5 @@ async def notify_workers(conn: Connection, rows: Sequence[Record]) -> None:
 
 
 async def send_control_message(conn: Connection, message: dict[str, object]) -> None:
-    """Send a message to the control hubs of all API replicas when the transaction commits."""
+    """Send a worker control message to all API replicas when the transaction commits."""
     await query.execute(conn, select(func.pg_notify(names.CONTROL_CHANNEL, orjson.dumps(message).decode())))

@@ -69,7 +69,7 @@ WHERE j.worker_id = ANY($1::uuid[]) AND j.{LIVE_JOB} AND j.dispatch_id IS NOT NU
 
 
 async def nudge_blocked_workflows(conn: Connection, worker_ids: Sequence[UUID]) -> int:
-    """Wake the blocked workflows that these newly online workers could serve."""
+    """Wake the workflows that were waiting for a worker and that these newly online workers could serve."""
     return await _nudge(conn, _BLOCKED, worker_ids)
 
 
@@ -79,9 +79,9 @@ async def nudge_stranded_workflows(conn: Connection, worker_ids: Sequence[UUID])
 
 
 async def recover_jobs(conn: Connection, worker_ids: Sequence[UUID]) -> int:
-    """Wake the workflows with jobs running on, or queued only for, these lost or revoked workers.
+    """Wake the workflows whose jobs are running on, or can only run on, these lost or revoked workers.
 
-    This must be a single call: each one locks run rows in order, so two in one transaction could deadlock.
+    Call this only once per transaction: each call locks run rows in order, so two calls could deadlock.
     """
     return await _nudge(conn, _LOST, worker_ids)
 
@@ -135,7 +135,10 @@ WHERE zone_id <> ALL($3::uuid[])
 
 @dataclass(frozen=True, slots=True)
 class Routes:
-    """The task queue routing for one toolset. `slots` sums online workers' slots by (scope, network id)."""
+    """The task queues available for one toolset.
+
+    `slots` sums online workers' slots by (scope, network id).
+    """
 
     workspace_id: UUID
     toolset: str
@@ -164,7 +167,7 @@ class Routes:
         }
 
     def get_route(self, zone: UUID) -> tuple[str, int]:
-        """Return the task queue and slot count for jobs in `zone`. The workspace's own workers go first."""
+        """Return the task queue and slot count for jobs in `zone`, preferring the workspace's own workers."""
         network_id = None if zone in (NO_NETWORK, WORKSPACE_ONLY) else zone
         own = self.slots.get(("workspace", network_id), 0)
         shared = self.slots.get(("shared", None), 0) if zone == NO_NETWORK else 0
@@ -173,7 +176,10 @@ class Routes:
         return names.scan_queue(self.workspace_id, self.toolset, network_id), own
 
     def describe_unserved(self, zone: UUID, network: str | None) -> str:
-        """Describe the missing worker for jobs in `zone`. `network` names their internal network, if any."""
+        """Describe the kind of worker that jobs in `zone` lack.
+
+        `network` names their internal network, if any.
+        """
         workspace_only = zone == WORKSPACE_ONLY and NO_NETWORK in self.live_zones
         return describe_no_worker(self.toolset, network, workspace_only=workspace_only)
 

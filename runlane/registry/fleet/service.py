@@ -55,7 +55,7 @@ _TOKEN: Final = re.compile(rf"{TOKEN_PREFIX}([0-9a-f]{{32}})_[A-Za-z0-9_-]{{43}}
 
 
 class TokenGeneration(StrEnum):
-    """Which of a worker's tokens was presented; see `runlane.registry.fleet.credentials`."""
+    """Which token a worker presented: its current, next or previous one. See the `credentials` module."""
 
     CURRENT = "current"
     NEXT = "next"  # Newly issued and used for the first time.
@@ -322,7 +322,7 @@ async def _publish_joined(conn: Connection, worker: Worker) -> None:
 def build_worker_events(
     worker: Worker, leaf: Leaf[PayloadT], payload: PayloadT, ordinal: str
 ) -> list[Envelope]:
-    """Build a list with one event, or an empty list for a shared worker."""
+    """Build a list with one event about a worker. The list is empty for a worker shared by all workspaces."""
     if worker.workspace_id is None:
         return []
     subject = names.worker_subject(worker.worker_id)
@@ -332,7 +332,7 @@ def build_worker_events(
 def build_offline_events(
     worker: Worker, leaf: Leaf[PayloadT], payload: PayloadT, ordinal: str
 ) -> list[Envelope]:
-    """Like `build_worker_events`, but also report that the worker's internal network has lost it."""
+    """Build a worker's event, followed by `worker.network.disconnected` if it serves an internal network."""
     events = build_worker_events(worker, leaf, payload, ordinal)
     if worker.network_id is not None:
         lost = WorkerNetworkDisconnected(

@@ -1,5 +1,5 @@
 # ruff: noqa: S608  # SQL interpolates only constants; values are bound parameters.
-"""Assets from a target's own value, from subdomain records and from names in certificates and links."""
+"""Creation and updating of assets from targets, subdomain records and names in certificates and links."""
 
 from collections import defaultdict
 from collections.abc import Sequence
@@ -180,7 +180,10 @@ async def list_known_names(
 
 
 async def add_mentioned_names(conn: Connection, jobs: Sequence[MergeJob], tracker: MergeTracker) -> None:
-    """Create assets for new names in `tracker.mentions`. A mention does not confirm or revive a name."""
+    """Create assets for new host names found in certificates and links (`tracker.mentions`).
+
+    Existing assets are not changed, because being mentioned does not show that a name exists.
+    """
     rows = [
         (job.workspace_id, job.target_id, job.run_id, name, job.observed_at)
         for job in jobs
@@ -191,7 +194,10 @@ async def add_mentioned_names(conn: Connection, jobs: Sequence[MergeJob], tracke
 
 
 async def confirm_assets(conn: Connection, jobs: Sequence[MergeJob], tracker: MergeTracker) -> None:
-    """Restore stale assets, and gone primary ones, on which a service responded."""
+    """Mark assets on which a service responded as seen.
+
+    This clears their stale mark, and restores a target's own (primary) asset if it was marked as gone.
+    """
     rows = [(job.workspace_id, job.asset_id, job.run_id, job.observed_at) for job in jobs if job.records]
     for row in await conn.fetch(_CONFIRM, *columns(rows)) if rows else ():
         if row["is_back"]:
@@ -253,7 +259,10 @@ async def _upsert(
 async def _close(
     conn: Connection, jobs: Sequence[MergeJob], absent: dict[UUID, list[str]], tracker: MergeTracker
 ) -> None:
-    """Count a miss for names that were reported absent or are not in a complete zone transfer."""
+    """Record that names were reported absent or are missing from a complete zone transfer.
+
+    A name is marked as gone after `MISSES_TO_CLOSE` such scans.
+    """
     rows: list[tuple[object, ...]] = []
     for job in jobs:
         zone = zone_coverage(job.coverage) if can_prove_absence(job) else None

@@ -1,5 +1,5 @@
 # ruff: noqa: S608  # SQL interpolates only constants; values are bound parameters.
-"""Propagation of closures from an asset to its services, and from both to URLs, findings and technologies.
+"""Closing of the services, URLs, findings and technologies that belong to a closed asset or service.
 
 The rules depend on state, not on transitions, so they also apply to an old result that is merged late. An
 entry seen after its parent closed stays open. Reopening does not cascade: each entry must be seen again.
@@ -78,7 +78,7 @@ RETURNING o.workspace_id, o.service_id, o.name, o.version, o.gone_at AS at
 async def cascade_closures(
     conn: Connection, assets: Iterable[tuple[UUID, UUID, UUID]], tracker: MergeTracker
 ) -> None:
-    """Close everything below gone assets and closed services. The caller holds the targets' locks.
+    """Close the inventory entries of gone assets and closed services. The caller holds the targets' locks.
 
     `assets` lists the workspace ID, the asset ID and the ID of the run to name in events.
     """

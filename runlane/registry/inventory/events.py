@@ -119,7 +119,7 @@ def asset_reappeared(row: AssetChange, run_id: UUID) -> Envelope:
 
 
 def asset_stale(row: AssetChange, counts: Counter[str]) -> Envelope:
-    """Build the event from the number of the asset's rows that became stale in each table."""
+    """Build `asset.stale` from the numbers of the asset's rows that became stale in each table."""
     payload = AssetStale(
         asset_id=row.id,
         target_id=row.target_id,
@@ -133,7 +133,7 @@ def asset_stale(row: AssetChange, counts: Counter[str]) -> Envelope:
 
 
 def port_opened(row: PortChange, run_id: UUID | None = None) -> Envelope:
-    """Build the event for a port that run `run_id` discovered or, if that is None, for a reopened port."""
+    """Build the event for an opened port. `run_id` is the run that discovered it, or None if it reopened."""
     address = str(row.address)
     payload = AssetPortOpened(
         asset_id=row.asset_id, address=address, port=row.port, protocol=row.protocol, run_id=run_id
@@ -166,7 +166,7 @@ def service_seen(row: Record, host: str, observed: Observation[RecordT]) -> list
 
 
 def service_discovered(row: ServiceChange, host: str, run_id: UUID | None = None) -> Envelope:
-    """Build the event for a service that run `run_id` discovered or, if that is None, for a reopened one."""
+    """Build the event for a service. `run_id` is the run that discovered it, or None if it reopened."""
     payload = AssetServiceDiscovered(
         service_id=row.id,
         asset_id=row.asset_id,
@@ -190,7 +190,7 @@ def service_closed(row: ServiceChange, host: str) -> Envelope:
 
 
 def certificate_expired(row: ServiceChange, name: str, not_after: str, run_id: UUID) -> Envelope:
-    """Build the event that is emitted once per service and expired certificate."""
+    """Build the event for an expired certificate, which is emitted once per service and certificate."""
     payload = AssetCertificateExpired(
         service_id=row.id, asset_id=row.asset_id, subject=name, expired_at=not_after, run_id=run_id
     )
@@ -216,7 +216,10 @@ def technology_removed(row: TechnologyChange) -> Envelope:
 
 
 def screenshot_captured(job: MergeJob, payload: AssetScreenshotCaptured) -> Envelope:
-    """Build the event with the job ID as its ordinal, since several jobs of a run may capture one service."""
+    """Build the event for a screenshot.
+
+    Its ID includes the job ID, as several jobs may capture one service.
+    """
     subject = names.service_subject(payload.service_id)
     return _event(EVENT_CATALOG.asset.screenshot.captured, payload, job.workspace_id, subject, job.job_id)
 

@@ -107,7 +107,10 @@ _Seen: TypeAlias = tuple[bytes, MergeJob, FindingRecord]
 
 
 async def merge_findings(conn: Connection, jobs: Sequence[MergeJob], tracker: MergeTracker) -> None:
-    """Merge findings on the asset's own hosts. Evidence is redacted here even if the tool masked it."""
+    """Merge findings into the inventory, skipping those that are not about the job's asset.
+
+    Evidence is redacted here even if the tool masked it.
+    """
     assets = await pin_assets(conn, jobs)
     services = await find_services(conn, jobs)
     coverages = {

@@ -2,7 +2,7 @@
 """Ports that are still open but no longer speak HTTP.
 
 The service loses its HTTP details immediately, so that later steps do not treat it as a web service. Its
-URLs, technologies and findings at URLs are absent, and close after the usual number of scans.
+URLs, technologies and findings at URLs count as not found, and are closed after the usual number of scans.
 """
 
 from collections.abc import Mapping, Sequence
@@ -43,7 +43,7 @@ RETURNING o.id, o.asset_id, o.port
 
 
 def _count_misses_sql(table: str, closed_at: str, condition: str, assignments: str = "") -> str:
-    """Build SQL that counts a miss for each open row `o` of service `s`, and closes it after `$6` misses."""
+    """Build SQL that counts a missed scan for each open row `o` of service `s`. `$6` misses close a row."""
     return f"""
 UPDATE {table} o SET {assignments}
   missed = o.missed + s.misses, {closed_at} = CASE WHEN o.missed + s.misses >= $6 THEN s.at END
@@ -74,7 +74,7 @@ _RESOLVE_FINDINGS: Final = (
 async def merge_former_web_services(
     conn: Connection, jobs: Sequence[MergeJob], assets: Mapping[UUID, PinnedAsset], tracker: MergeTracker
 ) -> None:
-    """Apply the HTTP probes that got a response in another protocol from their own asset."""
+    """Clear the HTTP details of services that answered an HTTP probe in another protocol."""
     probes = [
         (job, port)
         for job in jobs

@@ -34,7 +34,7 @@ class EntryKind(StrEnum):
 
 
 class ChangeType(StrEnum):
-    """`gone` is reported by the first scan that misses an entry; the inventory closes it on the second."""
+    """The type of a change. The first scan that misses an entry reports `gone`; the second one closes it."""
 
     NEW = "new"
     RETURNED = "returned"
@@ -108,7 +108,7 @@ ON CONFLICT (run_id, entry_id) DO NOTHING
 
 
 async def record_assets(conn: Connection, seen: Iterable[tuple[UUID, MergeJob, SubdomainRecord]]) -> None:
-    """Record a chunk of merged names, each with its asset's ID."""
+    """Record in the run history that these names were seen, each with its asset's ID."""
     rows = []
     for asset_id, job, record in seen:
         addresses = sorted(record.addresses)
@@ -117,7 +117,7 @@ async def record_assets(conn: Connection, seen: Iterable[tuple[UUID, MergeJob, S
 
 
 async def record_ports(conn: Connection, seen: Iterable[tuple[UUID, MergeJob, PortRecord]]) -> None:
-    """Record a chunk of merged ports, each with its service's ID."""
+    """Record in the run history that these ports were seen, each with its service's ID."""
     entries = (
         (service_id, job, {"product": record.product, "version": record.version} if record.product else {})
         for service_id, job, record in seen
@@ -126,7 +126,7 @@ async def record_ports(conn: Connection, seen: Iterable[tuple[UUID, MergeJob, Po
 
 
 async def record_responses(conn: Connection, seen: Iterable[tuple[UUID, MergeJob, HttpRecord]]) -> None:
-    """Record a chunk of merged HTTP responses, each with its service's ID."""
+    """Record in the run history that these HTTP responses were seen, each with its service's ID."""
     entries = []
     for service_id, job, record in seen:
         labels = sorted(f"{each.name} {each.version or ''}".strip() for each in record.technologies)
@@ -143,7 +143,7 @@ async def record_non_http(conn: Connection, services: Iterable[tuple[UUID, Merge
 
 
 async def record_findings(conn: Connection, seen: Iterable[tuple[UUID, MergeJob, FindingRecord]]) -> None:
-    """Record a chunk of merged findings, each with its ID."""
+    """Record in the run history that these findings were seen, each with its ID."""
     entries = ((finding_id, job, {"severity": record.severity}) for finding_id, job, record in seen)
     await _record_with_assets(conn, EntryKind.FINDING, entries)
 
@@ -151,7 +151,7 @@ async def record_findings(conn: Connection, seen: Iterable[tuple[UUID, MergeJob,
 async def _record_with_assets(
     conn: Connection, kind: EntryKind, entries: Iterable[tuple[UUID, MergeJob, Mapping[str, object]]]
 ) -> None:
-    """Record that jobs saw these entries, and therefore also their own assets."""
+    """Record that jobs saw these inventory entries, and therefore also the assets that the jobs scanned."""
     rows, jobs = [], {}
     for entry_id, job, attributes in entries:
         rows.append(_row(job, entry_id, job.asset_id, attributes))
@@ -161,7 +161,10 @@ async def _record_with_assets(
 
 
 async def record_absences(conn: Connection, jobs: Sequence[MergeJob]) -> None:
-    """Record the entries that these jobs were the first to miss. Call it at the end of their merge."""
+    """Record the inventory entries that these jobs were the first not to find.
+
+    Call this after their merge.
+    """
     await conn.execute(_RECORD_ABSENCES, *columns([_row(job, job.target_id, job.asset_id) for job in jobs]))
 
 
@@ -196,7 +199,7 @@ WHERE r.workspace_id = $1 AND r.run_id = $2 AND v.{IS_OPEN}
 
 
 async def count_unchecked_findings(conn: Connection, workspace_id: UUID, run_id: UUID) -> int:
-    """Count the earlier, still open findings on a run's targets that it neither saw nor missed."""
+    """Count the open findings from earlier scans of a run's targets that this run did not check."""
     return int(await conn.fetchval(_UNCHECKED, workspace_id, run_id))
 
 

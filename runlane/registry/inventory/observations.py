@@ -1,4 +1,4 @@
-"""The pure parts of a merge: its input and counters, deduplication of records, and scan coverage.
+"""The parts of an inventory merge that need no I/O: counters, deduplication and what a scan covered.
 
 A scan finds an entry present (it has a record), absent or inconclusive. Closing an entry by mistake hides a
 real exposure, so a missing record means absence only if the result is complete, the target responded and the
@@ -46,7 +46,7 @@ RecordT = TypeVar("RecordT")
 
 @dataclass(frozen=True, slots=True)
 class MergeJob:
-    """The parsed result of one job attempt, with its subject and coverage."""
+    """The parsed result of one job attempt, with the target or asset that it scanned and what it covered."""
 
     job_id: UUID
     attempt: int
@@ -112,14 +112,17 @@ class MergeTracker:
     _outside: Counter[UUID] = field(default_factory=Counter)
 
     def count_accepted(self, job: MergeJob, key: Hashable) -> None:
-        """Count a record as a duplicate if its job has already reported `key`."""
+        """Count an accepted record. It counts as a duplicate if its job has already reported `key`."""
         hashed = hash((job.job_id, key))
         if hashed in self._keys:
             self._duplicate[job.job_id] += 1
         self._keys.add(hashed)
 
     def mention(self, job: MergeJob, domain: str | None, names: Iterable[str]) -> None:
-        """Remember the valid host names under `domain`. Wildcards and addresses are ignored."""
+        """Remember the host names under `domain` that a result mentions.
+
+        Wildcards and addresses are ignored.
+        """
         if domain is None:
             return
         known = self.mentions[job.job_id]
@@ -132,7 +135,7 @@ class MergeTracker:
         self._new[job.job_id] += 1
 
     def count_outside(self, job: MergeJob, count: int = 1) -> None:
-        """Count records that do not belong to the job's subject."""
+        """Count records that were skipped because they are not about the job's target or asset."""
         self._outside[job.job_id] += count
 
     async def flush(self) -> None:
@@ -283,12 +286,18 @@ class CheckCoverage:
     """Checks of the profile that gave no answer."""
 
     def profile_key(self, tool_id: str) -> bytes | None:
-        """Identify the scan. It covers the findings that an earlier scan with the same key reported."""
+        """Return a hash of the tool, location and scan settings, or None if the settings are unknown.
+
+        A scan counts as having rechecked the findings of an earlier scan with the same hash.
+        """
         return digest(tool_id, self.port or "", self.path, self.profile) if self.profile else None
 
 
 def check_coverage(coverage: Mapping[str, object]) -> CheckCoverage | None:
-    """Parse `url` or `host` and `port`, with `checks` or `profile`. Return None if they are invalid."""
+    """Parse which checks a scan covered: `url` or `host` and `port`, with `checks` or `profile`.
+
+    Returns None if the fields are invalid.
+    """
     try:
         fields = Fields.from_raw(dict(coverage))
         selection = (

@@ -97,9 +97,10 @@ WHERE excluded.observed_at >= o.observed_at
 
 
 def _close_sql(table: str, *, is_covered: str = "true", max_misses: str = "NULL") -> str:
-    """Build SQL that counts a miss for each covered row `o` not seen, and closes it after `$9` misses.
+    """Build SQL that counts a miss for each scanned row `o` that was not found, closing it after `$9` misses.
 
-    A scan without addresses found that the name has none. It counts only if a DNS scan agrees.
+    A scan that lists no addresses means that the name did not resolve. That counts as a miss only if a DNS
+    scan agrees.
     """
     return f"""
 WITH scanned AS MATERIALIZED (

@@ -351,7 +351,10 @@ def _is_seen_by(table: FromClause, workspace_id: UUID, run_id: UUID) -> query.Co
 
 
 def _service_conditions(table: FromClause, filters: InventoryFilter) -> list[query.Condition]:
-    """Apply the filters on services: directly, to an entry's service, or to any open service of an asset."""
+    """Build the conditions for port, product and other service filters.
+
+    They apply to a service itself, to the service of a URL or finding, or to any open service of an asset.
+    """
     services = asset_services.c
     direct: list[query.Condition] = []
     matches: list[query.Condition] = []

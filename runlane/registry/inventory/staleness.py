@@ -1,5 +1,5 @@
 # ruff: noqa: S608  # SQL interpolates only constants; values are bound parameters.
-"""The sweep that marks open entries as stale when no scan has confirmed them for a long time.
+"""The periodic task that marks inventory entries as stale when no scan has seen them for a long time.
 
 A stale entry stays open, because silence does not prove absence. The mark is cleared when it is seen again.
 """

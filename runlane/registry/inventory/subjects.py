@@ -1,4 +1,4 @@
-"""Locking and lookup of merge subjects: the target for subdomain results, and the asset for all others.
+"""Locking and lookup of what jobs scanned: the target for subdomain results, and the asset for all others.
 
 A merge first takes advisory locks on its jobs' targets in a fixed order, so merges cannot deadlock. The lock
 covers the whole target because a name that disappears closes its services, and a scan of one asset can add
@@ -84,7 +84,7 @@ RecordT = TypeVar("RecordT", bound=HasHost)
 
 
 class HasSubject(Protocol):
-    """A job with a target or asset as its subject."""
+    """A job that scanned a target or an asset."""
 
     @property
     def workspace_id(self) -> UUID: ...
@@ -123,7 +123,7 @@ def _asset(row: Record) -> PinnedAsset:
 
 
 async def fetch_job_addresses(conn: Connection, jobs: Sequence[MergeJob]) -> dict[UUID, str | None]:
-    """Return the address assigned to each job, by job ID. The name may since resolve differently.
+    """Return the address assigned to each job, by job ID. The host name may resolve differently by now.
 
     Imported jobs map to None, and other jobs without an address are left out.
     """

@@ -17,7 +17,7 @@ CERTIFICATE_COLUMNS: Final = """s.tls ->> 'subject_cn' AS certificate, s.tls ->>
 
 
 def assign_sql(row: str, names: Iterable[str], when: str | None = None) -> str:
-    """Build assignments that take the new values if `when` holds: by default, unless `row` is newer."""
+    """Build upsert assignments that use the new values if `when` holds: by default, unless `row` is newer."""
     when = when or f"excluded.last_seen >= {row}.last_seen"
     return ",\n".join(
         f"{name} = CASE WHEN {when} THEN excluded.{name} ELSE {row}.{name} END" for name in names
@@ -25,7 +25,7 @@ def assign_sql(row: str, names: Iterable[str], when: str | None = None) -> str:
 
 
 def presence_sql(row: str, closed_at: str) -> str:
-    """Build assignments that mark `row` as seen, and reopen it unless its `closed_at` column is later."""
+    """Build upsert assignments that mark `row` as seen, and reopen it unless it closed after that scan."""
     return f"""first_seen = LEAST({row}.first_seen, excluded.first_seen),
     last_seen = GREATEST({row}.last_seen, excluded.last_seen),
     missed = CASE WHEN excluded.last_seen >= coalesce({row}.{closed_at}, {row}.last_seen)

@@ -87,7 +87,7 @@ _Seen: TypeAlias = tuple[_Url, MergeJob, UrlRecord]
 
 
 async def merge_urls(conn: Connection, jobs: Sequence[MergeJob], tracker: MergeTracker) -> None:
-    """Merge URLs on the asset's own hosts and skip all others."""
+    """Merge crawled URLs into the inventory, skipping those that are not on the job's asset."""
     assets = await pin_assets(conn, jobs)
     services = await find_services(conn, jobs)
     interrupted: set[UUID] = set()

@@ -118,7 +118,10 @@ _Seen: TypeAlias = tuple[_Service, MergeJob, HttpRecord]
 
 
 async def merge_web(conn: Connection, jobs: Sequence[MergeJob], tracker: MergeTracker) -> None:
-    """Merge responses from the asset's own hosts. A service's first HTTP response counts as new."""
+    """Merge HTTP responses from the job's asset into the inventory.
+
+    A service's first response counts as new.
+    """
     assets = await pin_assets(conn, jobs)
     conclusive: set[tuple[object, ...]] = set()
     for chunk in chunks(jobs, HttpRecord, CHUNK_SIZE):

@@ -1,1 +1,1 @@
-"""The job pipeline: creation, dispatch, claims, staging and finalization."""
+"""The job pipeline: creating, dispatching and claiming jobs, then storing and merging their results."""

@@ -1,5 +1,5 @@
 # ruff: noqa: S608  # SQL interpolates only constants; values are bound parameters.
-"""Job creation ("admission"): one pending job for each subject in a step's scope.
+"""Job creation ("admission"): one pending job for each target, asset or service that a step scans.
 
 A port scan gets one job for each address of an asset, so that exclusions and routing apply to each address.
 
@@ -42,7 +42,10 @@ MAX_ADDRESSES: Final = 16
 
 
 def is_unprepared_sql(run: str) -> str:
-    """Build a SQL condition for whether a run has unprepared targets. Uses `run_targets_new`."""
+    """Build a SQL condition for whether a run has targets without initial assets.
+
+    Index: `run_targets_new`.
+    """
     return f"EXISTS (SELECT FROM run_targets p WHERE p.run_id = {run} AND p.is_new)"
 
 
@@ -63,7 +66,10 @@ _PREPARE_BY_ID: Final = _mark_prepared_sql("SELECT unnest($2::uuid[]) AS target_
 
 
 async def prepare_targets(conn: Connection, run_id: UUID) -> int:
-    """Prepare one chunk of a run's targets, publishing an event per new asset. Return the target count."""
+    """Create the initial assets for one chunk of a run's targets, with events.
+
+    Return the number of targets.
+    """
     return await _prepare(conn, run_id, _PREPARE_CHUNK, CHUNK_SIZE)
 
 
@@ -189,7 +195,7 @@ WHERE run_id = $1 AND step_id = $2
 async def open_step(
     conn: Connection, run_id: UUID, step_id: str, scope_as_of: datetime | None = None
 ) -> None:
-    """Open a step if it is waiting, and freeze its scope at `scope_as_of` (default: now)."""
+    """Start a waiting step. It will scan the inventory as it was at `scope_as_of` (default: now)."""
     await conn.execute(_OPEN, run_id, step_id, scope_as_of)
 
 

@@ -1,5 +1,5 @@
 # ruff: noqa: S608  # SQL interpolates only constants; values are bound parameters.
-"""Job claiming: a worker takes as many jobs of one dispatch as it has slots for.
+"""Job claiming: a worker takes as many jobs of a dispatched batch as it has free slots for.
 
 One statement locks the eligible jobs in dispatch order, marks them in progress and records their attempts.
 Eligibility is part of that statement, so an ineligible job never blocks the jobs behind it.

@@ -1,9 +1,10 @@
 # ruff: noqa: S608  # SQL interpolates only constants; values are bound parameters.
 """Job dispatch: grouping a run's due jobs into batches, each with a row in `dispatches`.
 
-`jobs.dispatch_id` is the fence. Jobs are selected `WHERE dispatch_id IS NULL ... FOR UPDATE SKIP LOCKED`, so
-a workflow, its shards and a retry never select the same job. Jobs held back by a missing worker, a limit or
-fair sharing are filtered in the same statement, so they never block the jobs behind them.
+`jobs.dispatch_id` prevents a job from being dispatched twice. Jobs are selected `WHERE dispatch_id IS NULL
+... FOR UPDATE SKIP LOCKED`, so a workflow, its shards and a retry never select the same job. Jobs held back
+by a missing worker, a limit or fair sharing are filtered in the same statement, so they never block the jobs
+behind them.
 """
 
 from collections.abc import AsyncIterator, Iterable, Sequence
@@ -240,7 +241,7 @@ class BatchSelector:
         return StepBacklog(step_id, is_live=True, next_due_s=next_due_s)
 
     async def describe_missing_workers(self) -> list[str]:
-        """Describe each worker class that pending jobs need but that has no online worker."""
+        """Describe each kind of worker that pending jobs need but that is not online."""
         if not self._has_other_zones:
             return [] if self._routes.is_served else [describe_no_worker(self._toolset)]
         return await describe_unserved_zones(self._conn, self._call.run_id, self._step_id, self._routes)
@@ -279,7 +280,7 @@ class BatchSelector:
         return limit
 
     async def _register_rate_waiter(self) -> None:
-        """Register the step as a waiter on the rate limits that block its first jobs."""
+        """Add the step to the waiting list of each rate limit that blocks its next jobs."""
         workspace_id, step = self._call.workspace_id, (self._call.run_id, self._step_id)
         args = (*self._filter_args[:-1], (), self._exhausted, workspace_id)  # Without the rate limit filter.
         rows = await self._conn.fetch(_BLOCKING_RATES, *args) if self._exhausted else []
@@ -310,7 +311,10 @@ class BatchSelector:
         return batches
 
     async def _select_suspect(self) -> list[list[Record]]:
-        """Select one possible poison job, unless this workspace and toolset already have one dispatched."""
+        """Select one job that is suspected of crashing workers, to run alone.
+
+        Selects nothing if this workspace already has such a job dispatched for the toolset.
+        """
         await locks.lock(self._conn, f"suspects/{self._call.workspace_id}/{self._toolset}")
         if await self._is_suspect_dispatched():
             return []
@@ -349,12 +353,15 @@ class BatchSelector:
 
     @property
     def _filter_args(self) -> tuple[object, ...]:
-        """The arguments of `_ELIGIBLE`. If no worker is online, jobs are queued whichever kind they need."""
+        """The query arguments of `_ELIGIBLE`.
+
+        If no worker at all is online, jobs are not filtered by worker.
+        """
         return self._call.run_id, self._step_id, not self._routes.is_served, self._zones, self._exhausted
 
     @property
     def _has_other_zones(self) -> bool:
-        """Whether some jobs may need a different worker class than public targets do."""
+        """Whether some jobs may need special workers, such as those of an internal network."""
         has_workspace_only = (
             self._step["has_workspace_only"] and WORKSPACE_ONLY not in self._routes.live_zones
         )

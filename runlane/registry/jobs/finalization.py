@@ -56,7 +56,7 @@ _INTERRUPTED_ERROR: Final = f"{MAX_FREE_ATTEMPTS} attempts were interrupted. Che
 
 
 class BatchEnding(StrEnum):
-    """How a batch activity ended, which determines the outcome of jobs without a staged result."""
+    """How a batch activity ended, which determines the outcome of jobs for which no result was submitted."""
 
     ENDED = "ended"  # It returned, so the worker has lost any job without a result.
     LOST = "lost"  # Heartbeat timeout or broken control stream.
@@ -67,7 +67,7 @@ class BatchEnding(StrEnum):
 
 @dataclass(frozen=True, slots=True)
 class OpenAttempt:
-    """An in-progress job attempt and its staged outcome, if any."""
+    """An in-progress job attempt and the outcome that its worker submitted, if any."""
 
     job_id: UUID
     attempt: int
@@ -105,7 +105,7 @@ class OpenAttempt:
 
 @dataclass(frozen=True, slots=True)
 class StagedBody:
-    """A staged result body, stored inline or in the bucket."""
+    """The records that a worker submitted and that await merging, stored in the database or the bucket."""
 
     result_id: UUID
     body: bytes | None
@@ -268,12 +268,15 @@ def decide(
 
 
 def unstaged_outcome(ending: BatchEnding) -> Outcome:
-    """Return the outcome of a job without a staged result."""
+    """Return the outcome of a job whose worker submitted no result."""
     return Outcome.LOST if ending in (BatchEnding.ENDED, BatchEnding.LOST) else Outcome.RELEASED
 
 
 async def write_decisions(conn: Connection, decisions: Sequence[FinalizedAttempt]) -> None:
-    """Update jobs, attempts and error logs in bulk, fenced by job status and attempt number."""
+    """Write attempt outcomes to jobs, attempts and error logs.
+
+    Jobs whose status or attempt changed are skipped.
+    """
     if not decisions:
         return
     ids = [d.attempt.job_id for d in decisions]
@@ -332,7 +335,9 @@ async def count_merge_failure(conn: Connection, attempts: Sequence[OpenAttempt])
 
 
 async def close_dispatches(conn: Connection, dispatch_ids: Sequence[UUID], *, is_lost: bool) -> set[UUID]:
-    """Close dispatches. Unclaimed jobs become due after a short delay, and will each run alone if `is_lost`.
+    """Close dispatched batches, and make their unclaimed jobs due again after a short delay.
+
+    If the batch was lost (`is_lost`), each of those jobs will run in a batch of its own.
 
     Returns:
         The dispatches with jobs claimed after the attempts were read, which must be finalized again.
@@ -409,7 +414,7 @@ _SLOW_BATCHES: Final = (
 
 
 async def nudge_slow_batches(conn: Connection, limit: int) -> int:
-    """Signal workflows to finalize the staged results of slow batches. Return the number of new signals.
+    """Signal workflows to merge the results that slow batches have so far. Return the number of new signals.
 
     Uses `dispatches_open` and `job_attempts_dispatch`, and reads no attempts of recent batches.
     """
@@ -418,5 +423,5 @@ async def nudge_slow_batches(conn: Connection, limit: int) -> int:
 
 
 async def list_slow_batches(conn: Connection, run_id: UUID, workflow_id: str) -> list[UUID]:
-    """Return a workflow's slow batches that have staged results. Uses `dispatches_open`."""
+    """Return a workflow's slow batches that have results waiting to be merged. Index: `dispatches_open`."""
     return [row["id"] for row in await conn.fetch(_SLOW_BATCHES, run_id, workflow_id)]

@@ -78,7 +78,7 @@ RETURNING jobs.id, jobs.workspace_id, jobs.run_id, jobs.step_id, jobs.tool_id, j
 
 
 async def find_workspaces(conn: Connection) -> list[UUID]:
-    """Return the workspaces with a `cancel` window that may be open now."""
+    """Return the workspaces that may now be in a blackout window that cancels running jobs."""
     window = blackout_windows.c
     statement = (
         select(window.workspace_id)
@@ -90,7 +90,7 @@ async def find_workspaces(conn: Connection) -> list[UUID]:
 
 
 async def preempt_jobs(conn: Connection, workspace_id: UUID) -> int:
-    """Release one chunk of running jobs covered by an open window, plus the jobs that share their process.
+    """Requeue one chunk of running jobs covered by a blackout window, and jobs that share their process.
 
     Safe to retry and to run concurrently. Returns the job count, which is below `CHUNK_SIZE` if none is left.
     Uses `job_histories_open_by_workspace`, `dispatches_open` and `jobs_dispatched`.

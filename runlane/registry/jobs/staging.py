@@ -252,7 +252,7 @@ async def lock_upload(conn: Connection, worker_id: UUID, ref: ObjectRef) -> None
 
 
 async def mark_upload_staged(conn: Connection, ref: ObjectRef) -> None:
-    """Stop counting an upload against the worker's quota. Idempotent."""
+    """Mark an upload as submitted, so that it stops counting against the worker's quota. Idempotent."""
     statement = update(uploads).filter_by(object_key=ref.key, staged_at=None)
     await query.execute(conn, statement.values(staged_at=_NOW))
 

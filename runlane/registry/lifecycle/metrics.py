@@ -45,13 +45,13 @@ FROM workers WHERE status IN ('online', 'draining')
 
 
 def initialize_run_metrics() -> None:
-    """Export zeros, because Prometheus does not count the first increment of a new series."""
+    """Initialize the run metrics to zero, because Prometheus misses the first increment of a new series."""
     for status in RUNS.terminal:
         _RUN_SECONDS.labels(status)
 
 
 def initialize_job_metrics() -> None:
-    """Export zeros, because Prometheus does not count the first increment of a new series."""
+    """Initialize the job metrics to zero, because Prometheus misses the first increment of a new series."""
     for category, outcome in product(Category, Outcome):
         _ATTEMPTS.labels(category, outcome)
 

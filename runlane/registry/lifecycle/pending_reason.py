@@ -146,7 +146,7 @@ class PendingCheck:
 
 @dataclass(frozen=True, slots=True)
 class PendingExplanation:
-    """The first blocking check, and all checks in order."""
+    """The reason why a job is pending (the first check that blocks it), and the results of all checks."""
 
     reason: PendingReason
     text: str

@@ -1,5 +1,8 @@
 # ruff: noqa: S608  # SQL interpolates only constants; values are bound parameters.
-"""Signals that wake buffered schedule firings, written as commands in the caller's transaction."""
+"""Signals that wake schedule firings that are waiting for an earlier run to end.
+
+They are written as commands in the caller's transaction.
+"""
 
 from typing import Final
 from uuid import UUID
@@ -36,5 +39,5 @@ async def nudge_firings_after_run(conn: Connection, run_id: UUID) -> None:
 
 
 async def nudge_firings(conn: Connection, schedule_id: UUID) -> None:
-    """Wake a schedule's buffered firings after the schedule has changed."""
+    """Wake a schedule's waiting (buffered) firings after the schedule has changed."""
     await conn.execute(_NUDGE_BY_SCHEDULE, schedule_id)

@@ -37,7 +37,10 @@ QUOTA: Final = Quota("blackout", blackout_windows, 100)
 
 @dataclass(frozen=True, slots=True)
 class NewWindow:
-    """A window to create. Without a scope it covers the workspace. Groups and networks are names or ids."""
+    """A blackout window to create. Without a scope, it covers the workspace.
+
+    Groups and networks are given by name or id.
+    """
 
     workspace_id: UUID
     period: WeeklyPeriod | OneOffPeriod
@@ -50,7 +53,7 @@ class NewWindow:
 
 @dataclass(frozen=True, slots=True)
 class BlackoutRow:
-    """A stored window, with either the one-off or the weekly fields set."""
+    """A stored blackout window, with either the one-off or the weekly fields set."""
 
     id: UUID
     target_id: UUID | None
@@ -71,7 +74,7 @@ class BlackoutRow:
 
 @dataclass(frozen=True, slots=True)
 class OpenWindow:
-    """A window that is open now."""
+    """A blackout window that is in effect now."""
 
     until: datetime
     target_id: UUID | None
@@ -214,7 +217,10 @@ async def list_open_windows(
 
 
 async def defer_step_jobs(conn: Connection, workspace_id: UUID, run_id: UUID, step_id: str) -> Sequence[str]:
-    """Defer a step's jobs that an open window covers, and return the pending reasons. Uses `jobs_live`."""
+    """Postpone a step's jobs that an open blackout window covers, and return the reasons.
+
+    Index: `jobs_live`.
+    """
     reasons = []
     for window in await list_open_windows(conn, workspace_id, lock=True):
         args = (window.until, *window.scope, run_id, step_id)
@@ -225,7 +231,10 @@ async def defer_step_jobs(conn: Connection, workspace_id: UUID, run_id: UUID, st
 
 
 async def defer_dispatched_jobs(conn: Connection, workspace_id: UUID, dispatch_id: UUID) -> None:
-    """Remove jobs that an open window covers from a batch and defer them. Uses `jobs_dispatched`."""
+    """Remove jobs that an open blackout window covers from a batch, and postpone them.
+
+    Index: `jobs_dispatched`.
+    """
     for window in await list_open_windows(conn, workspace_id, lock=True):
         await conn.execute(_DEFER_DISPATCHED, window.until, *window.scope, dispatch_id)
 

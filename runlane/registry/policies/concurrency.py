@@ -197,7 +197,10 @@ async def lock_dispatch_capacity(conn: Connection, waiter: LimitWaiter) -> JobCa
 
 
 async def nudge_first_waiters(conn: Connection) -> int:
-    """Wake the first workflow waiting on each limit, after a run frees capacity that it will not reuse."""
+    """Wake the first workflow waiting on each job limit.
+
+    Call this when a run no longer needs its capacity.
+    """
     rows = await conn.fetch(_FIRST_WAITERS)
     return await commands.nudge_nowait(conn, [row["workflow_id"] for row in rows]) if rows else 0
 
@@ -209,7 +212,7 @@ async def nudge_waiters_if_closed(conn: Connection, dispatch_ids: Sequence[UUID]
 
 
 async def add_waiter(conn: Connection, waiter: LimitWaiter, capacity: JobCapacity) -> None:
-    """Queue a workflow for capacity. If it is already waiting, it keeps its position."""
+    """Add a workflow to a job limit's waiting list. If it is already waiting, it keeps its position."""
     await conn.execute(_ADD_WAITER, list(capacity.limit_ids), waiter.workflow_id, waiter.priority)
 
 

@@ -60,7 +60,7 @@ class SharedUsage:
 
     @property
     def capacity(self) -> int | None:
-        """How many more batches the workspace may dispatch, or None if there is no limit."""
+        """How many more batches the workspace may send to shared workers, or None if there is no limit."""
         return max(0, self.max_slots - self.dispatched) if self.others_wait else None
 
 
@@ -81,6 +81,6 @@ async def get_shared_usage(conn: Connection, key: ShareKey, *, exclude: Collecti
 
 
 async def lock_shared_usage(conn: Connection, key: ShareKey, dispatch_id: UUID) -> SharedUsage:
-    """Serialize claims on a shared queue, and return its usage without the batch being claimed."""
+    """Block concurrent claims on a shared queue, and return its usage without the batch being claimed."""
     await locks.lock(conn, names.shared_scan_queue(key.toolset))
     return await get_shared_usage(conn, key, exclude=[dispatch_id])

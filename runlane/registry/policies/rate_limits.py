@@ -100,7 +100,7 @@ async def check_rates_sufficient(
 
 @dataclass(frozen=True, slots=True)
 class NewRate:
-    """A limit for a target, a network or a whole workspace. Without a workspace it applies to each target."""
+    """A rate limit for a target, network or workspace. Without a workspace, it applies to every target."""
 
     workspace_id: UUID | None
     per_second: int
@@ -184,7 +184,10 @@ async def _announce_change(
 
 @dataclass(frozen=True, slots=True)
 class RateReservation:
-    """A starved step's reservation of the rate limits of the targets, networks or workspace in `keys`."""
+    """A reservation of rate limits for a step that other steps keep overtaking.
+
+    `keys` holds the ids of the targets, networks or workspace that the limits belong to.
+    """
 
     step: StepKey
     keys: Sequence[UUID]
@@ -253,7 +256,10 @@ async def find_reservation(conn: Connection, workspace_id: UUID, step: StepKey) 
 
 
 async def wait_for_rates(conn: Connection, workspace_id: UUID, step: StepKey, keys: Sequence[UUID]) -> None:
-    """Set the rate limits that a step is waiting for. It keeps its position for those it already awaited."""
+    """Record which rate limits a step is waiting for.
+
+    It keeps its place in any waiting list it is already on.
+    """
     await conn.execute(_SET_WAITERS, workspace_id, *step, sorted(keys))
 
 
@@ -357,7 +363,10 @@ class RateCapacity:
     reservation: RateReservation | None = None
 
     def get_keys(self, job: Mapping[str, object] | Record) -> list[Hashable]:
-        """Return the keys of the limits that may cover a job, adding the platform's limit for its target."""
+        """Return the ids of a job's target, network and workspace, which are the keys of its rate limits.
+
+        If the platform has a per-target limit, this also starts tracking it for the job's target.
+        """
         target_id = job["target_id"]
         if self.per_target is not None and target_id is not None:
             self.rates.setdefault(target_id, RateBudget(self.per_target))
@@ -439,7 +448,7 @@ async def get_capacity(
 async def allocate_shares(
     conn: Connection, workspace_id: UUID, dispatch_id: UUID, max_jobs: int
 ) -> Mapping[UUID, int | None]:
-    """Return the batch's claimable jobs, each with its share per second, or None if it is unlimited.
+    """Return the batch's claimable jobs, each with its allowed rate per second (None if unlimited).
 
     Jobs without capacity are dispatched again later, and limited jobs that cannot be throttled are skipped.
     Takes the workspace's rate lock: call `record_shares` in the same transaction. Uses `jobs_dispatched`.
@@ -475,7 +484,10 @@ async def allocate_shares(
 async def record_shares(
     conn: Connection, shares: Mapping[UUID, int | None], claimed: Sequence[tuple[UUID, int]]
 ) -> Mapping[UUID, int]:
-    """Store and return the shares of claimed (job id, attempt) pairs. A retry returns the first shares."""
+    """Store and return the rates granted to claimed (job id, attempt) pairs.
+
+    A retry returns the same rates.
+    """
     ids, attempts = [job_id for job_id, _ in claimed], [attempt for _, attempt in claimed]
     granted = {job_id: share for job_id in ids if (share := shares.get(job_id)) is not None}
     if granted:
@@ -485,7 +497,7 @@ async def record_shares(
 
 
 async def _record_bypasses(conn: Connection, written: Sequence[Record]) -> None:
-    """Record that a batch's jobs overtook the other waiting steps, and end the wait of the batch's step."""
+    """Record that a batch got rate capacity ahead of other waiting steps, and end its own step's wait."""
     if not written:
         return
     workspace_id = written[0]["workspace_id"]

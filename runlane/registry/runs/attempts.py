@@ -17,7 +17,7 @@ from runlane.registry.runs.lookups import read_job
 
 @dataclass(frozen=True, slots=True)
 class AttemptRow:
-    """One claim of a job. `worker` is None for a shared worker, whose name is hidden from workspaces."""
+    """One attempt of a job. `worker` is None for a shared worker, whose name is hidden from workspaces."""
 
     attempt: int
     worker_id: UUID

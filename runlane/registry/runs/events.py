@@ -115,7 +115,7 @@ async def emit_scan_events(conn: Connection) -> bool:
 
 
 async def _count_jobs(conn: Connection, run_id: UUID, targets: list[Record]) -> list[Record]:
-    """Return the job counts of those of the sorted `targets` that get a final event."""
+    """Return job counts for each of the sorted `targets` that has finished jobs and no cancelled ones."""
     ids = [target["target_id"] for target in targets]
     counts = {
         row["target_id"]: row for row in await conn.fetch(_JOB_COUNTS_BY_TARGET, run_id, ids[0], ids[-1])

@@ -1,5 +1,5 @@
 # ruff: noqa: S608  # SQL interpolates only constants; values are bound parameters.
-"""Diagnosis of pending jobs: the backlog, and the state that `lifecycle.pending_reason` evaluates.
+"""Explanations of why jobs are pending. Loads the backlog and the state for `lifecycle.pending_reason`.
 
 Jobs in the same situation are grouped, so a run with 100,000 pending jobs yields a few rows. Diagnoses use
 the system role, because platform pauses and shared workers belong to no workspace. Every statement therefore
@@ -331,7 +331,7 @@ def _parse_pause(raw: Mapping[str, str]) -> ActivePause:
 
 
 def _count_workers(row: Record) -> tuple[WorkerAvailability, bool]:
-    """Classify the toolset's workers, and return whether only shared ones can run the jobs."""
+    """Count a toolset's workers by availability. Also return whether only shared workers can run the jobs."""
     network_id = row["network_id"]
     own = shared = draining = offline = not_polling = elsewhere = forbidden = barred = 0
     for group in row["fleet"] or ():

@@ -2,7 +2,8 @@
 """Imports of scanner output files.
 
 An import is a run whose jobs are created with their results already staged, all in one transaction. Its
-workflow then merges them like any other results. They have no coverage, so they never close anything.
+workflow then merges them like any other results. Imported results do not say what was scanned, so they never
+close existing inventory entries.
 """
 
 import secrets
@@ -194,7 +195,10 @@ def _check_size(hosts: int) -> None:
 async def _assign_targets(
     conn: Connection, request: ScanImport, space: AddressSpace
 ) -> tuple[list[ScanEntry], dict[str, UUID], int]:
-    """Return the entries with their final hosts, the target of each host, and the number of new targets."""
+    """Assign imported entries to targets.
+
+    Return the entries, each host's target id and the new target count.
+    """
     scope = (request.workspace_id, space.network_id)
     hosts = {host for entry in request.file.entries for host in (entry.host, entry.address) if host}
     target_ids = await find_host_targets(conn, *scope, hosts)
@@ -223,7 +227,7 @@ def _at_address(entry: ScanEntry) -> ScanEntry:
 def _plan_jobs(
     request: ScanImport, entries: Sequence[ScanEntry], target_ids: Mapping[str, UUID]
 ) -> list[_Job]:
-    """Return a job that reports the file's rejected records, followed by one per subject and category."""
+    """Plan an import's jobs: one that reports rejected records, then one per host or target and category."""
     rejected = request.file.rejected
     reason = "The address is outside the network." if request.create_targets else "The host has no target."
     groups: dict[tuple[UUID, str, Category], list[ScanEntry]] = defaultdict(list)
@@ -274,7 +278,10 @@ async def _insert_run(conn: Connection, request: ScanImport, planned: Sequence[_
 
 
 async def _ensure_worker(conn: Connection, workspace_id: UUID) -> UUID:
-    """Return the worker that imported attempts refer to. It is revoked and deleted, and has no token."""
+    """Return the placeholder worker that imported attempts refer to, creating it if needed.
+
+    It cannot connect.
+    """
     worker_id = uuid5(workspace_id, names.IMPORT_KIND)
     statement = insert(workers).values(
         id=worker_id,

@@ -57,7 +57,10 @@ class GapSubject:
 
 @dataclass(frozen=True, slots=True)
 class CoverageGap:
-    """The jobs of one step that share a status and a reason. `jobs` is 0 if the step never started."""
+    """A step's jobs that left something unscanned for the same reason.
+
+    `jobs` is 0 if the step never started.
+    """
 
     step_id: str
     status: str

@@ -113,7 +113,7 @@ ORDER BY 1, 3
 
 @dataclass(frozen=True, slots=True)
 class RunDraft:
-    """The steps and grouped jobs of a rolled-back run, as opaque input for `build_plan`."""
+    """The steps and job counts of a run that was started and rolled back, as input for `build_plan`."""
 
     name: str
     allow_shared: bool

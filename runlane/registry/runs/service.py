@@ -43,7 +43,7 @@ from runlane.registry.runs.lookups import STEP_NEEDS, is_step
 
 @dataclass(frozen=True, slots=True)
 class RunState:
-    """A run's step graph, and the dispatches that need its workflow's attention."""
+    """A run's step graph, and its lost or slow batches, which the workflow must finalize."""
 
     run_id: UUID
     workspace_id: UUID
@@ -182,8 +182,8 @@ async def mark_running(conn: Connection, run_id: UUID) -> bool:
 async def resync_run(conn: Connection, run_id: UUID, workflow_id: str) -> RunState:
     """Acknowledge a workflow's reload signal and return the run's current state.
 
-    Orphans are the workflow's dispatches whose worker is gone or that hold no unfinished job. An empty batch
-    that is still queued would otherwise occupy a place in the dispatch window.
+    The state's `orphans` are the workflow's batches whose worker is gone or that hold no unfinished job. An
+    empty batch that is still queued would otherwise occupy a place in the dispatch window.
     """
     await conn.execute(_CLEAR_NUDGE, workflow_id, run_id)
     orphans = await query.fetch_values(conn, _ABANDONED_DISPATCHES, run_id, workflow_id)

@@ -17,7 +17,7 @@ _CLOSE: Final = (
 
 
 async def open_shards(conn: Connection, run_id: UUID, step_id: str, count: int) -> list[int]:
-    """Top up a step's open shards to `count` and return their numbers, or nothing if the run has ended.
+    """Open shards (child workflows) until a step has `count`. Return their numbers, or none if the run ended.
 
     Idempotent: shards that are already open are returned again, and the caller starts the missing ones.
     """
@@ -39,10 +39,10 @@ async def open_shards(conn: Connection, run_id: UUID, step_id: str, count: int) 
 
 
 async def close_shard(conn: Connection, workflow_id: str) -> None:
-    """Mark a shard as ended. Idempotent."""
+    """Mark a shard (a child workflow that dispatches part of a step) as ended. Idempotent."""
     await query.execute(conn, _CLOSE.where(run_shards.c.workflow_id == workflow_id))
 
 
 async def close_shards(conn: Connection, run_id: UUID) -> None:
-    """Mark all shards as ended when their run is cancelled or adopted by a new workflow."""
+    """Mark all of a run's shards as ended, when the run is cancelled or a new workflow takes it over."""
     await query.execute(conn, _CLOSE.where(run_shards.c.run_id == run_id))

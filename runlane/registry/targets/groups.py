@@ -68,7 +68,7 @@ class GroupRow:
 
 @dataclass(frozen=True, slots=True)
 class GroupWithCounts(GroupRow):
-    """A group with its number of explicit members, of all its targets, and of members just changed."""
+    """A group with counts of its explicit members, all its targets and the members just added or removed."""
 
     members: int
     targets: int

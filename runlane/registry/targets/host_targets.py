@@ -29,7 +29,7 @@ async def find_host_targets(
 
 
 def outermost_hosts(hosts: Collection[str], domains: Collection[str]) -> set[str]:
-    """Return the fewest of `hosts` and `domains` that contain all hosts. Other parents are never guessed."""
+    """Map each host to its outermost parent among `hosts` and `domains`, or to itself. Return that set."""
     known = {*hosts, *domains}
     return {[value for value in _containing_values(host) if value in known][-1] for host in hosts}
 

@@ -55,14 +55,14 @@ class NetworkRow:
 
 @dataclass(frozen=True, slots=True)
 class AddressSpace:
-    """The CIDRs allowed for targets in an internal network, or outside any if `network_id` is None."""
+    """The CIDRs that targets may use: an internal network's, or the workspace's if `network_id` is None."""
 
     network_id: UUID | None
     cidrs: Sequence[str]
 
     @property
     def is_bound(self) -> bool:
-        """Whether only `cidrs` are allowed, rather than public addresses as well."""
+        """Whether this is an internal network, which allows only `cidrs` and no other public addresses."""
         return self.network_id is not None
 
 
@@ -195,7 +195,10 @@ async def pin_network_by_id(conn: Connection, workspace_id: UUID | None, network
 
 
 async def get_address_space(conn: Connection, workspace_id: UUID, network: str | None) -> AddressSpace:
-    """Return a network's address space (None: the workspace's) and lock the network against deletion."""
+    """Return the CIDRs allowed in a network (for None, in the workspace).
+
+    Locks the network against deletion.
+    """
     if network is None:
         allowed = select(cast(workspaces.c.allowed_networks, ARRAY(Text)))
         cidrs = await query.fetch_value(conn, allowed.where(workspaces.c.id == workspace_id))

@@ -1,4 +1,4 @@
-"""Host-wide state of container mode: the engine, the image allowlist and the concurrency limit."""
+"""State shared by all container jobs of a worker: the engine, image allowlist and concurrency limit."""
 
 import asyncio
 from collections.abc import Coroutine, Mapping
@@ -35,7 +35,7 @@ _HOST_DRIVER: Final = "host"
 
 
 def load_owner_id(state_dir: Path) -> str:
-    """Return the ID that labels a state folder's containers, generating it on first use."""
+    """Return the ID with which this worker labels its containers. It is generated once per state folder."""
     file = state_dir / _HOME_FILE
     if not file.exists():
         write_private(file, str(uuid4()).encode())

@@ -35,7 +35,7 @@ class WatchdogHandle:
 
 @asynccontextmanager
 async def run_watchdog(engine_url: str, incarnation: str) -> AsyncIterator[WatchdogHandle]:
-    """Run a watchdog that cleans up after the block unless `is_all_clear` is set."""
+    """Run a watchdog process that removes the containers after the block, unless `is_all_clear` is set."""
     handle = WatchdogHandle()
     process = await asyncio.create_subprocess_exec(
         *python_argv("runlane.scanner.containers.watchdog", engine_url, incarnation),

@@ -134,7 +134,7 @@ class Program:
 
 @dataclass(frozen=True, slots=True)
 class PerJob:
-    """Execution with one process per job and stage. The last stage's records are the result."""
+    """Execution with one process per job and stage. The job's result is the records of its last stage."""
 
     stages: tuple[Stage, ...]
 

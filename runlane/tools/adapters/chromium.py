@@ -30,7 +30,10 @@ def can_use_sandbox() -> bool:
 
 
 def capture_blank_page(context: ToolContext) -> Command:
-    """Build the self-test. Unlike `--version`, it needs a working sandbox and a writable private folder."""
+    """Build a self-test that captures a blank page.
+
+    Unlike `--version`, it exercises the sandbox and profile.
+    """
     argv = (
         *("chromium", "--headless", "--disable-dev-shm-usage", "--no-first-run", *FLAGS),
         *("--disable-background-networking", "--disable-component-update", "--disable-extensions"),

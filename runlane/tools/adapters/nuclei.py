@@ -96,7 +96,10 @@ def scan(job: ToolJob, options: ToolOptions, context: ToolContext) -> tuple[Comm
 
 
 def _skips_tcp(options: ToolOptions) -> bool:
-    """TCP templates choose their own ports, and nuclei opens their TLS connections without the proxy."""
+    """Return whether to skip TCP templates, which is necessary if any port or network is excluded.
+
+    These templates choose their own ports, and nuclei opens their TLS connections without the proxy.
+    """
     denied = parse_denied(options.deny)
     return bool(denied.ports or denied.networks)
 
@@ -134,7 +137,7 @@ class _NucleiReader:
         return []
 
     def conclude(self, result: ProcessResult) -> ToolOutcome:
-        """Summarize the job. Templates and URLs whose requests failed are left out of the coverage."""
+        """Summarize the job. Templates and URLs whose requests failed do not count as checked."""
         if "no templates provided" in result.stderr:
             return ToolOutcome(
                 failure="nuclei has no matching templates. Run `nuclei -update-templates` as the worker's "

@@ -181,7 +181,7 @@ class ToolOptions:
 
 
 def read_options(schema: Schema, raw: Mapping[str, object]) -> ToolOptions:
-    """Validate the options of a claim, in which secret references have been resolved.
+    """Validate the options of claimed jobs, in which secret references have already been resolved.
 
     Raises:
         BadOption: An option is unknown or invalid, or names a DNS server that may not be contacted.

@@ -88,7 +88,7 @@ class RecordReader:
 
 
 def _read_coverage(coverage: object) -> Mapping[str, object] | None:
-    """Return the sanitized coverage, or None if it is not an object or is too large."""
+    """Return the sanitized `coverage` (what the job scanned), or None if it is invalid or too large."""
     if not isinstance(coverage, dict):
         return None
     cleaned = _sanitize(coverage)

@@ -1,4 +1,4 @@
-"""Completion of an item together with its handler's writes, in a transaction of their own."""
+"""Completion of a work item in its own transaction, together with the writes that its handler requested."""
 
 import asyncio
 import json
@@ -48,14 +48,14 @@ class Committer:
     kinds: Mapping[str, AnyKind]  # Those that this worker runs.
 
     def is_needed(self, message: SuccessMessage) -> bool:
-        """Return whether a success needs a transaction of its own instead of a place in a batch."""
+        """Return whether a successful attempt needs its own transaction, rather than a shared one."""
         has_other_kinds = any(spec.kind not in self.kinds for spec in message.follow_ups)
         return bool(message.writes or message.events or has_other_kinds)
 
     async def commit(
         self, item: InFlightItem, message: SuccessMessage, statements: Collection[str] = ()
     ) -> ReportResult:
-        """Complete an item and run its writers exactly once, waiting for the database if it is down.
+        """Complete an item and run its handler's writes exactly once, waiting for the database if it is down.
 
         `statements` is the SQL that the handler's process declared before it received any item.
 

@@ -101,7 +101,10 @@ class BatchCompleter:
                     self._close(item)
 
     def _handle_write_error(self, item: InFlightItem, error: Exception) -> None:
-        """Postpone a result that is blocked, turn an invalid one into a failure, and abandon any other."""
+        """Handle a result that could not be written.
+
+        A blocked result is retried later, an invalid one fails its item, and any other is dropped.
+        """
         fields = {**item.log_fields, "error": type(error).__name__}
         if is_timeout(error) or isinstance(error, LockNotAvailableError):
             self._log.warning("work_result_postponed", **fields)

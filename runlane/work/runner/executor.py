@@ -88,7 +88,7 @@ class WorkerSlots:
 
     @classmethod
     def with_defaults(cls, total: int, extraction: int | None) -> "WorkerSlots":
-        """Apply the default reservation if `extraction` is None, always leaving one general slot."""
+        """Build the slots. If `extraction` is None, reserve the default number but leave a general slot."""
         return cls(total, min(EXTRACTION_SLOTS, total - 1) if extraction is None else extraction)
 
     def capacity(self, lane: str, extracting: int, others: int) -> int:
@@ -100,7 +100,10 @@ class WorkerSlots:
 
 @dataclass(frozen=True, slots=True)
 class ExecutorConfig:
-    """An executor's settings. `worker` names this process. A kind runs in the last program that has it."""
+    """An executor's settings. `worker` names this process.
+
+    If several `programs` handle the same kind of item, the last one is used.
+    """
 
     worker: str
     programs: Sequence[Program]
@@ -113,7 +116,7 @@ class ExecutorConfig:
 
 
 class WorkExecutor:
-    """A runner of work items, each in a handler process of its kind's program."""
+    """A runner of work items. Each item runs in a child process that has imported the item's handler."""
 
     def __init__(self, pool: Pool, config: ExecutorConfig) -> None:
         self.worker = config.worker
@@ -154,7 +157,10 @@ class WorkExecutor:
 
     @property
     def kinds(self) -> list[str]:
-        """The kinds that can be claimed now, which excludes those whose processes fail to start."""
+        """The kinds of item that can be claimed now.
+
+        Kinds whose handler processes fail to start are excluded.
+        """
         return [name for name, processes in self._processes.items() if processes.is_available]
 
     @property
@@ -163,7 +169,7 @@ class WorkExecutor:
         return len(self._busy)
 
     def capacity(self, lane: str) -> int:
-        """Return how many items a lane may claim now."""
+        """Return how many more items of a lane this worker may claim now."""
         if self._is_draining or (self._kinds and not self.kinds):
             return 0
         extracting = sum(item.claimed.lane == ClaimLane.EXTRACTION for item in self._busy)

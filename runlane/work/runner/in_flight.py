@@ -51,7 +51,7 @@ class InFlightItem:
 
     @property
     def usage(self) -> dict[str, float]:
-        """The usage to store under the current claim."""
+        """The usage counters of the current claim, without the usage stored under earlier claims."""
         return {name: total - self._earlier_usage.get(name, 0) for name, total in self.reported_usage.items()}
 
     def usage_report(self) -> AttemptUsage:
@@ -94,7 +94,7 @@ class InFlightItem:
 def success_result(
     item: InFlightItem, message: SuccessMessage, kinds: Mapping[str, AnyKind]
 ) -> AttemptSuccess:
-    """Validate a handler's result and follow-ups, or raise `Invalid`."""
+    """Validate a handler's result and the follow-up items that it requested, or raise `Invalid`."""
     follow_ups = follow_up_items(message.follow_ups, kinds)
     return AttemptSuccess(item.claimed.ref, item.usage, follow_ups, parse_storable(message.result, "result"))
 
@@ -132,7 +132,7 @@ def unwritable_result(item: InFlightItem, error: Exception) -> AttemptFailure:
 
 
 def failure_result(item: InFlightItem, failure: FailureMessage) -> AttemptReport:
-    """Convert a handler's error. One that follows a request to stop is not a failure of the item."""
+    """Convert a handler's error to a report. An error after the handler was told to stop is not a failure."""
     if item.is_stopped:
         return item.usage_report()
     claimed = item.claimed

@@ -1,4 +1,4 @@
-"""Wake-ups for the tasks that wait for new work or free capacity."""
+"""Notifications that wake the tasks waiting for new work or free capacity."""
 
 import asyncio
 from collections.abc import Callable, Iterator

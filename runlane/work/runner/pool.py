@@ -1,4 +1,4 @@
-"""The handler processes of one program: started on demand, reused, and ended when idle or worn out."""
+"""A pool of handler processes, which start on demand and are reused until they idle or reach a limit."""
 
 import asyncio
 from collections.abc import Callable, Coroutine
@@ -47,7 +47,7 @@ class ProcessPool:
         return started
 
     def release(self, child: HandlerProcess) -> None:
-        """Keep a process for the next item if it is still fit, and kill it otherwise."""
+        """Keep a process for the next item, or kill it if it is unhealthy or has reached a limit."""
         if child.is_alive and child.attempts < self._limits.recycle_items:
             self._idle[child] = asyncio.get_running_loop().call_later(
                 self._limits.idle_s, self._retire, child

@@ -42,7 +42,10 @@ _STDIN, _STDOUT, _STDERR = 0, 1, 2
 
 @dataclass(frozen=True, slots=True, eq=False)
 class Program:
-    """An interpreter and the handler modules that it imports. Only an application has a directory."""
+    """A Python interpreter and the handler modules that it imports.
+
+    `directory` is None for built-in handlers.
+    """
 
     python: str | None
     """The interpreter, or None for Runlane's own."""

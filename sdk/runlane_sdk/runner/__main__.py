@@ -34,7 +34,7 @@ def _kill_on_hangup(pid: int) -> None:
 
 
 def _kill_descendants() -> None:
-    """Kill one generation at a time. The children of each killed process are adopted by this one."""
+    """Kill all descendants, one generation at a time. This process adopts the children of each killed one."""
     with suppress(ChildProcessError):
         while True:
             while os.waitpid(-1, os.WNOHANG)[0]:

@@ -254,7 +254,7 @@ def open_channel() -> Channel:
 
 
 def _add_to_path(directory: str) -> None:
-    """Make an application importable, ahead of the server's packages if they share an environment."""
+    """Put an application's directory first on `sys.path`, so that Runlane's own packages do not shadow it."""
     sys.path.insert(0, directory)
     for name in _SERVER_PACKAGES:
         # A folder without __init__.py would lose to a regular package anywhere on the path.
