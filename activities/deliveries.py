@@ -169,7 +169,11 @@ class DeliveryActivities:
             pause_s = MAX_BREAKER_DELAY.total_seconds()
             return finish(DeliveryOutcome.TRANSIENT_FAILURE, batch.secrets_error, retry_after_s=pause_s)
         if delivery.is_lost:
-            return finish(DeliveryOutcome.LOST, f"The sender stopped during {delivery.losses} attempts.")
+            return finish(
+                DeliveryOutcome.LOST,
+                f"The delivery was given up because the sending process stopped during {delivery.losses} "
+                "attempts.",
+            )
         credentials = batch.credentials
         endpoint = Endpoint(batch.kind, batch.config, credentials.secrets, credentials.signing_keys)
         message = OutboundMessage(

@@ -140,7 +140,7 @@ async def _load(storage: Storage, staged: StagedBody) -> bytes:
 
 def _parse_body(body: bytes, attempts: Sequence[OpenAttempt]) -> Mapping[UUID, AttemptOutput]:
     if body.count(b",") > MAX_VALUES:
-        raise ValueError(f"It has more than {MAX_VALUES} values.")
+        raise ValueError(f"The job result has more than {MAX_VALUES} values, which is too many to parse.")
     outputs = dict(
         _parse_line(body, start, end) for start, end in line_spans(body) if not body[start:end].isspace()
     )
@@ -154,14 +154,16 @@ def _parse_line(body: bytes, start: int, end: int) -> tuple[tuple[UUID, int], li
         case {"job": str(job), "attempt": int(attempt), "records": list(records)}:
             return (UUID(job), attempt), records
         case _:
-            raise ValueError("Each line must have `job`, `attempt` and a list of `records`.")
+            raise ValueError("Each line of a job result must have `job`, `attempt` and a list of `records`.")
 
 
 def _index_large_line(body: bytes, start: int, end: int) -> tuple[tuple[UUID, int], LargeList]:
     """Index a long line without parsing it, which requires the exact format that scan workers write."""
     head, tail = _HEAD.match(body, start, end), _TAIL.search(body, end - _TAIL_BYTES, end)
     if head is None or tail is None:
-        raise ValueError("A long line must have `job`, `attempt` and a list of `records`, in that order.")
+        raise ValueError(
+            "A long line of a job result must have `job`, `attempt` and a list of `records`, in that order."
+        )
     return (UUID(head[1].decode()), int(head[2])), LargeList.from_range(body, head.end(), tail.start())
 
 

@@ -221,7 +221,9 @@ class SweepActivities:
         except RPCError as error:
             if error.status is RPCStatusCode.NOT_FOUND:
                 return False
-            raise Unavailable("Temporal is unavailable.") from error
+            raise Unavailable(
+                "Temporal is unavailable. Check that the Temporal server is running."
+            ) from error
         except ValueError:
             return True  # A status unknown to this SDK version: the workflow exists and is not closed.
         return described.status is WorkflowExecutionStatus.RUNNING

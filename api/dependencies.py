@@ -85,7 +85,9 @@ def require_workspace(principal: Principal, scope: Scope) -> UUID:
     principal.require(scope)
     if principal.workspace_id is None:
         raise Forbidden(
-            "A platform key has no workspace. Use a workspace key for this request.", code="key.scope"
+            "A platform key administers the installation and belongs to no workspace. "
+            "Use a workspace key for this request.",
+            code="key.scope",
         )
     return principal.workspace_id
 

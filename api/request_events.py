@@ -60,7 +60,8 @@ def emits(
         fields = getattr(signature.return_annotation, "model_fields", {})
         if "access" not in signature.parameters or not {"id", "version"} <= fields.keys():
             raise Defect(
-                f"Route {route.__name__} has no `access` parameter or returns no `id` and `version`."
+                f"Route {route.__name__} must take an `access` parameter and return a model with `id` and "
+                "`version` fields."
             )
 
         @wraps(route)

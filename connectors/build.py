@@ -76,7 +76,7 @@ def _entries(folder: Path, words: list[str]) -> Iterator[tuple[Path | str, str]]
             yield Path(source), names[0] if names else source
             yield from ((Path(library), library) for library in _libraries(source))
         case _:
-            raise ValueError(f"root.txt: {' '.join(words)}")
+            raise ValueError(f"Cannot parse this line of root.txt: {' '.join(words)}")
 
 
 def _libraries(program: str) -> list[str]:

@@ -95,7 +95,9 @@ async def run_queue_worker(settings: Settings, stop: asyncio.Event) -> None:
             async with asyncio.timeout(CALL_TIMEOUT_S):
                 await request_poll(client, lane, queue)
         except (RPCError, TimeoutError) as error:
-            raise Unavailable("Temporal is unavailable.") from error
+            raise Unavailable(
+                "Temporal is unavailable. Check that the Temporal server is running."
+            ) from error
 
     try:
         async with WorkExecutor.open(pool, config) as executor:

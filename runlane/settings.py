@@ -450,7 +450,10 @@ class Settings(BaseSettings):
         if not (config.api_key.isascii() and config.api_key.isprintable()):
             raise ValueError("RUNLANE_TEMPORAL_API_KEY must be one line of ASCII text.")
         if self.temporal_tls is False and (config.uses_tls or config.cert_file):
-            raise ValueError("Unset RUNLANE_TEMPORAL_TLS to use an https:// address or a client certificate.")
+            raise ValueError(
+                "RUNLANE_TEMPORAL_TLS is false, but an https:// address or a client certificate requires "
+                "TLS. Unset RUNLANE_TEMPORAL_TLS."
+            )
         if config.cert_file or config.key_file:
             try:
                 ssl.SSLContext(ssl.PROTOCOL_TLS_CLIENT).load_cert_chain(config.cert_file, config.key_file, "")

@@ -69,7 +69,9 @@ async def _dispatch(route: ConsoleRoute, request: Request) -> Response:
         result = await _handle(route, context)
     response = await result() if callable(result) and not isinstance(result, Response) else result
     if not isinstance(response, Response):
-        raise TypeError(f"The handler of {route.path} returned {type(response).__name__}.")
+        raise TypeError(
+            f"The handler of {route.path} returned {type(response).__name__} instead of a Response."
+        )
     return response
 
 

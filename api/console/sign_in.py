@@ -110,7 +110,9 @@ async def _verify_callback(request: Request, values: dict[str, str]) -> tuple[st
     seed = cookies.get_cookie(request, _OIDC_COOKIE)
     state, nonce, verifier = _derive_secrets(request, seed)
     if not seed or not hmac.compare_digest(values.get("state", "").encode(), state.encode()):
-        raise Unauthenticated("This sign-in has expired or began elsewhere. Try again.", code="sign_in.state")
+        raise Unauthenticated(
+            "This sign-in has expired or was started in another browser. Try again.", code="sign_in.state"
+        )
     if "code" not in values:
         detail = f"The identity provider declined the sign-in ({values.get('error', 'no code')[:64]})."
         raise Unauthenticated(detail, code="sign_in.rejected")

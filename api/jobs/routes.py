@@ -209,7 +209,8 @@ async def _read_job_lines(reader: JobReader, result: StoredResult) -> bytes:
         return await asyncio.to_thread(filter_lines, body, result.line_prefix, MAX_DOWNLOAD_BYTES)
     except (CorruptObject, TooManyBytes) as error:
         raise Conflict(
-            "The result is corrupt or too large. Rerun the job.", code="result.unreadable"
+            "The job's stored result is corrupt or too large to download. Rerun the job.",
+            code="result.unreadable",
         ) from error
 
 

@@ -114,7 +114,11 @@ async def _call_tool(context: ServerRequestContext[Any], params: CallToolRequest
     tool = TOOLS.get(params.name)
     if tool is None:
         known = ", ".join(TOOLS)
-        raise MCPError(INVALID_PARAMS, f"tool.unknown: Use one of {known}.", {"code": "tool.unknown"})
+        raise MCPError(
+            INVALID_PARAMS,
+            f"tool.unknown: There is no tool named {params.name[:64]!r}. Use one of {known}.",
+            {"code": "tool.unknown"},
+        )
     request = cast(Request, context.request)  # Always set by the HTTP transport.
     try:
         content = (await _call(tool, request, params.arguments or {})).model_dump(mode="json")

@@ -89,7 +89,7 @@ class NewNotificationRule(ReasonRequest):
     @model_validator(mode="after")
     def _check_severity(self) -> Self:
         if self.severity is Severity.NONE:
-            raise ValueError("Events of severity 'none' never notify. Use 'info' or higher.")
+            raise ValueError("Events of severity 'none' never create notifications. Use 'info' or higher.")
         return self
 
 

@@ -100,10 +100,13 @@ class FeedHub:
         count = sum(other.feed_filter.workspace_id == feed_filter.workspace_id for other in self._subscribers)
         if count >= MAX_PER_WORKSPACE:
             raise Conflict(
-                f"The workspace has {count} open streams. Close one first.", code="stream.too_many"
+                f"The workspace has {count} open event streams, which is the limit. Close one first.",
+                code="stream.too_many",
             )
         if self._is_closing or len(self._subscribers) >= MAX_SUBSCRIBERS:
-            raise Unavailable("The server cannot open more streams. Try again later.", code="stream.busy")
+            raise Unavailable(
+                "The server cannot open more event streams right now. Try again later.", code="stream.busy"
+            )
 
     @asynccontextmanager
     async def subscribe(

@@ -69,10 +69,16 @@ class TailHub:
         """
         workspaces = [other.workspace_id for group in self._subscribers.values() for other in group]
         if workspaces.count(workspace_id) >= self._max_per_workspace:
-            detail = f"The workspace is already tailing {self._max_per_workspace} jobs. Close one first."
+            detail = (
+                f"The workspace is already streaming the live output of {self._max_per_workspace} jobs, "
+                "which is the limit. Close one stream first."
+            )
             raise Conflict(detail, code="tail.too_many")
         if self._is_closing or len(workspaces) >= MAX_SUBSCRIBERS:
-            raise Unavailable("The server cannot tail more jobs. Try again later.", code="tail.busy")
+            raise Unavailable(
+                "The server cannot stream the live output of more jobs right now. Try again later.",
+                code="tail.busy",
+            )
 
     @asynccontextmanager
     async def subscribe(self, job_id: UUID, workspace_id: UUID) -> AsyncIterator[TailSubscriber]:

@@ -174,7 +174,11 @@ async def claim(request: Request) -> Response:
             await _report_rejection(request, conn, worker, worker.require_incarnation(), error.detail)
             raise
         if worker.status is fleet_service.WorkerStatus.OFFLINE:
-            raise Unavailable("The worker is offline. Open its control stream first.", code="worker.offline")
+            raise Unavailable(
+                "The worker is offline. It must open its control stream (its long-lived connection to the "
+                "API) before it sends this request.",
+                code="worker.offline",
+            )
         async with conn.transaction():
             claim_request = claims.ClaimRequest(
                 body.dispatch_id, body.claim_key, worker.worker_id, worker.require_incarnation(), body.slots
@@ -248,10 +252,17 @@ async def _require_object(resources: Resources, ref: staging.ObjectRef) -> None:
     """Check that an uploaded object exists and has the declared size. Delete it if the size differs."""
     size_bytes = await resources.storage.get_size(ref.key)
     if size_bytes is None:
-        raise Unavailable(f"Object '{ref.key}' is missing. Upload it again.", code="result.object_missing")
+        raise Unavailable(
+            f"The uploaded result '{ref.key}' is missing from object storage. Upload it again.",
+            code="result.object_missing",
+        )
     if size_bytes != ref.size_bytes:
         await resources.storage.discard([ref.key])
-        raise Invalid(f"The object has {size_bytes} bytes instead of {ref.size_bytes}.", code="result.object")
+        raise Invalid(
+            f"The uploaded result has {size_bytes} bytes instead of the declared {ref.size_bytes}. "
+            "Upload it again.",
+            code="result.object",
+        )
 
 
 def _decode_inline(body: ResultsBody, max_bytes: int) -> bytes | None:
@@ -262,18 +273,29 @@ def _decode_inline(body: ResultsBody, max_bytes: int) -> bytes | None:
     except ValueError as error:  # Text that is not ASCII does not raise `binascii.Error`.
         raise Invalid("The result body must be valid base64.", code="result.body") from error
     if len(inline) > max_bytes:
-        raise TooLarge(f"Upload results over {max_bytes} bytes to the bucket.", code="result.inline")
+        raise TooLarge(
+            "The result is too large to send in the request body. "
+            f"Upload results over {max_bytes} bytes to object storage instead.",
+            code="result.inline",
+        )
     return inline
 
 
 def _object_ref(body: ResultsBody, dispatch: DispatchContext) -> staging.ObjectRef | None:
     if body.category != dispatch.category:
-        raise Invalid(f"Expected {dispatch.category} results, not {body.category}.", code="result.category")
+        raise Invalid(
+            f"The results have category {body.category}, but these jobs produce {dispatch.category} results.",
+            code="result.category",
+        )
     if body.object is None:
         return None
     # Any other key could name another tenant's result, which the merge would then delete.
     if not is_object_key(body.object.key, dispatch.workspace_id, dispatch.dispatch_id):
-        raise Invalid(f"The object is not an upload of dispatch '{body.dispatch_id}'.", code="result.object")
+        raise Invalid(
+            f"The object key does not belong to job batch '{body.dispatch_id}'. "
+            "Use the key that the API issued for this upload.",
+            code="result.object",
+        )
     return staging.ObjectRef(body.object.key, body.object.size, bytes.fromhex(body.object.sha256))
 
 
@@ -300,7 +322,8 @@ async def leave(request: Request) -> Response:
 def _require_queue(worker: Worker, dispatch: DispatchContext) -> None:
     if dispatch.task_queue not in worker.queues.values():
         raise Forbidden(
-            f"Dispatch '{dispatch.dispatch_id}' is not on this worker's queues.", code="worker.queue"
+            f"Job batch '{dispatch.dispatch_id}' is on a task queue that this worker does not serve.",
+            code="worker.queue",
         )
 
 

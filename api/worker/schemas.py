@@ -51,7 +51,7 @@ class JoinBody(_Body):
     @model_validator(mode="after")
     def _has_slots_for_all(self) -> Self:
         if set(self.slots) != set(self.toolsets):
-            raise ValueError("The keys of `slots` must match `toolsets`.")
+            raise ValueError("`slots` must have exactly one entry for each name in `toolsets`.")
         return self
 
     @property

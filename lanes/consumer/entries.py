@@ -41,12 +41,14 @@ def classify_entry(entry: StreamEntry, accepts: Callable[[str], bool]) -> LaneMe
         return LaneMessage(NO_SEQUENCE, entry=entry)
     sequence = parse_sequence(entry.fields)
     if sequence is None:
-        return LaneMessage(NO_SEQUENCE, entry=entry, error="The entry has no valid sequence number.")
+        return LaneMessage(
+            NO_SEQUENCE, entry=entry, error="The event stream entry has no valid sequence number."
+        )
     name = entry.fields.get(b"type", b"").decode(errors="replace")
     if find_leaf(name) is None:
         return LaneMessage(sequence, entry=entry, error="The event type is not in the catalog.")
     if b"workspaceid" not in entry.fields:
-        return LaneMessage(sequence, entry=entry, error="The entry has no workspace id.")
+        return LaneMessage(sequence, entry=entry, error="The event stream entry has no workspace id.")
     if not accepts(name):
         return LaneMessage(sequence, entry=entry)
     try:
@@ -57,7 +59,7 @@ def classify_entry(entry: StreamEntry, accepts: Callable[[str], bool]) -> LaneMe
 
 def reject_sequence(message: LaneMessage) -> LaneMessage:
     return LaneMessage(
-        NO_SEQUENCE, entry=message.entry, error="The relay never assigned this sequence number."
+        NO_SEQUENCE, entry=message.entry, error="Runlane never published an event with this sequence number."
     )
 
 

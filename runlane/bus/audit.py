@@ -217,7 +217,10 @@ def build_audit_event(audit: AuditContext, entry: AuditEntry | RequestAuditEntry
     """
     workspace_id, subject, reason = entry.workspace_id, entry.subject, audit.clean_reason
     if workspace_id is None:
-        raise Defect(f"The audit entry for '{subject}' is platform-wide. Write it with record_audit().")
+        raise Defect(
+            f"The audit entry for '{subject}' belongs to no workspace, so it cannot be published as an "
+            "event. Write it with record_audit()."
+        )
     ordinal = str(uuid4()) if entry.ordinal is None else entry.ordinal
     fields: dict[str, Any]
     if isinstance(entry, RequestAuditEntry):

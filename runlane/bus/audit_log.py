@@ -57,7 +57,7 @@ def build_archive(rows: Sequence[AuditEventRow]) -> AuditArchive:
     The output is deterministic, so writing an archive again after a crash is harmless.
     """
     if not rows:
-        raise Defect("An audit archive needs at least one event.")
+        raise Defect("Cannot write an audit log archive that contains no events.")
     first, last = rows[0], rows[-1]
     first_id, last_id = first.audit_id, last.audit_id
     lines = b"".join(orjson.dumps(row, default=str) + b"\n" for row in rows)

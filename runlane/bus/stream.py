@@ -221,7 +221,9 @@ async def check_server(redis: Redis) -> None:
     """Raise `Invalid` if the server is a cluster or too old, or if hiredis is missing."""
     if not HIREDIS_AVAILABLE:
         raise Invalid(
-            "Install hiredis. Parsing replies is five times slower without it.", code="redis.hiredis"
+            "The Python package hiredis is missing. "
+            "Install hiredis: without it, parsing Redis replies is five times slower.",
+            code="redis.hiredis",
         )
     info: Mapping[str, object] = await redis.info()
     if int(str(info.get("cluster_enabled", 0))):

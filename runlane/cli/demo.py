@@ -90,7 +90,7 @@ async def _run(options: DemoOptions) -> bool:
     started_at = time.monotonic()
     await _reset_state_dir(options.state_dir)
     platform_options = PlatformOptions(options.state_dir, parse_base(options.base).networks)
-    note("Starting the lab, servers and Runlane processes…")
+    note("Starting the lab (a simulated network to scan), the servers and the Runlane processes…")
     async with Lab.open(options.base) as lab, open_platform(platform_options, os.environ) as platform:
         note(f"Ready after {time.monotonic() - started_at:.1f} s.")
         with ApiClient(platform.profile) as client:
@@ -135,7 +135,7 @@ class _Demo:
         self.found = Inventory()
 
     async def run(self, *, is_json: bool) -> DemoResult:
-        note("Ingesting invented advisories through the work queue…")
+        note("Loading sample security advisories through the work queue…")
         sources = await asyncio.to_thread(add_sources, self._client, [str(ADVISORIES)], {}, RUN_TIMEOUT_S)
         for name, source in sources.items():
             note(f"  {source['status']} {Path(name).name} {source['reason'] or ''}".rstrip())
@@ -198,7 +198,7 @@ async def _wait_for_outbox(conn: Connection) -> None:
     deadline = time.monotonic() + DRAIN_TIMEOUT_S
     while waiting := await count_unpublished(conn):
         if time.monotonic() > deadline:
-            note(f"warning: {waiting} events have not been published yet.")
+            note(f"warning: {waiting} events have not been published to the event bus yet.")
             return
         await asyncio.sleep(POLL_S)
 

@@ -280,7 +280,7 @@ class WorkerProbe:
         online = [row for row in get_field(page, "items", list[Json]) if row["status"] == WorkerStatus.ONLINE]
         newest = max((datetime.fromisoformat(str(row["joined_at"])) for row in online), default=None)
         if newest is None or (self._last_join is not None and newest <= self._last_join):
-            raise Unavailable("No new scan worker is online yet.")
+            raise Unavailable("The scan worker that was just started has not come online yet.")
         self._last_join = newest
 
 

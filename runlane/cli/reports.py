@@ -80,7 +80,10 @@ def describe_summary(run: Json) -> Iterator[str]:
     summary = get_field(run, "summary", Json)
     yield from _describe_gaps(summary, f"runlane report --run {run['id']}")
     if rejected := summary["rejected_records"]:
-        yield f"warning: Rejected tool records: {rejected}. `runlane job show` lists the reasons."
+        yield (
+            f"warning: Records rejected from the tools' output: {rejected}. `runlane job show` lists the "
+            "reasons."
+        )
     if summary["warning"]:
         yield f"warning: {summary['warning']}"
 
@@ -135,7 +138,10 @@ def print_report(report: Json) -> None:
         totals = f"{_count(len(services), 'service')}, {_count(len(findings), 'finding')}"
         print(f"{totals} ({counts})." if counts else f"{totals}.")
         if exposures:
-            print(f"{_count(len(exposures), 'exposure')} to known vulnerabilities, based on version only.")
+            print(
+                f"{_count(len(exposures), 'exposure')} to known vulnerabilities, inferred from software "
+                "versions and not tested."
+            )
         if not changes:
             print("No changes since the last scan." if diff["previous_run_id"] else "This is the first scan.")
     if suppressed := get_field(report, "suppressed", list[Json]):

@@ -145,7 +145,10 @@ def _is_remote() -> bool:
 async def _open_installation(request: ScanRequest, state_dir: Path) -> AsyncIterator[ClientProfile]:
     if _is_remote():
         if request.allow:
-            note("warning: --allow is ignored, because only the server can change its allowed networks.")
+            note(
+                "warning: --allow is ignored when you use a remote Runlane server. "
+                "Allow the network on that server with `runlane workspace update`."
+            )
         yield load_profile()
         return
     # An existing installation may have allowed the addresses earlier, which only its API can tell.
@@ -181,7 +184,7 @@ async def _acquire(lock: TextIO) -> None:
             return
         if not is_waiting:
             is_waiting = True
-            note("Waiting for another scan. To scan in parallel, start Runlane with `runlane up`.")
+            note("Waiting for another scan to finish. To scan in parallel, start Runlane with `runlane up`.")
         await asyncio.sleep(POLL_S)
 
 

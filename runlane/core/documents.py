@@ -21,7 +21,9 @@ def _construct_mapping(loader: _StrictLoader, node: yaml.MappingNode) -> dict[ob
     ]
     result = dict(pairs)
     if len(result) != len(pairs):
-        raise yaml.constructor.ConstructorError(None, None, "a key appears twice", node.start_mark)
+        raise yaml.constructor.ConstructorError(
+            None, None, "a key appears twice in the same object; remove one of them", node.start_mark
+        )
     return result
 
 
@@ -55,7 +57,7 @@ def load_document(source: bytes | str, label: str, max_bytes: int) -> Mapping[st
 def _load_yaml(text: str) -> object:
     for event in yaml.parse(text, Loader=yaml.CSafeLoader):
         if isinstance(event, yaml.AliasEvent):  # Nested aliases can expand a few lines to gigabytes.
-            raise yaml.YAMLError("aliases are not allowed")
+            raise yaml.YAMLError("YAML aliases are not allowed; write the value out in full")
     document = yaml.load(text, Loader=_StrictLoader)  # noqa: S506  # a CSafeLoader
     # Normalize to JSON: YAML also allows sets, bytes and non-string keys.
     return orjson.loads(orjson.dumps(document, option=orjson.OPT_NON_STR_KEYS))

@@ -57,7 +57,10 @@ async def _probe(conn: Connection, channel: str) -> None:
     """Raise if notifications can no longer arrive. Otherwise, a dropped connection looks like a quiet one."""
     await conn.execute(f'LISTEN "{channel}"')
     if is_read_only(conn):
-        raise ConnectionResetError(f"The connection listening on channel '{channel}' is read-only.")
+        raise ConnectionResetError(
+            f"The connection listening on channel '{channel}' is read-only, so it cannot receive PostgreSQL "
+            "notifications."
+        )
 
 
 async def listen_forever(

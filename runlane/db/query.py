@@ -63,7 +63,7 @@ def to_sql(statement: Query, /, *args: object, **params: object) -> tuple[str, *
             raise Defect(f"Raw SQL takes positional arguments, but got {sorted(params)}.")
         return (statement, *args)
     if args:
-        raise Defect("A Core statement takes keyword arguments, but got positional ones.")
+        raise Defect("A SQLAlchemy Core statement takes keyword arguments, but got positional ones.")
     # SQLAlchemy has no public API for cached compilation without an engine. These are the calls that its own
     # Connection makes; the version is pinned and this function is their only user.
     # `for_executemany` stops it from adding RETURNING to inserts, which would need the right to read the row.

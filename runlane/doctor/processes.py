@@ -132,9 +132,11 @@ async def check_relay(settings: Settings) -> list[CheckResult]:
     except (*DRIVER_ERRORS, ValueError):
         return []
     problems = {
-        "No relay is renewing its lease.": progress.is_relay_silent or not progress.has_relay_started,
-        "Events have been unpublished for over a minute.": progress.are_events_delayed,
-        "Commands have been due for over a minute.": progress.are_commands_delayed,
+        "The event relay, which publishes events, is not running or has stalled.": (
+            progress.is_relay_silent or not progress.has_relay_started
+        ),
+        "Events have been waiting to be published for over a minute.": progress.are_events_delayed,
+        "Commands have been waiting to be sent to Temporal for over a minute.": progress.are_commands_delayed,
         f"Lanes are down: {', '.join(progress.down_lanes)}.": bool(progress.down_lanes),
     }
     if detail := " ".join(text for text, applies in problems.items() if applies):

@@ -294,7 +294,10 @@ async def check_transactions(settings: Settings) -> list[CheckResult]:
 
 def evaluate_transactions(oldest: OpenTransaction | None, *, has_hidden_sessions: bool) -> CheckResult:
     if oldest is not None and oldest.open_s >= LONG_TRANSACTION_S:
-        detail = f"Open for {oldest.open_s / 60:.0f} min: {oldest.description}. It slows dispatch."
+        detail = (
+            f"A database transaction has been open for {oldest.open_s / 60:.0f} min: {oldest.description}. "
+            "It slows down the dispatch of jobs."
+        )
         return CheckResult(_TRANSACTION_CHECK, CheckLevel.WARN, detail)
     if has_hidden_sessions:
         detail = "Other roles' transactions are hidden. GRANT pg_read_all_stats to the system role."

@@ -126,7 +126,7 @@ def inspect(server: str, path: Path, source: Source) -> Binary:
                 raise StackError(f"{path} is {binary}, but {_format(product.minimum)} or later is required.")
             return _with_postgres_tools(binary) if product is POSTGRES else binary
     expected = " or ".join(product.name for product in products)
-    raise StackError(f"{path} is not {expected}: it reports {output[:100]!r}.")
+    raise StackError(f"{path} is not {expected}: it reports {output[:100]!r} as its version.")
 
 
 def postgres_bin(env: Mapping[str, str]) -> Path:

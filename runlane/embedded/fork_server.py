@@ -113,7 +113,10 @@ class ForkServer:
             reply = channel.recv(_INTEGER.size)
             # A process that fails before it answers is reported by its exit code, which is at most 1.
             if not reply or (pid := _INTEGER.unpack(reply)[0]) <= 1:
-                raise ChildProcessError("The fork server could not start the process.")
+                raise ChildProcessError(
+                    "The fork server, which starts Runlane's processes from a preloaded interpreter, could "
+                    "not start the process."
+                )
             channel.setblocking(False)
             return ForkedProcess(pid, channel.dup())
 

@@ -57,7 +57,10 @@ def unprivileged_identity(program: Path, folder: Path) -> RunAs:
         return as_user
     unshare = shutil.which("unshare")
     if unshare is None:
-        raise StackError(f"{program} cannot run as {UNPRIVILEGED_USER} ({user_error}). Install `unshare`.")
+        raise StackError(
+            f"{program} must not run as root and cannot run as {UNPRIVILEGED_USER} ({user_error}). "
+            "Install `unshare`, or run Runlane as an ordinary user."
+        )
     # Map to a real account, because PostgreSQL looks up its own user ID.
     mapping = (f"--map-user={account.pw_uid}", f"--map-group={account.pw_gid}")
     in_namespace = RunAs(prefix=(unshare, "--user", *mapping, "--"))

@@ -161,7 +161,7 @@ async def wait_ready(
                 delay_s = min(MAX_PROBE_INTERVAL_S, delay_s * 1.5)
     except TimeoutError as error:
         raise StackError(
-            f"{spec.name} not ready after {timeout_s} s: {reason}\n{format_log_tail(log_path)}"
+            f"{spec.name} was not ready after {timeout_s} s: {reason}\n{format_log_tail(log_path)}"
         ) from error
     if (code := process.exit_code()) is not None:
         # Another process on the same port answered the probe.

@@ -81,7 +81,10 @@ async def _select_new(
                 await asyncio.to_thread(unprivileged_identity, chosen["postgres"].path, folder)
         except StackError as error:
             if requested is Source.CONDA_FORGE:
-                raise StackError(f"{SOURCE_VARIABLE} is {requested}, which failed. {error.detail}") from error
+                raise StackError(
+                    f"{SOURCE_VARIABLE} is {requested}, but the servers from that source cannot be used. "
+                    f"{error.detail}"
+                ) from error
             problem = error.detail
         else:
             report(f"Using {', '.join(map(str, chosen.values()))} from conda-forge.")
@@ -111,17 +114,23 @@ def _locate(folder: Path, server: str, source: Source, env: Mapping[str, str]) -
             try:
                 binary = binaries.inspect(server, previous.path, source)
             except StackError as error:
-                raise StackError(f"{folder / server} needs {previous}. {error.detail} {remedy}") from error
+                raise StackError(
+                    f"The data in {folder / server} needs {previous}. {error.detail} {remedy}"
+                ) from error
         elif source is Source.CONDA_FORGE:
             binary = binaries.from_conda(server, env)
         else:
             binary = binaries.from_wheel_or_system(server, env)
     if previous is not None and not _can_replace(binary, previous):
         raise StackError(
-            f"{folder / server} was written by {previous}, and {binary.path} is {binary}. {remedy}"
+            f"The data in {folder / server} was written by {previous}, and {binary.path} is {binary}, which "
+            f"cannot use it. {remedy}"
         )
     if previous is None and server == "s3" and (folder / "s3/data").exists() and source is Source.PATH:
-        raise StackError(f"{folder / server} was written by nanio. Unset {PATH_VARIABLES[server]}.")
+        raise StackError(
+            f"The data in {folder / server} was written by nanio, the bundled S3 server. "
+            f"Unset {PATH_VARIABLES[server]} to keep using that server."
+        )
     return binary
 
 
@@ -163,4 +172,6 @@ def _read_records(folder: Path) -> dict[str, Binary]:
     except FileNotFoundError:
         return {}
     except (OSError, ValidationError) as error:
-        raise StackError(f"{path} cannot be read. Restore it or use a new folder.") from error
+        raise StackError(
+            f"{path} cannot be read. Restore it from a backup, or use a new state folder."
+        ) from error

@@ -30,7 +30,9 @@ async def down(state_dir: Path) -> list[str]:
         async with asyncio.timeout(DOWN_TIMEOUT_S):
             await _take_over(folder)
     except TimeoutError as error:
-        raise StackError(f"The supervisor of {folder} did not exit within {DOWN_TIMEOUT_S:g} s.") from error
+        raise StackError(
+            f"The process that supervises Runlane in {folder} did not exit within {DOWN_TIMEOUT_S:g} s."
+        ) from error
     return running
 
 

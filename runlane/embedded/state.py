@@ -95,7 +95,9 @@ class StackState:
         except FileNotFoundError:
             return cls(path, {}, _new_secrets(), {})
         except (ValueError, KeyError, TypeError) as error:
-            raise StackError(f"{path} cannot be read ({error}). Restore it or use a new folder.") from error
+            raise StackError(
+                f"{path} cannot be read ({error}). Restore it from a backup, or use a new state folder."
+            ) from error
 
     def save(self) -> None:
         body = {
@@ -172,7 +174,8 @@ def hold_lock(folder: Path) -> Iterator[None]:
             holder = lock_holder(folder)
             suffix = f" (pid {holder.pid})" if holder else ""
             raise StackBusy(
-                f"Another process{suffix} is already running the stack in {folder}. Run `runlane down`."
+                f"Another process{suffix} is already running Runlane in {folder}. "
+                "Run `runlane down` to stop it."
             ) from error
         record = ProcessRecord.from_pid(os.getpid())
         stream.truncate()

@@ -146,7 +146,7 @@ class Stack:
             StackError: The name is in use, or the process exited or timed out. Includes the end of its log.
         """
         if spec.name in self._monitors:
-            raise StackError(f"Process {spec.name!r} is already part of this stack.")
+            raise StackError(f"A process named {spec.name!r} is already part of this Runlane instance.")
         full_spec = replace(spec, env=self._env | self.environment() | dict(spec.env))
         monitor = self._monitors[spec.name] = self._create_monitor(spec.name, lambda: full_spec)
         try:
@@ -252,7 +252,8 @@ class Stack:
         monitor = self._monitors.get(name)
         if monitor is None:
             raise StackError(
-                f"This stack has no {name} process. It has: {', '.join(self._monitors) or 'none'}."
+                f"This Runlane instance has no {name} process. "
+                f"Its processes are: {', '.join(self._monitors) or 'none'}."
             )
         return monitor
 

@@ -54,7 +54,9 @@ class TemporalServer(EmbeddedServer):
         port = self.state.port("temporal")
         record = self.state.processes.get(self.name)
         if record is not None and not await asyncio.to_thread(_is_listening, record.pid, port):
-            raise StackError(f"Another process is listening on Temporal's port {port}.")
+            raise StackError(
+                f"Another process is listening on Temporal's port {port}. Stop that process and try again."
+            )
 
     async def _ready(self) -> None:
         await check_listening(self.state.port("temporal"))

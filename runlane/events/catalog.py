@@ -65,11 +65,17 @@ def collect_leaves(root: object) -> Mapping[str, Leaf[Payload]]:
     leaves: dict[str, Leaf[Payload]] = {}
     for path, leaf in _walk(root, ()):
         if leaf.name != path or not EVENT_NAME_PATTERN.fullmatch(path):
-            raise UnknownEvent(f"The leaf at '{path}' is named '{leaf.name}'. Use its path as a valid name.")
+            raise UnknownEvent(
+                f"The event type at catalog path '{path}' is named '{leaf.name}'. "
+                "Its name must equal its path and be a valid event name."
+            )
         leaves[path] = leaf
     persisted = {name for name, leaf in leaves.items() if leaf.policy.persist}
     if mismatched := persisted ^ AUDIT_ACTIONS:
-        raise UnknownEvent(f"Persisted events and audit actions differ: {', '.join(sorted(mismatched))}.")
+        raise UnknownEvent(
+            "These event types must either be both persisted and listed in AUDIT_ACTIONS, or neither: "
+            f"{', '.join(sorted(mismatched))}."
+        )
     return MappingProxyType(leaves)
 
 

@@ -56,7 +56,7 @@ def _fields(payload: type[Payload]) -> dict[str, FieldShape]:
     schema = payload_schema(payload)
     required, fields = schema.get("required"), schema["properties"]
     if not isinstance(fields, dict):
-        raise Defect(f"The schema of {payload.__name__} has no properties.")
+        raise Defect(f"The JSON schema of event payload {payload.__name__} has no properties.")
     names = required if isinstance(required, list) else []
     return {
         name: {"schema": _strip_annotations(item), "required": name in names} for name, item in fields.items()

@@ -74,4 +74,7 @@ def _describe_type(schema: Mapping[str, JsonValue]) -> str:
         case {"type": kind}:
             return str(kind)
         case _:
-            raise Defect(f"Cannot describe the schema {schema}. Add a case for it.")
+            raise Defect(
+                f"Cannot generate documentation for the JSON schema {schema}. "
+                "Add a case for it to this function."
+            )

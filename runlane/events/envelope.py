@@ -63,7 +63,10 @@ def envelope(
     """
     require_publishable(leaf.name)
     if type(payload) is not leaf.payload:
-        raise Defect(f"Event '{leaf.name}' takes {leaf.payload.__name__}, not {type(payload).__name__}.")
+        raise Defect(
+            f"Event '{leaf.name}' takes a payload of type {leaf.payload.__name__}, not "
+            f"{type(payload).__name__}."
+        )
     if not _SUBJECT.fullmatch(subject):
         raise Defect(f"Invalid subject {subject!r} for '{leaf.name}'. Use 1 to 256 visible ASCII characters.")
     attributes: dict[str, str] = {}

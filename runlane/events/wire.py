@@ -68,11 +68,13 @@ def validate(event: BusEvent, fields: Mapping[str, str]) -> None:
     try:
         CloudEvent(attributes, event.envelope.data)
     except CloudEventValidationError as error:
-        raise Defect(f"Event '{fields['type']}' has invalid attributes {sorted(error.errors)}.") from error
+        raise Defect(
+            f"Event '{fields['type']}' has invalid CloudEvents attributes {sorted(error.errors)}."
+        ) from error
     for name, value in event.envelope.attributes.items():
         # The SDK's pattern ends in `$`, which accepts a trailing newline.
         if not ATTRIBUTE_NAME.fullmatch(name) or name.encode() in _STANDARD_FIELDS or _CONTROL.search(value):
-            raise Defect(f"Event '{event.envelope.type}' has an invalid attribute {name!r}.")
+            raise Defect(f"Event '{event.envelope.type}' has an invalid CloudEvents attribute {name!r}.")
     if _CONTROL.search(event.envelope.subject):
         raise Defect(f"The subject of event '{event.envelope.type}' contains a control character.")
 
@@ -91,7 +93,7 @@ def decode(fields: Mapping[bytes, bytes]) -> BusEvent:
     """
     sequence = parse_sequence(fields)
     if sequence is None:
-        raise Invalid("The entry has no valid sequence number.", code="event.malformed")
+        raise Invalid("The event stream entry has no valid sequence number.", code="event.malformed")
     try:
         data = orjson.loads(fields[b"data"])
         envelope = Envelope(
@@ -105,14 +107,16 @@ def decode(fields: Mapping[bytes, bytes]) -> BusEvent:
         event = BusEvent(envelope, sequence, _parse_time(fields[b"time"]))
     except KeyError as error:
         raise Invalid(
-            f"The entry has no '{error.args[0].decode()}' field.", code="event.malformed"
+            f"The event stream entry has no '{error.args[0].decode()}' field.", code="event.malformed"
         ) from error
     except (ValueError, OverflowError) as error:  # An invalid UUID, JSON text, timestamp or UTF-8 sequence.
-        raise Invalid(f"The entry is malformed ({type(error).__name__}).", code="event.malformed") from error
+        raise Invalid(
+            f"The event stream entry is malformed ({type(error).__name__}).", code="event.malformed"
+        ) from error
     if not isinstance(data, dict) or event.time.tzinfo is None or fields.get(b"specversion") != b"1.0":
-        raise Invalid("The entry is not a supported CloudEvent.", code="event.malformed")
+        raise Invalid("The event stream entry is not a supported CloudEvent.", code="event.malformed")
     if any(b"\0" in text for text in fields.values()):  # PostgreSQL cannot store NUL in text.
-        raise Invalid("The entry contains a NUL character.", code="event.malformed")
+        raise Invalid("The event stream entry contains a NUL character.", code="event.malformed")
     return event
 
 

@@ -71,7 +71,7 @@ def _parse(message_type: type[MessageT], raw: bytes) -> MessageT:
         message = message_type.FromString(raw)
     except DecodeError as error:
         raise GatewayError(
-            StatusCode.INVALID_ARGUMENT, f"The message is not a valid {message_type.__name__}."
+            StatusCode.INVALID_ARGUMENT, f"The gRPC request is not a valid {message_type.__name__} message."
         ) from error
     message.DiscardUnknownFields()
     return message

@@ -41,7 +41,10 @@ class GatewayCaller:
     def control_queue(self, requested: TaskQueue) -> TaskQueue:
         """Map the requested command queue to one that only this worker process can reach."""
         if requested.kind != TaskQueueKind.TASK_QUEUE_KIND_WORKER_COMMANDS:
-            raise permission_denied(f"Task queue {requested.name[:100]!r} is not a worker command queue.")
+            raise permission_denied(
+                f"Task queue {requested.name[:100]!r} cannot be polled for worker commands, because its "
+                "kind is not TASK_QUEUE_KIND_WORKER_COMMANDS."
+            )
         return TaskQueue(name=self.control_queue_name(requested.name), kind=requested.kind)
 
     def control_queue_name(self, requested: str) -> str:

@@ -126,7 +126,9 @@ class Gateway(grpc.GenericRpcHandler):
         try:
             rule = ALLOWED_METHODS.get(method)
             if rule is None:
-                raise permission_denied("Scan workers may not call this method.")
+                raise permission_denied(
+                    "Scan workers may not call this Temporal API method through the gateway."
+                )
             caller = self._identify_caller(state, rule, incarnation)
             rewritten = rule.inbound(request, caller)
         except GatewayError as rejection:
@@ -141,7 +143,10 @@ class Gateway(grpc.GenericRpcHandler):
     ) -> GatewayCaller:
         worker = state.worker
         if incarnation is None:
-            raise unauthenticated(f"The {names.GATEWAY_INCARNATION_KEY} metadata must be a UUID.")
+            raise unauthenticated(
+                f"The gRPC metadata {names.GATEWAY_INCARNATION_KEY} must be a UUID that identifies the "
+                "worker process."
+            )
         if rejection := check_incarnation(state, incarnation):
             # A stale incarnation's tools must stop, and the SDK cancels an activity only on NOT_FOUND.
             raise no_such_task() if rule.kind is CallKind.TASK and not state.is_revoked else rejection

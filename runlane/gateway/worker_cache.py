@@ -129,7 +129,9 @@ class WorkerCache:
         if not _token_matches(state, token_digest) or state is None or entry is None:
             raise unauthenticated("The worker token is not valid.")
         if not entry.rate_limiter.try_acquire(_now_s()):
-            raise resource_exhausted("The worker has exceeded its call rate limit.")
+            raise resource_exhausted(
+                "The worker has exceeded the gateway's call rate limit. Try again shortly."
+            )
         if state.worker.incarnation != incarnation:
             await self._refresh(state.worker.worker_id, entry)
         return entry.state or state
@@ -139,7 +141,9 @@ class WorkerCache:
         """Track an authenticated worker's poll. Raises RESOURCE_EXHAUSTED if it has too many."""
         entry = self._entries[state.worker.worker_id]
         if len(entry.polls) >= MAX_POLLS:
-            raise resource_exhausted(f"A worker may have at most {MAX_POLLS} open polls.")
+            raise resource_exhausted(
+                f"A worker may have at most {MAX_POLLS} task queue polls open at the same time."
+            )
         poll = OpenPoll(incarnation)
         entry.polls.add(poll)
         try:
@@ -265,7 +269,9 @@ def check_incarnation(state: WorkerState | None, incarnation: UUID) -> GatewayEr
     if state.is_revoked:
         return unauthenticated("The worker was revoked.")
     if state.worker.incarnation != incarnation:
-        return unauthenticated(f"Worker incarnation {incarnation} is no longer current.")
+        return unauthenticated(
+            f"Worker process {incarnation} is no longer registered. The worker must join again."
+        )
     return None
 
 

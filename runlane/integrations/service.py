@@ -223,7 +223,12 @@ async def list_integrations(conn: Connection, workspace_id: UUID, page: PageRequ
 def check_event_filter(kind: IntegrationKind, events: Sequence[str]) -> None:
     """Raise `integration.events` if any entry matches no event that this kind of integration receives."""
     if errors := find_filter_errors(kind, events):
-        raise Invalid("The event filter has invalid entries.", code="integration.events", fields=errors)
+        raise Invalid(
+            "The integration's event filter has entries that match no event type. "
+            "Correct the listed entries.",
+            code="integration.events",
+            fields=errors,
+        )
 
 
 def is_integration(ref: IntegrationRef) -> Condition:

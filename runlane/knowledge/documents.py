@@ -67,7 +67,10 @@ async def get_source_document(session: Session, source_ref: object, doc_ref: obj
     """
     source = await get_source(session, source_ref)
     if source.doc_id is None:
-        raise Conflict(f"{source.uri} has not been downloaded. Add it again.", code="knowledge.no_document")
+        raise Conflict(
+            f"The document {source.uri} has not been downloaded. Add it again with `runlane knowledge add`.",
+            code="knowledge.no_document",
+        )
     return await session.get(
         docs, Document, "document", doc_ref or source.doc_id, docs.c.source_id == source.id
     )
@@ -105,7 +108,7 @@ async def ensure_source(session: Session, uri: str, new_id: UUID | None = None) 
     statement = (statement.values(id=new_id) if new_id else statement).on_conflict_do_nothing()
     created: UUID | None = await query.fetch_value(session.conn, statement.returning(sources.c.id))
     if created is None:
-        raise Conflict(f"Source ID {new_id} is not available. Use a new UUID.", code="source.duplicate")
+        raise Conflict(f"Source ID {new_id} is already in use. Use a new UUID.", code="source.duplicate")
     return created
 
 

@@ -265,11 +265,16 @@ def validate(bundle: Bundle, node: Node | None, pack: Pack) -> Bundle:
     """
     modified_at = bundle.metadata and bundle.metadata.modified_at
     if modified_at and modified_at > datetime.now(UTC) + MAX_CLOCK_SKEW:
-        raise MalformedDocument(f"The modification time {modified_at:%Y-%m-%d} is in the future.")
+        raise MalformedDocument(
+            f"The document's modification time {modified_at:%Y-%m-%d} is in the future. Correct the date."
+        )
     if node is None:
         return bundle
     if (total := len(bundle.candidates) + len(bundle.aliases)) > MAX_CLAIMS:
-        raise MalformedDocument(f"A section makes {total} claims, but the limit is {MAX_CLAIMS}.")
+        raise MalformedDocument(
+            f"A section of the document contains {total} claims (extracted statements), but the limit is "
+            f"{MAX_CLAIMS}. Split the section."
+        )
     entries = orjson.loads(node.data or "{}")
     valid, warnings, unreadable = [], list(bundle.warnings), set(bundle.unreadable_ranges)
     for candidate in bundle.candidates:
@@ -281,7 +286,10 @@ def validate(bundle: Bundle, node: Node | None, pack: Pack) -> Bundle:
             if candidate.predicate == AFFECTED:
                 unreadable.add((candidate.subject.upper(), pack.find_product(candidate.product) or ""))
     if unknown := sorted({each.product for each in valid} - {"", *pack.products}):
-        warnings.append(f"Not in the pack, so not matched with services: {', '.join(unknown)}.")
+        warnings.append(
+            "These products are not in the knowledge pack (the product list), so they are not matched with "
+            f"scanned services: {', '.join(unknown)}."
+        )
     aliases = {name.upper(): subject for name, subject in bundle.aliases.items() if _SUBJECT.fullmatch(name)}
     matchable = sorted(key for key in unreadable if _SUBJECT.fullmatch(key[0]) and key[1] in pack.products)
     return Bundle(valid, aliases, limit_warnings(warnings), unreadable_ranges=matchable)
@@ -289,16 +297,16 @@ def validate(bundle: Bundle, node: Node | None, pack: Pack) -> Bundle:
 
 def _validate_candidate(found: Candidate, node: Node, entries: dict[str, object], pack: Pack) -> Candidate:
     if not found.subject:
-        raise ValueError("it cannot be attributed to exactly one subject")
+        raise ValueError("the statement cannot be attributed to exactly one subject, such as a CVE ID")
     if not _SUBJECT.fullmatch(found.subject.upper()):
-        raise ValueError(f"{found.subject[:80]!r} is not a valid subject")
+        raise ValueError(f"{found.subject[:80]!r} is not a valid subject ID, such as CVE-2024-7347")
     if found.method is ExtractionMethod.READER:
         is_cited = readers.resolve_pointer(entries, found.locator) is not None
     else:
         start, end = map(int, found.locator.split("-"))
         is_cited = found.value in node.text[start:end]
     if not is_cited:
-        raise ValueError("the citation does not resolve")
+        raise ValueError("the citation points to a place in the document that does not contain this value")
     product = pack.find_product(found.product) or normalize_product(found.product)
     return replace(
         found,

@@ -51,7 +51,9 @@ def parsing(cpu_limit: timedelta = MAX_PARSE_CPU) -> Iterator[None]:
 
 def _require_format(document: ops.LoadedDocument) -> DocumentFormat:
     if document.format is None:
-        raise MalformedDocument(f"{document.uri} has not passed triage. Add it again in a supported format.")
+        raise MalformedDocument(
+            f"The format of {document.uri} has not been recognized. Add it again in a supported format."
+        )
     return document.format
 
 
@@ -59,7 +61,9 @@ async def _ask(context: HandlerContext[Any], question: Question) -> str:
     answer = await context.call(ops.ASK_MODEL, question)
     context.use(model_calls=1, prompt_tokens=answer.prompt_tokens, completion_tokens=answer.completion_tokens)
     if answer.choice is None:
-        raise TransientError("The model's answer does not match the JSON schema.", code="knowledge.model")
+        raise TransientError(
+            "The language model's answer does not match the requested JSON schema.", code="knowledge.model"
+        )
     return answer.choice
 
 

@@ -189,7 +189,9 @@ async def load_node(session: Session, payload: payloads.PlannedNode) -> ops.Load
     artifact = await session.get_artifact(ArtifactType.PLAN, payload.plan_id)
     plan, node_id = artifact.read(ops.Plan), parse_ref(payload.doc_node_id, "node")
     if node_id not in plan.node_ids:
-        raise not_found("node", node_id, f"It is not part of plan {artifact.id}.")
+        raise not_found(
+            "node", node_id, f"This document section is not part of extraction plan {artifact.id}."
+        )
     node = await session.get(nodes, Node, "node", node_id)
     bundle = await session.find_artifact(ArtifactType.BUNDLE, f"{artifact.id}/{node_id}")
     return ops.LoadedNode(artifact.id, node_id, plan, node, session.settings.pack, bundle is not None)

@@ -119,9 +119,13 @@ class Predicate(StrictModel):
     @model_validator(mode="after")
     def _check_enum(self) -> Self:
         if (self.type == "enum") != bool(self.values):
-            raise ValueError("An enum needs `values`, and other types must not have them.")
+            raise ValueError(
+                "A predicate of type enum needs `values`, and predicates of other types must not have them."
+            )
         if unknown := set(self.synonyms.values()) - set(self.values):
-            raise ValueError(f"Synonyms refer to unknown values: {', '.join(sorted(unknown))}.")
+            raise ValueError(
+                f"`synonyms` refers to values that are not listed in `values`: {', '.join(sorted(unknown))}."
+            )
         return self
 
 
@@ -201,7 +205,9 @@ class Pack(StrictModel):
         if (predicate := self.predicates.get(name)) is None:
             raise ValueError(f"predicate {name[:80]!r} is not one of {', '.join(self.predicates)}")
         if predicate.per_product != bool(product):
-            raise ValueError(f"{name} {'needs a' if predicate.per_product else 'takes no'} product")
+            raise ValueError(
+                f"the fact {name!r} {'needs a' if predicate.per_product else 'takes no'} product"
+            )
         if predicate.type == "range":
             return str(VersionRange.parse(value, self.scheme(product)))
         text = one_line(value, MAX_TEXT_VALUE)
@@ -234,9 +240,16 @@ def load_pack(text: str | None = None) -> Pack:
         source = default_pack_text() if text is None else text
         document: dict[str, Any] = dict(load_document(source, "a pack", MAX_PACK_BYTES))
         if fields := dict(find_unstorable(document)):
-            raise Invalid("The pack contains invalid values.", code="knowledge.pack", fields=fields)
+            raise Invalid(
+                "The knowledge pack contains values that cannot be stored. Correct the listed fields.",
+                code="knowledge.pack",
+                fields=fields,
+            )
         if (base := document.pop("extends", None)) not in (None, "security"):
-            raise Invalid(f"A pack can only extend 'security', not {base!r:.80}.", code="knowledge.pack")
+            raise Invalid(
+                f"A knowledge pack can only extend the built-in pack 'security', not {base!r:.80}.",
+                code="knowledge.pack",
+            )
         for key, inherited in load_pack().model_dump(mode="json").items() if base else ():
             if key not in document:
                 document[key] = inherited

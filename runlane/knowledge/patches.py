@@ -158,12 +158,16 @@ async def _pin(session: Session, patch: PinPatch) -> set[UUID]:
     key = (subject, patch.predicate, product)
     slot_id = (await claims.ensure_slots(session, [key]))[key]
     if patch.value is None and (await session.get(slots, truth.Slot, "slot", slot_id)).pin is None:
-        raise not_found("pin", " ".join(key).strip(), "Check the predicate and product.")
+        raise not_found(
+            "pin",
+            " ".join(key).strip(),
+            "No value is pinned for this fact. Check the fact's name and the product.",
+        )
     try:
         value = patch.value and session.pack.normalize_value(patch.predicate, product, patch.value)
     except ValueError as error:
         raise Invalid(
-            f"Cannot pin {patch.predicate} of {subject}: {error}.", code="knowledge.patch"
+            f"Cannot pin the value of {patch.predicate} for {subject}: {error}.", code="knowledge.patch"
         ) from error
     await session.update(slots, slots.c.id == slot_id, pin=value)
     return {slot_id}
@@ -175,7 +179,9 @@ async def _bind(session: Session, patch: BindPatch) -> set[UUID]:
     if patch.target is None:
         binding = delete(table).where(session.owns(table), table.c.type == kind, table.c.name == name)
         if not await query.execute(session.conn, binding):
-            raise not_found("binding", patch.name, f"No {kind} has this alternative name.")
+            raise not_found(
+                "binding", patch.name, f"No {kind} has this alternative name, so there is nothing to unbind."
+            )
         await maintenance.request_reprocessing(session)  # Only the documents know which claims to move back.
         return set()
     target = await _resolve(session, kind, patch.target)
@@ -188,9 +194,14 @@ async def _bind(session: Session, patch: BindPatch) -> set[UUID]:
     elif bound_to != name:
         problem = f"it is bound to {bound_to}. Unbind it first"
     elif kind == "product" and (name in session.pack.aliases or target not in session.pack.products):
-        problem = "the pack must define the target, and must not define the name"
+        problem = (
+            f"the knowledge pack must list {target!r} as a product, and must not define the name {name!r} "
+            "itself"
+        )
     if problem:
-        raise Invalid(f"Cannot bind {patch.name} to {patch.target}: {problem}.", code="knowledge.patch")
+        raise Invalid(
+            f"Cannot bind {patch.name} as another name for {patch.target}: {problem}.", code="knowledge.patch"
+        )
     # The target's articles list the new name, and services may report the product under it.
     of_target = select(slots.c.id).where(session.owns(slots), slots.c[kind] == target)
     moved = await claims.bind_name(session, kind, name, target)

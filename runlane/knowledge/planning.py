@@ -35,7 +35,9 @@ def triage(document: LoadedDocument) -> Triage:
             found = [each for node in nodes for each in readers.read_claims(node, kind, pack).candidates]
             products = sorted({each.product for each in found if each.product})
             if products and not any(map(pack.find_product, products)):
-                return skip(f"The pack names none of its products: {', '.join(products[:10])}.")
+                return skip(
+                    f"The knowledge pack lists none of the document's products: {', '.join(products[:10])}."
+                )
     elif any(ARTICLE_MARKER in node.text for node in nodes):
         return skip("This is a generated wiki article, which cannot be used as evidence.")
     elif environment.model and mode is IngestMode.GRAPH:
@@ -47,7 +49,10 @@ def triage(document: LoadedDocument) -> Triage:
             questions = extraction.find_questions(node, pack, topic, bundle)
             tokens += sum(each.question.estimated_tokens for each in questions)
         if tokens > environment.tokens_left:
-            reason = f"Search only: {_shortfall(tokens, environment.tokens_left)} Upgrade it later."
+            reason = (
+                "Indexed for search only, without extracting facts: "
+                f"{_shortfall(tokens, environment.tokens_left)} Upgrade it later."
+            )
             return Triage(document.id, kind, IngestMode.RETRIEVAL, reason)
     return Triage(document.id, kind, mode)
 
@@ -78,8 +83,8 @@ def plan(revision: LoadedRevision) -> Plan:
     has_record = revision.format in (DocumentFormat.CVE, DocumentFormat.OSV) and bool(revision.nodes)
     if revision.replaces_claims and not (has_record or readable or mentioned):
         raise MalformedDocument(
-            "The new version names no subject, so it may be truncated or an error page. "
-            "To drop the earlier claims, delete the source."
+            "The new version of the document names no subject (such as a CVE ID), so it may be truncated or "
+            "an error page. To discard what the earlier version stated, delete the source."
         )
     if AFFECTED in pack.predicates and (unmatched := sorted(mentioned - with_range)):
         warnings.append(f"No affected versions were recognized for {', '.join(unmatched)}.")
@@ -89,7 +94,8 @@ def plan(revision: LoadedRevision) -> Plan:
     selected = sorted(readable | questioned)
     if len(selected) > MAX_PLANNED_NODES:
         raise MalformedDocument(
-            f"{len(selected)} sections contain claims, but the limit is {MAX_PLANNED_NODES}. Split them."
+            f"{len(selected)} sections of the document contain facts to extract, but the limit is "
+            f"{MAX_PLANNED_NODES}. Split the document."
         )
     return Plan(
         revision.doc_id,

@@ -331,7 +331,9 @@ async def get_subject(conn: Connection, workspace_id: UUID, name: str) -> Subjec
     """Return a subject by any of its IDs, ignoring case, or raise `NotFound`."""
     if found := await load_subjects(conn, workspace_id, [await _resolve_subject(conn, workspace_id, name)]):
         return found[0]
-    raise not_found("subject", name, "Search for it, or add an advisory about it.")
+    raise not_found(
+        "subject", name, "Look for it with `runlane knowledge search`, or add an advisory about it."
+    )
 
 
 async def get_article(conn: Connection, workspace_id: UUID, name: str, revision: int) -> ArticleRow:

@@ -446,7 +446,9 @@ def _read_osv_events(events: Json, scheme: Scheme) -> VersionRange:
             intervals.append(f"{start} {constraint}")
             start = ""
         elif not intervals:
-            raise ValueError(f"it ends at {constraint} before it is introduced")
+            raise ValueError(
+                f"the version range ends at {constraint} but has no 'introduced' version before that"
+            )
     found = VersionRange.parse("|".join(filter(None, [*intervals, start])), scheme)
     limits = [event["limit"].text for event in events if event["limit"]]
     if limits and "*" not in limits:

@@ -120,7 +120,9 @@ def _build_tree(title: str, blocks: list[_Block]) -> list[Node]:
     """Start a node at every heading and page, and whenever a section grows too long."""
     blocks = [replace(block, text=text) for block in blocks if (text := _clean(block.text))]
     if not blocks:
-        raise MalformedDocument("The document contains no text. If it is a scan, run text recognition first.")
+        raise MalformedDocument(
+            "The document contains no text. If it is a scanned image, run text recognition (OCR) first."
+        )
     _check_limit(sum(len(block.text) for block in blocks), MAX_TEXT_LENGTH, "characters")
     title = one_line(title or blocks[0].text.partition("\n")[0])
     nodes: list[Node] = []

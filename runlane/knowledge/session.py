@@ -95,7 +95,7 @@ def parse_ref(ref: object, resource: str) -> UUID:
     try:
         return UUID(str(ref).rpartition(":")[2])
     except ValueError:
-        raise not_found(resource, ref, "Its ID must be a UUID.") from None
+        raise not_found(resource, ref, f"The {resource} ID must be a UUID.") from None
 
 
 @dataclass(slots=True)

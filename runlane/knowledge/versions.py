@@ -121,7 +121,9 @@ def _parse_interval(text: str, scheme: Scheme) -> tuple[_Bound, _Bound]:
         if operator[0] != ">":
             high = min(high, _bound(version, scheme, is_after=operator != "<"))
     if low >= high:
-        raise ValueError(f"{text[:80]!r} contains no version")
+        raise ValueError(
+            f"the range {text[:80]!r} contains no version, because its bounds exclude each other"
+        )
     return low, high
 
 
@@ -162,7 +164,7 @@ class VersionRange:
         """Parse intervals separated by `|`: constraints, a version, or a phrase such as `1.2 through 1.4`."""
         parts = re.split(r"\|+", text)
         if len(parts) > MAX_INTERVALS:
-            raise ValueError(f"a range may have {MAX_INTERVALS} intervals, not {len(parts)}")
+            raise ValueError(f"a version range may have at most {MAX_INTERVALS} intervals, not {len(parts)}")
         return cls.union(scheme, (cls(scheme, tuple(_parse_intervals(part, scheme))) for part in parts))
 
     @classmethod

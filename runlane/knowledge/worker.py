@@ -45,7 +45,10 @@ def register(
 
     async def ask(call: CallContext, question: Question) -> ops.Answer:
         if model is None:
-            detail = "This worker has no model. Set RUNLANE_LLM_URL, or add the document again."
+            detail = (
+                "This worker has no language model. "
+                "Set RUNLANE_LLM_URL, or add the document again to process it without one."
+            )
             raise PermanentError(detail, code="knowledge.model")
         return await llm.ask(call.pool, call.workspace_id, model, question)
 

@@ -63,7 +63,9 @@ class NameServer(asyncio.DatagramProtocol):
                 self.port = port
                 return
             await self._tcp.close()
-        raise OSError(errno.EADDRINUSE, "No port is free for both UDP and TCP.")
+        raise OSError(
+            errno.EADDRINUSE, "The test DNS server found no port that is free for both UDP and TCP."
+        )
 
     async def close(self) -> None:
         if self._udp is not None:
@@ -190,7 +192,7 @@ def _name_record(name: DnsName, zone: Zone, base: BaseNetwork) -> tuple[str, str
     if name.alias is not None:
         return name.label, "CNAME", (f"{owner_name(name.alias, zone.origin)}.",)
     if name.host is None:
-        raise ValueError(f"Name {name.label!r} in {zone.origin} needs a host or an alias.")
+        raise ValueError(f"The DNS name {name.label!r} in zone {zone.origin} needs a host or an alias.")
     address = base.address(name.host)
     return name.label, "AAAA" if ":" in address else "A", (address,)
 

@@ -58,7 +58,10 @@ async def _find_open_transfer(egress: Egress, resolver: Resolver, zone: str) -> 
     if accepting := [server for server, copy in transfers.items() if copy.has_records]:
         return f"AXFR of {zone} is accepted by {', '.join(accepting)}."
     if not transfers:
-        raise DnsLookupError(f"No name server of {zone} may be contacted to check zone transfers.")
+        raise DnsLookupError(
+            f"Zone transfers were not checked, because no name server of {zone} may be contacted. "
+            "Check the exclusions and the allowed networks."
+        )
     if silent := [server for server, copy in transfers.items() if not copy.is_refused]:
         raise DnsLookupError(f"The zone transfer check got no usable response from {', '.join(silent)}.")
     return None

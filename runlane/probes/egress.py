@@ -140,7 +140,9 @@ class Scope:
         """
         self._egress.check_exclusions(host, port)
         if port in PRINTER_PORTS:
-            raise EgressDenied(f"Port {port} is a printer port, to which no data is sent.")
+            raise EgressDenied(
+                f"Port {port} is a printer port. No data is sent to it, because a printer would print it."
+            )
         if host not in self._addresses:
             if self._domain is None or not is_under(host, self._domain):
                 raise EgressDenied(f"{host} is outside the scope of the scan.")
@@ -154,7 +156,9 @@ class Scope:
 def _refuse_self_connection(sock: socket.socket) -> None:
     """Reject a TCP self-connection, which makes a closed local port in the ephemeral range look open."""
     if sock.getsockname()[:2] == sock.getpeername()[:2]:
-        raise ConnectionRefusedError("The socket connected to itself.")
+        raise ConnectionRefusedError(
+            "The port is closed: the socket connected to itself rather than to a server."
+        )
 
 
 def target_host(target: ProbeTarget) -> str:

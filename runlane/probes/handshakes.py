@@ -112,7 +112,9 @@ async def offer_version(sock: socket.socket, host: str, version: int) -> TlsSess
 async def _receive(sock: socket.socket, received_bytes: int) -> bytes:
     data = await asyncio.get_running_loop().sock_recv(sock, _MAX_BYTES)
     if not data or received_bytes > _MAX_BYTES:
-        raise ConnectionAbortedError("The server disconnected or sent too much data.")
+        raise ConnectionAbortedError(
+            "The server disconnected or sent too much data during the protocol handshake."
+        )
     return data
 
 

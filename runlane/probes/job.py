@@ -222,7 +222,10 @@ def _parse_options(
     if resolver is not None and not (
         is_allowed(resolver[0], allow, is_bound=is_bound) and not parse_denied(deny).covers(resolver[0])
     ):
-        raise EgressDenied(f"Invalid option 'resolver': {resolver[0]} may not be contacted.")
+        raise EgressDenied(
+            f"Invalid option 'resolver': {resolver[0]} may not be contacted. "
+            "Use a DNS server that is in an allowed network and not excluded."
+        )
     return ProbeOptions(float(timeout_s), allow, resolver, raw, deny, is_bound=is_bound)
 
 

@@ -51,7 +51,9 @@ async def run_job(job: ProbeJob, emit: Emit) -> ProbeResult:
     if port is None:
         raise BadInput("The probe needs a port, but the job's target has none.")
     if port in PRINTER_PORTS:
-        raise EgressDenied(f"Port {port} receives no data, because a printer would print it.")
+        raise EgressDenied(
+            f"Port {port} is a printer port. No data is sent to it, because a printer would print it."
+        )
     egress = Egress(job.options)
     address = await egress.resolve_target(job.target)
     if address is None:
@@ -165,7 +167,7 @@ async def _request(sock: socket.socket, command: bytes, pattern: re.Pattern[byte
             reply += data
             if match := pattern.search(reply):
                 return match[0]
-    raise ConnectionError("The service sent no valid reply.")
+    raise ConnectionError("The service sent no valid reply to the security check's command.")
 
 
 def _raise_if_temporary(reply: bytes) -> None:

@@ -90,7 +90,9 @@ def _select_ports(job: ProbeJob) -> list[int]:
     # Excluded ports are left out of both the scan and its coverage.
     if allowed := sorted(set(ports).difference(job.options.denied.ports)):
         return allowed
-    raise EgressDenied("All requested ports are excluded from scanning.")
+    raise EgressDenied(
+        "All requested ports are excluded from scanning. Choose other ports or remove an exclusion."
+    )
 
 
 async def _inspect(sock: socket.socket, host: str) -> dict[str, object]:

@@ -104,12 +104,15 @@ class EgressProxy:
 async def _read_request(reader: asyncio.StreamReader, writer: asyncio.StreamWriter) -> tuple[str, int]:
     version, method_count = await reader.readexactly(2)
     if version != _VERSION:
-        raise ValueError("Unsupported SOCKS version.")
+        raise ValueError(f"Unsupported SOCKS version {version}. The proxy supports only version {_VERSION}.")
     await reader.readexactly(method_count)
     writer.write(bytes([_VERSION, 0]))
     _, command, _, kind = await reader.readexactly(4)
     if command != _CONNECT or kind not in (_IPV4, _NAME, _IPV6):
-        raise ValueError("Unsupported SOCKS request.")
+        raise ValueError(
+            f"Unsupported SOCKS request (command {command}, address type {kind}). "
+            "The proxy supports only CONNECT to an IP address or a host name."
+        )
     if kind == _NAME:
         host = (await reader.readexactly(ord(await reader.readexactly(1)))).decode().strip("[]")
     else:

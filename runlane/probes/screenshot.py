@@ -171,7 +171,9 @@ async def _capture(browser: "Browser", proxy: EgressProxy, job: ProbeJob, url: U
         visit = _PageVisit(await context.new_page(), proxy)
         remaining_s = deadline - asyncio.get_running_loop().time()
         if remaining_s < job.options.timeout_s / 4:
-            raise TimeoutError("The browser started too slowly to load the page.")
+            raise TimeoutError(
+                "The browser started too slowly, leaving too little of the job's timeout to load the page."
+            )
         try:
             async with asyncio.timeout_at(deadline):
                 return await visit.capture(url, min(page_s, remaining_s * 0.7))
@@ -206,14 +208,20 @@ class _PageVisit:
                 await self._settle()
         if self._page.url.startswith("chrome-error:"):
             failure = self._navigation.failure if self._navigation else None
-            raise NoScreenshot(self.proxy_error() or failure or "The browser shows an error page.")
+            raise NoScreenshot(
+                self.proxy_error()
+                or failure
+                or "The browser shows an error page instead of the site, so no screenshot was taken."
+            )
         await session.send("Page.stopLoading")
         area = {"x": 0, "y": 0, "scale": 1, **(self._page.viewport_size or {})}
         png: str = (
             await session.send("Page.captureScreenshot", {"clip": area, "captureBeyondViewport": True})
         )["data"]
         if len(png) * 3 // 4 > MAX_PNG_BYTES:
-            raise NoScreenshot(f"The image exceeds {MAX_PNG_BYTES} bytes. Reduce width and height.")
+            raise NoScreenshot(
+                f"The screenshot exceeds {MAX_PNG_BYTES} bytes. Reduce the options 'width' and 'height'."
+            )
         return png
 
     def proxy_error(self) -> str | None:

@@ -173,7 +173,11 @@ async def _resolve_rules(
             except NotFound:
                 errors[path] = f"Group '{rule.value}' not found."
     if errors:
-        raise Invalid("The project has invalid rules.", code="project.rules", fields=errors)
+        raise Invalid(
+            "The project has invalid membership rules. Correct the listed fields.",
+            code="project.rules",
+            fields=errors,
+        )
     return sorted(set(parsed.values()))
 
 

@@ -161,7 +161,10 @@ async def _read_exposures(
 
 
 def _too_large(noun: str) -> Invalid:
-    detail = f"The report has more than {MAX_ENTRIES} {noun}. Report on one target, or use the lists."
+    detail = (
+        f"The report has more than {MAX_ENTRIES} {noun}. "
+        "Report on one target, or use list commands such as `runlane finding list`."
+    )
     return Invalid(detail, code="report.too_large")
 
 

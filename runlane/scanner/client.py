@@ -171,11 +171,16 @@ class WorkerApi:
                 while chunk := await _read_chunk(response):
                     *lines, rest = (rest + chunk).split(b"\n")
                     if len(rest) > _MAX_STREAM_LINE:
-                        raise Unavailable(f"A control message exceeds {_MAX_STREAM_LINE} bytes.")
+                        raise Unavailable(
+                            "A message that the API sent to this worker exceeds the limit of "
+                            f"{_MAX_STREAM_LINE} bytes."
+                        )
                     for line in lines:
                         yield _parse_object(line)
         except _TRANSPORT_ERRORS as error:
-            raise Unavailable(f"The control stream failed: {_describe(error)}") from error
+            raise Unavailable(
+                f"The control stream failed, so the worker is disconnected from the API: {_describe(error)}"
+            ) from error
 
     async def _post(self, path: str, body: Mapping[str, object]) -> Mapping[str, object]:
         content = io.BytesIO(orjson.dumps(body))

@@ -43,7 +43,10 @@ async def join(api: WorkerApi, settings: ScanSettings, incarnation: str) -> Join
         credential = load_credential(settings.state_dir)
         secret = credential.token if credential is not None else settings.enrollment_key
         if not secret:
-            raise JoinFailed("The worker has no saved credential. Set RUNLANE_WORKER_ENROLLMENT_KEY.")
+            raise JoinFailed(
+                "The worker has no saved credential. "
+                "Set RUNLANE_WORKER_ENROLLMENT_KEY to an API key with the scope worker:join."
+            )
         try:
             joined = await api.join(_build_request(settings, incarnation), secret)
         except Unavailable as error:

@@ -112,7 +112,9 @@ async def _read_version(program: Program, path: str, launcher: Launcher) -> str:
             lines = [line async for line in child.lines()]
             await child.wait()
     except TimeoutError as error:
-        raise Unavailable("The program did not report its version in time.") from error
+        raise Unavailable(
+            "The scan tool did not report its version in time. Check that it runs on this host."
+        ) from error
     output = b"\n".join([*lines, child.stderr_tail]).decode(errors="replace")
     match = re.search(program.version_pattern, output)
     if match is None:
@@ -144,4 +146,4 @@ async def _run_self_test(program: Program, path: str, launcher: Launcher, work_d
     if info.wall_exceeded and not fatal:
         raise TimeoutError
     output = fatal[0][:_MAX_REASON_CHARS] if fatal else stderr[-_MAX_REASON_CHARS:]
-    raise Unavailable(f"The self-test ended with code {info.code} and no result. Output: {output!r}.")
+    raise Unavailable(f"The tool's self-test exited with code {info.code} and no result. Output: {output!r}.")

@@ -85,7 +85,7 @@ def _resolve_connector(
     adapter = manifest.adapter()
     mode = adapter.execution
     if not isinstance(mode, PerJob):
-        raise Defect("A connector must run one container per job.")
+        raise Defect("A connector (a containerized scan tool) must run one container per job.")
 
     def create_batch(spec: BatchSpec, on_finished: Callable[[], None]) -> ToolBatch:
         runner = ContainerRunner(containers, manifest, spec.timeout_s, claimed.run_id)

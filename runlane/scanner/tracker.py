@@ -204,7 +204,7 @@ class ProbeTracker(BatchTracker):
     def on_invalid_line(self) -> None:
         """Mark all running jobs as incomplete, since any of them may have lost a record."""
         for job_id in self._running_since:
-            self.mark_unreadable(job_id, "The line is not a protocol message.")
+            self.mark_unreadable(job_id, "A line of the tool's output is not in the expected format.")
 
     def on_done(self, line: DoneLine, now: float) -> None:
         entry = self._open.get(line.job_id)

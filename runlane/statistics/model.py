@@ -156,11 +156,16 @@ def _counter_name(envelope: Envelope) -> str:
     try:
         return f"{metric}.{RecordSeverity(str(envelope.data.get('severity')))}"
     except ValueError as error:
-        raise Invalid(f"Event '{envelope.type}' has no valid severity.", code="event.malformed") from error
+        raise Invalid(
+            f"The data of event '{envelope.type}' has no valid severity.", code="event.malformed"
+        ) from error
 
 
 def _read_id(envelope: Envelope, name: str) -> UUID:
     try:
         return UUID(str(envelope.data.get(name)))
     except ValueError as error:
-        raise Invalid(f"Event '{envelope.type}' has no valid {name}.", code="event.malformed") from error
+        raise Invalid(
+            f"The data of event '{envelope.type}' has no valid UUID in the field '{name}'.",
+            code="event.malformed",
+        ) from error

@@ -143,7 +143,7 @@ TOOLS: Final[Mapping[str, Tool]] = MappingProxyType({tool.name: tool for tool in
 
 
 def _reject_record(raw: object) -> Record:
-    raise MalformedRecord("This category does not accept records.")
+    raise MalformedRecord("Tools of this category do not produce records, so the record was rejected.")
 
 
 RECORD_PARSERS: Final[Mapping[Category, Callable[[object], Record]]] = {

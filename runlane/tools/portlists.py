@@ -61,7 +61,7 @@ def format_ports(ports: Sequence[int]) -> str:
 def _parse_part(part: object) -> tuple[int, int]:
     text = str(part) if isinstance(part, int) and not isinstance(part, bool) else part
     if not isinstance(text, str):
-        raise MalformedPorts("Each entry must be a port number or a range")
+        raise MalformedPorts("Each entry must be a port number or a range of ports, such as 8000-8100")
     low_text, dash, high_text = text.strip().partition("-")
     low = _parse_port(low_text)
     high = _parse_port(high_text) if dash else low

@@ -119,7 +119,10 @@ def read_scan_file(content: bytes, scan_format: ScanFormat | None = None) -> Sca
             raise Invalid(detail, code="import.format")
         with file.reading(line):
             if scan_format is None and (other := _detect(raw)) not in (None, file.format):
-                raise MalformedRecord(f"The record is from {other}. Import it in a separate file.")
+                raise MalformedRecord(
+                    f"The record is from {other}, but the file began with another tool's output. "
+                    "Import it in a separate file."
+                )
             _read_object(file, Fields.from_raw({k: v for k, v in raw.items() if k not in _RAW_TRAFFIC}))
     if file.format is ScanFormat.HTTPX:
         file.entries = list(_separate_pages(file.entries))
@@ -144,7 +147,11 @@ def _objects(text: str) -> Iterator[tuple[int, dict[str, object]]]:
         character = text[position]
         if character not in expected:
             hint = "" if is_in_array else " Use the program's JSON output, or XML for nmap."
-            raise _malformed(line, f"Expected {' or '.join(map(repr, expected))}, not {character!r}.{hint}")
+            raise _malformed(
+                line,
+                "The file is not valid JSON. "
+                f"Expected {' or '.join(map(repr, expected))}, not {character!r}.{hint}",
+            )
         if character == "{":
             raw, position = _decode_object(text, position, line)
             yield line, raw
@@ -188,7 +195,10 @@ def _read_object(file: ScanFile, fields: Fields) -> None:
     match file.format:
         case ScanFormat.NUCLEI:
             if (record := nuclei.read_finding(fields)) is None:
-                raise MalformedRecord("The record reports statistics or a template that did not match.")
+                raise MalformedRecord(
+                    "The record is not a finding: it reports nuclei statistics or a template that did not "
+                    "match."
+                )
             host = parse_finding_record(record).host
             file.entries.append(ScanEntry(Category.VULNERABILITIES, host, record, time))
         case ScanFormat.HTTPX:

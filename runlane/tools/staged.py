@@ -66,5 +66,7 @@ def _skip_comma(body: bytes, position: int, end: int) -> int:
     while position < end and body[position] in _WHITESPACE:
         position += 1
     if position < end and body[position] != ord(","):
-        raise ValueError(f"Expected a comma between records at offset {position}.")
+        raise ValueError(
+            f"The job result is not valid JSON. Expected a comma between records at offset {position}."
+        )
     return min(position + 1, end)

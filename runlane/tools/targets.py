@@ -234,10 +234,14 @@ def _parse_cidr(text: str) -> Network:
             "cidr", f"{text[:100]!r} has host bits set or an invalid prefix length."
         ) from error
     if unwrap(network.network_address) != network.network_address:
-        raise _invalid_cidrs("cidr", f"{network} embeds an IPv4 network. Specify the IPv4 CIDR instead.")
+        raise _invalid_cidrs(
+            "cidr", f"{network} is an IPv4 network written in IPv6 form. Specify the IPv4 CIDR instead."
+        )
     if network.prefixlen < _MIN_PREFIX_LENGTH[network.version]:
         raise _invalid_cidrs(
-            "cidr", f"{network} is too large. Use /{_MIN_PREFIX_LENGTH[network.version]} or longer."
+            "cidr",
+            f"{network} is too large. "
+            f"Use a prefix length of /{_MIN_PREFIX_LENGTH[network.version]} or longer.",
         )
     if is_always_denied(network):
         raise _invalid_cidrs("cidr", f"{network} is a reserved range that can never be scanned.")

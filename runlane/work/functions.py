@@ -73,7 +73,10 @@ class WorkerFunctions:
     async def call(self, context: CallContext, name: str, args: str) -> str:
         """Run a function. Its arguments and result are JSON text."""
         if name not in self._functions:
-            raise PermanentError(f"The worker has no function named {name!r}.", code="work.unknown_function")
+            raise PermanentError(
+                f"A task called the function {name!r}, but the queue worker has no function of that name.",
+                code="work.unknown_function",
+            )
         return await self._functions[name](context, args)
 
     async def write(self, context: CommitContext, name: str, args: str) -> None:

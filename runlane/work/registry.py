@@ -84,9 +84,9 @@ def _encode(name: str, payload: object) -> str:
     try:
         text = json.dumps(payload, sort_keys=True, separators=(",", ":"), ensure_ascii=False, allow_nan=False)
     except (TypeError, ValueError) as error:
-        raise _invalid_payload(name, {"": f"It is not JSON-serializable: {error!s:.200}"}) from error
+        raise _invalid_payload(name, {"": f"The payload is not JSON-serializable: {error!s:.200}"}) from error
     if (size := len(text.encode())) > MAX_VALUE_BYTES:
-        raise _invalid_payload(name, {"": f"It has {size} bytes; the limit is {MAX_VALUE_BYTES}."})
+        raise _invalid_payload(name, {"": f"The payload has {size} bytes; the limit is {MAX_VALUE_BYTES}."})
     return text
 
 

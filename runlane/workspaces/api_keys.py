@@ -209,7 +209,10 @@ async def create_key(conn: Connection, key: NewKey, pepper: bytes, actor: Actor 
         raise Invalid(detail, code="key.name", fields={"name": detail})
     if key.network_id is not None:
         if key.workspace_id is None or scopes != [Scope.WORKER_JOIN]:
-            detail = f"A network key must belong to a workspace and have only the scope {Scope.WORKER_JOIN}."
+            detail = (
+                "An API key for an internal network must belong to a workspace and have only the scope "
+                f"{Scope.WORKER_JOIN}."
+            )
             raise Invalid(detail, code="key.network", fields={"network": detail})
         # The lock keeps the network from being deleted before the key is committed.
         network = select(internal_networks.c.id).filter_by(workspace_id=key.workspace_id, id=key.network_id)
@@ -319,7 +322,10 @@ async def _check_recipient_limit(conn: Connection, workspace_id: UUID) -> None:
         api_keys.c.workspace_id == workspace_id, api_keys.c.scopes.overlap(RECIPIENT_SCOPES), IS_ACTIVE_KEY
     )
     if await query.count(conn, recipients.distinct().limit(MAX_RECIPIENTS + 1).subquery()) > MAX_RECIPIENTS:
-        detail = f"{MAX_RECIPIENTS} key names already receive notifications. Reuse a name or revoke a key."
+        detail = (
+            f"{MAX_RECIPIENTS} API key names already receive notifications, which is the limit. "
+            "Reuse a name or revoke a key."
+        )
         raise Conflict(detail, code="key.too_many_recipients")
 
 

@@ -131,9 +131,16 @@ async def update_policy(conn: Connection, workspace_id: UUID, policy: WorkspaceP
     """
     share, max_runs = policy.shared_slot_share, policy.max_open_runs
     if share is not None and not 0 < share <= 1:
-        raise Invalid(f"The slot share must be above 0 and at most 1, not {share}.", code="workspace.share")
+        raise Invalid(
+            "The workspace's fraction of the shared workers' capacity must be above 0 and at most 1, not "
+            f"{share}.",
+            code="workspace.share",
+        )
     if max_runs is not None and max_runs < 1:
-        raise Invalid(f"The open run limit must be at least 1, not {max_runs}.", code="workspace.open_runs")
+        raise Invalid(
+            f"The maximum number of concurrent runs must be at least 1, not {max_runs}.",
+            code="workspace.open_runs",
+        )
     fields = asdict(policy)
     statement = (
         update(workspaces)

@@ -98,7 +98,10 @@ class Client(RestClient):
             kind = kind.kind.name
         after = [each.id if isinstance(each, ItemHandle) else each for each in options.pop("after", ())]
         if any(isinstance(each, FollowUp) for each in after):
-            raise InvalidInput("Only a follow-up can depend on another follow-up. Use follow_up().")
+            raise InvalidInput(
+                "enqueue() cannot depend on an item created with follow_up(), which does not exist until "
+                "the task succeeds. Use follow_up() for both items."
+            )
         delay_s = options.pop("delay", timedelta(0)).total_seconds()
         item = {"kind": kind, "payload": payload or {}, "after": after, "delay_s": delay_s, **options}
         body = json.loads(to_json({"items": [item]}, "payload"))
@@ -130,7 +133,11 @@ class Client(RestClient):
                 raise WorkFailed(f"{subject} {outcome}", item)
             for other in item.blocked_by:
                 if other.status in _UNSUCCESSFUL:
-                    raise WorkFailed(f"{subject} is blocked by {other.status} {other.kind} {other.id}.", item)
+                    raise WorkFailed(
+                        f"{subject} is blocked by its dependency {other.kind} {other.id}, whose status is "
+                        f"{other.status}.",
+                        item,
+                    )
         raise TimeoutError(f"Item {item_id} did not end within {timeout} s.")
 
     def start_run(self, *targets: UUID | str, definition: str = "domain_discovery", **fields: object) -> Run:
@@ -175,7 +182,10 @@ class Client(RestClient):
                 with self.streamed("/v1/events/stream", query) as response:
                     for name, position, data in parse_sse(response.iter_bytes()):
                         if name == "resync":
-                            raise EventsMissed(f"Cannot replay the events after {after}. List them instead.")
+                            raise EventsMissed(
+                                f"The event stream can no longer replay the events after {after}. "
+                                "List them with GET /v1/events instead."
+                            )
                         after = int(position) if position else after
                         if name == "event":
                             yield Event.model_validate({**json.loads(data), "sequence": after})

@@ -167,7 +167,11 @@ class AttemptEffects:
         if len(self._usage.keys() | amounts.keys()) > MAX_USAGE_COUNTERS:
             errors[""] = f"An attempt can report at most {MAX_USAGE_COUNTERS} usage counters."
         if errors:
-            raise InvalidInput("The reported usage is not valid.", code="work.usage", fields=errors)
+            raise InvalidInput(
+                "The usage counters that the task reported are not valid. Correct the listed fields.",
+                code="work.usage",
+                fields=errors,
+            )
         for name, amount in amounts.items():
             self._usage[name] = self._usage.get(name, 0) + amount
 
@@ -187,7 +191,9 @@ class AttemptEffects:
         size = len(text.encode())
         if errors := self._follow_up_errors(size, after, options):
             raise InvalidInput(
-                f"The {kind.name} follow-up is not valid.", code="work.follow_up", fields=errors
+                f"The follow-up work item of kind {kind.name} is not valid. Correct the listed fields.",
+                code="work.follow_up",
+                fields=errors,
             )
         follow_up = FollowUp(len(self._follow_ups), kind, text, tuple(dict.fromkeys(after)), options)
         self._follow_ups.append(follow_up)

@@ -122,7 +122,10 @@ class HandlerContext(Generic[PayloadT_co]):
 def current_context() -> HandlerContext[Payload]:
     """Return the running handler's context, or raise `RuntimeError` outside a handler."""
     if (context := _CURRENT.get(None) or next(reversed(_RUNNING), None)) is None:
-        raise RuntimeError("No handler is running. Enqueue the task instead of calling it.")
+        raise RuntimeError(
+            "No handler is running, so there is no task context. "
+            "Enqueue the task instead of calling it directly."
+        )
     return context
 
 

@@ -60,7 +60,9 @@ class KindSpec(_KindSettings):
 
 def _require_extra_forbidden(payload: type[Payload]) -> type[Payload]:
     if payload.model_config.get("extra") != "forbid":
-        raise ValueError('The payload class must keep extra="forbid".')
+        raise ValueError(
+            'The payload class must reject unknown fields. Keep extra="forbid" in its model_config.'
+        )
     return payload
 
 

@@ -86,7 +86,10 @@ class FrameDecoder:
         while len(self._buffer) >= LENGTH_PREFIX.size:
             (size,) = LENGTH_PREFIX.unpack_from(self._buffer)
             if size > MAX_FRAME_BYTES:
-                raise ValueError(f"A frame of {size} bytes exceeds the limit of {MAX_FRAME_BYTES}.")
+                raise ValueError(
+                    f"A message of {size} bytes between the queue worker and a handler process exceeds the "
+                    f"limit of {MAX_FRAME_BYTES}."
+                )
             end = LENGTH_PREFIX.size + size
             if len(self._buffer) < end:
                 break

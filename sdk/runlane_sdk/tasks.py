@@ -52,7 +52,10 @@ class Task(WorkHandler[Payload], Generic[P, ReturnT_co]):
 
     def __init__(self, function: Callable[P, ReturnT_co], options: KindOptions) -> None:
         if inspect.isgeneratorfunction(function) or inspect.isasyncgenfunction(function):
-            raise InvalidInput(f"Task {function.__name__} must return, not yield.", code="kind.handler")
+            raise InvalidInput(
+                f"Task {function.__name__} is a generator function. A task must return, not yield.",
+                code="kind.handler",
+            )
         hints = get_type_hints(function, include_extras=True)
         self._function = function
         self._signature = inspect.signature(function)

@@ -53,7 +53,10 @@ class _Link:
         elif message.name in self.functions:
             reply.set_result(self.functions[message.name](message.args))
         else:
-            raise LookupError(f"Provide the function {message.name} with runlane_queue.stub().")
+            raise LookupError(
+                f"The task called the worker function {message.name}, which tests must replace. "
+                "Provide it with runlane_queue.stub()."
+            )
         return reply
 
 

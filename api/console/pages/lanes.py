@@ -125,7 +125,10 @@ async def redrive_dead_letters(context: Context) -> Form:
         result = await rest.redrive_dead_letters(context.access, body)
         return report_bulk("Redriving", result.count, len(ids), "dead letter", "open")
 
-    text = f"Retry {plural(len(ids), 'event')}? Only the lane that failed handles an event again."
+    text = (
+        f"Retry {plural(len(ids), 'event')}? Each goes only to the event consumer (lane) that failed to "
+        "handle it."
+    )
     return Form(text, submit, model=DeadLetterSelection, fields=[IDS, REASON])
 
 
@@ -137,5 +140,5 @@ async def purge_dead_letters(context: Context) -> Form:
         result = await rest.purge_dead_letters(context.access, body)
         return Done(f"Deleted {plural(result.count, 'dead letter')}.", "/dead-letters")
 
-    text = f"Delete {plural(len(ids), 'dead letter')}? A deleted event cannot be redriven."
+    text = f"Delete {plural(len(ids), 'dead letter')}? A deleted event cannot be retried."
     return Form(text, submit, model=DeadLetterSelection, fields=[IDS, REASON])

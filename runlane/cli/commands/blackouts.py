@@ -51,7 +51,12 @@ def once(
 def weekly(
     days: Annotated[str, typer.Argument(help="Weekdays, such as 1,2,3 (1 is Monday).")],
     begins: Annotated[str, typer.Argument(help="Start time, such as 22:00.")],
-    ends: Annotated[str, typer.Argument(help="End time; on the next day unless after the start time.")],
+    ends: Annotated[
+        str,
+        typer.Argument(
+            help="End time. If it is not later than the start time, the window ends on the next day."
+        ),
+    ],
     zone: Annotated[str, typer.Option("--time-zone", help="Time zone, such as Europe/Berlin.")] = "UTC",
     target: Target = None,
     group: Group = None,

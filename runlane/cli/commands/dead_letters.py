@@ -9,7 +9,7 @@ from runlane.cli.errors import CommandError, ExitCode
 from runlane.cli.options import JsonFlag, Limit, Reason, Sort, without_none
 from runlane.cli.output import Column, Listing, print_all, print_fields, print_json, print_list, print_result
 
-app = typer.Typer(no_args_is_help=True, help="Inspect and redrive events that failed processing.")
+app = typer.Typer(no_args_is_help=True, help="Inspect and retry (redrive) events whose processing failed.")
 
 PATH: Final = "/v1/dead-letters"
 UNROUTABLE: Final = "/v1/platform/dead-letters"

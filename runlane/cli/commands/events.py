@@ -127,7 +127,10 @@ def _print_event(subscription: Subscription, name: str, data: dict[str, object])
     if subscription.as_json:
         print_json({"event": name, "id": subscription.last_id, "data": data})
     elif name == "resync":
-        note("Some earlier entries were skipped. Use the `list` command to see them.")
+        note(
+            "Some earlier entries could not be streamed and were skipped. "
+            "Use the matching `list` command, such as `runlane event list`, to see them."
+        )
     elif name != "ready":
         when = data.get("occurred_at") or data.get("time")
         text = data.get("text") or data["type"]

@@ -23,8 +23,12 @@ def list_exposures(
     severity: Annotated[
         list[str] | None, typer.Option(help="low, medium, high or critical. Repeatable.")
     ] = None,
-    verdict: Annotated[str | None, typer.Option(help="affected, or disputed if sources disagree.")] = None,
-    exploited: Annotated[bool, typer.Option("--exploited", help="Only actively exploited ones.")] = False,
+    verdict: Annotated[
+        str | None, typer.Option(help="Filter by status: affected, or disputed if sources disagree.")
+    ] = None,
+    exploited: Annotated[
+        bool, typer.Option("--exploited", help="List only vulnerabilities that are actively exploited.")
+    ] = False,
     include_closed: Annotated[bool, typer.Option("--all", help="Include closed exposures.")] = False,
     limit: Limit = 50,
     sort: Sort = None,

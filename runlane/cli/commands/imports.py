@@ -30,7 +30,11 @@ def import_files(
         str | None, typer.Option("--network", help="The internal network that was scanned, by name or ID.")
     ] = None,
     existing_only: Annotated[
-        bool, typer.Option("--existing-only", help="Reject hosts without a target instead of creating one.")
+        bool,
+        typer.Option(
+            "--existing-only",
+            help="Reject records of hosts that are not targets yet, instead of creating targets.",
+        ),
     ] = False,
     as_json: JsonFlag = False,
 ) -> None:
@@ -59,7 +63,10 @@ def import_files(
     if as_json:
         print_json(results)
     elif any(result.get("targets_created") for result in results):
-        note("New targets are not scanned until you select them. See: runlane target list --tag imported")
+        note(
+            "The import created new targets. They are scanned only if you select them for a run. "
+            "List them with: runlane target list --tag imported"
+        )
     raise typer.Exit(exit_code)
 
 
@@ -81,7 +88,10 @@ def _import_file(client: ApiClient, path: Path, options: Query) -> Json:
     delay_s = 0.05
     while (summary := client.get(f"{names.IMPORTS_PATH}/{started['run_id']}"))["status"] == "running":
         if delay_s < _MAX_POLL_S <= 1.5 * delay_s:
-            note(f"Waiting for run {started['run_id']} to merge {path}; Ctrl-C only ends the wait.")
+            note(
+                f"Waiting for run {started['run_id']} to import {path}. "
+                "If you press Ctrl-C, the import continues in the background."
+            )
         time.sleep(delay_s := min(1.5 * delay_s, _MAX_POLL_S))
     if summary["unmerged_jobs"]:
         message = f"{summary['unmerged_jobs']} jobs failed or were cancelled. Import the file again."
@@ -94,4 +104,4 @@ def _print_summary(result: Json) -> None:
     print(f"{escape_controls(result['file'])} ({result['format'] or 'empty'}): {counts.format_map(result)}")
     for reason, count in get_field(result, "reasons", dict[str, int]).items():
         print(f"  {count} rejected. {escape_controls(reason)}")
-    print(f"  Run {result['run_id']}; targets created: {result['targets_created']}")
+    print(f"  Imported as run {result['run_id']}; targets created: {result['targets_created']}")

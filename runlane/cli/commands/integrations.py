@@ -167,7 +167,7 @@ def send_test(integration: Integration, as_json: JsonFlag = False) -> None:
     print_result(result, f"{result['state']}: {result['error'] or result['status']}", as_json=as_json)
     if result["state"] != "delivered":
         raise CommandError(
-            "The test delivery did not succeed.",
+            "The test message could not be delivered to the integration.",
             ExitCode.CHECK_FAILED,
             hint=f"runlane integration delivery {sent['id']}",
         )
@@ -202,7 +202,11 @@ def replay(
         str | None, typer.Option("--state", help="Filter by state: delivered, failed or skipped.")
     ] = None,
     backfill: Annotated[
-        bool, typer.Option("--backfill", help="Send events that predate the integration instead.")
+        bool,
+        typer.Option(
+            "--backfill",
+            help="Send events from before the integration was created, instead of repeating deliveries.",
+        ),
     ] = False,
     until: Annotated[
         str | None, typer.Option("--until", help="End time (exclusive). Requires --backfill.")

@@ -24,7 +24,9 @@ from runlane.cli.output import (
 from runlane.cli.reports import SERVICE_COLUMNS
 
 Target = Annotated[str | None, typer.Option("--target", help="Filter by target (value or ID).")]
-Run = Annotated[str | None, typer.Option("--run", help="Only what this run saw (ID, ID suffix or @last).")]
+Run = Annotated[
+    str | None, typer.Option("--run", help="Show only entries that this run found (ID, ID suffix or @last).")
+]
 Host = Annotated[str | None, typer.Option("--host", help="Filter by host name or address.")]
 Ports = Annotated[
     list[int] | None, typer.Option("--port", min=1, max=65_535, help="Filter by port. Repeatable.")

@@ -124,7 +124,11 @@ def update_workspace(
     ] = None,
     shared_share: Annotated[
         float | None,
-        typer.Option("--shared-fraction", help="Maximum fraction of shared slots under contention (0 to 1)."),
+        typer.Option(
+            "--shared-fraction",
+            help="Maximum fraction (0 to 1) of the shared workers' capacity to use while other workspaces "
+            "wait.",
+        ),
     ] = None,
     max_open_runs: Annotated[
         int | None, typer.Option("--max-open-runs", min=1, help="Maximum number of concurrent runs.")

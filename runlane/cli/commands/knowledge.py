@@ -56,8 +56,12 @@ CLAIM_COLUMNS: Final = (
 Subject = Annotated[str, typer.Argument(help="A CVE, GHSA or other ID.")]
 SourceName = Annotated[str, typer.Argument(help="The source's path, URL, ID or ID suffix.")]
 ClaimIds = Annotated[list[str], typer.Argument(help="Claim IDs or ID suffixes.")]
-Predicate = Annotated[str, typer.Argument(help="For example severity, exploitation, affected or fixed_in.")]
-Product = Annotated[str | None, typer.Option(help="The product, for affected and fixed_in.")]
+Predicate = Annotated[
+    str, typer.Argument(help="The fact's name, such as severity, exploitation, affected or fixed_in.")
+]
+Product = Annotated[
+    str | None, typer.Option(help="The product that the fact is about. Required for affected and fixed_in.")
+]
 NameType = Annotated[Literal["subject", "product"], typer.Argument(metavar="subject|product")]
 Wait = Annotated[bool, typer.Option("--wait/--no-wait", help="Wait until the work has finished.")]
 
@@ -65,9 +69,12 @@ Wait = Annotated[bool, typer.Option("--wait/--no-wait", help="Wait until the wor
 @app.command("add")
 def add(
     locations: Annotated[list[str], typer.Argument(metavar="PATH|URL...", help="Files, folders or URLs.")],
-    publisher: Annotated[str | None, typer.Option(help="Who to cite if a document names nobody.")] = None,
+    publisher: Annotated[
+        str | None, typer.Option(help="Publisher to cite if a document does not name one.")
+    ] = None,
     rank: Annotated[
-        SourceRank | None, typer.Option(help="The highest rank that the claims may have.")
+        SourceRank | None,
+        typer.Option(help="The highest level of trust to give to statements in these documents."),
     ] = None,
     mode: Annotated[
         Literal["metadata", "retrieval", "graph"] | None,
@@ -90,7 +97,10 @@ def add(
     counts = Counter(str(source["status"]) for source in results.values())
     note(f"{', '.join(f'{count} {status}' for status, count in counts.most_common())}.")
     if exposures:
-        note(f"Open exposures: {exposures}. See `runlane exposure list`.")
+        note(
+            f"Open exposures (services that run a vulnerable version): {exposures}. "
+            "See `runlane exposure list`."
+        )
     if counts["failed"]:
         raise typer.Exit(ExitCode.CHECK_FAILED)
 
@@ -159,7 +169,7 @@ def _print_source(name: str, source: Json) -> None:
     elif status == "withdrawn":
         details.append("The publisher has withdrawn it, so it makes no claims.")
     elif status in ("failed", "skipped") and source["claims"]:
-        details.append(f"Kept {claims} from the version in effect.")
+        details.append(f"Kept {claims} from the previous version of the document.")
     text = " ".join(str(detail) for detail in details if detail)
     print(escape_controls(f"{status:<10} {name}{': ' if text else ''}{text}"), flush=True)
     for warning in get_field(source, "warnings", list[str]) if status == "ingested" else ():
@@ -176,7 +186,10 @@ def _wait_until_idle(client: ApiClient, timeout_s: float) -> Json:
             )
             raise CommandError(message, ExitCode.TIMED_OUT, hint="runlane knowledge sources")
         if time.monotonic() - reported_at > PROGRESS_EVERY_S:
-            note(f"Waiting for the queue worker. Items queued, running or due for a retry: {queued}.")
+            note(
+                "Waiting for the queue worker to process the documents. "
+                f"Work items not yet finished: {queued}."
+            )
             reported_at = time.monotonic()
         time.sleep(POLL_S)
     return status
@@ -239,7 +252,9 @@ def search(
 @app.command("show")
 def show(
     subject: Subject,
-    revision: Annotated[int | None, typer.Option(min=1, help="An earlier revision of the article.")] = None,
+    revision: Annotated[
+        int | None, typer.Option(min=1, help="Show this earlier revision of the wiki article.")
+    ] = None,
     as_json: JsonFlag = False,
 ) -> None:
     """Show a subject's wiki article: its facts, conflicting claims and sources."""
@@ -259,9 +274,14 @@ def show(
 @app.command("list")
 def list_subjects(
     conflicts: Annotated[
-        bool, typer.Option("--conflicts", help="Only those whose sources disagree.")
+        bool, typer.Option("--conflicts", help="List only vulnerabilities whose sources disagree.")
     ] = False,
-    stale: Annotated[bool, typer.Option("--stale", help="Only those with a stale fact.")] = False,
+    stale: Annotated[
+        bool,
+        typer.Option(
+            "--stale", help="List only vulnerabilities with a fact that no source has confirmed recently."
+        ),
+    ] = False,
     limit: Limit = 50,
     as_json: JsonFlag = False,
 ) -> None:
@@ -274,7 +294,9 @@ def list_subjects(
 
 @app.command("sources")
 def list_sources(
-    status: Annotated[str | None, typer.Option(help="For example failed, skipped or processing.")] = None,
+    status: Annotated[
+        str | None, typer.Option(help="Filter by status, such as failed, skipped or processing.")
+    ] = None,
     limit: Limit = 50,
     as_json: JsonFlag = False,
 ) -> None:
@@ -285,7 +307,10 @@ def list_sources(
 @app.command("claims")
 def list_claims(
     subject: Annotated[str | None, typer.Argument(help="Only claims about this subject.")] = None,
-    status: Annotated[str | None, typer.Option(help="active, proposed (by the model) or retracted.")] = None,
+    status: Annotated[
+        str | None,
+        typer.Option(help="Filter by status: active, proposed (by the language model) or retracted."),
+    ] = None,
     limit: Limit = 50,
     as_json: JsonFlag = False,
 ) -> None:
@@ -412,9 +437,11 @@ def configure(
     pack: Annotated[
         str | None, typer.Option(metavar="FILE", help="A pack, or `security` for the default.")
     ] = None,
-    trust_model: Annotated[bool | None, typer.Option(help="Apply the model's output without review.")] = None,
+    trust_model: Annotated[
+        bool | None, typer.Option(help="Apply the language model's output without review.")
+    ] = None,
     daily_tokens: Annotated[int | None, typer.Option(min=0, help="Token budget per UTC day.")] = None,
-    wiki: Annotated[bool | None, typer.Option(help="Keep the articles up to date.")] = None,
+    wiki: Annotated[bool | None, typer.Option(help="Keep the generated wiki articles up to date.")] = None,
     reason: Reason = None,
     wait: Wait = True,
     as_json: JsonFlag = False,

@@ -88,7 +88,9 @@ def doctor(
 
 def demo(
     keep: Annotated[bool, typer.Option("--keep", help="Leave everything running.")] = False,
-    base: Annotated[str, typer.Option("--base", help="Loopback network of the lab.")] = "127.7.0.0/24",
+    base: Annotated[
+        str, typer.Option("--base", help="Loopback network for the demo's simulated hosts.")
+    ] = "127.7.0.0/24",
     state: Annotated[
         Path | None,
         typer.Option("--state-dir", help="State directory; defaults to `demo` inside the usual one."),

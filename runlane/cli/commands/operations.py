@@ -56,7 +56,7 @@ def wait_for_operation(client: ApiClient, operation_id: str) -> Json:
         found = client.get(f"{PATH}/{operation_id}")
         if found["finished_at"] is not None:
             return found
-        note(f"Updated {found['changed']} jobs so far.")
+        note(f"The bulk operation is still running. Updated {found['changed']} jobs so far.")
         time.sleep(POLL_INTERVAL_S)
 
 

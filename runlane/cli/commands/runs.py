@@ -95,7 +95,7 @@ def start(
             body["name"] = name
         if definition == "external_tools":
             for problem in get_field(client.post(f"{PATH}?plan=true", body), "missing", list[str]):
-                note(f"A step will wait, because there is {problem}.")
+                note(f"A step of this run cannot start yet, because there is {problem}.")
         started = client.post(PATH, body, idempotent=True)
     run_id = str(started["run_id"])
     if not as_json and (url := _temporal_url(run_id)):
@@ -270,7 +270,10 @@ def plan(
             ]
             rows += [{**step, **route, "skipped": skipped or None} for route in routes]
         print_rows(rows, PLAN_COLUMNS)
-        note("Job counts of dependent steps are estimated from the current inventory.")
+        note(
+            "Job counts of steps that depend on earlier steps are estimates, based on the hosts and "
+            "services found so far."
+        )
     if strict and found["missing"]:
         raise typer.Exit(ExitCode.CHECK_FAILED)
 

@@ -90,17 +90,21 @@ async def _run(name: str) -> list[dict[str, object]]:
     from workflows.sweep_schedules import run_now, wait_for_result
 
     if name not in SWEEPS:
-        raise CommandError(f"Sweep {name!r} not found.", ExitCode.NOT_FOUND, hint="runlane sweep list")
+        raise CommandError(
+            f"Maintenance task (sweep) {name!r} not found.", ExitCode.NOT_FOUND, hint="runlane sweep list"
+        )
     async with _temporal() as client:
         try:
             workflow_id = await run_now(client, SWEEPS[name])
             note(f"Started {workflow_id}.")
             return _parts(await wait_for_result(client, workflow_id))
         except WorkflowFailureError as error:
-            raise CommandError(f"Sweep {name!r} failed: {error.cause}", ExitCode.RUN_FAILED) from error
+            raise CommandError(
+                f"Maintenance task {name!r} failed: {error.cause}", ExitCode.RUN_FAILED
+            ) from error
         except TimeoutError as error:
             raise CommandError(
-                f"Timed out waiting for sweep {name!r} to start.", ExitCode.TIMED_OUT
+                f"Timed out waiting for maintenance task {name!r} to start.", ExitCode.TIMED_OUT
             ) from error
         except RPCError as error:
             if error.status is not RPCStatusCode.NOT_FOUND:

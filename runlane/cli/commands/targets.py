@@ -71,12 +71,15 @@ def import_file(
             f"Nothing was imported. Fix the {len(problems)} invalid lines and retry.", ExitCode.REFUSED
         )
     if not as_json:
-        note(f"Created {result['added']} targets; {result['known']} existed ({result['tagged']} retagged).")
+        note(
+            f"Created {result['added']} targets; {result['known']} already existed, of which "
+            f"{result['tagged']} gained new tags."
+        )
 
 
 @app.command("tag")
 def tag(
-    tags: Annotated[list[str], typer.Argument(help="Tags to add; those with a leading ^ are removed.")],
+    tags: Annotated[list[str], typer.Argument(help="Tags to add. Prefix a tag with ^ to remove it instead.")],
     target: Targets = None,
     group: Groups = None,
     of_tag: Annotated[

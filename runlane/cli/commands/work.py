@@ -266,7 +266,10 @@ def _print_changed(result: Json, message: str, as_json: bool) -> None:
     changed = get_field(result, "items", int)
     print_result(result, f"{message} {changed} {'item' if changed == 1 else 'items'}.", as_json=as_json)
     if changed == MAX_BULK_SIZE:
-        note("More items may match. Run the command again.")
+        note(
+            f"One command changes at most {MAX_BULK_SIZE} items, so more items may match. "
+            "Run the command again."
+        )
 
 
 def read_items(kind_or_file: str, payload: str | None, options: Mapping[str, object]) -> list[object]:

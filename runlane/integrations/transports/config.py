@@ -29,7 +29,7 @@ def _check_egress(url: str, info: ValidationInfo) -> str:
 
 def _normalize_base_url(url: str) -> str:
     if "?" in url:
-        raise ValueError("A base URL must not have a query string.")
+        raise ValueError("A base URL must not have a query string (the part from '?').")
     return url.rstrip("/")
 
 
@@ -78,4 +78,6 @@ class BaseTransport(Generic[ConfigT, SecretsT]):
             errors = field_errors(error, "", show_values=False)
         # Raised outside the handler, because the validation error holds the secret values.
         details = "; ".join(f"{path}: {message}" for path, message in errors.items())
-        raise DeliveryRejected(f"The integration's settings are no longer valid. Update {details}")
+        raise DeliveryRejected(
+            f"The integration's settings are no longer valid. Correct these settings: {details}"
+        )

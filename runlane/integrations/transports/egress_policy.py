@@ -75,7 +75,10 @@ class EgressPolicy:
             raise ForbiddenEndpoint("The port must be a number from 1 to 65535.") from error
         check_port(port)
         if parse_address(host) is not None and not self.allows(host, internal_only=parts.scheme == "http"):
-            raise ForbiddenEndpoint(f"Address {host} is not allowed. See RUNLANE_OUTBOUND_ALLOWED_NETWORKS.")
+            raise ForbiddenEndpoint(
+                f"Address {host} is not allowed for outgoing requests. "
+                "To allow a private network, add it to RUNLANE_OUTBOUND_ALLOWED_NETWORKS."
+            )
         if parts.scheme == "http" and not self.networks:
             raise ForbiddenEndpoint("The URL must use https.")
         if (host, port) in self.platform_servers:
@@ -92,7 +95,7 @@ def check_port(port: int) -> None:
 def _split_url(url: str) -> SplitResult:
     if len(url) > MAX_URL_LENGTH or not _PRINTABLE.fullmatch(url) or "\\" in url:
         raise ForbiddenEndpoint(
-            f"Use at most {MAX_URL_LENGTH} ASCII characters, without spaces or backslashes."
+            f"The URL must have at most {MAX_URL_LENGTH} ASCII characters, without spaces or backslashes."
         )
     try:
         parts = urlsplit(url)
@@ -103,7 +106,7 @@ def _split_url(url: str) -> SplitResult:
     if "@" in parts.netloc:
         raise ForbiddenEndpoint("The URL must not contain a user name or password.")
     if "#" in url:
-        raise ForbiddenEndpoint("The URL must not have a fragment.")
+        raise ForbiddenEndpoint("The URL must not have a fragment (the part from '#').")
     return parts
 
 

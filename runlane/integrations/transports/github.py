@@ -83,7 +83,9 @@ class GithubTracker:
         issue = await self._client.fetch("POST", self._issues, body, _Issue)
         # GitHub drops labels that the token may not set, and later events would not find the issue.
         if finding.marker not in {label.name for label in issue.labels}:
-            raise DeliveryRejected("The issue was created without labels. Use a token that can set labels.")
+            raise DeliveryRejected(
+                "The GitHub issue was created without labels. Use a token that can set labels."
+            )
         return _ticket(issue, is_new=True)
 
     async def has_comment(self, ticket: Ticket, finding: TicketContent) -> bool:

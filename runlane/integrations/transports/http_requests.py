@@ -97,7 +97,9 @@ async def attempt_timeout() -> AsyncIterator[asyncio.Timeout]:
         async with asyncio.timeout(ATTEMPT_TIMEOUT_S) as timeout:
             yield timeout
     except TimeoutError as error:
-        raise EndpointUnreachable(f"No response within {ATTEMPT_TIMEOUT_S:g} s.") from error
+        raise EndpointUnreachable(
+            f"No response within {ATTEMPT_TIMEOUT_S:g} s from the integration's endpoint."
+        ) from error
 
 
 async def send_request(

@@ -49,7 +49,10 @@ class SlackTransport(BaseTransport[SlackConfig, SlackSecrets]):
         )
         error_code = response.body[:200].decode("utf-8", errors="replace").strip()
         if error_code in _GONE:
-            raise EndpointGone(f"Slack responded with '{error_code}'.")
+            raise EndpointGone(
+                f"Slack responded with '{error_code}', so this webhook can no longer be used. "
+                "Give the integration a new webhook URL."
+            )
         return response.to_result(at)
 
 

@@ -160,7 +160,9 @@ class GuardedBackend(httpcore2.AsyncNetworkBackend):
                 addresses = await self._resolve_allowed(host, port)
                 return await self._connect_first(addresses, port, timeout_s, socket_options)
         except TimeoutError as error:
-            raise httpcore2.ConnectTimeout(f"No connection within {timeout_s:g} s.") from error
+            raise httpcore2.ConnectTimeout(
+                f"Could not connect to {host}:{port} within {timeout_s:g} s."
+            ) from error
 
     async def _resolve_allowed(self, host: str, port: int) -> Sequence[str]:
         try:
@@ -170,7 +172,10 @@ class GuardedBackend(httpcore2.AsyncNetworkBackend):
         addresses = await self._addresses(host, port)
         if not all(self._policy.allows(address, internal_only=self._internal_only) for address in addresses):
             # Naming the address would leak internal DNS data.
-            raise DeliveryRejected(f"{host} resolves to an address that is not allowed.")
+            raise DeliveryRejected(
+                f"{host} resolves to an address that is not allowed for outgoing requests. "
+                "To allow a private network, add it to RUNLANE_OUTBOUND_ALLOWED_NETWORKS."
+            )
         await self._reject_platform_servers(host, port, addresses)
         return addresses[:MAX_ADDRESSES]
 
@@ -188,7 +193,9 @@ class GuardedBackend(httpcore2.AsyncNetworkBackend):
             with suppress(OSError, UnicodeError):  # a server that does not resolve cannot match
                 own = [own_host] if parse_address(own_host) else await self._resolve(own_host, port)
                 if own_host == host or set(own) & set(addresses):
-                    raise DeliveryRejected(f"{host}:{port} is one of Runlane's own servers.")
+                    raise DeliveryRejected(
+                        f"{host}:{port} is one of Runlane's own servers. Use another endpoint."
+                    )
 
     async def _connect_first(
         self,

@@ -104,7 +104,10 @@ def _to_result(response: OutboundResponse, at: datetime) -> SendResult:
     reply = _parse_reply(response)
     status = response.status if reply.ok else max(response.status, reply.error_code)
     if status in _GONE:
-        raise EndpointGone(f"Telegram responded with {status}.", excerpt=response.excerpt)
+        raise EndpointGone(
+            f"Telegram responded with {status}. Check the integration's bot token and chat ID.",
+            excerpt=response.excerpt,
+        )
     result = response.to_result(at, status=status)
     if reply.parameters.retry_after is None:
         return result

@@ -190,7 +190,9 @@ class TicketTransport(BaseTransport[ConfigT, SecretsT]):
 
 def _build_content(message: OutboundMessage) -> TicketContent:
     if message.digest_count != 1:
-        raise DeliveryRejected("A digest covers several findings and cannot become a ticket.")
+        raise DeliveryRejected(
+            "This message is a digest of several findings, but a ticket can describe only one."
+        )
     body, payload = message.body, message.body.get("payload")
     fields = payload if isinstance(payload, Mapping) else {}
     severity, check_id = fields.get("severity", "unknown"), fields.get("check_id", "finding")

@@ -31,7 +31,10 @@ def decode_signing_key(key: str) -> bytes:
     except (binascii.Error, ValueError):
         decoded = b""  # rejected below, because this exception might include the key
     if encoded == key or not MIN_KEY_BYTES <= len(decoded) <= MAX_KEY_BYTES:
-        raise MalformedKey(f"A signing key is 'whsec_' plus {MIN_KEY_BYTES} to {MAX_KEY_BYTES} base64 bytes.")
+        raise MalformedKey(
+            f"A signing key must be 'whsec_' followed by {MIN_KEY_BYTES} to {MAX_KEY_BYTES} bytes encoded "
+            "as base64."
+        )
     return decoded
 
 

@@ -46,7 +46,8 @@ LATE_AFTER_S: Final = 10
 ORDERS: Final[Orders] = {"due_at": (schedule_firings.c.due_at,)}
 
 _MISSED_REASON: Final = (
-    "Temporal was unavailable beyond the catch-up window, or the schedule was paused there"
+    "the run was missed because Temporal was unavailable for longer than the catch-up window, or the "
+    "schedule was paused in Temporal"
 )
 _IS_BUFFERED: Final = schedule_firings.c.outcome == query.inline(FiringOutcome.BUFFERED)
 

@@ -68,7 +68,9 @@ def _check_filter(values: list[str], info: ValidationInfo) -> list[str]:
     event = info.data.get("event")
     supported = EVENTS.get(event or "", ())
     if event and info.field_name not in supported:
-        raise ValueError(f"{event!r} does not have this filter; it has: {', '.join(supported) or 'none'}")
+        raise ValueError(
+            f"Event {event!r} does not have this filter; its filters are: {', '.join(supported) or 'none'}"
+        )
     if info.field_name == "severity" and not set(values) <= set(RecordSeverity):
         raise ValueError(f"Use one or more of: {', '.join(RecordSeverity)}")
     return values
@@ -229,7 +231,12 @@ class Definition:
             if name != "*" and name not in known
         }
         if unknown:
-            raise Invalid("The config names unknown steps.", code="definition.invalid", fields=unknown)
+            raise Invalid(
+                "`config` sets options for steps that are not in the scan definition. "
+                "Correct the listed fields.",
+                code="definition.invalid",
+                fields=unknown,
+            )
         steps = [replace(step, config=_merged_config(step, config)) for step in self.steps]
         errors = {
             f"config.{step.step_id}.{name[:64]}": message
@@ -240,7 +247,11 @@ class Definition:
         hint = f"No step has this option; use one of: {', '.join(sorted(accepted))}"
         errors |= {f"config.*.{name[:64]}": hint for name in config.get("*", {}) if name not in accepted}
         if errors:
-            raise Invalid("The config has invalid options.", code="definition.invalid", fields=errors)
+            raise Invalid(
+                "`config` has invalid tool options. Correct the listed fields.",
+                code="definition.invalid",
+                fields=errors,
+            )
         return Definition(self.name, tuple(_check_options_size(steps)))
 
     def with_profiles(self, options: Mapping[tuple[str, str], Mapping[str, object]]) -> "Definition":
@@ -421,7 +432,7 @@ def _dependency_errors(steps: Mapping[str, Mapping[str, object]]) -> dict[str, s
         blocked[step_id] = needs - unknown
     while ready := {step_id for step_id, needs in blocked.items() if not needs}:
         blocked = {step_id: needs - ready for step_id, needs in blocked.items() if needs}
-    cycle = "The step depends on a cycle; remove one of the dependencies"
+    cycle = "The step depends on a cycle of steps that need each other; remove one of the dependencies"
     return {f"jobs.{step_id}.needs": cycle for step_id in blocked} | errors
 
 

@@ -192,9 +192,16 @@ async def authenticate(conn: Connection, token: str, pepper: bytes) -> Worker:
     stored = {kind: (row[f"{kind}_digest"] if row else None) or bytes(32) for kind in TokenGeneration}
     matches = [kind for kind, expected in stored.items() if hmac.compare_digest(actual, expected)]
     if row is None or not matches:
-        raise Unauthenticated("Invalid worker token. Enroll the host again.", code=names.WORKER_TOKEN_CODE)
+        raise Unauthenticated(
+            "Invalid worker token. "
+            "Enroll the host again: start the worker with RUNLANE_WORKER_ENROLLMENT_KEY set.",
+            code=names.WORKER_TOKEN_CODE,
+        )
     if row["status"] == WorkerStatus.REVOKED:
-        raise Unauthenticated("This worker was revoked. Enroll the host again.", code="worker.revoked")
+        raise Unauthenticated(
+            "This worker was revoked by an operator. Enroll the host again to register it as a new worker.",
+            code="worker.revoked",
+        )
     return replace(to_worker(row), token_generation=matches[0])
 
 
@@ -343,7 +350,9 @@ def build_offline_events(
 
 
 def stale_incarnation() -> Conflict:
-    return Conflict("This worker incarnation has ended. Join again.", code="worker.stale_incarnation")
+    return Conflict(
+        "This worker process is no longer registered. Join again.", code="worker.stale_incarnation"
+    )
 
 
 def new_token(worker_id: UUID) -> str:

@@ -183,7 +183,10 @@ def chunks(
     for job in jobs:
         for record in job.records:
             if not isinstance(record, record_type):
-                raise Defect(f"Cannot merge a {type(record).__name__} as a {record_type.__name__}.")
+                raise Defect(
+                    f"Expected a {record_type.__name__} record to merge into the inventory, but got a "
+                    f"{type(record).__name__}."
+                )
             chunk.append((job, record))
             if len(chunk) >= size:
                 yield chunk

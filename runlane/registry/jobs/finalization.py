@@ -51,7 +51,10 @@ AGE_DIVISOR: Final = 4
 """A result also waits for a quarter of the batch's age. A day-long batch is then finalized about 20 times,
 each of which adds about 12 events to the workflow history."""
 
-_QUARANTINE_ERROR: Final = f"{MAX_LOSSES} worker processes died while running this job, outside any outage."
+_QUARANTINE_ERROR: Final = (
+    f"The job was given up because {MAX_LOSSES} worker processes died while running it, and no general "
+    "outage explains this."
+)
 _INTERRUPTED_ERROR: Final = f"{MAX_FREE_ATTEMPTS} attempts were interrupted. Check the health of the workers."
 
 

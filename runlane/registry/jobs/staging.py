@@ -235,7 +235,10 @@ async def reserve_upload(conn: Connection, request: UploadRequest, new_key: str,
     unstaged = select(uploads.c.size_bytes).filter_by(worker_id=request.worker_id, staged_at=None)
     sizes = await query.fetch_values(conn, unstaged)
     if len(sizes) >= MAX_UNSTAGED_UPLOADS or sum(sizes) + request.size_bytes > MAX_UNSTAGED_BYTES:
-        detail = f"The worker has {len(sizes)} unstaged uploads ({sum(sizes)} bytes). Stage them first."
+        detail = (
+            f"The worker has {len(sizes)} uploads ({sum(sizes)} bytes) that it has not submitted as "
+            "results. Submit them before uploading more."
+        )
         raise Unavailable(detail, code="upload.too_many")
     statement = insert(uploads).values(**asdict(request), object_key=new_key, expires_at=_NOW + expiry)
     await query.execute(conn, statement)
@@ -248,7 +251,11 @@ async def lock_upload(conn: Connection, worker_id: UUID, ref: ObjectRef) -> None
         object_key=ref.key, worker_id=worker_id, size_bytes=ref.size_bytes, sha256=ref.sha256
     )
     if await query.fetch_value(conn, statement.with_for_update(key_share=True)) is None:
-        raise Invalid(f"Object '{ref.key}' matches no upload of this worker.", code="result.object")
+        raise Invalid(
+            f"The uploaded result '{ref.key}' matches no upload that this worker requested. "
+            "Check its key, size and SHA-256 hash.",
+            code="result.object",
+        )
 
 
 async def mark_upload_staged(conn: Connection, ref: ObjectRef) -> None:

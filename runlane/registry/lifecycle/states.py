@@ -224,4 +224,4 @@ def decide_transition(
         if free_attempts + 1 >= MAX_FREE_ATTEMPTS:
             return AttemptDecision(JobVerb.FAIL, charged=False, reason="infrastructure")
         return AttemptDecision(JobVerb.RELEASE, charged=False, delay=release_delay(free_attempts + 1))
-    raise ImpossibleTransition(f"The outcome '{outcome}' has no job transition.")
+    raise ImpossibleTransition(f"No job status change is defined for the attempt outcome '{outcome}'.")

@@ -55,7 +55,9 @@ def check_window(window: WeeklyPeriod | OneOffPeriod) -> None:
     """
     if isinstance(window, OneOffPeriod):
         if window.starts_at >= window.ends_at:
-            raise _invalid("order", "ends_at", f"The window must end after it starts ({window.starts_at}).")
+            raise _invalid(
+                "order", "ends_at", f"The blackout window must end after it starts ({window.starts_at})."
+            )
         return
     if not window.weekdays or not set(window.weekdays) <= set(range(1, 8)):
         detail = f"Weekdays must be numbers from 1 (Monday) to 7, but got {list(window.weekdays)}."

@@ -124,7 +124,11 @@ async def create_pause(conn: Connection, request: NewPause, audit: AuditContext)
         return PauseResult(row, is_changed=True)
     if row := await query.fetch_optional(conn, _ACTIVE.filter_by(**key), PauseRow):
         return PauseResult(row, is_changed=False)
-    raise Conflict("Another request has just ended this pause. Retry to pause again.", code="pause.lifted")
+    raise Conflict(
+        "Another request ended this pause at the same moment. "
+        "Send the request again if you still want to pause.",
+        code="pause.lifted",
+    )
 
 
 async def end_pause(

@@ -127,7 +127,10 @@ async def abort(
         return aborted
     operation = await get_operation(conn, workspace_id, operation_id)
     if operation.action is not AuditAction.JOBS_CANCEL:
-        detail = f"Operation '{operation_id}' cancels a run or step, which is final. Rerun the run instead."
+        detail = (
+            f"Operation '{operation_id}' cancels a run or step and cannot be aborted. "
+            "Use `runlane run rerun` to repeat the run."
+        )
         raise Conflict(detail, code="operation.final")
     if not operation.is_aborted:
         raise Conflict(f"Operation '{operation_id}' has already finished.", code="operation.finished")

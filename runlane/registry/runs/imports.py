@@ -229,7 +229,11 @@ def _plan_jobs(
 ) -> list[_Job]:
     """Plan an import's jobs: one that reports rejected records, then one per host or target and category."""
     rejected = request.file.rejected
-    reason = "The address is outside the network." if request.create_targets else "The host has no target."
+    reason = (
+        "The address is outside the selected internal network."
+        if request.create_targets
+        else "The host does not belong to any existing target."
+    )
     groups: dict[tuple[UUID, str, Category], list[ScanEntry]] = defaultdict(list)
     for entry in entries:
         if entry.host in target_ids:

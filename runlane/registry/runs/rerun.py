@@ -252,9 +252,16 @@ async def remerge_job(conn: Connection, workspace_id: UUID, job_id: UUID, audit:
     await lock_run(conn, workspace_id, job.run_id)  # Reruns and sweeps also lock the run before the job.
     failed = require_found(await conn.fetchrow(_LOCK_FAILED_MERGE, workspace_id, job_id), "job", job_id)
     if failed["status"] != JobStatus.FAILED or failed["reason"] != "merge":
-        raise Conflict(f"Job '{job_id}' has no failed merge. Rerun it instead.", code="job.not_mergeable")
+        raise Conflict(
+            f"Job '{job_id}' did not fail while its result was being merged into the inventory, so there is "
+            "no merge to retry. Rerun the job instead.",
+            code="job.not_mergeable",
+        )
     if failed["is_remerged"]:
-        raise Conflict(f"Job '{job_id}' has already been re-merged by a later job.", code="job.remerged")
+        raise Conflict(
+            f"The result of job '{job_id}' has already been merged into the inventory by a later job.",
+            code="job.remerged",
+        )
     # The lock stops a sweep from deleting the result before the new attempt references it.
     stored = select(job_results.c.id).filter_by(workspace_id=workspace_id, id=failed["result_id"])
     if not await query.fetch_value(conn, stored.with_for_update(read=True, key_share=True)):

@@ -150,7 +150,11 @@ async def adopt_run(conn: Connection, run_id: UUID, owner: RunOwner) -> RunState
     await locks.lock(conn, locks.run_dispatch(run_id))
     if await conn.fetchval(_ADOPT, run_id, owner.workflow_run_id, owner.started_at) is None:
         await _get_run(conn, run_id)
-        raise Conflict(f"A later workflow execution has adopted run '{run_id}'.", code="run.superseded")
+        raise Conflict(
+            f"Run '{run_id}' is now controlled by a newer Temporal workflow execution, so this execution "
+            "must stop.",
+            code="run.superseded",
+        )
     if await mark_running(conn, run_id):  # Imports and re-merges scan nothing and are already running.
         run = await _get_run(conn, run_id)
         await run_events.queue_scan_events(conn, run.workspace_id, run_id, is_start=True)

@@ -326,7 +326,10 @@ async def move_target(
         return target
     parse_target(target.value, space.cidrs, is_bound=space.is_bound)
     if await query.fetch_values(conn, _OPEN_RUNS, workspace_id, target_id) != runs:
-        raise Conflict(f"A run on '{target.value}' is starting or ending. Try again.", code="target.busy")
+        raise Conflict(
+            f"Target '{target.value}' cannot be moved while a scan of it is starting or ending. Try again.",
+            code="target.busy",
+        )
     live_jobs = await _lock_nowait(conn, target_id, _LOCK_LIVE_JOBS, runs, target_id)
     if any(job["is_in_progress"] for job in live_jobs):
         detail = f"Target '{target.value}' has jobs in progress. Wait for them or cancel them."

@@ -260,7 +260,9 @@ def _wait_for_exit(client: docker.APIClient, name: str, timeout_s: float) -> Con
         client.wait(name, timeout=timeout_s)
         state = client.inspect_container(name)["State"]
     except DockerNotFound as error:
-        raise NotFound(f"Container {name} was removed.") from error
+        raise NotFound(
+            f"Container {name} was removed while the worker was waiting for it to exit."
+        ) from error
     except RequestException:
         client.ping()  # Distinguish an unreachable engine from a container that is still running.
         return None

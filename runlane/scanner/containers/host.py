@@ -116,9 +116,15 @@ class ContainerHost:
             if image is None:
                 continue
             if not image.has_digest(manifest.digest):
-                raise Refused(f"The image stored as {reference} has a different digest.")
+                raise Refused(
+                    f"The image stored as {reference} has a different digest than the connector's manifest "
+                    "specifies. Pull or build the correct image."
+                )
             if image.has_volumes:
-                raise Refused("The image declares volumes, which have no size limit. Remove them.")
+                raise Refused(
+                    "The image declares volumes, which are not allowed because their size cannot be "
+                    "limited. Rebuild it without VOLUME instructions."
+                )
             return image.id
         raise Refused(self._handle_missing_image(manifest))
 

@@ -253,7 +253,7 @@ class ContainerExecution:
 
 def _raise_task_error(lifecycle: asyncio.Task[None]) -> ExecutionResult:
     lifecycle.result()
-    raise Defect("The container task ended without a result.")
+    raise Defect("Internal error: the task that runs the container ended without a result.")
 
 
 def _set_result(ended: asyncio.Future[ExecutionResult], result: ExecutionResult) -> None:

@@ -120,7 +120,9 @@ class NmapXmlReader:
 
     def _read_port(self, port: Element, host: Element) -> RawRecord:
         if (address := read_address(host)) != self._address:
-            raise MalformedRecord(f"A port was reported for {address} instead of {self._address}.")
+            raise MalformedRecord(
+                f"nmap reported a port for {address} instead of the scanned address {self._address}."
+            )
         return read_port(port, address)
 
 

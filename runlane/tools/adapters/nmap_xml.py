@@ -65,7 +65,9 @@ class ElementParser:
         if len(self._ancestors) >= MAX_DEPTH:
             raise MalformedRecord(f"The XML is nested more than {MAX_DEPTH} levels deep.")
         if self._size > MAX_HOST_ELEMENTS:
-            raise MalformedRecord(f"A host has more than {MAX_HOST_ELEMENTS} XML elements.")
+            raise MalformedRecord(
+                f"A host in the nmap output has more than {MAX_HOST_ELEMENTS} XML elements."
+            )
         self._ancestors.append(self._builder.start(name, attributes))
 
     def _end(self, name: str) -> None:

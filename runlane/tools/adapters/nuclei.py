@@ -200,7 +200,7 @@ def read_finding(fields: Fields, default_host: str | None = None) -> RawRecord |
     if (template is None and "duration" in fields.values) or fields.values.get("matcher-status") is False:
         return None
     if template is None:
-        raise MalformedRecord("Field 'template-id' is missing.")
+        raise MalformedRecord("Field 'template-id' is missing from the nuclei result.")
     info = nested(fields, "info") if "info" in fields.values else fields
     classification = nested(info, "classification")
     severity = (text_or_none(info, "severity") or "").lower()
@@ -237,7 +237,9 @@ def _locate(fields: Fields, matched_at: str | None, default_host: str | None) ->
     """Return the URL of an HTTP match, the host of a DNS match, and the host and port of any other."""
     kind = text_or_none(fields, "type")
     if kind == "file":
-        raise MalformedRecord("The finding is about a local file, not a host.")
+        raise MalformedRecord(
+            "The nuclei finding is about a local file, not a host, so it cannot be recorded."
+        )
     text = (matched_at or text_or_none(fields, "url", "host", "ip") or default_host or "").strip().lstrip("/")
     if not text:
         raise MalformedRecord("The finding names no host: 'matched-at', 'url', 'host' and 'ip' are missing.")

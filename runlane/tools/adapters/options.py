@@ -199,6 +199,7 @@ def read_options(schema: Schema, raw: Mapping[str, object]) -> ToolOptions:
     address = _resolver_address(resolver)
     if not is_allowed(address, allowed, is_bound=is_bound) or parse_denied(deny).covers(address):
         raise BadOption(
-            f"Invalid option 'resolver': {resolver} may not be contacted. Use an allowed address."
+            f"Invalid option 'resolver': {resolver} may not be contacted. "
+            "Use a DNS server that is in an allowed network and not excluded."
         )
     return ToolOptions(allowed, resolver, raw, deny, is_bound=is_bound)

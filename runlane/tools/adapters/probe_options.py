@@ -13,7 +13,7 @@ def _check_word(word: str) -> str:
     try:
         return normalize_name(word, underscores=True)
     except MalformedHost as error:
-        raise ValueError(f"Word {word[:64]!r} is invalid. {error}") from error
+        raise ValueError(f"Word {word[:64]!r} in the wordlist is not a valid DNS name. {error}") from error
 
 
 _PATH_OPTIONS: Final = {"exclude_paths": EXCLUDE_PATHS, "unsafe_links": FLAG}

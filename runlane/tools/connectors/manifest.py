@@ -84,7 +84,9 @@ class Limits(StrictModel):
     @classmethod
     def _check_duration(cls, jobs: int, info: ValidationInfo) -> int:
         if math.ceil(jobs / info.data.get("parallelism", jobs)) * info.data.get("timeout_s", 0) > MAX_BATCH_S:
-            raise ValueError(f"A batch could take more than {MAX_BATCH_S} s; lower max_batch or timeout_s")
+            raise ValueError(
+                f"A batch of jobs could take more than {MAX_BATCH_S} s; lower max_batch or timeout_s"
+            )
         return jobs
 
 
@@ -125,7 +127,7 @@ class Manifest(StrictModel):
     @classmethod
     def _check_slug(cls, slug: str) -> str:
         if slug in TOOLS:
-            raise ValueError("A built-in tool has this name; choose another")
+            raise ValueError("A built-in tool has this name; choose another name for the connector")
         return slug
 
     @field_validator("image")
@@ -142,16 +144,18 @@ class Manifest(StrictModel):
     @classmethod
     def _reject_host_network(cls, network: object) -> object:
         if network == "host":
-            raise ValueError("Use 'targets'; host networking is refused because it exposes the worker")
+            raise ValueError(
+                "Set network to 'targets'; host networking is refused because it exposes the worker's host"
+            )
         return network
 
     @field_validator("entrypoint")
     @classmethod
     def _check_entrypoint(cls, arguments: list[str]) -> list[str]:
         if not _PROGRAM.fullmatch(arguments[0]):
-            raise ValueError("Start with the absolute path of the program in the image")
+            raise ValueError("The entrypoint must start with the absolute path of the program in the image")
         if any("{" in argument or "}" in argument for argument in arguments):
-            raise ValueError("Move placeholders to 'argv'")
+            raise ValueError("The entrypoint must not contain placeholders in braces; move them to 'argv'")
         return arguments
 
     @field_validator("output")
@@ -163,7 +167,8 @@ class Manifest(StrictModel):
             or "ports" not in info.data.get("options", ["ports"])
         ):
             raise ValueError(
-                "This format requires category ports_scanner, network targets and a ports option"
+                "This output format requires category 'ports_scanner', network 'targets' and an option "
+                "named 'ports'"
             )
         return output
 
@@ -245,7 +250,11 @@ def load_manifest(source: bytes | str) -> Mapping[str, object]:
         return load_document(source, "a manifest", MAX_SOURCE_BYTES)
     except DocumentError as error:
         fields = {"manifest": str(error)}
-        raise Invalid("The manifest cannot be parsed.", code="connector.invalid", fields=fields) from error
+        raise Invalid(
+            "The connector's manifest cannot be parsed as a YAML or JSON object.",
+            code="connector.invalid",
+            fields=fields,
+        ) from error
 
 
 def manifest_schema() -> str:

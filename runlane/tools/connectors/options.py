@@ -26,7 +26,7 @@ _PLACEHOLDER: Final = re.compile(r"(--?[A-Za-z0-9][A-Za-z0-9_.-]*=?)?\{([a-z0-9]
 def require_printable(text: str) -> str:
     """Reject line breaks and control characters."""
     if not text.isprintable():
-        raise ValueError("Use a single line of printable characters")
+        raise ValueError("The value must be a single line of printable characters")
     return text
 
 
@@ -61,7 +61,7 @@ class ChoiceOption(StrictModel):
     @classmethod
     def _check_listed(cls, value: str, info: ValidationInfo) -> str:
         if value not in info.data.get("of", [value]):
-            raise ValueError("Use one of the words listed in 'of'")
+            raise ValueError("The default must be one of the values listed in 'of'")
         return value
 
 
@@ -99,7 +99,7 @@ def _parse_option(raw: object) -> Option:
 
 def _check_name(name: str) -> str:
     if name in COMMON:
-        raise ValueError("Every tool already has an option with this name; choose another")
+        raise ValueError("Every tool already has a built-in option with this name; choose another name")
     return name
 
 

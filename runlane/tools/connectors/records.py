@@ -49,7 +49,9 @@ class RecordReader:
         except orjson.JSONDecodeError as error:
             raise MalformedRecord("An output line is not valid JSON.") from error
         if isinstance(message, dict) and message.get("job", self._job_id) != self._job_id:
-            raise MalformedRecord("An output line refers to another job.")
+            raise MalformedRecord(
+                "A line of the connector's output has the ID of another job in its 'job' field."
+            )
         match message:
             case {"record": dict(record)}:
                 return (_sanitize(record),)
@@ -58,7 +60,9 @@ class RecordReader:
             case {"tick": int()}:
                 pass
             case _:
-                raise MalformedRecord("An output line must contain 'record', 'done' or 'tick'.")
+                raise MalformedRecord(
+                    "Each line of the connector's output must contain 'record', 'done' or 'tick'."
+                )
         return ()
 
     def conclude(self, result: ProcessResult) -> ToolOutcome:

@@ -103,7 +103,9 @@ def parse_storable(text: str, subject: str) -> Any:
     """Parse JSON from a handler, or raise `Invalid` if PostgreSQL could not store it unchanged."""
     value = json.loads(text)
     for path, message in find_unstorable(value, path=subject):
-        raise Invalid(f"Cannot store {path:.200}. {message}", code=f"work.{subject}")
+        raise Invalid(
+            f"Cannot store the value of {path:.200} in the database. {message}", code=f"work.{subject}"
+        )
     return value
 
 

@@ -144,7 +144,10 @@ class Attempt:
     def _call(self, handlers: dict[str, WorkHandler[Any]], effects: AttemptEffects) -> object:
         request = self._request
         if (handler := handlers.get(request.kind)) is None:
-            raise TransientError(f"The application no longer handles {request.kind}. Restart the worker.")
+            raise TransientError(
+                f"The application no longer has a handler for work items of kind {request.kind}. "
+                "Restart the worker."
+            )
         payload = handler.kind.parse(request.payload)
         item = CurrentItem(request.id, request.workspace_id, request.kind, payload, request.attempt)
         context = HandlerContext(item, self, effects)
@@ -270,7 +273,8 @@ def _add_to_path(directory: str) -> None:
 def _load(config: dict[str, Any]) -> dict[str, WorkHandler[Any]]:
     if config["version"] != PROTOCOL_VERSION:
         raise PermanentError(
-            "This runlane-sdk does not match the server. Reinstall it from the server's sdk/."
+            "The installed runlane-sdk does not match the server's version. "
+            "Reinstall it from the sdk/ directory of the server's source."
         )
     if limit := config["memory_limit_mb"] * _MIB:
         with suppress(ValueError):  # The inherited limit is already lower.

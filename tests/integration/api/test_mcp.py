@@ -199,7 +199,9 @@ async def test_errors_have_the_same_codes_as_rest_routes(
 
 async def test_unknown_tool_error_lists_the_tools(url: str, caller: Caller) -> None:
     async with agent(caller.key, url) as client:
-        with pytest.raises(MCPError, match=r"tool\.unknown: Use one of list_work_items, get_work_item"):
+        with pytest.raises(
+            MCPError, match=r"tool\.unknown: .*'cancel_work_item'\. Use one of list_work_items, get_work_item"
+        ):
             await client.call_tool("cancel_work_item", {"id": str(uuid4())})
 
 

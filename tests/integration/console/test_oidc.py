@@ -174,7 +174,7 @@ async def test_callback_works_once_and_only_in_its_browser(
         await provider.authorize(victim)
         callback = await provider.authorize(browser)
         for _ in ("with another sign-in's cookie", "without a cookie"):
-            assert "began elsewhere" in text_of(await victim.http.get(callback))
+            assert "started in another browser" in text_of(await victim.http.get(callback))
         victim.http.cookies.update(browser.http.cookies)
         assert text_of(await browser.open(callback), "h1") == "Account"
         assert "invalid_grant" in text_of(await victim.http.get(callback))

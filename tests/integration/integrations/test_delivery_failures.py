@@ -90,7 +90,7 @@ async def test_delivery_that_keeps_crashing_senders_fails_unsent(
     row = await pool.fetchrow("SELECT state, losses, error FROM deliveries")
     assert row is not None
     assert (row["state"], row["losses"]) == ("failed", MAX_LOSSES)
-    assert "The sender stopped" in row["error"]
+    assert "the sending process stopped" in row["error"]
     assert await pool.fetchval("SELECT outcome FROM delivery_attempts") == "lost"
     assert (await delivery_harness.list_events())[-1] == "integration.delivery.failed"
     assert (await delivery_harness.get_integration(hook))["failures"] == 0
@@ -255,7 +255,10 @@ async def test_chat_response_is_stored_redacted_and_only_in_the_excerpt(
             await delivery_harness.deliver(chat)
 
     rows = await pool.fetch("SELECT error, excerpt FROM delivery_attempts ORDER BY ended_at")
-    assert [row["error"] for row in rows] == ["HTTP 403", "Telegram responded with 403."]
+    assert [row["error"] for row in rows] == [
+        "HTTP 403",
+        "Telegram responded with 403. Check the integration's bot token and chat ID.",
+    ]
     for row in rows:
         assert "kicked" in row["excerpt"]
         assert secret not in row["excerpt"]

@@ -100,8 +100,14 @@ async def test_hosts_outside_the_requested_scope_are_rejected(importer: Importer
     inside = await importer.run(content, network="site")
     existing = await importer.run(content, create_targets="false")
 
-    assert (inside["merged"], inside["reasons"]) == (1, {"The address is outside the network.": 1})
-    assert (existing["merged"], existing["reasons"]) == (0, {"The host has no target.": 2})
+    assert (inside["merged"], inside["reasons"]) == (
+        1,
+        {"The address is outside the selected internal network.": 1},
+    )
+    assert (existing["merged"], existing["reasons"]) == (
+        0,
+        {"The host does not belong to any existing target.": 2},
+    )
 
 
 async def test_import_neither_closes_entries_nor_reopens_them_with_old_data(

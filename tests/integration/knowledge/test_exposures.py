@@ -61,7 +61,10 @@ async def test_a_run_updates_the_exposures_of_its_targets(pipeline: Pipeline) ->
 async def test_an_unknown_product_matches_once_it_is_bound(pipeline: Pipeline) -> None:
     await pipeline.add_service("a.test", "nginx/1.24.0")
     source = await pipeline.add("a.json", osv(product="Engine X"))
-    assert source.warnings == ["Not in the pack, so not matched with services: engine-x."]
+    assert source.warnings == [
+        "These products are not in the knowledge pack (the product list), "
+        "so they are not matched with scanned services: engine-x."
+    ]
     assert not await pipeline.exposed()
 
     await pipeline.patch(action="bind", type="product", name="Engine X", target="nginx")

@@ -263,12 +263,12 @@ async def test_failing_backfilled_event_is_dead_lettered(
     ("change", "error"),
     [
         ({"type": "job.abolished"}, b"The event type is not in the catalog."),
-        ({"workspaceid": None}, b"The entry has no workspace id."),
-        ({"workspaceid": "invalid"}, b"The entry is malformed (ValueError)."),
-        ({"data": "[1]"}, b"The entry is not a supported CloudEvent."),
-        ({"data": "{"}, b"The entry is malformed (JSONDecodeError)."),
-        ({"time": "2026-11-30"}, b"The entry is not a supported CloudEvent."),
-        ({"sequence": None}, b"The entry has no valid sequence number."),
+        ({"workspaceid": None}, b"The event stream entry has no workspace id."),
+        ({"workspaceid": "invalid"}, b"The event stream entry is malformed (ValueError)."),
+        ({"data": "[1]"}, b"The event stream entry is not a supported CloudEvent."),
+        ({"data": "{"}, b"The event stream entry is malformed (JSONDecodeError)."),
+        ({"time": "2026-11-30"}, b"The event stream entry is not a supported CloudEvent."),
+        ({"sequence": None}, b"The event stream entry has no valid sequence number."),
     ],
 )
 async def test_undecodable_entry_is_stored_as_unroutable(

@@ -49,7 +49,9 @@ async def test_result_is_typed_and_survives_archiving(client: Client, pool: Pool
     await queue.fail(await queue.claim_one())
     with pytest.raises(WorkFailed, match="failed: it broke"):
         await to_thread(first.result)
-    with pytest.raises(WorkFailed, match=f"blocked by failed render_doc {first.id}"):
+    with pytest.raises(
+        WorkFailed, match=f"blocked by its dependency render_doc {first.id}, whose status is failed"
+    ):
         await to_thread(second.result)
 
     await to_thread(client.retry_item, first.id)

@@ -107,7 +107,7 @@ def test_ports_of_another_host_are_rejected() -> None:
     records, errors, _ = read_nmap(NMAP.format(address="127.7.0.12", kind="ipv4"))
 
     assert records == []
-    assert errors[0] == "A port was reported for 127.7.0.12 instead of 127.7.0.11."
+    assert errors[0] == "nmap reported a port for 127.7.0.12 instead of the scanned address 127.7.0.11."
 
 
 def test_entities_and_deep_nesting_are_rejected() -> None:
