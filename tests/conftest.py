@@ -37,8 +37,12 @@ hypothesis_settings.load_profile("runlane")
 
 TEMPLATE = "runlane_template"
 TEST_REDIS_DB = 9
-FIRST_E2E_GROUP = ("chaos.py", "managed_services.py", "real_servers.py", "rolling_upgrade.py", "wheel.py")
-"""File name endings that account for about half of the end-to-end running time."""
+FIRST_E2E_GROUP = ("chaos.py", "kills.py", "managed_services.py", "rolling_upgrade.py")
+"""File name endings that account for half of the end-to-end running time.
+
+They include all tests that generate load, so that no two of those run at the same time.
+"""
+FAST_E2E_FILE = "tests/e2e/test_run_visibility.py"
 
 
 def pytest_configure() -> None:
@@ -56,7 +60,7 @@ class FileScheduling(LoadFileScheduling):  # type: ignore[misc]  # xdist has no 
 
     def _split_scope(self, nodeid: str) -> str:
         path = nodeid.partition("::")[0]
-        if path.startswith("tests/e2e/"):
+        if path.startswith("tests/e2e/") and path != FAST_E2E_FILE:
             return "e2e-1" if path.endswith(FIRST_E2E_GROUP) else "e2e-2"
         return path
 

@@ -42,6 +42,8 @@ SLOW_MS = 150
 """The lab's response delay, which makes a run long enough to interrupt."""
 
 _POLL_S = 0.05
+_SLOW_POLL_S = 0.3
+"""For checks that read whole tables, streams or process lists."""
 DATABASE_ERRORS = (asyncpg.PostgresError, asyncpg.InterfaceError, asyncpg.InternalClientError, OSError)
 
 _TERMINAL_EVENTS = frozenset(f"job.{status}" for status in JOBS.terminal)
@@ -50,7 +52,7 @@ Condition = Callable[[], Awaitable[bool]]
 ProblemT = TypeVar("ProblemT")
 
 
-async def until(condition: Condition, limit_s: float | None) -> None:
+async def until(condition: Condition, limit_s: float | None, poll_s: float = _POLL_S) -> None:
     """Poll a condition, treating database errors as false. Raise `TimeoutError` after `limit_s`."""
     async with asyncio.timeout(limit_s):
         while True:
@@ -59,7 +61,7 @@ async def until(condition: Condition, limit_s: float | None) -> None:
                     return
             except DATABASE_ERRORS as error:
                 log.debug("condition_unknown", error=type(error).__name__)
-            await asyncio.sleep(_POLL_S)
+            await asyncio.sleep(poll_s)
 
 
 async def remaining_problems(
@@ -77,7 +79,7 @@ async def remaining_problems(
         return not problems
 
     try:
-        await until(passes, limit_s)
+        await until(passes, limit_s, _SLOW_POLL_S)
     except TimeoutError:
         return problems or await find_problems()
     return []
@@ -163,7 +165,11 @@ class Installation:
     async def block_on_lock(self, program: str, locked: str, *arguments: object) -> AsyncIterator[None]:
         """Lock rows with the statement `locked`, and enter the block once `program` is waiting for them."""
         async with self.pool.acquire() as conn, conn.transaction():
-            await conn.execute(locked, *arguments)
+
+            async def has_locked_rows() -> bool:
+                return bool(await conn.fetch(locked, *arguments))
+
+            await until(has_locked_rows, RUN_LIMIT_S)
             await until(lambda: self._waits_for_lock(program), RUN_LIMIT_S)
             yield
 
@@ -286,7 +292,7 @@ class Installation:
 
 @asynccontextmanager
 async def open_installation(
-    folder: Path, settings: Mapping[str, str], *, slow_ms: int = SLOW_MS
+    folder: Path, settings: Mapping[str, str], *, scenario: str = "full", slow_ms: int = SLOW_MS
 ) -> AsyncIterator[Installation]:
     """Start the servers, processes and lab, with `settings` in every process's environment."""
     base = f"127.{192 + os.getpid() % 60}.{os.getpid() // 60 % 256}.0/24"
@@ -297,7 +303,7 @@ async def open_installation(
         "RUNLANE_WORKER_TOOLSETS": "probe=8,container=2",
         **settings,
     }
-    async with Lab.open(base, slow_ms=slow_ms) as lab, open_platform(options, env) as platform:
+    async with Lab.open(base, scenario, slow_ms) as lab, open_platform(options, env) as platform:
         pool = await open_pool(platform.settings.database_system_url, size=2, name="test")
         try:
             with ApiClient(platform.profile) as api:

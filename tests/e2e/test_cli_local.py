@@ -154,21 +154,6 @@ async def test_demo_does_not_delete_an_unrelated_directory(tmp_path: Path) -> No
     assert (tmp_path / "thesis.tex").read_text() == "years of work"
 
 
-async def test_demo_skips_screenshots_if_browser_cannot_start(
-    tmp_path: Path, monkeypatch: pytest.MonkeyPatch
-) -> None:
-    for name in ("chromium", "chromium-headless-shell", "chromium-browser", "google-chrome"):
-        (tmp_path / name).write_text('#!/bin/sh\n[ "$1" = --version ] && echo Chromium 1.0\n')
-        (tmp_path / name).chmod(0o755)
-    monkeypatch.setenv("PATH", str(tmp_path), prepend=os.pathsep)
-
-    demo = await _run(tmp_path, "demo", "--json", "--base", BASE)
-
-    assert demo.code == 0, demo.err
-    assert json.loads(demo.out)["screenshots"] == 0
-    assert "No usable browser" in demo.err
-
-
 async def test_scan_keeps_its_history_between_installations(tmp_path: Path) -> None:
     state, page, address = tmp_path / "state", tmp_path / "report.html", "127.21.0.200"
     port = free_port(address)

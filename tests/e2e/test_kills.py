@@ -1,4 +1,7 @@
-"""Scans complete correctly when any process receives SIGKILL."""
+"""Scans complete correctly when any process receives SIGKILL.
+
+The small lab takes a scan through every step. The chaos tests kill processes during scans of the full one.
+"""
 
 from collections.abc import AsyncIterator
 
@@ -17,7 +20,7 @@ LISTENERS = {"runlane-api-listener", "runlane-commands", "runlane-gateway"}
 async def installation(tmp_path_factory: pytest.TempPathFactory) -> AsyncIterator[Installation]:
     """Shared by all tests, so that they also cover repeated kills."""
     settings = {"RUNLANE_WORKER_HEARTBEAT_TIMEOUT_S": "5"}
-    async with open_installation(tmp_path_factory.mktemp("kills"), settings) as opened:
+    async with open_installation(tmp_path_factory.mktemp("kills"), settings, scenario="small") as opened:
         yield opened
 
 

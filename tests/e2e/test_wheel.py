@@ -14,13 +14,14 @@ from tests.support.servers.sources import WHEELS
 pytestmark = [pytest.mark.e2e, pytest.mark.slow]
 
 APPLICATION_FILES = ("api/__init__.py", "workflows/__init__.py", "migrations/__init__.py", "json.py")
+BROWSERS = ("chromium", "chromium-headless-shell", "chromium-browser", "google-chrome")
 
 
-def run(*argv: str | Path, cwd: Path, env: dict[str, str]) -> str:
-    """Run a command that must succeed and return its standard output."""
+def run(*argv: str | Path, cwd: Path, env: dict[str, str]) -> subprocess.CompletedProcess[str]:
+    """Run a command that must succeed."""
     result = subprocess.run(argv, cwd=cwd, env=env, capture_output=True, text=True)
     assert result.returncode == 0, result.stdout + result.stderr
-    return result.stdout
+    return result
 
 
 @pytest.fixture
@@ -40,19 +41,22 @@ def installed_bin(tmp_path: Path, pytestconfig: pytest.Config) -> Path:
     return venv / "bin"
 
 
-def test_installed_demo_runs_inside_another_application(installed_bin: Path, tmp_path: Path) -> None:
+def test_installed_demo_runs_in_another_application_without_a_browser(installed_bin: Path, tmp_path: Path) -> None:
     application = tmp_path / "application"
     for name in APPLICATION_FILES:
         path = application / name
         path.parent.mkdir(parents=True, exist_ok=True)
         path.write_text(f"raise SystemExit('Imported {name} from the working directory.')")
-    # Without the browser toolset, the test also covers the demo without screenshots.
-    env = {"PATH": os.environ["PATH"], "HOME": str(tmp_path), "RUNLANE_WORKER_TOOLSETS": "probe=8", **WHEELS}
+    for name in BROWSERS:
+        (installed_bin / name).write_text('#!/bin/sh\n[ "$1" = --version ] && echo Chromium 1.0\n')
+        (installed_bin / name).chmod(0o755)
+    env = {"PATH": f"{installed_bin}{os.pathsep}{os.environ['PATH']}", "HOME": str(tmp_path), **WHEELS}
 
-    output = run(
+    demo = run(
         installed_bin / "runlane", "demo", "--json", "--base", "127.29.0.0/24", cwd=application, env=env
     )
 
-    result = json.loads(output)
+    result = json.loads(demo.stdout)
     assert (result["status"], result["missing"], result["unexpected"]) == ("completed", [], [])
     assert result["screenshots"] == 0
+    assert "No usable browser" in demo.stderr
