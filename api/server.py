@@ -26,6 +26,7 @@ def serve(settings: Settings) -> None:
         host=settings.api_host,
         port=settings.api_port,
         loop="uvloop",
+        ws="none",
         log_config=None,
         access_log=False,
         server_header=False,

@@ -20,6 +20,7 @@ from benchmarks import (
     docs,
     gateway,
     growth,
+    idle,
     large,
     large_report,
     latency,
@@ -39,7 +40,7 @@ from runlane.cli.platform import Platform
 from runlane.db.connection import Pool, open_pool
 
 LATENCY_RUNS: Final = 60
-DEFAULT_PARTS: Final = ["latency", "throughput", "deliveries", "bus", "work", "growth", "lists"]
+DEFAULT_PARTS: Final = ["idle", "latency", "throughput", "deliveries", "bus", "work", "growth", "lists"]
 
 
 @dataclass(slots=True)
@@ -62,13 +63,22 @@ class Session:
         return self._targets
 
 
+async def _idle(session: Session) -> list[Bound]:
+    measured = await idle.measure()
+    announce(measured.line())
+    session.details["idle"] = asdict(measured)
+    return [measured.bound()]
+
+
 async def _latency(session: Session) -> list[Bound]:
-    idle = await latency.measure(session.platform, session.pool, (await session.targets())[0], LATENCY_RUNS)
-    announce(idle.line())
+    measured = await latency.measure(
+        session.platform, session.pool, (await session.targets())[0], LATENCY_RUNS
+    )
+    announce(measured.line())
     proxied = await gateway.measure(session.platform)
     announce(proxied.line())
-    session.details |= {"latency_ms": asdict(idle), "gateway_ms": asdict(proxied)}
-    return idle.bounds()
+    session.details |= {"latency_ms": asdict(measured), "gateway_ms": asdict(proxied)}
+    return measured.bounds()
 
 
 async def _throughput(session: Session) -> list[Bound]:
@@ -124,6 +134,7 @@ async def _large(session: Session) -> list[Bound]:
 
 
 PARTS: Final[Mapping[str, Callable[[Session], Awaitable[list[Bound]]]]] = {
+    "idle": _idle,
     "latency": _latency,
     "throughput": _throughput,
     "deliveries": _deliveries,

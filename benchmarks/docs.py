@@ -41,6 +41,7 @@ _SECTIONS: Final[dict[Section, tuple[str, Callable[[Document], str]]]] = {
     Section(README, "peers"): ("peers", rendering.tables),
     Section(README, "throughput"): ("bench", _throughput),
     Section(README, "latency"): ("bench", partial(_bounds, parts=("latency",))),
+    Section(README, "idle"): ("bench", partial(_bounds, parts=("idle",))),
     Section(README, "growth"): ("bench", partial(_bounds, parts=("growth",))),
     Section(README, "bridge"): ("bench", partial(_bounds, parts=("bus", "deliveries"))),
     Section(README, "work"): ("bench", partial(_bounds, parts=("work",))),

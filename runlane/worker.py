@@ -70,7 +70,9 @@ async def connect_database(settings: Settings, name: str, planner: Mapping[str, 
     url = settings.session_database_url if planner else settings.database_system_url
     return await _retry_forever(
         "postgresql",
-        lambda: open_pool(url, size=settings.database_worker_pool_size, name=name, planner=planner),
+        lambda: open_pool(
+            url, size=settings.database_worker_pool_size, name=name, min_size=1, planner=planner
+        ),
     )
 
 

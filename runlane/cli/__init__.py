@@ -3,7 +3,11 @@
 Commands import heavy dependencies lazily, so that `--help` is fast and each process loads only what it uses.
 """
 
+import atexit
+import copy
 import gc
+import sys
+from functools import cache
 from typing import Annotated, Final
 
 import typer
@@ -120,11 +124,21 @@ def _options(
     """A durable job registry, event bridge and work queue on Temporal."""
 
 
+@cache
+def _app_for(command: str) -> typer.Typer:
+    """Return the CLI with only this top-level command, since building all of them takes 70 ms and 7 MiB."""
+    reduced = copy.copy(app)
+    reduced.registered_commands = [info for info in app.registered_commands if info.name == command]
+    reduced.registered_groups = [info for info in app.registered_groups if info.name == command]
+    return reduced if reduced.registered_commands or reduced.registered_groups else app
+
+
 def main() -> None:
     """Run the CLI and map errors to an `ExitCode`."""
     gc.set_threshold(GC_THRESHOLD)
+    atexit.register(gc.freeze)  # Collecting the imported modules at exit would take most of a second.
     try:
-        app()
+        _app_for(sys.argv[1] if len(sys.argv) > 1 else "")()
     except CommandError as error:
         print_error(error)
         raise SystemExit(error.exit_code) from None

@@ -60,6 +60,7 @@ _PRELOADED_MODULES: Final = (
     "runlane.queue_worker",
     "runlane.scanner.worker",
     "runlane.worker",
+    "uvloop",
 )
 SERVER_ONLY_VARIABLES: Final = tuple(
     f"RUNLANE_{name.upper()}"
@@ -112,7 +113,9 @@ async def open_platform(options: PlatformOptions, env: Mapping[str, str]) -> Asy
     ) as stack:
         url = f"http://127.0.0.1:{stack.port('api')}"
         settings = _settings(stack.environment() | {"RUNLANE_API_URL": url})
-        await migrate_database(settings)
+        # In a process of its own, so that Alembic does not stay in the supervisor's memory.
+        migration = ProcessSpec("migrate", python_argv("runlane.cli", "migrate"))
+        await migrate_database(settings, lambda _: stack.run_once(migration))
         if settings.work_apps:  # Report import errors here, and accept the tasks as soon as the API is up.
             from runlane.queue_worker import register_application
 

@@ -57,6 +57,12 @@ async def upgrade(url: str) -> None:
     await asyncio.to_thread(command.upgrade, _config(url), "head")
 
 
+async def is_at_head(url: str) -> bool:
+    """Return whether the database has exactly the newest known revision. This does not import Alembic."""
+    async with open_connection(url) as conn:
+        return await get_revision(conn) == head()
+
+
 async def seed_tools(pool: Pool) -> None:
     """Insert or update the built-in tools."""
     rows = [

@@ -24,7 +24,7 @@ from runlane.embedded.fork_server import ForkServer
 from runlane.embedded.object_store import NanioStore, SeaweedStore
 from runlane.embedded.postgres import PostgresServer
 from runlane.embedded.process_monitor import ProcessMonitor, ProcessState, ProcessStatus, stop_leftover
-from runlane.embedded.processes import ProcessSpec
+from runlane.embedded.processes import ProcessSpec, format_log_tail, launch
 from runlane.embedded.selection import select_binaries
 from runlane.embedded.services import EmbeddedServer
 from runlane.embedded.shutdown import start_watchdog
@@ -147,7 +147,7 @@ class Stack:
         """
         if spec.name in self._monitors:
             raise StackError(f"A process named {spec.name!r} is already part of this Runlane instance.")
-        full_spec = replace(spec, env=self._env | self.environment() | dict(spec.env))
+        full_spec = self._with_environment(spec)
         monitor = self._monitors[spec.name] = self._create_monitor(spec.name, lambda: full_spec)
         try:
             await monitor.start()
@@ -155,6 +155,24 @@ class Stack:
             del self._monitors[spec.name]
             raise
         return monitor.pid
+
+    async def run_once(self, spec: ProcessSpec) -> None:
+        """Run a Runlane process to completion, with the same environment as `start_process`.
+
+        Raises:
+            StackError: The process failed. Includes the end of its log.
+        """
+        spec, log_path = self._with_environment(spec), self.log_path(spec.name)
+        can_fork = self.fork_server is not None and await self.fork_server.can_run(spec.argv, spec.env)
+        process = launch(spec, log_path, self.fork_server if can_fork else None)
+        try:
+            self._state.record(spec.name, process.record)  # The next supervisor stops it if this one dies.
+            code = await process.wait()
+        finally:
+            await process.stop(spec.stop_signal, spec.stop_grace_s)
+            self._state.forget(spec.name)
+        if code:
+            raise StackError(f"{spec.name} exited with code {code}.\n{format_log_tail(log_path)}")
 
     async def stop_process(self, name: str) -> None:
         await self._get_monitor(name).stop()
@@ -195,6 +213,9 @@ class Stack:
     def detach(self) -> None:
         """Leave all processes running when the block exits."""
         self._is_detached = True
+
+    def _with_environment(self, spec: ProcessSpec) -> ProcessSpec:
+        return replace(spec, env=self._env | self.environment() | dict(spec.env))
 
     def _start_fork_server(self, modules: Sequence[str]) -> None:
         env = {name: value for name, value in self._env.items() if not name.startswith("RUNLANE_")}

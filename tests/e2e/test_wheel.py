@@ -41,7 +41,9 @@ def installed_bin(tmp_path: Path, pytestconfig: pytest.Config) -> Path:
     return venv / "bin"
 
 
-def test_installed_demo_runs_in_another_application_without_a_browser(installed_bin: Path, tmp_path: Path) -> None:
+def test_installed_demo_runs_in_another_application_without_a_browser(
+    installed_bin: Path, tmp_path: Path
+) -> None:
     application = tmp_path / "application"
     for name in APPLICATION_FILES:
         path = application / name

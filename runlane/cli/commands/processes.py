@@ -133,16 +133,22 @@ async def _check_schema(settings: "Settings") -> None:
         await pool.close()
 
 
-async def migrate_database(settings: "Settings") -> None:
-    """Apply migrations, register built-in tools and create buckets. Idempotent."""
+async def migrate_database(
+    settings: "Settings", apply_migrations: Callable[[str], Awaitable[None]] | None = None
+) -> None:
+    """Apply migrations, register built-in tools and create buckets. Idempotent.
+
+    `apply_migrations` receives the owner's URL if the schema is outdated. By default, this process migrates.
+    """
     from runlane.cli.startup import require_database
     from runlane.db.connection import open_pool
-    from runlane.db.migrate import seed_tools, upgrade
+    from runlane.db.migrate import is_at_head, seed_tools, upgrade
     from runlane.storage import Storage
 
     await require_database(settings, "database_url")
     await require_database(settings, "database_system_url")
-    await upgrade(settings.database_url)
+    if not await is_at_head(settings.database_url):
+        await (apply_migrations or upgrade)(settings.database_url)
     pool = await open_pool(settings.database_system_url, size=1, name="runlane-migrate")
     try:
         await seed_tools(pool)

@@ -1,0 +1,85 @@
+"""The start-up time and idle memory of `runlane up` with a new state folder. Linux only.
+
+Memory is the proportional set size (PSS) of all processes, so pages that they share count once. Mapped files
+count in full even if another installation maps them too.
+"""
+
+import asyncio
+import os
+import re
+import tempfile
+import time
+from dataclasses import dataclass
+from pathlib import Path
+from typing import Final
+
+import psutil
+
+from benchmarks.report import Bound
+from runlane.core.processes import python_argv
+
+LIMIT_MIB: Final = 900
+SETTLE_S: Final = 10.0
+MEBIBYTE: Final = 1024 * 1024
+
+_NOT_FILE_BACKED: Final = re.compile(r"^Pss_(?:Anon|Shmem):\s+(\d+) kB$", re.MULTILINE)
+
+
+@dataclass(frozen=True, slots=True)
+class IdleStack:
+    startup_s: float
+    pss_mib: float
+    rss_mib: float
+    """The sum over all processes, which counts a shared page many times."""
+
+    def line(self) -> str:
+        return (
+            f"Started in {self.startup_s:.1f} s; idle PSS {self.pss_mib:.0f} MiB, RSS {self.rss_mib:.0f} MiB"
+        )
+
+    def bound(self) -> Bound:
+        return Bound("idle embedded stack, PSS", self.pss_mib, LIMIT_MIB, False, "MiB")
+
+
+async def measure() -> IdleStack:
+    """Start and stop an installation.
+
+    Raises:
+        RuntimeError: It did not start.
+    """
+    with tempfile.TemporaryDirectory(prefix="runlane-idle-", ignore_cleanup_errors=True) as folder:
+        env = {"RUNLANE_SERVER_SOURCE": "wheels", **os.environ, "RUNLANE_STATE_DIR": f"{folder}/state"}
+        began = time.monotonic()
+        supervisor = await asyncio.create_subprocess_exec(
+            *python_argv("runlane.cli", "up"), env=env, stderr=asyncio.subprocess.PIPE
+        )
+        assert supervisor.stderr is not None
+        try:
+            await supervisor.stderr.readuntil(b"scan: ready")
+            startup_s = time.monotonic() - began
+            await asyncio.sleep(SETTLE_S)
+            return IdleStack(startup_s, *_memory_mib(psutil.Process(supervisor.pid)))
+        except asyncio.IncompleteReadError as error:
+            raise RuntimeError(f"`runlane up` failed:\n{error.partial.decode()}") from error
+        finally:
+            if supervisor.returncode is None:
+                supervisor.terminate()
+            await supervisor.communicate()
+
+
+def _memory_mib(root: psutil.Process) -> tuple[float, float]:
+    """Return the PSS and RSS of a process and its descendants."""
+    pss = rss = 0
+    files: dict[str, int] = {}
+    for process in (root, *root.children(recursive=True)):
+        try:
+            mappings = process.memory_maps(grouped=True)
+            rollup = Path(f"/proc/{process.pid}/smaps_rollup").read_text()
+        except (psutil.NoSuchProcess, ProcessLookupError, FileNotFoundError):
+            continue
+        pss += 1024 * sum(map(int, _NOT_FILE_BACKED.findall(rollup)))
+        for mapping in mappings:
+            rss += mapping.rss
+            if mapping.path.startswith("/") and not mapping.path.startswith(("/dev/", "/SYSV")):
+                files[mapping.path] = max(files.get(mapping.path, 0), mapping.rss - mapping.anonymous)
+    return (pss + sum(files.values())) / MEBIBYTE, rss / MEBIBYTE
