@@ -25,7 +25,7 @@ from runlane.work.registry import register_kinds
 from runlane.work.runner.executor import ExecutorConfig, LaneWatcher, WorkerSlots, WorkExecutor
 from runlane.work.runner.process import Program
 from runlane.work.runner.programs import built_in_program, load_application
-from runlane.worker import SHUTDOWN_GRACE, connect_database, connect_temporal, monitor_worker
+from runlane.worker import BUILD_ID, SHUTDOWN_GRACE, connect_database, connect_temporal, monitor_worker
 from runlane_sdk.kinds import ClaimLane
 from workflows.starters import request_poll
 
@@ -108,6 +108,7 @@ async def run_queue_worker(settings: Settings, stop: asyncio.Event) -> None:
                 activities=[activities.poll],
                 max_concurrent_activities=MAX_CONCURRENT_POLLS,
                 graceful_shutdown_timeout=SHUTDOWN_GRACE,
+                build_id=BUILD_ID,
             )
             watcher = LaneWatcher(pool, executor, start_poll, activities.is_polling)
             async with worker:

@@ -4,6 +4,7 @@ import asyncio
 from collections.abc import Awaitable, Callable, Iterator, Mapping
 from contextlib import contextmanager
 from datetime import timedelta
+from importlib.metadata import version
 from typing import TypeVar
 
 import asyncpg
@@ -48,6 +49,8 @@ SWEEP_SLOTS = 4
 DELIVERY_SLOTS = 300
 """Integrations that are sending or waiting to send. This exceeds one workspace's integration quota."""
 SCHEDULE_CHECK_INTERVAL_S = 30.0
+BUILD_ID = version("runlane")
+"""By default Temporal hashes every loaded module, which takes 0.3 s and copies 20 MiB of shared memory."""
 SHUTDOWN_GRACE = timedelta(seconds=10)
 MIN_RETRY_DELAY = timedelta(milliseconds=100)
 MAX_RETRY_DELAY = timedelta(seconds=2)
@@ -103,6 +106,7 @@ async def run_core(settings: Settings, stop: asyncio.Event) -> None:
         max_concurrent_activities=CORE_SLOTS,
         workflow_task_poller_behavior=PollerBehaviorAutoscaling(),
         graceful_shutdown_timeout=SHUTDOWN_GRACE,
+        build_id=BUILD_ID,
     )
     initialize_run_metrics()
     await _serve(worker, pool, stop, "core")
@@ -150,6 +154,7 @@ async def _run_merge(settings: Settings, stop: asyncio.Event) -> None:
         activities=[ResultActivities(pool, Storage(settings.storage)).finalize_batches, ping],
         max_concurrent_activities=RESULT_SLOTS,
         graceful_shutdown_timeout=SHUTDOWN_GRACE,
+        build_id=BUILD_ID,
     )
     initialize_job_metrics()
     await _serve(worker, pool, stop, "results")
@@ -167,6 +172,7 @@ async def _run_sweeps(settings: Settings, stop: asyncio.Event) -> None:
         activities=[SweepActivities(pool, client, buckets, settings.sweep_config).sweep, ping],
         max_concurrent_activities=SWEEP_SLOTS,
         graceful_shutdown_timeout=SHUTDOWN_GRACE,
+        build_id=BUILD_ID,
     )
     await _serve(worker, pool, stop, "sweeps")
 
@@ -186,6 +192,7 @@ async def run_deliveries(settings: Settings, stop: asyncio.Event) -> None:
             activities=[DeliveryActivities(pool, outbound).deliver, ping],
             max_concurrent_activities=DELIVERY_SLOTS,
             graceful_shutdown_timeout=SHUTDOWN_GRACE,
+            build_id=BUILD_ID,
         )
         await _serve(worker, pool, stop, "deliveries")
 
