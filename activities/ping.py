@@ -5,4 +5,4 @@ from temporalio import activity
 
 @activity.defn
 async def ping() -> None:
-    """Return immediately."""
+    """Return immediately, which shows the caller that a worker is serving this task queue."""

@@ -55,7 +55,7 @@ _UNMERGEABLE: Final = (asyncpg.DataError, asyncpg.IntegrityConstraintViolationEr
 
 @dataclass
 class EndedBatch:
-    """A batch whose activity has ended or been abandoned."""
+    """A batch of jobs whose scan activity has ended or been abandoned."""
 
     dispatch_id: str
     ending: str = BatchEnding.ENDED
@@ -63,7 +63,7 @@ class EndedBatch:
 
 @dataclass
 class FinalizeInput:
-    """The batches to finalize in one transaction."""
+    """The batches whose results and outcomes are to be recorded in one transaction."""
 
     batches: list[EndedBatch] = field(default_factory=list)
 
@@ -87,7 +87,7 @@ class ResultActivities:
 
     @activity.defn
     async def finalize_batches(self, request: FinalizeInput) -> FinalizeResult:
-        """Merge the batches' staged results, record the outcomes and release jobs without a result.
+        """Merge the results that workers submitted, record job outcomes and requeue jobs without a result.
 
         Idempotent: only jobs still in progress at the expected attempt are changed. Server outages are
         retried indefinitely and not counted. A job fails after three merges that fail on its data.
@@ -286,7 +286,7 @@ class _Merge:
 
 
 def _group_by_source(attempts: Sequence[OpenAttempt]) -> Mapping[DiscoverySource, list[OpenAttempt]]:
-    """Group attempts by run and tool. There is usually one group, as each workflow finalizes its own."""
+    """Group job attempts by run and tool. There is usually one group, as each workflow handles one run."""
     groups: dict[DiscoverySource, list[OpenAttempt]] = defaultdict(list)
     for attempt in attempts:
         groups[DiscoverySource(attempt.workspace_id, attempt.run_id, attempt.tool_id)].append(attempt)

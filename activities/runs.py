@@ -50,7 +50,7 @@ class AdoptInput:
 
 @dataclass
 class RunView:
-    """A run's state, with the ids of batches that lost their worker (`orphans`) or are `slow`."""
+    """A run's state. `orphans` lists the batches that lost their worker, and `slow` the long-running ones."""
 
     run_id: str
     workspace_id: str
@@ -84,7 +84,7 @@ class CloseRunInput:
 
 @dataclass
 class BatchView:
-    """A batch to start, with `dispatch_id` as its activity id."""
+    """A batch of jobs to start. `dispatch_id` becomes the id of its Temporal activity."""
 
     dispatch_id: str
     step_id: str

@@ -13,7 +13,7 @@ from runlane.registry.automation import firings
 
 @dataclass
 class DecideFiringInput:
-    """A schedule's firing at one nominal time, and the workflow that handles it."""
+    """One time at which a schedule is due, and the workflow that handles it."""
 
     schedule_id: str
     due_at: datetime
@@ -22,7 +22,7 @@ class DecideFiringInput:
 
 @dataclass
 class DecideFiringResult:
-    """The result of a firing. `outcome` is empty if the schedule has been deleted."""
+    """Whether a due schedule started a run. `outcome` is empty if the schedule has been deleted."""
 
     outcome: str = ""
     run_id: str = ""
@@ -37,7 +37,7 @@ class ScheduleActivities:
 
     @activity.defn
     async def decide_firing(self, request: DecideFiringInput) -> DecideFiringResult:
-        """Decide whether a firing starts a run. Idempotent: a retry returns the recorded outcome."""
+        """Decide whether a due schedule starts a run. Idempotent: a retry returns the recorded outcome."""
         firing = firings.DueFiring(UUID(request.schedule_id), request.due_at, request.workflow_id)
         async with translate_errors(), self._pool.acquire() as conn, conn.transaction():
             result = await firings.process_firing(conn, firing)

@@ -1,4 +1,4 @@
-"""Parsing of staged result bodies.
+"""Parsing of the results that scan workers have submitted and that await merging.
 
 Scan hosts are untrusted: a body affects only the attempts that refer to it, and neither its format nor its
 size can stop the merge. Parsed records take ten times the memory of their text, so large results are parsed
@@ -158,7 +158,10 @@ def _parse_line(body: bytes, start: int, end: int) -> tuple[tuple[UUID, int], li
 
 
 def _index_large_line(body: bytes, start: int, end: int) -> tuple[tuple[UUID, int], LargeList]:
-    """Index a long line without parsing it, which requires the exact format that scan workers write."""
+    """Locate the records in a long result line without parsing it.
+
+    Requires the scan worker's exact format.
+    """
     head, tail = _HEAD.match(body, start, end), _TAIL.search(body, end - _TAIL_BYTES, end)
     if head is None or tail is None:
         raise ValueError(

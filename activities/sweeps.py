@@ -53,7 +53,7 @@ PartRunner: TypeAlias = Callable[[str], Awaitable["SweepPartResult"]]
 
 @dataclass(frozen=True, slots=True)
 class SweepBuckets:
-    """The buckets for staged results and archived audit events."""
+    """The buckets that maintenance cleans up or writes to: job results and archived audit events."""
 
     results: Storage
     archive: Storage
@@ -78,7 +78,7 @@ class SweepPartResult:
 
 
 class SweepActivities:
-    """Sweep activities. They run in the result worker, which has access to the buckets."""
+    """The maintenance activities. They run in the result worker, which has access to the buckets."""
 
     def __init__(self, pool: Pool, temporal: Client, buckets: SweepBuckets, config: SweepConfig) -> None:
         self._pool = pool
@@ -239,7 +239,7 @@ class SweepActivities:
         return _page_result(found, counts)
 
     async def _finalize(self, dispatch_ids: Sequence[UUID]) -> SweepCounts:
-        """Finalize batches on behalf of their missing workflows, then signal their runs to reload."""
+        """Record the results of batches whose workflow is gone, then signal their runs to reload."""
         async with self._pool.acquire() as conn:
             run_ids = await recovery.find_dispatch_runs(conn, dispatch_ids)
         batches = [EndedBatch(str(dispatch_id), BatchEnding.RELEASED) for dispatch_id in dispatch_ids]

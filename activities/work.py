@@ -52,7 +52,7 @@ class WorkActivities:
 
     @activity.defn
     async def poll(self, request: WorkPollInput) -> WorkPollResult:
-        """Claim items for a lane until it is idle or the poll has run for its maximum duration.
+        """Claim work items of one lane (class of items) until none is left or the time limit is reached.
 
         Safe to repeat. Handlers keep running after the poll returns. A new poll supersedes the lane's
         previous one, whose workflow may have stopped waiting for it.

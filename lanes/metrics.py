@@ -1,4 +1,4 @@
-"""The metrics that the lanes process reads from PostgreSQL and Redis on each scrape."""
+"""The event bus metrics that are read from PostgreSQL and Redis on each Prometheus scrape."""
 
 from contextlib import aclosing, suppress
 

@@ -1,4 +1,4 @@
-"""The events that the relay in this process has just published, so that its lanes need not read them back.
+"""A cache of just-published events, so that consumers in the relay's process need not read them from Redis.
 
 Reading and decoding every entry once per lane costs more than the lanes' actual work. The cache is only an
 optimization: a lane that does not find its next event here reads the stream.

@@ -526,7 +526,7 @@ class Settings(BaseSettings):
 
     @property
     def work_limits(self) -> AttemptLimits:
-        """Default attempt limit and timeout for work kinds that set none."""
+        """Default attempt limit and timeout for kinds of work item that set none."""
         return AttemptLimits(self.work_max_attempts, timedelta(seconds=self.work_item_timeout_s))
 
     @property
@@ -616,7 +616,7 @@ class Settings(BaseSettings):
 
     @property
     def worker_slots(self) -> dict[str, int]:
-        """Slots per toolset, parsed from `worker_toolsets`."""
+        """The number of concurrent batches per toolset (group of tools), parsed from `worker_toolsets`."""
         pairs = (part.partition("=") for part in self.worker_toolsets.split(",") if part.strip())
         return {name.strip(): int(slots or "1") for name, _, slots in pairs}
 

@@ -169,7 +169,7 @@ def object_key(workspace_id: UUID, dispatch_id: UUID) -> str:
 
 
 def is_object_key(key: str, workspace_id: UUID, dispatch_id: UUID) -> bool:
-    """Return whether `object_key` could have generated this key for this dispatch."""
+    """Return whether `object_key` could have generated this key for this batch."""
     folder, _, name = key.rpartition("/")
     return folder == f"{workspace_id}/{dispatch_id}" and _OBJECT_NAME.fullmatch(name) is not None
 

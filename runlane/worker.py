@@ -138,7 +138,7 @@ async def maintain_schedules(settings: Settings) -> None:
 
 
 async def run_results(settings: Settings, stop: asyncio.Event) -> None:
-    """Run merges, sweeps and deliveries until `stop` is set, then drain."""
+    """Run result merges, maintenance and integration deliveries until `stop` is set, then drain."""
     async with asyncio.TaskGroup() as group:
         group.create_task(_run_merge(settings, stop))
         group.create_task(_run_sweeps(settings, stop))
@@ -161,7 +161,7 @@ async def _run_merge(settings: Settings, stop: asyncio.Event) -> None:
 
 
 async def _run_sweeps(settings: Settings, stop: asyncio.Event) -> None:
-    """Run sweeps on a separate pool, so that a long sweep takes no connections from merges."""
+    """Run maintenance on a separate pool, so that a long cleanup takes no connections from result merges."""
     client = await unless_stopped(connect_temporal(settings), stop)
     pool = await unless_stopped(connect_database(settings, "runlane-sweeps"), stop)
     config = settings.storage
@@ -178,7 +178,7 @@ async def _run_sweeps(settings: Settings, stop: asyncio.Event) -> None:
 
 
 async def run_deliveries(settings: Settings, stop: asyncio.Event) -> None:
-    """Run deliveries on a separate pool until `stop` is set, then drain."""
+    """Send integration deliveries, using a separate pool, until `stop` is set. Then drain."""
     client = await unless_stopped(connect_temporal(settings), stop)
     pool = await unless_stopped(connect_database(settings, "runlane-deliveries"), stop)
     policy = EgressPolicy.from_settings(settings.outbound_allowed_networks, settings.platform_urls)

@@ -77,7 +77,7 @@ class Dispatcher:
 
     @property
     def budget_left(self) -> int:
-        """Batches that this workflow may still start."""
+        """The number of batches that this workflow may still start."""
         return self._limits.budget - self._started
 
     @property
@@ -178,7 +178,10 @@ class Dispatcher:
         self._ended.clear()
 
     async def finalize_forever(self) -> None:
-        """Finalize ended batches in groups. Runs as a background task until the workflow ends."""
+        """Record the results of ended batches, in groups.
+
+        Runs as a background task until the workflow ends.
+        """
         while True:
             await workflow.wait_condition(lambda: bool(self._ended))
             group = self._next_group()

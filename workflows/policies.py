@@ -1,4 +1,4 @@
-"""Timeouts and retry policies of the activities of runs, shards and schedule firings."""
+"""Timeouts and retry policies of the activities that the run and schedule workflows call."""
 
 from datetime import timedelta
 from typing import TypedDict

@@ -288,7 +288,7 @@ class RunWorkflow:
         )
 
     async def _stop(self) -> None:
-        """Stop this workflow's batches, then wait for the shards, which detect the closed run themselves."""
+        """Stop this workflow's batches, then wait for its child workflows, which stop by themselves."""
         await self._dispatcher.stop()
         try:
             await workflow.wait_condition(

@@ -41,7 +41,10 @@ class ScheduleFiringWorkflow:
 
     @workflow.run
     async def run(self, request: FiringInput) -> DecideFiringResult:
-        """Evaluate the firing until its outcome is final, and return that outcome."""
+        """Decide whether the schedule starts a run, waiting for an earlier run if needed.
+
+        Return the outcome.
+        """
         due_at = request.due_at or _scheduled_time()
         firing = DecideFiringInput(request.schedule_id, due_at, workflow.info().workflow_id)
         while True:

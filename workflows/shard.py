@@ -30,7 +30,7 @@ class ShardInput:
 
 @dataclass
 class ShardResult:
-    """The number of batches that a shard started."""
+    """The number of batches that a child workflow (shard) started."""
 
     batches: int
 
@@ -61,7 +61,7 @@ class StepShard:
         self._dispatcher.changed = True
 
     async def _iterate(self) -> bool:
-        """Dispatch once and wait for a change. Return whether the shard is finished."""
+        """Dispatch batches once and wait for a change. Return whether this child workflow is finished."""
         if self._nudged:
             await self._resync()
         work = await self._dispatcher.dispatch([self._request.step_id])

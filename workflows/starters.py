@@ -74,7 +74,7 @@ async def start_deliveries(client: Client, workflow_id: str, workspace_id: str) 
 
 
 async def request_poll(client: Client, lane: str, queue: str) -> None:
-    """Request a poll activity on a worker's task queue, starting the lane's workflow if necessary."""
+    """Ask a lane's workflow to have a queue worker claim items, starting the workflow if necessary."""
     await client.start_workflow(
         WorkLane.run,
         WorkLaneInput(lane),

@@ -42,7 +42,7 @@ POLL_INTERVAL_S: Final = 0.1
 
 @dataclass(frozen=True, slots=True)
 class SweepState:
-    """The state of a sweep's schedule. `last` is the workflow id of its latest execution."""
+    """The state of a maintenance sweep's schedule. `last` is the workflow id of its latest execution."""
 
     sweep: Sweep
     exists: bool
@@ -54,7 +54,7 @@ class SweepState:
 
 
 async def ensure_schedules(client: Client) -> None:
-    """Create or update all sweep schedules, preserving pauses, and delete obsolete ones.
+    """Create or update all maintenance schedules, preserving pauses, and delete obsolete ones.
 
     Safe to repeat and to call concurrently.
     """
@@ -64,7 +64,7 @@ async def ensure_schedules(client: Client) -> None:
 
 
 async def create_missing_schedules(client: Client) -> None:
-    """Create missing sweep schedules without modifying existing ones."""
+    """Create missing maintenance schedules without modifying existing ones."""
     for sweep in SWEEPS.values():
         with suppress(ScheduleAlreadyRunningError):
             await client.create_schedule(names.sweep_schedule_id(sweep.name), build_schedule(sweep))
@@ -92,7 +92,7 @@ async def read_schedule(client: Client, sweep: Sweep) -> SweepState:
 
 
 async def run_now(client: Client, sweep: Sweep) -> str:
-    """Trigger a sweep, even if paused, after any running execution. Return its workflow id.
+    """Trigger a maintenance sweep, even if paused, after any running execution. Return its workflow id.
 
     Raises:
         TimeoutError: The sweep did not start within `START_TIMEOUT_S`.
@@ -115,7 +115,7 @@ async def wait_for_result(client: Client, workflow_id: str) -> SweepResult:
 
 
 async def has_failed(client: Client, state: SweepState) -> bool:
-    """Return whether the sweep's latest execution ended without completing."""
+    """Return whether the latest execution of a maintenance sweep ended without completing."""
     if not state.last:
         return False
     try:
@@ -141,7 +141,10 @@ async def get_latest_result(client: Client, state: SweepState) -> SweepResult | 
 
 
 def build_schedule(sweep: Sweep) -> Schedule:
-    """Build a sweep's schedule. Executions never overlap, and only one is caught up after an outage."""
+    """Build a maintenance sweep's schedule.
+
+    Executions never overlap, and one is caught up after an outage.
+    """
     return Schedule(
         action=ScheduleActionStartWorkflow(
             SweepWorkflow.run,

@@ -26,7 +26,10 @@ RETRY: Final = RetryPolicy(initial_interval=timedelta(seconds=2), backoff_coeffi
 
 @dataclass
 class SweepInput:
-    """A sweep's name and parts. Passing the parts as input keeps replay valid when the sweep is redefined."""
+    """A maintenance sweep's name and tasks.
+
+    Passing the tasks as input keeps replay valid when they change.
+    """
 
     name: str
     parts: list[str]

@@ -61,7 +61,7 @@ class Severity:
 
 @dataclass(frozen=True)
 class Mono:
-    """A cell for an identifier or command."""
+    """A table cell in a monospace font, for an identifier or command."""
 
     text: object
 
@@ -114,14 +114,14 @@ class Filters(Block):
 
 @dataclass(frozen=True)
 class Pager(Block):
-    """Links to the first page and to the page at a keyset cursor."""
+    """Links to the first page of a list and to the page that starts at a cursor."""
 
     next: str | None
 
 
 @dataclass(frozen=True)
 class Facts(Block):
-    """Labeled cells. Empty ones are omitted."""
+    """A list of labeled values. Empty ones are omitted."""
 
     cells: Mapping[str, object]
     title: str = "Details"
@@ -178,7 +178,7 @@ class Chart(Block):
 
 @dataclass(frozen=True)
 class Row(Block):
-    """Blocks side by side."""
+    """A layout that places page sections side by side."""
 
     blocks: Sequence[Block]
 

@@ -78,7 +78,10 @@ async def pause_lane(access: PlatformAdmin, lane: LaneName, body: ReasonRequest 
 async def resume_lane(
     access: PlatformAdmin, lane: LaneName, body: ReasonRequest | None = None
 ) -> LaneChanged:
-    """Resume a paused lane from its checkpoint. Requires a platform key and is audited in every workspace."""
+    """Resume a paused lane (event consumer) where it stopped.
+
+    Requires a platform key and is audited in every workspace.
+    """
     changed = await checkpoints.set_paused(
         access.conn, lane, access.audit_context(get_reason(body)), paused=False
     )
@@ -106,7 +109,10 @@ async def get_dead_letter(access: ReadEvents, letter_id: DeadLetterId) -> DeadLe
 
 @router.post("/dead-letters/redrive", status_code=202)
 async def redrive_dead_letters(access: WriteEvents, body: DeadLetterSelection) -> DeadLetterCount:
-    """Retry open dead letters in the lane where they failed. The outcome is recorded on each dead letter."""
+    """Retry open dead letters in the event consumer (lane) that failed on them.
+
+    The outcome is recorded on each dead letter.
+    """
     audit = access.audit_context(body.reason)
     count = await dead_letters.redrive(access.conn, access.workspace_id, body.filters, audit)
     return DeadLetterCount(count=count)

@@ -171,7 +171,7 @@ class LaneChanged(ResponseModel):
 
 
 class BusStatus(ResponseModel):
-    """The status of the outbox and of all lanes."""
+    """The status of the event outbox and of all event consumers (lanes)."""
 
     last_seq: int
     published_seq: int

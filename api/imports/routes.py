@@ -59,5 +59,5 @@ async def start_import(
 async def get_import(
     access: ReadRuns, import_id: Annotated[UUID, Path(description="The ID of the import's run.")]
 ) -> ImportSummary:
-    """Get the status of an import and what became of its records."""
+    """Get the status of an import, and how many of its records were merged or rejected."""
     return ImportSummary.model_validate(await imports.get_import(access.conn, access.workspace_id, import_id))

@@ -224,7 +224,7 @@ async def get_job_pending_reasons(access: ReadJobs, resources: AppResources, job
 
 @router.get("/backlog")
 async def get_backlog(access: ReadJobs) -> Items[BacklogEntry]:
-    """Get the oldest pending job for each toolset and priority."""
+    """Get the oldest pending job for each toolset (group of scan tools) and priority."""
     entries = await list_backlog(access.conn, access.workspace_id)
     return Items[BacklogEntry].model_validate({"items": entries})
 

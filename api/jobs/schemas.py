@@ -65,7 +65,7 @@ class RunDiagnosis(ResponseModel):
 
 
 class BacklogEntry(ResponseModel):
-    """The oldest pending job of a toolset and priority."""
+    """The oldest pending job of one toolset (group of scan tools) and priority."""
 
     toolset: str
     priority: Priority

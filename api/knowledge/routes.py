@@ -109,7 +109,7 @@ async def add_source(access: WriteKnowledge, body: SourceRequest, resources: App
 
 @router.get("/knowledge/sources")
 async def list_sources(access: ReadKnowledge, query: Annotated[SourceQuery, Query()]) -> PageOf[SourceRow]:
-    """List sources, most recently submitted first."""
+    """List the knowledge base's sources (files and URLs), most recently submitted first."""
     page = await queries.list_sources(
         access.conn, access.workspace_id, query.page, status=query.status, uri=query.uri
     )
@@ -118,7 +118,7 @@ async def list_sources(access: ReadKnowledge, query: Annotated[SourceQuery, Quer
 
 @router.get("/knowledge/sources/{source_id}", responses=problems(NotFound))
 async def get_source(access: ReadKnowledge, source_id: SourceId) -> SourceRow:
-    """Get a source with the result of its latest submission."""
+    """Get a knowledge source (file or URL) with the result of its latest submission."""
     return await queries.get_source(access.conn, access.workspace_id, source_id)
 
 
@@ -141,7 +141,7 @@ async def delete_source(access: WriteKnowledge, source_id: SourceId, reason: Rea
 
 @router.get("/knowledge/search")
 async def search_knowledge(access: ReadKnowledge, query: Annotated[SearchQuery, Query()]) -> SearchResults:
-    """Search subjects and the text of documents."""
+    """Search the knowledge base's subjects, such as CVEs, and the text of its documents."""
     return await queries.search(access.conn, access.workspace_id, query.q, query.limit)
 
 
@@ -161,7 +161,7 @@ async def list_subjects(access: ReadKnowledge, query: Annotated[SubjectQuery, Qu
 
 @router.get("/knowledge/subjects/{subject}", responses=problems(NotFound))
 async def get_subject(access: ReadKnowledge, subject: SubjectName) -> SubjectDetail:
-    """Get a subject's facts, cited claims and latest wiki article."""
+    """Get the facts about a subject such as a CVE, with the cited claims and the latest wiki article."""
     return await queries.get_subject(access.conn, access.workspace_id, subject)
 
 

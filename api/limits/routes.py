@@ -36,7 +36,7 @@ async def list_job_limits(access: ScopedReadRuns) -> JobLimits:
 
 @router.put("/job-limits")
 async def set_job_limit(access: WritePolicies, body: NewJobLimit) -> JobLimit:
-    """Set a job limit for the workspace or one toolset. It applies to future dispatches and claims."""
+    """Set a job limit for the workspace or one toolset (group of scan tools). Running jobs continue."""
     request = concurrency.NewLimit(access.workspace_id, body.toolset, body.max_in_progress, body.per_minute)
     row = await concurrency.set_limit(access.conn, request, access.audit_context(body.reason))
     return JobLimit.model_validate(row)
@@ -58,7 +58,7 @@ async def delete_job_limit(
 
 @router.put("/platform/job-limits")
 async def set_platform_job_limit(access: PlatformAdmin, body: NewPlatformJobLimit) -> JobLimit:
-    """Set a toolset's combined job limit across all workspaces. Requires a platform key."""
+    """Limit the jobs of one toolset (group of scan tools) across all workspaces. Requires a platform key."""
     request = concurrency.NewLimit(None, body.toolset, body.max_in_progress, body.per_minute)
     return JobLimit.model_validate(
         await concurrency.set_limit(access.conn, request, access.audit_context(body.reason))

@@ -21,13 +21,13 @@ class JobLimitCaps(ReasonRequest):
 
 
 class NewJobLimit(JobLimitCaps):
-    """A job limit for the workspace or one of its toolsets."""
+    """A job limit for the workspace, or for one toolset (group of scan tools) in it."""
 
     toolset: StepName | None = Field(default=None, description="Omit to limit all toolsets combined.")
 
 
 class NewPlatformJobLimit(JobLimitCaps):
-    """A toolset's combined job limit across all workspaces."""
+    """A job limit for one toolset (group of scan tools), shared by all workspaces."""
 
     toolset: StepName
 

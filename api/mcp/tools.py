@@ -98,7 +98,7 @@ class ListExposuresArguments(ExposureQuery):
 
 
 class SearchResult(ResponseModel):
-    """Matching subjects and passages."""
+    """The subjects, such as CVEs, and the document passages that match a search."""
 
     subjects: list[knowledge.SubjectRow]
     passages: list[knowledge.Passage]

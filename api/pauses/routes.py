@@ -28,7 +28,7 @@ async def list_pauses(access: ScopedReadRuns) -> Pauses:
 
 @router.post("/pauses")
 async def create_pause(access: WritePolicies, body: PauseRequest | None = None) -> Pause:
-    """Pause dispatch for the workspace or one toolset. Running jobs finish."""
+    """Stop starting jobs in the workspace, or those of one toolset (group of tools). Running jobs finish."""
     body = body or PauseRequest()
     request = NewPause(access.workspace_id, toolset=body.toolset)
     result = await pauses.create_pause(access.conn, request, access.audit_context(body.reason))

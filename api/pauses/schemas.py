@@ -14,7 +14,7 @@ class PauseRequest(ReasonRequest):
 
 
 class Pause(ResponseModel):
-    """A dispatch pause, which is active until `resumed_at` is set."""
+    """A pause that keeps new jobs from starting. It is active until `resumed_at` is set."""
 
     id: UUID
     scope: PauseScope

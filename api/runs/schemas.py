@@ -91,7 +91,7 @@ class GapSubject(ResponseModel):
 
 
 class CoverageGap(ResponseModel):
-    """The failed, cancelled, skipped or inconclusive jobs of one step that share a reason."""
+    """The jobs of one step that failed, or were cancelled, skipped or inconclusive, for the same reason."""
 
     step_id: str
     status: JobStatus
@@ -150,7 +150,7 @@ class PriorityChanged(ResponseModel):
 
 
 class Rerun(ResponseModel):
-    """The run and job that perform a rerun."""
+    """The run, and the job if there is one, that repeats an earlier run or job."""
 
     run_id: UUID = Field(description="A new run, or the original run if the job's step is still open.")
     job_id: UUID | None = Field(description="The new job; null when a step or run is repeated.")
@@ -199,7 +199,7 @@ class RoutePlan(ResponseModel):
 
 
 class StepPlan(ResponseModel):
-    """The forecast for one step, based on the current inventory."""
+    """A dry run's forecast of one step's jobs, based on the current inventory."""
 
     step_id: str
     name: str

@@ -78,14 +78,14 @@ async def enqueue_work_items(
 
 @router.get("/work-items/counts")
 async def count_work_items(access: ReadWorkItems) -> WorkCounts:
-    """Count work items by lane, kind and status."""
+    """Count work items by lane (class of items), kind and status."""
     found = await queries.count_items(access.conn, access.workspace_id)
     return WorkCounts.model_validate({"items": found})
 
 
 @router.get("/work-items/kinds")
 async def list_work_kinds(access: ReadWorkItems, resources: AppResources) -> Items[WorkKindInfo]:
-    """List the built-in work kinds and those that queue workers have registered."""
+    """List the kinds of work item: built-in ones, and those that applications have registered."""
     return Items(items=_describe_kinds(await load_kinds(access.conn), resources.settings.work_limits))
 
 

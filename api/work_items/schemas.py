@@ -237,7 +237,7 @@ class WorkItemDetail(WorkItem):
 
 
 class WorkCount(ResponseModel):
-    """The number of items with one lane, kind and status."""
+    """The number of work items that share a lane, kind and status."""
 
     lane: str
     kind: str

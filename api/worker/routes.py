@@ -219,7 +219,7 @@ async def upload(request: Request) -> Response:
 
 @router.post("/results")
 async def results(request: Request) -> Response:
-    """Store the outcomes and records of job attempts, to be merged later. Idempotent."""
+    """Store the outcomes and records of job attempts, to be merged into the inventory later. Idempotent."""
     worker, resources = _require_worker(request), get_resources(request)
     body = await _read_body(request, ResultsBody)
     inline = _decode_inline(body, resources.settings.max_inline_result_bytes)

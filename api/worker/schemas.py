@@ -31,7 +31,10 @@ class _Body(BaseModel):
 
 
 class JoinPreamble(BaseModel):
-    """The fields common to all protocol versions, parsed first so that a newer worker gets a clear error."""
+    """The join request fields that all protocol versions share.
+
+    They are parsed first, so that a worker with a newer protocol gets a clear error.
+    """
 
     model_config = ConfigDict(extra="ignore", frozen=True)
 
@@ -145,7 +148,7 @@ class TailBody(_Body):
 
 
 class ResultsBody(_Body):
-    """Job outcomes of one dispatch. Their records, if any, are inline (`body`) or uploaded (`object`)."""
+    """Job outcomes of one batch. Their records, if any, are inline (`body`) or uploaded (`object`)."""
 
     dispatch_id: UUID
     incarnation: UUID = Field(description="The incarnation that claimed the jobs, which may have ended.")

@@ -1,1 +1,1 @@
-"""Consumer loops that read the event stream and call a sink."""
+"""The loops that read the event stream and pass its events to a handler (sink)."""

@@ -72,7 +72,7 @@ class SinkCall:
 
 @dataclass(slots=True)
 class HandledBatch:
-    """The messages to acknowledge and the failure counts to clear after the commit."""
+    """The stream messages to acknowledge, and the failure counts to clear, after the transaction commits."""
 
     messages: list[LaneMessage] = field(default_factory=list)
     attempted: list[int] = field(default_factory=list)
@@ -134,7 +134,7 @@ class LaneConsumer(ABC):
                     await pause(STANDBY_INTERVAL, stop)
 
     async def run_once(self) -> bool:
-        """Run one iteration. Return False if the lane is paused or another instance holds its lock."""
+        """Run one iteration. Return False if this consumer is paused or another instance holds its lock."""
         self._sink_call, self._is_idle = SinkCall(), False
         try:
             async with self._conn.transaction():
@@ -163,7 +163,7 @@ class LaneConsumer(ABC):
         return True
 
     async def _process_cached(self, position: LanePosition) -> HandledBatch | None:
-        """Handle the next events from the publish cache. Return None if the stream must be read instead."""
+        """Handle the next events from the relay's in-memory cache. Return None if they are not cached."""
         # After a failover, the cache may hold events that the database has lost.
         count = min(CACHED_BATCH_SIZE, position.published_seq - position.read_seq)
         cached = self._cache.read(position.read_seq + 1, count) if count > 0 else None
@@ -291,11 +291,11 @@ class LaneConsumer(ABC):
 
     @abstractmethod
     async def _save_progress(self, position: LanePosition, progress: checkpoints.CheckpointUpdate) -> None:
-        """Write the lane's progress."""
+        """Save how far this consumer has read and handled the event stream."""
 
     @abstractmethod
     async def _deduplicate(self, events: Sequence[BusEvent]) -> Sequence[BusEvent]:
-        """Record events as received and return those that the lane has not handled before."""
+        """Record events as received, and return those that this consumer has not handled before."""
 
     async def _deliver(self, events: Sequence[BusEvent]) -> None:
         fresh = await self._deduplicate(events)

@@ -6,7 +6,7 @@ from dataclasses import dataclass, field
 
 @dataclass(slots=True)
 class LaneCounters:
-    """The counts of one lane that have not been reported yet.
+    """One event consumer's outcome counts that have not been written to the database yet.
 
     Keys: `acked` (handled or dead-lettered), `skipped` (not subscribed), `unknown` (undecodable), `failed`
     (attempts), `dead` (dead-lettered) and `lost` (deleted before delivery).

@@ -24,7 +24,7 @@ class LaneMessage:
 
     @property
     def outcome(self) -> str:
-        """The counter to increment once the message is acknowledged."""
+        """The counter, such as `acked` or `skipped`, to increment once the message is acknowledged."""
         if self.error:
             return "unknown"
         return "acked" if self.event else "skipped"

@@ -1,4 +1,4 @@
-"""Execution of the redrive and purge requests for one lane's dead letters.
+"""Execution of requests to retry (redrive) or delete (purge) the events that a consumer failed on.
 
 A redriven event goes only to that lane's sink and deliberately bypasses the inbox. Each one has its own
 transaction, which also records the outcome.
@@ -41,7 +41,10 @@ class Redriver:
         self._next_poll_at = 0.0
 
     async def poll(self) -> None:
-        """Process one batch of requests. Only outages are raised, so a dead letter cannot block the lane."""
+        """Process one batch of redrive and purge requests.
+
+        Only outages are raised, so one bad dead letter cannot block the consumer.
+        """
         now = asyncio.get_running_loop().time()
         if now < self._next_poll_at:
             return
@@ -89,7 +92,7 @@ class Redriver:
         return True
 
     async def _deliver(self, row: dead_letters.DeadLetterRow) -> str | None:
-        """Pass the event to the sink, or return an error if it has crashed the process too often."""
+        """Pass the event to its handler, or return an error if it has crashed the process too often."""
         await self._failures.record_crash()
         if await self._failures.mark_in_flight(row.bus_seq) >= MAX_ATTEMPTS:
             return CRASH_ERROR

@@ -22,7 +22,10 @@ class LaneConfig:
 
 
 async def run_lane(sink: Sink, config: LaneConfig, stop: asyncio.Event) -> None:
-    """Run a lane until `stop` is set. An outage is raised, and the supervisor then restarts the lane."""
+    """Run one event consumer until `stop` is set.
+
+    An outage is raised, and the supervisor then restarts it.
+    """
     redis = stream.connect(config.redis_url, block_s=base.IDLE_WAIT.total_seconds())
     try:
         pool = await connection.open_pool(config.database_url, size=1, name=f"runlane-{sink.lane}")

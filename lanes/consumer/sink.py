@@ -1,4 +1,4 @@
-"""The interface between a lane's consumer and its event handler."""
+"""The interface between an event consumer (lane) and its event handler."""
 
 from collections.abc import Sequence
 from typing import Protocol
@@ -29,4 +29,4 @@ class Sink(Protocol):
         return len(events)
 
     async def handle(self, conn: Connection, events: Sequence[BusEvent]) -> None:
-        """Handle events that the lane has not handled before, given in sequence order."""
+        """Handle events that this consumer has not handled before, given in sequence order."""

@@ -50,7 +50,7 @@ class HoldReason(StrEnum):
 
 
 class Pacer:
-    """Decides how many events the outbox relay may publish, based on how far the lanes lag."""
+    """Decides how many events the outbox relay may publish, based on how far the consumers lag."""
 
     def __init__(self, cap: int) -> None:
         self._brake_lead = int(cap * BRAKE_RATIO)
@@ -77,7 +77,7 @@ class Pacer:
         return 0 if self.hold else capacity
 
     def _get_capacity(self, last: int, bus: BusSnapshot, now: float) -> int:
-        """Return how many events can be published before Redis trims any that a running lane needs.
+        """Return how many events can be published before Redis trims any that a running consumer needs.
 
         After `MAX_BRAKE_TIME` of waiting for that lane, a full batch is allowed anyway.
         """

@@ -251,7 +251,7 @@ class OutboxRelay:
         return position
 
     async def _find_position(self) -> _Position:
-        """Find the end of the stream. Delete the stream if the outbox cannot continue it."""
+        """Find the end of the stream. If the outbox's events do not follow on from it, delete the stream."""
         newest = await self._publisher.get_newest()
         # Read this after the stream, because numbers are committed before they are published.
         bus = await outbox.read_snapshot(self._conn, lag_limits=self._pacer.lag_limits)
@@ -271,7 +271,7 @@ class OutboxRelay:
         return _Position(base - 1, base)
 
     async def _find_mismatch(self, newest: stream.NewestEntry, bus: outbox.BusSnapshot) -> str | None:
-        """Return the reason why the outbox cannot continue this stream, or None if it can."""
+        """Return why the outbox's events do not follow on from the end of this stream, or None if they do."""
         if newest.sequence > bus.last_seq:
             return "The stream is ahead of the outbox. The database may have been restored."
         if newest.sequence < bus.last_seq:

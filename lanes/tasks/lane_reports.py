@@ -1,4 +1,4 @@
-"""Periodic reports of each lane's counters and pending entries, which feed the lane status and metrics."""
+"""Periodic reports of each event consumer's counters and backlog, for its status and metrics."""
 
 import asyncio
 from contextlib import aclosing, suppress
@@ -52,7 +52,7 @@ async def write_reports(pool: Pool, redis: Redis, counters_by_lane: dict[str, La
 
 
 async def _delete_idle_consumers(redis: Redis, lanes: list[str]) -> None:
-    """Delete consumers left behind by earlier versions or by manual inspection."""
+    """Delete unused Redis consumers, left behind by earlier versions or by manual inspection."""
     for lane in lanes:
         with suppress(RedisError, OSError):
             if deleted := await stream.delete_idle_consumers(redis, lane, CLEANUP_INTERVAL):

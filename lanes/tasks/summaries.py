@@ -32,7 +32,9 @@ async def run_summaries(pool: Pool, stop: asyncio.Event) -> None:
 
 
 async def apply_run_changes(pool: Pool) -> int:
-    """Apply one chunk of run changes to target summaries.
+    """Copy the latest run status into one chunk of target summaries.
+
+    Returns the chunk's size, or 0 if another instance is doing this.
 
     Return its size, or 0 if another instance is busy.
     """

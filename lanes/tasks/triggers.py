@@ -32,7 +32,7 @@ async def run_triggers(pool: Pool, stop: asyncio.Event) -> None:
 
 
 async def start_triggered(pool: Pool) -> int:
-    """Queue commands for pending triggers, then process one batch of due commands and return its size."""
+    """Start runs for one batch of due event triggers, and return the batch's size."""
     async with pool.acquire() as conn:
         await triggers.create_trigger_commands(conn)
         for processed in range(BATCH_SIZE):

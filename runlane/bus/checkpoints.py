@@ -38,7 +38,7 @@ _LAST_SEQUENCE: Final = select(bus_state.c.last_seq)
 
 
 async def set_paused(conn: Connection, lane: str, audit: AuditContext, *, paused: bool) -> bool:
-    """Pause a lane after its current batch, or resume it, and audit the change in every workspace.
+    """Pause an event consumer (lane) after its current batch, or resume it. Audited in every workspace.
 
     The relay does not wait for a paused lane. On resuming, the lane reads trimmed entries from the outbox, so
     a pause must not outlast the outbox retention. Returns False if the lane was already in that state.
@@ -117,7 +117,7 @@ ORDER BY c.lane
 
 @dataclass(frozen=True, slots=True)
 class LaneReport:
-    """A lane's counts since its previous report. The pending fields are None if Redis did not supply them."""
+    """An event consumer's counts since its last report. Pending fields are None if Redis did not answer."""
 
     lane: str
     pending: int | None
@@ -165,7 +165,7 @@ class BusStatus:
 
 
 async def write_report(conn: Connection, lane_report: LaneReport) -> None:
-    """Add one process's counts to the lane's totals."""
+    """Add one process's event counts to a consumer's totals."""
     counts = (lane_report.counts.get(name, 0) for name in _COUNTS)
     await conn.execute(
         _UPSERT_REPORT,
@@ -259,7 +259,10 @@ async def set_stall_timeout(conn: Connection, limit: timedelta) -> None:
 
 
 async def lock_lane(conn: Connection, lane: str) -> LanePosition | None:
-    """Lock the lane for this transaction and return its position, or None if another instance holds it."""
+    """Lock an event consumer's checkpoint for this transaction and return its position.
+
+    Returns None if another instance holds the lock.
+    """
     rows = await conn.fetch(_LOCK_LANE, lane, lane_consumer(lane))
     return LanePosition(*rows[0].values()) if rows else None
 
@@ -270,13 +273,13 @@ async def get_last_sequence(conn: Connection) -> int:
 
 
 async def rewind(conn: Connection, lane: str) -> None:
-    """Move the read position back to the checkpoint. The inbox filters out the resulting duplicates."""
+    """Move a consumer's read position back to its checkpoint. Events that it rereads are deduplicated."""
     statement = update(lane_checkpoints).values(read_seq=lane_checkpoints.c.last_seq)
     await query.execute(conn, statement.where(lane_checkpoints.c.lane == lane))
 
 
 async def add_to_inbox(conn: Connection, lane: str, event_ids: Sequence[UUID]) -> set[UUID]:
-    """Record event ids as received by the lane, and return those that are not duplicates."""
+    """Record event ids as received by a consumer, and return those that are not duplicates."""
     return set(await query.fetch_values(conn, _ADD_TO_INBOX, lane, event_ids))
 
 

@@ -190,12 +190,12 @@ async def create_unroutable(
 
 
 async def lock_next_redrive(conn: Connection, lane: str) -> DeadLetterRow | None:
-    """Lock the lane's oldest dead letter that awaits a redrive. Index: dead_letters_by_status."""
+    """Lock a consumer's oldest dead letter that is marked for a retry. Index: dead_letters_by_status."""
     return await query.fetch_optional(conn, _NEXT_REDRIVE, DeadLetterRow, lane=lane)
 
 
 async def finish_redrive(conn: Connection, row: DeadLetterRow, error: str | None) -> None:
-    """Record the outcome of a redrive and emit an audited event. An error reopens the dead letter."""
+    """Record the outcome of retrying a dead letter, and emit an audited event. An error reopens it."""
     statement = (
         update(dead_letters)
         .where(dead_letters.c.id == row.id, dead_letters.c.workspace_id == row.workspace_id, _IS_REQUESTED)
@@ -232,7 +232,10 @@ async def finish_redrive(conn: Connection, row: DeadLetterRow, error: str | None
 
 
 async def delete_purged(conn: Connection, lane: str) -> list[PurgedDeadLetter]:
-    """Delete one batch of the lane's purged dead letters. The caller deletes their Redis copies."""
+    """Delete one batch of a consumer's dead letters that are marked for deletion.
+
+    The caller deletes their Redis copies.
+    """
     return await query.fetch_all(conn, _DELETE_PURGED, PurgedDeadLetter, lane=lane)
 
 
@@ -267,7 +270,7 @@ async def list_unroutable(conn: Connection, limit: int) -> list[UnroutableRow]:
 async def redrive(
     conn: Connection, workspace_id: UUID, filters: DeadLetterFilter, audit: AuditContext
 ) -> int:
-    """Request a redrive of one batch of open dead letters and return their number.
+    """Mark one batch of open dead letters for a retry, and return their number.
 
     Raises:
         Invalid: `filter.empty`.

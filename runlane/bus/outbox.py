@@ -177,7 +177,7 @@ class BusSnapshot:
 
 @dataclass(frozen=True, slots=True)
 class LagLimits:
-    """The largest lag, in events, at which the relay still waits for a lane.
+    """The largest lag, in events, at which the relay still waits for a consumer (lane).
 
     `live` applies to lanes with a recent heartbeat, and `active` to those that recently made progress.
     """
@@ -382,7 +382,7 @@ async def get_event_id(conn: Connection, number: int) -> UUID | None:
 
 
 async def mark_published(conn: Connection, last: int) -> None:
-    """Record that every event up to `last` is on the stream, without updating any outbox row. Idempotent."""
+    """Record that every event up to sequence number `last` is on the stream. Idempotent."""
     await conn.execute(
         "UPDATE bus_state SET published_seq = $1, updated_at = clock_timestamp() WHERE published_seq < $1",
         last,

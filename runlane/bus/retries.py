@@ -1,4 +1,4 @@
-"""Failure counts of events, kept in one Redis hash per lane.
+"""Counts of failed attempts to handle an event, kept in one Redis hash per consumer (lane).
 
 An attempt is counted when it fails, not when it starts. An event that is handled alone is marked as in
 flight, so that the next instance can count a crash against it. Lost or corrupt Redis data can therefore cause

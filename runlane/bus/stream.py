@@ -175,7 +175,7 @@ class PendingEntry:
 
 @dataclass(frozen=True, slots=True)
 class DeadLetterCopy:
-    """The Redis copy of a dead letter. `key` deduplicates it. An unroutable entry has no workspace."""
+    """The Redis copy of a dead letter, deduplicated by `key`. An undecodable entry may have no workspace."""
 
     workspace_id: UUID | None
     key: str

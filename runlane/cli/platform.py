@@ -127,7 +127,7 @@ async def open_platform(options: PlatformOptions, env: Mapping[str, str]) -> Asy
 
 @dataclass(frozen=True, slots=True)
 class _Seeded:
-    """Initial state needed to start the processes."""
+    """The initial database state that the local processes need in order to start."""
 
     profile: ClientProfile
     last_join: datetime | None

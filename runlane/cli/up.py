@@ -29,7 +29,7 @@ _STYLES: Final = {"ready": "green", "starting": "yellow", "restarting": "red", "
 
 
 async def run_up(state_dir: Path, networks: tuple[str, ...], *, is_detached: bool) -> None:
-    """Run the platform until SIGINT or SIGTERM, which may also arrive during startup.
+    """Run the local installation until SIGINT or SIGTERM, which may also arrive during startup.
 
     Raises:
         CommandError: Another supervisor is using the state directory.

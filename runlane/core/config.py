@@ -49,7 +49,7 @@ class TemporalConfig:
 
 @dataclass
 class DispatchLimits:
-    """Bounds on the batches that one workflow dispatches."""
+    """Limits on the number and size of the job batches that one workflow dispatches."""
 
     window: int = 16
     """Concurrent batches per step."""

@@ -148,7 +148,7 @@ def run_workflow_id(run_id: UUID) -> str:
 
 
 def shard_workflow_id(run_id: UUID, step_id: str, number: int) -> str:
-    """Return the workflow id of one shard of a step."""
+    """Return the id of a child workflow (shard) that dispatches part of a large step."""
     return f"{RUN_PREFIX}{run_id}/{step_id}/{number}"
 
 
@@ -163,7 +163,7 @@ def work_queue(worker: str) -> str:
 
 
 def sweep_schedule_id(sweep: str) -> str:
-    """Return a sweep's Temporal schedule id, which also prefixes its workflow ids."""
+    """Return the Temporal schedule id of a maintenance sweep, which also prefixes its workflow ids."""
     return f"sweep/{sweep}"
 
 
@@ -183,13 +183,13 @@ def firing_workflow_id(schedule_id: UUID) -> str:
 
 
 def scan_queue(workspace_id: UUID, toolset: str, network_id: UUID | None = None) -> str:
-    """Return the task queue of a workspace's own scan workers for a toolset and network."""
+    """Return the task queue of a workspace's own scan workers for a group of tools and a network."""
     network = f"{NETWORK_PART}{network_id}" if network_id else ""
     return f"{SCAN_QUEUE_PREFIX}{workspace_id}{network}.{toolset}"
 
 
 def shared_scan_queue(toolset: str) -> str:
-    """Return the task queue of the shared scan workers for a toolset."""
+    """Return the task queue of the scan workers that all workspaces share, for a group of tools."""
     return f"{SHARED_QUEUE_PREFIX}{toolset}"
 
 

@@ -147,7 +147,7 @@ async def _enqueue(
 async def claim_due(conn: Connection, limit: int, kinds: Sequence[CommandKind]) -> list[TemporalCommand]:
     """Lock up to `limit` due commands until the transaction ends, skipping those that others have locked.
 
-    The caller marks each as done, postponed or parked. If it crashes, the next relay claims them.
+    The caller marks each as done or to be retried. If it crashes, the next relay claims them.
     """
     return [_to_command(row) for row in await conn.fetch(_CLAIM_DUE, limit, kinds)]
 
@@ -164,7 +164,7 @@ async def postpone(conn: Connection, errors: Mapping[int, str], max_delay_s: flo
 
 
 async def park(conn: Connection, errors: Mapping[int, str]) -> None:
-    """Postpone commands that failed unexpectedly, and mark them as parked for monitoring."""
+    """Postpone commands that failed unexpectedly, and flag them as "parked" for monitoring."""
     if errors:
         await conn.execute(_POSTPONE, list(errors), list(errors.values()), MAX_PARKED_DELAY_S, True)
 
@@ -175,7 +175,7 @@ async def run_summary(conn: Connection, workspace_id: UUID, run_id: UUID) -> str
 
 
 async def mark_started(conn: Connection, run_id: UUID) -> None:
-    """Complete the start command of a run that was started directly. The relay may have done so already."""
+    """Mark a run's start command as done after starting its workflow directly. Idempotent."""
     statement = update(commands).where(
         commands.c.kind == query.inline(CommandKind.START_RUN),
         commands.c.workflow_id == names.run_workflow_id(run_id),

@@ -187,7 +187,7 @@ async def _delete(client: Client, ids: list[str]) -> None:
 
 
 async def check_sweeps(settings: Settings) -> list[CheckResult]:
-    """Check for missing, paused or failing sweep schedules. Skipped if Temporal is unreachable."""
+    """Check for missing, paused or failing maintenance schedules. Skipped if Temporal is unreachable."""
     if not settings.temporal_address:
         return []
     try:

@@ -45,7 +45,7 @@ class Source(StrEnum):
 
 @dataclass(frozen=True, slots=True)
 class Product:
-    """An implementation of a server. Different products cannot read each other's data."""
+    """An implementation of a server, such as Valkey or Redis. Each can read only its own data."""
 
     name: str
     server: str
@@ -98,7 +98,7 @@ def from_conda(server: str, env: Mapping[str, str]) -> Binary:
 
 
 def from_wheel_or_system(server: str, env: Mapping[str, str]) -> Binary:
-    """Return the wheel's executable or, failing that, the system's first one of a supported version."""
+    """Return the executable from the Python wheel or, failing that, a supported one from the system."""
     if server == "s3" and (package := _package_folder(NANIO)):
         return Binary(NANIO, _parse(importlib.metadata.version(NANIO)), Source.WHEELS, package)
     candidates = [(path, Source.WHEELS) for path in _wheel_paths(server) if path.is_file()]

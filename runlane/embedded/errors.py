@@ -16,7 +16,7 @@ class ProcessDied(StackError):
 
 
 class StackBusy(errors.Conflict):
-    """Another supervisor holds this state folder."""
+    """Another supervisor process is using this installation's state folder."""
 
     default_code: ClassVar[str] = "stack.busy"
 

@@ -133,7 +133,7 @@ def launch(spec: ProcessSpec, log_path: Path, fork_server: ForkServer | None = N
 
 
 def adopt(spec: ProcessSpec, record: ProcessRecord) -> RunningProcess | None:
-    """Return a handle to a recorded process if it is still running the same command."""
+    """Return a handle to a process started by an earlier supervisor, if it still runs the same command."""
     if not record.is_alive():
         return None
     try:

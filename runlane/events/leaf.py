@@ -14,7 +14,7 @@ EVENT_NAME_PATTERN: Final = re.compile(r"[a-z_]+(?:\.[a-z_]+){1,2}")
 
 
 class Branch:
-    """A read-only group of event types and subgroups, which are declared as class attributes."""
+    """A read-only node of the event catalog's tree. Its event types and subgroups are class attributes."""
 
     if not TYPE_CHECKING:  # Type checkers would otherwise allow assignment to any attribute.
 
@@ -24,7 +24,7 @@ class Branch:
 
 @dataclass(frozen=True, slots=True)
 class Leaf(Generic[PayloadT]):
-    """One event type."""
+    """One event type, which is a leaf of the event catalog's tree."""
 
     name: str
     payload: type[PayloadT]

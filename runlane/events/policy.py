@@ -1,4 +1,4 @@
-"""Event routing: severities, lane subscriptions and the list of audited event types."""
+"""Event routing: severities, consumer (lane) subscriptions and the list of audited event types."""
 
 from collections.abc import Mapping
 from dataclasses import dataclass
@@ -26,7 +26,7 @@ class EventPolicy:
 
 
 class Lane(StrEnum):
-    """A consumer group of the event stream. Every lane must have a sink."""
+    """A consumer of the event stream, with its own Redis consumer group. Each must have a handler (sink)."""
 
     AUDIT = "audit"
     PROJECTION = "projection"

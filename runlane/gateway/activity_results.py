@@ -23,7 +23,7 @@ _NULL: Final = Payload(metadata={_ENCODING: b"binary/null"})
 
 
 def sanitize_result(reported: Payloads) -> Payloads:
-    """Return exactly one payload: the reported one if it is valid, otherwise null."""
+    """Return the activity result that a worker reported if it is one valid payload, or else null."""
     return Payloads(payloads=_sanitize_payloads(reported) or [_NULL])
 
 

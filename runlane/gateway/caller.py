@@ -33,13 +33,13 @@ class GatewayCaller:
         return self.namespace
 
     def require_queue(self, requested: TaskQueue) -> TaskQueue:
-        """Return the activity queue, which must be a normal queue assigned to this worker."""
+        """Return the name of a requested task queue, which must be a normal queue assigned to this worker."""
         if requested.kind not in _PLAIN_KINDS or requested.name not in self.queues:
             raise permission_denied(f"This worker may not poll task queue {requested.name[:100]!r}.")
         return TaskQueue(name=requested.name, kind=TaskQueueKind.TASK_QUEUE_KIND_NORMAL)
 
     def control_queue(self, requested: TaskQueue) -> TaskQueue:
-        """Map the requested command queue to one that only this worker process can reach."""
+        """Map the queue on which a worker receives Temporal's commands to one private to its process."""
         if requested.kind != TaskQueueKind.TASK_QUEUE_KIND_WORKER_COMMANDS:
             raise permission_denied(
                 f"Task queue {requested.name[:100]!r} cannot be polled for worker commands, because its "

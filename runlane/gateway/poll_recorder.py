@@ -1,4 +1,4 @@
-"""Periodic recording of the toolsets that each worker is polling.
+"""Periodic recording of the task queues that each scan worker is polling.
 
 A worker's polls may reach any gateway replica, so each replica writes its own observations to the database.
 """
@@ -24,7 +24,7 @@ _WRITE_TIMEOUT_S: Final = 5.0
 
 
 class PollRecorder:
-    """Tracker of the polls that are open or have ended since the last write."""
+    """A tracker of the worker polls that are open or have ended since the last write to the database."""
 
     def __init__(self, pool: Pool) -> None:
         self._pool = pool

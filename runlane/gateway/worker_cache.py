@@ -263,7 +263,7 @@ class WorkerCache:
 
 
 def check_incarnation(state: WorkerState | None, incarnation: UUID) -> GatewayError | None:
-    """Return the error for a worker process that has lost access, or None if it is current."""
+    """Return the error for a worker process that was replaced or revoked, or None if it is still current."""
     if state is None:
         return unauthenticated("The worker was deleted.")
     if state.is_revoked:

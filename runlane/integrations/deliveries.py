@@ -59,7 +59,7 @@ class OutboundEvent:
 
 @dataclass(frozen=True, slots=True)
 class _Subscriber:
-    """An integration's event filter and status."""
+    """The event filter and status of an integration that may receive events."""
 
     id: UUID
     workspace_id: UUID
@@ -148,7 +148,7 @@ DO UPDATE SET
 
 
 async def enqueue_deliveries(conn: Connection, events: Sequence[OutboundEvent]) -> None:
-    """Insert deliveries for the integrations that match each event, and schedule their senders.
+    """Queue a delivery to each integration that matches each event, and schedule the sending workflows.
 
     A digest has the id of its first event and the content of its most severe one. It leaves out events that
     already have a delivery, for example from a backfill.

@@ -108,7 +108,7 @@ class DeliveryAttempt:
 
     @property
     def refusals(self) -> int:
-        """The number of refused attempts, including this one."""
+        """The number of attempts that the endpoint has refused, including this one."""
         return self.delivery.refusals + (self.outcome is DeliveryOutcome.REFUSED)
 
     @property
@@ -222,8 +222,9 @@ WHERE id = $1
 async def claim_deliveries(conn: Connection, integration_id: UUID, keyring: Keyring) -> DeliveryBatch | None:
     """Claim an integration's due deliveries, or return None. Commit before sending them.
 
-    Ordered and recovering integrations get one delivery at a time. During a `Retry-After` period, only tests
-    are claimed. Undecryptable secrets fail the attempts instead of raising, so the reason appears in the log.
+    An integration that needs ordering or is recovering from failures gets one delivery at a time. During a
+    `Retry-After` period, only test deliveries are claimed. Undecryptable secrets fail the attempts instead of
+    raising, so the reason appears in the log.
     """
     endpoint = await conn.fetchrow(_BEGIN, integration_id, BREAKER_THRESHOLD)
     if endpoint is None or not endpoint["is_open"]:

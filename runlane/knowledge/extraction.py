@@ -210,7 +210,7 @@ class _ProseReader:
         return None if is_known else f"the version follows {word[1]!r}, which is not a product in the pack"
 
     def _unread_rest(self, match: re.Match[str], explained: set[int]) -> str:
-        """Return the text that continues a matched range, such as ` until 1.4` after `1.2`, if there is any.
+        """Return the text after a matched version that changes its meaning, such as ` until 1.4` after `1.2`.
 
         `explained` has the character positions of all values that patterns have matched.
         """

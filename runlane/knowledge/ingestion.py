@@ -95,7 +95,7 @@ def _deeper(mode: IngestMode, other: IngestMode | None) -> IngestMode:
 
 
 def require_processable(doc: Document) -> None:
-    """Raise `Conflict` unless the document's metadata is committed and it has not been withdrawn."""
+    """Raise `Conflict` unless the document's metadata has been stored and it has not been withdrawn."""
     if doc.lineage is None or doc.is_withdrawn:
         detail = f"Source {doc.source_id} was skipped, withdrawn or not read yet. Check its status."
         raise Conflict(detail, code="knowledge.not_ingested")

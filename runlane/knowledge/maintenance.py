@@ -121,5 +121,5 @@ async def start_sweeps(conn: Connection, workspace_ids: Sequence[UUID]) -> list[
 
 
 async def refresh_exposures(conn: Connection, workspace_ids: Sequence[UUID]) -> list[UUID]:
-    """Match these workspaces' services against advisories again. Return those whose exposures changed."""
+    """Match these workspaces' services against advisories again. Return the workspaces that had changes."""
     return [each for each in workspace_ids if await exposures.refresh(conn, each)]

@@ -1,4 +1,4 @@
-"""Packs: YAML documents that define a workspace's subjects, products and predicates.
+"""Packs: YAML documents that define which subjects, products and kinds of facts a workspace extracts.
 
 A workspace can supply its own pack, so its regular expressions are only ever run in handler processes.
 """
@@ -177,7 +177,7 @@ class Pack(StrictModel):
 
     @cached_property
     def aliases(self) -> dict[str, str]:
-        """Products by normalized name."""
+        """The pack's products, keyed by each of their normalized alternative names."""
         return {
             normalize_product(alias): name
             for name, product in self.products.items()
@@ -197,7 +197,7 @@ class Pack(StrictModel):
         return self.products[product].scheme if product in self.products else "server"
 
     def normalize_value(self, name: str, product: str, value: str) -> str:
-        """Return the canonical form of a value of the named predicate.
+        """Return the canonical form of a value for the named kind of fact (predicate).
 
         Raises:
             ValueError: The predicate is unknown, or the product or value does not fit it.
@@ -231,7 +231,9 @@ def default_pack_text() -> str:
 
 @lru_cache(maxsize=32)
 def load_pack(text: str | None = None) -> Pack:
-    """Parse a pack, or the built-in one for None. With `extends: security`, it adds to the built-in pack.
+    """Parse a pack (YAML extraction rules), or return the built-in one if the text is None.
+
+    A pack with `extends: security` adds to the built-in one.
 
     Raises:
         Invalid: `knowledge.pack`.

@@ -117,7 +117,7 @@ class ArticleRow:
 
 @dataclass(frozen=True, slots=True)
 class SubjectDetail:
-    """Everything known about a subject. `claims` includes superseded, retracted and proposed ones."""
+    """Everything known about a subject, such as a CVE. `claims` includes those that no longer count."""
 
     subject: str
     title: str
@@ -328,7 +328,7 @@ async def _resolve_subject(conn: Connection, workspace_id: UUID, name: str) -> s
 
 
 async def get_subject(conn: Connection, workspace_id: UUID, name: str) -> SubjectDetail:
-    """Return a subject by any of its IDs, ignoring case, or raise `NotFound`."""
+    """Return a subject, such as a CVE, by any of its IDs, ignoring case, or raise `NotFound`."""
     if found := await load_subjects(conn, workspace_id, [await _resolve_subject(conn, workspace_id, name)]):
         return found[0]
     raise not_found(
@@ -361,7 +361,7 @@ WHERE s.workspace_id = $1 AND s.subject = ANY($2::text[])
 
 
 async def load_subjects(conn: Connection, workspace_id: UUID, ids: Collection[str]) -> list[SubjectDetail]:
-    """Load subjects by their canonical IDs."""
+    """Load subjects, such as CVEs, by their canonical IDs."""
     selected = (slots.c.workspace_id == workspace_id, query.any_of(slots.c.subject, ids))
     order = (slots.c.predicate, slots.c.product)
     facts, cited = defaultdict(list), defaultdict(list)

@@ -194,7 +194,7 @@ def resolve_pointer(entries: dict[str, Any], pointer: str) -> object:
 
 @dataclass(slots=True)
 class _Statements:
-    """Collects what one publisher says about one subject."""
+    """A collector of the statements that one publisher makes about one subject, such as a CVE."""
 
     pack: Pack
     bundle: Bundle

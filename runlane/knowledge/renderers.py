@@ -76,7 +76,7 @@ def read_metadata(content: bytes, kind: DocumentFormat) -> Metadata:
 
 
 def render(content: bytes, kind: DocumentFormat) -> list[Node]:
-    """Return a document's nodes in reading order. For prose, each node's first heading is the title."""
+    """Split a document into sections (nodes), in reading order. For prose, the first heading is the title."""
     if kind.is_structured:
         nodes = readers.split_nodes(readers.parse_json(decode(content)), kind)
     elif kind is DocumentFormat.PDF:

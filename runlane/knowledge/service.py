@@ -103,7 +103,7 @@ async def add_source(session: Session, new: NewSource, audit: AuditContext) -> U
 async def upgrade_source(
     session: Session, source_id: UUID, mode: Literal["retrieval", "graph"], audit: AuditContext
 ) -> None:
-    """Process a source's latest and future documents at least up to `mode`.
+    """Raise a source's ingestion mode to at least `mode`, for its latest and future documents.
 
     Raises:
         NotFound: The source does not exist.
@@ -144,7 +144,9 @@ async def start_maintenance(
 
 
 async def configure(session: Session, changes: Mapping[str, Any], audit: AuditContext) -> None:
-    """Change any of `pack`, `trust_model`, `daily_tokens` and `wiki`, and queue the work that follows.
+    """Change the knowledge base's settings, and queue any reprocessing that the change requires.
+
+    The settings are `pack`, `trust_model`, `daily_tokens` and `wiki`.
 
     Raises:
         Invalid: `knowledge.pack`.

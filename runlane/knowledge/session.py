@@ -153,7 +153,7 @@ class Session:
     async def enqueue(
         self, kind: WorkKind[Any], payloads: Sequence[Payload], source_id: UUID | None = None
     ) -> list[UUID]:
-        """Enqueue work items labeled with `source_id`. Without it, they inherit the current item's label."""
+        """Enqueue work items, labeled with `source_id` or else with the current work item's source."""
         if not payloads:
             return []
         label = f"{LABEL_PREFIX}{source_id}" if source_id else None
@@ -186,7 +186,7 @@ class Session:
         return next(iter(await self.find(table, Artifact, table.c.type == kind, table.c.key == key)), None)
 
     async def advance(self, artifact: Artifact, status: ArtifactStatus, body: object = None) -> None:
-        """Set an artifact's status and, if given, its body."""
+        """Set the status of an intermediate result (artifact) and, if given, its body."""
         values = {} if body is None else {"body": _dump(body)}
         await self.update(
             knowledge_artifacts, knowledge_artifacts.c.id == artifact.id, status=status, **values
@@ -215,7 +215,7 @@ async def read_session(conn: Connection, workspace_id: UUID, model: ModelConfig 
 async def write_session(
     conn: Connection, workspace_id: UUID, model: ModelConfig | None = None, item_id: UUID | None = None
 ) -> Session:
-    """Lock the workspace's knowledge until the caller's transaction ends."""
+    """Open a session that locks the workspace's knowledge base until the caller's transaction ends."""
     await locks.lock(conn, f"knowledge/{workspace_id}")
     while (settings := await find_settings(conn, workspace_id)) is None:
         await query.execute(conn, insert(knowledge_settings).values(workspace_id=workspace_id))

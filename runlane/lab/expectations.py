@@ -65,7 +65,7 @@ class _Endpoint:
 
 
 def derive_manifest(scenario: Scenario, base: BaseNetwork) -> LabManifest:
-    """Compute the results that a complete scan of `scenario` on `base` must produce."""
+    """Compute the results that a complete scan of `scenario` must produce on the loopback network `base`."""
     names = [(zone, name) for zone in scenario.zones for name in _names(zone)]
     zones = {
         zone.origin: data for zone, data in zip(scenario.zones, build_zones(scenario, base), strict=True)

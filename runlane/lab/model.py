@@ -42,7 +42,10 @@ class LinkSource(StrEnum):
 
 
 class PlantedFinding(StrEnum):
-    """A vulnerability planted in a page. The values are check IDs."""
+    """A vulnerability that a test page deliberately contains.
+
+    The values are the IDs of the matching checks.
+    """
 
     EXPOSED_GIT = "exposed-git"
     EXPOSED_ENV = "exposed-env"
@@ -193,7 +196,10 @@ class Scenario:
         return replace(self, machines=machines, zones=zones)
 
     def machine(self, host: int) -> Machine:
-        """Return a machine by host number. One that exists only in DNS has no listeners."""
+        """Return a machine by its host number in the network.
+
+        A machine that exists only in DNS has no ports.
+        """
         return next((machine for machine in self.machines if machine.host == host), Machine(host, ()))
 
 

@@ -32,7 +32,7 @@ class BaseNetwork:
 
     @property
     def networks(self) -> tuple[str, ...]:
-        """The CIDRs that contain all of the lab's addresses."""
+        """The CIDRs that contain all addresses of the test network."""
         return (self.cidr, "::1/128")
 
     @property

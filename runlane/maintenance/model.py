@@ -1,4 +1,4 @@
-"""The catalog of periodic sweeps, and their settings. A sweep runs its parts in order.
+"""The catalog of periodic maintenance sweeps, and their settings.
 
 Source: job registry specification, "When something goes wrong" and "Retention".
 """
@@ -116,7 +116,7 @@ SWEEPS: Final[Mapping[str, Sweep]] = MappingProxyType({sweep.name: sweep for swe
 
 @dataclass(frozen=True, slots=True)
 class SweepCounts:
-    """Numbers of rows examined, changed and failed. The next sweep retries the failed ones."""
+    """The numbers of rows that a maintenance task examined, changed and failed on. Failures are retried."""
 
     examined: int = 0
     changed: int = 0
@@ -146,7 +146,7 @@ class Retention:
 
 @dataclass(frozen=True, slots=True)
 class SweepConfig:
-    """The operator's settings for sweeps."""
+    """The operator's settings for periodic maintenance."""
 
     retention: Retention = Retention()
     poll_s: float = 60.0

@@ -348,18 +348,21 @@ async def nudge_unowned(conn: Connection, limit: int) -> int:
 
 
 async def find_orphaned(conn: Connection, after: UUID, limit: int) -> list[UUID]:
-    """Find dispatches with unfinished jobs that no workflow is waiting for. Index: `jobs_dispatched`."""
+    """Find batches with unfinished jobs that no workflow is waiting for. Index: `jobs_dispatched`."""
     return await query.fetch_values(conn, _ORPHANED, after, limit)
 
 
 async def find_dispatch_runs(conn: Connection, dispatch_ids: Sequence[UUID]) -> list[UUID]:
-    """Return the runs that have unfinished jobs in these dispatches."""
+    """Return the runs that have unfinished jobs in these batches."""
     unfinished = query.any_of(jobs.c.dispatch_id, dispatch_ids), jobs.c.completed_at.is_(None)
     return await query.fetch_values(conn, select(jobs.c.run_id).where(*unfinished).distinct())
 
 
 async def find_stalled(conn: Connection) -> list[UUID]:
-    """Sample recent open runs that have no unfinished jobs. Indexes: `job_histories_open`, `jobs_live`."""
+    """Find a sample of recent runs that are still open although all their jobs have ended.
+
+    Indexes: `job_histories_open`, `jobs_live`.
+    """
     return await query.fetch_values(conn, _STALLED)
 
 

@@ -138,7 +138,7 @@ class PruneRule:
 
 
 def build_prune_rules(periods: Retention) -> tuple[PruneRule, ...]:
-    """Return a rule for every growing table that has no sweep of its own."""
+    """Return a deletion rule for every growing table that has no maintenance task of its own."""
 
     def older(column: str, days: int) -> str:
         return f"r.{column} < clock_timestamp() - interval '{days} days'"
@@ -190,7 +190,7 @@ async def find_orphaned_results(conn: Connection, after: UUID, limit: int, days:
 
 
 async def delete_results(conn: Connection, result_ids: Sequence[UUID], days: int) -> list[str]:
-    """Delete orphaned results and emit their events.
+    """Delete job results that are no longer needed, and emit their events.
 
     Returns:
         One object key per result, or "" if it was stored inline. Delete the objects after committing.

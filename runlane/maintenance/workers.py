@@ -85,7 +85,10 @@ _NOTIFY_WORKERS: Final = f"SELECT pg_notify('{names.CONTROL_CHANNEL}', n) FROM u
 
 
 async def find_not_polling(conn: Connection, after: UUID, limit: int, poll_s: float) -> list[UUID]:
-    """Find workers that have ignored work for `poll_s` or are already flagged. Index: `dispatches_queued`."""
+    """Find workers that have left jobs unclaimed for `poll_s`, or are already flagged as not polling.
+
+    Index: `dispatches_queued`.
+    """
     return await query.fetch_values(conn, _FIND_NOT_POLLING, after, limit, poll_s)
 
 

@@ -27,7 +27,7 @@ class Check:
     cwe: tuple[str, ...]
 
     def finding(self, url: Url, evidence: str) -> dict[str, object]:
-        """Build the record for a finding at `url`."""
+        """Build the finding record for a match of this check at `url`."""
         return {**self.describe(evidence), "url": str(url), "host": url.host, "port": url.port}
 
     def describe(self, evidence: str) -> dict[str, object]:
@@ -127,7 +127,7 @@ def requires_basic_auth(response: WebResponse) -> bool:
 
 
 def find_default_login(response: WebResponse, name: str) -> str | None:
-    """Check whether a request with default credentials was accepted."""
+    """Return evidence if a request with default credentials was accepted, or else None."""
     if response.status >= 400:
         return None
     return f"User {name} logged in with a default password (HTTP {response.status})."

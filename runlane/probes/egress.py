@@ -38,7 +38,10 @@ class Egress:
         self._spacing = RequestSpacer(options.rate_per_s) if options.rate_per_s else None
 
     async def resolve_target(self, target: ProbeTarget) -> str | None:
-        """Return the target's known address or one that it resolves to, if any. Raises like `resolve`."""
+        """Return the target's known address, or else one that its name resolves to, or None.
+
+        Raises the same errors as `resolve`.
+        """
         self.check_exclusions(target.host, target.port)
         if target.address is not None:
             return self.check_address(target.address)
@@ -46,7 +49,10 @@ class Egress:
         return await self.choose_address(addresses, target.port) if addresses else None
 
     async def choose_address(self, addresses: Sequence[str], port: int | None) -> str:
-        """Return the first of a host's addresses on which the port is open, or else the first one."""
+        """Return the first of a host's addresses on which the port is open.
+
+        If none, return its first address.
+        """
         if port is not None and len(addresses) > 1:
             for address in addresses[:_MAX_ADDRESS_ATTEMPTS]:
                 with suppress(OSError), await self.connect(address, port, _ADDRESS_ATTEMPT_TIMEOUT_S):
@@ -154,7 +160,7 @@ class Scope:
 
 
 def _refuse_self_connection(sock: socket.socket) -> None:
-    """Reject a TCP self-connection, which makes a closed local port in the ephemeral range look open."""
+    """Reject a socket that connected to itself, which would make a closed local port look open."""
     if sock.getsockname()[:2] == sock.getpeername()[:2]:
         raise ConnectionRefusedError(
             "The port is closed: the socket connected to itself rather than to a server."

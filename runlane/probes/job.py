@@ -34,7 +34,7 @@ class ProbeOutcome(StrEnum):
 
 @dataclass(frozen=True, slots=True)
 class ProbeResult:
-    """The final message for a job."""
+    """The last message that a probe sends for a job, with its outcome."""
 
     outcome: ProbeOutcome = ProbeOutcome.COMPLETED
     error: str | None = None

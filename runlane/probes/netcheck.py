@@ -159,7 +159,7 @@ class _ServiceChecker:
 
 
 async def _request(sock: socket.socket, command: bytes, pattern: re.Pattern[bytes]) -> bytes:
-    """Send a command and return the first line of the reply that matches, or raise `OSError`."""
+    """Send a command and return the first reply line that matches the pattern, or raise `OSError`."""
     loop, reply = asyncio.get_running_loop(), b""
     async with asyncio.timeout(REPLY_TIMEOUT_S):
         await loop.sock_sendall(sock, command)

@@ -109,7 +109,7 @@ class _Checker:
                 self._directories.add(path)
 
     async def _check_directory(self, path: str) -> WebResponse | None:
-        """Look for a listing and exposed files, and return the directory's own response."""
+        """Check a directory for a listing and exposed files. Return the response for its own URL."""
         index = await self._get(path)
         if index is not None:
             await self._report(_LISTING, index, checks.find_listing(index))

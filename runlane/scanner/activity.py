@@ -44,7 +44,7 @@ _REFUSED_PAUSE_S: Final = 2.0
 
 
 class ActiveBatches:
-    """The batches running on this worker. Cancellations of finished or unknown jobs are ignored."""
+    """The job batches running on this worker. Cancellations of finished or unknown jobs are ignored."""
 
     def __init__(self) -> None:
         self.executions: set[BatchExecution] = set()
@@ -92,7 +92,7 @@ class ScanActivities:
 
     @activity.defn(name=names.RUN_BATCH_ACTIVITY)
     async def run_batch(self, batch: BatchInput) -> BatchResult:
-        """Run the jobs of one dispatch.
+        """Run one batch of jobs.
 
         Temporal does not retry this activity, but a retry would be safe: claims and staging are idempotent.
         On cancellation or drain it kills the tools, stages the finished jobs and returns normally.
@@ -155,7 +155,7 @@ class BatchExecution:
         return self._jobs is not None and self._jobs.cancel(job_id, attempt)
 
     def stop(self) -> None:
-        """Kill the tools and deliver the jobs that have already finished. Idempotent."""
+        """Kill the tools and submit the results of the jobs that have already finished. Idempotent."""
         self._is_stopped = True
         if self._claim_task is not None:
             self._claim_task.cancel()

@@ -16,7 +16,7 @@ from runlane.tools.targets import TargetKind
 
 @dataclass(frozen=True, slots=True)
 class EarlyOutcome:
-    """The outcome of a job that ends without starting a program."""
+    """The outcome of a job that ends before its program starts, for example on a forbidden address."""
 
     outcome: Outcome
     error: str

@@ -76,7 +76,7 @@ class BatchSpec:
 
 
 class ToolBatch(ABC):
-    """A single-use run of claimed jobs. `on_finished` is called when results may be available."""
+    """The execution of one batch of claimed jobs. `on_finished` is called when results may be available."""
 
     def __init__(self, spec: BatchSpec, tracker: BatchTracker, on_finished: Callable[[], None]) -> None:
         self._spec = spec

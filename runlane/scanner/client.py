@@ -118,7 +118,7 @@ class WorkerApi:
         self._http.headers["Authorization"] = f"Bearer {token}"
 
     async def claim(self, dispatch_id: str, claim_key: str, slots: int) -> protocol.ClaimedBatch:
-        """Claim up to `slots` jobs of a dispatch. Repeating a key returns the same jobs."""
+        """Claim up to `slots` jobs of a batch. Repeating a claim key returns the same jobs."""
         body = {"dispatch_id": dispatch_id, "claim_key": claim_key, "slots": slots}
         return protocol.parse_claim(await self._post("/claims", body))
 

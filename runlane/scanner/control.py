@@ -24,7 +24,9 @@ _MAX_RECONNECT_DELAY: Final = timedelta(seconds=1)
 
 @dataclass(frozen=True, slots=True)
 class ControlChannel:
-    """The control loops.
+    """The worker's heartbeat loop and its stream of control messages from the API.
+
+    Both run until cancelled, or raise `Refused` if the worker is replaced or revoked.
 
     They run until cancelled, or raise `Refused` if the worker is replaced or revoked.
     """

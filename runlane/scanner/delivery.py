@@ -18,7 +18,7 @@ REDELIVERY_INTERVAL_S: Final = 5.0
 
 
 class ResultSender:
-    """Sender of result packages, which spools them to disk while the API is unavailable."""
+    """A sender of job results, which saves (spools) them to disk while the API is unavailable."""
 
     def __init__(self, api: WorkerApi, spool: Spool, inline_bytes: int) -> None:
         self._api = api
@@ -27,7 +27,7 @@ class ResultSender:
         self._in_flight: set[Path] = set()
 
     async def deliver(self, package: ResultPackage, timeout_s: float) -> StageResponse:
-        """Deliver a package. Idempotent.
+        """Send a package of job results to the API. Idempotent.
 
         Raises:
             Unavailable: The timeout has expired. `redeliver` retries the package if it fit in the spool.
@@ -51,7 +51,7 @@ class ResultSender:
         return response
 
     async def redeliver(self) -> int:
-        """Try each spooled package once, oldest first, and return the number delivered.
+        """Try once to send each result package saved on disk, oldest first. Return the number delivered.
 
         Raises:
             Refused: The worker was replaced or revoked.

@@ -91,7 +91,7 @@ class QueuePoller:
     _renewals: dict[str, asyncio.Event] = field(default_factory=lambda: defaultdict(asyncio.Event))
 
     def renew(self, toolsets: Sequence[str]) -> None:
-        """Restart polling for these toolsets on a new connection, draining their running batches."""
+        """Restart polling these toolsets' task queues on a new connection, letting running batches drain."""
         for toolset in toolsets:
             self._renewals[toolset].set()
 

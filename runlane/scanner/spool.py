@@ -22,7 +22,7 @@ _MAX_HEADER_BYTES: Final = 524_288
 
 @dataclass(frozen=True, slots=True)
 class ResultPackage:
-    """One delivery: a JSON header with the job outcomes and a body with their records."""
+    """One submission of results: a JSON header with the job outcomes and a body with their records."""
 
     header: bytes
     body: bytes | None
@@ -103,7 +103,7 @@ def _body_line(result: AttemptResult) -> bytes:
 
 
 class Spool:
-    """A size-limited folder of atomically written packages."""
+    """A size-limited folder of result packages that could not be sent yet. Files are written atomically."""
 
     def __init__(self, folder: Path, max_bytes: int) -> None:
         self._folder = folder

@@ -1,4 +1,4 @@
-"""Detection of usable toolsets at worker startup. A toolset is offered only if all of its programs work."""
+"""Detection of the toolsets (groups of scan tools) that this host can run, at worker startup."""
 
 import asyncio
 import re
@@ -44,7 +44,7 @@ class DetectedTools:
 
 
 async def detect_tools(slots: Mapping[str, int], launcher: Launcher, work_dir: Path) -> DetectedTools:
-    """Find and test the programs of each toolset in `slots`.
+    """Find and test the programs of each toolset (group of tools) in `slots`.
 
     `work_dir` must be the folder that jobs use, because a confined program (a snap) may lack access to it.
     """

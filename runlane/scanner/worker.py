@@ -134,7 +134,7 @@ async def _container_cleanup(containers: ContainerHost | None, incarnation: str)
 
 
 def _candidate_toolsets(settings: ScanSettings, mode: _ContainerMode | None) -> dict[str, int]:
-    """Return the configured toolsets, without `container` unless container mode is on."""
+    """Return the configured groups of tools, without `container` unless containers are enabled."""
     excluded = Toolset.CONTAINER if mode is None else None
     return {toolset: slots for toolset, slots in settings.toolsets.items() if toolset != excluded}
 

@@ -43,7 +43,7 @@ class CommitContext:
         after: Sequence[FollowUp | UUID] = (),
         options: FollowUpOptions = FollowUpOptions(),  # noqa: B008  # frozen
     ) -> FollowUp:
-        """Enqueue another item in this transaction."""
+        """Enqueue another work item in this transaction."""
         return self.effects.follow_up(kind, payload, after, options)
 
 

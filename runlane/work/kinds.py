@@ -1,4 +1,4 @@
-"""The built-in work kinds, and the limits that operators set for all kinds.
+"""The built-in kinds of work item, and the limits that operators set for all kinds.
 
 Source: work queue specification, "Active Work Kinds" and "Priority".
 """
@@ -30,7 +30,7 @@ class AttemptLimits:
     timeout: timedelta = ITEM_TIMEOUT
 
     def for_kind(self, kind: AnyKind) -> "AttemptLimits":
-        """Return these limits, overridden by those that the kind sets."""
+        """Return these limits, overridden by any that the given kind of work item sets."""
         return AttemptLimits(kind.max_attempts or self.max_attempts, kind.timeout or self.timeout)
 
 

@@ -33,7 +33,10 @@ FROM live GROUP BY lane
 
 
 async def work_metrics(conn: Connection) -> list[GaugeMetricFamily]:
-    """Return the `runlane_work_*` gauges for every lane. Finished items are not read."""
+    """Return the `runlane_work_*` gauges for every lane (class of work items).
+
+    Finished items are not read.
+    """
     rows = {row["lane"]: row for row in await conn.fetch(_COUNTS)}
     gauges = []
     for name, description in _HELP.items():

@@ -153,7 +153,7 @@ AttemptReport = AttemptSuccess | AttemptFailure | AttemptUsage
 
 
 class ReportOutcome(StrEnum):
-    """The effect of a worker's report on its item."""
+    """The effect that a worker's success or failure report had on its work item."""
 
     DONE = "done"
     LATE_DONE = "late_done"
@@ -176,7 +176,7 @@ class RejectionReason(StrEnum):
 
 @dataclass(frozen=True, slots=True)
 class ReportResult:
-    """The result of a worker's report. `enqueued` lists the item's follow-ups in order."""
+    """The result of a worker's success or failure report. `enqueued` lists the follow-up items in order."""
 
     id: UUID
     outcome: ReportOutcome

@@ -253,5 +253,5 @@ ORDER BY kind
 
 
 async def find_unclaimed_kinds(conn: Connection, due_for: timedelta) -> list[str]:
-    """Return the kinds, across all workspaces, that have long-due items and no running item."""
+    """Return the kinds of work item, in any workspace, that have long-overdue items and none running."""
     return await query.fetch_values(conn, _UNCLAIMED_KINDS, due_for)

@@ -1,4 +1,4 @@
-"""The known work kinds, and validation of their payloads.
+"""The known kinds of work item, and validation of their payloads.
 
 Built-in kinds are defined in code. A queue worker stores its application's kinds in `work_kinds`, so the API
 accepts them without importing the application, even while no worker is running.
@@ -32,7 +32,7 @@ _parse_spec: Final = lru_cache(maxsize=1024)(KindSpec.model_validate_json)
 
 
 async def register_kinds(conn: Connection, kinds: Iterable[AnyKind]) -> None:
-    """Store kinds for all workspaces, replacing earlier definitions. Built-in kinds cannot be redefined."""
+    """Store kinds of work item for all workspaces, replacing earlier definitions except built-in ones."""
     for kind in sorted(kinds, key=lambda kind: kind.name):
         if kind.name not in _BUILT_IN:
             spec = kind if isinstance(kind, KindSpec) else kind.spec
@@ -42,7 +42,7 @@ async def register_kinds(conn: Connection, kinds: Iterable[AnyKind]) -> None:
 
 
 async def load_kinds(conn: Connection, names: Collection[str] | None = None) -> dict[str, AnyKind]:
-    """Return the built-in and registered kinds by name. `names` limits the registered ones."""
+    """Return the built-in and registered kinds of work item by name. `names` limits the registered ones."""
     statement = select(work_kinds.c.spec.cast(Text))
     if names is not None:
         statement = statement.where(query.any_of(work_kinds.c.name, list(names)))
@@ -51,7 +51,7 @@ async def load_kinds(conn: Connection, names: Collection[str] | None = None) -> 
 
 
 def require_kind(kinds: Mapping[str, AnyKind], name: str) -> AnyKind:
-    """Return the named kind, or raise `Invalid` with the code `kind.unknown`."""
+    """Return the kind of work item with this name, or raise `Invalid` with the code `kind.unknown`."""
     if kind := kinds.get(name):
         return kind
     detail = f"Unknown work kind {name!r:.80}. See `runlane work kinds`, or load its module with --app."

@@ -23,7 +23,7 @@ class WorkStatus(StrEnum):
 
 
 class WorkVerb(StrEnum):
-    """A transition of a work item."""
+    """An action that changes a work item's status."""
 
     READY = "ready"  # The last dependency is done.
     CLAIM = "claim"

@@ -96,7 +96,7 @@ async def list_secrets(conn: Connection, workspace_id: UUID) -> list[SecretRow]:
 async def decrypt_secrets(
     conn: Connection, keyring: Keyring, workspace_id: UUID, secret_names: Collection[str]
 ) -> DecryptedSecrets:
-    """Decrypt secrets for a claim response. Needs the system role; raises as `Keyring.decrypt` does."""
+    """Decrypt the secrets that claimed jobs need. Needs the system role; raises as `Keyring.decrypt` does."""
     values = {
         name: keyring.decrypt(EncryptedValue(*encrypted), _encryption_context(workspace_id, name))
         for name, *encrypted in await conn.fetch(_ENCRYPTED_VALUES, workspace_id, sorted(secret_names))

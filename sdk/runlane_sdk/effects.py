@@ -78,7 +78,10 @@ class Codec(Generic[ArgsT]):
 
 
 class Function(Generic[ArgsT, ResultT]):
-    """The name and signature of a function that runs in the worker. See `HandlerContext.call`."""
+    """The name and signature of a function that the queue worker runs for handlers.
+
+    See `HandlerContext.call`.
+    """
 
     def __init__(self, name: str, args: type[ArgsT], result: type[ResultT]) -> None:
         self.name = name
@@ -110,7 +113,7 @@ class Statement(Writer[Sequence[Any]]):
 
 @dataclass(frozen=True, slots=True, kw_only=True)
 class FollowUpOptions:
-    """Optional settings of a follow-up item."""
+    """Optional settings of a work item that a handler enqueues (a follow-up)."""
 
     source: str | None = None
     """A label for the item's subject, by which items can be listed."""
@@ -182,7 +185,7 @@ class AttemptEffects:
         after: Sequence[FollowUp | UUID],
         options: FollowUpOptions,
     ) -> FollowUp:
-        """Validate and buffer a follow-up.
+        """Validate a work item that the handler enqueues, and buffer it until the attempt succeeds.
 
         Raises:
             InvalidInput: The payload (`work.payload`) or an option (`work.follow_up`) is not valid.
@@ -201,7 +204,7 @@ class AttemptEffects:
         return follow_up
 
     def commit(self, writer: Writer[ArgsT], args: ArgsT) -> None:
-        """Buffer a write, or raise `InvalidInput` with the code `work.write`."""
+        """Buffer a database write until the attempt succeeds, or raise `InvalidInput` (`work.write`)."""
         if isinstance(writer, Statement) and not isinstance(args, list | tuple):
             detail = f"Pass a statement's arguments as a list or tuple, not a {type(args).__name__}."
             raise InvalidInput(detail, code="work.write")
@@ -214,7 +217,7 @@ class AttemptEffects:
         self.writes.append((writer.name, text))
 
     def emit(self, name: str, data: Mapping[str, object]) -> None:
-        """Buffer an event, or raise `InvalidInput` with the code `work.event`."""
+        """Buffer an event until the attempt succeeds, or raise `InvalidInput` (`work.event`)."""
         if not re.fullmatch(EVENT_NAME, name):
             raise InvalidInput(f"The event name {name!r:.80} must match {EVENT_NAME}.", code="work.event")
         if len(self.events) >= MAX_EVENTS:

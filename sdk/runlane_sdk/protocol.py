@@ -240,7 +240,7 @@ def build_progress(note: object, done: object, total: object) -> ProgressMessage
 
 
 def build_follow_up(follow_up: FollowUp) -> FollowUpSpec:
-    """Convert a validated follow-up to its wire format."""
+    """Convert a validated follow-up item (one that a handler enqueues) to its wire format."""
     kind, options = follow_up.kind, follow_up.options
     return FollowUpSpec(
         kind=kind.name,

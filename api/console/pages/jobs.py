@@ -1,4 +1,4 @@
-"""Jobs, with their attempts, output and pending reasons."""
+"""Pages for jobs, with their attempts, their output and the reasons why they are pending."""
 
 import shlex
 from functools import partial

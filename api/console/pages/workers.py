@@ -1,4 +1,4 @@
-"""Scan workers, the job backlog and pauses."""
+"""Pages for scan workers, the job backlog and dispatch pauses."""
 
 from functools import partial
 from uuid import UUID

@@ -183,7 +183,7 @@ def rerun(
 
 @app.command("remerge")
 def remerge(job: JobId, reason: Reason = None, as_json: JsonFlag = False) -> None:
-    """Retry a failed merge from the stored result, without scanning again."""
+    """Retry adding a job's stored result to the inventory, without scanning again."""
     with open_client() as client:
         result = client.post(
             f"{PATH}/{client.resolve(PATH, job)}/remerge", {"reason": reason}, idempotent=True
@@ -211,7 +211,7 @@ def explain(job: JobId, as_json: JsonFlag = False) -> None:
 
 @app.command("backlog")
 def backlog(as_json: JsonFlag = False) -> None:
-    """Show the oldest pending job for each toolset and priority."""
+    """Show the oldest pending job for each toolset (group of scan tools) and priority."""
     print_all("/v1/backlog", BACKLOG_COLUMNS, as_json=as_json)
 
 

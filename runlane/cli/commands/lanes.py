@@ -40,13 +40,13 @@ def status(as_json: JsonFlag = False) -> None:
 
 @app.command("pause")
 def pause(lane: LaneArgument, reason: Reason = None, as_json: JsonFlag = False) -> None:
-    """Pause a lane. Its events are kept for up to 7 days. Requires a platform key."""
+    """Pause an event consumer. Its events are kept for up to 7 days. Requires a platform key."""
     _change(lane, "pause", {True: "was paused", False: "was already paused"}, reason, as_json)
 
 
 @app.command("resume")
 def resume(lane: LaneArgument, reason: Reason = None, as_json: JsonFlag = False) -> None:
-    """Resume a paused lane from its last position. Requires a platform key."""
+    """Resume a paused event consumer from its last position. Requires a platform key."""
     _change(lane, "resume", {True: "was resumed", False: "was not paused"}, reason, as_json)
 
 

@@ -37,7 +37,7 @@ def put(
     reason: Reason = None,
     as_json: JsonFlag = False,
 ) -> None:
-    """Create or replace a workspace or toolset limit."""
+    """Create or replace a job limit for the workspace or one toolset (group of scan tools)."""
     body: Json = {"max_in_progress": in_progress, "per_minute": per_minute, "reason": reason}
     if toolset is not None:
         body["toolset"] = toolset
@@ -50,7 +50,7 @@ def put(
 def delete(
     toolset: Toolset = None, platform: PlatformFlag = False, reason: Reason = None, as_json: JsonFlag = False
 ) -> None:
-    """Delete a workspace or toolset limit."""
+    """Delete a job limit for the workspace or one toolset (group of scan tools)."""
     path = COLLECTION.path(platform)
     with open_client() as client:
         for row in get_field(client.get(path), "items", list[Json]):

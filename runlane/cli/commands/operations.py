@@ -25,7 +25,7 @@ OperationId = Annotated[str, typer.Argument(help="Operation ID, ID suffix or @la
 
 @app.command("list")
 def list_operations(limit: Limit = 50, sort: Sort = None, as_json: JsonFlag = False) -> None:
-    """List operations, newest first."""
+    """List bulk operations, newest first."""
     print_list(Listing(PATH, COLUMNS, limit, sort, as_json))
 
 
@@ -35,7 +35,7 @@ def show(
     wait: Annotated[bool, typer.Option("--wait", help="Wait until the operation finishes.")] = False,
     as_json: JsonFlag = False,
 ) -> None:
-    """Show an operation and its progress."""
+    """Show a bulk operation and its progress."""
     with open_client() as client:
         operation_id = client.resolve(PATH, operation)
         found = wait_for_operation(client, operation_id) if wait else client.get(f"{PATH}/{operation_id}")
@@ -44,7 +44,7 @@ def show(
 
 @app.command("abort")
 def abort(operation: OperationId, reason: Reason = None, as_json: JsonFlag = False) -> None:
-    """Abort an operation. Changes already made are kept."""
+    """Abort a bulk operation. Changes already made are kept."""
     with open_client() as client:
         result = client.post(f"{PATH}/{client.resolve(PATH, operation)}/abort", {"reason": reason})
     print_operation(result, as_json)

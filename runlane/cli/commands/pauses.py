@@ -25,7 +25,7 @@ def list_pauses(platform: PlatformFlag = False, as_json: JsonFlag = False) -> No
 def create(
     toolset: Toolset = None, platform: PlatformFlag = False, reason: Reason = None, as_json: JsonFlag = False
 ) -> None:
-    """Pause a workspace, a toolset or the platform. Running jobs finish."""
+    """Stop starting jobs in a workspace, a toolset (group of tools) or everywhere. Running jobs finish."""
     body: Json = {"reason": reason}
     if toolset is not None:
         body["toolset"] = toolset

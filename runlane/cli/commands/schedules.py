@@ -150,7 +150,7 @@ def show(schedule: ScheduleId = "@last", as_json: JsonFlag = False) -> None:
 def history(
     schedule: ScheduleId = "@last", limit: Limit = 50, sort: Sort = None, as_json: JsonFlag = False
 ) -> None:
-    """List a schedule's past firings and their outcomes, newest first."""
+    """List the past times at which a schedule was due, and their outcomes, newest first."""
     with open_client() as client:
         path = f"{PATH}/{client.resolve_name(PATH, schedule)}/firings"
     print_list(Listing(path, HISTORY_COLUMNS, limit, sort, as_json))

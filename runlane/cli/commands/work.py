@@ -225,7 +225,7 @@ def counts(as_json: JsonFlag = False) -> None:
 
 @app.command("kinds")
 def kinds(as_json: JsonFlag = False) -> None:
-    """List work kinds. Use --json to include their payload schemas."""
+    """List the kinds of work item. Use --json to include their payload schemas."""
     print_all(f"{PATH}/kinds", KINDS, as_json=as_json)
 
 

@@ -1,4 +1,4 @@
-"""Tables for jobs, their dispatches, attempts and results."""
+"""Tables for jobs, their batches (dispatches), attempts and results."""
 
 import sqlalchemy as sa
 from sqlalchemy.dialects.postgresql import ARRAY, JSONB

@@ -77,7 +77,7 @@ class JobStarted(JobPayload):
 
 
 class JobCompleted(JobPayload):
-    """A job's result was merged. `new` counts the records added to the inventory."""
+    """A job's result was merged into the inventory. `new` counts the records that were added."""
 
     records: Count
     quarantined: Count
@@ -127,7 +127,7 @@ class JobCancelled(JobPayload):
 
 
 class JobResetStuck(JobPayload):
-    """The recovery sweep reran a job whose merge had failed. `retry_job_id` is the new job."""
+    """Automatic recovery reran a job whose result could not be merged. `retry_job_id` is the new job."""
 
     retry_job_id: UUID
 

@@ -22,7 +22,7 @@ _UNPRINTABLE: Final = re.compile("[\x00-\x1f\x7f-\x9f\ud800-\udfff]")
 
 
 class RedactionStage(StrEnum):
-    """The stage at which data is redacted."""
+    """The point in an event's path, such as its producer, at which its data is redacted."""
 
     EVENT = "event"  # before an event enters the outbox
     AUDIT = "audit"  # before it enters the audit log; finds nothing unless another program wrote the event

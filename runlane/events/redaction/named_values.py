@@ -150,7 +150,7 @@ def _starts_line(before: str) -> bool:
 
 
 def _find_paired(text: str, end: int, kind: NameKind, before: str) -> Span | None:
-    """Find the value of a two-element tuple, an XML element or a separate `value` field."""
+    """Find the value paired with a credential name in a tuple, an XML element or a separate `value` field."""
     is_secret = ASSIGNED[kind]
     if link := _VALUE_FIELD.match(text, end):
         return find_value(text, link.end(), is_secret)

@@ -54,7 +54,7 @@ _IS_BUFFERED: Final = schedule_firings.c.outcome == query.inline(FiringOutcome.B
 
 @dataclass(frozen=True, slots=True)
 class DueFiring:
-    """A schedule's firing at one scheduled time, and the workflow that handles it."""
+    """One time at which a schedule is due, and the workflow that handles it."""
 
     schedule_id: UUID
     due_at: datetime
@@ -65,7 +65,7 @@ class DueFiring:
 
 @dataclass(frozen=True, slots=True)
 class FiringResult:
-    """The outcome of a firing, which is None if the schedule was deleted."""
+    """The outcome of one schedule firing. The outcome is None if the schedule was deleted."""
 
     outcome: FiringOutcome | None
     run_id: UUID | None = None
@@ -74,7 +74,7 @@ class FiringResult:
 
 @dataclass(frozen=True, slots=True)
 class FiringRow:
-    """An entry of a schedule's firing history."""
+    """One time at which a schedule was due, and whether it started a run."""
 
     due_at: datetime
     outcome: FiringOutcome

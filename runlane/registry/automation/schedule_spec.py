@@ -49,7 +49,7 @@ _SHORTHANDS: Final = {
 
 
 class Overlap(StrEnum):
-    """The policy for a firing that is due while a run of the same schedule is open."""
+    """What a schedule does when it is due while its previous run is still open."""
 
     SKIP = "skip"
     BUFFER_ONE = "buffer_one"
@@ -58,7 +58,7 @@ class Overlap(StrEnum):
 
 
 class FiringOutcome(StrEnum):
-    """The outcome of a schedule firing."""
+    """What happened when a schedule was due, such as starting a run or skipping it."""
 
     RAN = "ran"
     SKIPPED = "skipped"
@@ -244,7 +244,7 @@ def _first_in_hour(
 
 @dataclass(frozen=True, slots=True)
 class FiringDecision:
-    """The outcome that the overlap policy selects, with a reason unless the firing runs."""
+    """The overlap policy's decision for a due schedule, with a reason unless it starts a run."""
 
     outcome: FiringOutcome
     reason: str | None = None

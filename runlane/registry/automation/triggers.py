@@ -34,7 +34,7 @@ HOP_LIMIT: Final = "hop_limit"
 
 
 class _TriggerKey(NamedTuple):
-    """The queued events that are combined into one run."""
+    """The key that groups the queued trigger events that will start one run together."""
 
     definition_id: UUID
     hops: int

@@ -1,4 +1,4 @@
-"""The last task queue poll of each worker and toolset, recorded in batches by the gateways.
+"""The last task queue poll of each worker and group of tools (toolset), recorded by the gateways.
 
 A worker can send heartbeats while its polling connection is dead. `runlane.maintenance.workers` uses these
 records to distinguish it from an idle worker.

@@ -74,7 +74,7 @@ async def nudge_blocked_workflows(conn: Connection, worker_ids: Sequence[UUID]) 
 
 
 async def nudge_stranded_workflows(conn: Connection, worker_ids: Sequence[UUID]) -> int:
-    """Wake the workflows with batches on queues that only these workers polled."""
+    """Wake the workflows whose batches wait on task queues that only these departed workers polled."""
     return await _nudge(conn, _STRANDED, worker_ids)
 
 
@@ -146,7 +146,7 @@ class Routes:
 
     @property
     def is_served(self) -> bool:
-        """Whether the workspace can use any online worker for this toolset."""
+        """Whether any online worker can run this toolset's jobs for the workspace."""
         return sum(self.slots.values()) > 0
 
     @property

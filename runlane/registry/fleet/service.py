@@ -93,7 +93,7 @@ class Worker:
 
     @property
     def queues(self) -> dict[str, str]:
-        """The task queue that the worker may poll for each of its toolsets."""
+        """The task queue that the worker may poll for each of its toolsets (groups of tools)."""
         if self.workspace_id is None:
             return {toolset: names.shared_scan_queue(toolset) for toolset in self.toolsets}
         return {
@@ -126,7 +126,7 @@ class WorkerProcess:
 
 @dataclass(frozen=True, slots=True)
 class DispatchContext:
-    """The properties of a dispatch that a worker's request is checked against."""
+    """The properties of a dispatched batch, against which a worker's request is checked."""
 
     dispatch_id: UUID
     workspace_id: UUID
@@ -206,7 +206,7 @@ async def authenticate(conn: Connection, token: str, pepper: bytes) -> Worker:
 
 
 async def find_dispatch(conn: Connection, dispatch_id: UUID) -> DispatchContext | None:
-    """Return a dispatch, or None if it is unknown or its run was deleted."""
+    """Return a dispatched batch, or None if it is unknown or its run was deleted."""
     row = await conn.fetchrow(_FIND_DISPATCH, dispatch_id)
     return None if row is None else DispatchContext(*row)
 

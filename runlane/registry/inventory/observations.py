@@ -201,7 +201,7 @@ def columns(rows: Sequence[tuple[object, ...]]) -> list[list[object]]:
 
 
 def can_prove_absence(job: MergeJob) -> bool:
-    """Return whether entries missing from this result may be counted as absent."""
+    """Return whether the scan was thorough enough that an entry missing from its result is really gone."""
     return job.complete and job.reachable
 
 

@@ -161,7 +161,7 @@ class _ScannedHost:
     """The open ports that the job reported."""
 
     def accepts(self, address: str) -> bool:
-        """Return whether a record for this address may belong to the asset."""
+        """Return whether a port record for this address can belong to the scanned asset."""
         return self.is_imported or not self.addresses or address in self.addresses
 
 

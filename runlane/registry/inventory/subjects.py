@@ -74,7 +74,7 @@ class PinnedAsset:
 
 
 class HasHost(Protocol):
-    """A record about one normalized host."""
+    """A record that is about one host, given in normalized form."""
 
     @property
     def host(self) -> str: ...

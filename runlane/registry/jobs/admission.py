@@ -86,7 +86,7 @@ async def _prepare(conn: Connection, run_id: UUID, statement: str, selection: ob
 
 @dataclass(frozen=True, slots=True)
 class AdmissionResult:
-    """The result of creating one chunk of a step's jobs."""
+    """The number of jobs created in one chunk, and whether the step now has all its jobs."""
 
     jobs: int
     is_done: bool
@@ -200,7 +200,7 @@ async def open_step(
 
 
 async def admit_chunk(conn: Connection, run_id: UUID, step_id: str) -> AdmissionResult:
-    """Create a running step's next chunk of jobs in the caller's transaction, with `job.created` events.
+    """Create the next chunk of a running step's jobs, with `job.created` events, in the caller's transaction.
 
     Safe to retry, because it resumes from the step's cursor.
     """

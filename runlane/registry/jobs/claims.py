@@ -60,7 +60,7 @@ class ClaimedJobRow:
 
 @dataclass(frozen=True, slots=True)
 class ClaimResult:
-    """The result of a claim. It has no jobs if the worker cannot run any job of the dispatch now."""
+    """The jobs that a worker claimed. Empty if the worker cannot run any job of the batch now."""
 
     dispatch_id: UUID
     tool_id: str | None = None

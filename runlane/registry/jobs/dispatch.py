@@ -111,7 +111,7 @@ WHERE {_ELIGIBLE}
 
 @dataclass(frozen=True, slots=True)
 class StepBacklog:
-    """The remaining work of a step after a dispatch call."""
+    """The jobs of a step that are still waiting after batches have been dispatched."""
 
     step_id: str
     is_live: bool
@@ -140,7 +140,7 @@ class DispatchRequest:
 
 @dataclass(frozen=True, slots=True)
 class Dispatch:
-    """A batch that is ready to start. `dispatch_id` becomes its activity id."""
+    """A batch of jobs that is ready to start. `dispatch_id` becomes the id of its Temporal activity."""
 
     dispatch_id: UUID
     step_id: str
@@ -211,7 +211,7 @@ class BatchSelector:
         self._recheck_s: float | None = None  # Set if due jobs are waiting for capacity.
 
     async def select(self, capacity: int) -> list[RoutedBatch]:
-        """Lock the jobs of up to `capacity` batches. The caller creates the dispatches."""
+        """Select and lock the jobs for up to `capacity` batches. The caller stores the batches."""
         conn, call = self._conn, self._call
         allow_shared, queues = self._step["allow_shared"], self._step["queues"]
         routes = await routing.load_routes(conn, call.workspace_id, self._toolset, allow_shared=allow_shared)

@@ -230,7 +230,7 @@ RETURNING r.object_key
 
 
 async def list_open_attempts(conn: Connection, dispatch_ids: Sequence[UUID]) -> list[OpenAttempt]:
-    """Return the dispatches' in-progress attempts without locking, so that bodies can be loaded first."""
+    """Return the batches' in-progress attempts without locking them, so that results can be loaded first."""
     rows = await conn.fetch(_ATTEMPTS, list(dispatch_ids))
     return [_to_attempt(row) for row in rows]
 
@@ -245,7 +245,7 @@ async def list_staged_bodies(conn: Connection, attempts: Sequence[OpenAttempt]) 
 async def lock_attempts(conn: Connection, attempts: Sequence[OpenAttempt]) -> list[OpenAttempt]:
     """Lock and return the attempts that are still in progress, in job id order.
 
-    An attempt that was staged after being read is omitted. The next pass finalizes it with its result.
+    An attempt whose result arrived after it was read is omitted. The next pass finalizes it with its result.
     """
     if not attempts:
         return []
@@ -354,7 +354,7 @@ async def close_dispatches(conn: Connection, dispatch_ids: Sequence[UUID], *, is
 async def discard_results(
     conn: Connection, result_ids: Sequence[UUID], dispatch_ids: Sequence[UUID]
 ) -> list[str]:
-    """Delete these staged results, and those left by cancelled attempts of these dispatches.
+    """Delete these submitted results, and those left by cancelled attempts of these batches.
 
     Results needed by an open attempt or a later merge stay. Returns the object keys to delete after commit.
     """

@@ -79,7 +79,7 @@ class JobOutcome:
 
 @dataclass(frozen=True, slots=True)
 class ResultSubmission:
-    """A worker's outcomes and records for jobs of one dispatch.
+    """A worker's outcomes and records for jobs of one batch.
 
     The body is NDJSON with one line per job that has records: `{"job", "attempt", "records": [...]}`.
     """
@@ -94,7 +94,7 @@ class ResultSubmission:
 
 @dataclass(frozen=True, slots=True)
 class StagingResult:
-    """The accepted job ids, and the stale ones that had been cancelled, released or claimed again."""
+    """The ids of the jobs whose results were stored, and of those that the worker no longer owned."""
 
     accepted: list[UUID]
     stale: list[UUID]
@@ -135,7 +135,10 @@ WHERE a.dispatch_id = $1 AND a.worker_id = $2 AND a.incarnation = $3 AND a.stage
 
 
 async def stage_results(conn: Connection, submission: ResultSubmission) -> StagingResult:
-    """Store a submission in the caller's transaction, ignoring stale attempts. Idempotent."""
+    """Store a worker's results until they are merged, ignoring attempts that it no longer owns.
+
+    Idempotent. Runs in the caller's transaction.
+    """
     members = submission.members
     owner = (submission.dispatch_id, submission.worker_id, submission.incarnation)
     result_id = await _insert_result(conn, submission)
@@ -195,7 +198,7 @@ def _encode_argv(argv: Sequence[str]) -> str | None:
 
 
 def scrub_rejections(counts: Mapping[str, int]) -> dict[str, int]:
-    """Redact rejection reasons, which may quote a tool's output."""
+    """Redact the reasons why records were rejected, because they may quote a tool's output."""
     return sum_rejections(*({scrub_text(reason): count} for reason, count in counts.items()))
 
 
@@ -214,7 +217,7 @@ WHERE NOT EXISTS (SELECT FROM job_results r WHERE r.object_key = k)
 
 
 async def find_unreferenced_keys(conn: Connection, keys: Sequence[str]) -> list[str]:
-    """Return the object keys that no staged result or screenshot refers to."""
+    """Return the object keys that no unmerged job result or screenshot refers to."""
     return [row["k"] for row in await conn.fetch(_UNREFERENCED, keys)]
 
 

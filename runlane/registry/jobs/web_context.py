@@ -30,7 +30,10 @@ WHERE j.workspace_id = $1 AND j.id = ANY ($2::uuid[])
 async def get_web_context(
     conn: Connection, workspace_id: UUID, tool_id: str, job_ids: Sequence[UUID]
 ) -> dict[UUID, dict[str, object]]:
-    """Return the `domain`, `was_web` and `known_urls` target fields by job. Empty for other tools."""
+    """Return the extra target fields for web probes (`domain`, `was_web`, `known_urls`) by job.
+
+    The result is empty for other tools.
+    """
     if tool_id not in _WEB_TOOLS:
         return {}
     rows = await conn.fetch(_CONTEXT, workspace_id, job_ids, MAX_KNOWN_URLS)

@@ -61,7 +61,7 @@ def record_run_end(status: RunStatus, duration: timedelta) -> None:
 
 
 def record_attempt(category: str, outcome: Outcome, duration: timedelta | None) -> None:
-    """Count a finalized attempt. `duration` is None if no result arrived."""
+    """Count a finished job attempt in the metrics. `duration` is None if no result arrived."""
     _ATTEMPTS.labels(category, outcome).inc()
     if duration is not None:
         _ATTEMPT_SECONDS.labels(category).observe(duration.total_seconds())

@@ -77,7 +77,7 @@ class LimitUsage:
 
 @dataclass(frozen=True, slots=True)
 class WorkerAvailability:
-    """Slots available to a job, and counts of the workers that have its toolset but cannot run it."""
+    """The worker slots available to a job, and counts of workers that have its tool but cannot run it."""
 
     toolset: str
     network: str | None = None

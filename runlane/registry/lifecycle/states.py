@@ -25,7 +25,7 @@ class JobStatus(StrEnum):
 
 
 class JobVerb(StrEnum):
-    """A transition of a job."""
+    """An action that changes a job's status."""
 
     CLAIM = "claim"
     COMPLETE = "complete"
@@ -67,7 +67,7 @@ class StepStatus(StrEnum):
 
 
 class StepVerb(StrEnum):
-    """A transition of a step."""
+    """An action that changes a step's status."""
 
     OPEN = "open"
     COMPLETE = "complete"
@@ -104,7 +104,7 @@ class RunStatus(StrEnum):
 
 
 class RunVerb(StrEnum):
-    """A transition of a run."""
+    """An action that changes a run's status."""
 
     START = "start"
     COMPLETE = "complete"

@@ -86,12 +86,12 @@ class OpenWindow:
 
     @property
     def scope(self) -> tuple[UUID | None, UUID | None, str | None, UUID | None]:
-        """The four query arguments that `covers_sql` expects."""
+        """The window's target, group, tag and network, as the four query arguments of `covers_sql`."""
         return self.target_id, self.group_id, self.tag, self.network_id
 
     @property
     def text(self) -> str:
-        """The pending reason shown for covered jobs."""
+        """The text that explains why jobs covered by this window are pending."""
         suffix = f": {self.reason}" if self.reason else ""
         return f"blackout until {self.until:%Y-%m-%d %H:%M:%S} UTC{suffix}"
 

@@ -1,5 +1,5 @@
 # ruff: noqa: S608  # SQL interpolates only constants; values are bound parameters.
-"""Job limits: caps on concurrent jobs and on claims per minute, for a workspace or a toolset.
+"""Job limits: caps on concurrent jobs and on job starts per minute, for a workspace or a group of tools.
 
 Dispatch and claiming lock a limit's row until their transaction ends, so capacity is never granted twice.
 Each claim is a row of `limit_claims` that counts while its attempt is in progress, and for one minute towards
@@ -164,13 +164,13 @@ FROM unnest($1::uuid[]) AS l (id) CROSS JOIN unnest($3::uuid[], $4::int[]) AS j 
 
 
 async def lock_claim_capacity(conn: Connection, workspace_id: UUID, toolset: str) -> JobCapacity:
-    """Lock the applicable limits and return how many jobs may be claimed now."""
+    """Lock the applicable job limits and return how many jobs a worker may claim now."""
     locked = await conn.fetch(_LOCK, workspace_id, toolset)
     return _min_capacity(locked, await _load_usage(conn, locked), {}) if locked else JobCapacity()
 
 
 async def lock_dispatch_capacity(conn: Connection, waiter: LimitWaiter) -> JobCapacity:
-    """Lock the applicable limits and return how many more jobs a workflow may dispatch.
+    """Lock the applicable job limits and return how many more jobs a workflow may dispatch.
 
     Workflows that have waited longer or have a higher priority are woken and go first. A waiter that does
     not respond is dropped, because its workflow may have ended.
@@ -206,7 +206,7 @@ async def nudge_first_waiters(conn: Connection) -> int:
 
 
 async def nudge_waiters_if_closed(conn: Connection, dispatch_ids: Sequence[UUID]) -> int:
-    """Wake the first workflow waiting on each limit if one of these batches belongs to a closed step."""
+    """Wake the first workflow waiting on each job limit if one of these batches belongs to a closed step."""
     rows = await conn.fetch(_FIRST_WAITERS_IF_CLOSED, list(dispatch_ids))
     return await commands.nudge_nowait(conn, [row["workflow_id"] for row in rows]) if rows else 0
 
@@ -217,7 +217,7 @@ async def add_waiter(conn: Connection, waiter: LimitWaiter, capacity: JobCapacit
 
 
 async def remove_waiter(conn: Connection, waiter: LimitWaiter, capacity: JobCapacity) -> None:
-    """Dequeue a workflow that has received capacity or has nothing left to dispatch."""
+    """Remove a workflow from the waiting lists of job limits, once it has capacity or no longer needs any."""
     await conn.execute(_REMOVE_WAITER, list(capacity.limit_ids), waiter.workflow_id)
 
 
@@ -232,7 +232,7 @@ async def count_claims(
 
 @dataclass(frozen=True, slots=True)
 class JobLimitUsage:
-    """The current usage of the limits that apply to a workspace and toolset."""
+    """The current usage of the job limits that apply to a workspace and toolset (group of tools)."""
 
     per_minute: Sequence[LimitUsage]
     in_progress: Sequence[LimitUsage]
@@ -399,7 +399,7 @@ async def list_limits(conn: Connection, workspace_id: UUID | None) -> list[Limit
 
 
 async def validate_toolset(conn: Connection, toolset: str | None) -> None:
-    """Raise `Invalid` if a toolset is given and no tool belongs to it."""
+    """Raise `Invalid` if a toolset (group of tools) is named but no tool belongs to it."""
     if toolset is not None and not await query.exists(conn, tools, tools.c.toolset == toolset):
         detail = f"Unknown toolset '{toolset}'. Use the toolset of a built-in tool or a connector."
         raise Invalid(detail, code="toolset.unknown", fields={"toolset": detail})

@@ -38,7 +38,7 @@ WHERE d.task_queue = $1 AND d.closed_at IS NULL AND d.id <> ALL($4::uuid[])
 
 @dataclass(frozen=True, slots=True)
 class SharedUsage:
-    """A workspace's usage of a shared task queue."""
+    """A workspace's usage of the scan workers that all workspaces share."""
 
     slots: int
     share: float
@@ -51,7 +51,7 @@ class SharedUsage:
 
     @property
     def max_slots(self) -> int:
-        """The slots that the workspace may hold while others wait."""
+        """The number of shared worker slots that the workspace may hold while others wait."""
         return max(1, floor(self.slots * self.share))
 
     @property
@@ -66,7 +66,7 @@ class SharedUsage:
 
 @dataclass(frozen=True, slots=True)
 class ShareKey:
-    """A workspace and the toolset whose shared workers it uses."""
+    """A workspace and the toolset (group of tools) for which it uses shared workers."""
 
     workspace_id: UUID
     toolset: str

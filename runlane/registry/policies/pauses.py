@@ -66,7 +66,10 @@ class PauseResult:
 
 
 def covers_sql(workspace: str, run: str, toolset: str) -> str:
-    """Build a SQL condition for whether pause `p` is active and covers these expressions."""
+    """Build a SQL condition for whether pause `p` is active and covers a workspace, run and toolset.
+
+    The arguments are SQL expressions.
+    """
     return (
         f"p.resumed_at IS NULL AND (p.workspace_id IS NULL OR p.workspace_id = {workspace})"
         f" AND (p.run_id IS NULL OR p.run_id = {run}) AND (p.toolset IS NULL OR p.toolset = {toolset})"
@@ -74,7 +77,10 @@ def covers_sql(workspace: str, run: str, toolset: str) -> str:
 
 
 def is_paused_sql(workspace: str, run: str, toolset: str) -> str:
-    """Build a SQL condition for whether any active pause covers these expressions."""
+    """Build a SQL condition for whether any active pause covers a workspace, run and toolset.
+
+    The arguments are SQL expressions.
+    """
     return f"EXISTS (SELECT FROM pauses p WHERE {covers_sql(workspace, run, toolset)})"
 
 

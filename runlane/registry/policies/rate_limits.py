@@ -248,7 +248,7 @@ SELECT EXISTS (SELECT FROM served)
 
 
 async def find_reservation(conn: Connection, workspace_id: UUID, step: StepKey) -> RateReservation | None:
-    """Return the workspace's current reservation, if any, as seen by `step`."""
+    """Return the workspace's current rate limit reservation, if any, from the point of view of `step`."""
     row = await conn.fetchrow(_FIND_RESERVATION, workspace_id, *step)
     return (
         RateReservation((row["run_id"], row["step_id"]), row["keys"], bool(row["is_first"])) if row else None

@@ -55,7 +55,10 @@ class JobErrorRow:
 
 @dataclass(frozen=True, slots=True)
 class StoredResult:
-    """A staged NDJSON result, inline or in object storage. It may hold lines of several jobs."""
+    """A job result that awaits merging, as NDJSON in the database or the bucket.
+
+    It may cover several jobs.
+    """
 
     attempt: int
     body_job_id: UUID

@@ -51,7 +51,10 @@ class NewExclusion:
 
 @dataclass(frozen=True, slots=True)
 class ExclusionRow:
-    """A stored exclusion. `jobs` counts the jobs that it ended, and is set only when it is created."""
+    """A stored exclusion.
+
+    `jobs` counts the jobs that it skipped or cancelled, and is set only on creation.
+    """
 
     id: UUID
     workspace_id: UUID | None

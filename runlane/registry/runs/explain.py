@@ -65,7 +65,7 @@ FROM heads ORDER BY toolset, priority, created_at, id
 
 @dataclass(frozen=True, slots=True)
 class BacklogEntry:
-    """The oldest pending job of a toolset and priority."""
+    """The oldest pending job of one toolset (group of tools) and priority."""
 
     toolset: str
     priority: Priority
@@ -240,7 +240,7 @@ async def explain_run(
 
 @dataclass(frozen=True, slots=True)
 class _ToolsetPolicies:
-    """The limits, fair share and blackout windows that apply to a toolset's jobs."""
+    """The limits, fair share and blackout windows that apply to the jobs of one toolset (group of tools)."""
 
     uses: JobLimitUsage
     shared: LimitUsage | None

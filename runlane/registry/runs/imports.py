@@ -142,7 +142,7 @@ SELECT * FROM job ORDER BY ordinal
 
 
 async def start_import(conn: Connection, request: ScanImport) -> StartedImport:
-    """Stage a file's records as a new run, and create the targets and assets that they need.
+    """Store a file's records as a new run for merging, and create the targets and assets that they need.
 
     Raises:
         NotFound: `network.not_found`.

@@ -30,7 +30,7 @@ MAX_CHUNKS: Final = 10
 
 @dataclass(frozen=True, slots=True)
 class RoutePlan:
-    """The jobs of a step that share a task queue."""
+    """A dry run's count of the jobs of one step that would go to the same task queue."""
 
     task_queue: str
     network: str | None
@@ -41,7 +41,7 @@ class RoutePlan:
 
 @dataclass(frozen=True, slots=True)
 class StepPlan:
-    """The forecast for one step, based on the current inventory."""
+    """A dry run's forecast of one step's jobs, based on the current inventory."""
 
     step_id: str
     name: str

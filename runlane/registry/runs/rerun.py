@@ -54,7 +54,7 @@ REMERGE_KEY: Final = "remerge"
 
 @dataclass(frozen=True, slots=True)
 class RerunResult:
-    """The run and job that perform a rerun. `started` is set if the run is new."""
+    """The run and job that repeat an earlier one. `started` is set if the run is new."""
 
     run_id: UUID
     job_id: UUID | None = None
@@ -96,9 +96,9 @@ RETURNING id, retry_of
 
 
 async def copy_jobs(conn: Connection, job_ids: Sequence[UUID], options: CopyOptions) -> dict[UUID, UUID]:
-    """Copy jobs of one step and map each original's id to its copy's.
+    """Copy jobs of one step for a rerun, and map each original's id to its copy's.
 
-    A job is omitted if it was deleted or already has that generation.
+    A job is omitted if it was deleted or has already been copied for this rerun.
     """
     values = (options.into, options.cause, options.priority, options.generation, options.inherit_failures)
     return {row["retry_of"]: row["id"] for row in await conn.fetch(_COPY, list(job_ids), *values)}

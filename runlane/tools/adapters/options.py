@@ -139,7 +139,7 @@ def schema_errors(
 
 @dataclass(frozen=True, slots=True)
 class ToolOptions:
-    """The validated options of a batch."""
+    """The validated tool options that all jobs of a batch share."""
 
     allow: tuple[str, ...] = ()
     """CIDRs that may be contacted in addition to public addresses."""

@@ -92,7 +92,7 @@ class WorkerSlots:
         return cls(total, min(EXTRACTION_SLOTS, total - 1) if extraction is None else extraction)
 
     def capacity(self, lane: str, extracting: int, others: int) -> int:
-        """Return how many more items a lane may claim, given the numbers that are running."""
+        """Return how many more items of a lane may be claimed, given the numbers that are running."""
         reserved = max(0, self.extraction - extracting)
         free = max(0, self.total - extracting - others)
         return min(reserved, free) if lane == ClaimLane.EXTRACTION else max(0, free - reserved)
@@ -176,7 +176,7 @@ class WorkExecutor:
         return self._config.slots.capacity(lane, extracting, len(self._busy) - extracting)
 
     async def claim(self, lane: str) -> int:
-        """Claim and start items up to the lane's capacity, and return their number.
+        """Claim and start as many items of a lane as there are free slots for, and return their number.
 
         Claimed items run even if the caller is cancelled.
 
@@ -383,7 +383,7 @@ async def _cancel(tasks: Collection[asyncio.Task[Any]]) -> None:
 
 @dataclass(frozen=True, slots=True)
 class LaneWatcher:
-    """A monitor that requests a poll when a lane has due items and free capacity but is not being polled."""
+    """A monitor that triggers a claim when a lane has due work items and this worker has free slots."""
 
     pool: Pool
     executor: WorkExecutor
@@ -391,7 +391,7 @@ class LaneWatcher:
     is_polling: Callable[[str], bool]
 
     async def run(self, lane: str) -> None:
-        """Watch one lane forever."""
+        """Watch one lane (class of work items) forever."""
         notifier = self.executor.notifier
         with notifier.subscribe() as wakeup:
             while True:

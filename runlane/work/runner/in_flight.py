@@ -157,7 +157,7 @@ def _permanent_failure(item: InFlightItem, error: str) -> AttemptFailure:
 
 
 def follow_up_items(specs: Iterable[FollowUpSpec], kinds: Mapping[str, AnyKind]) -> tuple[NewItem, ...]:
-    """Validate follow-ups as the API validates new items, or raise `Invalid`."""
+    """Validate the items that a handler enqueues, as the API validates new items, or raise `Invalid`."""
     items = []
     for spec in specs:
         kind = require_kind(kinds, spec.kind)

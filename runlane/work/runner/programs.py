@@ -12,7 +12,7 @@ from runlane_sdk.handlers import find_handlers
 
 
 def built_in_program() -> Program:
-    """Describe the built-in handlers without starting a process."""
+    """Return the `Program` (modules and work kinds) of the built-in handlers, without starting a process."""
     handlers = find_handlers(registry.BUILT_IN_MODULES).values()
     return Program(None, registry.BUILT_IN_MODULES, kinds=tuple(each.kind for each in handlers))
 
