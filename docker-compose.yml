@@ -335,6 +335,7 @@ services:
       <<: [*addresses, *model, *scraped]
       RUNLANE_OUTBOUND_ALLOWED_NETWORKS: ${RUNLANE_OUTBOUND_ALLOWED_NETWORKS:-}
       RUNLANE_WORK_SLOTS: ${RUNLANE_WORK_SLOTS:-8}
+      RUNLANE_WORK_MAX_PREFETCH: ${RUNLANE_WORK_MAX_PREFETCH:-256}
       RUNLANE_WORK_EXTRACTION_SLOTS: ${RUNLANE_WORK_EXTRACTION_SLOTS:-}
     secrets: [runlane_database_system_url]
     # Handlers may call external services.

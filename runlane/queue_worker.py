@@ -87,6 +87,7 @@ async def run_queue_worker(settings: Settings, stop: asyncio.Event) -> None:
         functions=build_functions(settings),
         function_pool=function_pool,
         process_limits=settings.work_process_limits,
+        max_prefetch=settings.work_max_prefetch,
     )
     queue = names.work_queue(incarnation)
 

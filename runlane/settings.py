@@ -50,7 +50,14 @@ from runlane.db.urls import parse_url
 from runlane.events.redaction.scrub import Redaction
 from runlane.knowledge.model import ModelConfig
 from runlane.maintenance.model import Retention, SweepConfig
-from runlane.work.kinds import EXTRACTION_SLOTS, ITEM_TIMEOUT, MAX_ATTEMPTS, AttemptLimits, ProcessLimits
+from runlane.work.kinds import (
+    EXTRACTION_SLOTS,
+    ITEM_TIMEOUT,
+    MAX_ATTEMPTS,
+    MAX_PREFETCH,
+    AttemptLimits,
+    ProcessLimits,
+)
 from runlane.work.states import AgingPolicy
 from runlane_sdk.kinds import ATTEMPTS, PRIORITIES, TIMEOUTS
 from runlane_sdk.tls import CA_FILE_VARIABLE
@@ -323,6 +330,12 @@ class Settings(BaseSettings):
     )
     work_slots: int = Field(
         8, ge=1, le=256, description="Concurrent work items per queue worker, each in its own process."
+    )
+    work_max_prefetch: int = Field(
+        MAX_PREFETCH,
+        ge=0,
+        le=1_000,
+        description="Claimed work items that may wait for a slot while handlers are quick. 0 disables this.",
     )
     work_extraction_slots: Annotated[int | None, BeforeValidator(_none_if_empty)] = Field(
         None,

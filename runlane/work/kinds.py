@@ -15,6 +15,7 @@ AnyKind: TypeAlias = WorkKind[Payload] | KindSpec
 MAX_ATTEMPTS: Final = 3  # Source: work queue specification, "Retry with Exponential Backoff".
 ITEM_TIMEOUT: Final = timedelta(minutes=30)
 EXTRACTION_SLOTS: Final = 3
+MAX_PREFETCH: Final = 256
 
 
 def eligible_lanes(lane: str) -> list[str]:

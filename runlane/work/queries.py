@@ -21,7 +21,7 @@ from runlane.db.tables import (
 )
 from runlane.work.dead_letters import WorkDeadLetterRow, list_item_dead_letters
 from runlane.work.model import ItemSelector
-from runlane.work.states import RUNNABLE_WORK, RUNNING_WORK, WorkStatus
+from runlane.work.states import ENDED, RUNNABLE_WORK, RUNNING_WORK, WorkStatus
 from runlane_sdk.effects import MAX_DEPENDENCIES
 
 MAX_LIST_LENGTH: Final = MAX_DEPENDENCIES
@@ -159,14 +159,24 @@ _LAST_ERROR: Final = func.coalesce(
 _SELECT: Final = select(*query.columns(work_items, WorkItemRow, last_error=_LAST_ERROR))
 
 
+# Indexes: work_items_ended, which is read without the table, and work_items_list.
+_COUNTS: Final = f"""
+SELECT lane, kind, status, count(*) AS items, 0 AS due FROM work_items
+WHERE workspace_id = $1 AND ended_at IS NOT NULL GROUP BY lane, kind, status
+UNION ALL
+SELECT lane, kind, status, count(*),
+  count(*) FILTER (WHERE status = '{WorkStatus.RUNNABLE}' AND run_after <= statement_timestamp())
+FROM work_items
+WHERE workspace_id = $1
+  AND status IN ({", ".join(f"'{status}'" for status in WorkStatus if status not in ENDED)})
+GROUP BY lane, kind, status
+ORDER BY lane, kind, status
+"""
+
+
 async def count_items(conn: Connection, workspace_id: UUID) -> list[WorkCountRow]:
-    """Count items by lane, kind and status. The counts are exact, so this reads all the workspace's items."""
-    item = work_items.c
-    group = item.lane, item.kind, item.status
-    is_due = item.status == WorkStatus.RUNNABLE, item.run_after <= func.statement_timestamp()
-    counts = select(*group, func.count().label("items"), func.count().filter(*is_due).label("due"))
-    statement = counts.where(item.workspace_id == workspace_id).group_by(*group).order_by(*group)
-    return await query.fetch_all(conn, statement, WorkCountRow)
+    """Count items exactly, by lane, kind and status. This reads one index entry for each ended item."""
+    return await query.fetch_all(conn, _COUNTS, WorkCountRow, workspace_id)
 
 
 async def list_items(

@@ -1,9 +1,15 @@
 """The protocol between a queue worker and its handler processes: JSON frames with a four-byte length prefix.
 
-The worker sends `{"run": request}`, `{"stop": true}` and `{"reply": id, "value" or "error": …}`. The child
-first sends `ReadyMessage`, or `FailureMessage` if it cannot import its handlers. For each request it then
-sends any number of `AttemptMessage`, followed by `SuccessMessage` or `FailureMessage`. A handler can write
-anything to the pipe, so the child's messages are strictly validated.
+The child first sends `ReadyMessage`, or `FailureMessage` if it cannot import its handlers. The worker then
+sends `{"run": [request, …]}`, `{"stop": item id}` and `{"reply": id, "value" or "error": …}`. The child runs
+a batch of requests one after another. For each it sends any number of `AttemptMessage`, followed by
+`SuccessMessage` or `FailureMessage`. A handler can write anything to the pipe, so the child's messages are
+strictly validated.
+
+Every request of a batch but the first needs a *ticket*: one byte from a pipe that both processes can read.
+The child takes the next ticket before it reports a result, and drops the rest of the batch if there is none.
+The worker recalls requests by taking their tickets itself. This needs no answer from the child, whose handler
+may be blocking it, and a request can never be both started and recalled.
 """
 
 import struct
@@ -37,8 +43,9 @@ from runlane_sdk.errors import PermanentError
 from runlane_sdk.failures import MAX_REQUESTED_DELAY, FailureClassification, classify
 from runlane_sdk.kinds import PRIORITIES, KindSpec, Payload
 
-PROTOCOL_VERSION: Final = 1
+PROTOCOL_VERSION: Final = 2
 LOG_PREFIX: Final = "\x1e"  # Marks a `LogRecord` among the lines of the child's output.
+NEXT_ATTEMPT_MARK: Final = b"\x1e\x1d"  # Ends the last line of output before a batch's next attempt.
 LENGTH_PREFIX: Final = struct.Struct(">I")
 MAX_FRAME_BYTES: Final = (
     256 * 1024 * 1024
@@ -173,22 +180,35 @@ class FollowUpSpec(Payload):
     after: Annotated[tuple[UUID | Ordinal, ...], Field(max_length=MAX_DEPENDENCIES)]
 
 
-class SuccessMessage(Payload):
+class _ResultMessage(Payload):
+    retire: Text = ""  # The reason why the process must be replaced, if any.
+    seconds: Annotated[float, Field(ge=0, le=MAX_COUNT)] = 0.0  # The attempt's run time.
+
+    @property
+    def ends_batch(self) -> bool:
+        """Whether the child drops the rest of its batch after this result."""
+        return bool(self.retire)
+
+
+class SuccessMessage(_ResultMessage):
     """The handler returned."""
 
     type: Literal["success"] = "success"
-    retire: Text = ""  # The reason why the process must be replaced, if any.
     follow_ups: Annotated[tuple[FollowUpSpec, ...], Field(max_length=MAX_FOLLOW_UPS)] = ()
     writes: Annotated[tuple[WriteSpec, ...], Field(max_length=MAX_WRITES)] = ()
     events: Annotated[tuple[EventSpec, ...], Field(max_length=MAX_EVENTS)] = ()
     result: JsonText = "null"
 
+    @property
+    def ends_batch(self) -> bool:
+        """Effects also end a batch, because the worker may have to commit them before it continues."""
+        return bool(self.retire or self.follow_ups or self.writes or self.events)
 
-class FailureMessage(Payload):
+
+class FailureMessage(_ResultMessage):
     """The handler raised an exception. `delay_s` is the minimum time until the next attempt."""
 
     type: Literal["failure"] = "failure"
-    retire: Text = ""  # The reason why the process must be replaced, if any.
     message: Annotated[str, Field(max_length=MAX_MESSAGE_LENGTH)]
     traceback: Annotated[tuple[TracebackLine, ...], Field(max_length=MAX_TRACEBACK_LINES)] = ()
     code: Annotated[str, Field(max_length=MAX_CODE_LENGTH)]

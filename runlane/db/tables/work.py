@@ -47,6 +47,7 @@ work_items = table(
     index("work_items_source", "workspace_id, source, id", where="source IS NOT NULL"),
     index("work_items_list", "workspace_id, status, id"),
     index("work_items_archival", "id, ended_at", where="ended_at IS NOT NULL AND archived_at IS NULL"),
+    index("work_items_ended", "workspace_id, lane, kind, status", where="ended_at IS NOT NULL"),
     index("work_items_lost", "losses", where="losses > 0 AND ended_at IS NULL"),
     index(
         "work_items_runnable",

@@ -5,7 +5,7 @@ does not block the others.
 """
 
 import asyncio
-from collections.abc import Callable, Sequence
+from collections.abc import Callable, Mapping, Sequence
 from itertools import islice
 from typing import Final
 
@@ -19,8 +19,9 @@ from runlane.db.errors import DRIVER_ERRORS, is_data_error, is_timeout, is_trans
 from runlane.work.completion import complete_items
 from runlane.work.dead_letters import fail_attempts
 from runlane.work.leases import LIMIT_LOCK_WAIT
-from runlane.work.model import AttemptFailure, AttemptReport, AttemptSuccess, AttemptUsage
+from runlane.work.model import AttemptFailure, AttemptReport, AttemptSuccess, AttemptUsage, ReportOutcome
 from runlane.work.runner.in_flight import InFlightItem, unwritable_result
+from runlane.work.runner.prefetch import WINDOW_S
 from runlane.work.usage import record_usage
 
 log = structlog.get_logger(__name__)
@@ -29,6 +30,9 @@ MAX_BATCH_SIZE: Final = 500
 
 LINGER_S: Final = 0.02
 """Time to let a partial batch fill up, so that more results share one transaction."""
+
+MAX_LOGGED_SUCCESSES: Final = 10
+"""More quick successes in one batch share a log line, because a line costs more than an empty handler."""
 
 POSTPONE_S: Final = 60.0
 """Time to postpone a result that hit the statement timeout, so that others can be written first."""
@@ -95,10 +99,25 @@ class BatchCompleter:
             await self._write(conn, items[:half])
             await self._write(conn, items[half:])
         else:
-            for item, report, outcome in zip(items, reports, outcomes, strict=True):
-                if item.result is report:  # Otherwise the item was claimed again; write it next time.
-                    self._log.info("work_ended", **item.outcome_log_fields(outcome))
-                    self._close(item)
+            written = {
+                item: outcome
+                for item, report, outcome in zip(items, reports, outcomes, strict=True)
+                if item.result is report  # Otherwise the item was claimed again; write it next time.
+            }
+            self._log_outcomes(written)
+            for item in written:
+                self._close(item)
+
+    def _log_outcomes(self, outcomes: Mapping[InFlightItem, str]) -> None:
+        quick = {
+            item for item in outcomes if outcomes[item] == ReportOutcome.DONE and item.seconds < WINDOW_S
+        }
+        is_summarized = len(quick) > MAX_LOGGED_SUCCESSES
+        if is_summarized:
+            self._log.info("work_batch_done", items=len(quick))
+        for item, outcome in outcomes.items():
+            write = self._log.debug if is_summarized and item in quick else self._log.info
+            write("work_ended", **item.outcome_log_fields(outcome))
 
     def _handle_write_error(self, item: InFlightItem, error: Exception) -> None:
         """Handle a result that could not be written.

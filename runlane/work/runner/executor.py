@@ -2,11 +2,15 @@
 
 Once claimed, an item belongs to the executor even if the poll activity that triggered the claim is cancelled.
 Its lease is renewed for as long as the handler lives, even if the handler blocks.
+
+A slot is one handler process. It normally receives one item at a time. While handlers are quick, it receives
+a batch of prefetched items, which it runs one after another; see `runlane.work.runner.prefetch`.
 """
 
 import asyncio
 import json
-from collections.abc import AsyncIterator, Awaitable, Callable, Collection, Coroutine, Sequence
+from collections import deque
+from collections.abc import AsyncIterator, Awaitable, Callable, Collection, Coroutine, Iterable, Sequence
 from contextlib import asynccontextmanager, suppress
 from dataclasses import dataclass, field
 from datetime import timedelta
@@ -23,7 +27,7 @@ from runlane.db.connection import Pool
 from runlane.db.errors import DRIVER_ERRORS
 from runlane.work.claims import claim_items, time_until_due
 from runlane.work.functions import CallContext, WorkerFunctions
-from runlane.work.kinds import EXTRACTION_SLOTS, AnyKind, AttemptLimits, ProcessLimits
+from runlane.work.kinds import EXTRACTION_SLOTS, MAX_PREFETCH, AnyKind, AttemptLimits, ProcessLimits
 from runlane.work.leases import release_leases
 from runlane.work.model import (
     AttemptOutcome,
@@ -44,7 +48,8 @@ from runlane.work.runner.in_flight import (
 from runlane.work.runner.lease_renewal import LeaseRenewer
 from runlane.work.runner.notifier import Notifier, listen_for_work
 from runlane.work.runner.pool import ProcessPool
-from runlane.work.runner.process import HandlerProcess, HandlerProcessLost, Program
+from runlane.work.runner.prefetch import WINDOW_S, PrefetchLimit, WaitingItems
+from runlane.work.runner.process import HandlerProcess, Program, Submission
 from runlane.work.usage import record_usage
 from runlane_sdk.errors import Error
 from runlane_sdk.kinds import ClaimLane
@@ -110,6 +115,7 @@ class ExecutorConfig:
     slots: WorkerSlots
     limits: AttemptLimits = field(default_factory=AttemptLimits)
     process_limits: ProcessLimits = field(default_factory=ProcessLimits)
+    max_prefetch: int = MAX_PREFETCH
     stop_grace: timedelta = STOP_GRACE
     functions: WorkerFunctions = field(default_factory=WorkerFunctions)
     function_pool: Pool | None = None  # Keeps slow functions and writers from delaying lease renewals.
@@ -131,9 +137,14 @@ class WorkExecutor:
             for kind in program.kinds:
                 self._kinds[kind.name], self._processes[kind.name] = kind, processes
         self._in_flight: set[InFlightItem] = set()  # Claimed, and the result is not yet written.
-        self._busy: dict[InFlightItem, asyncio.Task[None]] = {}  # Of those, the items that occupy a slot.
+        self._waiting = WaitingItems(self._release_overdue)  # Of those, the items that wait for a slot,
+        self._busy: set[InFlightItem] = set()  # and the items that are in a slot.
+        self._slots: dict[asyncio.Task[None], str] = {}  # The lane of each occupied slot.
+        self._prefetch = PrefetchLimit(config.max_prefetch)
+        self._replies: dict[InFlightItem, set[asyncio.Task[None]]] = {}
         self._claiming = asyncio.Lock()
         self._is_draining = False
+        self._is_closed = False
         self._tasks: set[asyncio.Task[Any]] = set()
         self._committer = Committer(config.function_pool or pool, config.functions, self._kinds)
         self._completer = BatchCompleter(pool, config.worker, self._forget)
@@ -152,6 +163,8 @@ class WorkExecutor:
         try:
             yield executor
         finally:
+            executor._is_closed = True
+            executor._waiting.take_all()
             await _cancel(executor._tasks)
             await asyncio.gather(*(processes.close() for processes in set(executor._processes.values())))
 
@@ -166,14 +179,22 @@ class WorkExecutor:
     @property
     def busy(self) -> int:
         """The number of occupied slots."""
-        return len(self._busy)
+        return len(self._slots)
 
     def capacity(self, lane: str) -> int:
         """Return how many more items of a lane this worker may claim now."""
         if self._is_draining or (self._kinds and not self.kinds):
             return 0
-        extracting = sum(item.claimed.lane == ClaimLane.EXTRACTION for item in self._busy)
-        return self._config.slots.capacity(lane, extracting, len(self._busy) - extracting)
+        if lane == ClaimLane.EXTRACTION:
+            return self._free_slots(lane)
+        prefetch = self._prefetch.items
+        if len(self._waiting) > prefetch // 2:  # Waiting for more room makes the claims larger.
+            return 0
+        return self._free_slots(lane) + prefetch - len(self._waiting)
+
+    def _free_slots(self, lane: str) -> int:
+        extracting = sum(each == ClaimLane.EXTRACTION for each in self._slots.values())
+        return self._config.slots.capacity(lane, extracting, len(self._slots) - extracting)
 
     async def claim(self, lane: str) -> int:
         """Claim and start as many items of a lane as there are free slots for, and return their number.
@@ -194,37 +215,77 @@ class WorkExecutor:
                 request = WorkClaimRequest(self.worker, {lane: capacity}, leases)
                 async with self._pool.acquire() as conn, conn.transaction():
                     batch = await claim_items(conn, request)
-                previous = {item.claimed.ref.id: item for item in self._in_flight} if batch else {}
-                for claimed in batch:
-                    self._track(claimed, previous.get(claimed.ref.id))
+                self._track(batch)
                 return len(batch)
         finally:
             if self._is_draining:  # drain() is waiting for this claim to finish.
                 self.notifier.notify()
 
-    def _track(self, claimed: ClaimedItem, previous: InFlightItem | None) -> None:
-        if previous is not None:  # This worker's lease expired, and it claimed the item again.
-            if previous.adopt_claim(claimed):
-                return
-            self._stop(previous)
-        kind = self._kinds[claimed.kind]
-        item = InFlightItem(claimed, kind.lease, self._config.limits.for_kind(kind))
-        self._in_flight.add(item)
-        self._busy[item] = self._spawn(self._run_item(item))
+    def _track(self, batch: Sequence[ClaimedItem]) -> None:
+        held = {item.claimed.id: item for item in self._in_flight if not item.is_stopped} if batch else {}
+        items = []
+        for claimed in batch:
+            if previous := held.get(
+                claimed.id
+            ):  # This worker's lease expired, and it claimed the item again.
+                if previous.adopt_claim(claimed):
+                    continue
+                self._stop(previous)
+            kind = self._kinds[claimed.kind]
+            items.append(InFlightItem(claimed, kind.lease, self._config.limits.for_kind(kind)))
+        self._in_flight.update(items)
+        self._waiting.add(items)
+        self._fill_slots()
+
+    def _fill_slots(self) -> None:
+        """Start waiting items in all the slots that they may use."""
+        if self._is_closed:
+            return
+        if self._is_draining:
+            self._release_unstarted(self._waiting.take_all())
+        while self._waiting and (item := self._take_startable()):
+            self._busy.add(item)
+            slot = self._spawn(self._run_slot(item))
+            self._slots[slot] = item.claimed.lane
+            slot.add_done_callback(self._free_slot)
+        self._waiting.schedule_expiry()
+
+    def _take_startable(self) -> InFlightItem | None:
+        if self._free_slots(ClaimLane.GENERAL):
+            return self._waiting.take_first(lambda _: True)
+        if self._free_slots(ClaimLane.EXTRACTION):
+            return self._waiting.take_first(lambda item: item.claimed.lane == ClaimLane.EXTRACTION)
+        return None
+
+    def _free_slot(self, slot: asyncio.Task[None]) -> None:
+        del self._slots[slot]
+        self._fill_slots()
+        self.notifier.notify()
+
+    def _release_overdue(self, items: Iterable[InFlightItem]) -> None:
+        self._prefetch.reset()
+        self._release_unstarted(items)
+
+    def _release_unstarted(self, items: Iterable[InFlightItem]) -> None:
+        for item in items:
+            item.is_stopped = True  # A new claim of this item must not be attached to this run.
+            self._busy.discard(item)
+            self._spawn(self._release(item))
 
     async def drain(self, grace: timedelta) -> None:
         """Stop claiming, wait up to `grace` for the handlers, then kill the rest and release their items."""
         self._is_draining = True
-        await self.notifier.wait_until(lambda: not self._busy and not self._claiming.locked(), grace)
-        interrupted = dict(self._busy)
+        self._fill_slots()
+        await self.notifier.wait_until(lambda: not self._slots and not self._claiming.locked(), grace)
+        stopped = len(self._slots)
         with suppress(TimeoutError):
             async with asyncio.timeout(SHUTDOWN_TIMEOUT.total_seconds()):
-                await _cancel(interrupted.values())
-                await asyncio.gather(*map(self._release, interrupted))
+                await _cancel(self._slots)
+                await asyncio.gather(*map(self._release, self._busy))
                 await self.notifier.wait_until(
                     lambda: not self._in_flight and not self._claiming.locked(), SHUTDOWN_TIMEOUT
                 )
-        self._log.info("work_drained", stopped=len(interrupted), unwritten=len(self._in_flight))
+        self._log.info("work_drained", stopped=stopped, unwritten=len(self._in_flight))
 
     async def _release(self, item: InFlightItem) -> None:
         """Release a lease without counting a failure, so that another worker can claim the item at once.
@@ -243,39 +304,84 @@ class WorkExecutor:
         self._forget(item)
 
     def _forget(self, item: InFlightItem) -> None:
-        self._busy.pop(item, None)
+        self._busy.discard(item)
         self._in_flight.discard(item)
         self.notifier.notify()
 
-    async def _run_item(self, item: InFlightItem) -> None:
-        """Run one item in a process, then free its slot and queue its result for writing."""
-        processes = self._processes[item.claimed.kind]
+    async def _run_slot(self, first: InFlightItem) -> None:
+        """Run an item, and possibly the next waiting ones, in one process."""
+        processes, batch = self._processes[first.claimed.kind], deque([first])
         try:
             if self._is_draining or (child := await processes.acquire()) is None:
-                item.is_stopped = True  # A new claim of this item must not be attached to this run.
-                await self._release(item)
+                first.is_stopped = True  # A new claim of this item must not be attached to this run.
+                await self._release(first)
                 return
             try:
-                item.result = None if item.is_stopped else await self._attempt(item, child)
+                if first.is_stopped:
+                    self._forget(first)
+                    return
+                batch += self._take_followers(first, child)
+                await self._run_batch(batch, child)
             except BaseException:
                 await child.kill()
                 raise
             finally:
                 processes.release(child)
-        except Exception:  # A bug here must affect only this item, whose lease will expire.
-            log.exception("work_attempt_failed", worker=self.worker, **item.log_fields)
-        if item.result is None:
-            self._forget(item)
-        else:
-            del self._busy[item]
-            self._completer.put(item)
-            self.notifier.notify()
+        except Exception:  # A bug here must affect only these items, whose leases will expire.
+            log.exception("work_attempt_failed", worker=self.worker, **first.log_fields)
+            for item in batch:
+                self._forget(item)
 
-    async def _attempt(self, item: InFlightItem, child: HandlerProcess) -> AttemptReport | None:
-        """Run the handler and return the report to write, or None if the item has been committed."""
+    def _take_followers(self, first: InFlightItem, child: HandlerProcess) -> list[InFlightItem]:
+        """Take a slot's share of the waiting items, as far as they can run in the same process and lane."""
+
+        def can_follow(item: InFlightItem) -> bool:
+            is_same_program = self._processes[item.claimed.kind] is self._processes[first.claimed.kind]
+            return is_same_program and item.claimed.lane == first.claimed.lane and not item.is_stopped
+
+        share = min(len(self._waiting), self._prefetch.items) // self._config.slots.total
+        until_recycled = self._config.process_limits.recycle_items - child.attempts - 1
+        followers = self._waiting.take_while(can_follow, min(share, until_recycled))
+        self._busy.update(followers)
+        return followers
+
+    async def _run_batch(self, batch: deque[InFlightItem], child: HandlerProcess) -> None:
+        """Run items in order, removing each from `batch` as its result is queued for writing."""
+
+        def requeue(count: int) -> None:
+            recalled = [batch.pop() for _ in range(count)][::-1]
+            for item in recalled:
+                item.child = None
+            self._busy.difference_update(recalled)
+            self._waiting.add(recalled)
+            self._fill_slots()
+
+        submissions = {item: self._prepare(item, child) for item in batch}
+        child.submit(list(submissions.values()), requeue)
+        # A slow handler must not hold up the items behind it.
+        recall = asyncio.get_running_loop().call_later(WINDOW_S, child.recall)
         try:
-            message = await self._run_handler(item, child)
-        except HandlerProcessLost:
+            while batch and not child.is_killed:
+                item = batch[0]
+                item.result = await self._attempt(item, child, submissions[item])
+                self._busy.discard(batch.popleft())
+                if item.result is None:
+                    self._forget(item)
+                else:
+                    self._completer.put(item)
+        finally:
+            recall.cancel()
+            child.flush_output()
+            for item in batch:
+                self._detach(item)
+        # The process was killed because of an earlier item, and may have begun these.
+        self._release_unstarted(batch)
+
+    async def _attempt(
+        self, item: InFlightItem, child: HandlerProcess, submission: Submission
+    ) -> AttemptReport | None:
+        """Wait for the handler and return the report to write, or None if the item has been committed."""
+        if (message := await self._wait_for_handler(item, submission)) is None:
             exit_status = await child.kill()
             self._log.warning("work_child_lost", **item.log_fields, exit_status=exit_status)
             return timeout_result(item) if item.is_timed_out else crash_result(item, exit_status)
@@ -296,10 +402,8 @@ class WorkExecutor:
         self._log.info("work_ended", **item.outcome_log_fields(result.rejection or result.outcome))
         return None
 
-    async def _run_handler(
-        self, item: InFlightItem, child: HandlerProcess
-    ) -> SuccessMessage | FailureMessage:
-        claimed, loop = item.claimed, asyncio.get_running_loop()
+    def _prepare(self, item: InFlightItem, child: HandlerProcess) -> Submission:
+        claimed, item.child = item.claimed, child
         request = AttemptRequest(
             id=claimed.id,
             workspace_id=claimed.workspace_id,
@@ -307,32 +411,50 @@ class WorkExecutor:
             payload=json.dumps(claimed.payload),
             attempt=claimed.attempt,
         )
-        replies: set[asyncio.Task[None]] = set()
+        return Submission(request, partial(self._on_message, item, child), item.log_fields)
 
-        def on_message(message: AttemptMessage) -> None:
-            if isinstance(message, CallMessage | ExtendMessage):
-                if len(replies) >= MAX_PENDING_CALLS:
-                    error = Invalid(f"A handler can wait for at most {MAX_PENDING_CALLS} calls at once.")
-                    child.reply(message.id, error=build_failure(error).model_dump())
-                    return
-                replies.add(reply := self._spawn(self._reply(item, child, message)))
-                reply.add_done_callback(replies.discard)
-                return
-            if isinstance(message, ProgressMessage):
-                item.progress = message.model_dump(exclude={"type"}, exclude_none=True)
-            else:
-                item.reported_usage = message.usage
-            self._renewer.renew_soon()
-
-        item.child, started_at = child, loop.time()
+    async def _wait_for_handler(
+        self, item: InFlightItem, submission: Submission
+    ) -> SuccessMessage | FailureMessage | None:
+        """Return the handler's result, or None if its process was lost."""
+        loop = asyncio.get_running_loop()
+        started_at = loop.time()
         timer = loop.call_later(item.limits.timeout.total_seconds(), self._time_out, item)
         try:
-            return await child.run(request, on_message, item.log_fields)
+            message = await submission.result
         finally:
-            item.child, item.seconds = None, loop.time() - started_at
+            item.seconds = loop.time() - started_at
             timer.cancel()
-            for reply in replies:
-                reply.cancel()
+            self._detach(item)
+        if message is not None:
+            item.seconds = message.seconds
+        # Commits and process starts hold up a slot, and follow-ups may outrank the prefetched items.
+        if message is None or message.ends_batch:
+            self._prefetch.reset()
+        else:
+            self._prefetch.observe(item.seconds)
+        return message
+
+    def _detach(self, item: InFlightItem) -> None:
+        item.child = None
+        for reply in self._replies.pop(item, ()):
+            reply.cancel()
+
+    def _on_message(self, item: InFlightItem, child: HandlerProcess, message: AttemptMessage) -> None:
+        if isinstance(message, CallMessage | ExtendMessage):
+            replies = self._replies.setdefault(item, set())
+            if len(replies) >= MAX_PENDING_CALLS:
+                error = Invalid(f"A handler can wait for at most {MAX_PENDING_CALLS} calls at once.")
+                child.reply(message.id, error=build_failure(error).model_dump())
+                return
+            replies.add(reply := self._spawn(self._reply(item, child, message)))
+            reply.add_done_callback(replies.discard)
+            return
+        if isinstance(message, ProgressMessage):
+            item.progress = message.model_dump(exclude={"type"}, exclude_none=True)
+        else:
+            item.reported_usage = message.usage
+        self._renewer.renew_soon()
 
     async def _reply(
         self, item: InFlightItem, child: HandlerProcess, request: CallMessage | ExtendMessage
@@ -356,11 +478,11 @@ class WorkExecutor:
 
     def _stop(self, item: InFlightItem) -> None:
         """Ask a handler to stop, and kill it after the grace period."""
-        if item.is_stopped or item not in self._busy:
+        if item.is_stopped or item.result is not None or item not in self._in_flight:
             return
         item.is_stopped = True
         if item.child is not None:
-            item.child.request_stop()
+            item.child.request_stop(item.claimed.id)
             self._spawn(self._kill_after_grace(item, item.child))
 
     async def _kill_after_grace(self, item: InFlightItem, child: HandlerProcess) -> None:

@@ -1,6 +1,7 @@
 """The state of a claimed item inside a worker, and the result to write for each way an attempt can end."""
 
 import json
+import time
 from collections.abc import Iterable, Mapping
 from dataclasses import dataclass, field, replace
 from datetime import timedelta
@@ -37,7 +38,8 @@ class InFlightItem:
     claimed: ClaimedItem
     lease: timedelta
     limits: AttemptLimits
-    child: HandlerProcess | None = None
+    claimed_at: float = field(default_factory=time.monotonic)
+    child: HandlerProcess | None = None  # The process that is running the item or will run it next.
     is_stopped: bool = False  # The item was cancelled, lost or timed out, and its handler was asked to stop.
     is_timed_out: bool = False
     progress: dict[str, object] | None = None  # The latest report, until it is written.

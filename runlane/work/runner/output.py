@@ -2,13 +2,13 @@
 
 import logging
 import time
-from collections.abc import Mapping
+from collections.abc import Iterable, Iterator, Mapping
 from contextlib import suppress
 from typing import Final
 
 import structlog
 
-from runlane_sdk.protocol import LOG_PREFIX, LogRecord, build_log_record
+from runlane_sdk.protocol import LOG_PREFIX, NEXT_ATTEMPT_MARK, LogRecord, build_log_record
 
 log = structlog.get_logger(__name__)
 
@@ -22,17 +22,31 @@ class OutputForwarder:
 
     def __init__(self) -> None:
         self.tags: Mapping[str, object] = {}
+        self._next_tags: Iterator[Mapping[str, object]] = iter(())
         self.last_line = ""
         self._partial = b""
         self._window_ends_at = 0.0
         self._lines = self._bytes = self._dropped = 0
 
+    def begin_batch(self, tags: Iterable[Mapping[str, object]]) -> None:
+        """Set the tags of a batch's attempts. The child marks in its output where the next one begins."""
+        self._next_tags = iter(tags)
+        self.tags = next(self._next_tags)
+
     def feed(self, data: bytes) -> None:
         if (now := time.monotonic()) >= self._window_ends_at:
             self._report_dropped()
             self._window_ends_at, self._lines, self._bytes = now + 1, 0, 0
-        *lines, rest = (self._partial + data).split(b"\n")
+        *ended, current = (self._partial + data).split(NEXT_ATTEMPT_MARK + b"\n")
+        for output in ended:
+            if output:
+                self._forward_lines(output.removesuffix(b"\n").split(b"\n"))
+            self.tags = next(self._next_tags, self.tags)
+        *lines, rest = current.split(b"\n")
         self._partial = rest[:_MAX_LINE_BYTES]
+        self._forward_lines(lines)
+
+    def _forward_lines(self, lines: list[bytes]) -> None:
         for index, line in enumerate(lines):
             if self._lines >= MAX_LINES_PER_SECOND or self._bytes >= _MAX_BYTES_PER_SECOND:
                 self._dropped += len(lines) - index

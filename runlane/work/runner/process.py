@@ -3,12 +3,13 @@
 import asyncio
 import json
 import os
-from collections.abc import Callable, Mapping
+from collections import deque
+from collections.abc import Callable, Mapping, Sequence
 from contextlib import suppress
-from dataclasses import dataclass
+from dataclasses import dataclass, field
 from pathlib import Path
 from typing import Final, cast
-from uuid import uuid4
+from uuid import UUID, uuid4
 
 import orjson
 import structlog
@@ -54,14 +55,44 @@ class Program:
     kinds: tuple[AnyKind, ...] = ()
 
 
-class HandlerProcessLost(Exception):
-    """A handler process exited or violated the protocol."""
+@dataclass(frozen=True, slots=True)
+class Submission:
+    """An attempt for a process to run. Its messages go to `on_message`; its output is logged with `tags`."""
+
+    request: AttemptRequest
+    on_message: Callable[[AttemptMessage], None]
+    tags: Mapping[str, object]
+    result: asyncio.Future[SuccessMessage | FailureMessage | None] = field(default_factory=asyncio.Future)
+    """None if the process exited or violated the protocol first."""
+
+
+class _Tickets:
+    """The pipe from which either the child or the worker takes each request's ticket. See the protocol."""
+
+    def __init__(self) -> None:
+        reader, writer = os.pipe()
+        os.set_blocking(reader, False)
+        self._reader, self._writer = os.fdopen(reader, "rb", 0), os.fdopen(writer, "wb", 0)
+
+    def fileno(self) -> int:
+        return self._reader.fileno()
+
+    def issue(self, count: int) -> None:
+        self._writer.write(bytes(count))
+
+    def take(self, limit: int) -> int:
+        return len(self._reader.read(limit) or b"")
+
+    def close(self) -> None:
+        self._reader.close()
+        self._writer.close()
 
 
 class HandlerProcess(asyncio.SubprocessProtocol):
     """A handler process and its watchdog, which run in their own session."""
 
     ready: ReadyMessage
+    _tickets: _Tickets
 
     def __init__(self) -> None:
         loop = asyncio.get_running_loop()
@@ -72,8 +103,8 @@ class HandlerProcess(asyncio.SubprocessProtocol):
         self._frames = FrameDecoder()
         self._output = OutputForwarder()
         self._started: asyncio.Future[ReadyMessage | FailureMessage | None] = loop.create_future()
-        self._result: asyncio.Future[SuccessMessage | FailureMessage | None] | None = None
-        self._on_message: Callable[[AttemptMessage], None] = lambda _: None
+        self._batch: deque[Submission] = deque()  # Those without a result. The first is running.
+        self._on_recalled: Callable[[int], None] = lambda _: None
         self._killing: asyncio.Task[str] | None = None
 
     @classmethod
@@ -98,19 +129,9 @@ class HandlerProcess(asyncio.SubprocessProtocol):
             for name, value in os.environ.items()
             if not name.startswith(_SETTINGS_PREFIX) or name == CA_FILE_VARIABLE
         }
-        # Children are always killed, which would discard buffered output.
-        argv = python_argv("runlane_sdk.runner", json.dumps(config), unbuffered=True, python=program.python)
+        env[names.HANDLER_MARKER_ENV] = child._marker
         try:
-            await asyncio.get_running_loop().subprocess_exec(
-                lambda: child,
-                *argv,
-                stdin=asyncio.subprocess.PIPE,
-                stdout=asyncio.subprocess.PIPE,
-                stderr=asyncio.subprocess.PIPE,
-                cwd=program.directory,
-                start_new_session=True,
-                env=env | {names.HANDLER_MARKER_ENV: child._marker},
-            )
+            await child._spawn(program, config, env)
         except (OSError, RuntimeError) as error:  # Includes a lack of memory, processes or threads.
             raise Unavailable(f"Cannot create a handler process: {error}", code="work.child") from error
         try:
@@ -131,32 +152,54 @@ class HandlerProcess(asyncio.SubprocessProtocol):
             reason = f"its imports took more than {START_TIMEOUT_S:g} s."
         raise Unavailable(f"A handler process failed to start: {reason}", code="work.child")
 
-    async def run(
-        self,
-        request: AttemptRequest,
-        on_message: Callable[[AttemptMessage], None],
-        tags: Mapping[str, object],
-    ) -> SuccessMessage | FailureMessage:
-        """Run one attempt, passing its messages to `on_message` and logging its output with `tags`.
+    async def _spawn(self, program: Program, config: Mapping[str, object], env: Mapping[str, str]) -> None:
+        self._tickets = _Tickets()
+        argument = json.dumps({**config, "tickets_fd": self._tickets.fileno()})
+        try:
+            await asyncio.get_running_loop().subprocess_exec(
+                lambda: self,
+                # Children are always killed, which would discard buffered output.
+                *python_argv("runlane_sdk.runner", argument, unbuffered=True, python=program.python),
+                stdin=asyncio.subprocess.PIPE,
+                stdout=asyncio.subprocess.PIPE,
+                stderr=asyncio.subprocess.PIPE,
+                pass_fds=[self._tickets.fileno()],
+                cwd=program.directory,
+                start_new_session=True,
+                env=env,
+            )
+        except BaseException:
+            self._tickets.close()
+            raise
 
-        Raises:
-            HandlerProcessLost: The process ended before the handler did.
+    @property
+    def is_killed(self) -> bool:
+        return self._killing is not None
+
+    def submit(self, batch: Sequence[Submission], on_recalled: Callable[[int], None]) -> None:
+        """Run attempts of distinct items one after another. The previous batch must have ended.
+
+        `on_recalled` receives the number of attempts at the end of the batch that will never start.
         """
-        self.attempts += 1
-        self._on_message, self._output.tags = on_message, tags
-        self._result = asyncio.get_running_loop().create_future()
-        self._write({"run": request.model_dump(mode="json")})
-        if not self.is_alive or (message := await self._result) is None:
-            raise HandlerProcessLost
-        self._result = None
-        self._output.flush()
-        if message.retire:
+        self._batch, self._on_recalled = deque(batch), on_recalled
+        self._output.begin_batch([each.tags for each in batch])
+        self._tickets.issue(len(batch) - 1)
+        self._write({"run": [each.request.model_dump(mode="json") for each in batch]})
+        if not self.is_alive:
             self._mark_lost()
-            log.info("work_child_replaced", **tags, reason=message.retire)
-        return message
 
-    def request_stop(self) -> None:
-        self._write({"stop": True})
+    def recall(self) -> None:
+        """Take back the attempts that the process has not begun, even if a handler is blocking it."""
+        if len(self._batch) > 1 and (count := self._tickets.take(len(self._batch) - 1)):
+            for _ in range(count):
+                self._batch.pop()
+            self._on_recalled(count)
+
+    def flush_output(self) -> None:
+        self._output.flush()
+
+    def request_stop(self, item_id: UUID) -> None:
+        self._write({"stop": str(item_id)})
 
     def reply(self, request_id: int, **outcome: object) -> None:
         """Answer a call or lease extension with a `value` or an `error`."""
@@ -179,6 +222,7 @@ class HandlerProcess(asyncio.SubprocessProtocol):
         await asyncio.wait({self._exited}, timeout=_KILL_TIMEOUT_S)
         code = self._transport.get_returncode()
         self._transport.close()
+        self._tickets.close()
         self._output.flush()
         if code is None:
             return "still running after SIGKILL"
@@ -210,21 +254,35 @@ class HandlerProcess(asyncio.SubprocessProtocol):
         asyncio.get_running_loop().call_later(_OUTPUT_GRACE_S, self._mark_lost)
 
     def _dispatch(self, message: ChildMessage) -> None:
-        result = self._result
         if isinstance(message, ReadyMessage | FailureMessage) and not self._started.done():
             self._started.set_result(message)
-        elif isinstance(message, ReadyMessage) or result is None or result.done():
+        elif isinstance(message, ReadyMessage) or not self._batch:
             raise ValueError(f"Unexpected {message.type} message from a handler process.")
         elif isinstance(message, SuccessMessage | FailureMessage):
-            result.set_result(message)
+            self._end_attempt(message)
         else:
-            self._on_message(message)
+            self._batch[0].on_message(message)
+
+    def _end_attempt(self, message: SuccessMessage | FailureMessage) -> None:
+        if message.ends_batch:
+            self.recall()
+        ended = self._batch.popleft()
+        self.attempts += 1
+        if not ended.result.done():  # It is cancelled along with the task that awaits it.
+            ended.result.set_result(message)
+        if message.retire:
+            self._mark_lost()
+            log.info("work_child_replaced", **ended.tags, reason=message.retire)
 
     def _mark_lost(self) -> None:
         self.is_alive = False
-        for waiting in (self._started, self._result):
-            if waiting is not None and not waiting.done():
-                waiting.set_result(None)
+        self.recall()
+        if not self._started.done():
+            self._started.set_result(None)
+        for submission in self._batch:
+            if not submission.result.done():
+                submission.result.set_result(None)
+        self._batch.clear()
 
     def _write(self, message: dict[str, object]) -> None:
         if self.is_alive and not self._stdin.is_closing():

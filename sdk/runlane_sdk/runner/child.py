@@ -28,6 +28,7 @@ from runlane_sdk.handlers import CurrentItem, HandlerContext, WorkHandler, find_
 from runlane_sdk.protocol import (
     LENGTH_PREFIX,
     LOG_PREFIX,
+    NEXT_ATTEMPT_MARK,
     PROTOCOL_VERSION,
     AttemptMessage,
     AttemptRequest,
@@ -42,7 +43,7 @@ from runlane_sdk.protocol import (
     build_success,
     frame,
 )
-from runlane_sdk.runner.signals import ignore_stop_signals, restore_signals_in_forks
+from runlane_sdk.runner.signals import ignore_stop_signals, restore_signals_in_forks, set_handler
 
 _STDIN, _STDOUT, _STDERR = 0, 1, 2
 _MIB: Final = 1024 * 1024
@@ -54,9 +55,11 @@ _SERVER_PACKAGES: Final = ("activities", "api", "lanes", "migrations", "workflow
 class Channel:
     """The pipes to and from the worker."""
 
-    def __init__(self, reader: BinaryIO, writer: BinaryIO) -> None:
+    def __init__(self, reader: BinaryIO, writer: BinaryIO, output_fd: int, tickets_fd: int) -> None:
         self._reader = reader
         self._writer = writer
+        self._output_fd = output_fd
+        self._tickets_fd = tickets_fd
         self._lock = threading.Lock()
 
     def send(self, message: ChildMessage) -> None:
@@ -77,6 +80,18 @@ class Channel:
             return None
         message: dict[str, Any] = json.loads(body)
         return message
+
+    def take_ticket(self) -> bool:
+        """Reserve the batch's next request. Return False if the worker has recalled it."""
+        try:
+            return bool(os.read(self._tickets_fd, 1))
+        except BlockingIOError:
+            return False
+
+    def mark_next_attempt(self) -> None:
+        """Tell the worker that further output belongs to the batch's next request."""
+        with suppress(OSError):
+            os.write(self._output_fd, NEXT_ATTEMPT_MARK + b"\n")
 
 
 class Attempt:
@@ -139,7 +154,7 @@ class Attempt:
             if os.getpid() != pid:  # A fork of the handler must not report for the item.
                 os._exit(exit_code)
             with self._lock:
-                self._has_ended = True
+                self._has_ended, self._task = True, None
 
     def _call(self, handlers: dict[str, WorkHandler[Any]], effects: AttemptEffects) -> object:
         request = self._request
@@ -151,7 +166,7 @@ class Attempt:
         payload = handler.kind.parse(request.payload)
         item = CurrentItem(request.id, request.workspace_id, request.kind, payload, request.attempt)
         context = HandlerContext(item, self, effects)
-        signal.signal(_INTERRUPT, self._raise_if_stopped)
+        set_handler(_INTERRUPT, self._raise_if_stopped)
         with use_context(context):
             try:
                 self._is_in_sync_code = True
@@ -229,31 +244,37 @@ class _RecordFormatter(logging.Formatter):
         return LOG_PREFIX + json.dumps(line.model_dump())
 
 
-def _listen(channel: Channel, loop: asyncio.AbstractEventLoop, attempts: "asyncio.Queue[Attempt]") -> None:
-    current: Attempt | None = None
+def _listen(
+    channel: Channel, loop: asyncio.AbstractEventLoop, batches: "asyncio.Queue[list[Attempt]]"
+) -> None:
+    batch: dict[str, Attempt] = {}  # By item id.
     try:
         while (message := channel.receive()) is not None:
             if "run" in message:
-                current = Attempt(AttemptRequest.model_validate(message["run"]), channel, loop)
-                loop.call_soon_threadsafe(attempts.put_nowait, current)
-            elif current is not None and "reply" in message:
-                current.resolve(message)
-            elif current is not None and "stop" in message:
-                current.stop()
+                batch = {
+                    request["id"]: Attempt(AttemptRequest.model_validate(request), channel, loop)
+                    for request in message["run"]
+                }
+                loop.call_soon_threadsafe(batches.put_nowait, list(batch.values()))
+            elif "reply" in message:
+                for attempt in batch.values():  # Request ids are unique within the process.
+                    attempt.resolve(message)
+            elif message["stop"] in batch:
+                batch[message["stop"]].stop()
     except Exception:  # noqa: BLE001  # For example, a reply does not fit within the memory limit.
         traceback.print_exc()
     finally:
         os._exit(1)
 
 
-def open_channel() -> Channel:
+def open_channel(tickets_fd: int) -> Channel:
     """Take over stdin and stdout for the channel. Handlers get /dev/null and stderr instead."""
     reader, writer = os.dup(_STDIN), os.dup(_STDOUT)
     devnull = os.open(os.devnull, os.O_RDONLY)
     os.dup2(devnull, _STDIN)
     os.dup2(_STDERR, _STDOUT)
     os.close(devnull)
-    return Channel(os.fdopen(reader, "rb"), os.fdopen(writer, "wb"))
+    return Channel(os.fdopen(reader, "rb"), os.fdopen(writer, "wb"), os.dup(_STDERR), tickets_fd)
 
 
 def _add_to_path(directory: str) -> None:
@@ -276,6 +297,7 @@ def _load(config: dict[str, Any]) -> dict[str, WorkHandler[Any]]:
             "The installed runlane-sdk does not match the server's version. "
             "Reinstall it from the sdk/ directory of the server's source."
         )
+    os.set_inheritable(config["tickets_fd"], False)
     if limit := config["memory_limit_mb"] * _MIB:
         with suppress(ValueError):  # The inherited limit is already lower.
             resource.setrlimit(resource.RLIMIT_DATA, (limit, limit))
@@ -288,10 +310,29 @@ def _load(config: dict[str, Any]) -> dict[str, WorkHandler[Any]]:
     return find_handlers(config["modules"])
 
 
+def _run_batch(
+    batch: list[Attempt], handlers: dict[str, WorkHandler[Any]], channel: Channel, baseline: Baseline
+) -> str:
+    """Run attempts until the batch ends or is recalled. Return the reason to replace the process, if any."""
+    for attempt in batch:
+        started_at = time.monotonic()
+        result = attempt.run(handlers)
+        seconds = time.monotonic() - started_at
+        result = result.model_copy(update={"retire": result.retire or baseline.restore(), "seconds": seconds})
+        # After the result, the worker may already have issued the tickets of another batch.
+        has_next = not result.ends_batch and attempt is not batch[-1] and channel.take_ticket()
+        if has_next:
+            channel.mark_next_attempt()
+        channel.send(result)
+        if not has_next:
+            break
+    return result.retire
+
+
 def serve(config_json: str) -> None:
     """Import the handlers, then run attempts until the process is killed."""
     config = json.loads(config_json)
-    channel = open_channel()
+    channel = open_channel(config.get("tickets_fd", -1))  # `_load` reports a worker of another version.
     restore_signals_in_forks()
     loop = asyncio.new_event_loop()
     asyncio.set_event_loop(loop)
@@ -302,14 +343,12 @@ def serve(config_json: str) -> None:
         channel.send(build_failure(error))
         os._exit(1)
     asyncio.set_event_loop(loop)
-    attempts: asyncio.Queue[Attempt] = asyncio.Queue()
-    listener = threading.Thread(target=_listen, args=(channel, loop, attempts), daemon=True)
+    batches: asyncio.Queue[list[Attempt]] = asyncio.Queue()
+    listener = threading.Thread(target=_listen, args=(channel, loop, batches), daemon=True)
     listener.start()
     baseline = Baseline(loop, config["recycle_memory_mb"])
     channel.send(ReadyMessage(kinds=kinds, statements=frozenset(Statement.declared)))
     retire = ""
     while not retire:
-        outcome = loop.run_until_complete(attempts.get()).run(handlers)
-        retire = outcome.retire or baseline.restore()
-        channel.send(outcome.model_copy(update={"retire": retire}))
+        retire = _run_batch(loop.run_until_complete(batches.get()), handlers, channel, baseline)
     listener.join()

@@ -1,12 +1,17 @@
 """Signal handling of handler processes and their forks."""
 
+import _signal  # type: ignore[import-not-found]
 import os
 import signal
 import threading
+from collections.abc import Callable
 from types import FrameType
 from typing import Final
 
 _STOP_SIGNALS: Final = (signal.SIGINT, signal.SIGTERM, signal.SIGHUP)
+
+set_handler: Final[Callable[[int, Callable[[int, FrameType | None], object]], object]] = _signal.signal
+"""`signal.signal` without its enum conversions, which would take a tenth of a short attempt's time."""
 
 
 def ignore_stop_signals() -> None:
@@ -15,7 +20,7 @@ def ignore_stop_signals() -> None:
     Uses a no-op handler, because programs that handlers start would inherit SIG_IGN.
     """
     for signum in _STOP_SIGNALS:
-        signal.signal(signum, _ignore_signal)
+        set_handler(signum, _ignore_signal)
 
 
 def _ignore_signal(_signal: int, _frame: FrameType | None) -> None:

@@ -179,6 +179,16 @@ async def test_lists_and_metrics_avoid_full_scans(pool: Pool, crowded: UUID, set
     assert "work_items_runnable" in counts
 
 
+async def test_counts_do_not_read_the_rows_of_ended_items(pool: Pool, crowded: UUID) -> None:
+    await pool.execute("UPDATE work_items SET status = 'cancelled', ended_at = now() WHERE ended_at IS NULL")
+    await pool.execute("VACUUM ANALYZE work_items")
+
+    found = await plan(pool, work_queries._COUNTS, crowded)
+
+    assert "Index Only Scan using work_items_ended" in found
+    assert "Seq Scan on work_items" not in found
+
+
 async def test_time_filter_reads_no_rows_outside_its_range(
     pool: Pool, crowded: UUID, settings: Settings
 ) -> None:

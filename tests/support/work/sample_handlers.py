@@ -36,6 +36,7 @@ class Script(Payload):
         "invalid_follow_up",
         "start",
         "extend",
+        "print",
     ]
     log: str
     gate: str = ""
@@ -72,6 +73,8 @@ async def run_script(context: HandlerContext[Script]) -> None:
             context.use(tokens=5)
         case "invalid_follow_up":
             context.follow_up(SCRIPT, Script(do="succeed", log=script.log), after=[UUID(int=1)])
+        case "print":
+            print(context.item.id, end="")  # noqa: T201
         case "start":
             child = await asyncio.create_subprocess_exec("sleep", "3600")
             write_log(script, "child", child.pid)

@@ -1,0 +1,103 @@
+"""Claiming ahead of free slots while handlers are quick.
+
+A claim and a process wake-up each cost more than a short handler, so both are shared by many items. A
+prefetched item is leased like a running one and no other worker can take it. A worker therefore prefetches
+only what it expects to start within `WINDOW_S`, and releases an item that waits for `MAX_WAIT_S`.
+"""
+
+import asyncio
+import time
+from bisect import bisect_left
+from collections import deque
+from collections.abc import Callable, Iterable
+from itertools import islice, takewhile
+from typing import Final
+
+from runlane.work.runner.in_flight import InFlightItem
+
+WINDOW_S: Final = 0.1
+"""An attempt is quick if it ends within this time."""
+MAX_WAIT_S: Final = 1.0
+
+MIN_STREAK: Final = 50
+"""The number of quick attempts in a row after which prefetching begins."""
+_STREAK_PER_ITEM: Final = 4
+"""Quick attempts in a row per prefetched item, so that a mix with slow ones causes few releases."""
+
+
+class PrefetchLimit:
+    """An estimate of how many items may wait for a slot, from the attempts that ended recently."""
+
+    def __init__(self, max_items: int, clock: Callable[[], float] = time.monotonic) -> None:
+        self._clock = clock
+        self._streak = 0
+        self._ended_at: deque[float] = deque(maxlen=max_items)
+
+    @property
+    def items(self) -> int:
+        if self._streak < MIN_STREAK:
+            return 0
+        recent = len(self._ended_at) - bisect_left(self._ended_at, self._clock() - WINDOW_S)
+        return min(recent, self._streak // _STREAK_PER_ITEM)
+
+    def observe(self, seconds: float) -> None:
+        """Account for an attempt that has just ended."""
+        self._streak = self._streak + 1 if seconds < WINDOW_S else 0
+        self._ended_at.append(self._clock())
+
+    def reset(self) -> None:
+        self._streak = 0
+
+
+class WaitingItems:
+    """Claimed items without a slot, by priority and then claim order.
+
+    Items that have waited for `MAX_WAIT_S` since their claim are removed and passed to `on_overdue`.
+    """
+
+    def __init__(self, on_overdue: Callable[[list[InFlightItem]], None]) -> None:
+        self._on_overdue = on_overdue
+        self._items: list[InFlightItem] = []
+        self._timer: asyncio.TimerHandle | None = None
+
+    def __len__(self) -> int:
+        return len(self._items)
+
+    def add(self, items: Iterable[InFlightItem]) -> None:
+        self._items = sorted([*self._items, *items], key=_start_order)
+
+    def take_first(self, condition: Callable[[InFlightItem], bool]) -> InFlightItem | None:
+        """Remove and return the first item that meets a condition."""
+        index = next((index for index, item in enumerate(self._items) if condition(item)), None)
+        return None if index is None else self._items.pop(index)
+
+    def take_while(self, condition: Callable[[InFlightItem], bool], limit: int) -> list[InFlightItem]:
+        """Remove and return up to `limit` leading items that meet a condition."""
+        taken = list(islice(takewhile(condition, self._items), limit))
+        del self._items[: len(taken)]
+        return taken
+
+    def take_all(self) -> list[InFlightItem]:
+        taken, self._items = self._items, []
+        self.schedule_expiry()
+        return taken
+
+    def schedule_expiry(self) -> None:
+        """Set the timer for the items that still wait. Call this after starting all that can start."""
+        if self._timer is not None:
+            self._timer.cancel()
+        if self._items:
+            delay_s = min(item.claimed_at for item in self._items) + MAX_WAIT_S - time.monotonic()
+            self._timer = asyncio.get_running_loop().call_later(max(delay_s, 0), self._expire)
+
+    def _expire(self) -> None:
+        cutoff = time.monotonic() - MAX_WAIT_S
+        overdue = [item for item in self._items if item.claimed_at <= cutoff]
+        self._items = [item for item in self._items if item.claimed_at > cutoff]
+        self.schedule_expiry()
+        if overdue:
+            self._on_overdue(overdue)
+
+
+def _start_order(item: InFlightItem) -> tuple[int, float]:
+    return -item.claimed.priority, item.claimed_at
