@@ -185,7 +185,7 @@ async def catch_up(pool: Pool) -> list[Lag]:
     """Wait for every lane to reach the current end of the bus, and return their lags."""
     began = time.monotonic()
     async with asyncio.timeout(TIMEOUT_S), pool.acquire() as conn:
-        unnumbered: int = await conn.fetchval("SELECT count(*) FROM outbox WHERE bus_seq IS NULL")
+        unnumbered: int = await conn.fetchval("SELECT count(*) FROM outbox WHERE batch_last_seq IS NULL")
         bus = await get_bus_status(conn)
         end = bus.last_seq + unnumbered
         behind = {status.lane: end - status.last_seq for status in bus.lanes}

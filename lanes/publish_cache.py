@@ -66,8 +66,8 @@ class PublishCache:
             and self._entry_ids[-1] == published.entry_ids[0]
             and self._events[-1].sequence + 1 == published.events[0].sequence
         ):
-            self._events, self._entry_ids, self._length = [], [published.entry_ids[0]], 0
-            self._chunks.clear()
+            self.clear()
+            self._entry_ids.append(published.entry_ids[0])
         self._events += published.events
         self._entry_ids += published.entry_ids[1:]
         self._chunks.append((len(published.events), length))
@@ -76,6 +76,10 @@ class PublishCache:
             count, oldest_length = self._chunks.popleft()
             del self._events[:count], self._entry_ids[:count]
             self._length -= oldest_length
+
+    def clear(self) -> None:
+        self._events, self._entry_ids, self._length = [], [], 0
+        self._chunks.clear()
 
     def read(self, first: int, limit: int) -> CachedEvents | None:
         """Return up to `limit` events from sequence number `first` on, or None if it is not cached."""

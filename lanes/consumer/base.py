@@ -171,7 +171,7 @@ class LaneConsumer(ABC):
             return None
         events = [event for event in cached.events if event.envelope.type in self._accepted_types]
         # The failure of a single event counts as an attempt, so its entry must be pending for the retry.
-        if len(events) == 1 or not await self._reader.is_caught_up_to(cached.entry_ids[0]):
+        if len(events) == 1 or not await self._reader.can_skip(cached.entry_ids[0], cached.entry_ids[-1]):
             return None
         if events and (limit := await self._sink.get_batch_limit(self._conn, events)) < len(events):
             if limit == 1:

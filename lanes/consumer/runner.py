@@ -36,4 +36,6 @@ async def run_lane(sink: Sink, config: LaneConfig, stop: asyncio.Event) -> None:
             counters = config.counters.setdefault(sink.lane, LaneCounters())
             await consumer(sink, conn, redis, counters, config.cache).run(stop)
     finally:
+        # The lane may have stalled on a cached event. Only attempts on a pending entry are counted.
+        config.cache.clear()
         await redis.aclose()

@@ -83,15 +83,16 @@ if accepted > 0 then redis.call('PEXPIRE', stream, ttl_ms) end
 return {accepted, last, begun, table.concat(ids, ' ')}
 """
 
-# Returns 1 if the group has nothing pending and its last delivered id is ARGV[2]. If ARGV[3] is given, the
-# group then moves to that id, which is ARGV[4] entries later.
+# Returns 1 if the group has nothing pending, its last delivered id is ARGV[2] and the entry ARGV[3] exists.
+# If ARGV[4] is given, the group then moves to that entry, which is ARGV[4] entries later.
 _SKIP_ENTRIES: Final = """
 local groups = redis.pcall('XINFO', 'GROUPS', KEYS[1])
 for _, fields in ipairs(groups) do
   local group = {}
   for i = 1, #fields, 2 do group[fields[i]] = fields[i + 1] end
   if group['name'] == ARGV[1] and group['pending'] == 0 and group['last-delivered-id'] == ARGV[2] then
-    if ARGV[3] then
+    if #redis.call('XRANGE', KEYS[1], ARGV[3], ARGV[3]) == 0 then return 0 end
+    if ARGV[4] then
       local read = group['entries-read'] and string.format('%d', group['entries-read'] + ARGV[4]) or '-1'
       redis.call('XGROUP', 'SETID', KEYS[1], ARGV[1], ARGV[3], 'ENTRIESREAD', read)
     end
@@ -344,14 +345,17 @@ class LaneReader:
         streams = cast("list[tuple[bytes, object]]", reply)  # RESP2 returns one pair per stream.
         return _parse_entries(streams[0][1]) if streams else []
 
-    async def is_caught_up_to(self, entry_id: str) -> bool:
-        """Return whether the group has acknowledged every entry up to this one and received no later one."""
-        return bool(await self._skip_entries(keys=[names.EVENT_STREAM], args=[self._lane, entry_id]))
+    async def can_skip(self, after: str, last: str) -> bool:
+        """Return whether the group stands at the id `after` with nothing pending, and `last` still exists.
+
+        If the stream has lost `last`, a failover may have given its sequence number to another event.
+        """
+        return bool(await self._skip_entries(keys=[names.EVENT_STREAM], args=[self._lane, after, last]))
 
     async def skip(self, after: str, entry_ids: Sequence[str]) -> bool:
         """Move the group past the entries that directly follow the id `after`, without delivering them.
 
-        Returns False, and changes nothing, unless the group is caught up to `after`.
+        Returns False, and changes nothing, unless `can_skip` holds.
         """
         args: list[str | int] = [self._lane, after, entry_ids[-1], len(entry_ids)]
         if not await self._skip_entries(keys=[names.EVENT_STREAM], args=args):

@@ -57,7 +57,7 @@ VERIFY_LIMIT_S: Final = 60.0
 _BACKLOG: Final = """
 SELECT (SELECT count(*) FROM lane_checkpoints c, bus_state b WHERE c.last_seq < b.last_seq)
      + (SELECT last_seq - published_seq FROM bus_state)
-     + (SELECT count(*) FROM outbox WHERE bus_seq IS NULL)
+     + (SELECT count(*) FROM outbox_batches WHERE last_seq IS NULL)
      + (SELECT count(*) FROM commands WHERE done_at IS NULL)
      + (SELECT count(*) FROM pending_triggers)
      + (SELECT count(*) FROM target_summaries WHERE stale_since IS NOT NULL)

@@ -54,8 +54,8 @@ _POLL_S: Final = 0.5
 _NOT_AN_OUTAGE: Final = "no check needed"
 _ONE_JOB: Final = {"name": "one-job", "jobs": {"only": {"run": "noop"}}}
 _ARE_HANDLED: Final = """
-SELECT NOT EXISTS (SELECT FROM outbox WHERE id <= $1
-                   AND (bus_seq IS NULL OR bus_seq > (SELECT min(read_seq) FROM lane_checkpoints)))
+SELECT NOT EXISTS (SELECT FROM outbox_batches WHERE id <= $1
+                   AND (last_seq IS NULL OR last_seq > (SELECT min(read_seq) FROM lane_checkpoints)))
 """
 _ARE_DONE: Final = (
     "SELECT count(*) = cardinality($1::uuid[]) FROM work_items WHERE id = ANY($1) AND status = 'done'"
@@ -325,7 +325,7 @@ class _Scenario:
         await until(self._start_run, LIMIT_S, _POLL_S)
         await self._until_true(_ARE_DONE, self._accepted[-1:])
         await self._until_true("SELECT status = 'completed' FROM job_histories WHERE id = $1", self._run_id)
-        await self._until_true(_ARE_HANDLED, await self._pool.fetchval("SELECT max(id) FROM outbox"))
+        await self._until_true(_ARE_HANDLED, await self._pool.fetchval("SELECT max(id) FROM outbox_batches"))
 
     async def _start_run(self) -> bool:
         """Start a run of one job, or return False if the API reports an outage."""

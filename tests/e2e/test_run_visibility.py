@@ -238,7 +238,7 @@ async def test_planted_secrets_appear_in_no_event_log_history_or_delivery(
         ("deliveries", "the password is ***"),
         ("stream", "--password"),
         ("log work", "curl -u ana:*** https"),
-        ("table outbox", "curl -u ana:*** before"),
+        ("table outbox_batches", "curl -u ana:*** before"),
         ("table http_responses", "hello ***"),
         ("table delivery_attempts", "seen ***"),
         ("history RunWorkflow", "with --token ***"),

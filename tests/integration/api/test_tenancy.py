@@ -165,7 +165,7 @@ async def test_transaction_without_a_workspace_sees_no_row_of_any_tenant_table(
     rows = await pool.fetch(
         """
         SELECT c.relname FROM pg_class c JOIN pg_attribute a ON a.attrelid = c.oid
-        WHERE a.attname = 'workspace_id' AND c.relkind IN ('r', 'p') AND NOT c.relispartition
+        WHERE a.attname = 'workspace_id' AND c.relkind IN ('r', 'p', 'v') AND NOT c.relispartition
           AND has_table_privilege('runlane_api', c.oid, 'SELECT')
         """
     )

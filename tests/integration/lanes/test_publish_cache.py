@@ -1,5 +1,6 @@
 """Lanes that share a process with the relay take events from its cache, with the same guarantees."""
 
+import asyncio
 from collections.abc import AsyncIterator, Iterator, Sequence
 from dataclasses import replace
 from datetime import timedelta
@@ -13,16 +14,28 @@ from lanes import publish_cache
 from lanes.consumer.base import MAX_ATTEMPTS, LaneConsumer
 from lanes.consumer.counters import LaneCounters
 from lanes.consumer.ordered import OrderedConsumer
+from lanes.consumer.runner import LaneConfig, run_lane
 from lanes.consumer.unordered import UnorderedConsumer
 from lanes.publish_cache import PublishCache
 from lanes.relays.outbox import OutboxRelay
 from lanes.sinks.audit import AuditSink
-from runlane.bus import checkpoints, stream
+from runlane.bus import checkpoints, outbox, stream
 from runlane.core import names
 from runlane.db.connection import Connection, Pool
+from runlane.db.errors import DRIVER_ERRORS
 from runlane.events import BusEvent, Envelope
-from runlane.events.wire import decode
-from tests.support.bus.event_bus import CAP, cancelled, checkpoint, created, entries, produce, quick_lanes
+from runlane.events.wire import decode, to_fields
+from runlane.settings import Settings
+from tests.support.bus.event_bus import (
+    CAP,
+    cancelled,
+    checkpoint,
+    created,
+    entries,
+    entry_ids,
+    produce,
+    quick_lanes,
+)
 
 pytestmark = [pytest.mark.integration, pytest.mark.each_redis, pytest.mark.breaks_invariants]
 
@@ -57,7 +70,7 @@ class Harness:
     """A relay and a lane with a shared cache, run one iteration at a time."""
 
     def __init__(self, pool: Pool, conn: Connection, redis: Redis, kind: type[LaneConsumer]) -> None:
-        cache = PublishCache()
+        self.cache = cache = PublishCache()
         self.pool, self.sink, self.counters = pool, RecordingSink(), LaneCounters()
         self.relay = OutboxRelay(conn, stream.StreamPublisher(redis, cap=CAP), cap=CAP, cache=cache)
         self.lane = kind(self.sink, conn, redis, self.counters, cache)
@@ -172,6 +185,51 @@ async def test_cached_events_that_the_database_lost_are_not_handled(bus: Harness
     await bus.lane.run_once()
 
     assert (bus.sink.handled, await checkpoint(bus.pool)) == ([], 0)
+
+
+@pytest.mark.parametrize("kept", [0, 3])
+async def test_cached_events_do_not_replace_those_published_after_a_failover(
+    bus: Harness, redis: Redis, workspace_id: UUID, kept: int
+) -> None:
+    """Both servers lose their newest events, and another process reuses the sequence numbers."""
+    events = [cancelled(workspace_id) for _ in range(kept + 3)]
+    await bus.publish(events[:kept])
+    await bus.consume(kept)
+    await bus.publish([cancelled(workspace_id) for _ in range(3)])
+    await redis.xdel(names.EVENT_STREAM, *(await entry_ids(redis))[kept:])
+    await bus.pool.execute("DELETE FROM outbox_batches WHERE last_seq > $1", kept)
+    await bus.pool.execute("UPDATE bus_state SET last_seq = $1, published_seq = $1", kept)
+    await produce(bus.pool, events[kept:])
+    async with bus.pool.acquire() as conn, conn.transaction():
+        sequenced = await outbox.assign_sequences(conn, 3)
+        assert sequenced is not None
+        batch = [(event.sequence, to_fields(event)) for event in sequenced.events]
+        await stream.StreamPublisher(redis, cap=CAP).publish(batch, kept + 1)
+        await outbox.mark_published(conn, kept + 3)
+
+    await bus.consume(kept + 3)
+
+    assert bus.handled_ids() == [event.id for event in events]
+
+
+async def test_lane_that_stalls_on_a_cached_event_retries_it_from_the_stream(
+    bus: Harness, redis: Redis, settings: Settings, workspace_id: UUID
+) -> None:
+    """Attempts are counted only for pending entries, so retrying from the cache would never end."""
+
+    class DisconnectingSink(AuditSink):
+        is_ordered = isinstance(bus.lane, OrderedConsumer)
+
+        async def handle(self, conn: Connection, events: Sequence[BusEvent]) -> None:
+            await conn.execute("SELECT pg_terminate_backend(pg_backend_pid())")
+
+    await bus.publish([cancelled(workspace_id) for _ in range(3)])
+    config = LaneConfig(settings.database_system_url, settings.redis_url, cache=bus.cache)
+
+    for pending in (0, 3):
+        with pytest.raises(DRIVER_ERRORS):
+            await run_lane(DisconnectingSink(), config, asyncio.Event())
+        assert (await get_group(redis))["pending"] == pending
 
 
 @pytest.mark.parametrize(("limit", "value"), [("MAX_EVENTS", 150), ("MAX_LENGTH", 30_000)])
