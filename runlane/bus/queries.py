@@ -19,31 +19,33 @@ from runlane.db.tables import bus_state
 _NO_CURSOR: Final = 2**63 - 1
 
 _RANGE: Final = "($4::timestamptz IS NULL OR {column} >= $4) AND ($5::timestamptz IS NULL OR {column} < $5)"
-_MATCHES: Final = "($2::text IS NULL OR type = $2) AND ($3::text IS NULL OR subject = $3)"
+_SUBJECT: Final = "($3::text IS NULL OR subject = $3)"
 
 
 def _build_list_query(workspace: str) -> str:
     """Build the listing query.
 
-    Each half reads at most one page, backward from the cursor on its own index.
+    Each half reads at most one page, backward from the cursor on its own index. The planner sorts the whole
+    outbox instead if it expects less than a page. It assumes that 0.5% of the view's rows match `type = $2`
+    or a range of `batch_last_seq` with an unknown bound, so both conditions are written differently.
     """
     return f"""
 SELECT * FROM (
   (SELECT bus_seq AS sequence, event_id, workspace_id, type, subject, occurred_at, attributes, data,
      'outbox' AS stored_in
    FROM outbox
-   WHERE {workspace} AND bus_seq < $6::bigint AND {_MATCHES} AND {_RANGE.format(column="created_at")}
+   WHERE {workspace} AND bus_seq < $6::bigint AND {_SUBJECT} AND {_RANGE.format(column="created_at")}
      AND batch_last_seq < least($6, {2**62}) + {MAX_BATCH_EVENTS}
-     AND batch_last_seq > (SELECT pruned_seq FROM bus_state)
-     AND ($2 IS NULL OR $2 = ANY (batch_types))
+     AND bus_seq > (SELECT pruned_seq FROM bus_state)
+     AND ($2::text IS NULL OR $2 = ANY (batch_types) AND CASE WHEN type = $2 THEN true ELSE false END)
    ORDER BY batch_last_seq DESC, bus_seq DESC LIMIT $7)
   UNION ALL
   (SELECT bus_seq, event_id, workspace_id, type, subject, occurred_at,
      jsonb_strip_nulls(jsonb_build_object('actorid', actor_id, 'actortype', actor_type, 'outcome', outcome)),
      data, 'audit'
    FROM audit_events
-   WHERE {workspace} AND bus_seq < $6 AND bus_seq <= (SELECT pruned_seq FROM bus_state) AND {_MATCHES}
-     AND {_RANGE.format(column="occurred_at")}
+   WHERE {workspace} AND bus_seq < $6 AND bus_seq <= (SELECT pruned_seq FROM bus_state) AND {_SUBJECT}
+     AND ($2 IS NULL OR type = $2) AND {_RANGE.format(column="occurred_at")}
    ORDER BY bus_seq DESC LIMIT $7)
 ) AS event
 ORDER BY sequence DESC LIMIT $7

@@ -1,5 +1,6 @@
 """Events that share a row of the outbox can be read one by one."""
 
+from collections.abc import Awaitable, Callable
 from dataclasses import replace
 from functools import partial
 from uuid import UUID, uuid4
@@ -8,11 +9,12 @@ import pytest
 import pytest_asyncio
 
 from runlane.bus import outbox, queries
-from runlane.db.connection import Pool
+from runlane.db.connection import Pool, open_connection
 from runlane.db.pagination import PageRequest
 from runlane.events import Envelope
 from runlane.notifications.feeds import BusFeed
 from tests.support.bus.event_bus import cancelled, created, produce
+from tests.support.databases import Database
 
 pytestmark = pytest.mark.integration
 
@@ -84,8 +86,9 @@ SELECT sum(seq_tup_read + coalesce(idx_tup_fetch, 0)) FROM pg_stat_xact_user_tab
 
 
 @pytest.mark.parametrize("plans", ["force_custom_plan", "force_generic_plan"])
-async def test_reads_touch_few_rows_of_an_outbox_without_statistics(
-    pool: Pool, workspace_id: UUID, plans: str
+@pytest.mark.parametrize("has_statistics", [False, True])
+async def test_reads_touch_few_rows_of_the_outbox(
+    pool: Pool, database: Database, workspace_id: UUID, plans: str, has_statistics: bool
 ) -> None:
     await pool.execute("DELETE FROM outbox_batches")
     await produce(pool, [created(workspace_id)] * 100)
@@ -94,13 +97,17 @@ async def test_reads_touch_few_rows_of_an_outbox_without_statistics(
            SELECT workspace_id, size, types, events, 100 * n FROM outbox_batches, generate_series(1, 300) n;
            DELETE FROM outbox_batches WHERE last_seq IS NULL"""
     )
-    page = PageRequest(limit=50, after="15000")
+    if has_statistics:
+        async with open_connection(database.owner) as owner:
+            await owner.execute("ANALYZE outbox_batches")
+    page, by_type = PageRequest(limit=50, after="15000"), queries.EventFilter("job.created")
     async with pool.acquire() as conn, conn.transaction():
         await conn.execute("SELECT set_config('plan_cache_mode', $1, true)", plans)
-        reads = {
+        reads: dict[str, Callable[[], Awaitable[object]]] = {
             "range": partial(outbox.read, conn, 10_000, 30_000, 150),
             "feed": partial(BusFeed().read, conn, 10_000, 10_150),
             "page": partial(queries.list_events, conn, workspace_id, queries.EventFilter(), page),
+            "type": partial(queries.list_events, conn, workspace_id, by_type, PageRequest(limit=200)),
             "all": partial(queries.list_events, conn, None, queries.EventFilter(), page),
             "event": partial(queries.get_event, conn, workspace_id, 20_001),
             "traces": partial(outbox.get_traceparents, conn, workspace_id, [5, 20_000]),
