@@ -24,6 +24,7 @@ from typing import Final
 from uuid import UUID, uuid4
 
 import orjson
+import uvloop
 from sqlalchemy import Table
 from temporalio.testing import ActivityEnvironment
 
@@ -176,8 +177,8 @@ class MergeCost:
 
     def line(self) -> str:
         return (
-            f"{self.records:,} {self.category}: {self.large}; COPY and upsert: {self.baseline}; "
-            f"{SMALL_RECORDS:,} records: {self.small}"
+            f"{self.records:,} {self.category}: {self.large}, {self.peak_mib:.0f} MiB; "
+            f"COPY and upsert: {self.baseline}; {SMALL_RECORDS:,} records: {self.small}"
         )
 
 
@@ -312,7 +313,7 @@ def _run_merge(url: str, storage: StorageConfig, dispatch_id: UUID) -> tuple[Cos
 
     gc.set_threshold(GC_THRESHOLD)  # As in every Runlane process.
     memory.reset_peak(os.getpid())
-    return asyncio.run(finalize()), memory.peak(os.getpid())
+    return uvloop.run(finalize()), memory.peak(os.getpid())
 
 
 def _columns(table: Table) -> Sequence[str]:

@@ -4,6 +4,7 @@ Source: RFC 3986 §6.2.2 (syntax-based normalization) and §5.2.4 (dot segments)
 """
 
 import re
+from contextlib import suppress
 from dataclasses import dataclass
 from typing import Final
 from urllib.parse import quote, urljoin, urlsplit
@@ -21,6 +22,10 @@ _STRAY_PERCENT: Final = re.compile(r"%(?![0-9A-Fa-f]{2})")
 _UNRESERVED: Final = frozenset("ABCDEFGHIJKLMNOPQRSTUVWXYZabcdefghijklmnopqrstuvwxyz0123456789-._~")
 _SAFE: Final = "/%:@!$&'()*+,;=~-._"
 _NEEDS_NO_ESCAPES: Final = re.compile(f"[A-Za-z0-9{re.escape(_SAFE.replace('%', ''))}]*+")
+_PLAIN_URL: Final = re.compile(
+    rf"(https?)://([a-z0-9.-]++)(?::([1-9][0-9]{{0,3}}))?(/{_NEEDS_NO_ESCAPES.pattern})"
+)
+"""The commonest form of URL, which can be split without `urlsplit`."""
 
 
 class MalformedUrl(ValueError):
@@ -64,6 +69,11 @@ def parse_url(text: str) -> Url:
     """Parse and normalize an absolute HTTP(S) URL, or raise `MalformedUrl`."""
     if len(text) > MAX_URL_LENGTH or _CONTROL.search(text):
         raise MalformedUrl(f"A URL must have at most {MAX_URL_LENGTH} characters and no whitespace.")
+    if plain := _PLAIN_URL.fullmatch(text):
+        scheme, name, digits, path = plain.groups()
+        with suppress(MalformedHost):  # The general case reports it.
+            number = int(digits) if digits else DEFAULT_PORTS[scheme]
+            return Url(scheme, normalize_host(name), number, _remove_dot_segments(path), "")
     try:
         parts = urlsplit(text)
         port = parts.port

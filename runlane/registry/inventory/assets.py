@@ -23,6 +23,7 @@ from runlane.registry.inventory.observations import (
     chunks,
     columns,
     deduplicate,
+    read_ahead,
     zone_coverage,
 )
 from runlane.registry.inventory.subjects import PinnedTarget, pin_targets
@@ -213,7 +214,7 @@ async def merge_subdomains(conn: Connection, jobs: Sequence[MergeJob], tracker: 
     """
     targets = await pin_targets(conn, jobs)
     absent: dict[UUID, list[str]] = defaultdict(list)
-    for chunk in chunks(jobs, SubdomainRecord):
+    async for chunk in read_ahead(chunks(jobs, SubdomainRecord)):
         seen: list[tuple[_Key, MergeJob, SubdomainRecord]] = []
         for job, record in chunk:
             target = targets.get(job.target_id) if job.target_id is not None else None
@@ -241,19 +242,22 @@ async def _upsert(
     targets: dict[UUID, PinnedTarget],
     tracker: MergeTracker,
 ) -> dict[_Key, UUID]:
-    ids: dict[_Key, UUID] = {}
     values = [_row(key, observed, targets[key[0]].value) for key, observed in unique.items()]
-    for row in await conn.fetch(_UPSERT, *columns(values)):
-        key = (row["target_id"], row["value"])
-        ids[key] = row["id"]
-        if row["is_new"]:
-            job = unique[key].oldest
-            tracker.count_new(job)
-            tracker.events.append(asset_discovered(job.workspace_id, job.run_id, row["id"], *key))
-        elif row["is_back"]:
-            change = query.to_row(row, events.AssetChange)
-            tracker.events.append(events.asset_reappeared(change, unique[key].newest.run_id))
-    return ids
+    rows = await conn.fetch(_UPSERT, *columns(values))
+
+    def build_events() -> None:
+        for row in rows:
+            key = (row["target_id"], row["value"])
+            if row["is_new"]:
+                job = unique[key].oldest
+                tracker.count_new(job)
+                tracker.events.append(asset_discovered(job.workspace_id, job.run_id, row["id"], *key))
+            elif row["is_back"]:
+                change = query.to_row(row, events.AssetChange)
+                tracker.events.append(events.asset_reappeared(change, unique[key].newest.run_id))
+
+    tracker.defer(build_events)
+    return {(row["target_id"], row["value"]): row["id"] for row in rows}
 
 
 async def _close(

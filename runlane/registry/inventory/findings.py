@@ -21,6 +21,7 @@ from runlane.registry.inventory.observations import (
     chunks,
     deduplicate,
     inconclusive_urls,
+    read_ahead,
 )
 from runlane.registry.inventory.subjects import ServiceIds, filter_own_records, find_services, pin_assets
 from runlane.registry.inventory.triage import IS_OPEN
@@ -119,7 +120,7 @@ async def merge_findings(conn: Connection, jobs: Sequence[MergeJob], tracker: Me
         if job.asset_id in assets and (coverage := check_coverage(job.coverage))
         if coverage.host in assets[job.asset_id].hosts
     }
-    for chunk in chunks(jobs, FindingRecord):
+    async for chunk in read_ahead(chunks(jobs, FindingRecord)):
         seen: list[_Seen] = [
             (digest(str(asset_id), record.key.hex()), job, record)
             for asset_id, job, record in filter_own_records(chunk, assets, tracker)
@@ -154,17 +155,23 @@ async def _upsert(
         for key, observed in unique.items()
     ]
     rows = await conn.fetch(_UPSERT, to_json(values))
-    for row in rows:
-        observed = unique[row["fingerprint"]]
-        if row["is_new"]:
-            tracker.count_new(observed.oldest)
-            tracker.events.append(
-                events.vulnerability_detected(observed.oldest, row["id"], row["asset_id"], observed.record)
-            )
-        elif row["is_back"]:
-            tracker.events.append(
-                events.vulnerability_reopened(to_row(row, events.FindingChange), observed.newest.run_id)
-            )
+
+    def build_events() -> None:
+        for row in rows:
+            observed = unique[row["fingerprint"]]
+            if row["is_new"]:
+                tracker.count_new(observed.oldest)
+                tracker.events.append(
+                    events.vulnerability_detected(
+                        observed.oldest, row["id"], row["asset_id"], observed.record
+                    )
+                )
+            elif row["is_back"]:
+                tracker.events.append(
+                    events.vulnerability_reopened(to_row(row, events.FindingChange), observed.newest.run_id)
+                )
+
+    tracker.defer(build_events)
     return {row["fingerprint"]: row["id"] for row in rows}
 
 

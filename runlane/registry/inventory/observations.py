@@ -5,8 +5,19 @@ real exposure, so a missing record means absence only if the result is complete,
 coverage includes the entry. Everything else is inconclusive and changes nothing.
 """
 
+import asyncio
 from collections import Counter, defaultdict
-from collections.abc import Awaitable, Callable, Collection, Hashable, Iterable, Iterator, Mapping, Sequence
+from collections.abc import (
+    AsyncIterator,
+    Awaitable,
+    Callable,
+    Collection,
+    Hashable,
+    Iterable,
+    Iterator,
+    Mapping,
+    Sequence,
+)
 from contextlib import suppress
 from dataclasses import dataclass, field
 from datetime import datetime
@@ -110,6 +121,7 @@ class MergeTracker:
     _duplicate: Counter[UUID] = field(default_factory=Counter)
     _new: Counter[UUID] = field(default_factory=Counter)
     _outside: Counter[UUID] = field(default_factory=Counter)
+    _deferred: list[asyncio.Task[None]] = field(default_factory=list)
 
     def count_accepted(self, job: MergeJob, key: Hashable) -> None:
         """Count an accepted record. It counts as a duplicate if its job has already reported `key`."""
@@ -138,8 +150,18 @@ class MergeTracker:
         """Count records that were skipped because they are not about the job's target or asset."""
         self._outside[job.job_id] += count
 
+    def defer(self, build_events: Callable[[], None]) -> None:
+        """Call a function while PostgreSQL runs the next statement. `flush` raises its errors."""
+
+        async def call() -> None:
+            build_events()
+
+        self._deferred.append(asyncio.create_task(call()))
+
     async def flush(self) -> None:
         """Publish the buffered events, so that a large result does not accumulate them in memory."""
+        await asyncio.gather(*self._deferred)
+        self._deferred.clear()
         events, self.events = self.events, []
         await self.publish(events)
 
@@ -193,6 +215,19 @@ def chunks(
                 chunk = []
     if chunk:
         yield chunk
+
+
+async def read_ahead(source: Iterator[list[RecordT]]) -> AsyncIterator[list[RecordT]]:
+    """Yield non-empty chunks, parsing each one while the caller waits for PostgreSQL to store the last."""
+
+    async def read() -> list[RecordT]:
+        return next(source, [])
+
+    chunk = await read()
+    while chunk:
+        following = asyncio.create_task(read())
+        yield chunk
+        chunk = await following
 
 
 def columns(rows: Sequence[tuple[object, ...]]) -> list[list[object]]:

@@ -20,6 +20,7 @@ from runlane.registry.inventory.observations import (
     columns,
     deduplicate,
     port_coverage,
+    read_ahead,
 )
 from runlane.registry.inventory.subjects import fetch_job_addresses, pin_assets
 from runlane.registry.inventory.upserts import (
@@ -177,7 +178,7 @@ async def merge_ports(conn: Connection, jobs: Sequence[MergeJob], tracker: Merge
     services store no address. The same applies to imported ports on other addresses.
     """
     hosts = await _load_hosts(conn, jobs)
-    for chunk in chunks(jobs, PortRecord):
+    async for chunk in read_ahead(chunks(jobs, PortRecord)):
         seen: list[_Seen] = []
         for job, record in chunk:
             host = hosts.get(job.job_id)
@@ -214,14 +215,19 @@ async def _upsert_ports(conn: Connection, seen: Sequence[_Seen], tracker: MergeT
     keyed = (((host.asset_id, port.address, port.port, port.protocol), job, port) for host, job, port in seen)
     unique: dict[_Port, Observation[PortRecord]] = deduplicate(keyed, _rank)
     values = [_port_row(asset_id, observed) for (asset_id, *_), observed in unique.items()]
-    for row in await conn.fetch(_UPSERT_PORTS, *columns(values)):
-        change = to_row(row, events.PortChange)
-        if not row["is_new"]:
-            tracker.events.append(events.port_opened(change))
-            continue
-        job = unique[change.asset_id, str(change.address), change.port, change.protocol].oldest
-        tracker.count_new(job)
-        tracker.events.append(events.port_opened(change, job.run_id))
+    rows = await conn.fetch(_UPSERT_PORTS, *columns(values))
+
+    def build_events() -> None:
+        for row in rows:
+            change = to_row(row, events.PortChange)
+            if not row["is_new"]:
+                tracker.events.append(events.port_opened(change))
+                continue
+            job = unique[change.asset_id, str(change.address), change.port, change.protocol].oldest
+            tracker.count_new(job)
+            tracker.events.append(events.port_opened(change, job.run_id))
+
+    tracker.defer(build_events)
 
 
 async def _upsert_services(
@@ -230,11 +236,15 @@ async def _upsert_services(
     keyed = [((host.asset_id, port.port, port.protocol), job, port) for host, job, port in seen]
     unique: dict[_Service, Observation[PortRecord]] = deduplicate(keyed, _rank)
     values = [_service_row(hosts[observed.newest.job_id], observed) for observed in unique.values()]
-    ids: dict[_Service, UUID] = {}
-    for row in await conn.fetch(_UPSERT_SERVICES, *columns(values)):
-        key = (row["asset_id"], row["port"], row["protocol"])
-        ids[key], observed = row["id"], unique[key]
-        tracker.events += events.service_seen(row, hosts[observed.oldest.job_id].value, observed)
+    rows = await conn.fetch(_UPSERT_SERVICES, *columns(values))
+
+    def build_events() -> None:
+        for row in rows:
+            observed = unique[row["asset_id"], row["port"], row["protocol"]]
+            tracker.events += events.service_seen(row, hosts[observed.oldest.job_id].value, observed)
+
+    tracker.defer(build_events)
+    ids = {(row["asset_id"], row["port"], row["protocol"]): row["id"] for row in rows}
     await history.record_ports(conn, ((ids[key], job, port) for key, job, port in keyed))
 
 

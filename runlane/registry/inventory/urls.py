@@ -20,6 +20,7 @@ from runlane.registry.inventory.observations import (
     columns,
     deduplicate,
     inconclusive_urls,
+    read_ahead,
     url_coverage,
 )
 from runlane.registry.inventory.subjects import ServiceIds, filter_own_records, find_services, pin_assets
@@ -91,7 +92,7 @@ async def merge_urls(conn: Connection, jobs: Sequence[MergeJob], tracker: MergeT
     assets = await pin_assets(conn, jobs)
     services = await find_services(conn, jobs)
     interrupted: set[UUID] = set()
-    for chunk in chunks(jobs, UrlRecord):
+    async for chunk in read_ahead(chunks(jobs, UrlRecord)):
         seen: list[_Seen] = [
             ((asset_id, record.key), job, record)
             for asset_id, job, record in filter_own_records(chunk, assets, tracker)
@@ -114,18 +115,20 @@ async def _upsert(
     services: ServiceIds,
     tracker: MergeTracker,
 ) -> dict[_Url, UUID]:
-    ids: dict[_Url, UUID] = {}
     values = [_row(asset_id, observed, services) for (asset_id, _), observed in unique.items()]
-    for row in await conn.fetch(_UPSERT, *columns(values)):
-        key = (row["asset_id"], row["url_sha256"])
-        ids[key] = row["id"]
-        if row["is_new"]:
-            observed = unique[key]
-            tracker.count_new(observed.oldest)
-            tracker.events.append(
-                url_discovered(observed.oldest, row["id"], row["asset_id"], observed.record)
-            )
-    return ids
+    rows = await conn.fetch(_UPSERT, *columns(values))
+
+    def build_events() -> None:
+        for row in rows:
+            if row["is_new"]:
+                observed = unique[row["asset_id"], row["url_sha256"]]
+                tracker.count_new(observed.oldest)
+                tracker.events.append(
+                    url_discovered(observed.oldest, row["id"], row["asset_id"], observed.record)
+                )
+
+    tracker.defer(build_events)
+    return {(row["asset_id"], row["url_sha256"]): row["id"] for row in rows}
 
 
 async def _record_observations(conn: Connection, seen: Iterable[_Seen], ids: Mapping[_Url, UUID]) -> None:

@@ -20,6 +20,7 @@ from runlane.registry.inventory.observations import (
     chunks,
     columns,
     deduplicate,
+    read_ahead,
 )
 from runlane.registry.inventory.subjects import PinnedAsset, filter_own_records, pin_assets
 from runlane.registry.inventory.upserts import (
@@ -124,7 +125,7 @@ async def merge_web(conn: Connection, jobs: Sequence[MergeJob], tracker: MergeTr
     """
     assets = await pin_assets(conn, jobs)
     conclusive: set[tuple[object, ...]] = set()
-    for chunk in chunks(jobs, HttpRecord, CHUNK_SIZE):
+    async for chunk in read_ahead(chunks(jobs, HttpRecord, CHUNK_SIZE)):
         seen: list[_Seen] = [
             ((asset_id, record.port), job, record)
             for asset_id, job, record in filter_own_records(chunk, assets, tracker)
@@ -166,17 +167,18 @@ async def _upsert(
     assets: Mapping[UUID, PinnedAsset],
     tracker: MergeTracker,
 ) -> dict[_Service, UUID]:
-    services: dict[_Service, UUID] = {}
-    for row in await conn.fetch(
-        _UPSERT, *columns([_row(key[0], observed) for key, observed in unique.items()])
-    ):
-        key = (row["asset_id"], row["port"])
-        services[key] = row["id"]
-        job = unique[key].oldest
-        if row["is_first_answer"]:
-            tracker.count_new(job)
-        tracker.events += events.service_seen(row, assets[row["asset_id"]].value, unique[key])
-    return services
+    rows = await conn.fetch(_UPSERT, *columns([_row(key[0], observed) for key, observed in unique.items()]))
+
+    def build_events() -> None:
+        for row in rows:
+            key = (row["asset_id"], row["port"])
+            job = unique[key].oldest
+            if row["is_first_answer"]:
+                tracker.count_new(job)
+            tracker.events += events.service_seen(row, assets[row["asset_id"]].value, unique[key])
+
+    tracker.defer(build_events)
+    return {(row["asset_id"], row["port"]): row["id"] for row in rows}
 
 
 async def _record_responses(
@@ -200,7 +202,7 @@ async def _upsert_technologies(
         for technology in record.technologies
     )
     unique: dict[tuple[UUID, str], Observation[Technology]] = deduplicate(keyed, _rank_technology)
-    rows: list[tuple[object, ...]] = [
+    values: list[tuple[object, ...]] = [
         (
             observed.newest.workspace_id,
             service_id,
@@ -212,12 +214,17 @@ async def _upsert_technologies(
         )
         for (service_id, name), observed in unique.items()
     ]
-    if not rows:
+    if not values:
         return
-    for row in await conn.fetch(_UPSERT_TECHNOLOGIES, *columns(rows)):
-        observed = unique[row["service_id"], row["name"]]
-        job = observed.oldest if row["is_new"] else observed.newest
-        tracker.events.append(events.technology_detected(job, row["service_id"], observed.record))
+    rows = await conn.fetch(_UPSERT_TECHNOLOGIES, *columns(values))
+
+    def build_events() -> None:
+        for row in rows:
+            observed = unique[row["service_id"], row["name"]]
+            job = observed.oldest if row["is_new"] else observed.newest
+            tracker.events.append(events.technology_detected(job, row["service_id"], observed.record))
+
+    tracker.defer(build_events)
 
 
 def _rank(record: HttpRecord) -> tuple[object, ...]:
