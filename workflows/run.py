@@ -241,8 +241,8 @@ class RunWorkflow:
     async def _open_shards(self, work: NextBatchesResult) -> None:
         """Hand large steps to child workflows (shards) once this workflow has started its maximum of batches.
 
-        All of a step's jobs must exist first. Shards end when nothing is due and would otherwise keep
-        restarting.
+        A step is handed over only after all its jobs exist. A shard ends when no job is due, so one that
+        started earlier would be restarted repeatedly.
         """
         if self._dispatcher.budget_left > 0:
             return

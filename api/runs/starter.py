@@ -41,7 +41,7 @@ class RunStarter:
         task.add_done_callback(self._tasks.discard)
 
     async def close(self) -> None:
-        """Cancel unfinished starts, leaving them to the relay."""
+        """Cancel workflow start requests in flight. The command relay retries them from the database."""
         tasks = list(self._tasks)
         for task in tasks:
             task.cancel()

@@ -45,7 +45,7 @@ class OrderedConsumer(LaneConsumer):
         return HandledBatch(old + done.messages, done.attempted)
 
     async def _read_entries(self, position: LanePosition) -> tuple[list[StreamEntry], bool]:
-        """Read pending entries or, if there are none, new ones. The flag is True for new entries."""
+        """Read unacknowledged stream entries or, if there are none, new ones. Return `(entries, is_new)`."""
         if self._pending_cursor is not None:
             is_isolating = position.last_seq < self._isolate_until
             pending = await self._reader.read_pending(ISOLATION_BATCH_SIZE if is_isolating else BATCH_SIZE)

@@ -213,7 +213,7 @@ async def reschedule_jobs(conn: Connection, run_ids: Sequence[UUID]) -> list[UUI
 
 
 async def reschedule_commands(conn: Connection, limit: int) -> int:
-    """Make up to `limit` far-future commands due now, and return their number."""
+    """Reschedule to now up to `limit` Temporal commands that are due too far ahead. Return their number."""
     return await query.execute(conn, _RESCHEDULE_COMMANDS, limit)
 
 

@@ -195,7 +195,10 @@ def _parse_field(
             low = _parse_value(name, first, minimum, words)
             high = _parse_value(name, last, minimum, words) if last else (maximum if step else low)
         if not minimum <= low <= high <= maximum or (step is not None and int(step) == 0):
-            raise ValueError(f"Invalid {name} {part[:20]!r}. Use values from {minimum} to {maximum}.")
+            raise ValueError(
+                f"Invalid {name} {part[:20]!r}. Use values from {minimum} to {maximum}. "
+                "Ranges must ascend, and a step must be at least 1."
+            )
         found.update(range(low, high + 1, int(step or 1)))
     return tuple(sorted(found))
 

@@ -1,8 +1,8 @@
-"""Locking and lookup of what jobs scanned: the target for subdomain results, and the asset for all others.
+"""Locking and lookup of a job's subject, which is the target or asset that it scanned.
 
 A merge first takes advisory locks on its jobs' targets in a fixed order, so merges cannot deadlock. The lock
-covers the whole target because a name that disappears closes its services, and a scan of one asset can add
-others. The subject's row is only pinned against deletion, with `FOR KEY SHARE`.
+covers the whole target because a merge can change its other assets: it may add hosts, or mark the services of
+a vanished host as closed. The subject's row is locked only against deletion, with `FOR KEY SHARE`.
 """
 
 from collections.abc import Iterable, Iterator, Mapping, Sequence
