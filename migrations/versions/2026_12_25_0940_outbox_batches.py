@@ -53,6 +53,9 @@ COMMENT ON VIEW outbox IS 'One row per event. Only workspace_id, created_at and 
 
 CREATE FUNCTION runlane_insert_outbox_event() RETURNS trigger LANGUAGE plpgsql AS $$
 BEGIN
+  IF num_nulls(NEW.event_id, NEW.type, NEW.subject, NEW.data) > 0 THEN
+    RAISE not_null_violation USING MESSAGE = 'An event needs an event_id, a type, a subject and data.';
+  END IF;
   INSERT INTO public.outbox_batches (created_at, occurred_at, workspace_id, last_seq, types, events)
   VALUES (coalesce(NEW.created_at, clock_timestamp()), coalesce(NEW.occurred_at, clock_timestamp()),
           NEW.workspace_id, NEW.bus_seq, ARRAY[NEW.type],

@@ -53,7 +53,10 @@ async def find_overdue(conn: Connection, after: UUID, limit: int, policy: AgingP
 
 
 async def raise_priorities(conn: Connection, ids: Sequence[UUID], policy: AgingPolicy) -> list[UUID]:
-    """Raise the priority of overdue work items as `policy` prescribes. Return the ids that changed. Idempotent, and skips locked rows."""
+    """Raise the priority of overdue work items as `policy` prescribes. Return the ids that changed.
+
+    Idempotent, and skips locked rows.
+    """
     return await query.fetch_values(conn, _AGE, policy.step_s, policy.ceiling, ids)
 
 

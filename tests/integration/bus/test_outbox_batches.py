@@ -5,6 +5,7 @@ from dataclasses import replace
 from functools import partial
 from uuid import UUID, uuid4
 
+import asyncpg
 import pytest
 import pytest_asyncio
 
@@ -45,6 +46,13 @@ async def test_rows_are_limited_by_count_size_and_workspace(pool: Pool, workspac
 
     sizes = await pool.fetchval("SELECT array_agg(size ORDER BY id) FROM outbox_batches")
     assert sizes == [100, 1, 1, 3, 1]
+
+
+async def test_view_rejects_an_incomplete_event(pool: Pool) -> None:
+    with pytest.raises(asyncpg.NotNullViolationError):
+        await pool.execute(
+            "INSERT INTO outbox (workspace_id, type, data) VALUES (uuidv7(), 'job.created', '{}')"
+        )
 
 
 async def test_ranges_may_start_and_end_inside_a_row(pool: Pool, events: list[Envelope]) -> None:
