@@ -3,23 +3,26 @@
 Rounds alternate between an empty platform and one with a million archived items, so that noise affects both.
 """
 
+import asyncio
 import statistics
 from collections.abc import AsyncIterator, Mapping, Sequence
-from contextlib import asynccontextmanager
+from contextlib import AsyncExitStack, asynccontextmanager
 from dataclasses import astuple, dataclass
 from pathlib import Path
 from typing import Final
+from urllib.parse import urlsplit
 
 from benchmarks import work_kinds
 from benchmarks.latency import open_client, percentiles
 from benchmarks.report import Bound
-from benchmarks.work_loads import PACE_PER_S, LoadGenerator, Round
-from runlane.cli.platform import PlatformOptions, open_platform
+from benchmarks.work_loads import PACE_PER_S, TIMEOUT_S, LoadGenerator, Round, fill_archive
+from runlane.cli.platform import Platform, PlatformOptions, open_platform
 from runlane.db.connection import open_pool
 from tests.support.paths import ROOT
 
 ARCHIVED: Final = 1_000_000
-ROUNDS: Final = 5
+ROUNDS: Final = 3
+WARM_UP_PACED_ITEMS: Final = 200
 PROCESSES: Final = ("api", "core", "lanes", "work")
 
 
@@ -29,6 +32,8 @@ class WorkResults:
 
     fresh: Round
     grown: Round
+    bare: float
+    """Items per second of a plain SQL loop."""
     wait_p50: float
     wait_p99: float
     first_wait_p99: float
@@ -50,8 +55,8 @@ class WorkResults:
             Bound("work: enqueued in bulk over HTTP", fresh.enqueued, 5_000, True, "/s"),
             Bound("work: no-op items processed", fresh.processed, 500, True, "/s"),
             Bound(
-                f"work: worker ÷ bare SQL loop of {fresh.bare:.0f}/s",
-                fresh.processed / fresh.bare,
+                f"work: worker ÷ bare SQL loop of {self.bare:.0f}/s",
+                fresh.processed / self.bare,
                 0.4,
                 True,
                 "×",
@@ -78,13 +83,20 @@ class WorkResults:
 async def measure(folder: Path, environment: Mapping[str, str]) -> WorkResults:
     application = {"RUNLANE_WORK_APPS": work_kinds.__name__, "RUNLANE_WORK_APP_DIR": str(ROOT)}
     env = {**environment, **application}
-    async with _open(folder / "fresh", env, 0) as fresh, _open(folder / "grown", env, ARCHIVED) as grown:
+    async with AsyncExitStack() as stack:
+        async with asyncio.TaskGroup() as group:
+            opening = [
+                group.create_task(stack.enter_async_context(_open(folder / name, env, archived)))
+                for name, archived in (("fresh", 0), ("grown", ARCHIVED))
+            ]
+        fresh, grown = (task.result() for task in opening)
         pairs = [(await fresh.round(), await grown.round()) for _ in range(ROUNDS)]
-        _, first_p99 = percentiles(await grown.waits_ms())
+        bare = statistics.median([await fresh.bare_per_s() for _ in range(ROUNDS)])
+        _, first_p99 = percentiles(await grown.waits_ms(WARM_UP_PACED_ITEMS))
         waits = await grown.waits_ms()
         reads = await grown.reads_ms("/v1/work-items?source=doc/17", "/v1/work-items/counts")
     without, with_archive = map(_medians, zip(*pairs, strict=True))
-    return WorkResults(without, with_archive, *percentiles(waits), first_p99, *reads)
+    return WorkResults(without, with_archive, bare, *percentiles(waits), first_p99, *reads)
 
 
 @asynccontextmanager
@@ -93,14 +105,21 @@ async def _open(folder: Path, env: Mapping[str, str], archived: int) -> AsyncIte
     async with (
         open_platform(PlatformOptions(folder, processes=PROCESSES, guarded=True), env) as platform,
         await open_pool(platform.settings.database_system_url, size=1, name="bench") as pool,
-        await open_pool(platform.settings.database_url, size=1, name="bench") as owner,
+        await open_pool(_admin_url(platform), size=2, name="bench") as admin,
         open_client(platform) as http,
     ):
         loads = LoadGenerator(http, pool, platform.workspace_id)
         await loads.round()
-        await loads.fill_archive(archived)
-        await owner.execute("VACUUM ANALYZE work_items, work_item_archive")
+        await fill_archive(admin, platform.workspace_id, archived)
+        # Checkpoint now, so that writing out the archive does not slow down the rounds.
+        await admin.execute("CHECKPOINT", timeout=TIMEOUT_S)
         yield loads
+
+
+def _admin_url(platform: Platform) -> str:
+    """Return the superuser's URL for the platform's database."""
+    own = urlsplit(platform.settings.database_url)
+    return urlsplit(platform.stack.database_admin or own.geturl())._replace(path=own.path).geturl()
 
 
 def _medians(rounds: Sequence[Round]) -> Round:

@@ -17,7 +17,7 @@ from runlane.work.states import RUNNABLE_WORK, RUNNING_WORK
 from tests.support.waiting import until
 
 ITEMS: Final = 5_000
-BARE_ITEMS: Final = 2_000
+BARE_ITEMS: Final = 1_000
 PACE_PER_S: Final = 50
 PACED_ITEMS: Final = 1_000
 
@@ -26,7 +26,7 @@ _HEAD_START_S: Final = 1.5
 
 _READS: Final = 5
 _POLL_S: Final = 0.25
-_TIMEOUT_S: Final = 900.0
+TIMEOUT_S: Final = 900.0
 
 _IS_BUSY: Final = f"""
 SELECT EXISTS (SELECT FROM work_items w WHERE {RUNNABLE_WORK})
@@ -67,7 +67,7 @@ WITH inserted AS (
   INSERT INTO work_items (workspace_id, kind, lane, status, priority, key, body_hash, source, attempt,
                           ended_at, archived_at)
   SELECT $1, $2, 'general', 'done', 5, 'old/' || n, sha256(''), 'doc/' || n / 10, 1, now(), now()
-  FROM generate_series(1, $3::int) AS n
+  FROM generate_series($3::int, $4::int) AS n
   RETURNING workspace_id, id
 )
 INSERT INTO work_item_archive (workspace_id, item_id, details, attempts)
@@ -79,11 +79,10 @@ FROM inserted
 
 @dataclass(frozen=True, slots=True)
 class Round:
-    """Items per second: enqueued in bulk, processed by the worker, and processed by a plain SQL loop."""
+    """Items per second: enqueued in bulk, and processed by the worker."""
 
     enqueued: float
     processed: float
-    bare: float
 
 
 @dataclass(frozen=True, slots=True)
@@ -95,7 +94,7 @@ class LoadGenerator:
     workspace_id: UUID
 
     async def round(self) -> Round:
-        """Enqueue and process `ITEMS` items, then measure the baseline."""
+        """Enqueue and process `ITEMS` items."""
         items = [{"kind": NOOP.name, "delay_s": _HEAD_START_S}] * MAX_ITEMS_PER_REQUEST
         began = time.perf_counter()
         ids = [
@@ -105,9 +104,9 @@ class LoadGenerator:
         await self._wait_until_idle()
         processed = await self.pool.fetchval(_DONE_PER_S, ids)
         assert processed, "Some items did not complete."
-        return Round(enqueued, processed, await self._bare())
+        return Round(enqueued, processed)
 
-    async def waits_ms(self) -> list[float]:
+    async def waits_ms(self, items: int = PACED_ITEMS) -> list[float]:
         """Return request-to-handler latencies under an open-loop load."""
 
         async def enqueue_one(index: int) -> UUID:
@@ -115,7 +114,7 @@ class LoadGenerator:
             (item_id,) = await self._enqueue([{"kind": NOOP.name, "payload": {"requested_at": time.time()}}])
             return item_id
 
-        ids = await asyncio.gather(*map(enqueue_one, range(PACED_ITEMS)))
+        ids = await asyncio.gather(*map(enqueue_one, range(items)))
         await self._wait_until_idle()
         waits: list[float] = await self.pool.fetchval(_WAITS, ids)
         return waits
@@ -125,10 +124,6 @@ class LoadGenerator:
         for _ in range(ITEMS // MAX_ITEMS_PER_REQUEST):
             await self._enqueue([{"kind": NOOP.name}] * MAX_ITEMS_PER_REQUEST)
         return [statistics.median([await self._read_ms(path) for _ in range(_READS)]) for path in paths]
-
-    async def fill_archive(self, items: int) -> None:
-        """Insert archived items of realistic size."""
-        await self.pool.execute(_FILL_ARCHIVE, self.workspace_id, NOOP.name, items, timeout=_TIMEOUT_S)
 
     async def _enqueue(self, items: list[dict[str, object]]) -> list[UUID]:
         response = await self.http.post("/v1/work-items", json={"items": items})
@@ -144,9 +139,9 @@ class LoadGenerator:
             async with self.pool.acquire() as conn:
                 return not await conn.fetchval(_IS_BUSY) and not await count_unpublished(conn)
 
-        await until(is_idle, _TIMEOUT_S, _POLL_S)
+        await until(is_idle, TIMEOUT_S, _POLL_S)
 
-    async def _bare(self) -> float:
+    async def bare_per_s(self) -> float:
         """Measure the baseline: two commits per item, without history, events or a handler."""
         async with self.pool.acquire() as conn:
             await conn.execute(_BARE_FILL, self.workspace_id, BARE_ITEMS)
@@ -156,3 +151,16 @@ class LoadGenerator:
             while item_id := await conn.fetchval(_BARE_CLAIM, self.workspace_id):
                 await conn.execute(_BARE_COMPLETE, self.workspace_id, item_id)
             return BARE_ITEMS / (time.perf_counter() - began)
+
+
+async def fill_archive(admin: Pool, workspace_id: UUID, items: int) -> None:
+    """Insert archived items of realistic size and vacuum them. `admin` is a superuser's pool of two."""
+
+    async def insert(first: int, last: int) -> None:
+        async with admin.acquire() as conn, conn.transaction():
+            await conn.execute("SET LOCAL session_replication_role = replica")  # Skips foreign key checks.
+            await conn.execute(_FILL_ARCHIVE, workspace_id, NOOP.name, first, last, timeout=TIMEOUT_S)
+
+    await asyncio.gather(insert(1, items // 2), insert(items // 2 + 1, items))
+    tables = "work_items", "work_item_archive"
+    await asyncio.gather(*(admin.execute(f"VACUUM ANALYZE {name}", timeout=TIMEOUT_S) for name in tables))
