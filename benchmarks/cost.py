@@ -66,16 +66,17 @@ async def measure_cost(
     return Cost(jobs, round(seconds, 4), cpu_s, other_s, await pool.fetchval(_WAL_POSITION) - wal_before)
 
 
-async def wait_until_drained(pool: Pool, began: float | None = None) -> None:
-    """Wait until every event is published and every lane has consumed it. See `wait_until` for `began`."""
+async def is_drained(pool: Pool) -> bool:
+    """Return whether every event is published and every lane has consumed it."""
     async with pool.acquire() as conn:
+        status = await get_bus_status(conn)
+    current = {lane.lane for lane in status.lanes if lane.lag_events == 0}
+    return status.unpublished == 0 and current >= set(Lane)
 
-        async def is_drained() -> bool:
-            status = await get_bus_status(conn)
-            current = {lane.lane for lane in status.lanes if lane.lag_events == 0}
-            return status.unpublished == 0 and current >= set(Lane)
 
-        await wait_until(is_drained, began)
+async def wait_until_drained(pool: Pool, began: float | None = None) -> None:
+    """See `wait_until` for `began`."""
+    await wait_until(lambda: is_drained(pool), began)
 
 
 def _machine_busy_s() -> float:

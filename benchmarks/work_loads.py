@@ -9,8 +9,9 @@ from uuid import UUID
 
 import httpx2
 
+from benchmarks.cost import is_drained
+from benchmarks.installation import announce
 from benchmarks.work_kinds import NOOP
-from runlane.bus.queries import count_unpublished
 from runlane.db.connection import Pool
 from runlane.work.enqueue import MAX_ITEMS_PER_REQUEST
 from runlane.work.states import RUNNABLE_WORK, RUNNING_WORK
@@ -103,6 +104,7 @@ class LoadGenerator:
         enqueued = ITEMS / (time.perf_counter() - began)
         await self._wait_until_idle()
         processed = await self.pool.fetchval(_DONE_PER_S, ids)
+        announce(f"{ITEMS:,} items: {enqueued:,.0f}/s enqueued, {processed or 0:,.0f}/s processed")
         assert processed, "Some items did not complete."
         return Round(enqueued, processed)
 
@@ -133,11 +135,10 @@ class LoadGenerator:
         return 1000 * (await self.http.get(path)).raise_for_status().elapsed.total_seconds()
 
     async def _wait_until_idle(self) -> None:
-        """Wait until all items are done and their events are published."""
+        """Wait until all items are done and the lanes have consumed their events."""
 
         async def is_idle() -> bool:
-            async with self.pool.acquire() as conn:
-                return not await conn.fetchval(_IS_BUSY) and not await count_unpublished(conn)
+            return not await self.pool.fetchval(_IS_BUSY) and await is_drained(self.pool)
 
         await until(is_idle, TIMEOUT_S, _POLL_S)
 
