@@ -1,5 +1,7 @@
 """Prefetched items, which run in batches, are as safe as items that are claimed one at a time."""
 
+import os
+import signal
 from datetime import timedelta
 from uuid import UUID
 
@@ -54,6 +56,40 @@ async def test_each_item_of_a_batch_gets_its_own_outcome_and_runs_once(work_runn
     assert len(work_runner.log_entries("begin")) == len(items)
     usage = [(await work_runner.details(item))["usage"].get("tokens") for item in items]
     assert usage == [None, 7, None, None, None, 5, None]
+
+
+@pytest.mark.usefixtures("_never_recall")
+async def test_killed_process_fails_only_the_item_that_it_was_running(work_runner: RunnerHarness) -> None:
+    items = await enqueue(work_runner, "succeed", "block", "succeed", "succeed")
+    async with work_runner.executor() as executor:
+        await executor.claim("general")
+        _, blocked = await work_runner.wait_for_log("begin", 2)
+        assert not executor._waiting  # All items are in the process's batch.
+        os.kill(int(blocked.split()[1]), signal.SIGKILL)
+        assert await outcomes(work_runner, items) == [["done"], ["retried"], ["done"], ["done"]]
+
+    assert [(await work_runner.queue.row(item))["failures"] for item in items] == [0, 1, 0, 0]
+    assert len(work_runner.log_entries("begin")) == len(items)
+
+
+@pytest.mark.usefixtures("_never_recall")
+async def test_items_of_a_lost_worker_run_elsewhere_without_using_a_retry(work_runner: RunnerHarness) -> None:
+    items = await enqueue(work_runner, "block", "succeed", "succeed")
+    async with work_runner.executor() as lost:  # Without `drain`, it ends as if killed: it releases nothing.
+        await lost.claim("general")
+        await work_runner.wait_for_log("begin")
+        items += await enqueue(work_runner, "succeed")
+        await lost.claim("general")
+        assert (len(lost._busy), len(lost._waiting)) == (3, 1)
+
+    work_runner.gate.touch()
+    await work_runner.queue.expire_leases()
+    async with work_runner.executor(worker="w2") as executor:
+        assert await executor.claim("general") == len(items)
+        assert await outcomes(work_runner, items) == [["expired", "done"]] * len(items)
+
+    assert [(await work_runner.queue.row(item))["failures"] for item in items] == [0] * len(items)
+    assert [entry.split()[0] for entry in work_runner.log_entries("begin")] == ["1", "2", "2", "2", "2"]
 
 
 async def test_items_behind_a_blocking_handler_move_to_another_slot(work_runner: RunnerHarness) -> None:

@@ -1,10 +1,12 @@
 """The worker API client against disconnects, malformed or endless responses, and path prefixes."""
 
 import asyncio
+import ssl
 import traceback
 from collections.abc import AsyncIterator, Callable
 from contextlib import asynccontextmanager
 from dataclasses import dataclass, field
+from pathlib import Path
 
 import orjson
 import pytest
@@ -12,6 +14,7 @@ import pytest
 from runlane import protocol
 from runlane.core.errors import Defect, Refused, Unavailable
 from runlane.scanner.client import WorkerApi, retry_while_unavailable
+from tests.support.servers.tls import Authority, Identity
 
 TOKEN = "rlw_the-token"
 SIGNED = "/bucket/a%2Fb.ndjson?X-Amz-Signature=c%2Fd%7E+e~f"
@@ -51,10 +54,15 @@ class Server:
 
 
 @asynccontextmanager
-async def served(handler: Callable[[Server, str], AsyncIterator[bytes]]) -> AsyncIterator[Server]:
-    server = Server(handler)
-    listener = await asyncio.start_server(server.serve, "127.0.0.1", 0)
-    server.url = f"http://127.0.0.1:{listener.sockets[0].getsockname()[1]}"
+async def served(
+    handler: Callable[[Server, str], AsyncIterator[bytes]], identity: Identity | None = None
+) -> AsyncIterator[Server]:
+    server, context = Server(handler), None
+    if identity is not None:
+        context = ssl.SSLContext(ssl.PROTOCOL_TLS_SERVER)
+        context.load_cert_chain(identity.cert_file, identity.key_file)
+    listener = await asyncio.start_server(server.serve, "127.0.0.1", 0, ssl=context)
+    server.url = f"{'https' if identity else 'http'}://127.0.0.1:{listener.sockets[0].getsockname()[1]}"
     try:
         yield server
     finally:
@@ -166,6 +174,30 @@ class TestRequest:
         assert upload.startswith(f"PUT {SIGNED} HTTP/1.1\r\n")
         assert f"content-length: {len(body)}\r\n" in upload.lower()
         assert not any(name in upload.lower() for name in ("content-type", "authorization", "chunked"))
+
+
+class TestTls:
+    async def test_ca_file_is_trusted_for_the_api_and_the_bucket(
+        self, tmp_path: Path, monkeypatch: pytest.MonkeyPatch
+    ) -> None:
+        authority = Authority(tmp_path)
+        monkeypatch.setenv("RUNLANE_CA_FILE", str(authority.ca_file))
+        async with served(bucket, authority.issue()) as server, WorkerApi(server.url) as api:
+            await api.upload("dispatch", b"body")
+
+        assert [head.split()[0] for head in server.heads] == ["POST", "PUT"]
+
+    @pytest.mark.parametrize(("is_trusted", "name"), [(False, "127.0.0.1"), (True, "other.test")])
+    async def test_unknown_authority_or_wrong_name_is_rejected(
+        self, tmp_path: Path, monkeypatch: pytest.MonkeyPatch, is_trusted: bool, name: str
+    ) -> None:
+        authority = Authority(tmp_path)
+        monkeypatch.setenv("RUNLANE_CA_FILE", str(authority.ca_file) if is_trusted else "")
+        async with served(empty_response, authority.issue(name)) as server, WorkerApi(server.url) as api:
+            with pytest.raises(Unavailable, match="certificate verify failed"):
+                await api.leave()
+
+        assert not server.heads
 
 
 class TestResponse:
