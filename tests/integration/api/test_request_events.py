@@ -235,5 +235,5 @@ def test_emits_rejects_a_route_without_id_and_version() -> None:
     async def remove(access: Access) -> ResponseModel:
         raise NotImplementedError
 
-    with pytest.raises(Defect, match="remove has no"):
+    with pytest.raises(Defect, match="Route remove must take"):
         emits(EVENT_CATALOG.asset_group.deleted, names.group_subject)(remove)
