@@ -64,7 +64,7 @@ async def test_poison_job_is_quarantined_while_siblings_finish(
     assert by_id.pop(killer) == ("failed", "quarantined", True, 0, False)
     assert set(by_id.values()) == {("completed", None, False, 0, False)}
     assert crashes == 3
-    assert await pool.fetchval("SELECT message LIKE '3 worker processes died%' FROM job_error_logs")
+    assert await pool.fetchval("SELECT message LIKE '% 3 worker processes died%' FROM job_error_logs")
     assert await pool.fetchval("SELECT count(*) = 4 FROM outbox WHERE type = 'job.completed'")
 
 
