@@ -67,8 +67,10 @@ async def measure_cost(
 
 
 async def is_drained(pool: Pool) -> bool:
-    """Return whether every event is published and every lane has consumed it."""
+    """Return whether every event is recorded and published, and every lane has consumed it."""
     async with pool.acquire() as conn:
+        if await conn.fetchval("SELECT EXISTS (SELECT FROM pending_scan_events)"):
+            return False
         status = await get_bus_status(conn)
     current = {lane.lane for lane in status.lanes if lane.lag_events == 0}
     return status.unpublished == 0 and current >= set(Lane)

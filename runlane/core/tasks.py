@@ -72,8 +72,10 @@ async def run_supervised(
         await pause(backoff.next(), stop)
 
 
-async def poll(step: Callable[[], Awaitable[bool]], stop: asyncio.Event) -> None:
-    """Call `step` until `stop` is set. After a step that returns False (no more work), wait one second."""
+async def poll(
+    step: Callable[[], Awaitable[bool]], stop: asyncio.Event, interval: timedelta = timedelta(seconds=1)
+) -> None:
+    """Call `step` until `stop` is set. After a step that returns False (no more work), wait `interval`."""
     while not stop.is_set():
         if not await step():
-            await pause(timedelta(seconds=1), stop)
+            await pause(interval, stop)
