@@ -33,7 +33,7 @@ PROPER_NAME: Final = r"(?-i:(?:[A-Z][A-Za-z.]+ ){1,3})"
 
 _FIX_SEPARATOR: Final = f"(?:,? and|,) (?:{BEFORE} )?"
 _FIX_LIST: Final = re.compile(
-    rf"{BEFORE} {PROPER_NAME}?([^\s,]+(?:{_FIX_SEPARATOR}[^\s,]+)*+)", re.IGNORECASE
+    rf"{BEFORE} {PROPER_NAME}?([^\s,]+(?>{_FIX_SEPARATOR}[^\s,]+)*+)", re.IGNORECASE
 )
 _PHRASES: Final = (
     (rf"{THROUGH} (\S+)", r"<=\1"),

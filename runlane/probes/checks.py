@@ -97,8 +97,8 @@ CHECKS: Final[Mapping[str, Check]] = MappingProxyType({check.id: check for check
 _GIT_HEAD: Final = re.compile(r"ref:\s*refs/[^\s<>]{1,250}|[0-9a-f]{40}|[0-9a-f]{64}")
 """A branch, or the SHA-1 or SHA-256 commit of a detached checkout."""
 _ENV_STATEMENT: Final = re.compile(
-    r"""(?:export[ \t]+)?([A-Za-z_][\w.-]{0,100})[ \t]*=[ \t]*("(?:[^"\\]|\\[\s\S])*+"|'[^']*+'|`[^`]*+`)?"""
-    r"((?:\\\n|.)*+)|\S.*",
+    r"""(?:export[ \t]+)?([A-Za-z_][\w.-]{0,100})[ \t]*=[ \t]*("(?>[^"\\]|\\[\s\S])*+"|'[^']*+'|`[^`]*+`)?"""
+    r"((?>\\\n|.)*+)|\S.*",
     re.ASCII,
 )
 """An assignment, whose value may span lines, or else the rest of a line."""

@@ -29,7 +29,7 @@ MAX_RECORDS: Final = 100_000
 MAX_JSON_VALUES: Final = 5_000_000
 """Estimated from commas and brackets. Small values take 30 times their size in memory."""
 
-_BLANK: Final = re.compile(r"(?:\s++|(?:#|//)[^\n]*+)*+")
+_BLANK: Final = re.compile(r"(?>\s++|(?:#|//)[^\n]*+)*+")
 _XML_DECLARATION: Final = re.compile(r"<\?xml [^>\n]{0,200}\?>")
 _PRETTY_PRINTED: Final = re.compile(r"\{[ \t\r]*\n")
 _RAW_TRAFFIC: Final = frozenset({"request", "response", "body", "template-encoded"})

@@ -6,7 +6,7 @@ from typing import Final
 
 RECORDS_PER_CHUNK: Final = 1_000
 
-_TOKEN: Final = re.compile(rb'"[^"\\]*+(?:\\.[^"\\]*+)*+"|[\[\]{}]', re.DOTALL)
+_TOKEN: Final = re.compile(rb'"[^"\\]*+(?>\\.[^"\\]*+)*+"|[\[\]{}]', re.DOTALL)
 _OPENING: Final = b"[{"
 _CLOSING: Final = b"]}"
 _WHITESPACE: Final = b" \t\r"

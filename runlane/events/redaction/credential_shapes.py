@@ -20,7 +20,7 @@ _MIN_KEY_LENGTH: Final = 20
 _PEM_HEADER: Final = "-----BEGIN"
 _PEM_BLOCK: Final = re.compile(r"-----BEGIN.*?(?:-----END[^\n-]*-----|\Z)", re.DOTALL)
 
-_TOKEN_RUN: Final = re.compile(r"(?:[A-Za-z0-9+/_-]{0,15}+[^A-Za-z0-9+/_-]++)*+[A-Za-z0-9+/_-]{16}")
+_TOKEN_RUN: Final = re.compile(r"(?>[A-Za-z0-9+/_-]{0,15}+[^A-Za-z0-9+/_-]++)*+[A-Za-z0-9+/_-]{16}")
 """A prefilter without backtracking: every known format has 16 consecutive token characters."""
 
 _START: Final = r"(?<![A-Za-z0-9].)"

@@ -46,15 +46,15 @@ _KEY_CACHE_SIZE: Final = 4096
 _HASH_DEPTH: Final = 2
 """Nesting levels in which a field name such as `sha256` marks values as hashes rather than tokens."""
 
-_HOST: Final = r"(?:[a-z0-9-]{1,63}+\.){1,8}+[a-z]{2,24}+"
+_HOST: Final = r"(?>[a-z0-9-]{1,63}+\.){1,8}+[a-z]{2,24}+"
 _is_plain: Final = re.compile(
     rf"[A-Z]?+[a-z0-9._]{{0,19}}+|[0-9:.TZ+-]{{1,39}}+|{UUID_PATTERN}|(?!sk-){_HOST}"
-    rf"|https?://(?!.*(?:hook|/bot)){_HOST}(?:/[a-z0-9.]{{0,15}}+){{1,8}}+"
+    rf"|https?://(?!.*(?:hook|/bot)){_HOST}(?>/[a-z0-9.]{{0,15}}+){{1,8}}+"
 ).fullmatch
 """A fast path for the commonest values: words, numbers, addresses, timestamps, UUIDs, hosts and URLs."""
 
 _is_short_words: Final = re.compile(
-    r"(?:[A-Za-z0-9/=]{0,15}+(?:[ .,;]|:(?!/))){0,64}+[A-Za-z0-9/=]{0,15}+"
+    r"(?>[A-Za-z0-9/=]{0,15}+(?:[ .,;]|:(?!/))){0,64}+[A-Za-z0-9/=]{0,15}+"
 ).fullmatch
 """Text without long words, flags and URLs, in which only a name or `AKIA` can introduce a credential."""
 

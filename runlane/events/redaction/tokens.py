@@ -25,7 +25,7 @@ _MAX_RANDOM_FRACTION: Final = 0.4
 
 TOKEN: Final = re.compile(rf"[A-Za-z0-9+/=_-]{{{TOKEN_LENGTH},}}")
 _HAS_TOKEN: Final = re.compile(
-    rf"(?:[A-Za-z0-9+/=_-]{{0,{TOKEN_LENGTH - 1}}}+[^A-Za-z0-9+/=_-]++)*+[A-Za-z0-9+/=_-]{{{TOKEN_LENGTH}}}"
+    rf"(?>[A-Za-z0-9+/=_-]{{0,{TOKEN_LENGTH - 1}}}+[^A-Za-z0-9+/=_-]++)*+[A-Za-z0-9+/=_-]{{{TOKEN_LENGTH}}}"
 )
 """Equivalent to `TOKEN.search`, but faster because it does not backtrack."""
 
@@ -51,7 +51,7 @@ _WORDLIKE: Final = re.compile(
 """One part of an identifier: a number, or a word or a few camel-case words with an optional number."""
 
 _CAMEL_WORD: Final = re.compile(r"(?:\A[a-z]|[A-Z])[a-z]{1,15}(?![a-z])")
-_PRONOUNCEABLE: Final = re.compile(r"[^aeiouy]{0,3}(?:[aeiouy]{1,3}[^aeiouy]{0,4}+)++")
+_PRONOUNCEABLE: Final = re.compile(r"[^aeiouy]{0,3}(?>[aeiouy]{1,3}[^aeiouy]{0,4}+)++")
 _MIN_VOWEL_FRACTION: Final = 0.28  # English has about 0.38 and random base64 0.16.
 _MAX_RARE_FRACTION: Final = 0.13  # Random base64 has 0.28.
 _MIN_WORD_LENGTH: Final = 4
@@ -63,7 +63,7 @@ _HOST_NAME: Final = re.compile(
 )
 _NAMED_HOST: Final = re.compile(rf"(?:[a-z_]{{1,32}}=)?{_HOST_NAME.pattern}")
 _HYPHENATED_NAME: Final = re.compile(
-    r"(?!sk-(?:live|test|proj|ant)-)[a-z]++(?:-(?:[a-z]{1,15}+[0-9]{0,5}+|[0-9]{1,3}+)){2,12}+(?![A-Za-z0-9_+=-])"
+    r"(?!sk-(?:live|test|proj|ant)-)[a-z]++(?>-(?:[a-z]{1,15}+[0-9]{0,5}+|[0-9]{1,3}+)){2,12}+(?![A-Za-z0-9_+=-])"
 )
 
 _HASH_LABEL: Final = re.compile(

@@ -21,7 +21,7 @@ MAX_INSPECTED_LENGTH: Final = 64
 
 _VALUE: Final = re.compile(
     r"(?:(?:[A-Za-z]{1,24}\()?[bur]?(?=\\*+[\"'`]))?"  # b'…' and SecretStr('…')
-    r"(?:\"(?P<double>(?:[^\"\\\n]|\\.)*+)|'(?P<single>(?:[^'\\\n]|\\.)*+)|`(?P<tick>[^`\n]*+)"
+    r"(?:\"(?P<double>(?>[^\"\\\n]|\\.)*+)|'(?P<single>(?>[^'\\\n]|\\.)*+)|`(?P<tick>[^`\n]*+)"
     r"|\\++[\"'](?P<escaped>[^\"'\\\n]*+)"
     # An ampersand ends a bare value only if another parameter follows.
     r"|(?P<bare>(?:[^\s\"'&<>\\]|&(?![\w;%.\[\]-]{1,64}=|\s|\Z))*[^\s\"'&<>\\,;)}\]]))"

@@ -34,6 +34,25 @@ def test_source_has_no_forbidden_pattern(pattern: str) -> None:
     assert [place for place, line in _lines(*PRODUCT) if re.search(pattern, line)] == []
 
 
+def test_possessive_groups_are_atomic() -> None:
+    """Before Python 3.11.5, `(?:...)*+` keeps what a failed repetition consumed. `(?>...)*+` does not."""
+
+    def opening_parenthesis(line: str, end: int) -> int:
+        depth = 0
+        for found in reversed(list(re.finditer(r"(?<!\\)[()]", line[: end + 1]))):
+            depth += 1 if found[0] == ")" else -1
+            if not depth:
+                return found.start()
+        return 0
+
+    assert [
+        place
+        for place, line in _lines(*PRODUCT, "sdk")
+        for found in re.finditer(r"(?<![(\\])\)(?:[*+?]|\{+[0-9,]+\}+)\+", line)
+        if not line.startswith("(?>", opening_parenthesis(line, found.start()))
+    ] == []
+
+
 def test_every_module_is_in_a_layer() -> None:
     document = tomllib.loads((ROOT / "pyproject.toml").read_text())
     contract = document["tool"]["importlinter"]["contracts"][0]
