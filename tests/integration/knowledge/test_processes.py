@@ -10,6 +10,7 @@ import pytest
 
 from runlane.knowledge import maintenance
 from runlane.work.kinds import BUILT_IN_KINDS
+from runlane.work.states import GRACE
 from tests.support.databases import Database
 from tests.support.factories import insert_workspace
 from tests.support.knowledge.advisories import LAB_ADVISORIES, read_files
@@ -30,7 +31,7 @@ from tests.support.knowledge.pipeline import Pipeline
 from tests.support.work.work_runner_harness import drain_queue
 
 async def main():
-    pool = await open_pool(os.environ["DATABASE"], size=6, name="doomed")
+    pool = await open_pool(os.environ["DATABASE"], size=6, name="killed-worker")
     await drain_queue(pool, Pipeline(pool, None).functions, slots=2)
 
 asyncio.run(main())
@@ -65,7 +66,10 @@ async def kill_worker_in_transaction(pipeline: Pipeline, database: Database, tab
             with suppress(ProcessLookupError):
                 worker.kill()
             await worker.wait()
-    await pipeline.queue.expire_leases()
+    # The worker's sessions outlive it briefly, and one of them may still commit a claim.
+    sessions = "SELECT FROM pg_stat_activity WHERE datname = current_database() AND application_name ~ $1"
+    await until(lambda: pipeline.pool.fetchval(f"SELECT NOT EXISTS ({sessions})", "killed-worker"))
+    await pipeline.queue.expire_leases(by=max(kind.lease for kind in BUILT_IN_KINDS) + GRACE)
 
 
 async def test_all_kinds_reach_the_same_truth_despite_kills(pipeline: Pipeline, database: Database) -> None:
