@@ -1,4 +1,4 @@
-"""Classification of PostgreSQL and Redis outages, and the retry delays of the lanes process."""
+"""Detection of PostgreSQL and Redis outages, and the delays before a failed background task restarts."""
 
 from datetime import timedelta
 from typing import Final
@@ -25,13 +25,13 @@ def is_transient(error: BaseException) -> bool:
 
 
 def is_outage(error: BaseException) -> bool:
-    """Return whether an error is an outage, which uses up none of an event's attempts.
+    """Return whether an error is caused by an outage of PostgreSQL or Redis.
 
-    A statement timeout is not an outage.
+    Such an error does not count toward an event's retry limit. A statement timeout is not an outage.
     """
     return is_transient(error) and not errors.is_timeout(error)
 
 
 def is_lock_lost(error: BaseException) -> bool:
-    """Return whether a database outage has ended the transaction, and with it the lane's lock."""
+    """Return whether an error is a database outage, which releases the event consumer's lock."""
     return is_outage(error) and isinstance(error, errors.DRIVER_ERRORS)

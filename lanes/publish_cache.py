@@ -1,7 +1,8 @@
-"""A cache of just-published events, so that consumers in the relay's process need not read them from Redis.
+"""An in-memory cache of the events that the outbox relay has just published to Redis.
 
-Reading and decoding every entry once per lane costs more than the lanes' actual work. The cache is only an
-optimization: a lane that does not find its next event here reads the stream.
+Event consumers (lanes) in the same process read from it, because reading and decoding every stream entry once
+per consumer costs more than handling the events. The cache is only an optimization: a consumer that does not
+find its next event here reads the stream.
 """
 
 import asyncio
@@ -26,14 +27,17 @@ MAX_PUBLISH_WAIT: Final = timedelta(milliseconds=200)
 
 @dataclass(frozen=True, slots=True)
 class CachedEvents:
-    """Consecutive events. `entry_ids` has the id of the preceding stream entry, then one id per event."""
+    """A series of consecutive events and their Redis stream ids.
+
+    `entry_ids` starts with the id of the entry before the first event, followed by one id per event.
+    """
 
     events: Sequence[BusEvent]
     entry_ids: Sequence[str]
 
 
 class PublishCache:
-    """A bounded window of adjacent stream entries. Lanes share the events and must not modify them."""
+    """A size-limited cache of the latest published events. Consumers share them and must not modify them."""
 
     def __init__(self) -> None:
         self._events: list[BusEvent] = []
@@ -45,7 +49,10 @@ class PublishCache:
 
     @contextmanager
     def publishing(self) -> Iterator[None]:
-        """Block `wait_until_settled` while the relay publishes, so that lanes get the whole batch at once."""
+        """Make callers of `wait_until_settled` wait until the `with` block ends.
+
+        The outbox relay publishes inside this block, so that consumers see a whole batch of events at once.
+        """
         self._is_settled.clear()
         try:
             yield
@@ -82,7 +89,7 @@ class PublishCache:
         self._chunks.clear()
 
     def read(self, first: int, limit: int) -> CachedEvents | None:
-        """Return up to `limit` events from sequence number `first` on, or None if it is not cached."""
+        """Return up to `limit` events from sequence number `first` on, or None if it is not in the cache."""
         if not self._events or not self._events[0].sequence <= first <= self._events[-1].sequence:
             return None
         start = first - self._events[0].sequence

@@ -1,13 +1,17 @@
 """The loop shared by all event consumers (lanes), whether ordered or unordered.
 
-Each iteration is one transaction that covers the lane's lock, the sink's writes and the checkpoint. Entries
-are acknowledged after the commit. If that fails, the checkpoint or inbox identifies them as duplicates.
+Each iteration is one database transaction: it locks the consumer, calls its event handler (sink) and saves
+its position in the stream (checkpoint). The Redis stream entries are acknowledged after the commit. If that
+fails, Redis delivers them again, and they are recognized as duplicates by the checkpoint or by the table of
+handled event ids (inbox).
 
-New events reach the sink as a batch. A redelivered or backfilled event may have crashed a process, so it is
-marked as in flight (see `runlane.bus.retries`). After a failure, events are handled one at a time.
+New events reach the handler as a batch. An event that is delivered again or reread from the outbox may have
+crashed a process, so it is first marked as in flight (see `runlane.bus.retries`). After a failure, events are
+handled one at a time.
 
-A lane that has nothing pending takes its next events from the publish cache if it can, and moves its consumer
-group past them after the commit. After a failure or crash the group has not moved, so they are read as usual.
+A consumer with no unacknowledged entries takes its next events from `lanes.publish_cache` if it can, and
+moves its Redis consumer group past them after the commit. After a failure or crash the group has not moved,
+so the events are read from Redis as usual.
 """
 
 import asyncio
@@ -63,7 +67,7 @@ _HANDLER_SECONDS: Final = Histogram("bridge_handler_seconds", "Duration of handl
 
 @dataclass(frozen=True, slots=True)
 class SinkCall:
-    """The events passed to the lane's handler (sink), and the last sequence number of their batch."""
+    """The events of one call to a consumer's handler, and the last sequence number of their batch."""
 
     events: Sequence[BusEvent] = ()
     last: int = 0
@@ -72,7 +76,11 @@ class SinkCall:
 
 @dataclass(slots=True)
 class HandledBatch:
-    """The stream messages to acknowledge, and the failure counts to clear, after the transaction commits."""
+    """The cleanup to do in Redis after a batch of events has been committed.
+
+    `messages` are to be acknowledged. `attempted` has the sequence numbers of the events whose failure counts
+    are to be cleared.
+    """
 
     messages: list[LaneMessage] = field(default_factory=list)
     attempted: list[int] = field(default_factory=list)
@@ -110,10 +118,17 @@ class LaneConsumer(ABC):
 
     @abstractmethod
     async def _process_batch(self, position: LanePosition) -> HandledBatch:
-        """Read and handle one batch inside the iteration's transaction."""
+        """Read and handle one batch of events.
+
+        The caller has opened a transaction and locked the consumer.
+        """
 
     async def run(self, stop: asyncio.Event) -> None:
-        """Consume events until `stop` is set. Outages are raised; sink errors are counted and retried."""
+        """Consume events until `stop` is set.
+
+        An outage of PostgreSQL or Redis is raised. If the event handler raises another error, the failure is
+        counted and the event is retried.
+        """
         backoff = new_backoff()
         while not stop.is_set():
             await self._redriver.poll()
@@ -134,7 +149,10 @@ class LaneConsumer(ABC):
                     await pause(STANDBY_INTERVAL, stop)
 
     async def run_once(self) -> bool:
-        """Run one iteration. Return False if this consumer is paused or another instance holds its lock."""
+        """Handle one batch of events in a transaction, then acknowledge them in Redis.
+
+        Returns False if this consumer is paused or another instance holds its lock, and otherwise True.
+        """
         self._sink_call, self._is_idle = SinkCall(), False
         try:
             async with self._conn.transaction():
@@ -163,7 +181,10 @@ class LaneConsumer(ABC):
         return True
 
     async def _process_cached(self, position: LanePosition) -> HandledBatch | None:
-        """Handle the next events from the relay's in-memory cache. Return None if they are not cached."""
+        """Handle the next events from the in-memory cache of published events.
+
+        Returns None if the cache cannot be used, in which case the caller must read the events from Redis.
+        """
         # After a failover, the cache may hold events that the database has lost.
         count = min(CACHED_BATCH_SIZE, position.published_seq - position.read_seq)
         cached = self._cache.read(position.read_seq + 1, count) if count > 0 else None
@@ -192,7 +213,7 @@ class LaneConsumer(ABC):
     async def _skip(self, cached: CachedEvents) -> None:
         """Advance the Redis consumer group past events handled from the cache.
 
-        If that fails, Redis delivers them and the lane discards them as duplicates.
+        If that fails, Redis delivers the events and this consumer discards them as duplicates.
         """
         if await self._reader.skip(cached.entry_ids[0], cached.entry_ids[1:]):
             handled = len(self._sink_call.events)
@@ -200,10 +221,11 @@ class LaneConsumer(ABC):
             self._is_idle = self._cache.read(cached.events[-1].sequence + 1, 1) is None
 
     async def _recreate_group(self) -> None:
-        """Recreate the consumer group at the start of the stream.
+        """Recreate a lost Redis consumer group at the start of the event stream.
 
-        The pending list was lost with the group, so the lane first rewinds to its checkpoint. The inbox
-        filters out duplicates, and events that are missing from the stream are read from the outbox.
+        The list of unacknowledged entries was lost with the group, so this consumer first rewinds to its
+        checkpoint. Events that it has already handled are filtered out by id, and events that are missing
+        from the stream are read from the outbox.
         """
         async with self._conn.transaction():
             if await checkpoints.lock_lane(self._conn, self._lane) is None:
@@ -212,9 +234,10 @@ class LaneConsumer(ABC):
         await self._reader.ensure_group()
 
     async def _classify(self, entries: Sequence[StreamEntry]) -> list[LaneMessage]:
-        """Classify stream entries as subscribed, skipped or undecodable.
+        """Classify each stream entry as an event to handle, an event to skip or an undecodable entry.
 
-        A sequence number that the relay never assigned must not move the checkpoint.
+        An entry with a sequence number that was never assigned counts as undecodable, so that it cannot move
+        the checkpoint.
         """
         messages = [classify_entry(entry, self._accepts) for entry in entries]
         if any(message.sequence > self._max_sequence for message in messages):
@@ -223,7 +246,10 @@ class LaneConsumer(ABC):
         return [item if item.sequence <= self._max_sequence else reject_sequence(item) for item in messages]
 
     async def _handle_idle(self, position: LanePosition) -> HandledBatch:
-        """Handle an empty read by recovering any events that Redis trimmed before the lane read them."""
+        """Check for missed events after a read from Redis has returned nothing.
+
+        Events that Redis trimmed before this consumer read them are loaded from the outbox and handled.
+        """
         if position.published_seq > position.read_seq:
             return await self._backfill(position, position.published_seq)
         await self._save_progress(position, checkpoints.CheckpointUpdate(position.read_seq))
@@ -231,7 +257,11 @@ class LaneConsumer(ABC):
         return HandledBatch()
 
     async def _backfill(self, position: LanePosition, until: int) -> HandledBatch:
-        """Handle events that are missing from the stream by reading the outbox, or count them as lost."""
+        """Read events that are missing from the Redis stream from the outbox, and handle them.
+
+        `until` is the last missing sequence number. Events that are not in the outbox either are counted as
+        lost and skipped.
+        """
         first = position.read_seq + 1
         log.warning("lane_backfilling", lane=self._lane, first=first, last=until)
         self._pending_cursor = "0"
@@ -250,10 +280,11 @@ class LaneConsumer(ABC):
     async def _handle_in_order(
         self, position: LanePosition, batch: list[LaneMessage], *, is_new: bool
     ) -> HandledBatch:
-        """Pass consecutive events to the sink and advance the checkpoint. A failure aborts the iteration.
+        """Pass consecutive events to the handler and advance the checkpoint.
 
-        `is_new` means that none of the events was delivered before. If the first one has failed before, the
-        batch is handled one event at a time to isolate the cause.
+        An error from the handler propagates and rolls back the transaction. `is_new` means that none of the
+        events was delivered before. If the first one has failed before, the events are handled one at a time
+        to find the one that fails.
         """
         batch = await self._limit_batch(batch)
         done = HandledBatch(batch)
@@ -281,7 +312,7 @@ class LaneConsumer(ABC):
         return done
 
     async def _limit_batch(self, messages: list[LaneMessage]) -> list[LaneMessage]:
-        """Shorten a batch to the size that the sink can handle in one transaction."""
+        """Shorten a batch to the number of events that the handler can process in one transaction."""
         events = [message.event for message in messages if message.event]
         limit = await self._sink.get_batch_limit(self._conn, events) if len(events) > 1 else len(events)
         if limit == len(events):
@@ -305,16 +336,20 @@ class LaneConsumer(ABC):
             self._handler_seconds.observe(perf_counter() - started)
 
     async def _dead_letter(self, message: LaneMessage) -> None:
-        """Dead-letter an event and record it as received, unless it has already been handled."""
+        """Store an event as permanently failed (a dead letter), unless it has already been handled.
+
+        Its id is also recorded as received, so that a redelivery is ignored.
+        """
         if message.event and await self._deduplicate([message.event]):
             history = await self._failures.get_history(message.sequence)
             entry_id = message.entry.id if message.entry else None
             await self._dead_letters.write_event(message.event, entry_id, history, MAX_ATTEMPTS)
 
     async def _record_error(self, error: Exception) -> None:
-        """Count a failed iteration as a failure of the event being handled.
+        """Count an error against the event that was being handled when the error occurred.
 
-        Re-raise the error of an outage.
+        If it was a batch of events, they are retried one at a time instead. An error caused by an outage of
+        PostgreSQL or Redis is re-raised and not counted.
         """
         call = self._sink_call
         self._needs_recovery = True

@@ -1,6 +1,7 @@
 """Storage of events that a lane could not handle (dead letters): a database row and a copy in Redis.
 
-The copy is written before the commit. It is deduplicated, because a rollback dead-letters the event again.
+The Redis copy is written before the database transaction commits. After a rollback the same event is stored
+again, so copies are deduplicated by key.
 """
 
 from datetime import UTC, datetime
@@ -45,7 +46,7 @@ class DeadLetterWriter:
     async def write_event(
         self, event: BusEvent, entry_id: str | None, history: FailureHistory, attempts: int
     ) -> None:
-        """Dead-letter an event that has used up its attempts."""
+        """Store an event that has used up its attempts as a dead letter, in PostgreSQL and in Redis."""
         envelope, fields, error = (
             event.envelope,
             to_fields(event),
@@ -79,7 +80,7 @@ class DeadLetterWriter:
         )
 
     async def write_unroutable(self, messages: list[LaneMessage]) -> None:
-        """Store the entries that could not be decoded, so that an operator can inspect them."""
+        """Store the stream entries that could not be decoded, so that an operator can inspect them."""
         for message in messages:
             if message.entry and message.error:
                 entry_id, fields = message.entry.id, _sanitize_fields(message.entry.fields)
@@ -105,7 +106,7 @@ def describe_error(error: Exception) -> str:
 
 
 def _sanitize_fields(fields: Fields) -> dict[str, str]:
-    """Decode, truncate and redact the fields of an untrusted entry."""
+    """Decode, truncate and redact the fields of an untrusted Redis stream entry."""
     texts = {
         clean_text(name.decode(errors="replace"), MAX_FIELD_BYTES): scrub_text(
             clean_text(value.decode(errors="replace"), MAX_FIELD_BYTES)

@@ -1,4 +1,4 @@
-"""Classification of stream entries as subscribed, skipped or undecodable."""
+"""Classification of Redis stream entries as events to handle, events to skip or undecodable entries."""
 
 from collections.abc import Callable
 from dataclasses import dataclass
@@ -15,7 +15,7 @@ NO_SEQUENCE: Final = 0
 
 @dataclass(frozen=True, slots=True)
 class LaneMessage:
-    """An event as a lane (event consumer) received it."""
+    """A Redis stream entry or outbox event as read by an event consumer, with the result of decoding it."""
 
     sequence: int
     event: BusEvent | None = None  # None if the lane is not subscribed to it or cannot decode it.
@@ -31,12 +31,15 @@ class LaneMessage:
 
     @property
     def is_trimmed(self) -> bool:
-        """Whether the entry was trimmed while it was pending, leaving only its id."""
+        """Whether Redis trimmed the stream entry before it was acknowledged, leaving only its id."""
         return self.entry is not None and not self.entry.fields
 
 
 def classify_entry(entry: StreamEntry, accepts: Callable[[str], bool]) -> LaneMessage:
-    """Classify an entry, decoding its data only if the lane accepts its type. Never raises."""
+    """Convert a Redis stream entry to a message, decoding it only if `accepts` is true for its type.
+
+    A malformed entry does not raise an exception. The reason is returned in the message's `error`.
+    """
     if not entry.fields:
         return LaneMessage(NO_SEQUENCE, entry=entry)
     sequence = parse_sequence(entry.fields)

@@ -1,7 +1,8 @@
 """A strictly ordered consumer: a failing event blocks later ones until it succeeds or is dead-lettered.
 
-Pending entries are read before new ones. Events up to the checkpoint are never handled again, so this
-consumer needs no inbox. Source: Event bridge, Delivery guarantees, Ordering.
+Unacknowledged stream entries are read before new ones. Events up to the saved sequence number (checkpoint)
+are never handled again, so this consumer does not need to record the ids of handled events. Source: Event
+bridge, Delivery guarantees, Ordering.
 """
 
 from collections.abc import Sequence
@@ -23,7 +24,7 @@ ISOLATION_BATCH_SIZE: Final = 20
 
 class OrderedConsumer(LaneConsumer):
     async def _process_batch(self, position: LanePosition) -> HandledBatch:
-        """Handle the events that directly follow the checkpoint."""
+        """Read and handle the next batch of events, starting directly after the last one handled."""
         entries, is_new = await self._read_entries(position)
         messages = await self._classify(entries)
         old = [message for message in messages if message.sequence <= position.last_seq]
@@ -55,7 +56,11 @@ class OrderedConsumer(LaneConsumer):
         return await self._reader.read_new(BATCH_SIZE), True
 
     async def _fill_gap(self, position: LanePosition, until: int, *, is_new: bool) -> HandledBatch:
-        """Look for missing events in the pending list first, and then in the outbox."""
+        """Recover events up to sequence number `until` that are missing before the entries just read.
+
+        If those entries were new, the missing events may be among the unacknowledged entries, so the next
+        iteration rereads those. Otherwise the events are read from the outbox.
+        """
         if is_new:
             self._pending_cursor = "0"
             return HandledBatch()

@@ -1,7 +1,7 @@
 """Execution of requests to retry (redrive) or delete (purge) the events that a consumer failed on.
 
-A redriven event goes only to that lane's sink and deliberately bypasses the inbox. Each one has its own
-transaction, which also records the outcome.
+A retried event goes only to the handler of the consumer that failed, and is not checked for being a
+duplicate. Each retry has its own transaction, which also records the outcome.
 """
 
 import asyncio
@@ -41,9 +41,10 @@ class Redriver:
         self._next_poll_at = 0.0
 
     async def poll(self) -> None:
-        """Process one batch of redrive and purge requests.
+        """Process one batch of requests to retry or delete failed events (dead letters), if a poll is due.
 
-        Only outages are raised, so one bad dead letter cannot block the consumer.
+        Only temporary server errors are raised. Others are logged, so that one bad event cannot block the
+        consumer.
         """
         now = asyncio.get_running_loop().time()
         if now < self._next_poll_at:
@@ -62,9 +63,9 @@ class Redriver:
             self._next_poll_at = now
 
     async def _redrive_next(self) -> bool:
-        """Redrive the oldest requested dead letter.
+        """Retry the oldest failed event (dead letter) for which a retry has been requested.
 
-        Return False if there is none or the lane is unavailable.
+        Returns False if there is none, or if the consumer is paused or locked by another instance.
         """
         row = None
         try:
@@ -92,7 +93,11 @@ class Redriver:
         return True
 
     async def _deliver(self, row: dead_letters.DeadLetterRow) -> str | None:
-        """Pass the event to its handler, or return an error if it has crashed the process too often."""
+        """Pass a failed event to its handler again, and return None if that succeeds.
+
+        If the event has crashed the process too often, an error message is returned without calling the
+        handler.
+        """
         await self._failures.record_crash()
         if await self._failures.mark_in_flight(row.bus_seq) >= MAX_ATTEMPTS:
             return CRASH_ERROR

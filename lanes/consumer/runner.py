@@ -24,7 +24,7 @@ class LaneConfig:
 async def run_lane(sink: Sink, config: LaneConfig, stop: asyncio.Event) -> None:
     """Run one event consumer until `stop` is set.
 
-    An outage is raised, and the supervisor then restarts it.
+    An outage of PostgreSQL or Redis raises an exception, so that the caller can restart the consumer.
     """
     redis = stream.connect(config.redis_url, block_s=base.IDLE_WAIT.total_seconds())
     try:

@@ -22,10 +22,13 @@ class Sink(Protocol):
     """Whether a newly added lane starts at the oldest retained event instead of the next one."""
 
     def accepts(self, event_type: str) -> bool:
-        """Return whether to handle this event type. Other events only advance the checkpoint."""
+        """Return whether this handler wants events of this type. Other events are skipped."""
 
     async def get_batch_limit(self, conn: Connection, events: Sequence[BusEvent]) -> int:
-        """Return how many of the leading events fit in one short transaction; at least one."""
+        """Return how many of `events`, from the first on, can be handled in one short transaction.
+
+        The result is at least 1.
+        """
         return len(events)
 
     async def handle(self, conn: Connection, events: Sequence[BusEvent]) -> None:

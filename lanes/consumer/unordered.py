@@ -1,7 +1,8 @@
 """An unordered consumer: a failing event stays pending for a later retry and does not block others.
 
-The checkpoint stays just before the oldest pending entry, and the inbox records the events handled after it.
-A separate read position detects gaps. Source: Event bridge, Delivery guarantees, Retry.
+The saved sequence number (checkpoint) stays just before the oldest unacknowledged stream entry. Later events
+that have been handled are recorded by id in the inbox table. The highest sequence number read is stored
+separately, to detect missing events. Source: Event bridge, Delivery guarantees, Retry.
 """
 
 import asyncio
@@ -35,7 +36,7 @@ class UnorderedConsumer(LaneConsumer):
     async def _process_batch(self, position: LanePosition) -> HandledBatch:
         position = await self._advance_position(position)
         retries = await self._read_retries()
-        # Finish the inherited entries first. New ones would only join them on the pending list.
+        # Finish the entries that a previous instance left unacknowledged before reading new ones.
         is_full = bool(retries) and self._pending_cursor is not None
         read = [] if is_full else await self._reader.read_new(base.BATCH_SIZE - len(retries))
         messages = retries + await self._classify(read)
@@ -50,7 +51,7 @@ class UnorderedConsumer(LaneConsumer):
         return await self._handle(position, messages, {message.sequence for message in retries})
 
     async def _advance_position(self, position: LanePosition) -> LanePosition:
-        """Return the position with the checkpoint advanced to just before the oldest pending entry."""
+        """Return `position` with its checkpoint moved to just before the oldest unacknowledged event."""
         oldest = await self._reader.oldest_pending()
         if oldest is None:
             return replace(position, last_seq=position.read_seq)
@@ -59,7 +60,7 @@ class UnorderedConsumer(LaneConsumer):
         return replace(position, last_seq=max(position.last_seq, min(position.read_seq, oldest.sequence - 1)))
 
     async def _read_retries(self) -> list[LaneMessage]:
-        """Read pending entries whose retry is due, or that a previous instance read but did not finish."""
+        """Read unacknowledged stream entries that are due for a retry or were left by a previous instance."""
         limit = base.BATCH_SIZE // 2  # Retries fill at most half a batch, so they cannot starve new events.
         if self._pending_cursor is not None:
             page = await self._reader.read_pending(limit, after=self._pending_cursor)
@@ -78,10 +79,12 @@ class UnorderedConsumer(LaneConsumer):
     async def _handle(
         self, position: LanePosition, messages: list[LaneMessage], retries: Container[int]
     ) -> HandledBatch:
-        """Handle redelivered events and the new events that directly follow the read position.
+        """Handle a batch of redelivered and new events, and save this consumer's progress.
 
-        An event before the checkpoint may still be unhandled, because a Redis crash can lose pending entries.
-        The inbox (the table of handled event ids) decides whether it is a duplicate.
+        New events are handled only as far as their sequence numbers have no gap. `retries` has the sequence
+        numbers of the events to handle individually. An event before the checkpoint may still be unhandled,
+        because a Redis crash can lose unacknowledged entries, so the table of handled event ids decides
+        whether it is a duplicate.
         """
         await self._dead_letters.write_unroutable(
             [message for message in messages if message.sequence == NO_SEQUENCE]
@@ -111,7 +114,11 @@ class UnorderedConsumer(LaneConsumer):
     async def _deliver_all(
         self, done: HandledBatch, messages: list[LaneMessage], retries: Container[int]
     ) -> None:
-        """Deliver new events as one batch. Deliver retries, and a batch that failed, one event at a time."""
+        """Pass events to the handler, and add the messages that can be acknowledged to `done`.
+
+        Events are passed as one batch, except those whose sequence numbers are in `retries`, which are passed
+        one at a time. If the batch fails, its events are also passed one at a time.
+        """
         new_events = [item.event for item in messages if item.event and item.sequence not in retries]
         is_done = await self._try_batch(new_events)
         for message in messages:
@@ -134,7 +141,10 @@ class UnorderedConsumer(LaneConsumer):
         return True
 
     async def _try_single(self, done: HandledBatch, message: LaneMessage) -> bool:
-        """Deliver or dead-letter one event. Return False if it must stay pending for a retry."""
+        """Pass one event to the handler, or store it as a dead letter if it has failed too often.
+
+        Returns True if it can be acknowledged, and False if it failed and must be retried later.
+        """
         event, sequence = message.event, message.sequence
         failures = await self._failures.mark_in_flight(sequence)
         if event and failures < MAX_ATTEMPTS:

@@ -1,7 +1,8 @@
 """Backpressure that holds events in the outbox while the consumers (lanes) catch up.
 
-The outbox serves workspaces round-robin, but the stream is first in, first out, so fairness requires a short
-stream backlog. Every wait is bounded. A lane that falls far behind reads trimmed events from the outbox.
+Events leave the outbox round-robin by workspace, but the Redis stream is first in, first out. Keeping the
+stream's backlog short therefore stops one busy workspace from delaying the others. Every wait has a time
+limit. A consumer that falls so far behind that Redis has trimmed its events reads them from the outbox.
 """
 
 from datetime import timedelta
@@ -19,19 +20,19 @@ READ_LIMIT: Final = 500
 """Maximum number of events per relay iteration."""
 
 BRAKE_RATIO: Final = 0.8
-"""Fraction of the stream's maximum length by which it may lead the slowest live lane."""
+"""How far the slowest running consumer may lag, as a fraction of the stream's maximum length."""
 
 MAX_BRAKE_TIME: Final = timedelta(minutes=1)
-"""After braking for this long, the relay leaves the slowest lane behind."""
+"""How long the relay waits for a slow consumer before it lets Redis trim that consumer's unread events."""
 
 MAX_LEAD: Final = 2_000
 """Number of events by which the stream may lead the slowest active lane."""
 
 MAX_PACED_LAG: Final = 10_000
-"""The relay does not pace itself for a lane that lags by more events than this."""
+"""The relay does not slow down for a consumer that lags by more events than this."""
 
 MAX_PACE_TIME: Final = timedelta(seconds=1)
-"""After pacing for this long, the relay publishes one batch regardless."""
+"""After waiting this long for consumers to catch up, the relay publishes one batch regardless."""
 
 LOG_INTERVAL: Final = timedelta(minutes=1)
 LOG_THRESHOLD: Final = 0.5
@@ -79,7 +80,7 @@ class Pacer:
     def _get_capacity(self, last: int, bus: BusSnapshot, now: float) -> int:
         """Return how many events can be published before Redis trims any that a running consumer needs.
 
-        After `MAX_BRAKE_TIME` of waiting for that lane, a full batch is allowed anyway.
+        After `MAX_BRAKE_TIME` of waiting for a slow consumer, a full batch is allowed anyway.
         """
         capacity = (
             READ_LIMIT if bus.slowest is None else min(READ_LIMIT, bus.slowest + self._brake_lead - last)
@@ -97,9 +98,10 @@ class Pacer:
         return READ_LIMIT
 
     def _is_pacing(self, last: int, bus: BusSnapshot, now: float) -> bool:
-        """Return whether to delay publishing because the stream is too far ahead of an active lane.
+        """Return whether to delay publishing because an active consumer has too many unread events.
 
-        Events that already have a sequence number never wait, because their order is fixed.
+        Events that already have a sequence number are never delayed, because their order can no longer
+        change.
         """
         is_near = bus.slowest_active is None or last < bus.slowest_active + self._pace_lead
         since = now if self._paced_since is None else self._paced_since

@@ -1,4 +1,6 @@
-"""The command relay, which sends committed commands (starts, signals, schedule changes) to Temporal.
+"""The command relay, which sends requests stored in the database (commands) to Temporal.
+
+A command starts a workflow, signals one or changes a schedule.
 
 Relays share the work through `FOR UPDATE SKIP LOCKED`. A command is marked done in the transaction that locks
 it, so another relay repeats it after a crash; every Temporal call here is idempotent. A command that raises
@@ -56,7 +58,10 @@ class RelayResult:
 
 
 async def run_command_relay(settings: Settings, stop: asyncio.Event) -> None:
-    """Relay commands until `stop` is set. An outage is raised, and the supervisor then restarts the relay."""
+    """Send stored requests (commands) to Temporal until `stop` is set.
+
+    A database outage raises an exception, so that the caller can restart this task.
+    """
     try:
         client = await unless_stopped(_connect(settings), stop)
     except StoppedDuringStartup:
@@ -87,7 +92,7 @@ async def _relay(pool: Pool, client: Client, limits: DispatchLimits, stop: async
 
 
 async def relay_once(pool: Pool, client: Client, limits: DispatchLimits) -> RelayResult:
-    """Send one batch of due commands to Temporal, and mark each as done or to be retried."""
+    """Send one batch of stored requests (commands) to Temporal, and mark each as done or to be retried."""
     async with pool.acquire() as conn, conn.transaction():
         due = await commands.claim_due(conn, BATCH_SIZE, RELAYED_KINDS)
         plans = await schedules.lock_desired_schedules(
@@ -113,7 +118,10 @@ class _SendContext:
 
 @dataclass(frozen=True, slots=True)
 class _SendError:
-    """The reason why a command must be retried. Unexpected errors are flagged for monitoring."""
+    """The reason why a request to Temporal failed and must be retried.
+
+    `is_expected` is False for an unexpected error, which is reported to monitoring.
+    """
 
     text: str
     is_expected: bool = True

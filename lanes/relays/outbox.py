@@ -1,8 +1,8 @@
 """The outbox relay, which publishes events to the Redis stream without gaps or duplicates.
 
-One relay leads for as long as it renews its lease. A successor can safely repeat each step (assign
-sequence numbers, publish, mark as published), because numbers are final on commit and the stream accepts each
-only once. If the stream ends earlier than expected, the relay refills it from the outbox.
+Only the relay that holds the leader lease publishes. If it dies, its successor can safely repeat each step
+(assign sequence numbers, publish, mark as published), because numbers are final on commit and the stream
+accepts each only once. If the stream ends earlier than expected, the relay refills it from the outbox.
 """
 
 import asyncio
@@ -67,7 +67,9 @@ class RelayConfig:
 
 
 async def run_relay(config: RelayConfig, stop: asyncio.Event) -> None:
-    """Relay events until `stop` is set. An outage is raised, and the supervisor then restarts the relay.
+    """Publish events from the outbox to the Redis stream until `stop` is set.
+
+    An outage of PostgreSQL or Redis raises an exception, so that the caller can restart this task.
 
     Raises:
         Invalid: The Redis server is not supported.
@@ -85,14 +87,20 @@ async def run_relay(config: RelayConfig, stop: asyncio.Event) -> None:
 
 @dataclass(frozen=True, slots=True)
 class _Position:
-    """The end of the stream. If the stream is empty, `base` is the sequence number to start it with."""
+    """The last sequence number in the Redis stream.
+
+    `base` is set only if the stream is empty, and is the sequence number of the first event to publish.
+    """
 
     last: int
     base: int | None = None
 
 
 class OutboxRelay:
-    """A relay on one database connection, which also receives notifications."""
+    """Publishes events from the outbox to the Redis stream.
+
+    It uses one database connection, both for queries and to listen for notifications of new events.
+    """
 
     def __init__(
         self,
@@ -117,7 +125,7 @@ class OutboxRelay:
         self._renew_at = 0.0
 
     async def run(self, stop: asyncio.Event) -> None:
-        """Relay events whenever this relay holds the lease, until `stop` is set."""
+        """Publish events whenever this relay holds the leader lease, until `stop` is set."""
         async with listening(self._conn, names.OUTBOX_CHANNEL, lambda _: self._wake.set()):
             while not stop.is_set():
                 if await self._hold_lease():
@@ -129,7 +137,7 @@ class OutboxRelay:
                     await pause(POLL_INTERVAL, stop)
 
     async def _hold_lease(self) -> bool:
-        """Take or renew the lease if that is due. Return whether this relay leads."""
+        """Take or renew the leader lease when it is time to, and return whether this relay holds it."""
         now = asyncio.get_running_loop().time()
         if now >= self._renew_at and await leadership.acquire(self._conn, self._id):
             self._renew_at = now + leadership.LEASE.total_seconds() / RENEWALS_PER_LEASE
@@ -146,7 +154,8 @@ class OutboxRelay:
             if clock() >= next_full_scan:
                 next_full_scan = clock() + FULL_SCAN_INTERVAL.total_seconds()
                 self._watermark.reset()
-            if clock() >= next_memory_check:  # Lanes need memory too, even if there is nothing to publish.
+            # Consumers need free Redis memory too, even if there is nothing to publish.
+            if clock() >= next_memory_check:
                 next_memory_check = clock() + MEMORY_CHECK_INTERVAL.total_seconds()
                 self._chunk_size = PUBLISH_CHUNK_SIZE
                 if await self._publisher.get_memory_usage() >= stream.HIGH_MEMORY_USAGE:
@@ -166,10 +175,10 @@ class OutboxRelay:
                 await self._wait_for_events(stop, self._linger(published))
 
     async def _free_memory(self) -> int:
-        """Trim the entries that all running lanes have handled, and return the number trimmed.
+        """Free Redis memory by trimming the event stream, and return the number of entries removed.
 
-        If Redis is still full, the remaining entries are trimmed too. Lanes read trimmed events from the
-        outbox.
+        The entries that all running consumers have handled are trimmed first. If Redis is still full, the
+        others are trimmed too, and consumers read those events from the outbox.
         """
         newest = await self._publisher.get_newest()
         if newest is None:
@@ -183,7 +192,7 @@ class OutboxRelay:
         return trimmed
 
     async def run_once(self) -> int:
-        """Publish one batch and return its size."""
+        """Publish one batch of events and return their number."""
         self._wake.clear()
         self._has_backlog = False
         if not await self._hold_lease():
@@ -206,7 +215,10 @@ class OutboxRelay:
     async def _next_events(
         self, position: _Position, bus: outbox.BusSnapshot, limit: int
     ) -> list[BusEvent] | None:
-        """Return the next events to publish, numbering more if needed. None means the position is stale."""
+        """Return the next events to publish, assigning sequence numbers to new events if necessary.
+
+        Returns None if another relay has taken over or assigned numbers, so that `position` is out of date.
+        """
         if bus.last_seq > position.last:
             return await outbox.read(self._conn, position.last + 1, bus.last_seq, limit)
         if not bus.has_more:
@@ -251,7 +263,10 @@ class OutboxRelay:
         return position
 
     async def _find_position(self) -> _Position:
-        """Find the end of the stream. If the outbox's events do not follow on from it, delete the stream."""
+        """Return the position in the Redis stream at which publishing continues.
+
+        If the stream does not match the outbox, for example after a restore, it is deleted to be refilled.
+        """
         newest = await self._publisher.get_newest()
         # Read this after the stream, because numbers are committed before they are published.
         bus = await outbox.read_snapshot(self._conn, lag_limits=self._pacer.lag_limits)
@@ -271,7 +286,7 @@ class OutboxRelay:
         return _Position(base - 1, base)
 
     async def _find_mismatch(self, newest: stream.NewestEntry, bus: outbox.BusSnapshot) -> str | None:
-        """Return why the outbox's events do not follow on from the end of this stream, or None if they do."""
+        """Describe how the stream's newest entry conflicts with the outbox, or return None if it does not."""
         if newest.sequence > bus.last_seq:
             return "The stream is ahead of the outbox. The database may have been restored."
         if newest.sequence < bus.last_seq:
@@ -314,8 +329,9 @@ class OutboxRelay:
 def _validate(events: Sequence[BusEvent], entries: Sequence[tuple[int, dict[str, str]]]) -> bool:
     """Log invalid events, and return whether all are valid and in the catalog.
 
-    Invalid events are published anyway, because skipping one would leave a gap. Lanes dead-letter entries
-    that they cannot decode. Of the events that share a type and attributes, the SDK validates only the first.
+    Invalid events are published anyway, because skipping one would leave a gap. Consumers store the entries
+    that they cannot decode as dead letters. To save time, only the first of the events with the same type and
+    attributes is checked against the CloudEvents specification.
     """
     is_valid = True
     checked: set[tuple[object, ...]] = set()

@@ -1,7 +1,8 @@
 """Background tasks that work through database backlogs, one short transaction per chunk.
 
-They cover blackout interruptions, bulk operations, project membership and target scan events. Any number of
-processes can run them concurrently.
+They interrupt jobs when a no-scan period (blackout window) begins, apply bulk operations on jobs, update the
+assets of projects, and emit one event per target of a finished run. Any number of processes can run them
+concurrently.
 """
 
 import asyncio
@@ -34,7 +35,7 @@ async def run_blackouts(pool: Pool, stop: asyncio.Event) -> None:
 
 
 async def interrupt_all(pool: Pool) -> int:
-    """Requeue the running jobs that an active blackout window interrupts. Return their number."""
+    """Requeue running jobs that a no-scan period (blackout window) interrupts, and return their number."""
     async with pool.acquire() as conn:
         workspaces = await preemption.find_workspaces(conn)
     released = 0
@@ -57,7 +58,10 @@ async def run_operations(pool: Pool, stop: asyncio.Event) -> None:
 
 
 async def advance_operations(pool: Pool, stop: asyncio.Event) -> int:
-    """Process open bulk operations until none is available, and return the number of chunks."""
+    """Work through unfinished bulk operations on jobs, one chunk of jobs per transaction.
+
+    Returns the number of chunks processed, once no work is left or `stop` is set.
+    """
     chunks = 0
     while not stop.is_set():
         async with pool.acquire() as conn, conn.transaction():
@@ -68,12 +72,18 @@ async def advance_operations(pool: Pool, stop: asyncio.Event) -> int:
 
 
 async def evaluate_projects(pool: Pool) -> bool:
-    """Evaluate one chunk of assets against a project's rules. Return False if no project is due."""
+    """Check which assets in the next chunk match a project's membership rules, and update the project.
+
+    Returns False if no project needs to be checked.
+    """
     async with pool.acquire() as conn, conn.transaction():
         return await membership.evaluate_next_chunk(conn)
 
 
 async def emit_scan_events(pool: Pool) -> bool:
-    """Emit one chunk of per-target events for a finished run. Return False if none is pending."""
+    """Emit the next chunk of events that report the end of a run for each of its targets.
+
+    Returns False if no such events are waiting.
+    """
     async with pool.acquire() as conn, conn.transaction():
         return await run_events.emit_scan_events(conn)

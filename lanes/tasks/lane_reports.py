@@ -25,7 +25,7 @@ CLEANUP_INTERVAL: Final = timedelta(hours=1)
 
 
 async def run_reports(pool: Pool, config: LaneConfig, stop: asyncio.Event) -> None:
-    """Write reports until `stop` is set, and a final one after that."""
+    """Periodically save the event consumers' counters to the database, and once more when `stop` is set."""
     clock, next_cleanup = asyncio.get_running_loop().time, 0.0
     async with aclosing(stream.connect(config.redis_url)) as redis:
         while not stop.is_set():
@@ -38,7 +38,10 @@ async def run_reports(pool: Pool, config: LaneConfig, stop: asyncio.Event) -> No
 
 
 async def write_reports(pool: Pool, redis: Redis, counters_by_lane: dict[str, LaneCounters]) -> None:
-    """Add each lane's in-memory counts to the database. Counts made meanwhile go into the next report."""
+    """Add each event consumer's in-memory counts to its totals in the database.
+
+    Events that are counted during the write are kept for the next call.
+    """
     for lane, counters in list(counters_by_lane.items()):
         pending = oldest_s = None
         with suppress(RedisError, OSError):

@@ -37,11 +37,10 @@ class _ServerState:
 
 
 async def run_outage_monitor(settings: Settings, stop: asyncio.Event) -> None:
-    """Probe the servers until `stop` is set.
+    """Check PostgreSQL and Temporal periodically and record their outages, until `stop` is set.
 
-    The monitor has its own pool, because waiting for a shared connection would look like an outage.
-
-    The pool is dedicated, since a wait would look like an outage.
+    The monitor has its own connection pool, because waiting for a shared connection would look like an
+    outage.
     """
     pool = await open_pool(settings.database_system_url, size=1, name="runlane-outage-monitor")
     client = await temporal.connect(settings.temporal, lazy=True)
@@ -62,7 +61,10 @@ async def run_outage_monitor(settings: Settings, stop: asyncio.Event) -> None:
 
 
 async def _check_server(pool: Pool, server: str, probe: Probe, state: _ServerState) -> None:
-    """Probe a server and record the start or end of an outage. PostgreSQL's own outage is recorded later."""
+    """Check whether a server responds, and record the start or end of an outage in the database.
+
+    If the database itself is down, the outage is recorded once it is back.
+    """
     is_up = await _is_reachable(probe)
     if is_up:
         health.report_progress(f"{server}_probe")

@@ -32,20 +32,18 @@ async def run_summaries(pool: Pool, stop: asyncio.Event) -> None:
 
 
 async def apply_run_changes(pool: Pool) -> int:
-    """Copy the latest run status into one chunk of target summaries.
+    """Copy the latest run status into the summaries of the next chunk of targets.
 
-    Returns the chunk's size, or 0 if another instance is doing this.
-
-    Return its size, or 0 if another instance is busy.
+    Returns the size of the chunk, or 0 if another process is updating summaries.
     """
     async with pool.acquire() as conn, conn.transaction():
         return await summaries.apply_queued_runs(conn) if await try_lock(conn, SUMMARIES) else 0
 
 
 async def refresh_stale(pool: Pool) -> int:
-    """Refresh one page of stale summaries and take the snapshots that are due.
+    """Recompute one page of outdated target summaries, and save the daily statistics that are due.
 
-    Returns the number of refreshed summaries, or 0 if another instance holds the lock.
+    Returns the number of recomputed summaries, or 0 if another process is updating summaries.
     """
     async with pool.acquire() as conn, conn.transaction():
         if not await try_lock(conn, SUMMARIES):

@@ -1,7 +1,9 @@
-"""The task that starts event-triggered runs. It is database-heavy, so it runs apart from the command relay.
+"""The background task that starts the runs requested by event triggers.
 
-Each command has its own transaction. It is postponed if the workspace has too many open runs, dropped with an
-event if the run can never start, and retried with back-off after an unexpected error.
+Each request is a row in the commands table and has its own transaction. It is postponed if the workspace has
+too many unfinished runs, dropped with an event if the run can never start, and retried with back-off after an
+unexpected error. Starting a run takes many queries, so this task is separate from the relay that sends the
+other commands to Temporal.
 """
 
 import asyncio

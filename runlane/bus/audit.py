@@ -167,10 +167,11 @@ class StepIdentity:
 
 @dataclass(frozen=True, slots=True)
 class AuditEntry:
-    """One audited action on one subject.
+    """An operator action on one resource (`subject`), to be written to the audit log.
 
-    `workspace_id` is None for a platform-wide change. `ordinal` is part of the event id and distinguishes
-    repeats of an action on the same subject; None gives the event a unique id.
+    `workspace_id` is None for a platform-wide change. The event's id is derived from the action, the subject
+    and `ordinal`, so repeats of an action need different ordinals. If `ordinal` is None, a random one is
+    used.
     """
 
     action: AuditAction
@@ -211,9 +212,9 @@ async def record_audit(
 
 
 def build_audit_event(audit: AuditContext, entry: AuditEntry | RequestAuditEntry) -> Envelope:
-    """Build the event for a workspace's entry, for callers that insert it together with other events.
+    """Build the event for an audit entry without writing it, so that it can be inserted with other events.
 
-    An entry with a `run_id` is always published as `operator.acted`.
+    The entry must belong to a workspace. An entry with a `run_id` always gets the type `operator.acted`.
     """
     workspace_id, subject, reason = entry.workspace_id, entry.subject, audit.clean_reason
     if workspace_id is None:

@@ -40,7 +40,7 @@ class AuditEventRow:
 
 @dataclass(frozen=True, slots=True)
 class AuditArchive:
-    """A gzipped JSON Lines object (`body`), its SHA-256 digest and its manifest."""
+    """A batch of audit events as gzipped JSON Lines (`body`), with its SHA-256 digest and a manifest."""
 
     first_id: int
     last_id: int

@@ -38,10 +38,13 @@ _LAST_SEQUENCE: Final = select(bus_state.c.last_seq)
 
 
 async def set_paused(conn: Connection, lane: str, audit: AuditContext, *, paused: bool) -> bool:
-    """Pause an event consumer (lane) after its current batch, or resume it. Audited in every workspace.
+    """Pause an event consumer (lane) after its current batch, or resume it.
 
-    The relay does not wait for a paused lane. On resuming, the lane reads trimmed entries from the outbox, so
-    a pause must not outlast the outbox retention. Returns False if the lane was already in that state.
+    The change is written to the audit log of every workspace.
+
+    Publishing continues during a pause. On resuming, the consumer reads the events that Redis has trimmed
+    from the outbox, so a pause must not outlast the outbox retention. Returns False if the consumer was
+    already in that state.
 
     Raises:
         NotFound: `lane.not_found`.
@@ -117,7 +120,10 @@ ORDER BY c.lane
 
 @dataclass(frozen=True, slots=True)
 class LaneReport:
-    """An event consumer's counts since its last report. Pending fields are None if Redis did not answer."""
+    """An event consumer's counts since its last report, and its backlog of unacknowledged events.
+
+    The backlog's size and age are None if Redis did not answer.
+    """
 
     lane: str
     pending: int | None
@@ -178,7 +184,10 @@ async def write_report(conn: Connection, lane_report: LaneReport) -> None:
 
 
 async def get_bus_status(conn: Connection) -> BusStatus:
-    """Read bus and lane health. Indexes: outbox_by_sequence, outbox_unsequenced, dead_letters_by_status."""
+    """Return the backlog of the outbox and the health of each event consumer.
+
+    Indexes: outbox_by_sequence, outbox_unsequenced, dead_letters_by_status.
+    """
     (bus,) = await conn.fetch(_BUS_STATUS)
     return BusStatus(await query.fetch_all(conn, _LANE_STATUS, LaneStatus), *bus.values())
 
@@ -192,7 +201,7 @@ FROM (SELECT coalesce((SELECT last_seq - size FROM outbox_batches
 ON CONFLICT (lane) DO NOTHING
 """
 
-# The inbox outlives the outbox, so it is complete after pruned_seq. FOR UPDATE returns the row as the
+# Inbox rows outlive outbox rows, so none after pruned_seq is missing. FOR UPDATE returns the row as the
 # previous lock holder left it, even though this statement's snapshot predates the advisory lock.
 _LOCK_LANE: Final = f"""
 SELECT lane.last_seq, lane.read_seq, least(lane.last_seq, greatest(lane.start_seq, bus.pruned_seq)),
@@ -219,7 +228,10 @@ RETURNING event_id
 
 @dataclass(frozen=True, slots=True)
 class CheckpointUpdate:
-    """A checkpoint update. `lost` counts skipped events that are in neither the stream nor the outbox."""
+    """The sequence number up to which a consumer has handled events, to be saved as its checkpoint.
+
+    `lost` counts the events that it skipped because they are in neither the Redis stream nor the outbox.
+    """
 
     last_seq: int
     entry_id: str | None = None
@@ -228,10 +240,10 @@ class CheckpointUpdate:
 
 @dataclass(frozen=True, slots=True)
 class LanePosition:
-    """A lane's progress: events are handled up to `last_seq` and read up to `read_seq`.
+    """An event consumer's progress: it has handled events up to `last_seq` and read them up to `read_seq`.
 
-    A redelivered event up to `inbox_start_seq` is always a duplicate. A later one is a duplicate only if its
-    id is in the lane's inbox table.
+    A redelivered event with a sequence number up to `inbox_start_seq` is always a duplicate. A later one is a
+    duplicate only if its id is in the table of handled events (inbox).
     """
 
     last_seq: int
@@ -244,16 +256,19 @@ class LanePosition:
 
 
 async def ensure(conn: Connection, lane: str, *, from_oldest: bool) -> None:
-    """Create the lane's checkpoint if it is missing.
+    """Create the row that stores an event consumer's position (checkpoint), if it is missing.
 
-    The lane starts at the oldest event in the outbox if `from_oldest` is set, and otherwise at the next new
-    event.
+    The consumer starts at the oldest event in the outbox if `from_oldest` is set, and otherwise at the next
+    new event.
     """
     await conn.execute(_ENSURE, lane, from_oldest)
 
 
 async def set_stall_timeout(conn: Connection, limit: timedelta) -> None:
-    """Make PostgreSQL end this session if it stalls in a transaction, so another instance can take over."""
+    """Make PostgreSQL end this session if it stalls in a transaction for longer than `limit`.
+
+    This releases the event consumer's lock, so that another instance can take over.
+    """
     timeout_ms = str(int(limit.total_seconds() * 1000))
     await conn.execute("SELECT set_config('idle_in_transaction_session_timeout', $1, false)", timeout_ms)
 
@@ -268,7 +283,7 @@ async def lock_lane(conn: Connection, lane: str) -> LanePosition | None:
 
 
 async def get_last_sequence(conn: Connection) -> int:
-    """Return the highest sequence number that the relay has assigned."""
+    """Return the highest sequence number that has been assigned to an event."""
     return int(await query.fetch_value(conn, _LAST_SEQUENCE))
 
 
@@ -284,12 +299,15 @@ async def add_to_inbox(conn: Connection, lane: str, event_ids: Sequence[UUID]) -
 
 
 async def advance(conn: Connection, lane: str, progress: CheckpointUpdate, *, read_seq: int) -> None:
-    """Move the checkpoint forward (never back), count lost events and write the heartbeat."""
+    """Save an event consumer's progress, add to its count of lost events and update its heartbeat.
+
+    The saved position never moves backward.
+    """
     await conn.execute(_ADVANCE, lane, progress.last_seq, progress.entry_id, progress.lost, read_seq)
 
 
 async def prune_inbox(conn: Connection, limit: int) -> int:
-    """Delete up to `limit` expired deduplication rows and return their number."""
+    """Delete up to `limit` expired records of handled event ids, and return the number deleted."""
     key, received_at = (lane_inbox.c.lane, lane_inbox.c.event_id), lane_inbox.c.received_at
     expired = (
         select(*key).where(received_at < query.clock_timestamp() - INBOX_RETENTION).order_by(received_at)

@@ -1,8 +1,9 @@
 """Dead letters: events that a consumer (lane) could not handle.
 
-A lane writes the row in the transaction that moves it past the event. The row is authoritative; Redis holds
-a copy. A redrive or purge request only sets the status, and the lane then carries it out. Stream entries
-without a workspace or a known event type are called unroutable and belong to the platform.
+The consumer stores a dead letter in the same transaction in which it moves past the event. The database row
+is authoritative; Redis holds a copy. A request to retry (redrive) or delete (purge) a dead letter only sets
+its status, and the consumer then carries it out. Stream entries without a workspace or a known event type are
+called unroutable and belong to no workspace.
 """
 
 from dataclasses import astuple, dataclass, replace
@@ -56,7 +57,10 @@ class HandlerFailure:
 
 @dataclass(frozen=True, slots=True)
 class FailedEvent:
-    """An event to dead-letter. `entry_id` is None if the lane read it from the outbox."""
+    """An event that a consumer could not handle, to be stored as a dead letter.
+
+    `entry_id` is its id in the Redis stream, or None if the event was read from the outbox.
+    """
 
     lane: str
     workspace_id: UUID
@@ -154,7 +158,10 @@ DELETE FROM dead_letters WHERE id IN (
 
 
 async def create(conn: Connection, event: FailedEvent, failure: HandlerFailure) -> bool:
-    """Store a dead letter and emit its event. Return False if it exists or its workspace was deleted."""
+    """Store a failed event as a dead letter and emit `dead_letter.created`.
+
+    Returns False if the dead letter already exists or its workspace was deleted, and otherwise True.
+    """
     identity = (event.workspace_id, event.lane, event.event_id, event.bus_seq, event.type, event.subject)
     letter_id = await conn.fetchval(_INSERT, *identity, event.entry_id, event.fields, *astuple(failure))
     if letter_id is None:
@@ -177,7 +184,10 @@ async def create(conn: Connection, event: FailedEvent, failure: HandlerFailure) 
 async def create_unroutable(
     conn: Connection, lane: str, entry_id: str, fields: dict[str, str], error: str
 ) -> None:
-    """Store a stream entry that has no workspace or known type. Only the first lane to read it stores it."""
+    """Store a stream entry that has no workspace or known event type as a dead letter.
+
+    Every consumer reads the entry, but it is stored only once.
+    """
     statement = (
         insert(dead_letters)
         .values(lane=lane, type=fields.get("type"), entry_id=entry_id, fields=fields)
@@ -190,12 +200,18 @@ async def create_unroutable(
 
 
 async def lock_next_redrive(conn: Connection, lane: str) -> DeadLetterRow | None:
-    """Lock a consumer's oldest dead letter that is marked for a retry. Index: dead_letters_by_status."""
+    """Lock and return a consumer's oldest dead letter that is marked for a retry, or None if there is none.
+
+    Index: dead_letters_by_status.
+    """
     return await query.fetch_optional(conn, _NEXT_REDRIVE, DeadLetterRow, lane=lane)
 
 
 async def finish_redrive(conn: Connection, row: DeadLetterRow, error: str | None) -> None:
-    """Record the outcome of retrying a dead letter, and emit an audited event. An error reopens it."""
+    """Record the outcome of retrying a dead letter, and emit `dead_letter.redriven`.
+
+    `error` is None if the retry succeeded. Otherwise the dead letter returns to the status `open`.
+    """
     statement = (
         update(dead_letters)
         .where(dead_letters.c.id == row.id, dead_letters.c.workspace_id == row.workspace_id, _IS_REQUESTED)
@@ -240,7 +256,10 @@ async def delete_purged(conn: Connection, lane: str) -> list[PurgedDeadLetter]:
 
 
 async def prune(conn: Connection, limit: int) -> int:
-    """Delete up to `limit` dead letters that have expired or are the oldest beyond their workspace's cap."""
+    """Delete up to `limit` old dead letters and return their number.
+
+    This removes expired ones, and the oldest ones of any workspace that has more than the maximum.
+    """
     return await query.execute(conn, _PRUNE, RETENTION, MAX_PER_WORKSPACE, limit)
 
 
@@ -290,7 +309,8 @@ async def purge(
 ) -> int:
     """Mark one batch of dead letters for deletion and return their number.
 
-    A `workspace_id` of None selects unroutable entries. No audit log covers those, so the purge is logged.
+    A `workspace_id` of None selects the stream entries that had no workspace or known event type. They belong
+    to no workspace's audit log, so their deletion is written to the process log.
 
     Raises:
         Invalid: `filter.empty`.

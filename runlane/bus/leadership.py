@@ -1,4 +1,7 @@
-"""The lease that makes one relay the leader. Unlike a session lock, it expires if the holder freezes."""
+"""The lease that lets only one outbox relay publish events at a time.
+
+Unlike a session-level advisory lock, the lease expires if its holder freezes.
+"""
 
 from datetime import timedelta
 from typing import Final
@@ -25,13 +28,13 @@ SELECT set_config('transaction_timeout', $2, true) FROM bus_state WHERE leader_i
 
 
 async def acquire(conn: Connection, relay_id: UUID) -> bool:
-    """Take or renew the lease. Return False if another relay holds it."""
+    """Take or renew the lease that lets a relay publish events. Return False if another relay holds it."""
     return bool(await conn.fetchval(_ACQUIRE, relay_id, LEASE))
 
 
 async def fence(conn: Connection, relay_id: UUID) -> bool:
-    """Prevent other relays from taking the lease until the transaction ends.
+    """Prevent other relays from taking the leader lease until this transaction ends.
 
-    Return False if one already has.
+    Returns False if this relay has already lost the lease.
     """
     return bool(await conn.fetchval(_FENCE, relay_id, f"{TRANSACTION_TIMEOUT.total_seconds()}s"))

@@ -1,11 +1,11 @@
 # ruff: noqa: S608  # SQL interpolates only constants; values are bound parameters.
 """The transactional outbox: the complete event log, of which the Redis stream holds the newest part.
 
-Producers insert events in the transaction that causes them, so both commit or neither does. The leading
-relay later gives each event a gapless sequence number (`bus_seq`). Source: Event bridge, Publishing.
+Producers insert events in the transaction that causes them, so both commit or neither does. The outbox relay
+later gives each event a gapless sequence number (`bus_seq`). Source: Event bridge, Publishing.
 
-Events that are inserted together share a compressed row of `outbox_batches`, which is sequenced as a whole.
-The view `outbox` shows one row per event.
+Events that are inserted together share a compressed row of `outbox_batches`, and get their sequence numbers
+together. The view `outbox` shows one row per event.
 """
 
 import asyncio
@@ -73,7 +73,7 @@ WHERE b.first_seq <= wanted.sequence
 
 @dataclass(slots=True)
 class _NewBatch:
-    """Encoded events of one workspace that will share a row."""
+    """Encoded events of one workspace that will be stored together in one `outbox_batches` row."""
 
     workspace_id: UUID
     types: set[str] = field(default_factory=set)
@@ -82,10 +82,11 @@ class _NewBatch:
 
 
 async def insert(conn: Connection, envelopes: Sequence[Envelope]) -> None:
-    """Insert events in order and wake the relay on commit. Call this after taking the operation's row locks.
+    """Insert events into the outbox in order, and notify the relay that publishes them on commit.
 
-    Large batches are split to avoid blocking the event loop or hitting the statement timeout. The outbox does
-    not deduplicate event ids: guard the insert with a conditional update in the same transaction.
+    Call this after the transaction has taken its row locks. Large batches are split to avoid blocking the
+    event loop or hitting the statement timeout. The outbox does not deduplicate event ids: guard the insert
+    with a conditional update in the same transaction.
 
     Raises:
         UnknownEvent: An event type is not in the catalog.
@@ -164,7 +165,7 @@ async def _insert(conn: Connection, envelopes: Sequence[Envelope], texts: Sequen
 
 @dataclass(frozen=True, slots=True)
 class BusSnapshot:
-    """The database state from which the relay plans an iteration."""
+    """The progress of the outbox and its consumers, from which the relay decides how much to publish."""
 
     last_seq: int  # Highest sequence number assigned.
     slowest: int | None  # Lowest checkpoint of the live lanes within the lag limit.
@@ -177,9 +178,9 @@ class BusSnapshot:
 
 @dataclass(frozen=True, slots=True)
 class LagLimits:
-    """The largest lag, in events, at which the relay still waits for a consumer (lane).
+    """The largest lag, in events, at which the outbox relay still slows down for a consumer.
 
-    `live` applies to lanes with a recent heartbeat, and `active` to those that recently made progress.
+    `live` applies to consumers with a recent heartbeat, and `active` to those that recently made progress.
     """
 
     live: int
@@ -202,13 +203,16 @@ class SequencedBatch:
 
 @dataclass(slots=True)
 class Watermark:
-    """The outbox id up to which all events are sequenced, so that the relay's scans can start after it.
+    """Tracks the outbox row id up to which all events have a sequence number.
 
-    A long transaction keeps old row versions alive, and a scan from the start would have to skip them all.
-    The watermark rises to a sequenced id once every transaction that could commit a lower id has ended and a
-    later scan has left no such row. This assumes that a producer has a transaction id before it draws an
-    outbox id, which holds if it has locked or written a row. Otherwise there is a brief race, so the relay
-    resets the watermark periodically.
+    The relay searches for new events only after this id. Searching from the start would be slow while a long
+    transaction keeps old row versions alive.
+
+    Row ids do not commit in order. The watermark therefore rises to an id only after every transaction that
+    could commit a lower id has ended, and a later search has left no such row without a number.
+
+    This assumes that a producer has a transaction id before it draws an outbox id, which holds if it has
+    locked or written a row. Otherwise there is a brief race, so the relay resets the watermark periodically.
     """
 
     last_id: int = 0
@@ -218,7 +222,11 @@ class Watermark:
     _writers_ended: bool = False
 
     def observe_snapshot(self, bus: BusSnapshot) -> None:
-        """Pick the next candidate for the watermark, and check whether a lower id could still commit."""
+        """Update the watermark from the latest state of the outbox.
+
+        This picks the next row id to raise the watermark to, and checks whether all transactions that could
+        commit a lower id have ended.
+        """
         if self._required_xmin is None and self._sequenced_id > self.last_id:
             self._candidate_id, self._required_xmin = self._sequenced_id, bus.next_transaction
         self._writers_ended = self._required_xmin is not None and bus.oldest_running >= self._required_xmin
@@ -226,7 +234,10 @@ class Watermark:
             self._advance()
 
     def observe_batch(self, sequenced: SequencedBatch) -> None:
-        """Account for a batch that was sequenced after the latest snapshot."""
+        """Record which outbox rows have just received sequence numbers, and raise the watermark if possible.
+
+        The numbers must have been assigned after the latest call to `observe_snapshot`.
+        """
         self._sequenced_id = max(self._sequenced_id, sequenced.complete_to_id)
         if sequenced.is_complete or sequenced.complete_to_id > self._candidate_id:
             self._advance()
@@ -336,7 +347,10 @@ OLDEST_UNPUBLISHED_AT: Final = """least(
 async def read_snapshot(
     conn: Connection, after_id: int = 0, lag_limits: LagLimits = NO_LAG_LIMITS
 ) -> BusSnapshot:
-    """Read the relay's view of the bus. Only rows after `after_id` count as waiting."""
+    """Read how far events have been numbered, published and consumed.
+
+    Only outbox rows with an id above `after_id` are searched for events without a sequence number.
+    """
     (row,) = await conn.fetch(
         _SNAPSHOT, after_id, LANE_DEAD_AFTER, lag_limits.live, LANE_ACTIVE_WITHIN, lag_limits.active
     )
@@ -348,8 +362,9 @@ async def assign_sequences(
 ) -> SequencedBatch | None:
     """Assign sequence numbers to up to `limit` events, round-robin by workspace and in id order within each.
 
-    Rows are not split, so a single row may exceed `limit`. Run this in its own transaction: the numbers
-    become final on commit, and a rollback leaves no gap. Returns None if another relay holds the lock.
+    Events that share a row are numbered together, so one large row may exceed `limit`. Run this in its own
+    transaction: the numbers become final on commit, and a rollback leaves no gap. Returns None if another
+    relay is assigning numbers.
     """
     if not await try_lock(conn, RELAY_ITERATION):
         return None
@@ -390,13 +405,16 @@ async def mark_published(conn: Connection, last: int) -> None:
 
 
 async def begin_epoch(conn: Connection, base: int) -> int:
-    """Record that the stream was created at sequence `base`. Return how often it has been created."""
+    """Record that the Redis stream was created or recreated, starting at sequence number `base`.
+
+    Returns the total number of times that it has been created.
+    """
     values = {"epoch": bus_state.c.epoch + 1, "base_seq": base, "updated_at": query.clock_timestamp()}
     return int(await query.fetch_value(conn, update(bus_state).values(values).returning(bus_state.c.epoch)))
 
 
 async def ensure_partitions(conn: Connection) -> int:
-    """Create the missing daily partitions from today onward and return their number."""
+    """Create the outbox's missing daily partitions from today onward, and return their number."""
     return int(await conn.fetchval("SELECT runlane_ensure_outbox_partitions($1)", PARTITION_DAYS_AHEAD))
 
 

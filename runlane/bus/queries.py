@@ -23,11 +23,11 @@ _SUBJECT: Final = "($3::text IS NULL OR subject = $3)"
 
 
 def _build_list_query(workspace: str) -> str:
-    """Build the listing query.
+    """Build the SQL that lists events from the outbox and the audit log. `workspace` is an SQL condition.
 
-    Each half reads at most one page, backward from the cursor on its own index. The planner sorts the whole
-    outbox instead if it expects less than a page. It assumes that 0.5% of the view's rows match `type = $2`
-    or a range of `batch_last_seq` with an unknown bound, so both conditions are written differently.
+    Each table is read backward from the cursor on its own index, for at most one page. The conditions on
+    `type` and `batch_last_seq` have unusual forms on purpose. With the obvious forms, the planner estimates
+    that only 0.5% of the rows match, and sorts the whole outbox instead of using the index.
     """
     return f"""
 SELECT * FROM (
@@ -88,7 +88,11 @@ class EventRow:
 
 @dataclass(frozen=True, slots=True)
 class EventListing:
-    """A page of events. The outbox still has every event after sequence `complete_after`."""
+    """A page of events.
+
+    All events with a sequence number above `complete_after` are still stored. Of the earlier ones, only those
+    in the audit log remain.
+    """
 
     items: list[EventRow]
     next: str | None

@@ -1,8 +1,8 @@
 """Counts of failed attempts to handle an event, kept in one Redis hash per consumer (lane).
 
-An attempt is counted when it fails, not when it starts. An event that is handled alone is marked as in
-flight, so that the next instance can count a crash against it. Lost or corrupt Redis data can therefore cause
-extra retries, but never a premature dead letter.
+An attempt is counted when it fails, not when it starts. Before a single event is handled, it is marked as in
+flight. If the process then crashes, the next instance finds the mark and counts a failure. Lost or corrupt
+Redis data can therefore cause extra retries, but never makes a consumer give up on an event too early.
 """
 
 from collections.abc import Awaitable, Callable, Sequence
@@ -51,7 +51,10 @@ class FailureHistory:
 
 
 class FailureTracker:
-    """The failure counts of one lane's events. Only the instance that holds the lane's lock updates them."""
+    """Counts in Redis how often one event consumer has failed to handle each event.
+
+    Only the instance that holds the consumer's lock updates the counts.
+    """
 
     def __init__(self, redis: Redis, lane: str, kind: str = "failures") -> None:
         self._redis = redis
@@ -60,7 +63,10 @@ class FailureTracker:
         self._has_in_flight = False
 
     async def mark_in_flight(self, sequence: int) -> int:
-        """Mark an event as in flight and return how often it has failed."""
+        """Mark an event as being handled, so that a crash counts against it.
+
+        Return how often it has failed.
+        """
         self._has_in_flight = True
 
         async def mark() -> int:
@@ -73,14 +79,20 @@ class FailureTracker:
         return await self._call_or_reset(mark)
 
     async def clear_in_flight(self) -> None:
-        """Clear the in-flight mark without counting a failure. Redis errors are ignored."""
+        """Remove the mark on the event being handled, without counting a failure.
+
+        Redis errors are ignored.
+        """
         if self._has_in_flight:
             self._has_in_flight = False
             with suppress(RedisError, OSError):
                 await self._redis.hdel(self._key, _IN_FLIGHT)
 
     async def record_failure(self, sequence: int, error: str) -> int:
-        """Count a failure, clear the in-flight mark and return the event's failure count."""
+        """Count a failed attempt to handle an event, and return its number of failures so far.
+
+        The event is no longer marked as being handled.
+        """
         return await self._record(str(sequence), error)
 
     async def record_crash(self) -> None:
@@ -111,7 +123,7 @@ class FailureTracker:
         return {sequence for sequence, count in zip(sequences, failures, strict=True) if count}
 
     async def clear(self, sequences: Sequence[int]) -> None:
-        """Delete the failure history of these events and clear the in-flight mark."""
+        """Delete the failure history of these events, and the mark on the event being handled."""
         if sequences:
             self._has_in_flight = False
             fields = [f"{sequence}{part}" for sequence in sequences for part in ("", "/first", "/error")]
@@ -121,7 +133,7 @@ class FailureTracker:
         return await cast("Awaitable[list[bytes | None]]", self._redis.hmget(self._key, fields))
 
     async def _call_or_reset(self, call: Callable[[], Awaitable[ResultT]]) -> ResultT:
-        """Run a Redis call. If the hash turns out to be corrupt, delete it and retry once."""
+        """Run a Redis call. If the hash of failure counts is corrupt, delete the hash and retry once."""
         try:
             return await call()
         except (ResponseError, ValueError, OverflowError) as error:

@@ -160,7 +160,10 @@ class PublishResult:
 
 @dataclass(frozen=True, slots=True)
 class StreamEntry:
-    """A stream entry. `fields` is empty if the entry was trimmed while it was pending."""
+    """An entry of the Redis event stream.
+
+    `fields` is empty if Redis trimmed the entry after delivering it and before it was acknowledged.
+    """
 
     id: str
     fields: Fields
@@ -168,7 +171,10 @@ class StreamEntry:
 
 @dataclass(frozen=True, slots=True)
 class PendingEntry:
-    """A delivered but unacknowledged entry. `sequence` is None if it was trimmed."""
+    """A Redis stream entry that was delivered but not acknowledged.
+
+    `sequence` is the event's sequence number, or None if Redis has since trimmed the entry.
+    """
 
     id: str
     sequence: int | None
@@ -176,7 +182,10 @@ class PendingEntry:
 
 @dataclass(frozen=True, slots=True)
 class DeadLetterCopy:
-    """The Redis copy of a dead letter, deduplicated by `key`. An undecodable entry may have no workspace."""
+    """The copy in Redis of an event that a consumer could not handle (a dead letter).
+
+    Only one copy is stored per `key`. `workspace_id` may be None if the event could not be decoded.
+    """
 
     workspace_id: UUID | None
     key: str
@@ -185,7 +194,7 @@ class DeadLetterCopy:
 
 
 class GroupLost(Exception):
-    """The consumer group no longer exists, and neither does its pending list."""
+    """A Redis consumer group no longer exists, so its list of unacknowledged entries is lost."""
 
 
 def connect(url: str, *, block_s: float = 0.0) -> Redis:
@@ -205,7 +214,8 @@ def connect(url: str, *, block_s: float = 0.0) -> Redis:
 def is_permanent_error(error: Exception) -> bool:
     """Return whether retrying a Redis command is pointless, for example because a key has the wrong type.
 
-    redis-py raises subclasses of `ResponseError` for most transient states. The pattern covers the rest.
+    redis-py raises subclasses of `ResponseError` for most transient states. The others are recognized by
+    their message.
     """
     return type(error) is ResponseError and not _TRANSIENT_ERROR.search(str(error))
 
@@ -238,7 +248,10 @@ async def check_server(redis: Redis) -> None:
 
 
 class StreamPublisher:
-    """The stream's writer. Concurrent publishers are safe: the script accepts each sequence number once."""
+    """Appends events to the Redis stream and trims it.
+
+    Concurrent publishers are safe, because a Lua script accepts each sequence number only once.
+    """
 
     def __init__(self, redis: Redis, *, cap: int) -> None:
         self._redis = redis
@@ -248,7 +261,9 @@ class StreamPublisher:
     async def publish(
         self, events: Sequence[tuple[int, Mapping[str, str]]], base: int | None = None
     ) -> PublishResult:
-        """Append `(sequence, fields)` pairs, stopping at the first that does not directly follow the stream.
+        """Append events, given as `(sequence number, fields)` pairs, to the Redis stream.
+
+        Appending stops at the first event whose number is not one higher than the stream's newest.
 
         An empty stream accepts entries only if `base` gives its first sequence number. Retrying after a lost
         reply is safe: nothing is appended, and the result reports where the stream ends.
@@ -276,13 +291,19 @@ class StreamPublisher:
         return int(await self._redis.xtrim(names.EVENT_STREAM, maxlen=max(keep, 1), approximate=False))
 
     async def delete_stream(self, last: int) -> None:
-        """Delete the stream if its newest sequence number is still `last`. Lanes recreate their groups."""
+        """Delete the stream if its newest sequence number is still `last`.
+
+        Consumers then recreate their Redis consumer groups.
+        """
         newest = await self.get_newest()
         if newest is not None and newest.sequence == last:
             await self._redis.delete(names.EVENT_STREAM)
 
     async def _delete_if_corrupt(self, error: ResponseError) -> None:
-        """Delete a stream that can no longer accept entries, to be refilled from the outbox, or re-raise."""
+        """Delete the event stream if `error` shows that it is corrupt, and otherwise re-raise `error`.
+
+        The relay refills a deleted stream from the outbox.
+        """
         if not (is_permanent_error(error) and _CORRUPT_STREAM_ERROR.search(str(error))):
             raise error
         log.error("stream_corrupt", error=str(error))
@@ -305,9 +326,9 @@ class StreamPublisher:
 
 
 class LaneReader:
-    """A reader of one lane's consumer group.
+    """Reads the Redis event stream through the consumer group of one event consumer (lane).
 
-    The consumer name is fixed, so a new instance inherits the pending entries.
+    All instances use the same Redis consumer name, so a new one inherits the unacknowledged entries.
     """
 
     def __init__(self, redis: Redis, lane: str) -> None:
@@ -326,7 +347,7 @@ class LaneReader:
     async def wait(self, max_wait: timedelta) -> None:
         """Block until the stream has grown since the previous call, or until the timeout.
 
-        This reads outside the group and delivers nothing, so the caller does not need the lane's lock.
+        This does not use the consumer group and consumes no entries, so the caller does not need a lock.
         """
         block_ms = int(max_wait.total_seconds() * 1000)
         await self._redis.xread({names.EVENT_STREAM: self._last_seen_id}, count=1, block=block_ms)
@@ -346,16 +367,17 @@ class LaneReader:
         return _parse_entries(streams[0][1]) if streams else []
 
     async def can_skip(self, after: str, last: str) -> bool:
-        """Return whether the group stands at the id `after` with nothing pending, and `last` still exists.
+        """Return whether the consumer group can safely be moved from stream id `after` to stream id `last`.
 
-        If the stream has lost `last`, a failover may have given its sequence number to another event.
+        The group must be positioned at `after` with no unacknowledged entries, and the entry `last` must
+        still exist. If it is gone, a failover may have given its sequence number to another event.
         """
         return bool(await self._skip_entries(keys=[names.EVENT_STREAM], args=[self._lane, after, last]))
 
     async def skip(self, after: str, entry_ids: Sequence[str]) -> bool:
-        """Move the group past the entries that directly follow the id `after`, without delivering them.
+        """Move the consumer group past `entry_ids` without delivering them, and return whether it moved.
 
-        Returns False, and changes nothing, unless `can_skip` holds.
+        The entries must directly follow the stream id `after`. Nothing changes if `can_skip` would be false.
         """
         args: list[str | int] = [self._lane, after, entry_ids[-1], len(entry_ids)]
         if not await self._skip_entries(keys=[names.EVENT_STREAM], args=args):
@@ -364,7 +386,9 @@ class LaneReader:
         return True
 
     async def claim_idle(self, count: int, idle: timedelta) -> list[StreamEntry]:
-        """Claim entries that have been pending for `idle`, continuing from the previous call.
+        """Claim stream entries that have been unacknowledged for at least `idle`, using XAUTOCLAIM.
+
+        Each call continues scanning where the previous one stopped.
 
         Trimmed entries are removed from the pending list and returned without fields.
         """
@@ -390,7 +414,10 @@ class LaneReader:
         return PendingEntry(entry_id.decode(), parse_sequence(page[0].fields) if page else None)
 
     async def ensure_group(self) -> None:
-        """Create the group at the start of the stream. Source: Event bridge, Delivery guarantees."""
+        """Create the Redis consumer group at the start of the stream, unless it exists.
+
+        Source: Event bridge, Delivery guarantees.
+        """
         try:
             await self._redis.xgroup_create(names.EVENT_STREAM, self._lane, id="0", mkstream=True)
         except ResponseError as error:
@@ -420,7 +447,10 @@ class LaneReader:
         await self._try_dlq_command(key, self._delete_copy(keys=_dlq_keys(workspace_id), args=[key]))
 
     async def _try_dlq_command(self, key: str, call: Awaitable[object]) -> bool:
-        """Await a Redis command on a dead letter's copy. Return False on a permanent error."""
+        """Await a Redis command that writes or deletes a dead letter, and return whether it succeeded.
+
+        A permanent error is logged and returns False. Other errors are raised.
+        """
         try:
             await call
         except ResponseError as error:
@@ -432,7 +462,10 @@ class LaneReader:
 
 
 async def get_pending_summary(redis: Redis, lane: str) -> tuple[int | None, float | None]:
-    """Return the number of pending entries (None without a group) and the age of the oldest in seconds."""
+    """Return `(count, age of the oldest in seconds)` for a consumer's unacknowledged stream entries.
+
+    Both are None if its Redis consumer group does not exist. The age is also None if the count is 0.
+    """
     try:
         summary = await redis.xpending(names.EVENT_STREAM, lane)
     except ResponseError as error:
@@ -449,7 +482,9 @@ async def get_oldest_entry_age_s(redis: Redis) -> float | None:
 
 
 async def delete_idle_consumers(redis: Redis, lane: str, idle: timedelta) -> int:
-    """Delete the group's other consumers that are idle and have no pending entries. Return their number.
+    """Delete unused consumers from a Redis consumer group, and return their number.
+
+    A consumer is unused if it is not Runlane's own, has been idle for `idle` and has no pending entries.
 
     The check and the deletion are atomic, because deleting a consumer discards its pending entries.
     """
@@ -468,7 +503,7 @@ def _dlq_keys(workspace_id: UUID | None) -> list[str]:
 
 @contextmanager
 def _detect_group_loss(lane: str) -> Iterator[None]:
-    """Translate the errors for a missing group or stream into `GroupLost`."""
+    """Translate Redis errors about a missing consumer group or stream into `GroupLost`."""
     try:
         yield
     except ResponseError as error:

@@ -45,7 +45,7 @@ class Source(StrEnum):
 
 @dataclass(frozen=True, slots=True)
 class Product:
-    """An implementation of a server, such as Valkey or Redis. Each can read only its own data."""
+    """An implementation of a server, such as Valkey or Redis, which cannot read another one's data files."""
 
     name: str
     server: str
@@ -79,7 +79,7 @@ class Binary:
 
 
 def from_variable(server: str, env: Mapping[str, str]) -> Binary | None:
-    """Return the executable set in the server's environment variable, or None if the variable is not set."""
+    """Return the server executable named by its variable in `PATH_VARIABLES`, or None if that is unset."""
     variable = PATH_VARIABLES[server]
     if not (value := env.get(variable)):
         return None
@@ -92,13 +92,13 @@ def from_variable(server: str, env: Mapping[str, str]) -> Binary | None:
 
 
 def from_conda(server: str, env: Mapping[str, str]) -> Binary:
-    """Return the executable in the conda environment, which must be installed."""
+    """Return a server's executable from the conda environment, which must already be installed."""
     conda.check_ownership(env)
     return inspect(server, conda.prefix(env) / "bin" / _EXECUTABLES[server][0], Source.CONDA_FORGE)
 
 
 def from_wheel_or_system(server: str, env: Mapping[str, str]) -> Binary:
-    """Return the executable from the Python wheel or, failing that, a supported one from the system."""
+    """Return a server's executable from its Python wheel or, failing that, from the system."""
     if server == "s3" and (package := _package_folder(NANIO)):
         return Binary(NANIO, _parse(importlib.metadata.version(NANIO)), Source.WHEELS, package)
     candidates = [(path, Source.WHEELS) for path in _wheel_paths(server) if path.is_file()]
@@ -145,7 +145,10 @@ def temporal_cli() -> Path:
 
 
 def _with_postgres_tools(binary: Binary) -> Binary:
-    """Follow a link such as /usr/local/bin/postgres to the folder that also has the other programs."""
+    """Return the PostgreSQL executable with a path whose folder also contains tools such as `initdb`.
+
+    A symbolic link such as /usr/local/bin/postgres is resolved if necessary.
+    """
     for path in (binary.path, binary.path.resolve()):
         if all(path.with_name(tool).is_file() for tool in _POSTGRES_TOOLS):
             return Binary(binary.product, binary.version, binary.source, path)

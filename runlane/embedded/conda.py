@@ -27,14 +27,18 @@ Report = Callable[[str], None]
 
 
 def find_installer(env: Mapping[str, str]) -> str | None:
-    """Find micromamba, mamba or conda. Their shell hooks set a variable instead of extending PATH."""
+    """Return the path of micromamba, mamba or conda, or None if none is installed.
+
+    Environment variables are checked as well as PATH, because these programs' shell hooks set a variable
+    instead of extending PATH.
+    """
     programs = ("micromamba", env.get("MAMBA_EXE"), "mamba", "conda", env.get("CONDA_EXE"))
     found = (shutil.which(program, path=env.get("PATH", "")) for program in programs if program)
     return next(filter(None, found), None)
 
 
 def prefix(env: Mapping[str, str]) -> Path:
-    """Return the folder of the conda environment, which changes with `PACKAGES`."""
+    """Return the folder of the servers' conda environment. Each version of `PACKAGES` has its own folder."""
     # PostgreSQL runs as another user than root, and that user cannot enter root's home.
     default = Path("/var/cache") if os.geteuid() == 0 else Path(os.path.expanduser("~/.cache"))
     cache = Path(env.get("XDG_CACHE_HOME") or default).absolute()
@@ -47,7 +51,7 @@ def is_installed(env: Mapping[str, str]) -> bool:
 
 
 def check_ownership(env: Mapping[str, str]) -> None:
-    """Refuse a cache in which another user could have placed executables, for example one under /tmp.
+    """Check that no other user could have placed executables in the cache of installed servers.
 
     Raises:
         StackError: The cache belongs to neither this user nor root, or everyone may write to it.

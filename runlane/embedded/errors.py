@@ -16,7 +16,7 @@ class ProcessDied(StackError):
 
 
 class StackBusy(errors.Conflict):
-    """Another supervisor process is using this installation's state folder."""
+    """Another Runlane process is already running the local installation in this state folder."""
 
     default_code: ClassVar[str] = "stack.busy"
 

@@ -82,9 +82,9 @@ class ForkServer:
         return self._process.pid
 
     async def can_run(self, argv: Sequence[str], env: Mapping[str, str]) -> bool:
-        """Return whether this server can fork the command instead of executing it.
+        """Return whether this fork server can start the command with this environment.
 
-        If so, wait until it is ready.
+        The command must run one of the preloaded modules. If it does, this waits for the imports to finish.
         """
         if not any(tuple(argv[: len(_PYTHON) + 1]) == python_argv(module) for module in self._modules):
             return False
@@ -98,7 +98,7 @@ class ForkServer:
     ) -> ForkedProcess:
         """Start a command that `can_run` accepted, in its own session.
 
-        Blocks for the duration of a fork, so that a cancelled caller cannot lose track of the process.
+        This call is synchronous, so that the caller cannot be cancelled before it receives the new process.
 
         Raises:
             OSError: The server has died or cannot fork.
@@ -129,12 +129,18 @@ class ForkServer:
 
 
 def _interpreter_settings(env: Mapping[str, str]) -> dict[str, str]:
-    """Select the variables that take effect only when Python starts. The server is always unbuffered."""
+    """Return the environment variables that Python reads only at startup, which a fork cannot change.
+
+    `PYTHONUNBUFFERED` is left out, because the fork server always runs unbuffered.
+    """
     return {k: v for k, v in env.items() if k.startswith(("PYTHON", "LD_")) and k != "PYTHONUNBUFFERED"}
 
 
 def _serve() -> tuple[int, int]:
-    """Fork on request until the supervisor exits. Returns only in a child, with its socket and log file."""
+    """Run the fork server, forking once per request until the supervisor exits.
+
+    This returns only in a forked child, with the file descriptors `(socket to the supervisor, log file)`.
+    """
     channels: dict[int, int] = {}
 
     def report_exits(*_: object) -> None:
@@ -170,7 +176,7 @@ def _main() -> None:
     gc.disable()
     for module in sys.argv[1:]:
         importlib.import_module(module)
-    gc.freeze()  # Collections in the children would otherwise copy the shared pages.
+    gc.freeze()  # Otherwise garbage collection in the children would copy the shared memory pages.
     gc.enable()
 
     channel, log_fd = _serve()

@@ -1,4 +1,4 @@
-"""The embedded S3 server, which stores staged results and screenshots."""
+"""The embedded S3 server, which stores raw scan results and screenshots."""
 
 import asyncio
 from collections.abc import Iterator
@@ -93,7 +93,7 @@ class ObjectStore(EmbeddedServer):
 
 
 class NanioStore(ObjectStore):
-    """nanio, which keeps one file per object, using fsync and atomic renames."""
+    """The nanio S3 server, which keeps one file per object, using fsync and atomic renames."""
 
     port_names = ("s3",)
 
@@ -113,7 +113,7 @@ class NanioStore(ObjectStore):
 
 
 class SeaweedStore(ObjectStore):
-    """SeaweedFS with all its components in one process. It delays uploads for about 20 s after a start."""
+    """The SeaweedFS S3 server, run as one process. It delays uploads for about 20 s after it starts."""
 
     port_names = tuple(_SEAWEEDFS_PORT_OPTIONS)
 

@@ -1,4 +1,4 @@
-"""Supervision of one process: start or adopt it, restart it after a crash, and stop it."""
+"""Supervision of one process: starting it or taking it over, restarting it after a crash and stopping it."""
 
 import asyncio
 import os
@@ -225,7 +225,10 @@ class ProcessMonitor:
 
 
 async def stop_leftover(state: StackState, name: str, grace_s: float = LEFTOVER_GRACE_S) -> bool:
-    """Stop and forget a process recorded by an earlier supervisor. Return whether it was running."""
+    """Stop a process that an earlier supervisor left behind, and delete its record from the state file.
+
+    Returns whether the process was still running.
+    """
     record = state.processes.get(name)
     stopped = False
     if record is not None and record.is_alive():

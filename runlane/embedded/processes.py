@@ -63,7 +63,11 @@ class RunningProcess:
         return self.record.pid
 
     def exit_code(self) -> int | None:
-        """Return None while running, else the exit code: -n for signal n, or -1 if it was adopted."""
+        """Return the exit code, or None while the process is running.
+
+        The code is -n if signal n killed it, and -1 if it is unknown because an earlier supervisor started
+        it.
+        """
         if self._child is not None:
             return self._child.poll()
         return None if self.record.is_alive() else -1
@@ -88,7 +92,7 @@ class RunningProcess:
         return await self.wait()
 
     def detach(self) -> None:
-        """Let the process outlive this one."""
+        """Leave the process running when the supervisor exits."""
         if self._child is not None and self._child.returncode is None:
             self._child.returncode = 0  # Suppresses Popen's ResourceWarning.
 

@@ -1,7 +1,8 @@
-"""The choice of executables for a state folder, which is recorded in its `servers.json`.
+"""Selection of the server executables for a local installation, recorded in its `servers.json`.
 
-An executable set by environment variable takes precedence. Otherwise a server that already has data keeps the
-same source, and a new server comes from conda-forge if possible and from the wheels if not.
+An executable set by environment variable takes precedence. Otherwise a server that already has data is taken
+from the same source as before. A new server comes from conda-forge if possible, and otherwise from a Python
+wheel.
 """
 
 import asyncio
@@ -54,7 +55,7 @@ async def select_binaries(
 
 
 def predict_binary(folder: Path, server: str, env: Mapping[str, str]) -> Binary | None:
-    """Return the executable that the next start would use, or None if it would first be installed.
+    """Return the executable that the next start would use, or None if it must be installed first.
 
     Raises:
         StackError: The start would fail.
@@ -135,7 +136,7 @@ def _locate(folder: Path, server: str, source: Source, env: Mapping[str, str]) -
 
 
 def _can_replace(binary: Binary, previous: Binary) -> bool:
-    """Return whether an executable can read the data of another. No server supports downgrades."""
+    """Return whether `binary` can read the data files written by `previous`. Downgrades are not supported."""
     if binary.product != previous.product:
         return False
     if binary.product == binaries.POSTGRES.name:

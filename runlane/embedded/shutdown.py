@@ -17,7 +17,7 @@ DOWN_TIMEOUT_S: Final = 90.0
 
 
 async def down(state_dir: Path) -> list[str]:
-    """Stop a stack's supervisor and processes, keeping its data. Return the names of those processes.
+    """Stop a local installation, keeping its data, and return the names of the stopped processes.
 
     Raises:
         StackError: The supervisor did not exit in time.
@@ -59,7 +59,10 @@ async def _stop_all(folder: Path) -> None:
 
 
 async def start_watchdog(folder: Path) -> asyncio.subprocess.Process:
-    """Start a process that stops the stack if this one is killed. Write a line to its stdin to dismiss it."""
+    """Start a watchdog process that stops the local installation if the current process is killed.
+
+    Writing a line to the watchdog's stdin makes it exit without stopping anything.
+    """
     argv = python_argv(__name__, str(folder))
     return await asyncio.create_subprocess_exec(*argv, stdin=asyncio.subprocess.PIPE, start_new_session=True)
 

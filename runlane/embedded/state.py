@@ -198,7 +198,10 @@ def lock_holder(folder: Path) -> ProcessRecord | None:
 
 
 def find_by_argv(argv: Sequence[str], stop_signal: int) -> ProcessRecord | None:
-    """Find a server by its command line, which is unique because it includes the state folder."""
+    """Return the record of the running process with exactly this command line, or None.
+
+    A server's command line is unique because it includes the installation's state folder.
+    """
     for process in psutil.process_iter(["cmdline"]):
         if process.info["cmdline"] == list(argv):
             return ProcessRecord.from_pid(process.pid, stop_signal)

@@ -76,12 +76,13 @@ class Stack:
         preload: Sequence[str] = (),
         report: Report = lambda _: None,
     ) -> AsyncIterator[Self]:
-        """Run a state folder's servers for the duration of the block.
+        """Run the servers of the local installation in `state_dir` until the `async with` block ends.
 
         Servers that are configured in `env` (see `EXTERNAL_VARIABLES`) are not started. If this process is
-        killed, the servers keep running for the next `open` to adopt, unless `guarded` is set. On Linux,
-        processes that run one of the `preload` modules are forked from a server that has imported them all.
-        `report` receives messages about the installation and origin of the servers.
+        killed, the servers keep running and the next `open` takes them over, unless `guarded` is set, in
+        which case they are stopped. On Linux, processes that run one of the `preload` modules are forked from
+        a server that has imported them all. `report` receives messages about the installation and origin of
+        the servers.
 
         Raises:
             StackBusy: Another process is using the folder.
@@ -118,7 +119,7 @@ class Stack:
         return server.admin_url if isinstance(server, PostgresServer) else None
 
     def environment(self) -> dict[str, str]:
-        """Return the RUNLANE_* variables for connecting to this stack, including the caller's."""
+        """Return the RUNLANE_* variables for connecting to this installation, with those passed to `open`."""
         defaults = {
             "RUNLANE_STATE_DIR": str(self.folder),
             "RUNLANE_KEY_PEPPER": self._state.secret("key_pepper"),
@@ -140,7 +141,8 @@ class Stack:
     async def start_process(self, spec: ProcessSpec) -> int:
         """Start and supervise a Runlane process, and return its PID once it is ready.
 
-        `spec.env` overrides the stack's environment, which overrides the caller's.
+        Variables in `spec.env` take precedence over the installation's, which take precedence over the
+        caller's.
 
         Raises:
             StackError: The name is in use, or the process exited or timed out. Includes the end of its log.
@@ -211,7 +213,7 @@ class Stack:
         return external + [monitor.status() for monitor in self._monitors.values()]
 
     def detach(self) -> None:
-        """Leave all processes running when the block exits."""
+        """Leave all processes running when the `async with Stack.open()` block exits."""
         self._is_detached = True
 
     def _with_environment(self, spec: ProcessSpec) -> ProcessSpec:
@@ -259,7 +261,10 @@ class Stack:
                 return
 
     def _reassign_busy_ports(self, service: EmbeddedServer) -> bool:
-        """Reassign ports that other processes are using, and return whether there were any."""
+        """Give up those ports of a server that another process is using, and return whether there were any.
+
+        New ports are allocated when the server next starts.
+        """
         taken = [name for name in service.port_names if not is_port_free(self._state.port(name))]
         for name in taken:
             log.warning("port_taken", name=name, port=self._state.port(name))

@@ -50,7 +50,10 @@ class TemporalServer(EmbeddedServer):
         return ProcessSpec(self.name, tuple(argv), env, ready=self._ready)
 
     async def provision(self) -> None:
-        """Verify that the process listening on Temporal's port is ours. Temporal has no password to check."""
+        """Verify that the process listening on Temporal's port is the server that was just started.
+
+        Temporal has no password, so a successful connection alone would not prove that.
+        """
         port = self.state.port("temporal")
         record = self.state.processes.get(self.name)
         if record is not None and not await asyncio.to_thread(_is_listening, record.pid, port):

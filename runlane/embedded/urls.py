@@ -1,4 +1,4 @@
-"""Server addresses of a running stack and their environment variables."""
+"""Server addresses of a running local installation, and their environment variables."""
 
 import json
 import os
@@ -67,12 +67,12 @@ def is_external(server: str, env: Mapping[str, str]) -> bool:
 
 
 def environment_file(folder: Path) -> Path:
-    """Return the file in which a running stack publishes its RUNLANE_* variables."""
+    """Return the path of the file to which a running local installation writes its RUNLANE_* variables."""
     return folder / "environment.json"
 
 
 def running_environment(state_dir: Path) -> dict[str, str]:
-    """Read a stack's RUNLANE_* variables, or return an empty dict if it is not running."""
+    """Read a local installation's RUNLANE_* variables, or return an empty dict if it is not running."""
     try:
         values = json.loads(environment_file(state_dir).read_text())
     except (FileNotFoundError, PermissionError):
@@ -81,6 +81,6 @@ def running_environment(state_dir: Path) -> dict[str, str]:
 
 
 def adopt_running_stack(state_dir: Path) -> None:
-    """Copy a running stack's variables into `os.environ` without overriding existing ones."""
+    """Add a running local installation's variables to `os.environ`, without overriding existing ones."""
     for name, value in running_environment(state_dir).items():
         os.environ.setdefault(name, value)

@@ -60,7 +60,7 @@ def collect_leaves(root: object) -> Mapping[str, Leaf[Payload]]:
     """Validate a catalog tree and return its event types by name.
 
     Raises:
-        UnknownEvent: An event type is inconsistent, or the persisted events differ from the audit actions.
+        UnknownEvent: An event type is inconsistent, or the audited types differ from `AUDIT_ACTIONS`.
     """
     leaves: dict[str, Leaf[Payload]] = {}
     for path, leaf in _walk(root, ()):

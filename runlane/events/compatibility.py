@@ -24,12 +24,12 @@ _ANNOTATIONS = ("title", "description", "default")
 
 
 def get_shapes(leaves: Iterable[Leaf[Payload]]) -> PayloadShapes:
-    """Return the payload shapes by event type."""
+    """Return the schema and `required` flag of every payload field, by event type and field name."""
     return {leaf.name: _fields(leaf.payload) for leaf in leaves}
 
 
 def breaking_changes(before: PayloadShapes, after: PayloadShapes) -> list[str]:
-    """Describe each change that would break a consumer of `before`."""
+    """Compare two versions of the event payload schemas, and describe each change that breaks consumers."""
     changes: list[str] = []
     for name, fields in before.items():
         if name not in after:

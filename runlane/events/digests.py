@@ -1,7 +1,9 @@
-"""Digest windowing and event severity, shared by notifications and integration deliveries.
+"""The rules for combining similar events into one message (digest), and for an event's severity.
 
-Within a window, the first events of one type and run are sent individually. The rest become one digest, which
-takes the highest severity among them. Source: event bridge specification.
+They apply to both notifications and integration deliveries.
+
+Within a time window, the first events of one type and run are sent individually. The rest become one digest,
+which takes the highest severity among them. Source: event bridge specification.
 """
 
 from collections.abc import Mapping
@@ -19,9 +21,10 @@ SEVERITY_ORDER: Final = tuple(Severity)
 
 
 def count_individual(events: int, recent: int, *, is_bulk: bool, is_digest_open: bool = False) -> int:
-    """Return how many of `events` new, similar events to send individually, if `recent` were just sent.
+    """Return how many new events to send as separate messages instead of in a summary (digest).
 
-    Events from a bulk action, such as cancelling a run, always go into a digest.
+    `events` is the number of new events, and `recent` the number of similar ones sent recently. The result is
+    0 if a digest is already collecting events, or if they come from a bulk action such as cancelling a run.
     """
     if is_digest_open or is_bulk:
         return 0

@@ -47,7 +47,10 @@ def _render_row(leaf: Leaf[Payload]) -> str:
 
 
 def _sink_accepts(lane: Lane, leaf: Leaf[Payload]) -> bool:
-    """Return whether a lane's handler accepts this event type, assuming the lane subscribes to its domain."""
+    """Return whether an event consumer handles this event type.
+
+    The caller has already checked that the consumer subscribes to the type's prefix, such as `job`.
+    """
     if lane is Lane.AUDIT:
         return leaf.policy.persist
     if lane is Lane.NOTIFICATIONS:

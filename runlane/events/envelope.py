@@ -50,11 +50,13 @@ def envelope(
     hops: int = 0,
     actor: Actor | None = None,
 ) -> Envelope:
-    """Build a redacted envelope. Its id is derived from the event type, `subject` and `ordinal`.
+    """Build an event of type `leaf` with a redacted payload.
+
+    Its id is derived from the event type, `subject` and `ordinal`.
 
     Args:
         ordinal: Distinguishes repeated events on one subject, such as the attempts of a job.
-        cause: The bulk action behind this event, such as `run`, so that sinks do not notify individually.
+        cause: The bulk action behind this event, such as `run`, so that it is notified only in a summary.
         hops: The length of the chain of event-triggered runs that led to this event.
 
     Raises:

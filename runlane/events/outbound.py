@@ -52,7 +52,10 @@ def outbound_body(event: BusEvent) -> dict[str, Scrubbed]:
 
 
 def _pop_object(data: dict[str, Scrubbed], name: str) -> dict[str, Scrubbed]:
-    """Remove and return a nested object. A list of names becomes an object with null values."""
+    """Remove `data[name]` and return it as a dict, which is empty if the key is missing.
+
+    A list is converted to a dict with the list's items as keys and None as every value.
+    """
     value = data.pop(name, None)
     if isinstance(value, dict):
         return value
@@ -73,7 +76,10 @@ def _actor(envelope: Envelope) -> Scrubbed:
 
 
 def _omit_largest(sections: dict[str, dict[str, Scrubbed]]) -> list[str]:
-    """Delete the largest fields until the rest fits, and return a bounded list of their paths."""
+    """Delete the largest fields from `sections` until the rest fits in `MAX_OUTBOUND_BYTES`.
+
+    Returns the dotted paths of the deleted fields, up to `_MAX_OMITTED_PATHS` of them.
+    """
     sizes = sorted(
         (len(orjson.dumps({name: value})), section, name)
         for section, fields in sections.items()

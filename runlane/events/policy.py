@@ -7,7 +7,7 @@ from typing import Final
 
 
 class Severity(StrEnum):
-    """The notification severity of an event. `NONE` is never notified or sent to integrations."""
+    """The notification severity of an event. Events with `NONE` are not sent to people or integrations."""
 
     NONE = "none"
     INFO = "info"

@@ -85,7 +85,10 @@ class WorkflowPayload(ActionPayload):
 
 
 class ToolPayload(ActionPayload):
-    """A connector was added, enabled or disabled. `value` holds its slug, version and digest."""
+    """A connector (a containerized scan tool) was added, enabled or disabled.
+
+    `value` holds its slug, version and image digest.
+    """
 
 
 class WorkerCommandExecuted(ActionPayload):

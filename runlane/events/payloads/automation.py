@@ -50,7 +50,7 @@ class RunPayload(Payload):
 
 
 class StepPayload(Payload):
-    """A step completed, failed or was cancelled."""
+    """A step of a scan run completed, failed or was cancelled."""
 
     run_id: UUID
     step_id: Text
@@ -60,9 +60,10 @@ class StepPayload(Payload):
 
 
 class TriggerStopped(Payload):
-    """A trigger did not start its run. `reason` is `hop_limit` or an error code.
+    """An event trigger matched but did not start its run.
 
-    `cause` is the type of one triggering event, and `run_id` is a run that emitted one.
+    `reason` is an error code, or `hop_limit` if too many runs have triggered each other in a chain. `cause`
+    is the type of one of the matching events, and `run_id` is a run that emitted one of them.
     """
 
     definition_id: UUID

@@ -7,7 +7,7 @@ from runlane.events.payloads.base import Count, Payload, Text
 
 
 class DocumentCommitted(Payload):
-    """A document became the current version, and its claims replaced those of the previous version."""
+    """A new version of an advisory document took effect, and its statements replaced those of the old one."""
 
     source_id: UUID
     doc_id: UUID

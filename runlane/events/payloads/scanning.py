@@ -45,7 +45,7 @@ class ScheduleSkipped(SchedulePayload):
 
 
 class ScheduleMissed(SchedulePayload):
-    """A schedule missed `fires` firings between `first_due_at` and `last_due_at`."""
+    """A schedule missed its start time `fires` times between `first_due_at` and `last_due_at`."""
 
     fires: Count
     first_due_at: Text
@@ -108,7 +108,10 @@ class JobRetried(JobPayload):
 
 
 class JobReleased(JobPayload):
-    """A job is pending again without using up a retry. `free_attempts` is how often that has happened."""
+    """A job returned to `pending` without using up a retry.
+
+    `free_attempts` is how often that has happened.
+    """
 
     outcome: Text
     free_attempts: Count
@@ -127,13 +130,13 @@ class JobCancelled(JobPayload):
 
 
 class JobResetStuck(JobPayload):
-    """Automatic recovery reran a job whose result could not be merged. `retry_job_id` is the new job."""
+    """A job's result could not be merged into the inventory, so it was rerun as the job `retry_job_id`."""
 
     retry_job_id: UUID
 
 
 class JobResultCleaned(Payload):
-    """An unused job result was deleted from storage. `run_id` is null if no row referred to the object."""
+    """An unused job result was deleted from object storage. `run_id` is null if its run is unknown."""
 
     result_ref: Text
     run_id: UUID | None
@@ -153,7 +156,7 @@ class WorkerJoined(WorkerPayload):
 
 
 class WorkerLeft(WorkerPayload):
-    """A scan worker finished draining and disconnected."""
+    """A scan worker finished its remaining jobs and disconnected."""
 
 
 class WorkerNetworkConnected(WorkerPayload):

@@ -54,7 +54,7 @@ def _scrub_argument(argument: str) -> str:
 
 
 def _is_suspicious(argument: str) -> bool:
-    """Cheaply check whether an argument could contain a credential. This runs for every probe job."""
+    """Cheaply check whether a command-line argument could contain a credential and needs a full check."""
     lowered = argument.lower()
     if has_name_hint(lowered) or any(hint in lowered for hint in _HINTS) or contains_known_key(argument):
         return True

@@ -97,7 +97,7 @@ def _find_offset(command: str, flag: str, value: str) -> int | None:
 
 
 def _find_attached_offset(command: str, argument: str) -> int | None:
-    """Return where the credential starts in `-pVALUE` or `-uUSER:VALUE`."""
+    """Return the offset of the credential in an argument such as `-pVALUE` or `-uUSER:VALUE`, or None."""
     if argument.startswith("-p") and len(argument) > 2 and _ATTACHING_PROGRAMS.search(command):
         return 2
     user = _USER.match(argument, 2) if argument.startswith("-u") and "=" not in argument[:8] else None

@@ -142,8 +142,8 @@ def _fold(name: str) -> str:
 def _is_credential(words: list[str], flat: list[str]) -> bool:
     """Return whether a name denotes a credential.
 
-    The name is given in two forms: `words` is split at case changes too, and `flat` only at separators, which
-    catches `PassWord`.
+    The name is given as two lists of words. `words` is split at separators and at case changes. `flat` is
+    split only at separators, so that a name such as `PassWord` is still recognized.
     """
     last = words[-1] if words else ""
     describes = last in _DESCRIPTIVE

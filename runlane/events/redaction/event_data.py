@@ -1,7 +1,8 @@
 """Redaction of event data, and the metric that counts redactions.
 
 Dropped fields are listed in `metadata.redactedFields`, so an audit entry can show that a password changed.
-The list is part of the data because the audit log and integrations do not keep extension attributes.
+That list is stored in the event's data because the audit log and integrations do not keep CloudEvents
+extension attributes.
 """
 
 import re
@@ -22,7 +23,7 @@ _UNPRINTABLE: Final = re.compile("[\x00-\x1f\x7f-\x9f\ud800-\udfff]")
 
 
 class RedactionStage(StrEnum):
-    """The point in an event's path, such as its producer, at which its data is redacted."""
+    """The place where an event's data is redacted, such as in its producer. Used as a metric label."""
 
     EVENT = "event"  # before an event enters the outbox
     AUDIT = "audit"  # before it enters the audit log; finds nothing unless another program wrote the event

@@ -1,4 +1,4 @@
-"""Strict-mode redaction, which follows the specification literally and applies on top of the default rule.
+"""The additional redaction rules of strict mode, which follow the event bridge specification literally.
 
 Names are matched by case-insensitive substring, so `certificate` and `tokenizer` count as credentials. Any 40
 characters without a delimiter count as a token, including hashes. Only Runlane's own ids are exempt.

@@ -84,7 +84,7 @@ _MENTIONED: Final[dict[NameKind, ValuePredicate]] = {
 
 
 def has_name_hint(text: str) -> bool:
-    """Cheaply check whether a text could contain a name whose value is masked."""
+    """Cheaply check whether a text could contain the name of a credential, such as `password`."""
     lowered = text.lower()
     for hint in _HINTS:  # A loop is several times faster than `any` or a pattern.
         if hint in lowered and hint in lowered.replace("certificate", "").replace("authority", ""):
@@ -150,7 +150,11 @@ def _starts_line(before: str) -> bool:
 
 
 def _find_paired(text: str, end: int, kind: NameKind, before: str) -> Span | None:
-    """Find the value paired with a credential name in a tuple, an XML element or a separate `value` field."""
+    """Return the span of the secret that belongs to the credential name ending at offset `end`, or None.
+
+    This recognizes `("password", "…")`, `<password>…</password>`, `set_password("…")` and a separate `value`
+    field. `before` is the text that precedes the name.
+    """
     is_secret = ASSIGNED[kind]
     if link := _VALUE_FIELD.match(text, end):
         return find_value(text, link.end(), is_secret)

@@ -98,7 +98,7 @@ class _Rule:
 
 @dataclass(frozen=True, slots=True)
 class _Key:
-    """The classification of a field name, and the name after redaction."""
+    """How redaction treats a field with a given name, and that name with any credentials masked."""
 
     name: str
     is_dropped: bool
@@ -143,7 +143,10 @@ def scrub_with_paths(value: object) -> ScrubResult:
 
 
 def is_plain_record(values: Mapping[str, object]) -> bool:
-    """Return True for a flat mapping that redaction would leave unchanged. False may also mean "unknown"."""
+    """Cheaply check whether a flat mapping certainly needs no redaction.
+
+    False means that the mapping must be checked in full, not that it contains a credential.
+    """
     if not _ordinary_names.issuperset(values) or len(values) == 2:  # Two fields may be a name and its value.
         return False
     for value in values.values():
@@ -175,7 +178,10 @@ def _mask_value(text: str) -> str:
 
 
 def _repeat_until_stable(mask: Callable[[str], str], text: str) -> str:
-    """Repeat a masking pass, because a mask can change how the text around it is read."""
+    """Apply `mask` repeatedly until the text stops changing, at most `_MAX_PASSES` times.
+
+    Masking one credential can make another one next to it recognizable.
+    """
     for _ in range(_MAX_PASSES):
         previous, text = text, mask(text)
         if text == previous:
@@ -302,7 +308,7 @@ class _Scrubber:
 
 
 def _names_secret(name: str, value: Scrubbed) -> bool:
-    """Return whether two strings are a credential's name and its value, rather than two names."""
+    """Return whether `name` is a credential's name and `value` looks like its secret, not another name."""
     if not isinstance(value, str) or value == MASK or not _PAIR_NAME.fullmatch(name):
         return False
     return _lookup_key(name).is_dropped and not _FIELD_NAME.fullmatch(value)

@@ -1,7 +1,7 @@
 """Heuristics that distinguish long random tokens from hashes, paths and identifiers.
 
-A hexadecimal secret looks exactly like a hash, so the surrounding text decides.
-Source: Event bridge, Redaction happens at the producer.
+A hexadecimal secret looks exactly like a hash, so the two are told apart by the surrounding text. Source:
+Event bridge, Redaction happens at the producer.
 """
 
 import re
@@ -104,12 +104,15 @@ def looks_random(word: str, is_hash: bool) -> bool:
 
 
 def count_random_chars(parts: Iterable[str]) -> int:
-    """Return the total length of the parts that are not words or numbers."""
+    """Return the total length of those parts of a split identifier that are neither words nor numbers."""
     return sum(len(part) for part in parts if not (_WORDLIKE.fullmatch(part) or _is_readable(part)))
 
 
 def _is_readable(part: str) -> bool:
-    """Detect a long camel-case name, which may include acronyms and digits, or words written together."""
+    """Return whether a string looks like a human-made name rather than a random token.
+
+    It may be camel case with acronyms and digits, or several words written without separators.
+    """
     if part.isalpha() and (part.islower() or part.isupper()):
         return len(part) < TOKEN_LENGTH and _PRONOUNCEABLE.fullmatch(part.lower()) is not None
     lowered = part.lower()
@@ -123,7 +126,7 @@ def _is_readable(part: str) -> bool:
 
 
 def _has_random_parts(parts: list[str]) -> bool:
-    """Detect one long random part, or many short ones that make up most of the text."""
+    """Return whether a split identifier looks random: one long part does, or most of its text does."""
     return _is_mostly_random(parts) or any(count_random_chars([part]) > MAX_RANDOM_CHARS for part in parts)
 
 
@@ -153,7 +156,10 @@ def _mask_word(match: re.Match[str], is_token: TokenPredicate) -> str:
 
 
 def _is_base64_path(path: str) -> bool:
-    """Detect base64 that starts with a slash: few of its segments are words or digests."""
+    """Return whether a string that starts with a slash is base64 data rather than a file path.
+
+    It counts as base64 if most of its segments look random, ignoring hexadecimal ones.
+    """
     if len(path) < TOKEN_LENGTH or not path.startswith("/"):
         return False
     return _is_mostly_random([part for part in _PARTS.split(path) if part and not _HEX.fullmatch(part)])

@@ -1,7 +1,7 @@
 """Locating the value that follows a name in text, and deciding whether it could be a secret.
 
 Some notations also occur in ordinary text ("password authentication failed", `?key=title`). In those cases,
-one of the predicates below decides from the value whether to mask it.
+the value is masked only if it looks like a secret.
 """
 
 import re
