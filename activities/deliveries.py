@@ -1,4 +1,4 @@
-"""The activity that sends an integration's due deliveries and records their outcomes.
+"""The activity that sends pending messages (deliveries) to an integration and records their outcomes.
 
 Network calls happen between two short transactions, never inside one. If a worker dies, its claimed
 deliveries are sent again when their lease expires.
@@ -79,7 +79,7 @@ class SendSummary:
 
 @dataclass(frozen=True, slots=True)
 class SenderResources:
-    """Resources shared by all senders in a process."""
+    """Resources that a process shares between all activities that send messages to integrations."""
 
     client: AsyncClient
     transports: Mapping[IntegrationKind, Transport]
@@ -88,7 +88,7 @@ class SenderResources:
 
 
 class DeliveryActivities:
-    """Delivery activities, which run on their own task queue."""
+    """The activities that send messages to integrations such as webhooks. They have their own task queue."""
 
     def __init__(
         self, pool: Pool, resources: SenderResources, concurrency: int = MAX_CONCURRENT_INTEGRATIONS
@@ -99,9 +99,10 @@ class DeliveryActivities:
 
     @activity.defn
     async def deliver(self, request: SendRequest) -> SendSummary:
-        """Send an integration's due deliveries until none remain or time is up, then schedule the next call.
+        """Send an integration's due messages until none remain or time is up, then schedule the next call.
 
-        Delivery is at least once: after a crash, unfinalized attempts are repeated with the same event id.
+        Delivery is at least once: after a crash, a message whose outcome was not recorded is sent again with
+        the same event id.
         """
         integration_id, result = UUID(request.integration_id), SendSummary()
         clock = asyncio.get_running_loop().time
@@ -134,7 +135,7 @@ class DeliveryActivities:
     async def _attempt_in_trace(
         self, batch: DeliveryBatch, delivery: ClaimedDelivery, traceparent: str | None
     ) -> DeliveryAttempt:
-        """Send a delivery within its event's trace, because one activity sends the events of many traces."""
+        """Try once to send a message, inside the OpenTelemetry trace of the event that caused it."""
         attributes: tracing.Attributes = {
             "runlane.integration_id": str(batch.ref.integration_id),
             "runlane.event_id": str(delivery.event_id),
@@ -152,10 +153,7 @@ class DeliveryActivities:
         return attempt
 
     async def _attempt(self, batch: DeliveryBatch, delivery: ClaimedDelivery) -> DeliveryAttempt:
-        """Try once to send a delivery, and time the attempt.
-
-        Failures are returned as outcomes, not raised.
-        """
+        """Try once to send a message to an integration. Return the outcome and duration, even on failure."""
         clock = asyncio.get_running_loop().time
         started = clock()
 
@@ -210,7 +208,7 @@ def _sanitize(text: str | None, limit: int) -> str | None:
 
 
 def _log_crash(error: Exception, kind: IntegrationKind, delivery: ClaimedDelivery) -> None:
-    """Log where a transport crashed, but not the message, which may contain a URL with a credential."""
+    """Log where sending a message crashed, omitting the error text, which may contain a credential."""
     frames = [f"{frame.filename}:{frame.lineno}" for frame in extract_tb(error.__traceback__)]
     log.error(
         "transport_crashed",

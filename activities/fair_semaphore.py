@@ -9,8 +9,8 @@ from contextlib import asynccontextmanager
 class FairSemaphore:
     """A semaphore under which no owner can take more than about half of the available permits.
 
-    The first owner can take half of the permits, the next one half of the rest, and an owner without permits
-    waits only if none is free. Waiters are served by fewest permits held, then in arrival order.
+    The first owner can take half of the permits, and the next one half of the rest. An owner that holds no
+    permit can always take a free one. Waiters are served by fewest permits held, then in arrival order.
     """
 
     def __init__(self, permits: int) -> None:

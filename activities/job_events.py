@@ -1,4 +1,4 @@
-"""Events for finalized job attempts. No I/O."""
+"""Builders for the events that report how job attempts ended. Performs no I/O."""
 
 from collections.abc import Sequence
 from datetime import UTC, datetime

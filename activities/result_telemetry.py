@@ -1,6 +1,6 @@
-"""Metrics and spans of finalized batches.
+"""Metrics and trace spans for finished batches of scan jobs.
 
-Scan spans are built from the database's timestamps, because scan hosts are untrusted and export none.
+The spans are built from the database's timestamps, because scan hosts are untrusted and export no traces.
 """
 
 from collections import defaultdict

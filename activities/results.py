@@ -1,7 +1,7 @@
 """The activity that merges the results submitted by scan workers and records each job's outcome.
 
-It runs on the `job-result` queue in a separate process, so parsing never delays a workflow task. Each run or
-shard has one merge in flight; batches that end meanwhile form the next group.
+It runs on the `job-result` queue in a separate process, so parsing never delays a workflow task. Each
+workflow runs one such activity at a time; batches that end meanwhile are handled together by the next one.
 """
 
 from collections import defaultdict
@@ -70,7 +70,7 @@ class FinalizeInput:
 
 @dataclass
 class FinalizeResult:
-    """The number of finalized jobs, and the batches to retry after `delay_s`."""
+    """The number of jobs whose outcome was recorded, and the batches to process again after `delay_s`."""
 
     retry: list[EndedBatch] = field(default_factory=list)
     delay_s: float = 0.0
@@ -170,13 +170,16 @@ async def _discard(storage: Storage, keys: list[str]) -> None:
 
 
 def _endings(batches: Sequence[EndedBatch]) -> dict[UUID, BatchEnding]:
-    """Map each batch's dispatch id to how it ended. An entry that says it ended overrides a running one."""
+    """Map each batch's dispatch id to how it ended. If it is also listed as running, that is ignored."""
     running_first = sorted(batches, key=lambda batch: batch.ending != BatchEnding.RUNNING)
     return {UUID(batch.dispatch_id): BatchEnding(batch.ending) for batch in running_first}
 
 
 def _find_staged_late(attempts: Sequence[OpenAttempt], locked: Sequence[OpenAttempt]) -> set[UUID]:
-    """Return the dispatches with a job that got a result or was cancelled between being read and locked."""
+    """Return the ids of batches in which a job got a result, or was cancelled, just before it was locked.
+
+    Such a job is in `attempts`, which was read first, but not in `locked`.
+    """
     decided = {attempt.job_id for attempt in locked}
     return {a.dispatch_id for a in attempts if a.staged is None and a.job_id not in decided}
 
@@ -314,7 +317,7 @@ def _to_merge_job(attempt: OpenAttempt, parsed: ParsedRecords) -> MergeJob:
 
 
 def _decide_completed(attempt: OpenAttempt, parsed: ParsedRecords, counts: MergeSummary) -> FinalizedAttempt:
-    """Mark a job as completed, with its record counts: `read` = `merged` + `duplicate` + `rejected`."""
+    """Build the outcome of a completed job, with counts of its merged, duplicate and rejected records."""
     reasons = sum_rejections(
         {OUTSIDE_SUBJECT: counts.outside}, attempt.rejected, scrub_rejections(parsed.reasons)
     )

@@ -100,7 +100,7 @@ class BatchView:
 
 @dataclass
 class NextBatchesResult:
-    """The new batches and the backlog of each requested step."""
+    """The newly dispatched batches of jobs, and the work that is still waiting in each requested step."""
 
     is_closed: bool
     batches: list[BatchView] = field(default_factory=list)
@@ -121,7 +121,7 @@ class ShardRef:
 
 
 class RunActivities:
-    """Activities of the core worker."""
+    """The activities with which a run's workflow reads and changes the run in the database."""
 
     def __init__(self, pool: Pool, *, heartbeat_s: float) -> None:
         self._pool = pool
@@ -159,7 +159,7 @@ class RunActivities:
 
     @activity.defn
     async def resync_run(self, ref: RunRef) -> RunView:
-        """Acknowledge a reload signal and return the run's state, including batches that are lost or slow."""
+        """Return a run's state, including its lost and slow batches, after a signal that it changed."""
         async with self._transaction() as conn:
             return _run_view(await run_service.resync_run(conn, UUID(ref.run_id), ref.workflow_id))
 
@@ -244,7 +244,7 @@ class RunActivities:
 
     @activity.defn
     async def open_shards(self, request: OpenShardsInput) -> list[int]:
-        """Ensure that a step has `count` open shards (child workflows), and return all their numbers."""
+        """Record that a step needs `count` child workflows (shards), and return their sequence numbers."""
         async with self._transaction() as conn:
             return await shards.open_shards(conn, UUID(request.run_id), request.step_id, request.count)
 

@@ -30,7 +30,7 @@ class DecideFiringResult:
 
 
 class ScheduleActivities:
-    """Schedule activities of the core worker."""
+    """The activities that decide whether a schedule starts a run."""
 
     def __init__(self, pool: Pool) -> None:
         self._pool = pool

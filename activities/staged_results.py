@@ -1,8 +1,8 @@
 """Parsing of the results that scan workers have submitted and that await merging.
 
-Scan hosts are untrusted: a body affects only the attempts that refer to it, and neither its format nor its
-size can stop the merge. Parsed records take ten times the memory of their text, so large results are parsed
-in chunks, once to count and once to merge. For 300,000 records the second pass costs a few seconds.
+Scan hosts are untrusted, so a malformed or oversized result affects only its own jobs and cannot stop the
+merge. Parsed records take ten times the memory of their text, so large results are parsed in chunks, once to
+count the records and once to merge them. For 300,000 records the second pass costs a few seconds.
 """
 
 import asyncio
@@ -41,7 +41,10 @@ _TAIL_BYTES: Final = 16
 
 @dataclass(frozen=True, slots=True)
 class LargeList:
-    """A JSON list held as byte ranges of a body. Reading malformed JSON raises `ValueError`."""
+    """A large JSON list that is kept as byte ranges of its text and parsed one chunk at a time.
+
+    Reading it raises `ValueError` if the JSON is malformed.
+    """
 
     body: bytes
     ranges: tuple[tuple[int, int], ...]
@@ -99,7 +102,7 @@ NO_OUTPUT: Final = AttemptOutput(ParsedRecords((), {}), None)
 
 
 def take_within_budget(bodies: Sequence[StagedBody]) -> list[StagedBody]:
-    """Return as many leading result bodies as fit into `MAX_FINALIZE_BYTES`, and at least one."""
+    """Return the longest prefix of `bodies` that fits into `MAX_FINALIZE_BYTES`, but at least the first."""
     size = 0
     fits: list[StagedBody] = []
     for staged in bodies:
@@ -113,9 +116,9 @@ def take_within_budget(bodies: Sequence[StagedBody]) -> list[StagedBody]:
 async def read_bodies(
     storage: Storage, bodies: Sequence[StagedBody], attempts: Sequence[OpenAttempt]
 ) -> tuple[dict[UUID, AttemptOutput], dict[UUID, str]]:
-    """Parse result bodies.
+    """Load and parse the results that workers submitted for these job attempts.
 
-    Return the output by job id, and an error message for each unreadable result id.
+    Returns the parsed output by job id, and an error message by result id for each unreadable result.
     """
     outputs: dict[UUID, AttemptOutput] = {}
     corrupt: dict[UUID, str] = {}
@@ -158,9 +161,10 @@ def _parse_line(body: bytes, start: int, end: int) -> tuple[tuple[UUID, int], li
 
 
 def _index_large_line(body: bytes, start: int, end: int) -> tuple[tuple[UUID, int], LargeList]:
-    """Locate the records in a long result line without parsing it.
+    """Return `((job_id, attempt), records)` for the long result line `body[start:end]`.
 
-    Requires the scan worker's exact format.
+    The records are located but not parsed. Raises `ValueError` unless the line has exactly the layout that
+    scan workers write.
     """
     head, tail = _HEAD.match(body, start, end), _TAIL.search(body, end - _TAIL_BYTES, end)
     if head is None or tail is None:
@@ -185,10 +189,10 @@ def _parse_values(attempt: OpenAttempt, values: list[object] | LargeList) -> Par
 
 
 def _build_excerpt(values: list[object]) -> str:
-    """Return the first records as JSON text for the error log.
+    """Return a job's first records as JSON text for its error log.
 
-    The text is longer than the log keeps, because redaction comes later. It is cut at a quotation mark, so
-    that no partial credential remains.
+    The text is redacted and shortened further before it is stored. Here it is cut only at a quotation mark,
+    so that no partial credential, which redaction would miss, remains.
     """
     text = orjson.dumps(values[:_PARTIAL_RECORDS])
     if len(text) <= 4 * MAX_PARTIAL_CHARS:

@@ -69,7 +69,7 @@ class SweepPartInput:
 
 @dataclass
 class SweepPartResult:
-    """The row counts of one sweep call. An empty cursor means that the maintenance task is finished."""
+    """The row counts of one call of a maintenance task, and the cursor to resume from (empty if finished)."""
 
     examined: int = 0
     changed: int = 0
@@ -150,9 +150,9 @@ class SweepActivities:
                 return _to_result(counts, str(after))
 
     async def _apply(self, found: Sequence[UUID], action: PageAction[ResultT]) -> tuple[list[ResultT], int]:
-        """Apply an action to all rows, or to each separately if that fails.
+        """Apply an action to all rows in one transaction, or to each row separately if that fails.
 
-        Return the results and failure count.
+        Returns the action's results and the number of rows for which it failed.
         """
         if not found:
             return [], 0
@@ -188,7 +188,7 @@ class SweepActivities:
         return SweepPartResult(nudged, nudged)
 
     async def _reschedule_far_future(self, cursor: str) -> SweepPartResult:
-        """Reschedule commands and jobs that a clock jump pushed far into the future."""
+        """Reschedule jobs and queued Temporal requests that a clock jump pushed far into the future."""
         async with self._pool.acquire() as conn, conn.transaction():
             count = await recovery.reschedule_commands(conn, PAGE_SIZE)
         result = await self._process_pages(recovery.find_far_future_runs, recovery.reschedule_jobs, cursor)
@@ -229,7 +229,11 @@ class SweepActivities:
         return described.status is WorkflowExecutionStatus.RUNNING
 
     async def _recover_orphans(self, cursor: str) -> SweepPartResult:
-        """Wake the workflows whose scan worker is gone, and finalize batches that no workflow awaits."""
+        """Recover batches of jobs whose scan worker or workflow is gone.
+
+        If the worker is gone, the batch's workflow is signaled. If no workflow is waiting for the batch, its
+        results are recorded here.
+        """
         async with self._pool.acquire() as conn, conn.transaction():
             nudged = 0 if cursor else await recovery.nudge_unowned(conn, PAGE_SIZE)
             found = await recovery.find_orphaned(conn, _parse_cursor(cursor), PAGE_SIZE)
@@ -317,7 +321,10 @@ class SweepActivities:
         return _to_result(counts, str(archive.last_id) if len(rows) == MAX_ARCHIVE_EVENTS else "")
 
     async def _prune_outbox(self, cursor: str) -> SweepPartResult:
-        """Drop old outbox partitions and prune the default one. Locked partitions wait for the next sweep."""
+        """Drop old partitions of the event outbox, and delete old rows from its default partition.
+
+        A partition that cannot be locked is left for the next sweep.
+        """
         counts = SweepCounts()
         async with self._pool.acquire() as conn:
             for partition in [] if cursor else await retention.find_old_partitions(conn):
@@ -331,7 +338,7 @@ class SweepActivities:
         )
 
     async def _prune_rows(self, cursor: str) -> SweepPartResult:
-        """Prune one page of one table. A table that fails is skipped so that the others are still pruned."""
+        """Delete one page of expired rows from one table. If that fails, move on to the next table."""
         rules = retention.build_prune_rules(self._periods)
         index, pruned, failed = int(cursor or 0), 0, 0
         try:

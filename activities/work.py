@@ -1,4 +1,4 @@
-"""The poll activity, which claims work items for the executor in the same process."""
+"""The activity that claims work items from the database and hands them to this process's executor."""
 
 import asyncio
 from dataclasses import dataclass
@@ -52,10 +52,10 @@ class WorkActivities:
 
     @activity.defn
     async def poll(self, request: WorkPollInput) -> WorkPollResult:
-        """Claim work items of one lane (class of items) until none is left or the time limit is reached.
+        """Claim work items of one lane (capacity class) until none is left or the time limit is reached.
 
-        Safe to repeat. Handlers keep running after the poll returns. A new poll supersedes the lane's
-        previous one, whose workflow may have stopped waiting for it.
+        The items' handlers keep running after this activity returns. Safe to repeat: a new call stops any
+        earlier call for the same lane, whose workflow may no longer be waiting for it.
         """
         async with send_heartbeats(), translate_errors():
             token = self._polls[request.lane] = object()

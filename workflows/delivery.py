@@ -1,4 +1,4 @@
-"""The workflow that sends an integration's due deliveries.
+"""The workflow that sends pending messages (deliveries) to one integration, such as a webhook or Slack.
 
 It is started or signaled through the command outbox (`runlane.db.commands`). A delivery that is due later has
 its own outbox entry, so the workflow never sleeps and its history stays short. It continues as new only
@@ -37,7 +37,7 @@ class DeliverInput:
 
 @workflow.defn(name=names.DELIVER_WORKFLOW)
 class DeliverWorkflow:
-    """The sender for one integration."""
+    """The workflow that sends the pending messages of one integration, such as a webhook."""
 
     @workflow.init
     def __init__(self, request: DeliverInput) -> None:
@@ -45,7 +45,7 @@ class DeliverWorkflow:
 
     @workflow.run
     async def run(self, request: DeliverInput) -> int:
-        """Send due deliveries until no signal is outstanding. Return this execution's number of attempts."""
+        """Send due messages, and repeat if signaled meanwhile. Return the number of send attempts made."""
         attempts = iterations = 0
         while self._nudged:
             if iterations == MAX_ITERATIONS:
@@ -64,5 +64,5 @@ class DeliverWorkflow:
 
     @workflow.signal(name=names.NUDGE_SIGNAL)
     def nudge(self) -> None:
-        """Request another iteration because more deliveries are due."""
+        """Signal that more messages are due, so that the workflow sends again before it ends."""
         self._nudged = True

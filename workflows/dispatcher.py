@@ -1,7 +1,8 @@
-"""The dispatch loop of runs and shards: select batches, start their activities and finalize their results.
+"""The loop in which a workflow selects batches of jobs, starts their activities and records their results.
 
-A workflow starts at most `budget` batches, so its history stays small and it never has to continue as new
-with work in flight. One finalization runs at a time; batches that end meanwhile form the next group.
+Both a run's workflow and its child workflows use it. A workflow starts at most `budget` batches, so its
+history stays small and it never has to continue as new with work in flight. Only one activity records results
+at a time; batches that end meanwhile are recorded together by the next one.
 """
 
 import asyncio
@@ -60,7 +61,10 @@ class RunIdentity:
 
 
 class Dispatcher:
-    """The dispatcher of one workflow's job batches. Setting `changed` wakes the workflow from `wait`."""
+    """The part of a workflow that starts batches of jobs as activities and records their results.
+
+    Setting the attribute `changed` makes `wait` return.
+    """
 
     def __init__(self, run: RunIdentity, limits: DispatchLimits) -> None:
         self.changed = False
@@ -82,11 +86,14 @@ class Dispatcher:
 
     @property
     def is_idle(self) -> bool:
-        """Whether no batch is running or awaiting finalization."""
+        """Whether no batch is running or waiting for its results to be recorded."""
         return not self._running and not self._ended and not self._finalizing
 
     async def dispatch(self, step_ids: Sequence[str]) -> NextBatchesResult:
-        """Start as many batches as the concurrent and total limits allow. Report each step's backlog."""
+        """Start as many batches of these steps' jobs as this workflow's limits allow.
+
+        Returns the new batches and the work that is still waiting in each step.
+        """
         self.changed = False
         self._ended_since_dispatch = 0
         self._calls += 1
@@ -154,7 +161,7 @@ class Dispatcher:
             self.changed = True
 
     def abandon(self, dispatch_ids: Sequence[str], ending: BatchEnding) -> None:
-        """Cancel batch activities and finalize the batches without waiting for them to stop."""
+        """Cancel these batches' activities, and have their outcomes recorded without waiting for them."""
         for dispatch_id in dispatch_ids:
             running = self._running.pop(dispatch_id, None)
             if running is not None:
@@ -167,10 +174,9 @@ class Dispatcher:
         self._ended += [EndedBatch(dispatch_id, BatchEnding.RUNNING) for dispatch_id in running]
 
     def reset(self) -> None:
-        """Cancel and forget all batches without finalizing them.
+        """Cancel and forget all batches without recording their results.
 
-        Their jobs are recovered when the run is reloaded with `load_run`. Adopting the run again recovers
-        their jobs.
+        The next `load_run` activity recovers their jobs.
         """
         for running in self._running.values():
             _cancel_and_detach(running)
@@ -226,7 +232,7 @@ class Dispatcher:
         self.changed = True
 
     async def wait(self, work: Sequence[StepBacklog]) -> None:
-        """Wait until the state changes or the earliest retry back-off of these steps expires."""
+        """Wait until `changed` is set, or until the next job of the steps in `work` becomes due."""
         delays = [item.next_due_s for item in work if item.next_due_s is not None]
         if self.is_idle and self.budget_left > 0 and any(item.has_more for item in work):
             delays.append(LOCKED_RECHECK_S)
@@ -239,9 +245,9 @@ class Dispatcher:
             self.changed = True
 
     async def stop(self) -> None:
-        """Cancel all batches and wait, up to `CANCEL_WAIT`, until they have stopped and been finalized.
+        """Cancel all batches, and wait up to `CANCEL_WAIT` until they have stopped and this is recorded.
 
-        Their jobs are already cancelled, so finalization discards any staged results.
+        Their jobs are already cancelled in the database, so any results that they submitted are discarded.
         """
         for running in self._running.values():
             running.handle.cancel()

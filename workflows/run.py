@@ -149,7 +149,7 @@ class RunWorkflow:
         return [s.step_id for s in self._steps.values() if s.status is StepStatus.RUNNING]
 
     async def _admit(self) -> None:
-        """Create one chunk of each running step's missing jobs, and the rest in the background."""
+        """Create one chunk of jobs for each running step that lacks some, and the rest in the background."""
         for step_id in self._running():
             step = self._steps[step_id]
             if step.is_admitted or step_id in self._admitting:
@@ -185,7 +185,10 @@ class RunWorkflow:
         self._dispatcher.changed = True
 
     async def _close_finished(self, work: NextBatchesResult) -> bool:
-        """Close steps whose jobs have all ended, and advance the graph. Return whether anything changed."""
+        """Close steps whose jobs have all ended, and start or skip the steps that depend on them.
+
+        Returns whether anything changed.
+        """
         is_live = {item.step_id: item.is_live for item in work.steps}
         finished = [s for s in self._running() if self._steps[s].is_admitted and not is_live.get(s, True)]
         for step_id in finished:

@@ -27,7 +27,11 @@ RECHECK_INTERVAL: Final = timedelta(minutes=10)
 
 @dataclass
 class FiringInput:
-    """One time at which a schedule fired. `due_at` is set for manual firings and after continue-as-new."""
+    """The input of the workflow that starts each time a schedule fires.
+
+    `due_at` is the scheduled time. It is None if Temporal's schedule started the workflow, which then gets
+    the time from Temporal.
+    """
 
     schedule_id: str
     due_at: datetime | None = None
@@ -62,7 +66,7 @@ class ScheduleFiringWorkflow:
 
     @workflow.signal(name=names.NUDGE_SIGNAL)
     def nudge(self) -> None:
-        """Request a re-evaluation because the earlier run ended or the schedule changed."""
+        """Signal that the awaited run ended or the schedule changed, so that the workflow decides again."""
         self._nudged = True
 
 

@@ -34,7 +34,10 @@ class Drift(StrEnum):
 
 
 async def reconcile_schedules(pool: Pool, client: Client) -> None:
-    """Repair drift and process firings that Temporal did not deliver. Safe to run concurrently."""
+    """Make Temporal's schedules match the database, and handle scheduled times that Temporal missed.
+
+    Safe to run concurrently.
+    """
     async with pool.acquire() as conn:
         rows = await list_all_schedules(conn)
     if drift := await find_drift(client, rows):

@@ -1,7 +1,8 @@
 """Idempotent synchronization of schedules to Temporal. Calls raise `RPCError` if Temporal is unavailable.
 
-Temporal provides only the clock. Every firing starts a small workflow and the overlap policy is applied in
-`runlane.registry.automation.firings`, so skipped firings also appear in the history.
+Temporal only starts a small workflow at each scheduled time. Whether that starts a run or is skipped because
+an earlier run is still open is decided in `runlane.registry.automation.firings`, so that skipped times also
+appear in the schedule's history.
 """
 
 from collections.abc import Mapping
@@ -63,7 +64,7 @@ async def sync_schedule(client: Client, desired: DesiredSchedule) -> None:
 
 
 async def start_firing_workflow(client: Client, workflow_id: str, payload: Mapping[str, object]) -> None:
-    """Start the workflow of a schedule firing that is waiting for an earlier run. Idempotent."""
+    """Start the workflow that waits for an earlier run to end before starting a scheduled one. Idempotent."""
     due_at = datetime.fromisoformat(str(payload["due_at"]))
     with suppress(WorkflowAlreadyStartedError):
         await client.start_workflow(

@@ -1,6 +1,7 @@
 """A shard: a child workflow that dispatches a limited number of a large step's batches for its run.
 
-A slow job delays only its own shard. Jobs in back-off are left for a later shard, so shards use no timers.
+A slow job delays only its own shard. Jobs waiting to be retried are left for a later shard, so shards need no
+timers.
 """
 
 import asyncio
@@ -46,7 +47,7 @@ class StepShard:
 
     @workflow.run
     async def run(self, request: ShardInput) -> ShardResult:
-        """Dispatch batches until the limit is reached or no job is due, then wait until all are finalized."""
+        """Start batches until this workflow's limit is reached or no job is due, then wait for them."""
         self._finalizer = asyncio.create_task(self._dispatcher.finalize_forever())
         while not await self._iterate():
             pass

@@ -57,9 +57,9 @@ async def start_run_workflow(client: Client, run: RunToStart, limits: DispatchLi
 
 
 async def start_deliveries(client: Client, workflow_id: str, workspace_id: str) -> None:
-    """Start an integration's delivery workflow, or signal it if it is already running.
+    """Start the workflow that sends an integration's pending messages, or signal it if it is running.
 
-    Its activities inherit the workspace fairness key.
+    Its activities use the workspace as their Temporal fairness key, so that one tenant cannot starve others.
     """
     await client.start_workflow(
         DeliverWorkflow.run,
@@ -74,7 +74,10 @@ async def start_deliveries(client: Client, workflow_id: str, workspace_id: str) 
 
 
 async def request_poll(client: Client, lane: str, queue: str) -> None:
-    """Ask a lane's workflow to have a queue worker claim items, starting the workflow if necessary."""
+    """Make the worker that serves the task queue `queue` claim work items of one lane (capacity class).
+
+    This signals the lane's workflow, and starts the workflow if necessary.
+    """
     await client.start_workflow(
         WorkLane.run,
         WorkLaneInput(lane),

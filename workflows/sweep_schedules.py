@@ -92,7 +92,9 @@ async def read_schedule(client: Client, sweep: Sweep) -> SweepState:
 
 
 async def run_now(client: Client, sweep: Sweep) -> str:
-    """Trigger a maintenance sweep, even if paused, after any running execution. Return its workflow id.
+    """Start a maintenance sweep now, even if its schedule is paused, and return its workflow id.
+
+    If the sweep is already running, the new execution starts when that one ends.
 
     Raises:
         TimeoutError: The sweep did not start within `START_TIMEOUT_S`.
@@ -110,7 +112,7 @@ async def run_now(client: Client, sweep: Sweep) -> str:
 
 
 async def wait_for_result(client: Client, workflow_id: str) -> SweepResult:
-    """Wait for a sweep's result. Raises `WorkflowFailureError` if any part failed."""
+    """Wait for a maintenance sweep's result. Raises `WorkflowFailureError` if any of its tasks failed."""
     return await client.get_workflow_handle_for(SweepWorkflow.run, workflow_id).result()
 
 
@@ -128,7 +130,7 @@ async def has_failed(client: Client, state: SweepState) -> bool:
 
 
 async def get_latest_result(client: Client, state: SweepState) -> SweepResult | None:
-    """Return the latest execution's result, or None if it is running, has failed or is no longer retained."""
+    """Return a maintenance sweep's latest result, or None if it is running, failed or no longer retained."""
     handle = client.get_workflow_handle_for(SweepWorkflow.run, state.last)
     try:
         if (await handle.describe()).status is not WorkflowExecutionStatus.COMPLETED:
@@ -141,9 +143,9 @@ async def get_latest_result(client: Client, state: SweepState) -> SweepResult | 
 
 
 def build_schedule(sweep: Sweep) -> Schedule:
-    """Build a maintenance sweep's schedule.
+    """Build the Temporal schedule of a maintenance sweep.
 
-    Executions never overlap, and one is caught up after an outage.
+    Executions never overlap, and after an outage only one missed execution is made up.
     """
     return Schedule(
         action=ScheduleActionStartWorkflow(

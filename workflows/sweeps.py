@@ -60,7 +60,7 @@ class SweepWorkflow:
 
     @workflow.run
     async def run(self, request: SweepInput) -> SweepResult:
-        """Run all parts, then raise `sweep.incomplete` if any of them failed."""
+        """Run the sweep's maintenance tasks in order, then raise `sweep.incomplete` if any of them failed."""
         for part in request.parts:
             self._result.parts[part] = PartReport()
             try:

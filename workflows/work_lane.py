@@ -1,7 +1,8 @@
-"""The workflow that has queue workers claim the items of one lane (class of work items), in all workspaces.
+"""The workflow that tells queue workers to claim work items. There is one per lane (capacity class).
 
-A worker requests a poll when items are due, it has capacity and no poll is running on it. The workflow ends
-when there are no requests, so an idle platform costs nothing. Polls only claim items from the database.
+Items are claimed from the database by a `poll` activity on the worker's own task queue. A worker requests
+that activity when items are due, it has capacity and it is not already running one. The workflow ends when
+there are no requests, so an idle platform costs nothing.
 """
 
 import asyncio
@@ -33,7 +34,11 @@ NO_RETRY: Final = RetryPolicy(maximum_attempts=1)
 
 @dataclass
 class WorkLaneInput:
-    """A lane of work items, the task queues of the workers to poll on, and this execution's poll limit."""
+    """The input of the workflow that tells queue workers to claim the items of one lane (capacity class).
+
+    It holds the task queues of the workers that asked to claim, and the maximum number of `poll` activities
+    that one execution may start.
+    """
 
     lane: str
     queues: list[str] = field(default_factory=list)
@@ -52,7 +57,10 @@ class WorkLane:
 
     @workflow.run
     async def run(self, request: WorkLaneInput) -> int:
-        """Run polls until none is requested, and return the number that this execution started."""
+        """Run a `poll` activity for each worker that asks to claim items, until no request is left.
+
+        Returns the number of activities that this execution started.
+        """
         while True:
             if self._started < self._max_polls:
                 for queue in self._waiting():
@@ -70,7 +78,7 @@ class WorkLane:
 
     @workflow.signal(name=names.POLL_SIGNAL)
     def request_poll(self, queue: str) -> None:
-        """Request a poll on the worker that serves `queue`."""
+        """Signal that the worker that serves the task queue `queue` is ready to claim work items."""
         self._requested[queue] = None
 
     def _waiting(self) -> list[str]:

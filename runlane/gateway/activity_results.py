@@ -23,12 +23,12 @@ _NULL: Final = Payload(metadata={_ENCODING: b"binary/null"})
 
 
 def sanitize_result(reported: Payloads) -> Payloads:
-    """Return the activity result that a worker reported if it is one valid payload, or else null."""
+    """Return a worker's activity result, redacted, or null unless it is one payload of acceptable size."""
     return Payloads(payloads=_sanitize_payloads(reported) or [_NULL])
 
 
 def sanitize_details(reported: Payloads) -> Payloads:
-    """Return at most one payload of heartbeat details."""
+    """Return a worker's heartbeat details, redacted. Drop them unless they are one small payload."""
     return Payloads(payloads=_sanitize_payloads(reported))
 
 

@@ -56,7 +56,7 @@ class CallKind(StrEnum):
 
 @dataclass(frozen=True, slots=True)
 class MethodRule:
-    """The handling of one allowed method."""
+    """How the gateway checks and rewrites the request and response of one allowed Temporal method."""
 
     kind: CallKind
     inbound: Rewrite
@@ -99,7 +99,7 @@ def _namespace(raw: bytes, caller: GatewayCaller) -> bytes:
 
 
 def _namespace_response(raw: bytes, _caller: GatewayCaller) -> bytes:
-    """Keep capabilities and limits, and hide the owner, custom data and replication settings."""
+    """Reduce Temporal's `DescribeNamespace` response to the name, state, capabilities and limits."""
     info = _parse(DescribeNamespaceResponse, raw).namespace_info
     response = DescribeNamespaceResponse()
     response.namespace_info.name = info.name
@@ -179,7 +179,10 @@ def _command_poll(raw: bytes, caller: GatewayCaller) -> bytes:
 
 
 def _command(raw: bytes, caller: GatewayCaller) -> bytes:
-    """Sign the task tokens in cancellations that Temporal pushes, to match the tokens the worker holds."""
+    """Sign the task tokens in a command that Temporal sends to a worker, such as an activity cancellation.
+
+    The worker knows its tasks only by their signed tokens, so it could not match unsigned ones.
+    """
     task = _parse(PollNexusTaskQueueResponse, raw)
     task.task_token = caller.signer.sign(_NEXUS, task.task_token)
     task.ClearField("poller_group_infos")
@@ -253,7 +256,7 @@ def _shutdown(raw: bytes, caller: GatewayCaller) -> bytes:
 
 
 def _restrict_heartbeat(heartbeat: WorkerHeartbeat, caller: GatewayCaller) -> WorkerHeartbeat:
-    """Restrict a worker heartbeat to the caller's identity and queues."""
+    """Set the authenticated identity in a worker's heartbeat, and check that it may use the task queue."""
     heartbeat.worker_identity = caller.identity
     heartbeat.worker_instance_key = caller.signer.scope_name("instance", heartbeat.worker_instance_key)
     heartbeat.task_queue = caller.queue_name(heartbeat.task_queue)

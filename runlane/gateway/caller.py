@@ -24,7 +24,7 @@ class GatewayCaller:
 
     @property
     def identity(self) -> str:
-        """The identity recorded in workflow histories, which replaces the self-reported one."""
+        """The worker identity that the gateway sends to Temporal in place of the self-reported one."""
         return f"{self.signer.worker_id}/{self.signer.incarnation}"
 
     def require_namespace(self, requested: str) -> str:
@@ -39,7 +39,10 @@ class GatewayCaller:
         return TaskQueue(name=requested.name, kind=TaskQueueKind.TASK_QUEUE_KIND_NORMAL)
 
     def control_queue(self, requested: TaskQueue) -> TaskQueue:
-        """Map the queue on which a worker receives Temporal's commands to one private to its process."""
+        """Return the queue, private to this worker process, on which it receives commands from Temporal.
+
+        Raises PERMISSION_DENIED if `requested` is not a queue of the worker commands kind.
+        """
         if requested.kind != TaskQueueKind.TASK_QUEUE_KIND_WORKER_COMMANDS:
             raise permission_denied(
                 f"Task queue {requested.name[:100]!r} cannot be polled for worker commands, because its "
@@ -55,7 +58,7 @@ class GatewayCaller:
         )
 
     def queue_name(self, requested: str) -> str:
-        """Return the upstream name of one of the worker's activity or command queues."""
+        """Check that the worker may use a task queue, and return the queue name to send to Temporal."""
         if not requested or requested in self.queues:
             return requested
         if requested.startswith(f"{_CONTROL_QUEUE}/"):

@@ -31,7 +31,7 @@ def permission_denied(detail: str) -> GatewayError:
 
 
 def no_such_task() -> GatewayError:
-    """Build an error that does not reveal whether the task belongs to another worker."""
+    """Build the NOT_FOUND error for a task. It does not reveal whether another worker owns the task."""
     return GatewayError(StatusCode.NOT_FOUND, "This worker has no such task.")
 
 

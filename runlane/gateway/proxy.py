@@ -165,10 +165,7 @@ class Gateway(grpc.GenericRpcHandler):
                 return await self._call_upstream(call, call.timeout_s)
 
     async def _poll(self, call: _Call, poll: OpenPoll) -> bytes:
-        """Forward a poll to Temporal once the worker is connected and not draining.
-
-        Abort it if that changes.
-        """
+        """Forward a poll to Temporal once the worker is online and not draining. Abort it if that changes."""
         loop = asyncio.get_running_loop()
         ends_at_s = loop.time() + call.timeout_s
         try:
@@ -206,7 +203,7 @@ class Gateway(grpc.GenericRpcHandler):
             raise unavailable("Temporal cancelled the call.") from None
 
     def _metadata(self, metadata: dict[str, Any]) -> tuple[tuple[str, str], ...]:
-        """Build the upstream metadata, which never includes the worker's token."""
+        """Build the gRPC metadata to forward to Temporal, which never includes the worker's token."""
         client_info = tuple((key, str(metadata[key])) for key in _CLIENT_KEYS if key in metadata)
         return (*client_info, *self._upstream_metadata)
 

@@ -45,7 +45,7 @@ _READ_TIMEOUT_S: Final = 5.0
 
 @dataclass(eq=False, slots=True)
 class OpenPoll:
-    """A worker's open long poll, which is waiting for the worker to be connected or for a task."""
+    """A worker's long poll in progress. It waits first for the worker to be online, then for a task."""
 
     incarnation: UUID
     upstream_call: asyncio.Task[bytes] | None = None
@@ -61,7 +61,7 @@ class OpenPoll:
             self.abort(unavailable("The worker is draining or its control stream is disconnected."))
 
     def abort(self, error: GatewayError) -> None:
-        """Abort the poll. The first error wins."""
+        """Abort the poll with `error`, unless it has already been aborted."""
         if self.error is None:
             self.error = error
             if self.upstream_call is not None:
@@ -113,9 +113,10 @@ class WorkerCache:
         self._entries: dict[UUID, _CacheEntry] = {}
 
     async def authenticate(self, token: str, incarnation: UUID | None) -> WorkerState:
-        """Return the worker that owns a token, and count the call against its rate limit.
+        """Return the state of the worker that owns a token, and count the call against its rate limit.
 
-        If the cached incarnation differs, the row is reloaded because the worker may have just restarted.
+        `incarnation` identifies one start of the worker process. If it differs from the cached value, the
+        worker's row is reloaded, because the worker may have just restarted.
 
         Raises:
             GatewayError: UNAUTHENTICATED, RESOURCE_EXHAUSTED, or UNAVAILABLE if the database is down.
@@ -196,10 +197,10 @@ class WorkerCache:
         return entry
 
     async def _reload_after_mismatch(self, worker_id: UUID, entry: _CacheEntry) -> None:
-        """Reload a row after a token mismatch, in case the token was just rotated.
+        """Reload a worker's row after its token did not match the cache, in case the token was just rotated.
 
-        Only a read that starts after the call is conclusive. Reads are shared and throttled, so that invalid
-        tokens cannot flood the database.
+        A database read that began before this call is not reused, since it may predate the rotation.
+        Concurrent callers share reads, which are throttled so that invalid tokens cannot flood the database.
         """
         called_at_s = _now_s()
         async with entry.reload_lock:
@@ -276,7 +277,11 @@ def check_incarnation(state: WorkerState | None, incarnation: UUID) -> GatewayEr
 
 
 def _token_matches(state: WorkerState | None, token_digest: bytes) -> bool:
-    """Compare token digests, even for an unknown worker, so that timing does not reveal its existence."""
+    """Return whether a token's digest is valid for the worker.
+
+    A comparison is made even if the worker is unknown (`state` is None), so that timing does not reveal
+    whether it exists.
+    """
     digests = state.digests if state is not None else (bytes(32),)
     return any(hmac.compare_digest(token_digest, valid) for valid in digests) and state is not None
 

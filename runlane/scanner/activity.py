@@ -1,6 +1,7 @@
 """The scan worker's Temporal activity: claim a batch, run its jobs and submit their results to the API.
 
-The database, not the activity result, is authoritative. Jobs without a staged outcome are dispatched again.
+Job outcomes are taken from these submissions, not from the activity's return value. A job for which no
+outcome was submitted is dispatched again.
 """
 
 import asyncio
@@ -92,10 +93,11 @@ class ScanActivities:
 
     @activity.defn(name=names.RUN_BATCH_ACTIVITY)
     async def run_batch(self, batch: BatchInput) -> BatchResult:
-        """Run one batch of jobs.
+        """Claim and run one batch of jobs, and submit their results to the API.
 
-        Temporal does not retry this activity, but a retry would be safe: claims and staging are idempotent.
-        On cancellation or drain it kills the tools, stages the finished jobs and returns normally.
+        If the activity is cancelled or the worker shuts down, it kills the tools, submits the results of the
+        finished jobs and returns normally. Temporal does not retry it, but a retry would be safe, because
+        claiming and submitting are idempotent.
         """
         info = activity.info()
         execution = BatchExecution(
@@ -144,7 +146,7 @@ class BatchExecution:
 
     @property
     def is_alive(self) -> bool:
-        """Whether the tools are responsive, or the batch is waiting for the API."""
+        """Whether the batch is making progress: its tools are responsive, or it is waiting for the API."""
         return self._jobs is None or self._is_delivering or self._jobs.is_alive
 
     def open_attempts(self) -> list[tuple[str, int]]:
@@ -242,7 +244,7 @@ class BatchExecution:
         )
 
     def _schedule_flush(self) -> None:
-        """Start the flush timer. Jobs that finish before it fires are delivered together."""
+        """Start the timer that sends finished jobs' results to the API, so that several are sent together."""
         if self._flush_timer is None:
             loop = asyncio.get_running_loop()
             self._flush_timer = loop.call_later(self._host.limits.flush_after_s, self._flush)
@@ -255,7 +257,7 @@ class BatchExecution:
             task.add_done_callback(self._flushes.discard)
 
     async def _deliver(self, results: Sequence[AttemptResult]) -> None:
-        """Send results to the API. They stay on disk if it is down and are dropped if it rejects them."""
+        """Send job results to the API. Keep them on disk if the API is down; drop them if it rejects them."""
         dispatch_id = self._batch.dispatch_id
         async with self._delivery_lock:
             for package in pack_results(

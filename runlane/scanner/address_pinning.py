@@ -26,9 +26,10 @@ class EarlyOutcome:
 
 
 async def pin_address(job: ClaimedJob, adapter: Adapter, options: ToolOptions) -> ToolJob | EarlyOutcome:
-    """Pin a job to one address that the egress policy allows, or return its early outcome.
+    """Resolve a job's host and return the job with one IP address that it is allowed to scan.
 
-    A host that does not resolve completes with an empty result. Only a DNS timeout is retried.
+    Returns an `EarlyOutcome` instead if the tool should not start, for example because the address is
+    forbidden. A host that does not resolve completes with an empty result. Only a DNS timeout is retried.
     """
     if adapter.public_domains_only and job.target.get("kind") in (TargetKind.IP, TargetKind.CIDR):
         return EarlyOutcome(Outcome.COMPLETED, "The target is not a domain, so it has no subdomains.")
@@ -86,7 +87,7 @@ def create_egress(options: ToolOptions) -> Egress:
 
 
 def parse_resolver(value: str | None) -> tuple[str, int] | None:
-    """Split a validated `address:port`."""
+    """Split a DNS server's `address:port` into `(address, port)`. Return None if `value` is None."""
     if value is None:
         return None
     host, _, port = value.rpartition(":")

@@ -86,14 +86,14 @@ class ToolBatch(ABC):
         self._is_stopped = False
 
     def open_jobs(self) -> list[ClaimedJob]:
-        """Return the jobs without an outcome. After `run`, these are the abandoned jobs."""
+        """Return the jobs that have no outcome yet. After `run` returns, these are the interrupted jobs."""
         return self._tracker.open_jobs()
 
     def take_finished(self) -> list[AttemptResult]:
         return self._tracker.take_finished()
 
     def cancel(self, job_id: str, attempt: int) -> bool:
-        """Stop a job and discard its records. Return False if this attempt is not open."""
+        """Stop a job and discard its records. Return False if this attempt is unknown or already finished."""
         if not self._tracker.has_open_attempt(job_id, attempt):
             return False
         self._cancel_job(job_id)
@@ -121,10 +121,11 @@ class ToolBatch(ABC):
 
 
 class ProbeBatch(ToolBatch):
-    """A batch run by one probe process. A crash fails the running jobs; a new process gets the rest.
+    """A batch of jobs that one process of a built-in scanner (probe) runs.
 
-    A process that completed all its jobs is offered to the next batch of the same tool and run, because
-    forking costs more than most batches. It never sees the targets or secrets of another run.
+    If the process crashes, its running jobs fail and a new process gets the rest. A process that completed
+    all its jobs is offered to the next batch of the same tool and run, because forking costs more than most
+    batches. It never sees the targets or secrets of another run.
     """
 
     _tracker: ProbeTracker
@@ -202,7 +203,10 @@ class ProbeBatch(ToolBatch):
         )
 
     async def _read_output(self, child: ChildProcess) -> ExitInfo | None:
-        """Read a child's output until it exits. Return None as soon as the child is no longer needed."""
+        """Handle a child process's output until it exits, and return how it exited.
+
+        Returns None, without waiting for the exit, as soon as the batch no longer needs the process.
+        """
         self._child = child
         self._last_output_at = self._loop.time()
         self._tracker.start_child(self._last_output_at)

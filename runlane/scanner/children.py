@@ -281,7 +281,7 @@ class Launcher:
         return await self.launch(spec)
 
     def keep_idle(self, key: Hashable, child: ChildProcess) -> None:
-        """Keep an idle child process for reuse, and kill it unless `take_idle` asks for it soon."""
+        """Keep an idle child process for reuse under `key`. It is killed if unused for `IDLE_TIMEOUT_S`."""
         if len(self._idle) >= MAX_IDLE_CHILDREN:
             self._remove_idle(next(iter(self._idle))).close()
         timer = asyncio.get_running_loop().call_later(
@@ -290,7 +290,10 @@ class Launcher:
         self._idle[child] = key, timer
 
     def take_idle(self, key: Hashable, timeout_s: float) -> ChildProcess | None:
-        """Return an idle child with this key that may run for another `timeout_s`, if there is one."""
+        """Remove and return an idle child process that `keep_idle` stored under `key`, or return None.
+
+        A process with less than `timeout_s` left before its time limit is not returned.
+        """
         deadline = asyncio.get_running_loop().time() + timeout_s
         for child, (child_key, _) in reversed(self._idle.items()):
             if child_key == key and child.deadline >= deadline and not child.has_ended:

@@ -89,7 +89,10 @@ class WorkerApi:
         await self._bucket.close()
 
     async def join(self, request: protocol.JoinRequest, credential: str) -> protocol.JoinResponse:
-        """Join with an enrollment key or worker token, and authenticate later calls as that worker."""
+        """Register this worker with the API, using an enrollment key or a worker token as `credential`.
+
+        Later calls are authenticated as that worker.
+        """
         body = {
             "name": request.name,
             "toolsets": list(request.toolsets),
@@ -242,7 +245,7 @@ def _is_success(response: aiohttp.ClientResponse) -> bool:
 
 
 def _describe(error: Exception) -> str:
-    """Describe a transport error. Most of them would otherwise quote the token or a presigned URL."""
+    """Describe a network error without revealing the token or presigned URL that its message may quote."""
     return str(error) if isinstance(error, aiohttp.ClientConnectorError) else type(error).__name__
 
 

@@ -75,17 +75,17 @@ def apply_limits(limits: ResourceLimits) -> None:
 
 
 def replace_environment(environment: Mapping[str, str], mark: str) -> None:
-    """Replace this process's environment, and set the variable that identifies it (see `set_mark`)."""
+    """Replace all environment variables of this process, and set `RUNLANE_ATTEMPT` to `mark`."""
     os.environ.clear()
     os.environ.update(environment)
     set_mark(mark)
 
 
 def set_mark(mark: str) -> None:
-    """Set `RUNLANE_ATTEMPT` to the identifier `mark`.
+    """Set the environment variable `RUNLANE_ATTEMPT`, by which tool processes are recognized, to `mark`.
 
-    The mark is also written to the memory behind `/proc/<pid>/environ`. Without an exec, that file would
-    otherwise keep showing the launcher's environment.
+    The value is also written to the memory behind `/proc/<pid>/environ`. In a process that forked without an
+    exec, that file would otherwise keep showing the parent's environment.
     """
     if _MARK_ADDRESS:
         ctypes.memmove(_MARK_ADDRESS, mark.encode()[: MARK_BYTES - 1].ljust(MARK_BYTES, b"\x00"), MARK_BYTES)

@@ -1,4 +1,7 @@
-"""The worker's control stream and its heartbeat, which also recovers missed cancellations."""
+"""A scan worker's heartbeats to the API, and the stream on which it receives control messages.
+
+If a job's cancellation message is lost, the response to the next heartbeat cancels the job.
+"""
 
 import asyncio
 from collections.abc import Callable, Mapping, Sequence
@@ -27,8 +30,6 @@ class ControlChannel:
     """The worker's heartbeat loop and its stream of control messages from the API.
 
     Both run until cancelled, or raise `Refused` if the worker is replaced or revoked.
-
-    They run until cancelled, or raise `Refused` if the worker is replaced or revoked.
     """
 
     api: WorkerApi
@@ -43,7 +44,7 @@ class ControlChannel:
     """Restarts polling for the given toolsets."""
 
     async def follow_stream(self) -> None:
-        """Keep the control stream open, which signals presence, and handle its messages."""
+        """Handle the API's control messages. The open stream also shows that this worker is online."""
         backoff = new_backoff(_MAX_RECONNECT_DELAY)
         while True:
             try:

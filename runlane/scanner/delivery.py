@@ -27,7 +27,7 @@ class ResultSender:
         self._in_flight: set[Path] = set()
 
     async def deliver(self, package: ResultPackage, timeout_s: float) -> StageResponse:
-        """Send a package of job results to the API. Idempotent.
+        """Send a package of job results to the API, retrying for up to `timeout_s`. Idempotent.
 
         Raises:
             Unavailable: The timeout has expired. `redeliver` retries the package if it fit in the spool.

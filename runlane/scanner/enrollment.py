@@ -26,14 +26,14 @@ _MAX_RETRY_DELAY: Final = timedelta(seconds=2)
 
 
 class JoinFailed(Exception):
-    """The worker cannot join or was rejected, and retrying will not help."""
+    """The worker cannot register with the API or was rejected by it, and retrying will not help."""
 
 
 async def join(api: WorkerApi, settings: ScanSettings, incarnation: str) -> JoinResponse:
-    """Join with the saved credential, or enroll with the enrollment key and save the new credential.
+    """Register this worker with the API, using its saved credential or else the enrollment key.
 
-    Retries indefinitely while the API is unavailable or considers this worker's previous process alive. The
-    returned response always includes the worker's token.
+    A newly issued credential is saved. Retries indefinitely while the API is unavailable or considers this
+    worker's previous process alive. The returned response always includes the worker's token.
 
     Raises:
         JoinFailed: The API rejected the worker.
@@ -63,7 +63,7 @@ async def join(api: WorkerApi, settings: ScanSettings, incarnation: str) -> Join
 
 
 def _handle_rejection(error: Refused, settings: ScanSettings, *, is_enrolled: bool) -> None:
-    """Return if the join should be retried, otherwise raise `JoinFailed`."""
+    """Handle the API's refusal to register this worker: return to retry, or raise `JoinFailed` to give up."""
     if isinstance(error, Conflict) and error.code == names.IDENTITY_CONFLICT_CODE:
         log.warning("join_identity_conflict", detail=error.detail)
     elif (

@@ -191,7 +191,11 @@ class LauncherLoop:
         self._reply({"id": child.id, "exit": exit_code, "wall_exceeded": child.is_wall_exceeded})
 
     def _kill_orphans(self) -> None:
-        """Kill orphans that left their process group, unless a running child has their `RUNLANE_ATTEMPT`."""
+        """Kill leftover processes that a finished tool started outside its process group.
+
+        A process is spared if its `RUNLANE_ATTEMPT` variable shows that it belongs to a tool that is still
+        running.
+        """
         attempts = {child.attempt for child in self._running.values()}
         for pid in _list_children(self._pid):
             if pid not in self._running and confinement.read_mark(pid) not in attempts:

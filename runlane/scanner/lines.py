@@ -47,7 +47,7 @@ class RecordLine:
 
 @dataclass(frozen=True, slots=True)
 class DoneLine:
-    """The final message for a job. An `outcome` of None confirms a cancellation."""
+    """A probe's last output line for a job, with its outcome. `outcome` is None if the job was cancelled."""
 
     job_id: str
     outcome: Outcome | None
@@ -88,7 +88,7 @@ def parse_line(line: bytes) -> ProbeLine:
 
 
 def is_valid_coverage(coverage: object) -> bool:
-    """Return whether the coverage is an object within the size and nesting limits."""
+    """Return whether a job's report of what it scanned is a JSON object of acceptable size and depth."""
     try:
         return isinstance(coverage, dict) and len(orjson.dumps(coverage)) <= MAX_COVERAGE_BYTES
     except orjson.JSONEncodeError:

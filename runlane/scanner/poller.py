@@ -51,7 +51,10 @@ class GatewayConfig:
 
 
 async def connect(gateway: GatewayConfig, stop: asyncio.Event) -> Client | None:
-    """Connect a client that follows token rotations, retrying until `stop` is set (then return None)."""
+    """Connect to Temporal through the gateway, retrying on errors. Return None if `stop` is set first.
+
+    The client switches to the worker's new token whenever the token is rotated.
+    """
     backoff = new_backoff()
     while not stop.is_set():
         try:
@@ -150,7 +153,11 @@ class _RunningWorker:
         return cls(worker, asyncio.create_task(worker.run()))
 
     async def wait(self, stop: asyncio.Event, renewal: asyncio.Event) -> None:
-        """Wait until the Temporal worker fails, or shut it down on `stop`. On `renewal`, leave it running."""
+        """Wait until the Temporal worker fails or one of the two events is set.
+
+        Setting `stop` shuts the worker down. Setting `renewal` makes this return with the worker still
+        running.
+        """
         is_renewed = False
         waits = [asyncio.create_task(event.wait()) for event in (stop, renewal)]
         try:

@@ -206,10 +206,11 @@ class PerJobBatch(ProgramBatch):
 
 
 class SharedProcessBatch(ProgramBatch):
-    """A batch with one process for all jobs, whose records are matched to jobs by key.
+    """A batch whose jobs all run in one process of an external program.
 
-    A failed process does not reveal which job caused the failure. Its jobs are therefore bisected and retried
-    until the batch deadline, so that one bad job does not fail the others.
+    Each output record is matched to its jobs by a key, such as the host name. A failed process does not
+    reveal which job caused the failure. Its jobs are therefore split in half and retried until the batch
+    deadline, so that one bad job does not fail the others.
     """
 
     def __init__(
@@ -291,7 +292,11 @@ class SharedProcessBatch(ProgramBatch):
     async def _run_group(
         self, jobs: Sequence[ToolJob], options: ToolOptions, deadline: float
     ) -> list[list[ToolJob]]:
-        """Run one process and return the groups to retry."""
+        """Run a group of jobs in one process, and return the groups of jobs that must be run again.
+
+        These are the two halves of the group if the program failed and there is time to retry, the whole
+        group if the launcher crashed, and otherwise none.
+        """
         async with open_network(self._adapter, jobs, options) as network:
             result = await self._run_child(jobs, options, network, deadline)
         if result.reason is ExitReason.LOST:
@@ -344,7 +349,7 @@ class SharedProcessBatch(ProgramBatch):
                 self._execution = None
 
     def _handle_line(self, by_key: Mapping[str, Sequence[str]], line: bytes) -> None:
-        """Parse an output line and add its record to the jobs with the same key.
+        """Parse an output line and add its record to the jobs that `by_key` lists for the record's key.
 
         A record that matches no job is counted as rejected for the first unfinished job.
         """

@@ -28,7 +28,7 @@ class ProgramNetwork:
         )
 
     def annotate(self, job: ToolJob, outcome: ToolOutcome, *, has_records: bool) -> ToolOutcome:
-        """Add what the program does not report to an outcome: unscanned addresses and proxy errors."""
+        """Return a job's outcome, extended with the addresses left unscanned and the proxy's errors."""
         if outcome.failure is not None:
             return outcome
         if job.other_addresses and "address" in outcome.coverage:
@@ -50,7 +50,10 @@ class ProgramNetwork:
 async def open_network(
     adapter: Adapter, jobs: Sequence[ToolJob], options: ToolOptions
 ) -> AsyncIterator[ProgramNetwork]:
-    """Provide the network settings for one process. Its proxy only leads to the jobs' pinned addresses."""
+    """Provide the DNS server and egress proxy, if needed, for one process of an external program.
+
+    The proxy connects only to the IP addresses that were chosen for `jobs`.
+    """
     resolver = options.resolver or _system_resolver()
     if not adapter.needs_proxy:
         yield ProgramNetwork(resolver)

@@ -110,7 +110,10 @@ class Spool:
         self._max_bytes = max_bytes
 
     async def put(self, package: ResultPackage) -> Path | None:
-        """Store a package. Log an error and return None if the spool is full or the write fails."""
+        """Write a result package to disk and return its path.
+
+        If the spool's size limit is reached or the write fails, log an error and return None.
+        """
         return await asyncio.to_thread(self._put, package)
 
     def _put(self, package: ResultPackage) -> Path | None:

@@ -26,7 +26,7 @@ AttemptKey: TypeAlias = tuple[str, int]
 
 class TailApi(Protocol):
     async def tail(self, job_id: str, attempt: int, first: int, lines: Sequence[str]) -> None:
-        """Send lines numbered from `first`."""
+        """Send lines of a job's live output to the API. `first` is the number of the first line."""
 
 
 @dataclass(slots=True)

@@ -39,7 +39,10 @@ class UnavailableTool:
 def resolve_tool(
     programs: ProgramHost, containers: ContainerHost | None, claimed: ClaimedBatch
 ) -> AvailableTool | UnavailableTool:
-    """Decide whether and how to run a claim's tool, revalidating everything that the API sent."""
+    """Decide how this host runs the tool of a claimed batch, or report why it cannot.
+
+    The tool description that the API sent is validated again here.
+    """
     if claimed.connector is not None:
         return _resolve_connector(containers, claimed)
     tool = TOOLS.get(claimed.tool_id)

@@ -90,7 +90,7 @@ class BatchTracker:
         self._open.pop(job_id, None)
 
     def start(self, job_id: str, argv: Sequence[str], *, keep_rejected: bool = False) -> None:
-        """Record the command line of a new process and discard the records of any earlier one."""
+        """Record the command line of a job's new process, and discard the records of any earlier process."""
         entry = self._open.get(job_id)
         if entry is not None:
             truncated = tuple(argument[:MAX_ARGUMENT_CHARS] for argument in argv)
@@ -120,10 +120,7 @@ class BatchTracker:
             entry.first_parse_error = entry.first_parse_error or reason
 
     def reject(self, job_id: str, reason: str) -> None:
-        """Count a record that was rejected for an unfinished job.
-
-        The job's result still counts as complete.
-        """
+        """Count a rejected output record for an unfinished job, without marking its result as incomplete."""
         add_rejection(self._open[job_id].rejected, reason)
 
     def has_records(self, job_id: str) -> bool:
@@ -193,7 +190,11 @@ class ProbeTracker(BatchTracker):
         self._start_next(now)
 
     def on_record(self, line: RecordLine, now: float) -> bool:
-        """Store a record. If it exceeds the output limit, finish the job as incomplete and return False."""
+        """Store a job's output record, and return whether the job may continue.
+
+        If the job has reached its output limit, it is finished with an incomplete result and False is
+        returned.
+        """
         self.add_record(line.job_id, line.record)
         entry = self._open.get(line.job_id)
         if entry is None or not entry.is_truncated:
@@ -202,7 +203,7 @@ class ProbeTracker(BatchTracker):
         return False
 
     def on_invalid_line(self) -> None:
-        """Mark all running jobs as incomplete, since any of them may have lost a record."""
+        """Mark all running jobs as incomplete after an unparsable line, which may belong to any of them."""
         for job_id in self._running_since:
             self.mark_unreadable(job_id, "A line of the tool's output is not in the expected format.")
 

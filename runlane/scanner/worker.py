@@ -91,7 +91,7 @@ async def run_scan_worker(
 
 @dataclass(frozen=True, slots=True)
 class _ContainerMode:
-    """A container engine whose orphaned containers have been removed."""
+    """The container engine and settings of a worker that is allowed to run tools in containers."""
 
     engine: "ContainerEngine"
     settings: ContainerSettings
@@ -217,7 +217,7 @@ class _WorkerSession:
         )
 
     async def _announce_drain(self, control: ControlChannel) -> None:
-        """Report a drain immediately, so that no more jobs are routed to this worker."""
+        """Tell the API as soon as this worker starts to shut down, so that no more jobs are routed to it."""
         await self.stop.wait()
         log.info("worker_draining", batches=len(control.batches.executions))
         with contextlib.suppress(Unavailable):

@@ -153,11 +153,11 @@ _Key: TypeAlias = tuple[UUID, str]
 async def ensure_primary_assets(
     conn: Connection, workspace_id: UUID, target_ids: Sequence[UUID], *, run_id: UUID | None = None
 ) -> list[Envelope]:
-    """Create the targets' initial assets, so that a step that fans out over assets has work immediately.
+    """Create the first assets of new targets, so that a step that scans assets has work immediately.
 
-    A domain or IP address is its own primary asset; a CIDR gets one non-primary asset per address. New assets
-    take the run's creation time, which keeps them in the scope of its steps. Existing assets are unchanged.
-    Works under row-level security.
+    A domain or IP address target gets one "primary" asset of the same name; a CIDR range gets one ordinary
+    asset per address. New assets take the run's creation time, so that the run's steps include them. Existing
+    assets are unchanged. Works under row-level security.
 
     Returns:
         One event per new asset, for the caller's outbox. Empty if `run_id` is None.
@@ -171,10 +171,10 @@ async def ensure_primary_assets(
 async def list_known_names(
     conn: Connection, workspace_id: UUID, target_ids: Sequence[UUID]
 ) -> dict[UUID, list[str]]:
-    """Return up to `MAX_KNOWN_NAMES` names to resolve again for each domain target.
+    """Return, by target ID, the known host names of each domain target that a scan should resolve again.
 
-    The least recently seen come first, so that successive scans rotate through a larger inventory. Gone
-    names come last, so that they can reappear.
+    Each target has at most `MAX_KNOWN_NAMES`. The least recently seen come first, so that successive scans
+    rotate through a larger inventory. Names marked as gone come last, but are included in case they reappear.
     """
     rows = await conn.fetch(_KNOWN_NAMES, workspace_id, target_ids, MAX_KNOWN_NAMES)
     return {row["id"]: row["names"] for row in rows}
@@ -195,9 +195,10 @@ async def add_mentioned_names(conn: Connection, jobs: Sequence[MergeJob], tracke
 
 
 async def confirm_assets(conn: Connection, jobs: Sequence[MergeJob], tracker: MergeTracker) -> None:
-    """Mark assets on which a service responded as seen.
+    """Mark assets as seen if one of their services responded to these jobs.
 
-    This clears their stale mark, and restores a target's own (primary) asset if it was marked as gone.
+    This clears their stale mark. The asset for the target's own name is also restored if it was marked as
+    gone.
     """
     rows = [(job.workspace_id, job.asset_id, job.run_id, job.observed_at) for job in jobs if job.records]
     for row in await conn.fetch(_CONFIRM, *columns(rows)) if rows else ():
@@ -208,9 +209,10 @@ async def confirm_assets(conn: Connection, jobs: Sequence[MergeJob], tracker: Me
 
 
 async def merge_subdomains(conn: Connection, jobs: Sequence[MergeJob], tracker: MergeTracker) -> None:
-    """Merge names into assets. The target's own name becomes its primary asset even if it is not reported.
+    """Create or update an asset for each host name that these subdomain discovery jobs found.
 
-    Names outside the target's domain are skipped, so that an untrusted worker cannot widen the scan's scope.
+    The target's own name gets an asset even if no job reported it. Names outside the target's domain are
+    skipped, so that an untrusted worker cannot widen the scan's scope.
     """
     targets = await pin_targets(conn, jobs)
     absent: dict[UUID, list[str]] = defaultdict(list)
@@ -263,9 +265,10 @@ async def _upsert(
 async def _close(
     conn: Connection, jobs: Sequence[MergeJob], absent: dict[UUID, list[str]], tracker: MergeTracker
 ) -> None:
-    """Record that names were reported absent or are missing from a complete zone transfer.
+    """Count a missed scan for host names that were not found, and mark them as gone after repeated misses.
 
-    A name is marked as gone after `MISSES_TO_CLOSE` such scans.
+    A name is missed if a job reported it as absent (`absent` lists such names by job ID) or if a complete DNS
+    zone transfer lacks it. It is marked as gone after `MISSES_TO_CLOSE` misses.
     """
     rows: list[tuple[object, ...]] = []
     for job in jobs:
@@ -301,7 +304,7 @@ def _row(key: _Key, observed: Observation[SubdomainRecord], primary: str) -> tup
 
 
 def _addresses(record: SubdomainRecord) -> str:
-    """Build an array literal of the valid addresses. Reported A and AAAA values can be any text."""
+    """Format a record's IP addresses as a PostgreSQL array literal, omitting values that are not valid."""
     parsed = (parse_address(value) for value in record.addresses)
     return "{" + ",".join(str(address) for address in parsed if address is not None) + "}"
 

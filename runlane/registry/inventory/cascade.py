@@ -1,8 +1,9 @@
 # ruff: noqa: S608  # SQL interpolates only constants; values are bound parameters.
 """Closing of the services, URLs, findings and technologies that belong to a closed asset or service.
 
-The rules depend on state, not on transitions, so they also apply to an old result that is merged late. An
-entry seen after its parent closed stays open. Reopening does not cascade: each entry must be seen again.
+The rules look at whether the parent is closed now, not at whether it has just closed, so they also apply to
+an old scan result that is merged late. An entry seen after its parent closed stays open. Reopening a parent
+does not reopen its entries: a scan must see each of them again.
 """
 
 from collections.abc import Iterable
@@ -78,9 +79,10 @@ RETURNING o.workspace_id, o.service_id, o.name, o.version, o.gone_at AS at
 async def cascade_closures(
     conn: Connection, assets: Iterable[tuple[UUID, UUID, UUID]], tracker: MergeTracker
 ) -> None:
-    """Close the inventory entries of gone assets and closed services. The caller holds the targets' locks.
+    """Close the services, URLs, findings and technologies of vanished assets and closed services.
 
-    `assets` lists the workspace ID, the asset ID and the ID of the run to name in events.
+    Each item of `assets` is `(workspace_id, asset_id, run_id)`; the resulting events name that run. The
+    caller must hold the locks of the assets' targets.
     """
     runs = {(workspace_id, asset_id): run_id for workspace_id, asset_id, run_id in assets}
     affected = await conn.fetch(_AFFECTED, *columns(list(runs))) if runs else []

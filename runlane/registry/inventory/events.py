@@ -1,9 +1,10 @@
-"""Builders for the events that inventory merges emit.
+"""Builders for the events that are emitted when scan results change the inventory.
 
-An event's ID is derived from its subject and ordinal, so a retried transaction produces the same IDs.
-Discovery events use the run ID as their ordinal. Close and reopen events use the observation time, because an
-entry can disappear and return within one run. Ports and technologies share their parent's subject, so their
-ordinals also include their own key.
+An event's ID is derived from its subject and an "ordinal", a value that distinguishes repeated events about
+that subject, so a retried transaction produces the same IDs. Discovery events use the run ID as their
+ordinal. Close and reopen events use the observation time, because an entry can disappear and return within
+one run. Ports and technologies use their parent's subject, so their ordinals also identify the port or
+technology.
 """
 
 from collections import Counter
@@ -119,7 +120,7 @@ def asset_reappeared(row: AssetChange, run_id: UUID) -> Envelope:
 
 
 def asset_stale(row: AssetChange, counts: Counter[str]) -> Envelope:
-    """Build `asset.stale` from the numbers of the asset's rows that became stale in each table."""
+    """Build the `asset.stale` event. `counts` maps a table name to the asset's newly stale rows in it."""
     payload = AssetStale(
         asset_id=row.id,
         target_id=row.target_id,
@@ -153,7 +154,11 @@ def port_closed(row: PortChange) -> Envelope:
 
 
 def service_seen(row: Record, host: str, observed: Observation[RecordT]) -> list[Envelope]:
-    """Build the events for an upserted service. `row` has `is_new`, `is_back` and `CERTIFICATE_COLUMNS`."""
+    """Build the discovery and certificate expiry events, if any, for a service that a scan has seen.
+
+    `row` is the result of the service's upsert, with `is_new`, `is_back` (reopened) and
+    `CERTIFICATE_COLUMNS`.
+    """
     if not (row["is_new"] or row["is_back"] or row["is_expired"]):
         return []
     service, found = to_row(row, ServiceChange), []
@@ -166,7 +171,7 @@ def service_seen(row: Record, host: str, observed: Observation[RecordT]) -> list
 
 
 def service_discovered(row: ServiceChange, host: str, run_id: UUID | None = None) -> Envelope:
-    """Build the event for a service. `run_id` is the run that discovered it, or None if it reopened."""
+    """Build the event for a new or reopened service. `run_id` is the discovering run, or None if reopened."""
     payload = AssetServiceDiscovered(
         service_id=row.id,
         asset_id=row.asset_id,

@@ -48,7 +48,11 @@ _MATCH_COLUMNS: Final = "matches, evidence, matched_at, reproduction"
 
 
 def _matches_sql(matches: str) -> str:
-    """Build a query for `_MATCH_COLUMNS` from a JSON array of matches, which may have repeats."""
+    """Build a query that deduplicates and summarizes the matches (pieces of evidence) of one finding.
+
+    `matches` is a SQL expression for a JSON array. The query returns the values of `_MATCH_COLUMNS`: at most
+    `MAX_MATCHES` distinct matches, their combined evidence, and the location and reproduction of the first.
+    """
     return f"""
 SELECT coalesce(jsonb_agg(m), '[]'), string_agg(DISTINCT m ->> 'evidence', E'\\n'),
        jsonb_agg(m) -> 0 ->> 'matched_at', jsonb_agg(m) -> 0 ->> 'reproduction'
@@ -108,9 +112,9 @@ _Seen: TypeAlias = tuple[bytes, MergeJob, FindingRecord]
 
 
 async def merge_findings(conn: Connection, jobs: Sequence[MergeJob], tracker: MergeTracker) -> None:
-    """Merge findings into the inventory, skipping those that are not about the job's asset.
+    """Merge findings into the inventory, skipping those about a host that their job did not scan.
 
-    Evidence is redacted here even if the tool masked it.
+    Credentials in the evidence are always redacted here, whether or not the scan tool masked them.
     """
     assets = await pin_assets(conn, jobs)
     services = await find_services(conn, jobs)

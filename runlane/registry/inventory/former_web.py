@@ -1,5 +1,5 @@
 # ruff: noqa: S608  # SQL interpolates only constants; values are bound parameters.
-"""Ports that are still open but no longer speak HTTP.
+"""Inventory updates for ports that are still open but no longer speak HTTP.
 
 The service loses its HTTP details immediately, so that later steps do not treat it as a web service. Its
 URLs, technologies and findings at URLs count as not found, and are closed after the usual number of scans.
@@ -43,7 +43,11 @@ RETURNING o.id, o.asset_id, o.port
 
 
 def _count_misses_sql(table: str, closed_at: str, condition: str, assignments: str = "") -> str:
-    """Build SQL that counts a missed scan for each open row `o` of service `s`. `$6` misses close a row."""
+    """Build an UPDATE that counts missed scans for the open rows of `table`, and closes them at a limit.
+
+    `condition` joins a row (alias `o`) to a service that no longer speaks HTTP (alias `s`). The limit is the
+    query parameter `$6`, and `closed_at` names the column that stores the closing time.
+    """
     return f"""
 UPDATE {table} o SET {assignments}
   missed = o.missed + s.misses, {closed_at} = CASE WHEN o.missed + s.misses >= $6 THEN s.at END

@@ -34,7 +34,11 @@ class EntryKind(StrEnum):
 
 
 class ChangeType(StrEnum):
-    """The type of a change. The first scan that misses an entry reports `gone`; the second one closes it."""
+    """The way in which an asset, service or finding changed between scans.
+
+    An entry is reported as `gone` by the first scan that misses it, although the inventory closes it only
+    after the second.
+    """
 
     NEW = "new"
     RETURNED = "returned"
@@ -151,7 +155,7 @@ async def record_findings(conn: Connection, seen: Iterable[tuple[UUID, MergeJob,
 async def _record_with_assets(
     conn: Connection, kind: EntryKind, entries: Iterable[tuple[UUID, MergeJob, Mapping[str, object]]]
 ) -> None:
-    """Record that jobs saw these inventory entries, and therefore also the assets that the jobs scanned."""
+    """Record in the run history that these entries were seen, and with them the assets that were scanned."""
     rows, jobs = [], {}
     for entry_id, job, attributes in entries:
         rows.append(_row(job, entry_id, job.asset_id, attributes))
@@ -161,9 +165,9 @@ async def _record_with_assets(
 
 
 async def record_absences(conn: Connection, jobs: Sequence[MergeJob]) -> None:
-    """Record the inventory entries that these jobs were the first not to find.
+    """Record in the run history the inventory entries that these jobs were the first scan to miss.
 
-    Call this after their merge.
+    Call this after the jobs' results have been merged.
     """
     await conn.execute(_RECORD_ABSENCES, *columns([_row(job, job.target_id, job.asset_id) for job in jobs]))
 
@@ -181,7 +185,7 @@ WHERE workspace_id = $1 AND run_id = $2 AND entry_id = ANY ($3::uuid[])
 async def get_attributes(
     conn: Connection, workspace_id: UUID, run_id: UUID, entry_ids: Sequence[UUID]
 ) -> dict[UUID, Attributes]:
-    """Return the attributes of entries as a run saw them."""
+    """Return, by ID, the attributes that a run recorded for these assets, services or findings."""
     rows = await conn.fetch(_ATTRIBUTES, workspace_id, run_id, entry_ids)
     return {row["entry_id"]: row["attributes"] for row in rows}
 
@@ -221,7 +225,11 @@ LIMIT 1
 
 
 def _state_sql(run: str, until: str, other_run: str) -> str:
-    """Build the query for an entry's observation by `run`, or else its latest one up to `until`."""
+    """Build a subquery that selects what `run` observed about the inventory entry `e.entry_id`.
+
+    If `run` did not check the entry, it selects the latest observation up to the time `until` that
+    `other_run` did not make. All three arguments are SQL expressions.
+    """
     return f"""
   SELECT * FROM (
     SELECT 0 AS rank, o.* FROM run_observations o WHERE o.entry_id = e.entry_id AND o.run_id = {run}
@@ -253,9 +261,10 @@ LIMIT $6
 async def diff_run(
     conn: Connection, workspace_id: UUID, run_id: UUID, base_run_id: UUID | None = None
 ) -> RunDiff:
-    """Compare each entry that a run checked with its previous observation. Later scans have no effect.
+    """Return the assets, services and findings that a run found to be new, changed or gone.
 
-    With `base_run_id`, compare the state at the older of the two runs with the state at the newer one.
+    Each entry that the run checked is compared with its previous observation; later scans have no effect.
+    With `base_run_id`, the state at the older of the two runs is compared with the state at the newer one.
 
     Raises:
         NotFound: `run.not_found`.

@@ -41,15 +41,15 @@ MERGERS: Final[Mapping[Category, _Merger]] = {
 async def merge(
     conn: Connection, category: str, jobs: Sequence[MergeJob], publish: PublishEvents
 ) -> dict[UUID, MergeSummary]:
-    """Merge one category's results, from any runs and workspaces, and return a summary per job ID.
+    """Merge the scan results of one tool category into the inventory, and return record counts by job ID.
 
-    The caller owns the transaction and must hold the jobs' row locks at this attempt, so that no result is
-    merged twice. Order does not matter: the latest `observed_at` wins, `last_seen` only increases and
-    `first_seen` only decreases. Entries that two consecutive scans find absent are closed, together with
-    everything below them. Events are passed to `publish` chunk by chunk.
+    The jobs may belong to any runs and workspaces, and their order does not matter: the latest `observed_at`
+    wins, `last_seen` only increases and `first_seen` only decreases. An entry that two consecutive scans find
+    absent is closed, together with the entries that belong to it. Events are passed to `publish` in chunks.
 
-    Call `lock_subjects` first if a transaction has several merges. One lock per target is held until the
-    transaction ends, so pass at most a few hundred jobs.
+    The caller owns the transaction and must have locked the jobs' rows and checked their attempt numbers, so
+    that no result is merged twice. Call `lock_subjects` first if a transaction has several merges. One lock
+    per target is held until the transaction ends, so pass at most a few hundred jobs.
 
     Raises:
         ValueError: The category is unknown.

@@ -1,8 +1,8 @@
-"""The parts of an inventory merge that need no I/O: counters, deduplication and what a scan covered.
+"""The parts of an inventory merge that need no I/O: counters, deduplication and scan coverage.
 
-A scan finds an entry present (it has a record), absent or inconclusive. Closing an entry by mistake hides a
-real exposure, so a missing record means absence only if the result is complete, the target responded and the
-coverage includes the entry. Everything else is inconclusive and changes nothing.
+A job's "coverage" is its report of what it examined, such as a port range. Closing an inventory entry by
+mistake would hide a real exposure, so an entry without a record counts as absent only if the result is
+complete, the target responded and the coverage includes the entry. Otherwise the entry is left unchanged.
 """
 
 import asyncio
@@ -85,7 +85,10 @@ class MergeJob:
 
 @dataclass(frozen=True, slots=True)
 class MergeSummary:
-    """Counts of one job's records: `records` = `new` + `updated` + `outside` + `duplicate`."""
+    """The number of records that one job reported, and how the inventory merge classified them.
+
+    `records` is the sum of the other four fields.
+    """
 
     records: int
     new: int
@@ -151,7 +154,10 @@ class MergeTracker:
         self._outside[job.job_id] += count
 
     def defer(self, build_events: Callable[[], None]) -> None:
-        """Call a function while PostgreSQL runs the next statement. `flush` raises its errors."""
+        """Schedule `build_events` to run the next time the merge waits for PostgreSQL.
+
+        If it raises an exception, `flush` re-raises it.
+        """
 
         async def call() -> None:
             build_events()
@@ -159,7 +165,7 @@ class MergeTracker:
         self._deferred.append(asyncio.create_task(call()))
 
     async def flush(self) -> None:
-        """Publish the buffered events, so that a large result does not accumulate them in memory."""
+        """Publish the buffered events, so that they do not accumulate in memory during a large merge."""
         await asyncio.gather(*self._deferred)
         self._deferred.clear()
         events, self.events = self.events, []
@@ -178,7 +184,7 @@ class MergeTracker:
 def deduplicate(
     seen: Iterable[tuple[KeyT, MergeJob, RecordT]], rank: Callable[[RecordT], tuple[object, ...]]
 ) -> dict[KeyT, Observation[RecordT]]:
-    """Reduce records to one observation per key, because an upsert may affect each row only once.
+    """Keep only the newest record for each key, because an upsert may affect each row only once.
 
     The result is independent of input order. Among records with equal times, the highest `rank` wins.
     """
@@ -218,7 +224,7 @@ def chunks(
 
 
 async def read_ahead(source: Iterator[list[RecordT]]) -> AsyncIterator[list[RecordT]]:
-    """Yield non-empty chunks, parsing each one while the caller waits for PostgreSQL to store the last."""
+    """Yield non-empty chunks of records, parsing the next chunk while PostgreSQL stores the previous one."""
 
     async def read() -> list[RecordT]:
         return next(source, [])
@@ -253,10 +259,10 @@ class PortCoverage:
 
 
 def port_coverage(coverage: Mapping[str, object]) -> PortCoverage | None:
-    """Parse `{"address": "192.0.2.7", "ports": "1-1024,8080"}`, or return None if it is invalid.
+    """Parse a job's report of which ports it scanned, or return None if the report is invalid.
 
-    The optional keys are `addresses` (a list that replaces `address`), `protocol`, `inconclusive` and
-    `unscanned` (a list of addresses).
+    An example is `{"address": "192.0.2.7", "ports": "1-1024,8080"}`. The optional keys are `addresses` (a
+    list that replaces `address`), `protocol`, `inconclusive` (ports) and `unscanned` (a list of addresses).
     """
     addresses = coverage.get("addresses") or [coverage.get("address")]
     protocol, inconclusive = coverage.get("protocol", "tcp"), coverage.get("inconclusive")
@@ -277,7 +283,7 @@ def port_coverage(coverage: Mapping[str, object]) -> PortCoverage | None:
 
 
 def zone_coverage(coverage: Mapping[str, object]) -> str | None:
-    """Return the DNS zone that `coverage` reports as fully listed by a zone transfer (AXFR), or None."""
+    """Return the DNS zone that a job listed in full by a zone transfer (AXFR), or None if it listed none."""
     zone, methods = coverage.get("zone"), coverage.get("method")
     if not isinstance(zone, str) or not isinstance(methods, list) or "axfr" not in methods:
         return None
@@ -288,7 +294,10 @@ def zone_coverage(coverage: Mapping[str, object]) -> str | None:
 
 
 def non_http_port(coverage: Mapping[str, object], hosts: Collection[str]) -> int | None:
-    """Return the port in `{"host": …, "port": 22, "is_http": false}` if the host is one of `hosts`."""
+    """Return the port that a job reports as not speaking HTTP on one of `hosts`, or None if there is none.
+
+    Such a report looks like `{"host": "a.example.com", "port": 22, "is_http": false}`.
+    """
     with suppress(MalformedRecord):
         fields = Fields.from_raw(dict(coverage))
         if fields.flag("is_http") is False and fields.host("host") in hosts:
@@ -297,12 +306,15 @@ def non_http_port(coverage: Mapping[str, object], hosts: Collection[str]) -> int
 
 
 def url_coverage(coverage: Mapping[str, object]) -> str | None:
-    """Return the fully crawled URL prefix in `{"scope": "http://a.example.com/"}`, or None."""
+    """Return the URL prefix that a job reports as fully crawled (`coverage["scope"]`), or None if absent."""
     return _read_scope(coverage.get("scope"))
 
 
 def inconclusive_urls(coverage: Mapping[str, object]) -> list[str]:
-    """Return the URL prefixes in `inconclusive`. An invalid list gives a prefix that matches every URL."""
+    """Return the URL prefixes for which a crawl got no conclusive answer (`coverage["inconclusive"]`).
+
+    If that value is invalid, return `[""]`, so that every URL counts as inconclusive.
+    """
     values = coverage.get("inconclusive") or []
     with suppress(MalformedUrl):
         if isinstance(values, list):
@@ -312,7 +324,7 @@ def inconclusive_urls(coverage: Mapping[str, object]) -> list[str]:
 
 @dataclass(frozen=True, slots=True)
 class CheckCoverage:
-    """The checks that gave a conclusive answer for a host, one of its ports or the URLs under a path."""
+    """The vulnerability checks that a job completed for a host, one of its ports or the URLs under a path."""
 
     host: str
     port: int | None
@@ -332,9 +344,10 @@ class CheckCoverage:
 
 
 def check_coverage(coverage: Mapping[str, object]) -> CheckCoverage | None:
-    """Parse which checks a scan covered: `url` or `host` and `port`, with `checks` or `profile`.
+    """Parse a job's report of which vulnerability checks it ran, or return None if the report is invalid.
 
-    Returns None if the fields are invalid.
+    The location is given by `url`, or by `host` and `port`. The checks are listed in `checks`, or identified
+    as a group by `profile`.
     """
     try:
         fields = Fields.from_raw(dict(coverage))

@@ -98,10 +98,11 @@ WHERE excluded.observed_at >= o.observed_at
 
 
 def _close_sql(table: str, *, is_covered: str = "true", max_misses: str = "NULL") -> str:
-    """Build SQL that counts a miss for each scanned row `o` that was not found, closing it after `$9` misses.
+    """Build SQL that counts a missed scan for each open port in `table` that was scanned but not found.
 
-    A scan that lists no addresses means that the name did not resolve. That counts as a miss only if a DNS
-    scan agrees.
+    A row is closed, and returned, once its misses reach the parameter `$9`. `is_covered` is an extra
+    condition on the row (alias `o`), and `max_misses` caps the count. A scan without addresses means that the
+    host name did not resolve, which counts as a miss only if a DNS scan also found no address.
     """
     return f"""
 WITH scanned AS MATERIALIZED (

@@ -73,14 +73,18 @@ SELECT id, count(*) FROM marked GROUP BY id
 
 
 async def find_unconfirmed(conn: Connection, after: UUID, limit: int, days: int) -> list[UUID]:
-    """Return one page of the IDs of assets, in any workspace, that have something to mark as stale."""
+    """Return one page of IDs of assets, in any workspace, that `mark_stale` would change.
+
+    These assets, or their services, URLs or findings, have not been seen by a scan for `days` days.
+    """
     return await query.fetch_values(conn, _FIND, days, after, limit)
 
 
 async def mark_stale(conn: Connection, asset_ids: Sequence[UUID], days: int) -> list[UUID]:
-    """Mark the assets and entries last seen over `days` ago, and return the affected assets. Idempotent.
+    """Mark these assets and their services, URLs and findings as stale if unseen for over `days` days.
 
-    Emits one `asset.stale` event per affected asset, in the caller's transaction.
+    Returns the IDs of the affected assets and emits one `asset.stale` event for each, in the caller's
+    transaction. Idempotent.
     """
     assets = await query.fetch_all(conn, _LOAD, events.AssetChange, asset_ids)
     await locks.lock_inventory(conn, {asset.target_id for asset in assets})

@@ -123,9 +123,10 @@ def _asset(row: Record) -> PinnedAsset:
 
 
 async def fetch_job_addresses(conn: Connection, jobs: Sequence[MergeJob]) -> dict[UUID, str | None]:
-    """Return the address assigned to each job, by job ID. The host name may resolve differently by now.
+    """Return, by job ID, the IP address that each job was told to scan.
 
-    Imported jobs map to None, and other jobs without an address are left out.
+    This may differ from the address that the host name resolves to now. Jobs of a file import map to None,
+    and other jobs without an address are left out.
     """
     rows = await _fetch(conn, _JOB_ADDRESSES, [(job.workspace_id, job.job_id) for job in jobs])
     return {row["id"]: row["address"] and normalize_host(row["address"]) for row in rows}
@@ -134,7 +135,10 @@ async def fetch_job_addresses(conn: Connection, jobs: Sequence[MergeJob]) -> dic
 def filter_own_records(
     chunk: Iterable[tuple[MergeJob, RecordT]], assets: Mapping[UUID, PinnedAsset], tracker: MergeTracker
 ) -> Iterator[tuple[UUID, MergeJob, RecordT]]:
-    """Yield `(asset_id, job, record)` for records about the job's own asset, and count the others."""
+    """Yield `(asset_id, job, record)` for each record about the host that its job scanned.
+
+    Records about other hosts are skipped and counted in `tracker`.
+    """
     for job, record in chunk:
         asset = assets.get(job.asset_id) if job.asset_id is not None else None
         if job.asset_id is not None and asset is not None and record.host in asset.hosts:

@@ -17,7 +17,10 @@ CERTIFICATE_COLUMNS: Final = """s.tls ->> 'subject_cn' AS certificate, s.tls ->>
 
 
 def assign_sql(row: str, names: Iterable[str], when: str | None = None) -> str:
-    """Build upsert assignments that use the new values if `when` holds: by default, unless `row` is newer."""
+    """Build `ON CONFLICT DO UPDATE` assignments that overwrite the columns `names` only if `when` is true.
+
+    `row` is the alias of the existing row. By default, it is overwritten unless its `last_seen` is later.
+    """
     when = when or f"excluded.last_seen >= {row}.last_seen"
     return ",\n".join(
         f"{name} = CASE WHEN {when} THEN excluded.{name} ELSE {row}.{name} END" for name in names
@@ -25,7 +28,11 @@ def assign_sql(row: str, names: Iterable[str], when: str | None = None) -> str:
 
 
 def presence_sql(row: str, closed_at: str) -> str:
-    """Build upsert assignments that mark `row` as seen, and reopen it unless it closed after that scan."""
+    """Build `ON CONFLICT DO UPDATE` assignments that record that a scan saw the existing row (alias `row`).
+
+    They extend `first_seen` and `last_seen`. Unless the scan is out of date, they also reset the count of
+    missed scans and reopen the row by clearing the column named by `closed_at`.
+    """
     return f"""first_seen = LEAST({row}.first_seen, excluded.first_seen),
     last_seen = GREATEST({row}.last_seen, excluded.last_seen),
     missed = CASE WHEN excluded.last_seen >= coalesce({row}.{closed_at}, {row}.last_seen)
@@ -34,7 +41,10 @@ def presence_sql(row: str, closed_at: str) -> str:
 
 
 def entry_presence_sql(row: str, closed_at: str) -> str:
-    """Like `presence_sql`, for a table that also has `run_id` and `stale_at`."""
+    """Build the upsert assignments of `presence_sql`, plus those for `run_id` and `stale_at`.
+
+    `run_id` keeps the run that saw the row first, and a newer scan clears `stale_at`.
+    """
     return f"""{presence_sql(row, closed_at)},
     run_id = CASE WHEN excluded.first_seen < {row}.first_seen THEN excluded.run_id ELSE {row}.run_id END,
     stale_at = CASE WHEN excluded.last_seen <= {row}.last_seen THEN {row}.stale_at END"""
@@ -48,7 +58,10 @@ def to_json(value: object) -> str:
 
 
 def certificate_json(certificate: Certificate | None, observed_at: datetime) -> str | None:
-    """Serialize a certificate. Expiry is based on the database's clock, not the worker's."""
+    """Serialize a TLS certificate to JSON, or return None if there is no certificate.
+
+    Its `expired` flag is recomputed from `observed_at`, because the worker's clock is not trusted.
+    """
     if certificate is None:
         return None
     if certificate.not_after is not None:

@@ -119,9 +119,9 @@ _Seen: TypeAlias = tuple[_Service, MergeJob, HttpRecord]
 
 
 async def merge_web(conn: Connection, jobs: Sequence[MergeJob], tracker: MergeTracker) -> None:
-    """Merge HTTP responses from the job's asset into the inventory.
+    """Merge HTTP responses into the inventory, skipping those from a host that their job did not scan.
 
-    A service's first response counts as new.
+    A record is counted as new if it is the first response stored for its service.
     """
     assets = await pin_assets(conn, jobs)
     conclusive: set[tuple[object, ...]] = set()
@@ -148,7 +148,10 @@ async def merge_web(conn: Connection, jobs: Sequence[MergeJob], tracker: MergeTr
 
 
 def _is_conclusive(job: MergeJob, record: HttpRecord) -> bool:
-    """Return whether the response shows all of the service's technologies. An error page does not."""
+    """Return whether a technology that is missing from this HTTP response can be considered absent.
+
+    It cannot if the response is an error page or the scan was incomplete.
+    """
     is_error = record.status >= 500 or record.status in INCONCLUSIVE_STATUSES
     return can_prove_absence(job) and job.reason is None and not is_error
 
@@ -256,5 +259,5 @@ def _row(asset_id: UUID, observed: Observation[HttpRecord]) -> tuple[object, ...
 
 
 def _response(record: HttpRecord) -> str:
-    """Serialize the record without its key, which is only a hash of the URL."""
+    """Serialize an HTTP record to JSON, omitting its `key` field, which is only a hash of the URL."""
     return to_json({name: getattr(record, name) for name in _RESPONSE_FIELDS})

@@ -2,13 +2,14 @@
 """Job creation ("admission"): one pending job for each target, asset or service that a step scans.
 
 A port scan gets one job for each address of an asset, so that exclusions and routing apply to each address.
+Anything that an exclusion forbids scanning gets a skipped job, so that operators can see it.
 
-The scope is frozen when the step opens (`scope_as_of`). A cursor on the step tracks progress, and the unique
-key of `jobs` makes a repeated chunk harmless. Each chunk locks the run `FOR SHARE`, so a cancelled run gets
-no more jobs. Excluded subjects get a skipped job, so that operators can see them.
+A step scans the inventory as it was when the step started (`scope_as_of`). Its jobs are created in chunks: a
+cursor on the step tracks progress, and the unique key of `jobs` makes a repeated chunk harmless. Each chunk
+locks the run `FOR SHARE`, so a cancelled run gets no more jobs.
 
-Targets are first prepared by creating their primary assets. A small run does this when it is created; a large
-one continues chunk by chunk as jobs are created, which keeps requests and transactions bounded.
+Before a target gets jobs, its initial assets are created. A small run does this when it is created; a large
+one continues chunk by chunk, which keeps requests and transactions short.
 """
 
 from collections.abc import Mapping, Sequence
@@ -228,7 +229,7 @@ async def admit_chunk(conn: Connection, run_id: UUID, step_id: str) -> Admission
 
 
 def _needs_own_worker(spec: Mapping[str, str | None], allowed: tuple[str, ...]) -> bool:
-    """Return whether the job's address is internal, and therefore unreachable for shared workers.
+    """Return whether a job's address is internal, so that only the workspace's own workers can reach it.
 
     Only known addresses are checked. A shared worker rejects a name that later resolves to an internal one.
     """
@@ -237,7 +238,7 @@ def _needs_own_worker(spec: Mapping[str, str | None], allowed: tuple[str, ...]) 
 
 
 def _split_by_address(subject: Record) -> list[dict[str, Any]]:
-    """Return a copy of an asset for each of its addresses, or a single one if none is known."""
+    """Return one copy of an asset's row per IP address, or a single copy if it has no known address."""
     known = dict.fromkeys(subject["addresses"])
     addresses = [a for version in (4, 6) for a in [a for a in known if a.version == version][:MAX_ADDRESSES]]
     return [

@@ -40,7 +40,11 @@ from runlane.workspaces.secrets import decrypt_secrets
 
 @dataclass(frozen=True, slots=True)
 class ClaimRequest:
-    """A worker's request for jobs. `claim_key` identifies the activity task and makes it idempotent."""
+    """A scan worker's request to claim jobs.
+
+    `claim_key` identifies the Temporal activity task. Repeating a request with the same key returns the same
+    jobs.
+    """
 
     dispatch_id: UUID
     claim_key: str
@@ -172,10 +176,11 @@ _DISPATCH_WORKSPACE = select(dispatches.c.workspace_id).where(dispatches.c.id ==
 
 
 async def claim_jobs(conn: Connection, request: ClaimRequest) -> ClaimResult:
-    """Claim up to `request.slots` jobs (at most 100) of a dispatch in the caller's transaction.
+    """Assign up to `request.slots` jobs (at most 100) of a dispatched batch to the requesting worker.
 
-    The remaining jobs are dispatched again without using up a retry, after a short delay if none was
-    claimed. Row locks prevent duplicate claims of an attempt and enforce job limits. Uses `jobs_dispatched`.
+    The batch's remaining jobs are dispatched again without using up a retry, after a short delay if none was
+    claimed. Runs in the caller's transaction, where row locks prevent duplicate claims and enforce
+    concurrency limits. Uses the index `jobs_dispatched`.
     """
     context = await conn.fetchrow(_LOAD_CONTEXT, request.dispatch_id, request.claim_key, request.worker_id)
     if context is None:
@@ -209,7 +214,11 @@ async def claim_jobs(conn: Connection, request: ClaimRequest) -> ClaimResult:
 
 
 async def _get_capacity(conn: Connection, request: ClaimRequest, context: Record) -> JobCapacity:
-    """Return how many jobs the worker's slots, the claim cap, job limits and fair sharing allow."""
+    """Return how many jobs a worker may claim now.
+
+    The number is limited by its free slots, `MAX_CLAIM_SIZE`, the configured concurrency limits and the
+    workspace's fair share of the shared workers.
+    """
     if not context["is_open"]:  # The step was cancelled, and its remaining jobs are about to be.
         return JobCapacity(jobs=0)
     workspace_id, toolset = context["workspace_id"], context["toolset"]
@@ -278,9 +287,10 @@ def _build_started_event(row: Record, worker_id: UUID) -> Envelope:
 async def attach_secrets(
     conn: Connection, keyring: Keyring, request: ClaimRequest, result: ClaimResult
 ) -> ClaimResult:
-    """Add the values of the secrets that a claim's options refer to. Call this in the claim's transaction.
+    """Return the claimed jobs together with the values of the secrets that their tool options refer to.
 
-    If a secret has been deleted since the run started, the jobs are staged as `fatal` and none is returned.
+    Call this in the transaction that claimed the jobs. If a secret has been deleted since the run started,
+    the jobs get the outcome `fatal` and none is returned.
 
     Raises:
         NotFound: `dispatch.not_found`, if the run has just been deleted.

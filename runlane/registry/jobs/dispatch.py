@@ -124,7 +124,10 @@ class StepBacklog:
 
 @dataclass(frozen=True, slots=True)
 class DispatchRequest:
-    """A workflow's request for batches. A retry has the same `workflow_run_id` and `call_number` counter."""
+    """A workflow's request for batches of jobs to start.
+
+    `workflow_run_id` and `call_number` together are its idempotency key: a retry repeats both.
+    """
 
     run_id: UUID
     workspace_id: UUID
@@ -160,7 +163,7 @@ class Dispatch:
 
 @dataclass(frozen=True, slots=True)
 class DispatchResult:
-    """The new batches and the backlog of each requested step."""
+    """The newly dispatched batches of jobs, and the work that is still waiting in each requested step."""
 
     is_closed: bool
     is_superseded: bool = False
@@ -178,16 +181,17 @@ class RoutedBatch:
 
 
 async def has_live_jobs(conn: Connection, run_id: UUID, step_id: str) -> bool:
-    """Return whether the step has a pending or in-progress job. Uses `jobs_live`."""
+    """Return whether the step has a pending or in-progress job. Uses the index `jobs_live`."""
     return bool(await conn.fetchval(_HAS_LIVE_JOBS, run_id, step_id))
 
 
 @asynccontextmanager
 async def _without_sorting(conn: Connection) -> AsyncIterator[None]:
-    """Make statements read `jobs_dispatchable` in order, so that they stop at their limit.
+    """Turn off PostgreSQL's `enable_sort` within the block, so that jobs are read in index order.
 
-    A new run is missing from the statistics. The planner expects it to have few jobs and would read and sort
-    all of them in each call. After an error, the rollback resets the setting.
+    A query can then stop reading `jobs_dispatchable` at its LIMIT. Otherwise the planner, which has no
+    statistics for a new run, would expect few jobs and read and sort all of them in each call. After an
+    error, the rollback resets the setting.
     """
     await conn.execute("SET LOCAL enable_sort = off")
     yield
@@ -227,7 +231,7 @@ class BatchSelector:
         return self._route(await self._select_jobs(capacity, limit, rates), shared_capacity)
 
     async def get_backlog(self, selected: Sequence[RoutedBatch], capacity: int) -> StepBacklog:
-        """Return the work that remains after `select`."""
+        """Report whether the step has jobs left besides the `selected` batches, and when more become due."""
         step_id = self._step_id
         if self._due > sum(len(batch.rows) for batch in selected) and self._recheck_s is None:
             return StepBacklog(step_id, is_live=True, has_more=True)
@@ -247,7 +251,10 @@ class BatchSelector:
         return await describe_unserved_zones(self._conn, self._call.run_id, self._step_id, self._routes)
 
     async def _apply_fair_share(self) -> int | None:
-        """Return how many batches may go to shared workers, or None if there is no limit."""
+        """Return how many more batches this workspace may send to the workers that all workspaces share.
+
+        Returns None if no limit applies.
+        """
         if self._routes.get_route(routing.NO_NETWORK)[0] != names.shared_scan_queue(self._toolset):
             return None
         usage = await get_shared_usage(self._conn, ShareKey(self._call.workspace_id, self._toolset))
@@ -353,15 +360,15 @@ class BatchSelector:
 
     @property
     def _filter_args(self) -> tuple[object, ...]:
-        """The query arguments of `_ELIGIBLE`.
+        """The query parameters of the `_ELIGIBLE` condition, which selects the jobs that may be dispatched.
 
-        If no worker at all is online, jobs are not filtered by worker.
+        Jobs that no online worker can run are filtered out, unless no worker is online at all.
         """
         return self._call.run_id, self._step_id, not self._routes.is_served, self._zones, self._exhausted
 
     @property
     def _has_other_zones(self) -> bool:
-        """Whether some jobs may need special workers, such as those of an internal network."""
+        """Whether some of the step's jobs may need particular workers, such as an internal network's."""
         has_workspace_only = (
             self._step["has_workspace_only"] and WORKSPACE_ONLY not in self._routes.live_zones
         )
@@ -455,10 +462,10 @@ WHERE h.id = free.id AND h.blocked_reason IS DISTINCT FROM $2
 
 
 async def next_batches(conn: Connection, call: DispatchRequest) -> DispatchResult:
-    """Dispatch each step's due jobs by priority and then age, in the caller's transaction.
+    """Group the due jobs of the requested steps into batches, by priority and then age, and store them.
 
-    Idempotent: a repeated request returns the same batches. Another workflow cannot adopt the run until the
-    transaction ends. Uses the partial index `jobs_dispatchable`.
+    Idempotent: a repeated request returns the same batches. Runs in the caller's transaction, during which no
+    other workflow execution can take over the run. Uses the partial index `jobs_dispatchable`.
     """
     await locks.lock_shared(conn, locks.run_dispatch(call.run_id))
     repeated = await conn.fetch(_REPEATED, call.workflow_run_id, call.call_number)

@@ -1,12 +1,12 @@
 # ruff: noqa: S608  # SQL interpolates only constants; values are bound parameters.
-"""Job finalization: recording the outcomes of a batch's attempts.
+"""Job finalization: recording the outcome of each job attempt in a batch.
 
-One transaction locks the jobs, merges their records and writes the decisions, in that order. Only jobs still
-in progress at the expected attempt are changed, so a job cancelled meanwhile stays cancelled and a retry
-after the commit does nothing.
+One transaction locks the jobs, merges their records into the inventory and updates their statuses, in that
+order. Only jobs still in progress at the expected attempt are changed, so a job cancelled meanwhile stays
+cancelled and a retry after the commit does nothing.
 
-A batch is normally finalized when its activity ends. The staged results of a slow batch are finalized
-earlier, so that one long job does not keep the other jobs' records out of the inventory.
+A batch is normally finalized when its activity ends. Results that a slow batch has already submitted are
+finalized earlier, so that one long job does not keep the other jobs' records out of the inventory.
 
 Source: Job registry, Results.
 """
@@ -236,16 +236,17 @@ async def list_open_attempts(conn: Connection, dispatch_ids: Sequence[UUID]) -> 
 
 
 async def list_staged_bodies(conn: Connection, attempts: Sequence[OpenAttempt]) -> list[StagedBody]:
-    """Return the distinct result bodies that these attempts refer to."""
+    """Return the result data that workers submitted for these attempts, without duplicates."""
     ids = sorted({attempt.result_id for attempt in attempts if attempt.result_id is not None})
     rows = await conn.fetch(_BODIES, ids) if ids else []
     return [StagedBody(*row) for row in rows]
 
 
 async def lock_attempts(conn: Connection, attempts: Sequence[OpenAttempt]) -> list[OpenAttempt]:
-    """Lock and return the attempts that are still in progress, in job id order.
+    """Lock and return those of the given job attempts that are still in progress, in job id order.
 
-    An attempt whose result arrived after it was read is omitted. The next pass finalizes it with its result.
+    An attempt whose worker submitted a result after `attempts` was read is omitted, so that the next
+    finalization handles it together with that result.
     """
     if not attempts:
         return []
@@ -257,7 +258,11 @@ async def lock_attempts(conn: Connection, attempts: Sequence[OpenAttempt]) -> li
 def decide(
     attempt: OpenAttempt, outcome: Outcome, error: str | None = None, *, lost_incarnations: int = 0
 ) -> FinalizedAttempt:
-    """Decide whether a job completes, retries with back-off or fails. A failure always has a message."""
+    """Decide whether a job completes, fails or is retried with back-off after an attempt ends in `outcome`.
+
+    A job that fails without an `error` gets a default message. `lost_incarnations` is the number of worker
+    processes that died while running the job.
+    """
     transition = decide_transition(
         outcome,
         failures=attempt.failures + attempt.failures_before,
@@ -338,12 +343,11 @@ async def count_merge_failure(conn: Connection, attempts: Sequence[OpenAttempt])
 
 
 async def close_dispatches(conn: Connection, dispatch_ids: Sequence[UUID], *, is_lost: bool) -> set[UUID]:
-    """Close dispatched batches, and make their unclaimed jobs due again after a short delay.
+    """Mark dispatched batches as ended, and requeue their unclaimed jobs after a short delay.
 
-    If the batch was lost (`is_lost`), each of those jobs will run in a batch of its own.
-
-    Returns:
-        The dispatches with jobs claimed after the attempts were read, which must be finalized again.
+    If `is_lost` is set, because a worker disappeared, each of those jobs will run in a batch of its own.
+    Returns the ids of batches that must be finalized again, because a worker claimed some of their jobs after
+    the caller read the attempts.
     """
     await conn.execute(_RELEASE_UNCLAIMED, list(dispatch_ids), is_lost, UNCLAIMED_DELAY)
     await conn.execute(_CLOSE, list(dispatch_ids))
@@ -354,9 +358,10 @@ async def close_dispatches(conn: Connection, dispatch_ids: Sequence[UUID], *, is
 async def discard_results(
     conn: Connection, result_ids: Sequence[UUID], dispatch_ids: Sequence[UUID]
 ) -> list[str]:
-    """Delete these submitted results, and those left by cancelled attempts of these batches.
+    """Delete the submitted results `result_ids`, and those left by cancelled attempts of these batches.
 
-    Results needed by an open attempt or a later merge stay. Returns the object keys to delete after commit.
+    Results that an in-progress attempt or a later merge needs are kept. Returns the keys of the objects that
+    the caller should delete from the bucket after committing.
     """
     rows = await conn.fetch(_DISCARD, list(result_ids), list(dispatch_ids))
     return [row["object_key"] for row in rows if row["object_key"]]
@@ -417,9 +422,9 @@ _SLOW_BATCHES: Final = (
 
 
 async def nudge_slow_batches(conn: Connection, limit: int) -> int:
-    """Signal workflows to merge the results that slow batches have so far. Return the number of new signals.
+    """Signal workflows to merge the results that their long-running batches have submitted so far.
 
-    Uses `dispatches_open` and `job_attempts_dispatch`, and reads no attempts of recent batches.
+    Returns the number of new signals. Uses the indexes `dispatches_open` and `job_attempts_dispatch`.
     """
     rows = await conn.fetch(_SLOW_WORKFLOWS, limit)
     return await commands.nudge(conn, [row["workflow_id"] for row in rows]) if rows else 0

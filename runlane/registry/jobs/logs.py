@@ -44,13 +44,19 @@ class TailedJob:
 
 
 async def publish_lines(conn: Connection, source: LogSource, first: int, lines: Sequence[str]) -> None:
-    """Publish redacted lines, numbered from `first`. They are ignored unless the worker owns the attempt."""
+    """Redact a job's output lines and publish them to subscribers. `first` is the first line's number.
+
+    Nothing is published unless the reporting worker owns the job attempt.
+    """
     if await query.fetch_value(conn, select(job_attempts.c.job_id).filter_by(**asdict(source))):
         await conn.execute(_NOTIFY, names.TAILS_CHANNEL, _build_payloads(source, first, lines))
 
 
 async def request_tail(conn: Connection, job_id: UUID, job: TailedJob, *, is_new: bool) -> None:
-    """Request a job's output from its worker. Callers repeat the request, so a lost one is harmless."""
+    """Ask the worker that runs a job to send its live output. `is_new` also asks for the buffered lines.
+
+    Callers repeat the request periodically, so a lost one is harmless.
+    """
     request = {"worker": str(job.worker_id), "job": str(job_id), "attempt": job.attempt, "new": is_new}
     await send_control_message(conn, {"kind": "tail", **request})
 

@@ -1,12 +1,12 @@
 # ruff: noqa: S608  # SQL interpolates only constants; values are bound parameters.
-"""Preemption of running jobs when a blackout window with the `cancel` policy opens.
+"""Interruption of running jobs when a blackout window (a period without scanning) begins.
 
-The attempt ends as released, the worker kills the process, and the job is due again when the window closes.
-The attempt counts against none of the retry limits, so a nightly window cannot exhaust a job's retries.
-Staged results are kept. Other jobs of the batch continue, unless one process runs them all: then they are
-released too and are due immediately.
+This applies to windows with the `cancel` policy. The attempt ends as `released`, the worker kills the
+process, and the job is due again when the window ends. The attempt counts against none of the retry limits,
+so a nightly window cannot exhaust a job's retries. Results already submitted are kept. Other jobs of the
+batch continue, unless one process runs them all: then they are interrupted too and are due immediately.
 
-Lock order: windows, then runs, then jobs by id (the last two as in a cancel).
+Lock order: windows, then runs, then jobs by id.
 """
 
 from collections.abc import Sequence

@@ -190,7 +190,10 @@ def _encode_argvs(members: Sequence[JobOutcome]) -> list[str | None]:
 
 
 def _encode_argv(argv: Sequence[str]) -> str | None:
-    """Redact and encode as JSON, because PostgreSQL would treat nested lists as a two-dimensional array."""
+    """Redact a command line and encode it as a JSON array, or return None if it is empty.
+
+    JSON is used because PostgreSQL would treat a list of command lines as a two-dimensional array.
+    """
     if not argv:
         return None
     kept = [argument[:MAX_ARGUMENT_CHARS] for argument in scrub_argv(argv[:MAX_ARGUMENTS])]
@@ -222,9 +225,10 @@ async def find_unreferenced_keys(conn: Connection, keys: Sequence[str]) -> list[
 
 
 async def reserve_upload(conn: Connection, request: UploadRequest, new_key: str, expiry: timedelta) -> str:
-    """Reserve an object key for an upload in the caller's transaction, and return it.
+    """Reserve and return the object key under which a worker may upload a job result.
 
-    Repeating a request before its body is staged extends the reservation and returns the original key.
+    Runs in the caller's transaction. Repeating a request before the uploaded result is submitted extends the
+    reservation and returns the original key.
 
     Raises:
         Unavailable: `upload.too_many`, if the worker has too many unstaged uploads.
@@ -249,7 +253,7 @@ async def reserve_upload(conn: Connection, request: UploadRequest, new_key: str,
 
 
 async def lock_upload(conn: Connection, worker_id: UUID, ref: ObjectRef) -> None:
-    """Lock the worker's reservation for exactly this object. Raise `Invalid` if there is none."""
+    """Lock the worker's upload reservation for the object `ref`. Raise `Invalid` if there is none."""
     statement = select(uploads.c.id).filter_by(
         object_key=ref.key, worker_id=worker_id, size_bytes=ref.size_bytes, sha256=ref.sha256
     )
@@ -274,9 +278,10 @@ async def find_expired_uploads(conn: Connection, after: UUID, limit: int) -> lis
 
 
 async def delete_expired_uploads(conn: Connection, upload_ids: Sequence[UUID]) -> list[str]:
-    """Delete expired reservations, and return the unreferenced object keys to delete after commit.
+    """Delete expired upload reservations, and return the keys of their objects that nothing refers to.
 
-    This includes a body uploaded again after its merge. After a crash, the orphan sweep removes the objects.
+    The caller deletes those objects from the bucket after committing. If it crashes first, a periodic
+    maintenance task deletes them.
     """
     statement = delete(uploads).where(query.any_of(uploads.c.id, upload_ids), _IS_EXPIRED)
     return await find_unreferenced_keys(

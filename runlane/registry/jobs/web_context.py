@@ -1,4 +1,4 @@
-"""Inventory details that a claim adds to the targets of the built-in web probes."""
+"""Inventory details that are passed to the built-in web scanners when a worker claims their jobs."""
 
 from collections.abc import Sequence
 from typing import Final
@@ -30,9 +30,9 @@ WHERE j.workspace_id = $1 AND j.id = ANY ($2::uuid[])
 async def get_web_context(
     conn: Connection, workspace_id: UUID, tool_id: str, job_ids: Sequence[UUID]
 ) -> dict[UUID, dict[str, object]]:
-    """Return the extra target fields for web probes (`domain`, `was_web`, `known_urls`) by job.
+    """Return, by job id, the inventory details that the built-in web scanners need about their targets.
 
-    The result is empty for other tools.
+    The fields are `domain`, `was_web` and `known_urls`. The result is empty if `tool_id` is another tool.
     """
     if tool_id not in _WEB_TOOLS:
         return {}

@@ -42,7 +42,7 @@ class PendingReason(StrEnum):
 
 
 class PauseScope(StrEnum):
-    """The extent of a pause, as stored in `pauses.scope`."""
+    """What a pause of scanning applies to, as stored in `pauses.scope`."""
 
     PLATFORM = "platform"
     WORKSPACE = "workspace"

@@ -15,12 +15,18 @@ _JITTER: Final = 0.2
 
 
 def retry_delay(failures: int, jitter: float) -> timedelta:
-    """Return the delay after the n-th failure: 10 s, doubling up to 120 s, ±20% for `jitter` in [-1, 1]."""
+    """Return the delay before retrying a job that has failed `failures` times: 10 s, doubling up to 120 s.
+
+    `jitter` is a number from -1 to 1 that changes the delay by up to 20% either way.
+    """
     return exponential_delay(failures, _RETRY_BASE, _RETRY_CAP) * (1 + _JITTER * jitter)
 
 
 def release_delay(free_attempts: int) -> timedelta:
-    """Return the delay after the n-th interrupted attempt: none, then 1 s, doubling up to 60 s."""
+    """Return the delay before requeuing a job that has been interrupted `free_attempts` times.
+
+    There is no delay after the first interruption. After that it is 1 s, doubling up to 60 s.
+    """
     if free_attempts <= 1:
         return timedelta(0)
     return timedelta(seconds=min(2.0 ** (free_attempts - 2), _RELEASE_CAP_S))

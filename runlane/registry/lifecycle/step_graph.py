@@ -34,7 +34,7 @@ class BatchInput:
 
 @dataclass(frozen=True, slots=True)
 class BatchResult:
-    """A worker's report on a batch. It is only a hint, and the database is authoritative."""
+    """A scan worker's report of how a batch ended. It is only a hint: job outcomes are in the database."""
 
     dispatch_id: str
     outcome: str = "ended"
@@ -132,15 +132,19 @@ class BatchLimits:
 
 
 def batch_size(due: int, live_slots: int, max_size: int, min_size: int = 1) -> int:
-    """Return a batch size that spreads `due` jobs over the slots. `max_size` overrides `min_size`."""
+    """Return how many jobs to put in each batch so that `due` jobs spread over `live_slots` worker slots.
+
+    The size is between `min_size` and `max_size`. If the two conflict, `max_size` wins.
+    """
     even = math.ceil(due / (BATCHES_PER_SLOT * max(1, live_slots)))
     return max(1, min(max(even, min_size), max_size))
 
 
 def start_to_close(size: int, *, timeout_s: float, parallelism: int) -> timedelta:
-    """Return the activity timeout of a batch: its jobs' timeouts, `parallelism` at a time, plus a margin.
+    """Return the Temporal start-to-close timeout for a batch of `size` jobs.
 
-    The margin lets the tool's own timeout expire first, which gives partial output instead of a lost batch.
+    It allows `timeout_s` for each job, with `parallelism` jobs running at a time, plus a margin. The margin
+    lets the tool's own timeout expire first, which gives partial output instead of a lost batch.
     """
     rounds = math.ceil(size / max(1, parallelism))
     return timedelta(seconds=rounds * timeout_s) + _TIMEOUT_MARGIN

@@ -1,7 +1,7 @@
 # ruff: noqa: S608  # SQL interpolates only constants; values are bound parameters.
-"""Signals that wake schedule firings that are waiting for an earlier run to end.
+"""Signals to the workflows of scheduled scans that are waiting for an earlier run to end.
 
-They are written as commands in the caller's transaction.
+Each signal is stored in the caller's transaction and sent to Temporal after the commit.
 """
 
 from typing import Final
@@ -30,14 +30,14 @@ _NUDGE_BY_SCHEDULE: Final = _nudge_sql("$1")
 
 
 async def nudge_firings_after_run(conn: Connection, run_id: UUID) -> None:
-    """Wake the firings that were waiting for a run that the caller has just closed.
+    """Signal the workflows of scheduled scans that were waiting for this run, which has just ended.
 
-    No wake-up can be lost, because closing a run and buffering a firing both lock the run's row.
-    Index: `schedule_firings_waiting`.
+    No signal can be missed, because ending a run and starting to wait for it both lock the run's row. Uses
+    the index `schedule_firings_waiting`.
     """
     await conn.execute(_NUDGE_AFTER_RUN, run_id)
 
 
 async def nudge_firings(conn: Connection, schedule_id: UUID) -> None:
-    """Wake a schedule's waiting (buffered) firings after the schedule has changed."""
+    """Tell a schedule's workflows that are waiting for an earlier run that the schedule has changed."""
     await conn.execute(_NUDGE_BY_SCHEDULE, schedule_id)

@@ -109,7 +109,7 @@ async def list_errors(conn: Connection, workspace_id: UUID, job_id: UUID) -> lis
 async def get_stored_result(
     conn: Connection, workspace_id: UUID, job_id: UUID, attempt: int | None = None
 ) -> StoredResult:
-    """Return the result of an attempt, by default of the latest attempt that has one.
+    """Return the unmerged result of a job attempt, by default of the latest attempt that has one.
 
     Raises:
         NotFound: `job.not_found`; `result.gone` if nothing was staged or the result was merged and deleted.

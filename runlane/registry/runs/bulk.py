@@ -45,7 +45,7 @@ class CancelFilter:
     status: str | None = None
 
     def as_json(self) -> dict[str, str]:
-        """Return the value of `operations.filter`."""
+        """Return the filter as the JSON object that is stored in the `operations.filter` column."""
         return {name: str(value) for name, value in asdict(self).items() if value is not None}
 
 
@@ -99,7 +99,10 @@ async def begin_cancel(
 
 
 async def advance(conn: Connection) -> bool:
-    """Process one chunk of the longest-waiting operation. Return False if all are finished or locked."""
+    """Cancel one chunk of jobs for the bulk cancellation that has waited longest.
+
+    Returns False if there was nothing to do, because all are finished or locked by other processes.
+    """
     oldest = select(operations).where(operations.c.finished_at.is_(None)).order_by(operations.c.progressed_at)
     statement = oldest.limit(1).with_for_update(skip_locked=True)
     if operation := await query.fetch_optional(conn, statement, OperationRow):
@@ -151,7 +154,10 @@ async def list_operations(conn: Connection, workspace_id: UUID, page: PageReques
 
 
 async def _process_chunk(conn: Connection, operation: OperationRow) -> OperationRow:
-    """Find jobs without locking them, signal their runs, then lock and cancel those still unfinished."""
+    """Cancel the next chunk of a bulk operation's jobs, and return the operation with its new progress.
+
+    The jobs are first read without locks, because their runs must be locked and signaled before them.
+    """
     rows = await _find_jobs(conn, operation)
     is_done = len(rows) < cancel.CHUNK_SIZE
     run_ids = {row["run_id"] for row in rows}

@@ -128,7 +128,7 @@ RETURNING jobs_total, jobs_failed
 async def cancel_run(
     conn: Connection, workspace_id: UUID, run_id: UUID, audit: AuditContext = _NO_ACTOR
 ) -> CancelResult:
-    """Cancel a run and its unfinished jobs. Idempotent. Finalization later discards their staged results.
+    """Cancel a run and its unfinished jobs, whose submitted results are then never merged. Idempotent.
 
     Raises:
         NotFound: `run.not_found`.
@@ -258,10 +258,9 @@ async def notify_operations(conn: Connection) -> None:
 async def _cancel_first_chunk(
     conn: Connection, run: LockedRun, step_id: str | None, audit: AuditContext
 ) -> tuple[list[Record], int]:
-    """Cancel one chunk of a run's or step's jobs and create an operation for the rest.
+    """Cancel the first chunk of a run's or step's jobs, and create a bulk operation to cancel the rest.
 
-    Returns:
-        The cancelled rows and the total number of jobs, which cannot grow while the run is locked.
+    Returns the rows of the jobs cancelled now, and the total number of jobs including the rest.
     """
     action, cause = (AuditAction.STEP_CANCEL, CAUSE_STEP) if step_id else (AuditAction.RUN_CANCEL, CAUSE_RUN)
     chunk = await conn.fetch(_FIRST_CHUNK, run.id, step_id, CHUNK_SIZE)

@@ -91,7 +91,7 @@ async def queue_scan_events(
 
 
 async def emit_scan_events(conn: Connection) -> bool:
-    """Emit one chunk of target events for the longest-waiting run.
+    """Emit one chunk of `target.scan.*` events for the run that has waited longest for them.
 
     Returns False if no run is queued or another process is emitting. A retry after a rollback emits the same
     events. Indexes: `pending_scan_events_due`, `jobs_ended`.

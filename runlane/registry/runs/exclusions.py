@@ -141,7 +141,10 @@ async def _end_covered_jobs(conn: Connection, exclusion_id: UUID, audit: AuditCo
 async def _audit(
     conn: Connection, row: ExclusionRow, audit: AuditContext, action: AuditAction, ended: Mapping[UUID, int]
 ) -> None:
-    """Audit the change in every affected workspace, each with its own job count."""
+    """Write an audit event about an exclusion in each workspace that it applies to.
+
+    `ended` gives the number of jobs that the exclusion skipped or cancelled, by workspace.
+    """
     subject, value = names.exclusion_subject(row.id), f"{row.kind} {row.value}"
     entries = [
         AuditEntry(action, workspace, subject, str(workspace), value=value, jobs=ended.get(workspace, 0))

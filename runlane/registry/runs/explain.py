@@ -250,7 +250,7 @@ class _ToolsetPolicies:
     """Fully allocated rate limits, by the id of their target, network or workspace."""
 
     def exhausted_rates(self, row: Record) -> list[LimitUsage]:
-        """Return the fully allocated rate limits that block a group of undispatched jobs."""
+        """Return the rate limits that block a group of pending jobs because they have no capacity left."""
         keys = {row["full_target_id"], row["network_id"], self.workspace_id}
         return [] if row["is_queued"] else [use for key, use in self.rates.items() if key in keys]
 
@@ -331,7 +331,10 @@ def _parse_pause(raw: Mapping[str, str]) -> ActivePause:
 
 
 def _count_workers(row: Record) -> tuple[WorkerAvailability, bool]:
-    """Count a toolset's workers by availability. Also return whether only shared workers can run the jobs."""
+    """Count the workers that offer a pending job's tool, by whether they can run it and, if not, why.
+
+    Returns the counts, and a flag that is true if the only usable workers are those shared by all workspaces.
+    """
     network_id = row["network_id"]
     own = shared = draining = offline = not_polling = elsewhere = forbidden = barred = 0
     for group in row["fleet"] or ():

@@ -1,9 +1,9 @@
 # ruff: noqa: S608  # SQL interpolates only constants; values are bound parameters.
 """Imports of scanner output files.
 
-An import is a run whose jobs are created with their results already staged, all in one transaction. Its
-workflow then merges them like any other results. Imported results do not say what was scanned, so they never
-close existing inventory entries.
+An import is stored as a run whose jobs already have their results, all in one transaction. The run's workflow
+then merges them like any other results. Imported results do not say what was scanned, so they never close
+existing inventory entries.
 """
 
 import secrets
@@ -79,7 +79,10 @@ class StartedImport:
 
 @dataclass(frozen=True, slots=True)
 class ImportSummary:
-    """The record counts of an import's merged jobs: `read` = `merged` + `duplicate` + `rejected`."""
+    """The status of a scan file import, and the counts of the records processed so far.
+
+    `read` is the sum of `merged`, `duplicate` and `rejected`.
+    """
 
     run_id: UUID
     status: RunStatus
@@ -227,7 +230,10 @@ def _at_address(entry: ScanEntry) -> ScanEntry:
 def _plan_jobs(
     request: ScanImport, entries: Sequence[ScanEntry], target_ids: Mapping[str, UUID]
 ) -> list[_Job]:
-    """Plan an import's jobs: one that reports rejected records, then one per host or target and category."""
+    """Group an imported file's entries into jobs: one per tool category for each host or target.
+
+    An additional first job holds only the counts of rejected records.
+    """
     rejected = request.file.rejected
     reason = (
         "The address is outside the selected internal network."
@@ -282,9 +288,9 @@ async def _insert_run(conn: Connection, request: ScanImport, planned: Sequence[_
 
 
 async def _ensure_worker(conn: Connection, workspace_id: UUID) -> UUID:
-    """Return the placeholder worker that imported attempts refer to, creating it if needed.
+    """Return the id of the placeholder worker that imported jobs are attributed to, creating it if needed.
 
-    It cannot connect.
+    No process can connect as this worker.
     """
     worker_id = uuid5(workspace_id, names.IMPORT_KIND)
     statement = insert(workers).values(

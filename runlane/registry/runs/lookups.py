@@ -90,10 +90,10 @@ class JobSnapshot:
 
 
 async def lock_run(conn: Connection, workspace_id: UUID, run_id: UUID) -> LockedRun:
-    """Lock a run, or raise `run.not_found`.
+    """Lock and return a run, or raise `run.not_found`.
 
-    The mode is FOR NO KEY UPDATE. FOR UPDATE would deadlock with a finalization that holds job locks and
-    then references the run.
+    The lock mode is FOR NO KEY UPDATE. FOR UPDATE would deadlock with a transaction that holds job locks
+    while recording their results and then inserts a row with a foreign key to the run.
     """
     statement = (
         select(*query.columns(job_histories, LockedRun))

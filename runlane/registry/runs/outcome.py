@@ -1,5 +1,8 @@
 # ruff: noqa: S608  # SQL interpolates only constants; values are bound parameters.
-"""The summary of what a run did not scan, and why. A completed run may still have reached no host."""
+"""The summary of what a run did not scan, and why.
+
+A run's status does not show this: a run can complete without having reached any host.
+"""
 
 from dataclasses import dataclass
 from typing import Final
@@ -148,10 +151,11 @@ ORDER BY s.position
 async def get_run_outcome(
     conn: Connection, workspace_id: UUID, run_id: UUID, max_subjects: int = MAX_SUBJECTS
 ) -> RunOutcome:
-    """Group a run's failed, cancelled, skipped and inconclusive jobs by step and reason.
+    """Report what a run did not scan: its failed, cancelled, skipped and inconclusive jobs.
 
-    Each gap counts all of its jobs and lists the first `max_subjects`. Jobs replaced by a rerun are ignored.
-    Names that the run found too late to scan count as skipped jobs.
+    The jobs are grouped by step and reason. Each group has a count of all its jobs and lists the first
+    `max_subjects` hosts or services. Jobs replaced by a rerun are ignored. Host names that the run found too
+    late to scan count as skipped jobs.
 
     Raises:
         NotFound: `run.not_found`.

@@ -126,7 +126,10 @@ class RunDraft:
 
 
 async def draft_run(conn: Connection, request: RunRequest) -> RunDraft:
-    """Start a run in a savepoint, read it and roll it back. Raises the same errors as `start_run`."""
+    """Return the steps and job counts that a request would produce, without creating a run.
+
+    The run is started in a savepoint and rolled back, so this raises the same errors as `start_run`.
+    """
     start = await resolve_request(conn, request)
     savepoint = conn.transaction()
     await savepoint.start()
@@ -153,7 +156,10 @@ async def _admit(conn: Connection, run_id: UUID, step_id: str) -> None:
 
 
 def build_plan(draft: RunDraft, routes: Sequence[Routes]) -> RunPlan:
-    """Assign a draft's jobs to task queues. `routes` must have one entry per toolset of the draft."""
+    """Build the result of a dry run by assigning the jobs counted in `draft` to task queues.
+
+    `routes` must have one entry for each toolset (group of tools) that the draft uses.
+    """
     by_toolset = {entry.toolset: entry for entry in routes}
     steps = [_step_plan(step, draft.jobs, by_toolset[step.toolset]) for step in draft.steps]
     missing = sorted({text for step in steps for text in step.missing})
@@ -190,7 +196,7 @@ def _step_plan(step: _StepRow, jobs: Sequence[_JobGroup], routes: Routes) -> Ste
 
 
 def _route_plans(rows: Sequence[_JobGroup], routes: Routes) -> list[RoutePlan]:
-    """Sum job groups by task queue, since several groups may share one."""
+    """Add up a dry run's job counts by the task queue that the jobs would be sent to."""
     plans: dict[str, RoutePlan] = {}
     for row in rows:
         queue, slots = routes.get_route(row.zone_id)

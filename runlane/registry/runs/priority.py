@@ -23,7 +23,7 @@ from runlane.registry.runs.lookups import is_step, lock_run, lock_step, read_job
 
 @dataclass(frozen=True, slots=True)
 class PriorityChange:
-    """A priority change: `jobs` counts the changed jobs, and `moved` the pending ones among them."""
+    """The number of jobs whose priority changed (`jobs`), and how many of them were pending (`moved`)."""
 
     run_id: UUID
     jobs: int

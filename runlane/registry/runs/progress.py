@@ -57,7 +57,11 @@ class TimeEstimate:
 
 
 def estimate_step(step: StepSnapshot, as_of: datetime, blocked_by: str | None = None) -> TimeEstimate:
-    """Estimate a step's remaining time from its recent rate, or from its average if samples are few."""
+    """Estimate a step's remaining time from the rate at which its jobs have finished recently.
+
+    If few finished recently, the average rate since the step started is used, unless `blocked_by` gives a
+    reason why the step is stalled. The estimate is then unknown.
+    """
     if step.status in STEPS.terminal:
         return TimeEstimate(left_s=0.0)
     if step.status is StepStatus.WAITING or step.opened_at is None:
@@ -136,7 +140,7 @@ class JobCounts:
 
 @dataclass(slots=True)
 class _CacheEntry:
-    """Counts of the jobs that had ended by `until`."""
+    """The cached counts of a run's jobs that had ended by the time `until`."""
 
     until: datetime = _EPOCH
     created_at: datetime | None = None

@@ -254,7 +254,7 @@ _RUNS: Final = select(*query.columns(job_histories, RunSummary))
 async def list_runs(
     conn: Connection, workspace_id: UUID, filters: RunFilter, page: PageRequest
 ) -> Page[RunSummary]:
-    """Return one page of runs, omitting those whose jobs were pruned. Index: `job_histories_list`."""
+    """Return one page of runs, except old ones whose jobs have been deleted. Index: `job_histories_list`."""
     return await fetch_page(conn, select_runs(workspace_id, filters), RUN_ORDERS, page, RunSummary)
 
 

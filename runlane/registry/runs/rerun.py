@@ -1,9 +1,10 @@
 # ruff: noqa: S608  # SQL interpolates only constants; values are bound parameters.
-"""Reruns of jobs and runs, and re-merges of stored results. A finished job is copied, never reopened.
+"""Reruns of jobs and runs, and repeated merges of stored results.
 
-A job is rerun as a new generation in its own run if its step is still running, and otherwise in a new run.
-When a run is rerun, its first steps keep their original scope, and later steps see the current inventory.
-A re-merge is a rerun whose first attempt is created with the stored result already staged.
+A finished job is never reopened; a rerun creates a copy of it. The copy belongs to the same run if the job's
+step is still running, and otherwise to a new run. When a whole run is rerun, its first steps scan the same
+things as before, and later steps use the current inventory. To repeat a failed merge, the copy is created
+with the stored result already attached, so nothing is scanned.
 
 Source: job registry specification, "When something goes wrong".
 """
@@ -113,9 +114,11 @@ async def rerun_job(
     follow: bool = False,
     merge_only: bool = False,
 ) -> RerunResult:
-    """Rerun a finished job with a fresh retry budget, or return its unfinished rerun in the same step.
+    """Run a finished job again, as a copy with a fresh retry budget.
 
-    If a new run is needed, `follow` adds the dependent steps to it. For `merge_only`, see `write_run`.
+    If an earlier copy is still unfinished in the same step, that copy is returned instead. If the copy needs
+    a new run, `follow` adds the dependent steps to that run, and `merge_only` skips the checks that matter
+    only for scanning.
 
     Raises:
         NotFound: `job.not_found`.

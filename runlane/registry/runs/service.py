@@ -137,11 +137,11 @@ FOR SHARE OF h FOR NO KEY UPDATE OF s
 
 
 async def adopt_run(conn: Connection, run_id: UUID, owner: RunOwner) -> RunState:
-    """Make a workflow execution the owner of a run, starting the run if it is new.
+    """Make a workflow execution the owner of a run, start the run if it is new, and return its state.
 
-    An earlier execution's dispatches are closed: their pending jobs are freed, and those with jobs in
-    progress are returned as orphans. Only `owner` can dispatch afterwards, which fences off transactions that
-    the earlier execution left running. Safe to repeat until the first dispatch.
+    The batches of an earlier execution are closed: their pending jobs are requeued, and batches with jobs in
+    progress are returned in `orphans`. Only `owner` can dispatch jobs afterwards, which fences off
+    transactions that the earlier execution left running. Safe to repeat until the first dispatch.
 
     Raises:
         NotFound: `run.not_found`.
@@ -184,10 +184,11 @@ async def mark_running(conn: Connection, run_id: UUID) -> bool:
 
 
 async def resync_run(conn: Connection, run_id: UUID, workflow_id: str) -> RunState:
-    """Acknowledge a workflow's reload signal and return the run's current state.
+    """Return a run's current state to a workflow that was signaled to reload it, and acknowledge the signal.
 
-    The state's `orphans` are the workflow's batches whose worker is gone or that hold no unfinished job. An
-    empty batch that is still queued would otherwise occupy a place in the dispatch window.
+    The state's `orphans` are the batches that the workflow should stop waiting for: those whose worker is
+    gone, and those without unfinished jobs, which would otherwise count against its limit of concurrent
+    batches.
     """
     await conn.execute(_CLEAR_NUDGE, workflow_id, run_id)
     orphans = await query.fetch_values(conn, _ABANDONED_DISPATCHES, run_id, workflow_id)
@@ -224,7 +225,7 @@ async def close_step(conn: Connection, run_id: UUID, step_id: str) -> StepStatus
 
 
 async def skip_steps(conn: Connection, run_id: UUID, step_ids: list[str]) -> None:
-    """Skip unreachable steps and any jobs that they have. Idempotent."""
+    """Mark steps that can never start, and any jobs that they have, as skipped. Idempotent."""
     now, reason = query.clock_timestamp(), "upstream_failed"
     await query.execute(
         conn,

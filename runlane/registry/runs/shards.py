@@ -17,9 +17,10 @@ _CLOSE: Final = (
 
 
 async def open_shards(conn: Connection, run_id: UUID, step_id: str, count: int) -> list[int]:
-    """Open shards (child workflows) until a step has `count`. Return their numbers, or none if the run ended.
+    """Record that a step needs `count` shards (child workflows that dispatch its jobs).
 
-    Idempotent: shards that are already open are returned again, and the caller starts the missing ones.
+    Returns the sequence numbers of the step's open shards, or an empty list if the run has ended. The caller
+    starts the workflows that are not running yet. Idempotent.
     """
     runs, shards = job_histories.c, run_shards.c
     open_run = select(runs.workspace_id).where(runs.id == run_id, runs.closed_at.is_(None))

@@ -158,9 +158,10 @@ async def start_run(conn: Connection, request: StartRun) -> StartedRun:
 
 
 async def write_run(conn: Connection, request: StartRun, *, merge_only: bool = False) -> UUID:
-    """Store a run with all steps waiting and a copy of their config profiles. Raises as `start_run` does.
+    """Store a run whose steps have not started, with a copy of their config profiles, and return its id.
 
-    A `merge_only` run scans nothing, so it skips the checks of secrets, rate limits and open runs.
+    Raises the same errors as `start_run`. A `merge_only` run only merges stored results and scans nothing, so
+    its secrets, its rate limits and the limit on open runs are not checked.
     """
     if not merge_only:
         await check_open_run_limit(conn, request.workspace_id)
@@ -193,7 +194,7 @@ async def write_run(conn: Connection, request: StartRun, *, merge_only: bool = F
 async def open_root_steps(
     conn: Connection, run_id: UUID, definition: Definition, scopes: Mapping[str, datetime | None]
 ) -> int:
-    """Open the steps without dependencies and return the number of jobs created for immediate dispatch.
+    """Start a run's steps that have no dependencies, and return the number of jobs created so far.
 
     `scopes` restricts steps to the inventory that existed at an earlier time.
     """

@@ -1,4 +1,4 @@
-"""Container data types. This module does not import the Docker SDK, which only container mode loads."""
+"""Data types for containers, which can be imported without loading the Docker SDK."""
 
 from collections.abc import Mapping
 from dataclasses import dataclass, field
@@ -11,7 +11,7 @@ NO_NETWORK: Final = "none"
 
 @dataclass(frozen=True, slots=True)
 class ContainerImage:
-    """An image that is present on the engine."""
+    """A container image that the local container engine has already downloaded."""
 
     id: str
     """`sha256:` followed by the digest of the image configuration."""
@@ -27,7 +27,7 @@ class ContainerImage:
 
 @dataclass(frozen=True, slots=True)
 class ContainerSpec:
-    """The configurable properties of a container. All others are locked down by the engine client."""
+    """The settings that vary between containers. `build_create_request` fixes all others to safe values."""
 
     image_id: str
     argv: tuple[str, ...]

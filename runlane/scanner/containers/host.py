@@ -72,7 +72,7 @@ class ContainerSlots:
         self._free = asyncio.Semaphore(max_concurrent)
 
     async def acquire(self, unless: asyncio.Event) -> bool:
-        """Wait for a slot. Return False without one if `unless` is set first."""
+        """Take a container slot, waiting if needed. Return False if the event `unless` is set first."""
         acquire = asyncio.create_task(self._free.acquire())
         abort = asyncio.create_task(unless.wait())
         try:

@@ -50,7 +50,7 @@ class ContainerRunner:
         return nullcontext(_WORK_DIR)
 
     def create_execution(self, job: ClaimedJob, timeout_s: float) -> "ContainerExecution":
-        """Create an execution that uses the runner's timeout instead of `timeout_s`."""
+        """Prepare to run a job in a container. This runner's own timeout applies, not `timeout_s`."""
         job_labels = {
             names.CONTAINER_RUN: self.run_id,
             names.CONTAINER_JOB: job.job_id,
@@ -105,7 +105,7 @@ class ContainerExecution:
     async def _run_lifecycle(
         self, command: Command, on_line: Callable[[bytes], None], ended: asyncio.Future[ExecutionResult]
     ) -> None:
-        """Create, run and remove the container. Resolves `ended` before the removal."""
+        """Create and run the container, set its result on the future `ended`, and then remove it."""
         try:
             image_id = await self._host.resolve_image(self._manifest)
             await self._host.require_network(self._manifest)
@@ -176,7 +176,10 @@ class ContainerExecution:
     async def _read(
         self, attachment: "ContainerStreams", on_line: Callable[[bytes], None]
     ) -> ExecutionResult | None:
-        """Read output until EOF and return None, or return the reason for stopping early."""
+        """Pass the container's output lines to `on_line`.
+
+        Returns None at EOF, or the reason why reading stopped early.
+        """
         killed = asyncio.create_task(self._killed.wait())
         reading = asyncio.create_task(attachment.read())
         try:

@@ -1,7 +1,7 @@
 """A helper process that removes a worker's containers if the worker is killed.
 
 The watchdog waits for EOF on stdin, which the kernel closes however the worker exits. A worker that has
-removed its own containers writes one byte first.
+removed its own containers writes one byte before closing it, which tells the watchdog to do nothing.
 """
 
 import asyncio
@@ -35,7 +35,10 @@ class WatchdogHandle:
 
 @asynccontextmanager
 async def run_watchdog(engine_url: str, incarnation: str) -> AsyncIterator[WatchdogHandle]:
-    """Run a watchdog process that removes the containers after the block, unless `is_all_clear` is set."""
+    """Run a process that removes this worker's containers when the block ends or the worker is killed.
+
+    Set `is_all_clear` on the yielded handle if the containers have already been removed.
+    """
     handle = WatchdogHandle()
     process = await asyncio.create_subprocess_exec(
         *python_argv("runlane.scanner.containers.watchdog", engine_url, incarnation),
