@@ -1,7 +1,7 @@
 """Authentication of API keys and worker tokens.
 
-This is middleware because FastAPI parses the body before it resolves dependencies. A dependency would let an
-anonymous caller have its body read and validated.
+This is middleware because FastAPI parses the body before it resolves dependencies. As a dependency, it would
+let anonymous callers make the server read and validate their request bodies.
 """
 
 from contextlib import suppress
@@ -39,7 +39,10 @@ Caller: TypeAlias = Principal | Worker
 
 
 class AuthenticationMiddleware:
-    """Middleware that stores the caller in the request state. Raises `Unauthenticated` or `RateLimited`."""
+    """Middleware that authenticates a request, applies rate limits and stores the caller in its state.
+
+    It raises `Unauthenticated` or `RateLimited`.
+    """
 
     def __init__(self, app: ASGIApp) -> None:
         self._app = app
@@ -69,7 +72,7 @@ def _requires_authentication(path: str) -> bool:
 
 
 def get_principal(request: Request) -> Principal:
-    """Return the API key's principal and bind its ids to the request's log lines.
+    """Return the identity and permissions of the request's API key, and add its ids to the log context.
 
     Raises:
         Unauthenticated: `key.invalid`.
@@ -115,10 +118,11 @@ async def _authenticate_worker(conn: Connection, credential: str, path: str, pep
 
 
 async def _audit_session_cookie(request: Request, resources: Resources) -> None:
-    """Record in the audit log that a refused request carried the cookie of a valid console session.
+    """Write an audit entry if a request that failed authentication carried a valid console session cookie.
 
-    Other cookies identify nobody and are ignored, so anonymous callers cannot write to the audit log. The
-    limit per member stops another site from filling the log through a member's browser.
+    The REST API does not accept cookies. Invalid ones are ignored, so that anonymous callers cannot write to
+    the audit log. Entries are rate-limited per member, so that another site cannot fill the log through a
+    member's browser.
     """
     if (session := await load_session(request)) is None:
         return

@@ -1,4 +1,7 @@
-"""The console's cookies. The REST API reads the session cookie only to audit attempts to use it there."""
+"""The web console's cookies.
+
+The REST API does not accept the session cookie, and reads it only to record such attempts in the audit log.
+"""
 
 from datetime import timedelta
 from typing import Final

@@ -77,10 +77,10 @@ def get_resources(request: Request) -> Resources:
 
 
 def require_workspace(principal: Principal, scope: Scope) -> UUID:
-    """Return the key's workspace after checking its scope.
+    """Check that the caller's API key has the permission `scope`, and return the id of its workspace.
 
     Raises:
-        Forbidden: `key.scope`, if the key lacks the scope or is a platform key.
+        Forbidden: `key.scope`, if the key lacks the scope or belongs to no workspace.
     """
     principal.require(scope)
     if principal.workspace_id is None:
@@ -94,7 +94,7 @@ def require_workspace(principal: Principal, scope: Scope) -> UUID:
 
 @asynccontextmanager
 async def open_access(request: Request, principal: Principal, scope: Scope) -> AsyncIterator[Access]:
-    """Check the key's scope and open a transaction in its workspace."""
+    """Check that the caller's API key has the permission `scope`, and open a transaction in its workspace."""
     workspace_id = require_workspace(principal, scope)
     async with workspace_transaction(get_resources(request).api_pool, workspace_id) as conn:
         yield Access(conn, workspace_id, principal, get_traceparent(request))
@@ -240,7 +240,10 @@ async def reject_unknown_query(request: Request) -> None:
 
 @dataclass(frozen=True, slots=True)
 class JobReader:
-    """A caller with `jobs:read` that opens short transactions as needed, for streams and downloads."""
+    """A caller with the `jobs:read` permission, for routes that stream or download.
+
+    No transaction is held for the whole request. The route opens short ones with `transaction()`.
+    """
 
     resources: Resources
     workspace_id: UUID

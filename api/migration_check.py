@@ -11,7 +11,10 @@ from runlane.db.migrate import require_current, retry_check
 
 
 class MigrationCheck:
-    """A schema check that caches success, because a schema is not downgraded under a running process."""
+    """Checks that the database schema has all migrations.
+
+    A successful check is not repeated, because a schema is not downgraded while the API is running.
+    """
 
     def __init__(self, pool: Pool) -> None:
         self._pool = pool

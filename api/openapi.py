@@ -77,7 +77,11 @@ _PROBLEM: Final = {
 
 
 def binary_response(*media_types: str) -> Responses:
-    """Declare a download. The generic type is listed too, because client generators skip unknown ones."""
+    """Build the OpenAPI response declaration of a route that returns a file of one of these media types.
+
+    `application/octet-stream` is always listed too, because client generators skip types that they do not
+    know.
+    """
     binary, document = {"type": "string", "format": "binary"}, {"type": "object"}
     content = {
         media_type: {"schema": document if media_type.endswith(("/json", "+json")) else binary}

@@ -68,7 +68,10 @@ class Problem:
 
 
 def install(app: FastAPI) -> None:
-    """Register the error handlers. They also cover middleware that was added before this call."""
+    """Register the handlers that convert exceptions to problem responses.
+
+    They also catch the errors of middleware that was added before this call.
+    """
     error_types = (RunlaneError, RequestValidationError, HTTPException, *DRIVER_ERRORS)
     for error_type in (*error_types, Exception):
         app.add_exception_handler(error_type, _on_error)
@@ -76,12 +79,18 @@ def install(app: FastAPI) -> None:
 
 
 def problems(*error_types: type[RunlaneError]) -> Responses:
-    """Declare the errors that a route can return; `api.openapi` links them to the shared responses."""
+    """Build a route's OpenAPI `responses` argument from the errors that it can raise.
+
+    Only the status codes are set here. `api.openapi` fills in the shared response schemas.
+    """
     return {error_type.status: {} for error_type in error_types}
 
 
 def to_problem(error: Exception, path: str) -> Problem:
-    """Convert an exception raised at `path`. Bugs are logged and reported without details."""
+    """Convert an exception from a request for `path` to the error that the client sees.
+
+    An unexpected exception is logged, and the client gets no details of it.
+    """
     match error:
         case Refused() | RateLimited() | Unavailable():
             return _from_runlane_error(error)

@@ -19,7 +19,10 @@ COOKIE_AUDITS_PER_MINUTE: Final = 10
 
 
 class RateLimiter:
-    """A token bucket per caller, which holds one minute's requests. A rate of 0 disables the limit."""
+    """A rate limiter with one token bucket per caller, large enough for one minute's requests.
+
+    A rate of 0 disables the limit.
+    """
 
     def __init__(self, per_minute: int, label: str, clock: Callable[[], float] = time.monotonic) -> None:
         self._per_minute = per_minute
@@ -56,7 +59,10 @@ class RateLimits:
 
 
 def get_client_address(scope: Scope) -> str:
-    """Return the client's address or, because one IPv6 host can use a whole /64, that network."""
+    """Return the address by which to rate-limit a client: its IPv4 address or its IPv6 /64 network.
+
+    The whole network counts as one client because a single IPv6 host can use every address in it.
+    """
     host: str = (scope.get("client") or [""])[0]
     try:
         address = IPv6Address(host)

@@ -49,7 +49,10 @@ def emits(
     metadata: Extractor = lambda _body, _response: {},
     when: Callable[[BaseModel], bool] = lambda _response: True,
 ) -> Callable[[Callable[P, Awaitable[ResponseT]]], Callable[P, Awaitable[ResponseT]]]:
-    """Make a route publish the event type `leaf`, with the subject `subject(response.id)`.
+    """Return a decorator that makes a route publish an event of type `leaf` when it succeeds.
+
+    The event's subject is `subject(response.id)`. `changes` and `metadata` build its fields from the request
+    body and the response. No event is published if `when(response)` is false.
 
     Raises:
         Defect: At import, if the route has no `access` parameter or its response lacks `id` or `version`.

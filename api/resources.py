@@ -69,7 +69,7 @@ async def open_resources(settings: Settings) -> AsyncIterator[Resources]:
     """Open all resources and close them in reverse order. No backing server needs to be up yet.
 
     Raises:
-        Invalid: The pepper or an encryption key is too short.
+        Invalid: The secret for hashing API keys (pepper) or an encryption key is too short.
     """
     pepper = check_pepper(settings.key_pepper.get_secret_value())
     keyring = Keyring.from_passphrases(settings.secret_key_texts)

@@ -1,4 +1,7 @@
-"""Metrics and spans of HTTP requests. Both name the route's template, never the path or the query."""
+"""Metrics and tracing spans for HTTP requests.
+
+Both are labeled with the route's path template, never with the actual path or query.
+"""
 
 from contextlib import ExitStack
 from http import HTTPMethod
@@ -30,7 +33,10 @@ _UNTRACED: Final = (WORKER_ROOT, "/healthz", "/readyz", f"{ROOT}platform/metrics
 
 
 class TelemetryMiddleware:
-    """Middleware that records a request when its response starts, so that streams do not skew latencies."""
+    """Middleware that records metrics and a tracing span for each HTTP request.
+
+    Latency is measured until the response starts, so that long-lived streams do not distort it.
+    """
 
     def __init__(self, app: ASGIApp) -> None:
         self._app = app

@@ -1,4 +1,4 @@
-"""Routes for blackout windows."""
+"""Routes for blackout windows, which are periods during which scan jobs do not start."""
 
 from typing import Annotated
 from uuid import UUID
@@ -20,14 +20,14 @@ WindowId = Annotated[UUID, Path(description="The blackout window's id.")]
 
 @router.get("/blackouts")
 async def list_blackouts(access: ReadRuns) -> Blackouts:
-    """List the workspace's blackout windows."""
+    """List the workspace's blackout windows (periods during which scan jobs do not start)."""
     rows = await blackouts.list_windows(access.conn, access.workspace_id)
     return Blackouts.model_validate({"items": rows})
 
 
 @router.post("/blackouts", status_code=201, responses=problems(NotFound, Conflict))
 async def create_blackout(access: WritePolicies, body: NewBlackout) -> Blackout:
-    """Create a blackout window. While it is open, the jobs that it covers do not start."""
+    """Create a blackout window: a period during which the scan jobs that it covers do not start."""
     scope = (body.target_id, body.group, body.tag)
     request = blackouts.NewWindow(access.workspace_id, _parse_period(body), *scope, body.policy, body.network)
     row = await blackouts.create_window(access.conn, request, access.audit_context(body.reason))
@@ -36,7 +36,7 @@ async def create_blackout(access: WritePolicies, body: NewBlackout) -> Blackout:
 
 @router.delete("/blackouts/{window_id}", responses=problems(NotFound))
 async def delete_blackout(access: WritePolicies, window_id: WindowId, reason: ReasonQuery = None) -> Blackout:
-    """Delete a blackout window. The jobs that it deferred become due immediately."""
+    """Delete a blackout window (no-scan period). The jobs that it postponed become due immediately."""
     row = await blackouts.delete_window(
         access.conn, access.workspace_id, window_id, access.audit_context(reason)
     )

@@ -1,4 +1,4 @@
-"""Request and response models for blackout windows."""
+"""Request and response models for blackout windows (periods during which scan jobs do not start)."""
 
 from datetime import datetime, time
 from typing import Annotated
@@ -20,7 +20,7 @@ from runlane.registry.policies.blackout_windows import BlackoutPolicy
 
 
 class WeeklyWindow(RequestModel):
-    """A window that opens every week."""
+    """A no-scan period that repeats every week."""
 
     weekdays: list[int] = Field(max_length=7, description="The days on which the window opens. 1 is Monday.")
     begins: time = Field(description="Local start time, such as 22:00.")
@@ -29,7 +29,7 @@ class WeeklyWindow(RequestModel):
 
 
 class NewBlackout(ReasonRequest):
-    """A one-off or weekly window. It covers the whole workspace unless one scope is set."""
+    """A one-off or weekly no-scan period. It covers the whole workspace unless it names a narrower scope."""
 
     starts_at: Timestamp | None = None
     ends_at: Timestamp | None = None

@@ -1,1 +1,1 @@
-"""The API for connectors."""
+"""The API for connectors, which are scan tools packaged as container images."""

@@ -1,4 +1,4 @@
-"""Routes for connectors."""
+"""Routes for connectors, which are scan tools packaged as container images."""
 
 from typing import Annotated
 
@@ -20,7 +20,7 @@ Slug = Annotated[str, Path(pattern=r"^[a-z0-9][a-z0-9-]{1,63}$", description="Th
 @router.get("/connectors")
 @router.get("/platform/connectors", name="list_platform_connectors")
 async def list_connectors(access: ScopedReadRuns) -> Connectors:
-    """List connectors. A workspace also sees the platform's connectors."""
+    """List connectors (containerized scan tools), including those shared by all workspaces."""
     found = await connectors.list_connectors(access.conn, access.workspace_id)
     return Connectors.model_validate({"items": found})
 
@@ -28,7 +28,7 @@ async def list_connectors(access: ScopedReadRuns) -> Connectors:
 @router.post("/connectors", responses=problems(Conflict))
 @router.post("/platform/connectors", name="save_platform_connector", responses=problems(Conflict))
 async def save_connector(access: ScopedWritePolicies, body: NewConnector) -> ConnectorChanged:
-    """Create a connector or replace its manifest. Idempotent.
+    """Register a connector (a containerized scan tool) or replace its manifest. Idempotent.
 
     A workspace's connector runs only on its own workers, and only where the host's operator has allowed the
     image digest. Platform connectors are available to every workspace.
@@ -40,7 +40,10 @@ async def save_connector(access: ScopedWritePolicies, body: NewConnector) -> Con
 
 @router.get("/connectors/{slug}", responses=problems(NotFound))
 async def get_connector(access: ReadRuns, slug: Slug) -> Connector:
-    """Get a connector. The workspace's own takes precedence over a platform connector with the same slug."""
+    """Get a connector (a containerized scan tool) by its slug.
+
+    If the workspace has its own connector with this slug, it takes precedence over a shared one.
+    """
     row = await connectors.get_connector(access.conn, access.workspace_id, slug)
     return Connector.model_validate(row)
 
@@ -52,7 +55,7 @@ async def get_connector(access: ReadRuns, slug: Slug) -> Connector:
 async def disable_connector(
     access: ScopedWritePolicies, slug: Slug, body: ReasonRequest | None = None
 ) -> ConnectorChanged:
-    """Disable a connector. Running jobs finish, and no new ones start."""
+    """Disable a connector (a containerized scan tool). Its running jobs finish, and no new ones start."""
     audit = access.audit_context(get_reason(body))
     row = await connectors.set_connector_enabled(access.conn, access.workspace_id, slug, audit, enabled=False)
     return ConnectorChanged.model_validate(row)
@@ -65,7 +68,7 @@ async def disable_connector(
 async def enable_connector(
     access: ScopedWritePolicies, slug: Slug, body: ReasonRequest | None = None
 ) -> ConnectorChanged:
-    """Enable a connector, so that its pending jobs can start."""
+    """Enable a connector (a containerized scan tool), so that its pending jobs can start."""
     audit = access.audit_context(get_reason(body))
     row = await connectors.set_connector_enabled(access.conn, access.workspace_id, slug, audit, enabled=True)
     return ConnectorChanged.model_validate(row)

@@ -1,7 +1,7 @@
 """The building blocks of pages. Each class is rendered by the macro of the same name in `components.html`.
 
-Paths are relative to the console's root. Links and actions that the member may not open are not rendered.
-A cell may hold text, a number, a time, None, one of the cell classes below, or a list of those.
+Paths are relative to the console's root. Links and actions that the member may not open are not rendered. A
+table cell may hold text, a number, a time, None, one of the cell classes below, or a list of those.
 """
 
 from collections.abc import Callable, Mapping, Sequence
@@ -27,7 +27,7 @@ _TONES = {status: tone for tone, statuses in _STATUSES.items() for status in sta
 
 @dataclass(frozen=True)
 class Link:
-    """A cell that links to a console page."""
+    """A table cell that links to a console page."""
 
     text: object
     path: str
@@ -35,7 +35,7 @@ class Link:
 
 @dataclass(frozen=True)
 class ExternalLink:
-    """A cell that links to another site. Anything but an HTTP(S) URL is shown as text."""
+    """A table cell that links to another site. Anything but an HTTP(S) URL is shown as text."""
 
     url: str
     text: str = ""
@@ -43,7 +43,7 @@ class ExternalLink:
 
 @dataclass(frozen=True)
 class Status:
-    """A cell that shows a state by symbol, word and color."""
+    """A table cell that shows a status as a symbol, a word and a color."""
 
     value: str
 
@@ -54,7 +54,7 @@ class Status:
 
 @dataclass(frozen=True)
 class Severity:
-    """A cell for a severity from `info` to `critical`."""
+    """A table cell that shows a severity from `info` to `critical`."""
 
     value: str
 
@@ -88,7 +88,11 @@ class Block:
 
 @dataclass(frozen=True)
 class Table(Block):
-    """Rows in columns. Live updates match rows by `key`, which `bulk` actions receive as `ids`."""
+    """A table on a console page.
+
+    `key` names the attribute that identifies a row. Live updates use it to match rows, and the actions listed
+    in `bulk` receive its values for the checked rows as `ids`.
+    """
 
     rows: Sequence[Any]
     columns: Sequence[Column]
@@ -105,7 +109,10 @@ class Table(Block):
 
 @dataclass(frozen=True)
 class Filters(Block):
-    """Controls for some fields of the page's query model. Other active filters appear as removable chips."""
+    """The filter controls of a list page, one for each of the chosen query parameters.
+
+    Active filters that have no control are shown as removable chips.
+    """
 
     model: type[BaseModel]
     names: Sequence[str]
@@ -114,7 +121,7 @@ class Filters(Block):
 
 @dataclass(frozen=True)
 class Pager(Block):
-    """Links to the first page of a list and to the page that starts at a cursor."""
+    """Pagination links to the first page of a list and to the next page."""
 
     next: str | None
 
@@ -129,7 +136,7 @@ class Facts(Block):
 
 @dataclass(frozen=True)
 class Text(Block):
-    """Prose, or preformatted text with a copy button. Other values appear as JSON, unless empty."""
+    """A block of prose, or of preformatted text with a copy button. Non-string values are shown as JSON."""
 
     title: str
     value: object
@@ -205,7 +212,11 @@ class Output(Block):
 
 @dataclass(frozen=True)
 class View:
-    """A page. `actions` lists the URL paths of its buttons; each button takes its label from that route."""
+    """The content of a console page.
+
+    `actions` lists the URL paths of the page's buttons. Each button takes its label from the route at that
+    path.
+    """
 
     title: str
     blocks: Sequence[Block | None]
@@ -217,7 +228,10 @@ class View:
 
 
 def id_link(collection: str, resource_id: object) -> Link | None:
-    """Link to a resource, labeled with the end of its id, because time-ordered ids all start alike."""
+    """Build a link to a resource's page, or return None if `resource_id` is empty.
+
+    The label is the end of the id, because time-ordered ids all start alike.
+    """
     return Link(Mono(f"…{str(resource_id)[-8:]}"), f"{collection}/{resource_id}") if resource_id else None
 
 

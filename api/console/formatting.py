@@ -64,6 +64,6 @@ def as_text(value: object) -> str:
 
 
 def with_query(path: str, /, **parameters: object) -> str:
-    """Append the parameters that are not None. A list repeats its parameter."""
+    """Append keyword arguments to `path` as a query string. None is omitted; a list repeats its parameter."""
     text = urlencode({name: value for name, value in parameters.items() if value is not None}, doseq=True)
     return f"{path}?{text}" if text else path

@@ -49,7 +49,10 @@ IDS: Final = Field("ids", "Selection", kind="hidden")
 
 @dataclass(frozen=True)
 class Done:
-    """The outcome of an action: a message to show on the page at `path`, or else on the previous page."""
+    """The result of a submitted form: a message, and the `path` of the page on which to show it.
+
+    If `path` is None, the message is shown on the page that the user came from.
+    """
 
     message: str
     path: str | None = None
@@ -57,10 +60,11 @@ class Done:
 
 @dataclass(frozen=True)
 class Form:
-    """An action's confirmation or input form. `text` says what will happen.
+    """A form that confirms a console action or collects its input.
 
-    `submit` receives a validated `model`. It may return `Done`, a `View` or a `Response`; for any other
-    result, `message` is shown. The names of fields that hold credentials must start with `secret`.
+    `text` tells the user what will happen. `submit` is called with the input as a validated instance of
+    `model`. It may return `Done`, a `View` or a `Response`; after any other result, `message` is shown. The
+    names of fields that hold credentials must start with `secret`.
     """
 
     text: str
@@ -112,7 +116,9 @@ def describe(model: type[BaseModel], field: Field) -> Field:
 
 
 def parse(model: type[ModelT], values: Values) -> ModelT:
-    """Validate submitted values. Blank ones are unset, lists may be comma-separated and times default to UTC.
+    """Convert submitted form or query values to an instance of `model`.
+
+    Blank values count as not set, lists may be comma-separated, and times without a zone are UTC.
 
     Raises:
         Invalid: With a message for each invalid or unknown field.

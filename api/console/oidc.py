@@ -28,7 +28,7 @@ log = structlog.get_logger(__name__)
 
 
 async def build_authorization_url(settings: Settings, state: str, nonce: str, verifier: str) -> str:
-    """Return the provider's sign-in URL. Raises like `verify_code`."""
+    """Return the URL of the OpenID Connect provider's sign-in page. Raises the errors of `verify_code`."""
     async with _connect(settings) as client:
         return str(
             (await client.create_authorization_url(state=state, nonce=nonce, code_verifier=verifier))["url"]

@@ -34,7 +34,7 @@ NAVIGATION: Final = {
 
 @dataclass(slots=True)
 class Context:
-    """A signed-in member's request, with an open transaction in `access`."""
+    """The request of a signed-in console user. `access` holds its permissions and database transaction."""
 
     request: Request
     session: Session
@@ -52,7 +52,10 @@ class Context:
         return self.access.principal.has(scope)
 
     def query(self, model: type[ModelT]) -> ModelT:
-        """Parse the query parameters into `model`. Pages that never call this reject all query parameters."""
+        """Parse the query parameters into `model`.
+
+        If a page's handler never calls this, requests to that page with any query parameter are rejected.
+        """
         self.is_query_parsed = True
         return parse(model, self.values)
 
@@ -69,7 +72,7 @@ class Context:
 
 @dataclass(frozen=True)
 class ConsoleRoute:
-    """A page or action. With a `scope` of None, every member may open it."""
+    """A route of the web console. `scope` is the permission that it requires, or None if it needs none."""
 
     path: str
     scope: Scope | None
@@ -87,7 +90,7 @@ ROUTES: Final[list[ConsoleRoute]] = []
 
 
 def page(path: str, scope: Scope | None, label: str = "") -> Callable[[_PageT], _PageT]:
-    """Register a GET handler, which takes a `Context` and the path parameters."""
+    """Return a decorator that registers a console page. Its handler takes a `Context` and path parameters."""
 
     def register(handler: _PageT) -> _PageT:
         ROUTES.append(ConsoleRoute(path, scope, label, handler))
@@ -97,9 +100,10 @@ def page(path: str, scope: Scope | None, label: str = "") -> Callable[[_PageT], 
 
 
 def action(path: str, scope: Scope | None, label: str, style: str = "") -> Callable[[_ActionT], _ActionT]:
-    """Register a handler that returns a `Form`, which GET shows and POST submits.
+    """Return a decorator that registers a console action, such as cancelling a run.
 
-    The handler itself must change nothing. `style` is the look of its button: `primary` or `danger`.
+    The decorated function returns a `Form` and must not change anything itself. A GET request shows that
+    form, and a POST request submits it. `style` is the look of the action's button: `primary` or `danger`.
     """
 
     def register(handler: _ActionT) -> _ActionT:
@@ -110,13 +114,13 @@ def action(path: str, scope: Scope | None, label: str, style: str = "") -> Calla
 
 
 def find_route(url: str) -> ConsoleRoute | None:
-    """Return the route of a console-relative URL."""
+    """Return the route that matches a URL relative to the console's root, or None."""
     path = url.partition("?")[0]
     return next((route for route in ROUTES if route.pattern.fullmatch(path)), None)
 
 
 def find_parent(path: str) -> str:
-    """Return the nearest page whose path is a parent of this path."""
+    """Return the path of the closest console page above `path` in the URL hierarchy, or `/`."""
     while path := path.rpartition("/")[0]:
         if (route := find_route(path)) and not route.is_action:
             return path

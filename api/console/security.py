@@ -52,7 +52,7 @@ class SecurityHeadersMiddleware:
 
 
 def require_secure_transport(request: Request) -> None:
-    """Raise `console.insecure` for plain HTTP, except on loopback."""
+    """Reject a plain HTTP request with the error `console.insecure`, unless it is on loopback."""
     host = request.url.hostname or ""
     try:
         is_loopback = ip_address(host).is_loopback
@@ -66,13 +66,16 @@ def require_secure_transport(request: Request) -> None:
 
 
 def is_background(request: Request) -> bool:
-    """Return whether the request may be part of a live update, which does not keep the session alive."""
+    """Return whether a request may have been made by a page refreshing itself rather than by the user.
+
+    Such requests do not count as activity that keeps the session alive.
+    """
     is_resource = request.headers.get("accept", "").startswith(("text/event-stream", "image/"))
     return is_resource or "x-live-update" in request.headers
 
 
 def csrf_token(request: Request, cookie_value: str) -> str:
-    """Derive the token that forms must send together with a cookie."""
+    """Derive from a cookie's value the CSRF token that forms must submit along with that cookie."""
     return hash_secret(f"csrf/{cookie_value}", get_resources(request).pepper).hex()
 
 

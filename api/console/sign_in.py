@@ -28,7 +28,10 @@ _OIDC_LIFETIME: Final = timedelta(minutes=10)
 
 
 async def sign_in(request: Request) -> Response:
-    """Show the sign-in form or redeem a link. Only POST redeems it, because chat previews open links."""
+    """Show the sign-in form (GET), or sign in with a one-time link (POST).
+
+    A GET request never uses up the link, because chat programs open links to build previews.
+    """
     security.require_secure_transport(request)
     resources = get_resources(request)
     await resources.schema.require()
@@ -120,7 +123,10 @@ async def _verify_callback(request: Request, values: dict[str, str]) -> tuple[st
 
 
 def _derive_secrets(request: Request, seed: str) -> list[str]:
-    """Derive the OIDC state, nonce and PKCE verifier from a cookie, so any replica can finish a sign-in."""
+    """Derive `[state, nonce, PKCE verifier]` for an OpenID Connect sign-in from the cookie value `seed`.
+
+    Nothing has to be stored on the server, so any API replica can finish the sign-in.
+    """
     pepper = get_resources(request).pepper
     return [hash_secret(f"oidc/{purpose}/{seed}", pepper).hex() for purpose in ("state", "nonce", "verifier")]
 
@@ -142,7 +148,10 @@ async def start_session(
 
 
 async def ask_to_sign_in(request: Request) -> Response:
-    """Ask a visitor without a session to sign in. A form they submitted is shown again, not resubmitted."""
+    """Respond to a visitor who has no session by asking them to sign in.
+
+    If they had submitted a form, it is shown again after they sign in, but is not resubmitted.
+    """
     if security.is_background(request):
         # Without a type, Chromium parses the body as XML, and its error message violates the CSP.
         return Response(status_code=HTTPStatus.UNAUTHORIZED, media_type="text/plain")

@@ -52,7 +52,10 @@ class Node:
 
 @dataclass(frozen=True)
 class Graph(Block):
-    """Nodes in dependency order and their edges as SVG paths. Phones show the nodes as a list."""
+    """A diagram of a run's steps: nodes in dependency order, and edges as SVG paths.
+
+    On narrow screens the nodes are shown as a list.
+    """
 
     nodes: Sequence[Node]
     edges: Sequence[str]

@@ -21,7 +21,7 @@ ProfileId = Annotated[UUID, Path(description="The config profile's id.")]
 
 @router.put("/definitions", responses=problems(Conflict))
 async def save_definition(access: WriteRuns, body: NewDefinition) -> SavedDefinition:
-    """Create a definition, or add a version if its name already exists."""
+    """Save a scan definition (a graph of scan steps), or add a version if its name already exists."""
     conn, workspace_id = access.conn, access.workspace_id
     definition = await definition_service.read_definition(conn, workspace_id, body.definition)
     row = await definition_service.save_definition(conn, workspace_id, definition, access.audit_context(None))
@@ -30,14 +30,14 @@ async def save_definition(access: WriteRuns, body: NewDefinition) -> SavedDefini
 
 @router.get("/definitions")
 async def list_definitions(access: ReadRuns, query: Paging) -> PageOf[SavedDefinition]:
-    """List saved definitions. Sort by `created_at` or `name`."""
+    """List saved scan definitions. Sort by `created_at` or `name`."""
     page = await definition_service.list_definitions(access.conn, access.workspace_id, query.page)
     return PageOf[SavedDefinition].model_validate(page)
 
 
 @router.get("/definitions/{definition_id}", responses=problems(NotFound))
 async def get_definition(access: ReadRuns, definition_id: DefinitionId) -> SavedDefinition:
-    """Get the latest version of a saved definition."""
+    """Get the latest version of a saved scan definition."""
     row = await definition_service.get_definition(access.conn, access.workspace_id, definition_id)
     return SavedDefinition.model_validate(row)
 
@@ -46,7 +46,7 @@ async def get_definition(access: ReadRuns, definition_id: DefinitionId) -> Saved
 async def list_definition_versions(
     access: ReadRuns, definition_id: DefinitionId, query: Paging
 ) -> PageOf[DefinitionVersion]:
-    """List the last 100 versions of a definition, newest first. Sort by `version`."""
+    """List the last 100 versions of a scan definition, newest first. Sort by `version`."""
     page = await definition_service.list_versions(access.conn, access.workspace_id, definition_id, query.page)
     return PageOf[DefinitionVersion].model_validate(page)
 
@@ -55,7 +55,7 @@ async def list_definition_versions(
 async def delete_definition(
     access: WriteRuns, definition_id: DefinitionId, reason: ReasonQuery = None
 ) -> SavedDefinition:
-    """Delete a saved definition. Its open runs continue."""
+    """Delete a saved scan definition. Runs that have already started from it continue."""
     audit = access.audit_context(reason)
     row = await definition_service.delete_definition(access.conn, access.workspace_id, definition_id, audit)
     return SavedDefinition.model_validate(row)
@@ -63,7 +63,7 @@ async def delete_definition(
 
 @router.put("/config-profiles", responses=problems(Conflict))
 async def save_config_profile(access: WriteRuns, body: NewProfile) -> Profile:
-    """Create a config profile or replace its options. Existing runs are not affected."""
+    """Create a config profile (a named set of tool options) or replace it. Existing runs are not affected."""
     request = profiles.NewProfile(access.workspace_id, body.tool, body.name, body.options)
     row = await profiles.save_profile(access.conn, request, access.audit_context(body.reason))
     return Profile.model_validate(row)
@@ -71,7 +71,7 @@ async def save_config_profile(access: WriteRuns, body: NewProfile) -> Profile:
 
 @router.get("/config-profiles")
 async def list_config_profiles(access: ReadRuns, query: Paging) -> PageOf[Profile]:
-    """List config profiles. Sort by `created_at`, `name` or `tool`."""
+    """List config profiles (named sets of tool options). Sort by `created_at`, `name` or `tool`."""
     page = await profiles.list_profiles(access.conn, access.workspace_id, query.page)
     return PageOf[Profile].model_validate(page)
 
@@ -80,7 +80,7 @@ async def list_config_profiles(access: ReadRuns, query: Paging) -> PageOf[Profil
 async def delete_config_profile(
     access: WriteRuns, profile_id: ProfileId, reason: ReasonQuery = None
 ) -> Profile:
-    """Delete a config profile. Definitions that refer to it can no longer be started."""
+    """Delete a config profile (a named set of tool options). Scans that refer to it can no longer start."""
     audit = access.audit_context(reason)
     row = await profiles.delete_profile(access.conn, access.workspace_id, profile_id, audit)
     return Profile.model_validate(row)

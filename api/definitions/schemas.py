@@ -10,7 +10,7 @@ from api.schemas import JsonObject, Printable, ReasonRequest, RequestModel, Resp
 
 
 class NewDefinition(RequestModel):
-    """A request to save a definition."""
+    """A request to save a scan definition (a graph of scan steps)."""
 
     definition: Annotated[str, StringConstraints(max_length=65_536)] | JsonObject = Field(
         description="`{name, on?, jobs: {…}}` as an object or as YAML text. `on` lists its triggers."
@@ -18,7 +18,7 @@ class NewDefinition(RequestModel):
 
 
 class SavedDefinition(ResponseModel):
-    """The latest version of a saved definition."""
+    """The latest version of a saved scan definition."""
 
     id: UUID
     name: str
@@ -28,7 +28,7 @@ class SavedDefinition(ResponseModel):
 
 
 class DefinitionVersion(ResponseModel):
-    """One version of a saved definition."""
+    """One version of a saved scan definition."""
 
     version: int
     body: JsonObject
@@ -40,7 +40,7 @@ ProfileName = Annotated[Printable, Field(min_length=1, max_length=100)]
 
 
 class NewProfile(ReasonRequest):
-    """A request to save a config profile."""
+    """A request to save a config profile (a named set of tool options)."""
 
     tool: StepName = Field(description="A built-in tool's name or a connector's slug.")
     name: ProfileName

@@ -50,20 +50,20 @@ async def get_event(access: ReadEvents, sequence: SequenceNumber) -> Event:
 async def list_platform_events(
     access: PlatformAdmin, query: Annotated[PlatformEventsQuery, Query()]
 ) -> EventPage:
-    """List events across workspaces. Requires a platform key."""
+    """List events across workspaces. Requires a platform-wide API key."""
     page = await bus_queries.list_events(access.conn, query.workspace, query.filters, query.page)
     return EventPage.model_validate(page)
 
 
 @router.get("/platform/lanes")
 async def list_lanes(access: PlatformAdmin) -> BusStatus:
-    """Get the health and lag of each lane (event consumer). Requires a platform key."""
+    """Get the health and lag of each lane (event consumer). Requires a platform-wide API key."""
     return BusStatus.model_validate(await checkpoints.get_bus_status(access.conn))
 
 
 @router.post("/platform/lanes/{lane}/pause", responses=problems(NotFound))
 async def pause_lane(access: PlatformAdmin, lane: LaneName, body: ReasonRequest | None = None) -> LaneChanged:
-    """Pause a lane (event consumer) after its current batch. Requires a platform key.
+    """Pause a lane (event consumer) after its current batch. Requires a platform-wide API key.
 
     Other lanes keep running. Resume the lane within 7 days, or it loses the events that expire from the
     outbox. The request is idempotent and is audited in every workspace.
@@ -102,14 +102,14 @@ async def list_dead_letters(
 
 @router.get("/dead-letters/{letter_id}", responses=problems(NotFound))
 async def get_dead_letter(access: ReadEvents, letter_id: DeadLetterId) -> DeadLetter:
-    """Get a dead letter, including the full event."""
+    """Get an event that a consumer failed to handle (a dead letter), including its full data."""
     row = await dead_letters.get_dead_letter(access.conn, access.workspace_id, letter_id)
     return DeadLetter.model_validate(row)
 
 
 @router.post("/dead-letters/redrive", status_code=202)
 async def redrive_dead_letters(access: WriteEvents, body: DeadLetterSelection) -> DeadLetterCount:
-    """Retry open dead letters in the event consumer (lane) that failed on them.
+    """Retry failed events (dead letters) in the consumer that failed to handle them.
 
     The outcome is recorded on each dead letter.
     """
@@ -120,7 +120,7 @@ async def redrive_dead_letters(access: WriteEvents, body: DeadLetterSelection) -
 
 @router.post("/dead-letters/purge")
 async def purge_dead_letters(access: WriteEvents, body: DeadLetterSelection) -> DeadLetterCount:
-    """Delete dead letters and their copies in Redis."""
+    """Delete failed events (dead letters) and their copies in Redis."""
     audit = access.audit_context(body.reason)
     count = await dead_letters.purge(access.conn, access.workspace_id, body.filters, audit)
     return DeadLetterCount(count=count)
@@ -128,13 +128,21 @@ async def purge_dead_letters(access: WriteEvents, body: DeadLetterSelection) -> 
 
 @router.get("/platform/dead-letters")
 async def list_unroutable_entries(access: PlatformAdmin) -> Items[UnroutableEntry]:
-    """List the newest stream entries that have no workspace or known event type. Requires a platform key."""
+    """List the newest event stream entries that have no workspace or known event type.
+
+    Requires a platform-wide API key.
+
+    Requires a platform-wide API key.
+    """
     rows = await dead_letters.list_unroutable(access.conn, MAX_LIMIT)
     return Items(items=[UnroutableEntry.model_validate(row) for row in rows])
 
 
 @router.post("/platform/dead-letters/purge")
 async def purge_unroutable_entries(access: PlatformAdmin, body: DeadLetterSelection) -> DeadLetterCount:
-    """Delete stream entries that have no workspace or known event type. Requires a platform key."""
+    """Delete event stream entries that have no workspace or known event type.
+
+    Requires a platform-wide API key.
+    """
     audit = access.audit_context(body.reason)
     return DeadLetterCount(count=await dead_letters.purge(access.conn, None, body.filters, audit))

@@ -1,4 +1,4 @@
-"""Request and response models for events, lanes and dead letters."""
+"""Request and response models for events, their consumers (lanes) and failed events (dead letters)."""
 
 from datetime import datetime
 from typing import Annotated
@@ -33,7 +33,10 @@ class DeadLettersQuery(PageQuery):
 
 
 class DeadLetterSelection(ReasonRequest):
-    """A selection of the oldest 500 matching dead letters. At least one filter is required."""
+    """A filter for failed events (dead letters).
+
+    It needs one condition and selects the oldest 500 matches.
+    """
 
     ids: Annotated[list[UUID], Field(max_length=MAX_BATCH_SIZE)] | None = None
     lane: LaneName | None = None
@@ -45,7 +48,7 @@ class DeadLetterSelection(ReasonRequest):
 
 
 class DeadLetterCount(ResponseModel):
-    """The number of affected dead letters."""
+    """The number of failed events (dead letters) that the request affected."""
 
     count: int
 
@@ -78,7 +81,7 @@ class DeadLetter(DeadLetterSummary):
 
 
 class UnroutableEntry(ResponseModel):
-    """A stream entry without a workspace or a known event type."""
+    """An entry of the event stream that has no workspace or no known event type."""
 
     id: UUID
     lane: str = Field(description="The first lane that read the entry.")
@@ -109,7 +112,7 @@ class PlatformEventsQuery(EventsQuery):
 
 
 class Event(ResponseModel):
-    """An event on the bus."""
+    """A published event."""
 
     sequence: int = Field(description="Position in the global event order.")
     event_id: UUID

@@ -20,7 +20,7 @@ ExclusionId = Annotated[UUID, Path(description="The exclusion's id.")]
 @router.get("/exclusions")
 @router.get("/platform/exclusions", name="list_platform_exclusions")
 async def list_exclusions(access: ScopedReadRuns) -> Exclusions:
-    """List exclusions. A workspace also sees the platform's exclusions."""
+    """List the exclusions (what must not be scanned), including those that apply to all workspaces."""
     rows = await exclusions.list_exclusions(access.conn, access.workspace_id)
     return Exclusions.model_validate({"items": rows})
 
@@ -47,7 +47,7 @@ async def create_exclusion(access: WritePolicies, body: NewExclusion) -> Created
 async def delete_exclusion(
     access: ScopedWritePolicies, exclusion_id: ExclusionId, reason: ReasonQuery = None
 ) -> Exclusion:
-    """Delete an exclusion. Jobs that it skipped or cancelled are not restarted."""
+    """Delete a scan exclusion. Jobs that were skipped or cancelled because of it are not restarted."""
     row = await exclusions.delete_exclusion(
         access.conn, access.workspace_id, exclusion_id, access.audit_context(reason)
     )
@@ -56,7 +56,10 @@ async def delete_exclusion(
 
 @router.post("/platform/exclusions", responses=problems(Conflict))
 async def create_platform_exclusion(access: PlatformAdmin, body: NewPlatformExclusion) -> CreatedExclusion:
-    """Create an exclusion for all workspaces. Requires a platform key."""
+    """Exclude a domain, host, network or port from scanning in all workspaces.
+
+    Requires a platform-wide API key.
+    """
     request = exclusions.NewExclusion(None, body.kind, body.value)
     row = await exclusions.create_exclusion(access.conn, request, access.audit_context(body.reason))
     return CreatedExclusion.model_validate(row)

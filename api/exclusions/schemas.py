@@ -13,14 +13,14 @@ Value = Annotated[Printable, StringConstraints(min_length=1, max_length=253)]
 
 
 class NewPlatformExclusion(ReasonRequest):
-    """An exclusion for all workspaces."""
+    """A domain, host, network or port that no workspace may scan."""
 
     kind: ExclusionKind = Field(description="`domain` includes subdomains; `host` matches only the name.")
     value: Value
 
 
 class NewExclusion(NewPlatformExclusion):
-    """An exclusion for the workspace, or for one of its targets or internal networks."""
+    """Something that must not be scanned in the workspace, or in one of its targets or internal networks."""
 
     target_id: UUID | None = Field(default=None, description="Apply only to this target.")
     network: NetworkRef = Field(default=None, description="Apply only in this internal network (name or id).")
@@ -47,7 +47,7 @@ class Exclusion(ResponseModel):
 
 
 class CreatedExclusion(Exclusion):
-    """An exclusion and the number of jobs that it skipped or cancelled (0 if it already existed)."""
+    """A scan exclusion, and how many jobs were skipped or cancelled by it (0 if it already existed)."""
 
     jobs: int
 

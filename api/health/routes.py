@@ -39,7 +39,7 @@ async def check_liveness() -> Health:
 
 @router.get("/readyz", responses={503: {"model": Readiness}}, response_model_exclude_defaults=True)
 async def check_readiness(resources: AppResources, response: Response) -> Readiness:
-    """Return 200 if the database is migrated and writable through both of the API's pools.
+    """Return 200 if the database is migrated and writable through both of the API's connection pools.
 
     Temporal is not checked, because runs are accepted while it is down. A full disk and stalled background
     processes are warnings, because taking this replica out of service would not help.
@@ -98,7 +98,7 @@ async def _collect_metrics(resources: Resources) -> list[Metric]:
 
 @contextmanager
 def monitor_api(resources: Resources) -> Iterator[None]:
-    """Expose the API's readiness check and metrics on the separate metrics port during the block."""
+    """Serve the API's readiness check and metrics on the separate metrics port while the context is open."""
 
     async def check() -> list[str]:
         return (await _get_readiness(resources)).problems

@@ -10,7 +10,7 @@ from runlane.tools.scan_files import ScanFormat
 
 
 class ImportQuery(BaseModel):
-    """Options of an import."""
+    """Options for importing a scanner's output file."""
 
     name: Printable = Field("import", min_length=1, max_length=100, description="The name of the run.")
     format: ScanFormat | None = Field(
@@ -35,7 +35,7 @@ class ImportStarted(ResponseModel):
 
 
 class ImportSummary(ResponseModel):
-    """The record counts of an import so far. `read` is the sum of `merged`, `duplicate` and `rejected`."""
+    """The record counts of a scan file import so far: `read` = `merged` + `duplicate` + `rejected`."""
 
     run_id: UUID
     status: RunStatus

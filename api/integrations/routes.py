@@ -122,7 +122,7 @@ async def disable_integration(
 async def enable_integration(
     access: WriteIntegrations, integration_id: IntegrationId, body: ReasonRequest | None = None
 ) -> Integration:
-    """Enable an integration. It receives one delivery at a time until one succeeds. Idempotent."""
+    """Enable an integration. Deliveries are sent to it one at a time until the first succeeds. Idempotent."""
     ref, audit = _ref(access, integration_id), access.audit_context(get_reason(body))
     return Integration.model_validate(await service.enable_integration(access.conn, ref, audit))
 
@@ -162,7 +162,7 @@ async def replay_deliveries(
 async def backfill_integration(
     access: WriteIntegrations, integration_id: IntegrationId, body: BackfillRequest
 ) -> ReplayedDeliveries:
-    """Deliver retained events from before the integration was created, oldest first.
+    """Send an integration the stored events from before it was created, oldest first.
 
     Events that already have a delivery are skipped, so a second call continues after the first.
     """

@@ -125,14 +125,14 @@ class BackfillRequest(ReasonRequest):
 
 
 class ReplayedDeliveries(ResponseModel):
-    """The number of deliveries that a replay or backfill enqueued."""
+    """The number of deliveries that were queued to resend events or to send earlier ones."""
 
     deliveries: int
     has_more: bool = Field(description="True if more deliveries matched than one call can enqueue.")
 
 
 class Delivery(ResponseModel):
-    """The delivery of one event or digest to one integration."""
+    """The delivery of one event, or of one summary of similar events, to one integration."""
 
     id: UUID
     integration_id: UUID

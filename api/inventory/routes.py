@@ -98,7 +98,7 @@ async def triage_finding(
 ) -> TriageResponse:
     """Set a finding's status.
 
-    Later scans do not change it, but they reopen a resolved finding that recurs.
+    Later scans keep this status, except that they reopen a resolved finding if they detect it again.
     """
     return await _triage(access, body, [finding_id])
 

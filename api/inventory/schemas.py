@@ -177,7 +177,7 @@ class Finding(_AssetEntry):
 
 
 class FindingDetail(Finding):
-    """A finding, with what advisories say about its CVEs. Its severity is always the one the scanner gave."""
+    """A finding, with what advisories say about its CVEs. Advisories never change the scanner's severity."""
 
     advisories: list[SubjectRow]
 

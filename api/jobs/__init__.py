@@ -1,1 +1,1 @@
-"""The API for jobs, their results, pending reasons and bulk operations."""
+"""The API for jobs, their results, the reasons why they are waiting, and bulk operations."""

@@ -1,4 +1,4 @@
-"""Routes for jobs, their results, pending reasons and bulk operations."""
+"""Routes for jobs, their results, the reasons why they are waiting, and bulk operations."""
 
 import asyncio
 from typing import Annotated, Final
@@ -77,7 +77,7 @@ async def list_jobs(access: ReadJobs, query: Annotated[JobQuery, Query()]) -> Pa
 async def cancel_jobs(
     access: WriteJobs, body: CancelJobs, response: Response, key: IdempotencyKey = None
 ) -> Operation:
-    """Cancel all unfinished jobs that match a filter. `Location` points to the operation's progress."""
+    """Cancel all unfinished jobs that match a filter. Follow the progress at the URL in `Location`."""
     conn = access.conn
     filters = CancelFilter(body.run, body.step, body.tool, body.target, body.status)
 
@@ -101,7 +101,7 @@ async def get_job(access: ReadJobs, job_id: JobId) -> JobDetail:
 
 @router.post("/jobs/{job_id}/cancel", responses=problems(NotFound, Conflict))
 async def cancel_job(access: WriteJobs, job_id: JobId, body: ReasonRequest | None = None) -> JobCancelled:
-    """Cancel a job and stop its process. The other jobs of its batch continue."""
+    """Cancel a job and stop its process. Other jobs that were sent to the same worker continue."""
     audit = access.audit_context(get_reason(body))
     is_changed = await cancel.cancel_job(access.conn, access.workspace_id, job_id, audit)
     return JobCancelled(job_id=job_id, status=JobStatus.CANCELLED, changed=is_changed)
@@ -149,7 +149,7 @@ async def rerun_job(
     body: RerunJob | None = None,
     key: IdempotencyKey = None,
 ) -> Rerun:
-    """Rerun a finished job, in the same run if its step is still open and otherwise in a new run."""
+    """Rerun a finished job: in the same run if its step has not finished yet, and otherwise in a new run."""
     options = body or RerunJob()
     conn, audit = access.conn, access.audit_context(options.reason)
     request = idempotent_request(access, f"POST /v1/jobs/{job_id}/rerun", key, options)
@@ -183,7 +183,7 @@ async def list_job_errors(access: ReadJobs, job_id: JobId) -> Items[JobError]:
 async def download_job_result(
     reader: JobReaderAccess, job_id: JobId, query: Annotated[ResultQuery, Query()]
 ) -> Response:
-    """Download an attempt's raw result as NDJSON. Results are deleted once they are merged."""
+    """Download a job attempt's raw result as NDJSON. It is deleted once it is merged into the inventory."""
     async with reader.transaction() as conn:
         result = await get_stored_result(conn, reader.workspace_id, job_id, query.attempt)
     async with reader.resources.downloads:

@@ -1,4 +1,4 @@
-"""Request and response models for jobs, their results, pending reasons and bulk operations."""
+"""Request and response models for jobs, their results, their reasons for waiting, and bulk operations."""
 
 from datetime import datetime
 from typing import Literal
@@ -14,7 +14,7 @@ from runlane.registry.runs.queries import JobFilter
 
 
 class PendingCheck(ResponseModel):
-    """The result of checking one possible reason for a job's wait."""
+    """The result of checking one possible reason why a job has not started."""
 
     reason: PendingReason
     is_blocking: bool
@@ -57,7 +57,7 @@ class StepDiagnosis(ResponseModel):
 
 
 class RunDiagnosis(ResponseModel):
-    """The pending jobs of each open step of a run."""
+    """The pending jobs of each unfinished step of a run."""
 
     run_id: UUID
     status: RunStatus
@@ -104,7 +104,7 @@ class Job(ResponseModel):
 
 
 class RecordCounts(ResponseModel):
-    """The record counts of a completed attempt: `read` = `merged` + `duplicate` + `rejected`."""
+    """The number of scan records from a job attempt: `read` = `merged` + `duplicate` + `rejected`."""
 
     read: int = 0
     merged: int = 0
@@ -144,7 +144,7 @@ class AttemptDetail(Attempt):
 
 
 class JobError(ResponseModel):
-    """A distinct error of a job. Repeats increment `occurrences`."""
+    """One distinct error of a job. `occurrences` counts how often it has happened."""
 
     attempt: int
     outcome: str

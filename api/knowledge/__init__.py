@@ -1,1 +1,1 @@
-"""Routes for the knowledge base and exposures."""
+"""The API for the advisory knowledge base and for exposures (services that run a vulnerable version)."""

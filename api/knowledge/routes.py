@@ -1,4 +1,4 @@
-"""Routes for the knowledge base and exposures."""
+"""Routes for the advisory knowledge base and for exposures (services that run a vulnerable version)."""
 
 from typing import Annotated, Final
 from uuid import UUID
@@ -56,14 +56,14 @@ async def _add(access: Access, new: NewSource) -> SourceRow:
 
 @router.get("/exposures")
 async def list_exposures(access: ReadInventory, query: Annotated[ExposureQuery, Query()]) -> PageOf[Exposure]:
-    """List services that run affected versions, sorted by `priority`, `severity`, `opened_at` or `host`."""
+    """List services that run a vulnerable version. Sort by `priority`, `severity`, `opened_at` or `host`."""
     page = await exposures.list_exposures(access.conn, access.workspace_id, query.filters, query.page)
     return PageOf[Exposure].model_validate(page)
 
 
 @router.get("/knowledge")
 async def get_knowledge_status(access: ReadKnowledge, resources: AppResources) -> KnowledgeStatus:
-    """Get the settings, token usage and the amount of queued work."""
+    """Get the knowledge base's settings, language model token usage and amount of queued work."""
     return await service.get_status(access.conn, access.workspace_id, resources.settings.llm)
 
 
@@ -71,7 +71,10 @@ async def get_knowledge_status(access: ReadKnowledge, resources: AppResources) -
 async def change_knowledge_settings(
     access: WriteKnowledge, body: KnowledgeSettingsRequest, resources: AppResources
 ) -> KnowledgeStatus:
-    """Change the knowledge base's settings. A new `pack` reprocesses all documents in the background."""
+    """Change the knowledge base's settings.
+
+    Setting new extraction rules (`pack`) reprocesses all documents in the background.
+    """
     changes = body.model_dump(exclude_unset=True, exclude={"reason"})
     await service.configure(await _lock(access), changes, access.audit_context(body.reason))
     return await get_knowledge_status(access, resources)
@@ -90,13 +93,16 @@ async def get_pack(access: ReadKnowledge) -> KnowledgePack:
 async def upload_source(
     access: WriteKnowledge, query: Annotated[SourceRequest, Query()], request: Request
 ) -> SourceRow:
-    """Ingest the request body, up to 16 MiB. Poll the source until its status is no longer `processing`."""
+    """Add the document in the request body, up to 16 MiB, to the knowledge base.
+
+    It is processed in the background. Poll the returned source until its status is no longer `processing`.
+    """
     return await _add(access, query.to_source(await request.body()))
 
 
 @router.post("/knowledge/sources", status_code=202, responses=problems(Conflict))
 async def add_source(access: WriteKnowledge, body: SourceRequest, resources: AppResources) -> SourceRow:
-    """Download and ingest a URL, now and then daily."""
+    """Add a URL to the knowledge base. It is downloaded and processed now, and again every day."""
     settings = resources.settings
     try:
         EgressPolicy.from_settings(settings.outbound_allowed_networks, settings.platform_urls).validate_url(
@@ -126,14 +132,17 @@ async def get_source(access: ReadKnowledge, source_id: SourceId) -> SourceRow:
     "/knowledge/sources/{source_id}/upgrade", status_code=202, responses=problems(NotFound, Conflict)
 )
 async def upgrade_source(access: WriteKnowledge, source_id: SourceId, body: UpgradeRequest) -> SourceRow:
-    """Process a source further: make its text searchable, or also extract its claims."""
+    """Process a knowledge base document further: make its text searchable, or also extract facts from it."""
     await service.upgrade_source(await _lock(access), source_id, body.mode, access.audit_context(None))
     return await get_source(access, source_id)
 
 
 @router.delete("/knowledge/sources/{source_id}", responses=problems(NotFound))
 async def delete_source(access: WriteKnowledge, source_id: SourceId, reason: ReasonQuery = None) -> SourceRow:
-    """Delete a source with its documents and claims. Facts and exposures are updated in the background."""
+    """Delete a file or URL from the knowledge base, with the statements extracted from it.
+
+    Facts and the list of vulnerable services are updated in the background.
+    """
     source = await get_source(access, source_id)
     await service.remove_source(await _lock(access), source_id, access.audit_context(reason))
     return source
@@ -161,7 +170,7 @@ async def list_subjects(access: ReadKnowledge, query: Annotated[SubjectQuery, Qu
 
 @router.get("/knowledge/subjects/{subject}", responses=problems(NotFound))
 async def get_subject(access: ReadKnowledge, subject: SubjectName) -> SubjectDetail:
-    """Get the facts about a subject such as a CVE, with the cited claims and the latest wiki article."""
+    """Get the facts about a subject such as a CVE, the statements that support them, and its wiki article."""
     return await queries.get_subject(access.conn, access.workspace_id, subject)
 
 
@@ -184,7 +193,7 @@ async def list_claims(access: ReadKnowledge, query: Annotated[ClaimQuery, Query(
 
 @router.post("/knowledge/patches", status_code=202, responses=problems(NotFound, Conflict))
 async def submit_patches(access: WriteKnowledge, body: PatchRequest) -> QueuedWork:
-    """Correct the knowledge base: accept or retract claims, override facts or declare alternative names."""
+    """Correct the knowledge base: accept or retract extracted statements, override facts or add aliases."""
     item_id = await patches.submit(await _lock(access), body.patches, access.audit_context(body.reason))
     return QueuedWork(item_id=item_id)
 
@@ -198,6 +207,6 @@ async def refresh_knowledge(access: WriteKnowledge) -> QueuedWork:
 
 @router.post("/knowledge/reprocess", status_code=202)
 async def reprocess_knowledge(access: WriteKnowledge) -> QueuedWork:
-    """Extract claims from all stored documents again, with the current settings and language model."""
+    """Extract statements from all stored documents again, with the current settings and language model."""
     item_id = await service.start_maintenance(await _lock(access), "reprocess", access.audit_context(None))
     return QueuedWork(item_id=item_id)

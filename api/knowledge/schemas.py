@@ -1,4 +1,4 @@
-"""Request and response models for the knowledge base and exposures."""
+"""Request and response models for the advisory knowledge base and the services that it finds vulnerable."""
 
 from datetime import datetime
 from typing import Annotated, Literal
@@ -18,7 +18,7 @@ Uri = Annotated[Printable, StringConstraints(min_length=1, max_length=MAX_URI_BY
 
 
 class SourceRequest(RequestModel):
-    """A source to add. If it exists, omitted options keep their values."""
+    """A file or URL to add to the knowledge base. If it already exists, omitted options keep their values."""
 
     uri: Uri = Field(description="The URL to download, or the name of an uploaded file.")
     publisher: Name | None = Field(None, description="Who is cited if the document names no publisher.")
@@ -30,7 +30,7 @@ class SourceRequest(RequestModel):
 
 
 class UpgradeRequest(RequestModel):
-    """The ingestion mode: `retrieval` makes a document searchable, and `graph` also extracts its claims."""
+    """How far to process a document: `retrieval` makes it searchable, and `graph` also extracts facts."""
 
     mode: Literal["retrieval", "graph"] = "graph"
 
@@ -59,7 +59,7 @@ class KnowledgePack(ResponseModel):
 
 
 class QueuedWork(ResponseModel):
-    """The first work item of a background operation."""
+    """A reference to the queued work item that starts the requested background operation."""
 
     item_id: UUID
 
@@ -88,7 +88,7 @@ class SearchQuery(RequestModel):
 
 
 class ExposureQuery(PageQuery):
-    """Filters and pagination for listing exposures."""
+    """Filters and pagination for listing exposures (services that run a vulnerable version)."""
 
     target: UUID | None = Field(None, description="Only this target's services.")
     asset: UUID | None = None

@@ -29,14 +29,17 @@ LimitId = Annotated[UUID, Path(description="The limit's id.")]
 @router.get("/job-limits")
 @router.get("/platform/job-limits", name="list_platform_job_limits")
 async def list_job_limits(access: ScopedReadRuns) -> JobLimits:
-    """List job limits and their current usage. A workspace also sees the platform's limits."""
+    """List the caps on concurrent jobs and job starts, with their usage, including platform-wide ones."""
     rows = await concurrency.list_limits(access.conn, access.workspace_id)
     return JobLimits.model_validate({"items": rows})
 
 
 @router.put("/job-limits")
 async def set_job_limit(access: WritePolicies, body: NewJobLimit) -> JobLimit:
-    """Set a job limit for the workspace or one toolset (group of scan tools). Running jobs continue."""
+    """Cap concurrent jobs or job starts in the workspace, or for one toolset (group of scan tools).
+
+    Jobs that are already running continue.
+    """
     request = concurrency.NewLimit(access.workspace_id, body.toolset, body.max_in_progress, body.per_minute)
     row = await concurrency.set_limit(access.conn, request, access.audit_context(body.reason))
     return JobLimit.model_validate(row)
@@ -58,7 +61,10 @@ async def delete_job_limit(
 
 @router.put("/platform/job-limits")
 async def set_platform_job_limit(access: PlatformAdmin, body: NewPlatformJobLimit) -> JobLimit:
-    """Limit the jobs of one toolset (group of scan tools) across all workspaces. Requires a platform key."""
+    """Limit the jobs of one toolset (group of scan tools) across all workspaces.
+
+    Requires a platform-wide API key.
+    """
     request = concurrency.NewLimit(None, body.toolset, body.max_in_progress, body.per_minute)
     return JobLimit.model_validate(
         await concurrency.set_limit(access.conn, request, access.audit_context(body.reason))
@@ -68,14 +74,14 @@ async def set_platform_job_limit(access: PlatformAdmin, body: NewPlatformJobLimi
 @router.get("/rate-limits")
 @router.get("/platform/rate-limits", name="list_platform_rate_limits")
 async def list_rate_limits(access: ScopedReadRuns) -> RateLimits:
-    """List rate limits. A workspace also sees the platform's limit."""
+    """List the limits on scan packets or requests per second, including the platform-wide limit."""
     rows = await rate_limits.list_rates(access.conn, access.workspace_id)
     return RateLimits.model_validate({"items": rows})
 
 
 @router.put("/rate-limits", responses=problems(NotFound, Conflict))
 async def set_rate_limit(access: WritePolicies, body: NewRateLimit) -> RateLimit:
-    """Limit the packets or requests per second. The limit applies to jobs claimed from now on."""
+    """Limit the packets or requests per second that scans send. Running jobs keep their current limit."""
     request = rate_limits.NewRate(access.workspace_id, body.per_second, body.target_id, body.network_id)
     row = await rate_limits.set_rate(access.conn, request, access.audit_context(body.reason))
     return RateLimit.model_validate(row)
@@ -97,7 +103,7 @@ async def delete_rate_limit(
 
 @router.put("/platform/rate-limits")
 async def set_platform_rate_limit(access: PlatformAdmin, body: NewPlatformRateLimit) -> RateLimit:
-    """Set a per-target rate limit that workspaces cannot override. Requires a platform key."""
+    """Set a per-target rate limit that workspaces cannot override. Requires a platform-wide API key."""
     request = rate_limits.NewRate(None, body.per_second)
     return RateLimit.model_validate(
         await rate_limits.set_rate(access.conn, request, access.audit_context(body.reason))

@@ -14,7 +14,7 @@ Number = Annotated[int, Field(ge=1, le=MAX_LIMIT)]
 
 
 class JobLimitCaps(ReasonRequest):
-    """The caps of a job limit. An omitted value is unlimited."""
+    """The maximum number of concurrent jobs and of job starts per minute. An omitted value is unlimited."""
 
     max_in_progress: Number | None = Field(default=None, description="Maximum number of concurrent jobs.")
     per_minute: Number | None = Field(default=None, description="Maximum jobs started in any 60 seconds.")

@@ -92,7 +92,7 @@ class GetEntryArguments(RequestModel):
 
 
 class ListExposuresArguments(ExposureQuery):
-    """Filters and pagination for listing exposures."""
+    """Filters and pagination for listing exposures (services that run a vulnerable version)."""
 
     limit: int = Field(20, ge=1, le=MAX_PAGE_SIZE, description="Maximum number of exposures per page.")
 
@@ -199,7 +199,8 @@ async def list_exposures(access: Access, arguments: ListExposuresArguments) -> P
 async def search_knowledge(access: Access, arguments: SearchQuery) -> SearchResult:
     """Search the ingested advisories by words or by ID.
 
-    An ID such as CVE-2024-7347 also returns its article, with severity, versions, dissent and citations.
+    An ID such as CVE-2024-7347 also returns its article, with severity, versions, conflicting statements and
+    citations.
     """
     found = await knowledge.search(access.conn, access.workspace_id, arguments.q, arguments.limit)
     matches = [row for row in found.subjects if row.subject == arguments.q.upper()] or found.subjects

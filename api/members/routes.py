@@ -56,7 +56,7 @@ async def get_member(access: WorkspaceAdmin, member_id: MemberId) -> Member:
 
 @router.put("/members/{member_id}/group", responses=problems(NotFound, Conflict))
 async def set_member_group(access: WorkspaceAdmin, member_id: MemberId, body: MemberGroup) -> Member:
-    """Move a member to another group. The caller needs all scopes of both groups."""
+    """Move a member to another permission group. The caller needs all scopes of both groups."""
     audit = access.audit_context(body.reason)
     row = await members.move_member(
         access.conn, access.workspace_id, member_id, body.group, access.principal, audit
@@ -100,7 +100,7 @@ async def list_permission_groups(access: WorkspaceAdmin) -> Items[PermissionGrou
 
 @router.put("/permission-groups", responses=problems(Conflict))
 async def save_permission_group(access: WorkspaceAdmin, body: NewPermissionGroup) -> PermissionGroup:
-    """Create a group or replace its scopes. The caller needs all of the old and new scopes."""
+    """Create a permission group or replace its scopes. The caller needs all of the old and new scopes."""
     audit = access.audit_context(body.reason)
     row = await members.save_group(
         access.conn, access.workspace_id, body.name, body.scopes, access.principal, audit
@@ -112,7 +112,7 @@ async def save_permission_group(access: WorkspaceAdmin, body: NewPermissionGroup
 async def delete_permission_group(
     access: WorkspaceAdmin, permission_group_id: GroupId, reason: ReasonQuery = None
 ) -> PermissionGroup:
-    """Delete a group that has no members or invitations."""
+    """Delete a permission group that has no members or invitations."""
     audit = access.audit_context(reason)
     row = await members.delete_group(
         access.conn, access.workspace_id, permission_group_id, access.principal, audit

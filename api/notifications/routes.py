@@ -33,7 +33,10 @@ MuteId = Annotated[UUID, Path(description="The mute's ID.")]
 
 @router.get("/notifications")
 async def list_notifications(access: ReadNotifications, query: Inbox) -> PageOf[Notification]:
-    """List the caller's notifications, newest first. Sort by `-updated_at` to see updated digests first."""
+    """List the caller's notifications, newest first.
+
+    Sort by `-updated_at` to move a summary notification (digest) to the top when an event is added to it.
+    """
     page = await service.list_inbox(
         access.conn, access.workspace_id, access.principal.inbox, query.page, only_unread=query.unread
     )
@@ -88,13 +91,13 @@ async def delete_notification_rule(
 
 @router.get("/notifications/mutes")
 async def list_mutes(access: ReadNotifications) -> Items[Mute]:
-    """List the active mutes."""
+    """List the active mutes (temporary suppressions of notifications)."""
     return Items[Mute].model_validate({"items": await rules.list_mutes(access.conn, access.workspace_id)})
 
 
 @router.post("/notifications/mutes", status_code=201, responses=problems(NotFound, Conflict))
 async def create_mute(access: WriteNotifications, body: NewMute) -> Mute:
-    """Temporarily mute a rule, an event type or a target for the whole workspace."""
+    """Temporarily suppress the workspace's notifications for a rule, an event type or a target."""
     scope = MuteScope(body.rule, body.type, body.target_id)
     request = rules.NewMute(access.workspace_id, scope, timedelta(seconds=body.for_s))
     return Mute.model_validate(
@@ -104,7 +107,7 @@ async def create_mute(access: WriteNotifications, body: NewMute) -> Mute:
 
 @router.delete("/notifications/mutes/{mute_id}", responses=problems(NotFound))
 async def delete_mute(access: WriteNotifications, mute_id: MuteId, reason: ReasonQuery = None) -> Mute:
-    """End a mute early."""
+    """End a mute (a temporary suppression of notifications) early."""
     row = await rules.delete_mute(access.conn, access.workspace_id, mute_id, access.audit_context(reason))
     return Mute.model_validate(row)
 

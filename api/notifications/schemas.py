@@ -110,7 +110,7 @@ class NotificationRule(ResponseModel):
 
 
 class NewMute(ReasonRequest):
-    """A mute to create, for exactly one rule, event type or target."""
+    """A request to suppress notifications temporarily, for exactly one rule, event type or target."""
 
     rule: RuleName | None = Field(default=None, description="The name of a notification rule.")
     type: EventType | None = Field(default=None, description="An event type or dotted prefix.")

@@ -1,1 +1,1 @@
-"""The API for dispatch pauses."""
+"""The API for pauses, which keep new scan jobs from starting."""

@@ -1,4 +1,4 @@
-"""Routes for dispatch pauses."""
+"""Routes for pauses, which keep new scan jobs from starting."""
 
 from typing import Annotated
 from uuid import UUID
@@ -21,7 +21,7 @@ PauseId = Annotated[UUID, Path(description="The pause's id.")]
 @router.get("/pauses")
 @router.get("/platform/pauses", name="list_platform_pauses")
 async def list_pauses(access: ScopedReadRuns) -> Pauses:
-    """List active pauses. A workspace also sees the platform's pauses."""
+    """List the active pauses that keep scan jobs from starting, including platform-wide ones."""
     rows = await pauses.list_active_pauses(access.conn, access.workspace_id)
     return Pauses.model_validate({"items": rows})
 
@@ -38,13 +38,13 @@ async def create_pause(access: WritePolicies, body: PauseRequest | None = None) 
 @router.delete("/pauses/{pause_id}", responses=problems(NotFound))
 @router.delete("/platform/pauses/{pause_id}", name="delete_platform_pause", responses=problems(NotFound))
 async def delete_pause(access: ScopedWritePolicies, pause_id: PauseId, reason: ReasonQuery = None) -> Pause:
-    """End a pause. Dispatch resumes unless another pause applies."""
+    """End a pause. Scan jobs start again unless another pause applies to them."""
     result = await pauses.end_pause(access.conn, access.workspace_id, pause_id, access.audit_context(reason))
     return Pause.model_validate(result.row)
 
 
 @router.post("/platform/pauses")
 async def create_platform_pause(access: PlatformAdmin, body: ReasonRequest | None = None) -> Pause:
-    """Pause dispatch in all workspaces. Running jobs finish. Requires a platform key."""
+    """Stop starting scan jobs in all workspaces. Running jobs finish. Requires a platform-wide API key."""
     result = await pauses.create_pause(access.conn, NewPause(None), access.audit_context(get_reason(body)))
     return Pause.model_validate(result.row)

@@ -1,4 +1,4 @@
-"""Request and response models for dispatch pauses."""
+"""Request and response models for pauses, which keep new scan jobs from starting."""
 
 from datetime import datetime
 from uuid import UUID

@@ -1,4 +1,4 @@
-"""Idempotent responses for the routes that rerun a job or run, or retry a failed merge."""
+"""Idempotent responses for the routes that rerun a job or run, or retry storing a job's result."""
 
 from collections.abc import Awaitable, Callable
 from dataclasses import dataclass

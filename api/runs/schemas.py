@@ -25,7 +25,7 @@ from runlane.registry.runs.queries import RunFilter
 
 
 class NewRun(RequestModel):
-    """A request to run a definition on the targets that `targets`, `groups` or `tags` select at its start."""
+    """A request to start a scan. `targets`, `groups` or `tags` select its targets at the time it starts."""
 
     definition: DefinitionSource
     targets: TargetIds = Field(default_factory=list)
@@ -50,7 +50,7 @@ class RunCancelled(RunRef):
 
 
 class Run(ResponseModel):
-    """One execution of a definition on a set of targets."""
+    """One execution of a scan definition on a set of targets."""
 
     id: UUID
     name: str
@@ -150,7 +150,7 @@ class PriorityChanged(ResponseModel):
 
 
 class Rerun(ResponseModel):
-    """The run, and the job if there is one, that repeats an earlier run or job."""
+    """The new run or job that was created to repeat an earlier one."""
 
     run_id: UUID = Field(description="A new run, or the original run if the job's step is still open.")
     job_id: UUID | None = Field(description="The new job; null when a step or run is repeated.")
@@ -190,7 +190,7 @@ class RunProgress(ResponseModel):
 
 
 class RoutePlan(ResponseModel):
-    """The jobs of a step that would be sent to the same task queue."""
+    """The number of a step's jobs that a dry run predicts for one Temporal task queue."""
 
     task_queue: str
     network: str | None = Field(description="The internal network of the targets.")

@@ -1,6 +1,7 @@
-"""The fast path that starts a run's workflow without waiting for the command relay.
+"""Immediate start of a new run's Temporal workflow from the API process.
 
-A start command is stored with the run, so the relay recovers from any failure here.
+This only reduces latency. A start request is also stored in the database with the run, and a background task
+(the command relay) sends it if the attempt here fails.
 """
 
 import asyncio
@@ -41,7 +42,7 @@ class RunStarter:
         task.add_done_callback(self._tasks.discard)
 
     async def close(self) -> None:
-        """Cancel workflow start requests in flight. The command relay retries them from the database."""
+        """Cancel the workflow starts in progress. A background task retries them later from the database."""
         tasks = list(self._tasks)
         for task in tasks:
             task.cancel()

@@ -49,7 +49,7 @@ async def list_schedules(access: ReadRuns, query: Paging) -> PageOf[Schedule]:
 
 @router.get("/schedules/{schedule_id}", responses=problems(NotFound))
 async def get_schedule(access: ReadRuns, schedule_id: ScheduleId, response: Response) -> Schedule:
-    """Get a schedule and its next firing times."""
+    """Get a schedule and the next times at which it will start a run."""
     row = await schedules.get_schedule(access.conn, access.workspace_id, schedule_id)
     schedule = Schedule.model_validate(row)
     response.headers["ETag"] = etag(schedule.version)
@@ -64,7 +64,7 @@ async def update_schedule(
     response: Response,
     if_match: IfMatch = None,
 ) -> Schedule:
-    """Update a schedule without affecting its open runs. Send its `ETag` in `If-Match`."""
+    """Update a schedule without affecting runs that it has started. Send its `ETag` in `If-Match`."""
     request = schedules.ScheduleChanges(parse_if_match(if_match), body.name, body.run, body.spec)
     row = await schedules.update_schedule(
         access.conn, access.workspace_id, schedule_id, request, access.audit_context(None)
@@ -78,7 +78,10 @@ async def update_schedule(
 async def trigger_schedule(
     access: WriteRuns, schedule_id: ScheduleId, body: ReasonRequest | None = None, key: IdempotencyKey = None
 ) -> ScheduleFiring:
-    """Trigger a schedule now, even if it is paused. Its overlap policy applies."""
+    """Start a schedule's run now, even if the schedule is paused.
+
+    If its previous run has not finished, the schedule's overlap policy decides what happens.
+    """
     request, conn = body or ReasonRequest(), access.conn
 
     async def trigger() -> StoredResponse:
@@ -97,7 +100,7 @@ async def trigger_schedule(
 async def list_schedule_firings(
     access: ReadRuns, schedule_id: ScheduleId, query: Paging
 ) -> PageOf[ScheduleFiring]:
-    """List the times a schedule was due, and the outcome: ran, skipped, buffered or missed.
+    """List the times a schedule was due, and the outcome: ran, skipped, buffered (delayed) or missed.
 
     Sort by `due_at`.
     """
@@ -109,7 +112,7 @@ async def list_schedule_firings(
 async def pause_schedule(
     access: WriteRuns, schedule_id: ScheduleId, body: ReasonRequest | None = None
 ) -> Schedule:
-    """Pause a schedule. Its open runs continue."""
+    """Pause a schedule. Runs that it has already started continue."""
     audit = access.audit_context(get_reason(body))
     row = await schedules.pause_schedule(access.conn, access.workspace_id, schedule_id, audit)
     return Schedule.model_validate(row)
@@ -119,7 +122,7 @@ async def pause_schedule(
 async def resume_schedule(
     access: WriteRuns, schedule_id: ScheduleId, body: ReasonRequest | None = None
 ) -> Schedule:
-    """Resume a schedule. Firings that were due during the pause are not caught up."""
+    """Resume a schedule. Runs that would have started during the pause are not made up for."""
     audit = access.audit_context(get_reason(body))
     row = await schedules.resume_schedule(access.conn, access.workspace_id, schedule_id, audit)
     return Schedule.model_validate(row)
@@ -127,7 +130,7 @@ async def resume_schedule(
 
 @router.delete("/schedules/{schedule_id}", responses=problems(NotFound))
 async def delete_schedule(access: WriteRuns, schedule_id: ScheduleId, reason: ReasonQuery = None) -> Schedule:
-    """Delete a schedule. Its open runs continue."""
+    """Delete a schedule. Runs that it has already started continue."""
     audit = access.audit_context(reason)
     row = await schedules.delete_schedule(access.conn, access.workspace_id, schedule_id, audit)
     return Schedule.model_validate(row)

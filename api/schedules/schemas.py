@@ -108,12 +108,12 @@ class ScheduleUpdate(RequestModel):
 
     @property
     def run(self) -> dict[str, object]:
-        """The changed fields of the run template."""
+        """The changed settings of the runs that the schedule starts."""
         return {name: value for name, value in self._provided_fields().items() if name in _RUN_FIELDS}
 
     @property
     def spec(self) -> dict[str, object]:
-        """The changed fields of the timing."""
+        """The changed settings that determine when the schedule starts runs."""
         fields = {
             name: value
             for name, value in self._provided_fields().items()

@@ -40,7 +40,7 @@ async def set_secret(
 
 @router.delete("/secrets/{name}", responses=problems(NotFound))
 async def delete_secret(access: WriteSecrets, name: SecretName, reason: ReasonQuery = None) -> Secret:
-    """Delete a secret. Jobs that refer to it fail when they are claimed."""
+    """Delete a secret. Pending jobs that refer to it fail when a worker takes them."""
     row = await secrets.delete_secret(access.conn, access.workspace_id, name, access.audit_context(reason))
     return Secret.model_validate(row)
 

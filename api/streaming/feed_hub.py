@@ -30,7 +30,7 @@ CHUNK_SIZE: Final = 1_000
 
 
 class CloseReason(Enum):
-    """The reason why the hub closed a subscription."""
+    """The reason why the server ended a client's subscription to events or notifications."""
 
     RECONNECT = auto()
     """The process is stopping or full. The client should reconnect."""
@@ -40,11 +40,11 @@ class CloseReason(Enum):
 
 @dataclass(eq=False, slots=True)
 class FeedSubscriber:
-    """One client's queue of the items after position `start`.
+    """One client's queue of live events or notifications, which receives the items after position `start`.
 
-    `first` is the oldest position that the feed retained when the client subscribed. `start` is the last
-    position that this process had distributed by then. It is higher if the client resumes a stream from an
-    API replica that was further ahead.
+    Positions are increasing numbers that order the items. `first` is the oldest position still stored when
+    the client subscribed. `start` is the newest position that this process had sent to subscribers by then,
+    or the client's own last position if that is higher.
     """
 
     feed_filter: FeedFilter
@@ -65,7 +65,10 @@ class FeedSubscriber:
             self.items.put_nowait(item)
 
     def close(self, reason: CloseReason) -> None:
-        """Replace the unread items with the close reason. Idempotent."""
+        """Close the subscription, discarding its unread items and queuing `reason` as the last one.
+
+        Idempotent.
+        """
         if not self.is_closed:
             self.is_closed = True
             while not self.items.empty():
@@ -74,7 +77,7 @@ class FeedSubscriber:
 
 
 class FeedHub:
-    """The subscribers of one feed in this process."""
+    """Polls the database for new events or notifications, and passes them to this process's subscribers."""
 
     def __init__(self, pool: Pool, feed: Feed) -> None:
         self.feed = feed
@@ -87,11 +90,11 @@ class FeedHub:
 
     @property
     def position(self) -> int:
-        """The position up to which all items have been distributed."""
+        """The sequence number of the last event or notification that has been passed to the subscribers."""
         return self._position
 
     def check_capacity(self, feed_filter: FeedFilter) -> None:
-        """Check that another subscriber fits.
+        """Check that the subscriber limits of the workspace and of this process allow one more.
 
         Raises:
             Conflict: `stream.too_many`, if the workspace is at its limit.
@@ -112,9 +115,10 @@ class FeedHub:
     async def subscribe(
         self, feed_filter: FeedFilter, resume: int | None = None
     ) -> AsyncIterator[FeedSubscriber]:
-        """Subscribe from the current position, or from `resume` if that is later.
+        """Subscribe to new items that match the filter, leaving out any up to position `resume`.
 
-        If the hub is full, the subscription is closed immediately. Database errors propagate.
+        If there are too many subscribers, the returned subscription is already closed. Database errors
+        propagate.
         """
         subscriber = await self._create_subscriber(feed_filter, resume or 0)
         try:

@@ -33,7 +33,11 @@ _MAX_ITEMS_PER_WRITE: Final = 100
 
 @dataclass(slots=True)
 class FeedStream:
-    """One client's stream. `resume` is its last position: None for a new client, -1 for an invalid id."""
+    """The stream of events or notifications that is sent to one client.
+
+    `resume` is the id of the last item that the client received: None for a new client, or -1 if the id that
+    it sent is invalid.
+    """
 
     resources: Resources
     hub: FeedHub
@@ -43,9 +47,10 @@ class FeedStream:
     loop: asyncio.AbstractEventLoop = field(default_factory=asyncio.get_running_loop)
 
     async def events(self) -> AsyncGenerator[bytes, None]:
-        """Yield encoded events. The ids of `ready` and `resync` are positions to resume from.
+        """Yield the stream as encoded server-sent events.
 
-        A database outage ends the stream. The client misses nothing if it reconnects with its last id.
+        The control events `ready` and `resync` also carry an id from which the client can resume. A database
+        outage ends the stream, but the client misses nothing if it reconnects with its last id.
         """
         try:
             async with aclosing(self._events()) as events:
@@ -131,5 +136,8 @@ class FeedStream:
 
 
 def resync_event(position: int | None = None) -> bytes:
-    """Encode the event that tells a client to reload, and optionally the position to resume from."""
+    """Encode a `resync` server-sent event, which tells the client that it missed items and must reload.
+
+    `position`, if given, becomes the event's id, from which the client can resume.
+    """
     return format_sse_event(event="resync", data_str="{}", id=None if position is None else str(position))

@@ -83,7 +83,7 @@ async def stream_notifications(
     query: FeedParams,
     last_event_id: LastEventId = None,
 ) -> StreamingResponse:
-    """Stream the caller's notifications. A digest is sent again each time it grows.
+    """Stream the caller's notifications. A summary of similar events is sent again each time it grows.
 
     A `resync` event means that the missed notifications cannot be replayed. List them instead.
     """
@@ -103,7 +103,7 @@ def _stream(
 
 
 def _parse_position(header: str | None, query: FeedQuery) -> int | None:
-    """Return the client's last position, None if it sent none, or -1 if it is malformed."""
+    """Return the last event id that a reconnecting client sent, None if absent, or -1 if malformed."""
     text = header if header is not None else query.last_event_id
     if not text:
         return None

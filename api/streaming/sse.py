@@ -20,10 +20,10 @@ _HEADERS: Final = {
 
 
 class EventStreamResponse(EventSourceResponse):
-    """Send encoded events, and release the subscription of a client that stops reading.
+    """A server-sent event response that disconnects a client that stops reading.
 
     Routes return this instead of yielding events, because FastAPI's generator routes have no send timeout.
-    `on_timeout` is the last event that such a client receives if it reads again.
+    After a timeout, the `events` generator is closed and `on_timeout` is sent as the final event.
     """
 
     def __init__(self, events: AsyncGenerator[bytes, None], *, on_timeout: bytes) -> None:

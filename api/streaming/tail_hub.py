@@ -1,7 +1,8 @@
-"""Fan-out of live job output to the subscribers in this process.
+"""Distribution of the live output of running jobs to the clients connected to this process.
 
-Lines arrive by NOTIFY from the replica that the worker sent them to, and the hub listens only while it has
-subscribers. Nothing is stored: a late subscriber gets the lines that the worker still has buffered.
+A worker sends output lines to any API replica, which forwards them with PostgreSQL NOTIFY. This process
+listens only while it has subscribers. Nothing is stored, so a late subscriber gets only the lines that the
+worker still has buffered.
 """
 
 import asyncio
@@ -50,7 +51,10 @@ class TailSubscriber:
 
 
 class TailHub:
-    """Subscribers by job, with a limit per workspace so that one tenant cannot take all the capacity."""
+    """Distributes live job output to subscribers.
+
+    Each workspace has a subscriber limit, so that one tenant cannot take all the capacity.
+    """
 
     def __init__(self, pool: Pool, listener_pool: Pool, max_per_workspace: int) -> None:
         self._pool = pool
@@ -61,7 +65,7 @@ class TailHub:
         self._is_closing = False
 
     def check_capacity(self, workspace_id: UUID) -> None:
-        """Check that another subscriber fits.
+        """Check that the subscriber limits of the workspace and of this process allow one more.
 
         Raises:
             Conflict: `tail.too_many`, if the workspace is at its limit.
@@ -82,7 +86,10 @@ class TailHub:
 
     @asynccontextmanager
     async def subscribe(self, job_id: UUID, workspace_id: UUID) -> AsyncIterator[TailSubscriber]:
-        """Subscribe to a job's output. If the hub is full, the subscription is closed immediately."""
+        """Subscribe to a job's output.
+
+        If there are too many subscribers, the subscription is already closed.
+        """
         subscriber = TailSubscriber(workspace_id)
         try:
             self.check_capacity(workspace_id)

@@ -1,4 +1,4 @@
-"""The live tail of a job, as server-sent events."""
+"""The live output of a running job, as server-sent events."""
 
 import asyncio
 from collections.abc import AsyncGenerator, AsyncIterator
@@ -47,7 +47,7 @@ class TailStream:
         return require_found(job, "job", self.job_id)
 
     async def events(self) -> AsyncGenerator[bytes, None]:
-        """Yield `state` and `line` events, then `end`."""
+        """Yield server-sent events: `state` for job status, `line` per output line, and finally `end`."""
         ends_at = self.loop.time() + MAX_DURATION_S
         async with self.reader.resources.tails.subscribe(self.job_id, self.reader.workspace_id) as subscriber:
             while self.loop.time() < ends_at:

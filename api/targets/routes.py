@@ -147,7 +147,10 @@ async def update_target_group(
 async def delete_target_group(
     access: WriteTargets, group_id: GroupId, reason: ReasonQuery = None
 ) -> GroupDetail:
-    """Delete a group that no schedule, blackout, notification rule or project uses. Its targets are kept."""
+    """Delete a target group, keeping its targets.
+
+    This fails if a schedule, blackout window, notification rule or project uses the group.
+    """
     group = await groups.delete_group(access.conn, access.workspace_id, group_id)
     return GroupDetail.model_validate(group)
 

@@ -93,7 +93,7 @@ async def list_work_kinds(access: ReadWorkItems, resources: AppResources) -> Ite
 async def list_work_dead_letters(
     access: ReadWorkItems, query: Annotated[WorkDeadLetterQuery, Query()]
 ) -> PageOf[WorkDeadLetter]:
-    """List work items' permanent failures, newest first. To redrive a failure, retry its work item."""
+    """List the permanent failures of work items, newest first. Retry the work item to run it again."""
     page = await dead_letters.list_dead_letters(
         access.conn, access.workspace_id, query.page, kind=query.kind, reason=query.reason, is_open=query.open
     )
@@ -118,7 +118,7 @@ async def cancel_work_items(access: WriteWorkItems, body: CancelWorkItemsRequest
 
 @router.get("/work-items/{item_id}", responses=problems(NotFound))
 async def get_work_item(access: ReadWorkItems, item_id: ItemPath) -> WorkItemDetail:
-    """Get a work item with its history, dependencies and blockers, even if it is archived."""
+    """Get a work item with its history, its dependencies and the items that block it, even if archived."""
     found = await queries.get_item(access.conn, access.workspace_id, item_id)
     return WorkItemDetail.model_validate(found)
 

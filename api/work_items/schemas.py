@@ -52,7 +52,7 @@ class WorkQuery(PageQuery):
 
 
 class WorkDeadLetterQuery(PageQuery):
-    """Filters and pagination for listing dead letters."""
+    """Filters and pagination for listing the permanent failures of work items."""
 
     kind: KindName | None = Field(None, description="Only items of this kind.")
     reason: ReasonName | None = Field(None, description="Only items with this failure reason.")
@@ -237,7 +237,7 @@ class WorkItemDetail(WorkItem):
 
 
 class WorkCount(ResponseModel):
-    """The number of work items that share a lane, kind and status."""
+    """The number of work items that share a lane (class of items), kind and status."""
 
     lane: str
     kind: str

@@ -1,7 +1,8 @@
-"""The control streams of the workers connected to this API replica.
+"""The long-lived HTTP streams on which this API replica sends control messages to scan workers.
 
-Messages arrive by NOTIFY, so any process can reach a worker at any replica. A worker that misses one catches
-up at its next heartbeat. The hub also maintains worker presence; see `runlane.registry.fleet.presence`.
+Messages arrive by PostgreSQL NOTIFY, so any process can reach a worker at any replica. A worker that misses
+one catches up at its next heartbeat. An open stream also marks its worker as online; see
+`runlane.registry.fleet.presence`.
 """
 
 import asyncio
@@ -40,7 +41,7 @@ Message = Mapping[str, object]
 
 @dataclass(eq=False, slots=True)
 class ControlStream:
-    """An open control stream to one worker."""
+    """An open HTTP stream on which control messages, such as cancellations, are sent to one scan worker."""
 
     worker_id: UUID
     incarnation: UUID
@@ -63,7 +64,10 @@ class ControlStream:
             self._queue.put_nowait({})  # Wake the reader.
 
     async def messages(self) -> AsyncIterator[Message]:
-        """Yield a greeting, then queued messages and idle pings until the stream is closed."""
+        """Yield a `hello` message, then the queued messages until the stream is closed.
+
+        Yield pings when idle.
+        """
         yield {"hello": str(self.worker_id)}
         pings = 0
         while not self._is_closed.is_set():
@@ -78,7 +82,7 @@ class ControlStream:
 
 
 class ControlHub:
-    """The registry of open streams. Call `start` before the first request and `close` after the last."""
+    """The open control streams to scan workers. Call `start` before the first request and `close` last."""
 
     def __init__(self, pool: Pool, listener_pool: Pool, *, grace_s: float) -> None:
         self._pool = pool
@@ -117,7 +121,10 @@ class ControlHub:
             await asyncio.wait(tasks)
 
     def is_first_rejection(self, incarnation: UUID) -> bool:
-        """Record a rejection and return whether it is the first, so that retries publish no more events."""
+        """Record that a worker process was rejected, and return whether this is its first rejection.
+
+        `incarnation` identifies the process. Callers publish an event only for the first rejection.
+        """
         is_first = incarnation not in self._rejected
         self._rejected[incarnation] = None
         if len(self._rejected) > _MAX_TRACKED_REJECTIONS:
@@ -126,7 +133,7 @@ class ControlHub:
 
     @asynccontextmanager
     async def attach(self, worker: Worker) -> AsyncIterator[ControlStream]:
-        """Open a worker's control stream, closing any earlier one.
+        """Open the stream that carries control messages to a scan worker, closing any earlier one.
 
         Raises:
             Conflict: `worker.stale_incarnation`.
@@ -188,9 +195,10 @@ class ControlHub:
             await asyncio.sleep(PING_S)
 
     async def _confirm(self) -> None:
-        """Record which workers are connected to this replica, and disconnect those that no replica reports.
+        """Record which workers are connected to this replica, and mark workers on no replica as offline.
 
-        After a database outage, the second step waits until every replica has had time to confirm its own.
+        After a database outage, no worker is marked offline until every replica has had time to record its
+        workers.
         """
         now = asyncio.get_running_loop().time()
         async with self._pool.acquire() as conn:
@@ -234,9 +242,10 @@ class ControlHub:
                 log.warning("control_message_unknown", size_bytes=len(text.encode()))
 
     async def _cancel_run(self, run_id: UUID) -> None:
-        """Send a run's cancellation to the workers that could have its jobs.
+        """Tell the connected scan workers that a run was cancelled.
 
-        Other tenants must not see its id.
+        Only shared workers and those of the run's workspace are told, so that other tenants do not learn its
+        id.
         """
         streams = self._list_streams()
         if not streams:

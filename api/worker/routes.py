@@ -1,6 +1,6 @@
 """The private API for scan workers, versioned by `WORKER_PROTOCOL`.
 
-Hosts are untrusted, so their input is sanitized or checked against the database. Every request after the
+Workers are untrusted, so their input is sanitized or checked against the database. Every request after the
 first join carries a token and an incarnation (an id that changes whenever the worker restarts). Bodies bypass
 FastAPI's parsing because this is a hot path.
 """
@@ -94,7 +94,7 @@ async def _rejoin(
 async def _report_rejection(
     request: Request, conn: Connection, worker: Worker, incarnation: UUID, reason: str
 ) -> None:
-    """Publish one rejection event per worker process, however often that process retries."""
+    """Publish an event for a rejected worker process, but only the first time that it is rejected."""
     if get_resources(request).control.is_first_rejection(incarnation):
         await fleet_service.publish_rejection(conn, worker, incarnation, reason)
 
@@ -135,7 +135,7 @@ async def heartbeat(request: Request) -> Response:
 
 @router.post("/credential")
 async def credential(request: Request) -> Response:
-    """Issue a new token, which replaces the old one when it is first used."""
+    """Issue a new authentication token to a scan worker. The old one is replaced once the new one is used."""
     worker, resources = _require_worker(request), get_resources(request)
     max_age_days = resources.settings.worker_credential_rotation_days
     async with resources.system_pool.acquire() as conn, conn.transaction():
@@ -161,7 +161,10 @@ async def _stream_lines(hub: ControlHub, worker: Worker) -> AsyncIterator[bytes]
 
 @router.post("/claims")
 async def claim(request: Request) -> Response:
-    """Claim up to `slots` jobs of a dispatched batch. Repeating a claim key returns the same jobs."""
+    """Assign up to `slots` jobs from a batch to the calling scan worker, and return them.
+
+    Repeating a request with the same `claim_key` returns the same jobs.
+    """
     worker = _require_worker(request)
     body = await _read_body(request, ClaimBody)
     async with get_resources(request).system_pool.acquire() as conn:
@@ -328,7 +331,10 @@ def _require_queue(worker: Worker, dispatch: DispatchContext) -> None:
 
 
 def _require_worker(request: Request) -> Worker:
-    """Return the authenticated worker after checking the header that identifies its process."""
+    """Return the authenticated scan worker, after checking that the request is from its current process.
+
+    A request from a process that has since been replaced by a restart raises `Conflict`.
+    """
     worker = get_worker(request)
     incarnation = request.headers.get(names.WORKER_INCARNATION_HEADER, "")
     if incarnation != str(worker.require_incarnation()):

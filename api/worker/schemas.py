@@ -1,4 +1,6 @@
-"""Request bodies of the worker API. Unknown fields are rejected, as a worker is never newer than the API.
+"""Request bodies of the scan worker API.
+
+Unknown fields are rejected, because a worker must never be newer than the API.
 
 A field added in a protocol version needs a default for as long as the previous version is supported.
 """
@@ -31,7 +33,7 @@ class _Body(BaseModel):
 
 
 class JoinPreamble(BaseModel):
-    """The join request fields that all protocol versions share.
+    """The fields of a scan worker's registration request that all protocol versions share.
 
     They are parsed first, so that a worker with a newer protocol gets a clear error.
     """
@@ -148,7 +150,7 @@ class TailBody(_Body):
 
 
 class ResultsBody(_Body):
-    """Job outcomes of one batch. Their records, if any, are inline (`body`) or uploaded (`object`)."""
+    """The outcomes of a batch of jobs. Any scan records are inline (`body`) or uploaded (`object`)."""
 
     dispatch_id: UUID
     incarnation: UUID = Field(description="The incarnation that claimed the jobs, which may have ended.")

@@ -65,7 +65,7 @@ async def drain_worker(
 async def undrain_worker(
     access: ScopedWriteWorkers, worker_id: WorkerId, body: ReasonRequest | None = None
 ) -> WorkerActionResult:
-    """Let a drained worker claim jobs again."""
+    """Let a scan worker that was told to stop taking new jobs (drained) take them again."""
     audit = access.audit_context(get_reason(body))
     changed = await fleet_service.undrain_worker(access.conn, access.workspace_id, worker_id, audit)
     return WorkerActionResult(worker_id=worker_id, changed=changed)

@@ -46,7 +46,7 @@ class WorkerActionResult(ResponseModel):
 
 
 class WorkerRotation(ResponseModel):
-    """A pending token rotation."""
+    """A pending request for a scan worker to replace its authentication token."""
 
     worker_id: UUID
     rotation_requested_at: datetime

@@ -54,7 +54,7 @@ class ExportForm(AuditQuery):
 
 
 def subject_link(subject: str) -> Link:
-    """Link an event subject such as `run/<id>` to its page. Without such a page, it is shown as text."""
+    """Link an audit event's subject, such as `run/<id>`, to its console page, or else show it as text."""
     kind, resource_id, *_ = f"{subject}/".split("/")
     collection = _COLLECTIONS.get(kind, f"{kind.replace('_', '-')}s")
     return Link(f"{humanize(kind)} …{resource_id[-8:]}", _LISTS.get(kind, f"/{collection}/{resource_id}"))

@@ -111,7 +111,7 @@ async def show_job(context: Context, job_id: UUID) -> View:
 
 
 def _summarize_checks(diagnosis: JobDiagnosis) -> Table:
-    """List each reason that keeps a job pending, followed by one row for all checks that passed."""
+    """Build a table of the reasons why a job is pending, plus one row for all checks that passed."""
     checks = diagnosis.explanation.checks if diagnosis.explanation else []
     rows = [("blocking", sentence(check.text)) for check in checks if check.is_blocking]
     if passed := dict.fromkeys(sentence(check.text) for check in checks if not check.is_blocking):

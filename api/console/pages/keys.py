@@ -27,7 +27,7 @@ class RotationForm(RequestModel):
 
 
 def show_secret(title: str, secret: str, next_page: Link) -> View:
-    """Show a new credential in the response to the POST that created it."""
+    """Build the page that shows a newly created credential, which cannot be displayed again."""
     notice = Notice("Copy this key now. It cannot be shown again.", "warn")
     return View(title, [notice, Text("Key", secret), Notice(next_page)])
 

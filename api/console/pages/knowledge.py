@@ -1,4 +1,4 @@
-"""Exposures to known vulnerabilities, and the wiki articles that explain them."""
+"""Console pages for services that run a vulnerable version (exposures), and for advisory articles."""
 
 from dataclasses import replace
 from typing import Final
@@ -64,7 +64,7 @@ _EXPOSURE_COLUMNS: Final = (
 
 
 async def load_exposures(context: Context, **filters: object) -> Table:
-    """Return the most urgent matching exposures, for the page of an asset, service or advisory."""
+    """Build a table of the ten most urgent exposures (services with a vulnerable version) for `filters`."""
     found = await rest.list_exposures(context.access, validate(ExposureQuery, {**filters, "limit": 10}))
     more = Link("All exposures", with_query("/exposures", **filters))
     return Table(found.items, _EXPOSURE_COLUMNS, title="Exposures", more=more)

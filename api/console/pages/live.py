@@ -45,9 +45,10 @@ async def stream_output(context: Context, job_id: UUID) -> Deferred:
 
 
 async def _signal_changes(hub: FeedHub, workspace_id: UUID) -> AsyncGenerator[bytes, None]:
-    """Yield `changed` when the workspace has new events, `idle` as a keepalive, or `busy` at capacity.
+    """Yield server-sent events that tell a console page when to refresh.
 
-    The messages carry no event data, so the member needs no permission to receive them.
+    `changed` means that the workspace has new events, `idle` is a keepalive, and `busy` means that there are
+    too many subscribers. The messages carry no event data, so the member needs no permission to receive them.
     """
     async with hub.subscribe(FeedFilter(workspace_id)) as subscriber:
         # Start with a change, to cover everything that happened while the browser was not connected.

@@ -77,7 +77,7 @@ async def show_overview(context: Context) -> View:
 
 
 def summarize(summary: WorkspaceSummary | TargetSummary, target: UUID | None = None) -> Stats:
-    """Show open findings by severity and the size of the inventory."""
+    """Build the dashboard tiles that count open findings by severity, assets and services."""
     findings = [
         Stat(
             Severity(name),

@@ -1,4 +1,4 @@
-"""The form that starts a scan. Schedules share its fields."""
+"""The console form that starts a scan. The form for schedules uses the same fields."""
 
 from typing import Annotated, cast
 
@@ -22,7 +22,7 @@ from runlane.workspaces.api_keys import Scope
 
 
 class ScanOptions(RequestModel):
-    """Inputs that are translated to a run's target ids, config and definition."""
+    """The inputs of the scan form that must be converted before they can be used in a request for a run."""
 
     hosts: list[Annotated[Printable, pydantic.Field(max_length=1000)]] = pydantic.Field([], max_length=200)
     network: NetworkRef = None

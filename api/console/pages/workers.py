@@ -1,4 +1,4 @@
-"""Pages for scan workers, the job backlog and dispatch pauses."""
+"""Console pages for scan workers, waiting jobs and the pauses that keep jobs from starting."""
 
 from functools import partial
 from uuid import UUID
