@@ -75,10 +75,11 @@ DELETE FROM knowledge_claims WHERE workspace_id = $1 AND id IN (
 async def activate(
     session: Session, doc: Document, bundles: Mapping[UUID, Bundle], *, used_model: bool = False
 ) -> None:
-    """Make a document the current version of its record, and replace the previous version's claims.
+    """Make a document the current version of its advisory, replacing the previous version's statements.
 
-    `bundles` holds the claims extracted from each section of the document, keyed by the section's node id.
-    A document that is older than the current version, or comes from a lower-ranked source, is skipped.
+    `bundles` holds the statements (claims) extracted from each section of the document, keyed by the
+    section's node id. A document that is older than the current version, or comes from a less authoritative
+    source, is skipped.
 
     Raises:
         MalformedDocument: It has too many claims, or would replace a version range with an unparsable one.
@@ -154,7 +155,10 @@ def _find_objection(doc: Document, source: Source, current: Document) -> str | N
 
 
 async def _require_readable_ranges(session: Session, doc: Document, bundles: Collection[Bundle]) -> None:
-    """Reject a document update that would close exposures only because a version range in it is malformed."""
+    """Raise `MalformedDocument` if an updated advisory replaces a version range with an unreadable one.
+
+    Accepting the update would wrongly mark the services in that range as no longer vulnerable.
+    """
     missing = {key for bundle in bundles for key in bundle.unreadable_ranges} - {
         (each.subject, each.product)
         for bundle in bundles
@@ -182,9 +186,9 @@ async def _require_readable_ranges(session: Session, doc: Document, bundles: Col
 async def _write_claims(
     session: Session, source: Source, doc: Document, bundles: Mapping[UUID, Bundle]
 ) -> list[UUID]:
-    """Store each distinct extracted statement as a claim with its first citation.
+    """Store the statements (claims) extracted from a document, and return the IDs of the facts concerned.
 
-    Return their fact slot IDs.
+    A statement that occurs several times is stored once, citing its first occurrence.
     """
     node_ids = [node_id for node_id, bundle in bundles.items() for _ in bundle.candidates]
     if not node_ids:
@@ -211,9 +215,9 @@ async def _write_claims(
 
 
 async def ensure_slots(session: Session, keys: Iterable[SlotKey]) -> dict[SlotKey, UUID]:
-    """Create missing slots (one row per fact) and mark all as pending.
+    """Create any missing rows (slots) for these facts, and return the row IDs by key.
 
-    The caller must queue a recomputation.
+    All of the facts are marked as needing recomputation, which the caller must queue.
     """
     rows = await session.conn.fetch(_ENSURE_SLOTS, session.workspace_id, *zip(*set(keys), strict=True))
     return {(row["subject"], row["predicate"], row["product"]): row["id"] for row in rows}
@@ -225,7 +229,7 @@ async def has_claims(session: Session, lineage: str | None) -> bool:
 
 
 async def find_slots(session: Session, source_id: UUID) -> list[UUID]:
-    """Return the slots (facts) about which a source has made claims."""
+    """Return the IDs of the facts (slots) about which a source's documents make statements."""
     statement = select(claims.c.slot_id).where(session.owns(claims), claims.c.source_id == source_id)
     return await query.fetch_values(session.conn, statement.distinct())
 
@@ -242,7 +246,7 @@ async def resolve_names(session: Session, kind: NameType, wanted: Iterable[str])
 
 
 async def bind_name(session: Session, kind: NameType, name: str, target: str) -> set[UUID]:
-    """Make `name` an alias of `target`, and move its claims and manual overrides there.
+    """Make `name` an alias of the subject or product `target`, and move its statements and overrides there.
 
     Returns the IDs of the slots (facts) to recompute. The name must not be an alias already.
     """

@@ -1,4 +1,4 @@
-"""Stored sources and documents."""
+"""Storage of the knowledge base's sources (files and URLs) and of the documents read from them."""
 
 from dataclasses import dataclass
 from datetime import datetime
@@ -77,7 +77,10 @@ async def get_source_document(session: Session, source_ref: object, doc_ref: obj
 
 
 async def find_displaced_sources(session: Session, source_id: UUID) -> list[Source]:
-    """Return the sources whose latest document is unused because this source supplies the same record."""
+    """Return the other sources whose latest document is unused because this source's document is used.
+
+    That happens when both documents have the same content or are versions of the same advisory.
+    """
     own = docs.alias()
     displaced = select(docs.c.id).where(
         session.owns(docs),
@@ -95,12 +98,12 @@ async def update_document(session: Session, doc_id: UUID, **values: object) -> N
 
 
 async def resubmit(session: Session, source_id: UUID, **values: object) -> None:
-    """Mark a source as submitted now, so that earlier failures no longer determine its status."""
+    """Set a source's submission time to now, so that its status no longer reflects earlier failures."""
     await session.update(sources, sources.c.id == source_id, submitted_at=query.clock_timestamp(), **values)
 
 
 async def ensure_source(session: Session, uri: str, new_id: UUID | None = None) -> UUID:
-    """Return the ID of the source with this URI. A new one is a URL source with default options."""
+    """Return the ID of the knowledge source with this URI, creating it with default options if necessary."""
     if existing := await session.find(sources, Source, sources.c.uri == uri):
         return existing[0].id
     await QUOTA.reserve(session.conn, session.workspace_id)

@@ -1,4 +1,4 @@
-"""Size-limited downloads through the SSRF guard, and the classification of HTTP failures."""
+"""Size-limited document downloads with SSRF protection, and the classification of HTTP failures."""
 
 import asyncio
 import ssl

@@ -1,8 +1,7 @@
 """Exposures: services whose version an advisory lists as affected.
 
-They are updated in the transaction that changes an advisory's facts, before a run closes, and by a sweep.
-They are kept apart from findings, because a version number reveals neither backported fixes nor
-preconditions.
+They are updated whenever an advisory's facts change, at the end of each scan run, and periodically. They are
+kept apart from findings, because a version number reveals neither backported fixes nor preconditions.
 """
 
 import asyncio
@@ -84,7 +83,7 @@ class ExposureRow(Assessment):
 
 @dataclass(frozen=True, slots=True)
 class ExposureFilter:
-    """Conditions for listing exposures. Unset fields match everything."""
+    """Filters for listing exposures (services that run a vulnerable version). Unset fields match all."""
 
     target_id: UUID | None = None
     asset_id: UUID | None = None
@@ -157,7 +156,7 @@ def _conditions(workspace_id: UUID, filters: ExposureFilter) -> list[Condition]:
 async def list_exposures(
     conn: Connection, workspace_id: UUID, filters: ExposureFilter, page: PageRequest
 ) -> Page[ExposureRow]:
-    """List exposures. By default, actively exploited ones come first, and then the most severe."""
+    """List the services that run a vulnerable version: by default exploited ones first, then by severity."""
     return await fetch_page(conn, _ROWS.where(*_conditions(workspace_id, filters)), ORDERS, page, ExposureRow)
 
 
@@ -166,7 +165,10 @@ async def count_exposures(conn: Connection, workspace_id: UUID, filters: Exposur
 
 
 async def refresh(conn: Connection, workspace_id: UUID, target_ids: Sequence[UUID] | None = None) -> int:
-    """Update the exposures of some or all targets after an inventory change. Return the number of changes."""
+    """Match the services of some or all targets against advisories again, after the inventory changed.
+
+    Returns the number of exposures (matches) that were opened, changed or closed.
+    """
     if await find_settings(conn, workspace_id) is None:
         return 0
     return await match(await write_session(conn, workspace_id), target_ids=target_ids)
@@ -179,7 +181,7 @@ WHERE run_id = $1 GROUP BY workspace_id
 
 
 async def refresh_run(conn: Connection, run_id: UUID) -> None:
-    """Update the exposures of a run's targets by matching their services against advisories."""
+    """Match the services of a run's targets against advisories, and record which are vulnerable."""
     for workspace_id, target_ids in await conn.fetch(_RUN_TARGETS, run_id):
         await refresh(conn, workspace_id, target_ids)
 
@@ -193,7 +195,7 @@ class _Advisory:
 
 
 async def _load_advisories(session: Session, *conditions: Condition) -> dict[str, _Advisory]:
-    """Load the advisories that list affected versions for a product that the workspace's pack defines."""
+    """Load the advisories that list affected versions of a product that the workspace tracks, by ID."""
     is_matchable = (
         session.owns(slots),
         slots.c.predicate == AFFECTED,
@@ -307,10 +309,12 @@ async def _find_exposed(
 async def match(
     session: Session, *, subjects: Collection[str] | None = None, target_ids: Sequence[UUID] | None = None
 ) -> int:
-    """Open, change and close the exposures of some or all subjects and targets. Return the number of events.
+    """Match service versions against advisories, and open, update or close the matches (exposures).
 
-    A subject (advisory) with a fact that awaits recomputation is matched after that recomputation, so events
-    carry final values.
+    `subjects` limits this to some advisory IDs, and `target_ids` to some targets. An advisory whose facts are
+    waiting to be recomputed is skipped, because it is matched after the recomputation.
+
+    Returns the number of events emitted.
     """
     of_subjects = [] if subjects is None else [query.any_of(slots.c.subject, subjects)]
     unsettled = select(slots.c.subject).where(session.owns(slots), slots.c.is_pending, *of_subjects)

@@ -1,7 +1,7 @@
 """Extraction of statements (candidates) from prose, and validation of candidates from any document.
 
-Patterns find each value with its position, subject and product. The language model only classifies what a
-value means.
+Regular expressions find each value, its position, and the advisory and product that it refers to. A language
+model, if configured, only classifies what a found value means.
 """
 
 import re
@@ -70,7 +70,10 @@ class OpenQuestion:
 
 
 def find_subjects(text: str, pack: Pack) -> set[str]:
-    """Return the subject IDs, such as CVE IDs, in a text. Only the first pattern that matches is used."""
+    """Return the subject IDs, such as CVE IDs, in a text.
+
+    The ID patterns in `pack` are tried in order, and only the first that finds anything is used.
+    """
     for pattern in pack.subjects:
         if found := {match[0].upper() for match in compile_pattern(pattern).finditer(text)}:
             return found
@@ -78,7 +81,11 @@ def find_subjects(text: str, pack: Pack) -> set[str]:
 
 
 def find_products(text: str, pack: Pack) -> set[str]:
-    """Return the products that a text names. An empty string stands for a lookalike, such as NGINX Plus."""
+    """Return the canonical names of the known products that a text mentions.
+
+    The set also contains an empty string if the text mentions a different product with a similar name, such
+    as NGINX Plus for nginx.
+    """
     for pattern in pack.lookalikes:
         text = compile_pattern(pattern).sub("\0", text)
     names = compile_pattern(pack.product_pattern).findall(text) if pack.products else []
@@ -126,11 +133,11 @@ class _ProseReader:
         return before.rpartition("\n\n")[2] + match[0] + after.partition("\n\n")[0]
 
     def attribute(self, match: re.Match[str], predicate: str, *, is_list: bool = False) -> Candidate:
-        """Build a statement from a match, with the nearest subject and product.
+        """Build a statement from a matched value, attributing it to the nearest subject ID and product name.
 
-        Ambiguous ones are left empty. A section's heading outranks the IDs in its paragraphs, which are
-        usually cross-references. In a list of advisories (`is_list`), a paragraph without an ID does not
-        borrow its neighbor's.
+        The subject or product is left empty if it is ambiguous. An ID in the section's heading takes
+        precedence over IDs in its paragraphs, which are usually cross-references. If the text is a list of
+        advisories (`is_list`), an ID is never taken from another paragraph.
         """
         node, pack = self.node, self.pack
         sentence, paragraph, headings = self.sentence(match), self.paragraph(match), node.headings[:0:-1]
@@ -212,7 +219,8 @@ class _ProseReader:
     def _unread_rest(self, match: re.Match[str], explained: set[int]) -> str:
         """Return the text after a matched version that changes its meaning, such as ` until 1.4` after `1.2`.
 
-        `explained` has the character positions of all values that patterns have matched.
+        The result is empty if there is no such text. `explained` has the character positions of all values
+        that patterns have matched.
         """
         end = match.end("value")
         rest = self.node.text[end : min(at for at in self._breaks if at >= end)]
@@ -249,7 +257,7 @@ def extract(node: Node, kind: DocumentFormat, pack: Pack, topic: DocumentTopic) 
 def find_questions(node: Node, pack: Pack, topic: DocumentTopic, found: Bundle) -> list[OpenQuestion]:
     """Return questions for the language model about values in the text that no pattern has classified.
 
-    For a structured record, the description is used only if the record lists no affected versions.
+    The description in a JSON advisory is examined only if the advisory lists no affected versions.
     """
     if node.data and (not node.headings or any(each.product for each in found.candidates)):
         return []
@@ -257,7 +265,7 @@ def find_questions(node: Node, pack: Pack, topic: DocumentTopic, found: Bundle) 
 
 
 def validate(bundle: Bundle, node: Node | None, pack: Pack) -> Bundle:
-    """Normalize extracted statements, replacing those with a bad subject, value or citation with warnings.
+    """Validate and normalize extracted statements. Each invalid one is dropped and adds a warning.
 
     Raises:
         MalformedDocument: There are too many candidates, or the modification time is in the future, which
@@ -319,7 +327,10 @@ def _validate_candidate(found: Candidate, node: Node, entries: dict[str, object]
 
 
 def merge_ranges(candidates: Sequence[Candidate], pack: Pack) -> list[Candidate]:
-    """Set each version range to the union of its publisher's ranges for that subject and product."""
+    """Combine the affected version ranges that one publisher states for the same subject and product.
+
+    The value of each such statement is replaced by the union of the ranges.
+    """
     groups: dict[tuple[str, ...], list[str]] = defaultdict(list)
     keys = [(each.predicate, each.product, each.method, each.subject, each.publisher) for each in candidates]
     for key, candidate in zip(keys, candidates, strict=True):
@@ -341,7 +352,8 @@ def merge_ranges(candidates: Sequence[Candidate], pack: Pack) -> list[Candidate]
 def _without_fixes(affected: VersionRange, fixes: Sequence[str]) -> VersionRange:
     """Subtract fixed versions from a range, as in "Vulnerable: 1.5-1.27.0. Not vulnerable: 1.26.2+".
 
-    Each fix clears the rest of its branch. The highest one also ends an open range such as "since 1.5".
+    A fix removes itself and the later versions of its release branch, here 1.26.2 to 1.26.*. The highest fix
+    also ends a range without an upper bound, such as "since 1.5".
     """
     cleared = [
         f">={fix} <={fix.rpartition('.')[0]}.*" for fix in fixes if re.fullmatch(r"\d+(\.\d+){2,}", fix)

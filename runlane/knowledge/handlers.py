@@ -1,8 +1,8 @@
 """Handlers of the 18 built-in work kinds.
 
 They run in handler processes, which have no credentials, and do everything that parses untrusted input. Each
-ends with one write that commits together with the item's completion and follow-ups. Parsers are imported on
-first use, because every handler process loads this module.
+handler ends by requesting one database write, which commits together with the item's completion and the work
+items for the next stage. Parsers are imported on first use, because every handler process loads this module.
 
 Source: work queue specification, "Active Work Kinds".
 """
@@ -28,7 +28,10 @@ class _CpuLimitExceeded(BaseException):
 
 @contextmanager
 def parsing(cpu_limit: timedelta = MAX_PARSE_CPU) -> Iterator[None]:
-    """Limit CPU time and make every failure permanent, since the same input would fail again."""
+    """Limit the CPU time of the `with` block, and turn its errors into permanent failures.
+
+    They are not retried, because parsing the same input would fail again.
+    """
 
     def interrupt(*_: object) -> None:
         raise _CpuLimitExceeded
@@ -69,7 +72,7 @@ async def _ask(context: HandlerContext[Any], question: Question) -> str:
 
 @handler(kinds.INGEST_SOURCE_STUB)
 async def ingest_source_stub(context: HandlerContext[payloads.SourceStub]) -> None:
-    """Record a source and store its content, downloading the content if necessary."""
+    """Add a file or URL to the knowledge base and store its content, downloading it if necessary."""
     context.commit(ops.RECEIVE, await context.call(ops.FETCH, context.item.payload))
 
 
@@ -113,7 +116,7 @@ async def render_doc(context: HandlerContext[payloads.Document]) -> None:
 
 @handler(kinds.PLAN_EXTRACTION)
 async def plan_extraction(context: HandlerContext[payloads.Revision]) -> None:
-    """Select the document sections to extract claims from, and estimate the language model tokens needed."""
+    """Select the document sections to extract facts from, and estimate the language model tokens needed."""
     from runlane.knowledge import planning
 
     revision = await context.call(ops.LOAD_REVISION, context.item.payload)
@@ -159,7 +162,7 @@ async def validate_artifacts(context: HandlerContext[payloads.ArtifactBundle]) -
 
 @handler(kinds.COMMIT_ARTIFACTS)
 async def commit_artifacts(context: HandlerContext[payloads.ArtifactBundle]) -> None:
-    """Commit one validated extraction result. The document's last result replaces its earlier claims."""
+    """Commit one validated extraction result. After a document's last one, its new statements take effect."""
     context.commit(ops.COMMIT_BUNDLE, context.item.payload)
 
 
@@ -177,13 +180,13 @@ async def commit_resolution_patches(context: HandlerContext[payloads.ResolutionP
 
 @handler(kinds.TM_DETECT_CONFLICTS)
 async def tm_detect_conflicts(context: HandlerContext[payloads.OutboxEvents]) -> None:
-    """Compare new claims about each fact. Store the value if they agree, and queue a resolution if not."""
+    """Compare the statements about each fact. Store the value if they agree, or else queue a resolution."""
     context.commit(ops.DETECT_CONFLICTS, context.item.payload)
 
 
 @handler(kinds.TM_RESOLVE_SLOT)
 async def tm_resolve_slot(context: HandlerContext[payloads.ClaimSet]) -> None:
-    """Resolve conflicting claims about a fact, using the language model or the pack's conflict policy."""
+    """Choose between conflicting statements about a fact, by language model or by the configured policy."""
     conflict = await context.call(ops.LOAD_CONFLICT, context.item.payload)
     choice = failure = None
     try:
@@ -198,13 +201,13 @@ async def tm_resolve_slot(context: HandlerContext[payloads.ClaimSet]) -> None:
 
 @handler(kinds.TM_COMMIT)
 async def tm_commit(context: HandlerContext[payloads.ResolvedSlot]) -> None:
-    """Store the resolution of a conflict, unless the claims about the fact have changed since."""
+    """Store the value chosen for a disputed fact, unless the statements about it have changed since."""
     context.commit(ops.COMMIT_RESOLUTION, context.item.payload)
 
 
 @handler(kinds.TM_RECOMPUTE)
 async def tm_recompute(context: HandlerContext[payloads.StaleSlots]) -> None:
-    """Recompute facts from their current claims, without calling the language model."""
+    """Recompute facts from the current statements about them, without calling the language model."""
     context.commit(ops.RECOMPUTE, context.item.payload)
 
 

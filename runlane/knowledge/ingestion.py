@@ -1,4 +1,4 @@
-"""The reads and writes that take a document from its arrival to committed claims, in pipeline order."""
+"""The database operations that take a document from its arrival to stored statements, in pipeline order."""
 
 from typing import Final
 from uuid import UUID
@@ -24,7 +24,8 @@ from runlane.work import kinds, payloads
 async def receive(session: Session, received: ops.Received) -> None:
     """Store a received document and queue its processing.
 
-    If the same content has already been ingested, it is only marked as confirmed.
+    If the same content has already been ingested, it is not processed again, and only its confirmation time
+    is updated.
     """
     stub = received.stub
     if received.content is None:
@@ -45,9 +46,10 @@ async def receive(session: Session, received: ops.Received) -> None:
 
 
 async def _find_in_effect(session: Session, doc: Document) -> Document | None:
-    """Return a current document with the same content and options as `doc`, so ingestion can be skipped.
+    """Return an already processed document with the same content and options as `doc`, or None.
 
-    Another source's copy counts only if `doc`'s source has no current document that must be replaced.
+    If there is one, `doc` need not be processed. A copy from another source counts only if the source of
+    `doc` has no older document in effect, which `doc` would have to replace.
     """
     source = await get_source(session, doc.source_id)
     has_own = await query.exists(
@@ -102,7 +104,10 @@ def require_processable(doc: Document) -> None:
 
 
 async def upgrade_mode(session: Session, payload: payloads.ModeUpgrade) -> None:
-    """Raise a document's ingestion mode, never lowering it, and queue its next processing stage."""
+    """Raise how far a document is processed (its ingestion mode), and queue its next processing stage.
+
+    The mode is never lowered.
+    """
     doc = await documents.get_source_document(session, payload.source_id, payload.doc_id)
     require_processable(doc)
     mode = _deeper(IngestMode(payload.mode), doc.mode)
@@ -223,7 +228,7 @@ async def mark_valid(session: Session, valid: ops.ValidBundle) -> None:
 async def commit_bundle(session: Session, payload: payloads.ArtifactBundle) -> None:
     """Commit one validated extraction result (bundle).
 
-    A document's claims take effect only when the bundles of all its planned sections are committed.
+    A document's statements take effect only when the results of all its selected sections are committed.
     """
     artifact = await session.get_artifact(ArtifactType.BUNDLE, payload.bundle_id)
     if artifact.status is ArtifactStatus.STAGED:

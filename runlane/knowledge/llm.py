@@ -82,9 +82,10 @@ async def complete(model: ModelConfig, question: Question) -> Answer:
 
 
 async def ask(pool: Pool, workspace_id: UUID, model: ModelConfig, question: Question) -> Answer:
-    """Reserve a question's estimated tokens, ask it, and replace the estimate with the actual usage.
+    """Ask the language model a question, and charge its tokens to the workspace's daily budget.
 
-    The reservation commits first, so concurrent and interrupted calls count against the budget too.
+    An estimate is charged before the call and corrected afterward, so concurrent and interrupted calls count
+    against the budget too.
 
     Raises:
         PermanentError: `knowledge.budget`. See `complete` for the other errors.

@@ -34,9 +34,10 @@ SLOTS_PER_SWEEP: Final = 5_000
 
 
 async def sweep_freshness(session: Session, payload: payloads.WholeWorkspace) -> None:
-    """Update the staleness of one page of facts. The last page also refreshes URLs and deletes expired data.
+    """Update the staleness scores of one page of knowledge base facts.
 
-    Stale facts are flagged, never retracted. Facts whose update failed or was cancelled are recomputed.
+    Stale facts are flagged, never removed. Facts whose last recomputation failed or was cancelled are queued
+    again. After the last page, URL sources are downloaded again and expired data is deleted.
     """
     after = parse_ref(payload.after or UUID(int=0), "slot")
     statement = select(slots.c.id, or_(slots.c.is_pending, slots.c.input_hash.is_(None)))
@@ -86,7 +87,7 @@ async def request_reprocessing(session: Session) -> UUID:
 
 
 async def reprocess(session: Session, payload: payloads.ReprocessJob) -> None:
-    """Queue the next page of documents for reprocessing. Each keeps its old claims until that succeeds."""
+    """Queue the next page of documents for reprocessing. Their old statements stay until that succeeds."""
     job = await session.get_artifact(ArtifactType.REPROCESS_JOB, payload.reprocess_job_id)
     if job.status is ArtifactStatus.COMMITTED:
         return

@@ -42,7 +42,11 @@ class Fingerprint:
 
 
 def identify(fingerprint: Fingerprint, pack: Pack, aliases: Mapping[str, str]) -> dict[str, str]:
-    """Return the exact upstream version of each known product (see `Pack`) that a service runs."""
+    """Return the versions of the known products that a service runs, by product name.
+
+    A product counts as known if `pack` defines it, and is included only if its exact upstream version is
+    found.
+    """
     found: dict[str, str] = {}
     for name, text in fingerprint.mentions():
         product, version = aliases.get(normalize_product(name), ""), _UPSTREAM.match(text)
@@ -57,7 +61,7 @@ _parse_range: Final = lru_cache(maxsize=5_000)(VersionRange.parse)
 
 
 def contains(range_text: str, version: str, scheme: Scheme) -> bool:
-    """Return whether a range contains a version. False if either is not valid in the scheme."""
+    """Return whether a version range contains a version. False if either cannot be parsed under `scheme`."""
     try:
         return version in _parse_range(range_text, scheme)
     except ValueError:
@@ -65,7 +69,10 @@ def contains(range_text: str, version: str, scheme: Scheme) -> bool:
 
 
 def nearest_fix(version: str, fixes: Sequence[str], ranges: Sequence[str], scheme: Scheme) -> str | None:
-    """Return the lowest fix above `version`, preferring one that no source lists as affected."""
+    """Return the lowest fixed version above `version`, or None if there is none.
+
+    Versions that are outside all of the affected `ranges` are preferred.
+    """
     options = []
     for fix in fixes:
         with suppress(ValueError):  # The product's scheme has changed, and reprocessing is under way.

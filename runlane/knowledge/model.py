@@ -54,7 +54,7 @@ class IngestMode(StrEnum):
     """How far a document is processed.
 
     `metadata` reads its title and dates, `retrieval` also makes it searchable, and `graph` also extracts
-    its claims.
+    facts from it.
     """
 
     SKIP = "skip"
@@ -70,7 +70,8 @@ class IngestMode(StrEnum):
 class SourceRank(StrEnum):
     """A publisher's authority, highest first.
 
-    In a CVE record, the CNA ranks as vendor and ADPs as analysts.
+    In a CVE record, the CVE Numbering Authority ranks as a vendor, and Authorized Data Publishers rank as
+    analysts.
     """
 
     VENDOR = "vendor"
@@ -84,7 +85,7 @@ class SourceRank(StrEnum):
 
 
 class SourceStatus(StrEnum):
-    """The result of a source's latest submission."""
+    """The outcome of the latest attempt to process a file or URL for the knowledge base."""
 
     PROCESSING = "processing"
     INGESTED = "ingested"
@@ -101,7 +102,11 @@ class ExtractionMethod(StrEnum):
 
 
 class ClaimStatus(StrEnum):
-    """A claim's review status. `proposed` claims come from the language model; analysts set `retracted`."""
+    """The review status of an extracted statement (claim).
+
+    A statement from the language model starts as `proposed`. An analyst can mark any statement as
+    `retracted`.
+    """
 
     ACTIVE = "active"
     PROPOSED = "proposed"
@@ -109,7 +114,7 @@ class ClaimStatus(StrEnum):
 
 
 class SlotState(StrEnum):
-    """Whether a fact's sources agree and, if they do not, how the conflict ended."""
+    """Whether the documents that state a fact agree and, if they do not, how the conflict was settled."""
 
     EMPTY = "empty"
     AGREED = "agreed"
@@ -120,7 +125,7 @@ class SlotState(StrEnum):
 
 @dataclass(frozen=True, slots=True)
 class Metadata:
-    """A document's identity. Documents with the same `record_id` are versions of one record."""
+    """A document's identifying data. Documents with the same `record_id` are versions of one advisory."""
 
     title: str
     record_id: str | None = None
@@ -141,7 +146,7 @@ class Node:
 
 @dataclass(frozen=True, slots=True, kw_only=True)
 class Candidate:
-    """A statement extracted from a document. It becomes a claim once it is validated and committed."""
+    """A statement extracted from a document that has not yet been validated and stored."""
 
     subject: str
     predicate: str

@@ -14,9 +14,10 @@ from runlane_sdk.effects import Function, Writer
 
 @dataclass(frozen=True, slots=True)
 class Environment:
-    """A workspace's extraction settings: its pack, its language model and the tokens left for today.
+    """A workspace's settings for extracting facts, and the language model tokens that it has left today.
 
-    `pack` is None for the built-in pack, and `model` is None if no model is configured.
+    `pack` is the YAML text of its extraction rules, or None for the built-in rules. `model` is None if no
+    language model is configured.
     """
 
     pack: str | None
@@ -67,9 +68,10 @@ class LoadedRevision:
 
 @dataclass(frozen=True, slots=True)
 class Plan:
-    """The document sections to extract from.
+    """The sections of a document from which to extract facts.
 
-    Obsolete once the document's `generation` or the pack changes.
+    The plan becomes obsolete when the document is submitted again, which changes its `generation`, or when
+    the extraction rules change, which changes `pack_digest`.
     """
 
     doc_id: UUID
@@ -123,9 +125,10 @@ class Answer:
 
 @dataclass(frozen=True, slots=True)
 class Conflict:
-    """Conflicting claims about a fact, as questions for the language model.
+    """The questions that ask the language model to choose between conflicting values of a fact.
 
-    `questions` lists the options in two opposite orders. It is empty if the model is not needed.
+    The same question is asked twice, with the options in opposite orders. `questions` is empty if the
+    conflict is settled without the model.
     """
 
     input_hash: str

@@ -59,7 +59,7 @@ LIST_SEPARATOR: Final = r"(?:,? (?:and|or) |[,;] ?|\n+)"
 
 @lru_cache(maxsize=500)
 def compile_pattern(pattern: str) -> re.Pattern[str]:
-    """Compile a pack's pattern, expanding placeholders such as `{version}`."""
+    """Compile a regular expression from the extraction rules, expanding placeholders such as `{version}`."""
     for name, expansion in (
         ("{ranges}", f"{{range}}(?:{LIST_SEPARATOR}{{range}})*"),
         ("{versions}", rf"{{version}}(?:\+?{LIST_SEPARATOR}{{version}})*"),
@@ -105,7 +105,7 @@ class Product(StrictModel):
 
 
 class Predicate(StrictModel):
-    """One kind of fact about a subject."""
+    """A kind of fact that can be extracted, such as a vulnerability's severity or affected versions."""
 
     title: str = Field(min_length=1, max_length=100)
     type: Literal["text", "enum", "date", "version", "range"]
@@ -177,7 +177,7 @@ class Pack(StrictModel):
 
     @cached_property
     def aliases(self) -> dict[str, str]:
-        """The pack's products, keyed by each of their normalized alternative names."""
+        """The canonical product names, keyed by each of their normalized alternative names."""
         return {
             normalize_product(alias): name
             for name, product in self.products.items()

@@ -1,4 +1,4 @@
-"""Resolution patches: an analyst's corrections to claims, facts and names.
+"""An analyst's corrections (patches) to the knowledge base's statements, facts and names.
 
 A batch of patches is applied in order and atomically. Validation is a trial run that is rolled back, so it
 also finds problems between patches, and committing repeats every check.
@@ -34,7 +34,7 @@ class _PatchModel(BaseModel):
 
 
 class ReviewPatch(_PatchModel):
-    """Put a proposed or retracted claim into effect, or retract a claim."""
+    """A correction that accepts or retracts one statement (claim) extracted from a document."""
 
     action: Literal["accept", "retract"]
     claim_id: UUID
@@ -125,7 +125,7 @@ async def _try_out(session: Session, patches: Sequence[Patch]) -> None:
 
 
 async def _apply(session: Session, patch: Patch) -> set[UUID]:
-    """Apply one correction and return the slots (facts) to recompute."""
+    """Apply one analyst's correction, and return the IDs of the facts that must be recomputed."""
     if isinstance(patch, PinPatch):
         return await _pin(session, patch)
     if isinstance(patch, BindPatch):

@@ -1,4 +1,4 @@
-"""Decisions about how much work a document gets: its ingestion mode and its extraction plan."""
+"""Decisions about how far to process a document, and from which of its sections to extract facts."""
 
 from runlane.knowledge import extraction, readers, renderers
 from runlane.knowledge.model import (
@@ -14,9 +14,10 @@ from runlane.knowledge.pack import load_pack
 
 
 def triage(document: LoadedDocument) -> Triage:
-    """Detect a document's format and choose its ingestion mode: the requested one, or the pack's default.
+    """Detect a document's format and decide how far to process it (its ingestion mode).
 
-    Prose that only the language model can read also needs enough token budget.
+    The mode is the one that the user requested, or else the default for the format. If only the language
+    model can extract facts from the document, extraction also requires enough remaining tokens.
     """
     environment, pack = document.environment, load_pack(document.environment.pack)
     kind = renderers.detect_format(document.content, document.uri)
@@ -63,7 +64,7 @@ def plan(revision: LoadedRevision) -> Plan:
     The language model is used only if the token budget covers all sections that need it.
 
     Raises:
-        MalformedDocument: Too many nodes were selected, or an unrelated text would replace claims.
+        MalformedDocument: Too many sections were selected, or an unrelated text would replace an advisory.
     """
     environment, pack = revision.environment, load_pack(revision.environment.pack)
     topic = extraction.find_topic(list(revision.nodes.values()), pack)

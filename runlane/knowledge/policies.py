@@ -1,4 +1,4 @@
-"""Grouping of the claims about one fact by value, and the policies that settle conflicts between them."""
+"""Grouping of the statements (claims) about one fact by value, and the policies that settle conflicts."""
 
 from collections.abc import Sequence
 from dataclasses import dataclass
@@ -33,9 +33,10 @@ def distinct_values(claims: Sequence[Claim]) -> list[str]:
 
 
 def decide_uncontested(predicate: Predicate, claims: Sequence[Claim], pin: str | None) -> Decision | None:
-    """Decide a fact that is overridden, has no claims or has only agreeing claims.
+    """Determine a fact's value if that needs no conflict resolution, and otherwise return None.
 
-    Return None on a conflict.
+    No resolution is needed if an analyst has overridden the value (`pin`), or if the statements about the
+    fact (`claims`) agree or there are none.
     """
     if pin is not None:
         return Decision(SlotState.PINNED, [pin], "Pinned by an analyst.")
@@ -47,7 +48,10 @@ def decide_uncontested(predicate: Predicate, claims: Sequence[Claim], pin: str |
 
 
 def _best_first(predicate: Predicate, claims: Sequence[Claim]) -> list[Claim]:
-    """Sort claims by the predicate's policy, best first. Ties do not depend on the order of arrival."""
+    """Sort the statements about a fact from most to least credible, by the conflict policy for its kind.
+
+    The order of ties does not depend on when the statements arrived.
+    """
 
     def key(claim: Claim) -> tuple[object, ...]:
         level = predicate.values.index(claim.value) if claim.value in predicate.values else -1
@@ -62,7 +66,7 @@ def _best_first(predicate: Predicate, claims: Sequence[Claim]) -> list[Claim]:
 
 
 def apply_policy(predicate: Predicate, claims: Sequence[Claim]) -> Decision:
-    """Settle conflicting claims by the predicate's policy, without the language model."""
+    """Choose a fact's value from conflicting statements by its conflict policy, without a language model."""
     if predicate.policy in ("parallel", "review"):
         advice = "All values are kept." if predicate.policy == "parallel" else "Pin the correct value."
         return Decision(SlotState.DISPUTED, distinct_values(claims), f"The sources disagree. {advice}")
@@ -80,8 +84,8 @@ def build_questions(subject: str, predicate: Predicate, claims: Sequence[Claim])
 
     The values are presented in two opposite orders, because models favor certain positions.
 
-    The result is empty for the policies `parallel` and `highest`, where choosing wrongly would hide an
-    exposure.
+    The result is empty for the policies `parallel` and `highest`, where a wrong choice could hide a
+    vulnerable service.
     """
     if predicate.policy not in ("rank", "newest", "review"):
         return []

@@ -40,7 +40,10 @@ from runlane.work.states import WorkStatus
 
 @dataclass(frozen=True, slots=True)
 class SourceRow:
-    """An ingested file or URL and the result of its latest submission. `claims` counts its active claims."""
+    """A file or URL in the knowledge base, and the outcome of its latest processing.
+
+    `claims` is the number of statements extracted from it that are in effect.
+    """
 
     id: UUID
     uri: str
@@ -83,7 +86,10 @@ class ClaimRow:
 
 @dataclass(frozen=True, slots=True)
 class FactRow:
-    """One fact about a subject, reconciled from all sources. `staleness` ranges from 0 to 1."""
+    """One fact about a subject such as a CVE, combined from all documents.
+
+    `staleness` rises from 0 toward 1 with the time since a document last confirmed the fact.
+    """
 
     id: UUID
     subject: str
@@ -117,7 +123,7 @@ class ArticleRow:
 
 @dataclass(frozen=True, slots=True)
 class SubjectDetail:
-    """Everything known about a subject, such as a CVE. `claims` includes those that no longer count."""
+    """Everything known about a subject such as a CVE. `claims` includes replaced and retracted statements."""
 
     subject: str
     title: str
@@ -129,7 +135,7 @@ class SubjectDetail:
 
 @dataclass(frozen=True, slots=True)
 class Passage:
-    """An excerpt from a document. It is untrusted plain text."""
+    """An excerpt from a document, as untrusted plain text."""
 
     source_id: UUID
     uri: str
@@ -145,7 +151,7 @@ class SearchResults:
 
 
 def error_message(error: ColumnElement[str]) -> ColumnElement[str]:
-    """Remove the error code, exception class and traceback from a work item's stored error."""
+    """Build a SQL expression for a work item's stored error without its code, class name and traceback."""
     return func.substring(error, r"^(?:[\w.]+: )*([^\n]*)")
 
 

@@ -1,4 +1,4 @@
-"""Readers for CVE JSON 5, OSV, CISA's KEV catalog and plain lists of claims.
+"""Readers for CVE JSON 5, OSV, CISA's catalog of exploited vulnerabilities and plain lists of statements.
 
 A field of the wrong type makes a record malformed. A value that cannot be understood becomes a warning.
 """
@@ -51,7 +51,10 @@ _PACKAGE_ECOSYSTEM: Final = re.compile(
 
 @dataclass(frozen=True, slots=True)
 class Json:
-    """A JSON value and its pointer. Missing values read as empty; a wrong type raises `MalformedDocument`."""
+    """A JSON value and its JSON Pointer.
+
+    A missing value reads as empty. Reading a value as the wrong type raises `MalformedDocument`.
+    """
 
     value: Any
     pointer: str = ""
@@ -129,7 +132,7 @@ def _entries(root: Json, kind: DocumentFormat) -> list[Json]:
 
 
 def read_metadata(root: Json, kind: DocumentFormat) -> Metadata:
-    """Read the ID, title, modification time and withdrawal of a record or catalog."""
+    """Read the ID, title, modification time and withdrawal status of a JSON advisory or catalog."""
     if isinstance(root.value, list) or root["vulns"].value is not None:
         return Metadata("")
     if kind is DocumentFormat.CVE:
@@ -179,7 +182,10 @@ def split_nodes(root: Json, kind: DocumentFormat) -> list[Node]:
 
 
 def resolve_pointer(entries: dict[str, Any], pointer: str) -> object:
-    """Return the value at a document's JSON pointer, given a node's parsed `data`. None if there is none."""
+    """Return the value that a JSON Pointer refers to in one section of a document, or None if absent.
+
+    `entries` maps the pointer of each entry in that section to the entry's parsed JSON.
+    """
     for prefix, entry in entries.items():
         if f"{pointer}/".startswith(f"{prefix}/"):
             value = entry
@@ -225,7 +231,7 @@ class _Statements:
         self.bundle.unreadable_ranges.append((self.subject, product))
 
     def add_ranges(self, at: Json) -> None:
-        """Add a statement for each product's affected versions, and for each fix that lies outside them."""
+        """Add statements for each product's affected version range, and for each fixed version outside it."""
         for product, ranges in self.ranges.items():
             merged = VersionRange.union(self.pack.scheme(product), ranges)
             if merged.intervals:
@@ -359,7 +365,12 @@ def _without_product_name(text: str, product: str, pack: Pack) -> str:
 def _read_cve_versions(
     entry: Json, product: str, pack: Pack
 ) -> tuple[VersionRange, VersionRange, list[Json]]:
-    """Return the versions that an entry describes, the affected ones among them, and the fixes."""
+    """Parse one `versions` entry of a CVE record.
+
+    Returns:
+        The range of versions that the entry describes, the part of that range that is affected, and the JSON
+        values that name fixed versions.
+    """
     text, end = _without_product_name(entry["version"].text, product, pack), _upper_bound(entry)
     scheme = pack.scheme(product)
     is_fix = bool(entry["lessThan"]) and not end.text.endswith(("*", ".x"))

@@ -1,4 +1,4 @@
-"""Format detection, and the rendering of documents into trees of plain-text nodes.
+"""Format detection, and the conversion of documents into trees of plain-text sections (nodes).
 
 All functions raise `MalformedDocument` for a document that cannot be read or exceeds a limit.
 """
@@ -117,7 +117,7 @@ def _clean(text: str) -> str:
 
 
 def _build_tree(title: str, blocks: list[_Block]) -> list[Node]:
-    """Start a node at every heading and page, and whenever a section grows too long."""
+    """Group text blocks into a tree of sections, starting a new one at each heading, page or size limit."""
     blocks = [replace(block, text=text) for block in blocks if (text := _clean(block.text))]
     if not blocks:
         raise MalformedDocument(
@@ -146,7 +146,7 @@ def _build_tree(title: str, blocks: list[_Block]) -> list[Node]:
 
 
 def _markdown_to_html(text: str) -> tuple[str, str]:
-    """Return the title in the front matter, if any, and the rest as HTML."""
+    """Return `(title, HTML)` for a Markdown text. The title comes from the front matter and may be empty."""
     from markdown_it import MarkdownIt
 
     _check_limit(len(text), MAX_TEXT_LENGTH, "characters")

@@ -103,7 +103,9 @@ async def add_source(session: Session, new: NewSource, audit: AuditContext) -> U
 async def upgrade_source(
     session: Session, source_id: UUID, mode: Literal["retrieval", "graph"], audit: AuditContext
 ) -> None:
-    """Raise a source's ingestion mode to at least `mode`, for its latest and future documents.
+    """Process a source's latest and future documents at least as far as `mode`.
+
+    `retrieval` makes them searchable, and `graph` also extracts facts from them.
 
     Raises:
         NotFound: The source does not exist.
@@ -119,7 +121,7 @@ async def upgrade_source(
 
 
 async def remove_source(session: Session, source_id: UUID, audit: AuditContext) -> None:
-    """Delete a source with its documents and claims, or raise `NotFound`.
+    """Delete a file or URL from the knowledge base with its documents and statements, or raise `NotFound`.
 
     Other sources that were skipped as copies or other versions of its document are ingested again.
     """

@@ -1,7 +1,7 @@
 """A transaction on one workspace's knowledge base, with its settings and intermediate results (artifacts).
 
-Writers hold one advisory lock per workspace, so there is no lock order to observe. Parsing, downloads and
-model calls happen outside it.
+Writers hold one advisory lock per workspace, so they need not lock rows in any particular order. Parsing,
+downloads and language model calls happen without that lock.
 """
 
 from collections.abc import Sequence
@@ -84,14 +84,14 @@ class Artifact:
     node_id: UUID | None
 
     def read(self, kind: type[T]) -> T:
-        """Parse the artifact's JSON body as `kind`, the type that was stored."""
+        """Parse this intermediate result's JSON body as `kind`, which must be the type that was stored."""
         hashable: type = kind
         body: T = _adapter(hashable).validate_python(self.body)
         return body
 
 
 def parse_ref(ref: object, resource: str) -> UUID:
-    """Read `<uuid>` or `<type>:<uuid>`, or raise `NotFound`."""
+    """Return the UUID in a reference of the form `<uuid>` or `<type>:<uuid>`, or raise `NotFound`."""
     try:
         return UUID(str(ref).rpartition(":")[2])
     except ValueError:
@@ -100,7 +100,7 @@ def parse_ref(ref: object, resource: str) -> UUID:
 
 @dataclass(slots=True)
 class Session:
-    """Access to one workspace's rows. Every method adds the workspace condition."""
+    """Database access to one workspace's knowledge base. Every method limits its query to that workspace."""
 
     conn: Connection
     workspace_id: UUID
@@ -121,7 +121,7 @@ class Session:
 
     @property
     def claim_counts(self) -> Condition:
-        """The SQL condition that selects the claims that contribute to a fact's value."""
+        """A SQL condition that is true for the statements (claims) that count toward a fact's value."""
         status = knowledge_claims.c.status
         is_counted = (
             status != ClaimStatus.RETRACTED if self.settings.trust_model else status == ClaimStatus.ACTIVE
@@ -153,7 +153,11 @@ class Session:
     async def enqueue(
         self, kind: WorkKind[Any], payloads: Sequence[Payload], source_id: UUID | None = None
     ) -> list[UUID]:
-        """Enqueue work items, labeled with `source_id` or else with the current work item's source."""
+        """Enqueue one work item per payload, and return their IDs.
+
+        The items are labeled with the file or URL that they process: `source_id` if given, and otherwise that
+        of the work item being handled.
+        """
         if not payloads:
             return []
         label = f"{LABEL_PREFIX}{source_id}" if source_id else None
@@ -204,7 +208,7 @@ _SETTINGS: Final = select(
 
 
 async def find_settings(conn: Connection, workspace_id: UUID) -> KnowledgeSettings | None:
-    """Return the settings, or None if the workspace has never used the pipeline."""
+    """Return a workspace's knowledge base settings, or None if it has never used the knowledge base."""
     return await query.fetch_optional(conn, _SETTINGS, KnowledgeSettings, workspace_id=workspace_id)
 
 

@@ -1,7 +1,8 @@
-"""Truth maintenance, which keeps the value of each fact (stored in a "slot") consistent with its claims.
+"""Truth maintenance, which keeps each fact's value consistent with the statements (claims) about it.
 
-Whatever changes a slot's inputs marks it as pending and queues its recomputation in the same transaction. A
-resolution records the hash of the inputs that it saw, and is discarded if they have changed.
+A fact is stored in a row called a slot. Any transaction that changes a slot's inputs also marks it as pending
+and queues its recomputation. The resolution of a conflict records a hash of the inputs that it was based on,
+and is discarded if they have changed.
 
 Source: work queue specification, "Truth Maintenance".
 """
@@ -94,7 +95,7 @@ async def _load_one(session: Session, ref: str) -> _Inputs:
 
 
 async def request_recompute(session: Session, slot_ids: Collection[UUID]) -> None:
-    """Mark slots (facts) as pending and queue their recomputation."""
+    """Mark facts (slots) as out of date, and queue the work items that recompute their values."""
     if refs := tuple(sorted(map(str, slot_ids))):
         await session.update(slots, query.any_of(slots.c.id, slot_ids), is_pending=True)
         pages = [refs[start : start + PAGE_SIZE] for start in range(0, len(refs), PAGE_SIZE)]
@@ -113,7 +114,7 @@ async def detect_conflicts(session: Session, payload: payloads.OutboxEvents) -> 
 
 
 async def recompute(session: Session, payload: payloads.StaleSlots) -> None:
-    """Recompute the values of slots (facts) from their claims. Slots that do not exist are skipped."""
+    """Recompute the values of facts (slots) from the statements about them, skipping deleted facts."""
     await _regroup(session, [parse_ref(ref, "slot") for ref in payload.slot_ids])
 
 
@@ -144,9 +145,10 @@ async def load_conflict(session: Session, payload: payloads.ClaimSet) -> ops.Con
 
 
 async def save_resolution(session: Session, verdict: ops.Verdict) -> None:
-    """Store the decision on a conflict, to be committed later.
+    """Choose between conflicting values of a fact, and store the decision for a later work item to apply.
 
-    The language model's choice decides only if the workspace trusts the model; otherwise it is only noted.
+    The language model's choice is used only if the workspace has set `trust_model`. Otherwise the configured
+    policy decides, and the model's choice is only noted.
     """
     inputs = await _load_one(session, verdict.claims.slot_id)
     is_current = inputs.hash == verdict.input_hash and inputs.is_conflict_of(verdict.claims.claim_ids)
@@ -229,7 +231,7 @@ ON CONFLICT (workspace_id, subject) DO UPDATE SET title = excluded.title, needs_
 
 
 async def _propagate(session: Session, changed: Sequence[Slot]) -> None:
-    """Update the staleness scores, subjects, exposures and wiki articles that depend on these facts."""
+    """Update the staleness scores, summaries, vulnerable services and articles that depend on these facts."""
     if subjects := sorted({slot.subject for slot in changed}):
         await update_staleness(session, [slot.id for slot in changed])
         await session.conn.execute(_UPDATE_SUBJECTS, session.workspace_id, subjects, list(SourceRank))

@@ -80,7 +80,10 @@ def next_release(version: str) -> str:
 
 
 def grouping_key(range_text: str) -> str:
-    """Rewrite `<=2.4.59` as `<2.4.60`, so that the two do not count as a conflict. Not used for matching."""
+    """Normalize a version range so that equivalent ranges compare equal: `<=2.4.59` becomes `<2.4.60`.
+
+    The result is used only to detect conflicts between advisories, never to match a service's version.
+    """
     return re.sub(r"<=([\d.]+)(?!\S)", lambda bound: f"<{next_release(bound[1])}", range_text)
 
 
@@ -128,7 +131,11 @@ def _parse_interval(text: str, scheme: Scheme) -> tuple[_Bound, _Bound]:
 
 
 def _parse_intervals(text: str, scheme: Scheme) -> list[tuple[_Bound, _Bound]]:
-    """Parse one interval, or `before 9.1.6, 8.5.13 and 7.5.2`, which names the fix of each branch."""
+    """Parse text into version intervals, each a pair of lower and upper bound.
+
+    Most texts give one interval. A text such as `before 9.1.6, 8.5.13 and 7.5.2` gives one per release
+    branch.
+    """
     phrase = " ".join(word for word in text.split() if word.lower() not in ("version", "versions"))
     if not 0 < len(phrase) <= 200:
         raise ValueError(f"{text[:80]!r} is not a version range")

@@ -1,4 +1,4 @@
-"""The wiki: one Markdown article per subject, generated from its facts and claims."""
+"""The knowledge base's wiki: one generated Markdown article per subject, such as a CVE."""
 
 import re
 from collections.abc import Iterable
@@ -42,7 +42,7 @@ async def reconcile(session: Session, payload: payloads.WikiGrant) -> None:
     Subjects with facts that await recomputation are left for a later call.
 
     Raises:
-        Forbidden: The grant is not the workspace's current one (`knowledge.grant`).
+        Forbidden: The payload's authorization is unknown or revoked (`knowledge.grant`).
     """
     if parse_ref(payload.grant_id, "grant") != session.settings.wiki_grant_id:
         detail = f"Wiki grant {payload.grant_id} is unknown or revoked. Enable the wiki to issue a new one."

@@ -20,7 +20,11 @@ ResultT = TypeVar("ResultT")
 def register(
     functions: WorkerFunctions, policy: EgressPolicy, model: ModelConfig | None, ca_file: str = ""
 ) -> None:
-    """Add the pipeline's functions and writers. `policy` and `ca_file` apply to downloads."""
+    """Register the operations that the knowledge handlers may ask the queue worker to run.
+
+    `policy` restricts the addresses that documents are downloaded from, and `ca_file` has extra CA
+    certificates for those downloads.
+    """
 
     def reader(
         function: Function[ArgsT, ResultT], run: Callable[[Session, ArgsT], Awaitable[ResultT]]

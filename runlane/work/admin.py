@@ -140,8 +140,8 @@ async def retry_items(
 ) -> list[UUID]:
     """Make up to `CHUNK_SIZE` failed items runnable and return their ids. Repeat until none is returned.
 
-    Clears each item's lease, error and failure count, and restores it from the archive if necessary. Its dead
-    letter is kept.
+    Clears each item's lease, error and failure count, and restores it from the archive if necessary. The
+    record of its failure is kept.
 
     Raises:
         Invalid: `filter.empty`.
@@ -168,9 +168,9 @@ async def _get_status(conn: Connection, workspace_id: UUID, item_id: UUID) -> Wo
 
 
 def _selector_args(workspace_id: UUID, selector: ItemSelector) -> tuple[object, ...]:
-    """Return the query arguments $1 to $7 for a selector.
+    """Convert a work item filter to the query arguments $1 to $7.
 
-    Reject an empty one, which would match every item.
+    An empty filter raises `Invalid`, because it would match every item.
     """
     if selector == ItemSelector():
         detail = "The filter is empty. Select work items by id, kind, lane or source."

@@ -2,13 +2,13 @@
 """Claiming of work items, and recovery of expired leases.
 
 Items are claimed by priority across all workspaces. Within a priority, the workspace with the fewest running
-items goes first, then the oldest item, so no workspace waits behind another's backlog. One statement visits
-the queues (lane, priority, workspace) from the highest priority down until it has enough items. It reads only
-the head of each queue and skips rows that other workers have locked.
+items goes first, then the oldest item, so no workspace waits behind another's backlog. There is one queue per
+lane (class of items), priority and workspace. One statement visits the queues from the highest priority down
+until it has enough items. It reads only the head of each queue and skips rows that other workers have locked.
 
 The same statement recovers leases whose grace period has passed. The item keeps its lease token, so a slow
-worker can still complete it. An item that is lost by `MAX_LOSSES` worker processes in a row probably crashes
-them, and is quarantined.
+worker can still complete it. If `MAX_LOSSES` worker processes in a row let an item's lease expire, the item
+probably crashes them, so it is marked as failed (quarantined).
 
 Source: work queue specification, "Lease-Based Claiming".
 """
@@ -191,8 +191,9 @@ ORDER BY c.priority DESC, c.place, c.run_after, c.id
 async def claim_items(conn: Connection, request: WorkClaimRequest) -> list[ClaimedItem]:
     """Recover expired leases, then claim items up to the worker's capacity, in the order they should start.
 
-    A lane's reserved capacity is filled first; `general` capacity accepts items of any lane. Not idempotent:
-    if the result is lost, the items become claimable again when their leases expire.
+    Capacity that is reserved for one class of items (lane) is filled first, and then `general` capacity,
+    which accepts any item. Not idempotent: if the result is lost, the items become claimable again when their
+    leases expire.
     """
     claimed: list[ClaimedItem] = []
     for lane in sorted(request.capacity, key=lambda name: name == ClaimLane.GENERAL):
@@ -208,7 +209,11 @@ async def claim_items(conn: Connection, request: WorkClaimRequest) -> list[Claim
 async def _recover_or_claim(
     conn: Connection, request: WorkClaimRequest, lane: str, max_recovered: int
 ) -> list[Record]:
-    """Return the recovered rows if there are any, otherwise the claimed rows."""
+    """Run the claim query once for one class of work items (lane).
+
+    If up to `max_recovered` expired leases are found, the query recovers and returns those items and claims
+    nothing. Otherwise it returns the newly claimed items.
+    """
     limit = max(0, min(request.capacity[lane], MAX_CLAIM_SIZE))
     kinds, leases = list(request.leases), list(request.leases.values())
     values = (request.worker, limit, kinds, leases, 2 * limit + _EXTRA_CANDIDATES, GRACE, max_recovered)
@@ -241,7 +246,7 @@ END
 
 
 async def time_until_due(conn: Connection, worker: str, lane: str, kinds: Sequence[str]) -> timedelta | None:
-    """Return the time until an item of a lane can be claimed by this worker, or None if no item is expected.
+    """Return the time until this worker can next claim a work item in `lane`, or None if none is expected.
 
     The result is zero or negative if an item is due now, although another worker may claim it first.
     """

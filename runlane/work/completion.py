@@ -1,8 +1,9 @@
 # ruff: noqa: S608  # SQL interpolates only constants; values are bound parameters.
-"""Completion of work items: mark them done, unblock their dependents and enqueue their follow-ups.
+"""Completion of work items: marking them done, unblocking their dependents and enqueuing new items.
 
 The items and their dependents are locked in id order, and a later statement reads the dependents again. A
-concurrent enqueue locks its dependencies first, so it is either seen here or sees that the item is done.
+transaction that enqueues a new dependent locks its dependencies first. It therefore either commits in time
+for that second read, or sees that the dependency is already done.
 """
 
 from collections import Counter
@@ -92,10 +93,10 @@ RETURNING w.status
 
 
 async def complete_items(conn: Connection, reports: Sequence[AttemptSuccess]) -> list[ReportResult]:
-    """Complete items and enqueue their follow-ups. Return one result per report, in order.
+    """Mark work items as done and enqueue the new items that their handlers requested (follow-ups).
 
-    Idempotent: a repeated report finds its item done and enqueues nothing. A stale claim is rejected with a
-    reason.
+    Returns one result per report, in order. Repeating a report has no effect. If the worker no longer owns
+    the item, the report is rejected and its result gives the reason.
 
     Raises:
         Invalid: A follow-up cannot be enqueued. The caller must roll back.
@@ -126,7 +127,7 @@ async def complete_items(conn: Connection, reports: Sequence[AttemptSuccess]) ->
 
 
 async def _release_dependents(conn: Connection, done: Sequence[Record]) -> None:
-    """Decrement each dependent item's count of open dependencies. Wake workers if any became runnable."""
+    """Decrement each dependent item's count of unfinished dependencies. Wake workers if any can now run."""
     if not done:
         return
     edges = await conn.fetch(
@@ -157,7 +158,10 @@ async def enqueue_follow_ups(
 
 
 def _chunk_reports(reports: Iterable[AttemptSuccess]) -> Iterator[list[AttemptSuccess]]:
-    """Group the reports that have follow-ups into chunks of one workspace and at most `MAX_ITEMS` items."""
+    """Group the success reports that request new work items, so that each group can be enqueued at once.
+
+    A group belongs to one workspace and requests at most `MAX_ITEMS` items.
+    """
     chunk: list[AttemptSuccess] = []
     capacity = MAX_ITEMS
     for report in sorted(reports, key=lambda success: success.ref.workspace_id):
@@ -175,7 +179,10 @@ def _chunk_reports(reports: Iterable[AttemptSuccess]) -> Iterator[list[AttemptSu
 
 
 def _rebase_follow_up(item: NewItem, offset: int, parent: ClaimRef) -> NewItem:
-    """Offset a follow-up's dependency indexes to its position in the chunk, and record its parent."""
+    """Prepare a work item that a handler requested for being enqueued in a batch with other handlers' items.
+
+    Dependencies given as list indexes are shifted by `offset`, and `parent` is recorded as the item's origin.
+    """
     after = tuple(dep + offset if isinstance(dep, int) else dep for dep in item.after)
     return replace(item, after=after, provenance={"parent": str(parent.id), **item.provenance})
 
@@ -209,7 +216,10 @@ LEFT JOIN work_attempts a ON a.workspace_id = w.workspace_id AND a.item_id = w.i
 async def explain_rejections(
     conn: Connection, refs: Sequence[ClaimRef]
 ) -> dict[ClaimRef, RejectionReason | None]:
-    """Return why each claim on a work item is no longer valid, or None if that claim completed the item."""
+    """Return, for each claim on a work item, the reason why the worker's report on it was not accepted.
+
+    The reason is None if the item had already been completed under the same claim.
+    """
     if not refs:
         return {}
     rows = await conn.fetch(_CLAIM_STATES, *claim_arrays(refs))

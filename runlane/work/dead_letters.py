@@ -1,5 +1,5 @@
 # ruff: noqa: S608  # SQL interpolates only constants; values are bound parameters.
-"""Failed attempts and dead-lettering.
+"""Recording of failed work item attempts, and of permanent failures (dead letters).
 
 A transient failure is retried until the item has used all its attempts. A permanent failure, or that of the
 last attempt, fails the item, blocks its dependents and writes a dead letter, which is kept even after a
@@ -80,9 +80,10 @@ SELECT * FROM moved ORDER BY id
 
 
 async def fail_attempts(conn: Connection, failures: Sequence[AttemptFailure]) -> list[ReportResult]:
-    """Record failed attempts and reschedule or dead-letter their items. Return one result each, in order.
+    """Record failed attempts, and either schedule a retry of each work item or fail it permanently.
 
-    A stale claim or a repeated report is rejected with a reason.
+    Returns one result per failure, in order. A report is rejected, with the reason in its result, if it is a
+    duplicate or the worker no longer owns the item.
     """
     if not failures:
         return []
@@ -152,7 +153,7 @@ async def list_dead_letters(
     reason: str | None = None,
     is_open: bool | None = None,
 ) -> Page[WorkDeadLetterRow]:
-    """Return a page of the workspace's dead letters. Index: work_dead_letters_list."""
+    """Return a page of the workspace's permanent work item failures. Index: work_dead_letters_list."""
     statement = _SELECT.where(_COLUMNS.workspace_id == workspace_id)
     for column, value in ((_COLUMNS.kind, kind), (_COLUMNS.reason, reason)):
         if value is not None:
@@ -165,7 +166,7 @@ async def list_dead_letters(
 async def list_item_dead_letters(
     conn: Connection, workspace_id: UUID, item_id: UUID, limit: int
 ) -> list[WorkDeadLetterRow]:
-    """Return an item's latest dead letters, oldest first."""
+    """Return the latest `limit` permanent failures of a work item, oldest first."""
     statement = _SELECT.where(_COLUMNS.workspace_id == workspace_id, _COLUMNS.item_id == item_id)
     latest = statement.order_by(_COLUMNS.epoch.desc(), _COLUMNS.attempt.desc()).limit(limit)
     return (await query.fetch_all(conn, latest, WorkDeadLetterRow))[::-1]

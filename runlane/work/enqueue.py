@@ -47,7 +47,7 @@ def make_plan(items: Sequence[NewItem]) -> EnqueuePlan:
 
     Raises:
         Invalid: `work.too_many`, `work.item`, `work.dependency`, `work.cycle`, or
-            `idempotency.body_mismatch` if one key has two bodies.
+            `idempotency.body_mismatch` if two different items have the same idempotency key.
     """
     if len(items) > MAX_ITEMS:
         raise Invalid(f"Enqueue at most {MAX_ITEMS} items at once, not {len(items)}.", code="work.too_many")
@@ -104,7 +104,10 @@ def _hash_item(items: Sequence[NewItem], index: int) -> bytes:
 
 
 def _dependency_identity(items: Sequence[NewItem], index: int, dep: UUID | int) -> str:
-    """Describe a dependency by id, key or relative offset, so that its batch position does not matter."""
+    """Return a string that identifies a dependency of `items[index]` wherever the item is in its batch.
+
+    It is the dependency's id, its idempotency key or its distance from the item in the batch.
+    """
     return f"#{items[dep].key or dep - index}" if isinstance(dep, int) else str(dep)
 
 
@@ -174,7 +177,7 @@ NOTIFY_WORKERS: Final = f"SELECT pg_notify('{names.WORK_CHANNEL}', '')"
 
 
 class _KeyConflict(Exception):
-    """A concurrent transaction inserted one of the keys after they were looked up."""
+    """A concurrent transaction inserted a work item with one of the idempotency keys being enqueued."""
 
 
 @dataclass(frozen=True, slots=True)
@@ -194,8 +197,8 @@ class _Row:
 async def enqueue(conn: Connection, workspace_id: UUID, items: Sequence[NewItem]) -> list[EnqueueResult]:
     """Enqueue all items or none. Return one result per item, in order.
 
-    A known key with the same body returns the existing item; keys never expire. A dependency that is done
-    counts as satisfied. One that failed or was cancelled keeps the new item pending.
+    If an identical item with the same idempotency key exists, it is returned instead; keys never expire. A
+    dependency that is done counts as satisfied. One that failed or was cancelled keeps the new item pending.
 
     Raises:
         Invalid: See `make_plan`. Also `work.provenance`, and `work.dependency_unknown` if a dependency is not
@@ -214,7 +217,7 @@ async def enqueue(conn: Connection, workspace_id: UUID, items: Sequence[NewItem]
 
 
 async def _find_existing(conn: Connection, workspace_id: UUID, plan: EnqueuePlan) -> dict[int, EnqueueResult]:
-    """Return the items whose keys already exist, by batch index."""
+    """Return the already stored work items that have the batch's idempotency keys, by index in the batch."""
     keys = [plan.items[index].key for index in plan.hashes]
     rows = {row["key"]: row for row in await conn.fetch(_FIND_BY_KEY, workspace_id, keys)}
     existing = {}
@@ -248,7 +251,10 @@ async def _write(
 async def _make_rows(
     conn: Connection, workspace_id: UUID, plan: EnqueuePlan, existing: dict[int, EnqueueResult]
 ) -> dict[int, _Row]:
-    """Assign ids to the new items and lock their existing dependencies."""
+    """Build the rows to insert for the batch's new work items, by index in the batch.
+
+    This generates their ids and locks the existing items that they depend on.
+    """
     new = [index for index in plan.order if index not in existing]
     if not new:
         return {}

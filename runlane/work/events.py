@@ -28,14 +28,14 @@ def item_done(row: Record, *, is_late: bool) -> Envelope:
 
 
 def item_emitted(item: ClaimedItem, index: int, name: str, data: dict[str, object]) -> Envelope:
-    """Build the n-th event that an item's handler emitted."""
+    """Build a `work_item.emitted` event for the handler's `emit` call number `index`."""
     payload = WorkItemEmitted(item_id=item.id, kind=item.kind, attempt=item.attempt, name=name, data=data)
     leaf, subject = EVENT_CATALOG.work_item.emitted, names.work_item_subject(item.id)
     return envelope(leaf, payload, workspace_id=item.workspace_id, subject=subject, ordinal=index)
 
 
 def item_failed(row: Record, reason: str, error: str) -> Envelope:
-    """Build the event for an item that was dead-lettered."""
+    """Build the event for a work item that has failed permanently."""
     payload = WorkItemFailed(
         **_identify(row), reason=reason, error=error, failures=row["failures"], epoch=row["epoch"]
     )

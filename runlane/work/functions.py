@@ -1,4 +1,4 @@
-"""The worker's side of `context.call` and `context.commit`.
+"""The worker's implementation of `context.call` and `context.commit`, which work item handlers invoke.
 
 The worker's database role bypasses row security, and arguments come from a process that handles untrusted
 input. Every query must therefore be limited to the context's `workspace_id`, which the worker supplies.
@@ -25,9 +25,9 @@ class CallContext:
 
 @dataclass(frozen=True, slots=True)
 class CommitContext:
-    """The transaction that completes a work item.
+    """The context for database writes that run in the transaction that completes a work item.
 
-    It may be retried, so code that uses it must only run SQL.
+    The transaction may be retried, so code that uses this context must have no effects other than SQL.
     """
 
     conn: Connection
@@ -71,7 +71,7 @@ class WorkerFunctions:
         self._writers[writer.name] = lambda context, args: run(context, writer.args.decode(args))
 
     async def call(self, context: CallContext, name: str, args: str) -> str:
-        """Run a function. Its arguments and result are JSON text."""
+        """Run a registered function for a handler. Its arguments and result are JSON text."""
         if name not in self._functions:
             raise PermanentError(
                 f"A task called the function {name!r}, but the queue worker has no function of that name.",

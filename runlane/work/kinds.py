@@ -37,7 +37,10 @@ class AttemptLimits:
 
 @dataclass(frozen=True, slots=True)
 class ProcessLimits:
-    """A handler process's memory limit, and the memory growth, item count and idle time that retire it."""
+    """The memory limit of a handler process, and the conditions under which it is replaced or stopped.
+
+    Those conditions are its memory growth, the number of items it has run and how long it has been idle.
+    """
 
     memory_limit_mb: int = 2048
     recycle_memory_mb: int = 512

@@ -67,10 +67,11 @@ WHERE w.lease_token = r.token AND {row_allows_sql(WorkVerb.COMPLETE)}
 
 
 async def renew_leases(conn: Connection, renewals: Sequence[LeaseRenewal]) -> set[UUID]:
-    """Extend leases and store progress. Return the ids of the items that were renewed.
+    """Extend the leases of work items and store their progress. Return the ids of the renewed items.
 
-    Idempotent, and never shortens a lease. For the other items, `find_lost_claims` shows whether to stop
-    working. Locked rows are skipped, so that one item cannot cost the others their leases.
+    This is idempotent and never shortens a lease. Locked rows are skipped, so that waiting for one item
+    cannot make the other leases expire. For an item that was not renewed, call `find_lost_claims` to learn
+    whether the worker still owns it.
     """
     rows = await conn.fetch(
         _RENEW,
@@ -82,7 +83,7 @@ async def renew_leases(conn: Connection, renewals: Sequence[LeaseRenewal]) -> se
 
 
 async def find_lost_claims(conn: Connection, refs: Sequence[ClaimRef]) -> set[ClaimRef]:
-    """Return the claims that are no longer valid, so that the worker's results for them would be rejected."""
+    """Return those claims on work items that are no longer valid, whose results would be rejected."""
     if not refs:
         return set()
     rows = await conn.fetch(_FIND_VALID_CLAIMS, *claim_arrays(refs))
@@ -102,5 +103,5 @@ async def release_leases(conn: Connection, refs: Sequence[ClaimRef]) -> set[UUID
 
 
 def claim_arrays(refs: Sequence[ClaimRef]) -> tuple[list[UUID], list[UUID], list[UUID]]:
-    """Return workspace ids, item ids and tokens as parallel arrays for `unnest`."""
+    """Split claims into the parallel arrays `(workspace ids, item ids, lease tokens)` for SQL `unnest`."""
     return [ref.workspace_id for ref in refs], [ref.id for ref in refs], [ref.token for ref in refs]

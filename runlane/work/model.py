@@ -73,7 +73,7 @@ class WorkClaimRequest:
 
 @dataclass(frozen=True, slots=True)
 class ClaimRef:
-    """A worker's claim on a work item. The token stays valid at most until the item is claimed again."""
+    """Identifies one claim of a work item by a worker. A later claim of the item invalidates the token."""
 
     workspace_id: UUID
     id: UUID
@@ -107,7 +107,10 @@ class ClaimedItem:
 
 @dataclass(frozen=True, slots=True)
 class LeaseRenewal:
-    """A request to keep a claim for `lease` from now. Without `progress`, the stored value is kept."""
+    """A request to extend a work item's lease until `lease` from now, and to store its progress.
+
+    If `progress` is None, the stored progress is kept.
+    """
 
     ref: ClaimRef
     lease: timedelta
@@ -199,7 +202,7 @@ class ItemSelector:
 def new_item(
     kind: WorkKind[Payload], payload: Payload, *, source: str | None = None, key: str | None = None
 ) -> NewItem:
-    """Build a work item with the lane and priority that its kind defines."""
+    """Build a work item to enqueue, taking its priority and its capacity class (lane) from `kind`."""
     return NewItem(
         kind.name, kind.lane, kind.priority, validate_payload(kind, kind.dump(payload)), key, source
     )

@@ -22,9 +22,9 @@ _FORMATS: Final = {
 
 @lru_cache(maxsize=1024)
 def _compile(pattern: str) -> SchemaValidator | None:
-    """Compile a regex with pydantic's linear-time engine.
+    """Compile a regular expression with pydantic's linear-time engine.
 
-    If that fails, only the handler checks the pattern.
+    Returns None if that engine does not support it. The pattern is then checked only when the handler runs.
     """
     with suppress(pydantic_core.SchemaError):
         return SchemaValidator(core_schema.str_schema(pattern=pattern))
@@ -48,7 +48,10 @@ _Validator: Final = validators.extend(
 
 
 def schema_errors(schema: Mapping[str, Any], payload: object) -> Iterator[tuple[str, str]]:
-    """Yield the dotted path and a message for each error. Messages omit the values, which may be secret."""
+    """Validate a payload against a JSON Schema, and yield `(dotted field path, message)` for each error.
+
+    Messages omit the values, which may be secret.
+    """
     for error in _Validator(schema, registry=Registry()).iter_errors(payload):  # Fetches no remote $ref.
         path = [str(part) for part in error.absolute_path]
         if error.validator == "required":

@@ -19,7 +19,7 @@ Refs = Annotated[tuple[Ref, ...], Field(min_length=1, max_length=MAX_REFS)]
 
 
 class SourceStub(Payload):
-    """A source that has been discovered but not yet ingested."""
+    """The payload that names a file or URL to add to the knowledge base."""
 
     source_id: Ref
     """The UUID of the record to create, chosen in advance so that retries are idempotent."""
@@ -29,7 +29,7 @@ class SourceStub(Payload):
 
 
 class Source(Payload):
-    """An existing source record."""
+    """The payload that refers to a file or URL already in the knowledge base."""
 
     source_id: Ref
     doc_id: Ref | None = None
@@ -37,7 +37,7 @@ class Source(Payload):
 
 
 class ModeUpgrade(Payload):
-    """A source to process further than its metadata: to make it searchable or to extract its claims."""
+    """The payload that asks to process a document further: to make it searchable or extract facts from it."""
 
     source_id: Ref
     mode: Literal["retrieval", "graph"]
@@ -46,51 +46,54 @@ class ModeUpgrade(Payload):
 
 
 class Document(Payload):
-    """A document to split into searchable sections."""
+    """The payload that refers to a document to split into searchable sections."""
 
     doc_id: Ref
 
 
 class Revision(Payload):
-    """A document revision that has been split into sections."""
+    """The payload that refers to a document revision that has been split into sections."""
 
     doc_revision_id: Ref
 
 
 class PlannedNode(Payload):
-    """A document section from which to extract claims."""
+    """The payload that refers to a document section from which to extract statements."""
 
     plan_id: Ref
     doc_node_id: Ref
 
 
 class ArtifactBundle(Payload):
-    """Extracted statements or metadata that are validated and committed together."""
+    """The payload that refers to extracted statements or metadata to validate and commit together."""
 
     bundle_id: Ref
 
 
 class ResolutionPatches(Payload):
-    """An analyst's corrections, which are applied together."""
+    """The payload that refers to an analyst's corrections to the knowledge base, to be applied together."""
 
     patch_ids: Refs
 
 
 class OutboxEvents(Payload):
-    """The events of newly committed documents, whose claims are to be checked for conflicts."""
+    """The payload that lists events about new documents, whose statements must be checked for conflicts."""
 
     event_ids: Refs
 
 
 class ClaimSet(Payload):
-    """The claims about one fact at the time when a conflict between them was detected."""
+    """The payload that lists the conflicting statements (claims) that documents make about one fact."""
 
     slot_id: Ref
     claim_ids: Refs
 
 
 class ResolvedSlot(Payload):
-    """The resolution of a conflict. It applies only while the fact still has exactly these claims."""
+    """The payload that refers to a decision between conflicting statements (claims) about one fact.
+
+    The decision is applied only if the fact still has exactly these claims.
+    """
 
     slot_id: Ref
     claim_ids: Refs
@@ -98,25 +101,28 @@ class ResolvedSlot(Payload):
 
 
 class StaleSlots(Payload):
-    """The facts (slots) whose values must be recomputed."""
+    """The payload that lists the knowledge base facts (slots) whose values must be recomputed."""
 
     slot_ids: Refs
 
 
 class WholeWorkspace(Payload):
-    """Work that covers the whole workspace."""
+    """The payload of a work item that processes a workspace's whole knowledge base."""
 
     after: Ref | None = None
     """The last slot of the previous page. Omit it to start from the beginning."""
 
 
 class ReprocessJob(Payload):
-    """A batch reprocessing job."""
+    """The payload that refers to a job that processes all stored documents again."""
 
     reprocess_job_id: Ref
 
 
 class WikiGrant(Payload):
-    """The authorization to update wiki articles, which is revoked when the workspace disables the wiki."""
+    """The payload that authorizes an update of wiki articles.
+
+    Disabling the wiki revokes the authorization.
+    """
 
     grant_id: Ref

@@ -40,9 +40,9 @@ _STATUS_ORDERS: Final[Orders] = {"created_at": (work_items.c.status, work_items.
 
 @dataclass(frozen=True, slots=True)
 class ItemFilter:
-    """Conditions for listing items: `ItemSelector`'s, plus idempotency key and enqueue time.
+    """Filters for listing work items: `selector`, plus the idempotency key and a range of enqueue times.
 
-    None matches all.
+    A field that is None matches every item.
     """
 
     selector: ItemSelector = field(default_factory=ItemSelector)
@@ -147,7 +147,10 @@ WHERE w.workspace_id = $1 AND w.id = $2
 
 
 def _lookup(table: Table, value: ColumnElement[str]) -> ScalarSelect[str]:
-    """Read a value from another table. Unlike a join, the subquery runs only for the returned items."""
+    """Build a subquery that reads `value` from the row of `table` that belongs to the current work item.
+
+    Unlike a join, it runs only for the items that the query returns.
+    """
     same_item = table.c.workspace_id == work_items.c.workspace_id, table.c.item_id == work_items.c.id
     return select(value).where(*same_item).correlate(work_items).scalar_subquery()
 
@@ -175,7 +178,10 @@ ORDER BY lane, kind, status
 
 
 async def count_items(conn: Connection, workspace_id: UUID) -> list[WorkCountRow]:
-    """Count items exactly, by lane, kind and status. This reads one index entry for each ended item."""
+    """Count work items exactly, by capacity class (lane), kind and status.
+
+    The cost grows with history, because one index entry is read for each finished item.
+    """
     return await query.fetch_all(conn, _COUNTS, WorkCountRow, workspace_id)
 
 
@@ -218,7 +224,10 @@ async def get_item(conn: Connection, workspace_id: UUID, item_id: UUID) -> WorkI
 
 
 async def _fetch_details(conn: Connection, workspace_id: UUID, item_id: UUID) -> dict[str, Any]:
-    """Read the live and archive tables in one statement, since the item may move between them at any time."""
+    """Read a work item's details, whether it is active or archived.
+
+    Both tables are read in one statement, because the item may be archived or restored at any time.
+    """
     row = require_found(
         await conn.fetchrow(_DETAILS_AND_ATTEMPTS, workspace_id, item_id, MAX_LIST_LENGTH),
         "work_item",
@@ -236,7 +245,10 @@ async def _fetch_details(conn: Connection, workspace_id: UUID, item_id: UUID) ->
 async def _follow_edges(
     conn: Connection, workspace_id: UUID, item_id: UUID, from_column: str, to_column: str
 ) -> list[RelatedItemRow]:
-    """Return direct dependencies or dependents. Indexes: the edges' key, work_item_edges_dependents."""
+    """Return a work item's direct dependencies or dependents, as chosen by the two column arguments.
+
+    Indexes: the primary key of work_item_edges, work_item_edges_dependents.
+    """
     edge, item = work_item_edges.c, work_items.c
     statement = (
         select(item.id, item.kind, item.status, edge.satisfied_at)

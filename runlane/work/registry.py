@@ -42,7 +42,10 @@ async def register_kinds(conn: Connection, kinds: Iterable[AnyKind]) -> None:
 
 
 async def load_kinds(conn: Connection, names: Collection[str] | None = None) -> dict[str, AnyKind]:
-    """Return the built-in and registered kinds of work item by name. `names` limits the registered ones."""
+    """Return the built-in and application-defined kinds of work item by name.
+
+    If `names` is given, only those application-defined kinds are loaded.
+    """
     statement = select(work_kinds.c.spec.cast(Text))
     if names is not None:
         statement = statement.where(query.any_of(work_kinds.c.name, list(names)))

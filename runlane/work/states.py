@@ -69,7 +69,10 @@ QUARANTINED: Final = "quarantined"
 
 @dataclass(frozen=True, slots=True)
 class AgingPolicy:
-    """A due item gains one priority level per `step_s` seconds of waiting. Zero disables aging."""
+    """The rule that raises a runnable work item's priority by one for every `step_s` seconds that it waits.
+
+    A `step_s` of 0 disables this.
+    """
 
     step_s: int = 0
     ceiling: int = 10
@@ -83,9 +86,10 @@ def allows_sql(verb: WorkVerb, alias: str = "work_items") -> str:
 
 
 def row_allows_sql(verb: WorkVerb) -> str:
-    """Like `allows_sql`, for an item `w` that is looked up by id, but written to avoid the status indexes.
+    """Return a SQL condition that the status of the work item aliased `w` allows the transition `verb`.
 
-    With the statistics of an idle queue, the planner would prefer a status index and scan the whole backlog.
+    Use this instead of `allows_sql` when the item is looked up by id. This form cannot use the status
+    indexes, which the planner might otherwise prefer, scanning the whole backlog.
     """
     return f"coalesce({allows_sql(verb, 'w')}, false)"
 

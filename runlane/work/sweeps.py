@@ -1,12 +1,12 @@
 # ruff: noqa: S608  # SQL interpolates only constants; values are bound parameters.
 """Periodic work queue maintenance: raising the priority of waiting items (aging), and archiving old ones.
 
-Aging raises the stored priority of items that have been due for long, so claims cost the same with or without
-it. It stops at a ceiling. A limit on the number of steps would not prevent starvation, because the backlog
-ahead of an item ages too.
+Aging updates the stored priority of items that have waited long, so it adds no cost to claiming. Priorities
+rise up to a common ceiling. Limiting each item's number of increases instead would not prevent starvation,
+because the items ahead of it age too.
 
-Archiving moves an ended item's details and attempts out of the active tables. The item's row, key and edges
-stay, so a failed item still blocks its dependents. A manual retry restores everything.
+Archiving moves an ended item's details and attempts out of the active tables. The item's row, idempotency key
+and dependency links stay, so a failed item still blocks its dependents. A manual retry restores everything.
 """
 
 from collections.abc import Sequence
@@ -46,7 +46,10 @@ RETURNING w.id
 
 
 async def find_overdue(conn: Connection, after: UUID, limit: int, policy: AgingPolicy) -> list[UUID]:
-    """Return the next page of ids whose priority should rise. Empty if aging is disabled."""
+    """Return the next page of ids of work items that have waited long enough to gain priority.
+
+    The list is empty if `policy` disables priority increases.
+    """
     if not policy.step_s:
         return []
     return await query.fetch_values(conn, _FIND_OVERDUE, policy.step_s, policy.ceiling, after, limit)

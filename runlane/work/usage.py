@@ -1,4 +1,4 @@
-"""Usage counters. Each attempt stores its own totals, and an item's usage is their sum."""
+"""Usage counters of work items, such as tokens. An item's usage is the sum of its attempts' totals."""
 
 from collections.abc import Sequence
 from typing import Final
@@ -33,13 +33,16 @@ WHERE d.workspace_id = i.workspace_id AND d.item_id = i.id
 
 
 async def record_usage(conn: Connection, reports: Sequence[AttemptReport]) -> None:
-    """Store the totals of attempts, even if their claims are no longer valid. Idempotent."""
+    """Store the usage counters of attempts, even if the worker no longer owns their items. Idempotent."""
     if used := [report for report in reports if report.usage]:
         totals = [clean_usage(report.usage) for report in used]
         await sum_usage(conn, await conn.fetch(_RECORD, *claim_arrays([each.ref for each in used]), totals))
 
 
 async def sum_usage(conn: Connection, attempts: Sequence[Record]) -> None:
-    """Recompute the totals of the items whose attempts reported usage. The items must be locked."""
+    """Recompute the total usage of the work items whose `attempts` reported some.
+
+    The items must be locked.
+    """
     if rows := [(row["workspace_id"], row["id"]) for row in attempts if row["usage"]]:
         await conn.execute(_SUM, *zip(*rows, strict=True))

@@ -27,7 +27,7 @@ _UNSUCCESSFUL: Final = ("failed", "cancelled")
 
 
 class EnqueueOptions(TypedDict, total=False):
-    """Optional settings of an item. All except `after` are described in `FollowUpOptions`."""
+    """Optional settings of a work item to enqueue. All except `after` are described in `FollowUpOptions`."""
 
     after: Sequence["ItemHandle[Any] | FollowUp | UUID"]
     """Items that must be done first. Only follow-ups can depend on follow-ups."""
@@ -38,7 +38,7 @@ class EnqueueOptions(TypedDict, total=False):
 
 
 class Queue(Protocol):
-    """The part of `Client` that tasks use."""
+    """The `Client` methods that a task needs to enqueue a call and fetch its result."""
 
     def enqueue(
         self, kind: WorkHandler[Any], payload: Payload, **options: Unpack[EnqueueOptions]
@@ -49,14 +49,14 @@ class Queue(Protocol):
 
 @dataclass(frozen=True)
 class ItemHandle(Generic[T]):
-    """An enqueued item."""
+    """A handle to an enqueued work item, with which to wait for its result."""
 
     id: UUID
     _queue: Queue = field(repr=False, compare=False)
     _codec: Codec[T] | None = field(default=None, repr=False, compare=False)
 
     def result(self, timeout: float | None = None) -> T:
-        """Wait like `Client.result`, and convert the result to the task's return type.
+        """Wait up to `timeout` seconds for the item, and return its result as the task's return type.
 
         Raises:
             InvalidInput: The item is done, but its result does not have that type (`work.result`).
@@ -75,7 +75,8 @@ class ItemHandle(Generic[T]):
 class Client(RestClient):
     """A blocking, thread-safe client. All methods raise `ApiError`; `filters` are the API's query parameters.
 
-    Without arguments, it uses RUNLANE_API_URL and RUNLANE_API_KEY, or the profile that `runlane up` wrote.
+    Without arguments, it uses RUNLANE_API_URL and RUNLANE_API_KEY, or the connection details that `runlane
+    up` saved.
     """
 
     def __init__(self, api_url: str | None = None, api_key: str | None = None) -> None:
@@ -92,7 +93,7 @@ class Client(RestClient):
         payload: Payload | Mapping[str, object] | None = None,
         **options: Unpack[EnqueueOptions],
     ) -> ItemHandle[Any]:
-        """Enqueue an item for a handler or a named kind. A retried request creates no duplicate."""
+        """Enqueue a work item, given its handler or the name of its kind. Retries create no duplicate."""
         if isinstance(kind, WorkHandler):
             payload = kind.kind.dump(payload) if isinstance(payload, Payload) else payload
             kind = kind.kind.name
@@ -172,9 +173,10 @@ class Client(RestClient):
         return map(Event.model_validate, self.items("/v1/events", _query(filters), limit))
 
     def stream_events(self, *types: str, after: int | None = None) -> Iterator[Event]:
-        """Yield new events, or those after a sequence number, forever. `types` may be prefixes.
+        """Yield events forever, starting now or after the sequence number `after`.
 
-        Reconnects without gaps or duplicates, or raises `EventsMissed` if the server cannot replay enough.
+        `types` filters by event type or type prefix. The stream reconnects without gaps or duplicates, and
+        raises `EventsMissed` if the server can no longer replay the events that it missed.
         """
         while True:
             query = _query({"type": types, "last_event_id": after})
@@ -205,7 +207,10 @@ class Client(RestClient):
 
 
 def _poll(read: Callable[[], T], timeout: float | None) -> Iterator[T]:
-    """Read at growing intervals until the timeout. After the first response, outages are waited out."""
+    """Yield the result of `read` repeatedly, at growing intervals, until `timeout` seconds have passed.
+
+    Temporary API errors are ignored, except on the first call.
+    """
     deadline = time.monotonic() + (math.inf if timeout is None else timeout)
     interval = _MIN_POLL_S
     yield read()

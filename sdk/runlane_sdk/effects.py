@@ -1,4 +1,4 @@
-"""Operations that the queue worker performs for a handler, and a buffer of those that an attempt requests."""
+"""Side effects that a handler asks the queue worker to perform, and a buffer that collects them."""
 
 import json
 import re
@@ -100,7 +100,8 @@ class Writer(Generic[ArgsT]):
 class Statement(Writer[Sequence[Any]]):
     """One SQL statement with the parameters $1, $2, …, for `HandlerContext.commit`.
 
-    Create statements at import time. The worker refuses all others, so a payload cannot inject SQL.
+    Create statements at import time. The worker refuses any that are created later, so a payload cannot
+    inject SQL.
     """
 
     declared: ClassVar[set[str]] = set()
@@ -127,7 +128,7 @@ class FollowUpOptions:
 
 @dataclass(frozen=True, slots=True)
 class FollowUp:
-    """An item that is enqueued when its parent completes."""
+    """A work item that a handler has requested, which is enqueued when the handler's own item completes."""
 
     index: int
     """Position among the parent's follow-ups. Dependencies have lower indexes, which rules out cycles."""
@@ -139,7 +140,10 @@ class FollowUp:
 
 @dataclass(slots=True)
 class AttemptEffects:
-    """The usage, follow-ups, writes and events of one attempt. Arguments and data are JSON text."""
+    """The usage counters, new work items, database writes and events that a handler's attempt has produced.
+
+    Write arguments and event data are held as JSON text.
+    """
 
     writes: list[tuple[str, str]] = field(default_factory=list)
     events: list[tuple[str, str]] = field(default_factory=list)

@@ -1,7 +1,7 @@
 """Classification of handler exceptions as transient or permanent.
 
-Exception types are checked first. Only if no type decides is the message searched for the specification's
-phrases, as whole words. Unrecognized errors are permanent.
+Exception types are checked first. If the type is not recognized, the message is searched for phrases such as
+"timeout", matched as whole words. Unrecognized errors are permanent.
 
 Source: work queue specification, "Retry with Exponential Backoff".
 """
@@ -64,7 +64,10 @@ def _causes(error: BaseException) -> Iterator[BaseException]:
 
 
 def _requested_delay(error: BaseException) -> timedelta:
-    """Return the clamped retry delay. One of the wrong type is ignored so that it cannot mask the error."""
+    """Return the retry delay that an exception asks for, limited to the allowed range.
+
+    A delay of the wrong type is ignored, so that it cannot hide the original error.
+    """
     delay = getattr(error, "delay", None)
     if not isinstance(error, TransientError) or not isinstance(delay, timedelta):
         return timedelta(0)
@@ -72,7 +75,10 @@ def _requested_delay(error: BaseException) -> timedelta:
 
 
 def _classify_by_http_status(error: BaseException) -> FailureClassification | None:
-    """Read the status where httpx, requests, aiohttp, urllib and most generated API clients keep it."""
+    """Classify an error by the HTTP status that it carries, or return None if that does not decide.
+
+    This knows the status attributes of httpx, requests, aiohttp, urllib and most generated API clients.
+    """
     for source in (getattr(error, "response", None), error):
         status = getattr(source, "status_code", None) or getattr(source, "status", None)
         if isinstance(status, int) and status in _TRANSIENT_STATUSES:

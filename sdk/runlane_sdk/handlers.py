@@ -45,7 +45,7 @@ class CurrentItem(Generic[PayloadT_co]):
 
 
 class WorkerLink(Protocol):
-    """An attempt's connection to the worker, or to its stand-in in tests."""
+    """A running handler's connection to the queue worker, or to a fake worker in tests."""
 
     is_stopped: bool
 
@@ -55,7 +55,7 @@ class WorkerLink(Protocol):
 
 
 class HandlerContext(Generic[PayloadT_co]):
-    """A handler's interface to the queue. Its threads may share it.
+    """A handler's interface to the queue. It may be shared between the handler's threads.
 
     `follow_up`, `commit` and `emit` take effect in the transaction that completes the item: exactly once, and
     not at all if the attempt fails. They raise `InvalidInput` if a limit is exceeded.
@@ -69,7 +69,10 @@ class HandlerContext(Generic[PayloadT_co]):
 
     @property
     def is_cancelled(self) -> bool:
-        """Whether the item was cancelled, timed out or was lost. If so, the result will be rejected."""
+        """Whether the item was cancelled, timed out or taken by another worker.
+
+        If so, its result will be rejected.
+        """
         return self._link.is_stopped
 
     def progress(self, note: str, done: int | None = None, total: int | None = None) -> None:
@@ -77,7 +80,10 @@ class HandlerContext(Generic[PayloadT_co]):
         self._link.send(build_progress(note, done, total))
 
     def use(self, **amounts: float) -> None:
-        """Add to the item's usage counters, as in `use(tokens=812)`. It counts however the attempt ends."""
+        """Add to the item's usage counters, as in `use(tokens=812)`.
+
+        Usage is kept even if the attempt fails.
+        """
         with self._lock:  # The messages carry totals, so they must be sent in order.
             self._effects.use(**amounts)
             self._link.send(UsageMessage(usage=dict(self._effects.usage)))
@@ -95,7 +101,10 @@ class HandlerContext(Generic[PayloadT_co]):
             return self._effects.follow_up(kind, payload, after, options)
 
     def commit(self, writer: Writer[ArgsT], args: ArgsT) -> None:
-        """Write to Runlane's database. Writes run in order, and an error in one fails the attempt."""
+        """Request a write to Runlane's database, to be made in the transaction that completes the item.
+
+        Writes run in the order requested, and an error in one fails the attempt.
+        """
         with self._lock:
             self._effects.commit(writer, args)
 
@@ -105,7 +114,10 @@ class HandlerContext(Generic[PayloadT_co]):
             self._effects.emit(name, data or {})
 
     async def call(self, function: Function[ArgsT, ResultT], args: ArgsT) -> ResultT:
-        """Run a function in the worker. Its errors are raised as `TransientError` or `PermanentError`."""
+        """Call a registered function in the queue worker's process, and return its result.
+
+        Its errors are raised as `TransientError` or `PermanentError`.
+        """
         request = CallMessage(id=next(_REQUEST_IDS), name=function.name, args=function.args.encode(args))
         return function.result.decode(await asyncio.wrap_future(self._link.request(request)))
 

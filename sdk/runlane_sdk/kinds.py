@@ -1,4 +1,4 @@
-"""Work kinds: the payload type, lane, priority and limits of each type of work item."""
+"""Work kinds: the payload type, capacity class (lane), priority and limits of each type of work item."""
 
 from dataclasses import dataclass, fields
 from datetime import timedelta

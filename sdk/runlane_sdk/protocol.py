@@ -8,8 +8,8 @@ strictly validated.
 
 Every request of a batch but the first needs a *ticket*: one byte from a pipe that both processes can read.
 The child takes the next ticket before it reports a result, and drops the rest of the batch if there is none.
-The worker recalls requests by taking their tickets itself. This needs no answer from the child, whose handler
-may be blocking it, and a request can never be both started and recalled.
+The worker withdraws (recalls) requests by taking their tickets itself. This needs no answer from the child,
+whose handler may be blocking it, and a request can never be both started and recalled.
 """
 
 import struct
@@ -114,7 +114,10 @@ Usage = dict[str, Annotated[int | float, Field(ge=0, le=MAX_AMOUNT)]]
 
 
 class ReadyMessage(Payload):
-    """The child has imported its handlers. `kinds` is set only for an application's handlers."""
+    """A handler process's message that it has imported its handlers and can accept work.
+
+    `kinds` describes an application's handlers, and is not set for the built-in ones.
+    """
 
     type: Literal["ready"] = "ready"
     kinds: tuple[KindSpec, ...] = ()
@@ -146,7 +149,7 @@ class ExtendMessage(Payload):
 
 
 class CallMessage(Payload):
-    """A request to run a function in the worker. The reply repeats `id`."""
+    """A handler's request to run a function in the queue worker. The reply carries the same `id`."""
 
     type: Literal["call"] = "call"
     id: Count
@@ -169,7 +172,10 @@ class EventSpec(Payload):
 
 
 class FollowUpSpec(Payload):
-    """A follow-up item. `after` contains item ids and indexes of its sibling follow-ups."""
+    """A work item that a handler asks to enqueue (a follow-up).
+
+    `after` lists its dependencies, as item ids or as indexes into the same handler's other follow-ups.
+    """
 
     kind: str
     priority: Annotated[int, Field(ge=PRIORITIES[0], le=PRIORITIES[-1])]
@@ -186,12 +192,12 @@ class _ResultMessage(Payload):
 
     @property
     def ends_batch(self) -> bool:
-        """Whether the child drops the rest of its batch after this result."""
+        """Whether the handler process skips the remaining work items of its batch after this result."""
         return bool(self.retire)
 
 
 class SuccessMessage(_ResultMessage):
-    """The handler returned."""
+    """A message that reports that a handler returned without an error."""
 
     type: Literal["success"] = "success"
     follow_ups: Annotated[tuple[FollowUpSpec, ...], Field(max_length=MAX_FOLLOW_UPS)] = ()
@@ -201,7 +207,11 @@ class SuccessMessage(_ResultMessage):
 
     @property
     def ends_batch(self) -> bool:
-        """Effects also end a batch, because the worker may have to commit them before it continues."""
+        """Whether the handler process skips the remaining work items of its batch after this result.
+
+        It does so if it must be replaced, or if the handler requested new items, writes or events, which the
+        worker may have to commit first.
+        """
         return bool(self.retire or self.follow_ups or self.writes or self.events)
 
 
@@ -243,7 +253,7 @@ def build_log_record(level: int, logger: str, message: str) -> LogRecord:
 
 
 def build_success(result: object, effects: AttemptEffects) -> SuccessMessage:
-    """Describe a successful attempt, or raise `InvalidInput` if its result cannot be stored."""
+    """Build the message for a successful attempt, or raise `InvalidInput` if its result cannot be stored."""
     return SuccessMessage(
         result=to_json(result, "result", MAX_VALUE_BYTES),
         follow_ups=tuple(map(build_follow_up, effects.follow_ups)),
@@ -308,7 +318,7 @@ def _describe(error: BaseException) -> str:
 
 
 def _truncate_message(text: str) -> str:
-    """Truncate between words, because a partial credential would escape masking."""
+    """Truncate an error message at a word boundary, because a partial credential would not be masked."""
     return text if len(text) <= MAX_MESSAGE_LENGTH else text[:MAX_MESSAGE_LENGTH].rpartition(" ")[0]
 
 

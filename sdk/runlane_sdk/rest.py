@@ -1,4 +1,4 @@
-"""The HTTP layer shared by `Client` and the `runlane` command. It imports no library until it is used."""
+"""The HTTP layer shared by `Client` and the `runlane` command. Its dependencies are imported lazily."""
 
 import json
 import os
@@ -147,7 +147,10 @@ class RestClient:
         return body if response.is_success and body is not None else _response_error(response)
 
     def _send(self, method: str, path: str, *, stream: bool = False, **options: Any) -> "httpx2.Response":
-        """Send a request and wait out rate limits. A 429 has no effect, so even a write can be repeated."""
+        """Send a request, waiting and repeating it if it is rate-limited.
+
+        The server does not execute a request that it answers with 429, so even a write can be repeated.
+        """
         request = self._client.build_request(method, path, **options)
         request.read()  # A streamed body could be sent only once.
         remaining_s = _MAX_RATE_LIMIT_WAIT_S
@@ -199,7 +202,10 @@ def state_dir() -> Path:
 
 
 def load_profile() -> ClientProfile:
-    """Use RUNLANE_API_URL and RUNLANE_API_KEY, else RUNLANE_PROFILE, else the state directory.
+    """Load the API's URL and key.
+
+    They come from RUNLANE_API_URL and RUNLANE_API_KEY if set, otherwise from the file named by
+    RUNLANE_PROFILE, and otherwise from the profile file in the state directory.
 
     Raises:
         NotConfigured: No readable profile exists.
@@ -244,7 +250,7 @@ def parse_sse(chunks: Iterable[bytes]) -> Iterator[tuple[str, str, str]]:
 
 
 def _lines(chunks: Iterable[bytes]) -> Iterator[str]:
-    """Split only at line feeds. Unicode line separators may occur within an event's data."""
+    """Split a byte stream into lines at line feeds only, since event data may contain Unicode separators."""
     rest = b""
     for chunk in chunks:
         *lines, rest = (rest + chunk).split(b"\n")

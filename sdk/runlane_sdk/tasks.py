@@ -71,7 +71,7 @@ class Task(WorkHandler[Payload], Generic[P, ReturnT_co]):
         return self._function(*args, **kwargs)
 
     def using(self, client: Client | None = None, **options: Unpack[EnqueueOptions]) -> Self:
-        """Return a copy whose `enqueue` and `follow_up` use these dependencies and options."""
+        """Return a copy of this task that uses the given client and enqueue options, such as `after`."""
         configured = copy(self)
         configured._client = client or self._client
         configured._options = self._options | options
@@ -84,7 +84,7 @@ class Task(WorkHandler[Payload], Generic[P, ReturnT_co]):
     @overload
     def enqueue(self: "Task[P, T]", /, *args: P.args, **kwargs: P.kwargs) -> ItemHandle[T]: ...
     def enqueue(self, /, *args: Any, **kwargs: Any) -> ItemHandle[Any]:
-        """Enqueue a call through the API.
+        """Enqueue a call of this task through the API, and return a handle to its result.
 
         Raises:
             InvalidInput: An argument does not match its annotation (`work.payload`).
@@ -95,7 +95,7 @@ class Task(WorkHandler[Payload], Generic[P, ReturnT_co]):
         return ItemHandle(queue.enqueue(self, payload, **self._options).id, queue, self._result)
 
     def follow_up(self, /, *args: P.args, **kwargs: P.kwargs) -> FollowUp:
-        """From inside a handler, enqueue a call in the transaction that completes the current item."""
+        """From inside another handler, enqueue a call of this task once that handler's item completes."""
         options: dict[str, Any] = dict(self._options)
         after = [each.id if isinstance(each, ItemHandle) else each for each in options.pop("after", ())]
         return current_context().follow_up(

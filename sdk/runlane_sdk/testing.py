@@ -63,7 +63,8 @@ class _Link:
 class InlineQueue:
     """A queue that runs each item as it is enqueued, passing its payload and result through JSON.
 
-    A handler's exception is raised by `enqueue`. Follow-ups, events and writes are only recorded.
+    A handler's exception is raised by `enqueue`. The work items, events and database writes that it requests
+    are recorded but not executed.
     """
 
     def __init__(self, wait: Callable[[Awaitable[Any]], Any]) -> None:
@@ -73,7 +74,7 @@ class InlineQueue:
         self._functions: dict[str, Callable[[str], str]] = {}
 
     def stub(self, function: Function[ArgsT, ResultT], run: Callable[[ArgsT], ResultT]) -> None:
-        """Answer a handler's `context.call` with `run`."""
+        """Register `run` as the test implementation of a function that handlers call via `context.call`."""
         self._functions[function.name] = lambda args: function.result.encode(run(function.args.decode(args)))
 
     def enqueue(
@@ -111,7 +112,7 @@ class InlineQueue:
 
 @pytest.fixture(scope="session")
 def runlane_event_loop() -> Iterator[asyncio.AbstractEventLoop]:
-    """One loop for all async handlers, as in a worker, so that they can share clients."""
+    """Provide one event loop for all async handlers, as a worker does, so that they can share clients."""
     loop = asyncio.new_event_loop()
     yield loop
     loop.close()

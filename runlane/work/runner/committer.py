@@ -48,7 +48,11 @@ class Committer:
     kinds: Mapping[str, AnyKind]  # Those that this worker runs.
 
     def is_needed(self, message: SuccessMessage) -> bool:
-        """Return whether a successful attempt needs its own transaction, rather than a shared one."""
+        """Return whether a handler's result must be committed in its own transaction instead of in a batch.
+
+        That is the case if it requests database writes, events, or work items of a kind that this worker
+        lacks.
+        """
         has_other_kinds = any(spec.kind not in self.kinds for spec in message.follow_ups)
         return bool(message.writes or message.events or has_other_kinds)
 
@@ -57,10 +61,10 @@ class Committer:
     ) -> ReportResult:
         """Complete an item and run its handler's writes exactly once, waiting for the database if it is down.
 
-        `statements` is the SQL that the handler's process declared before it received any item.
+        `statements` lists the SQL that the handler may run, as declared by its process at startup.
 
         Raises:
-            Exception: The error of a writer or follow-up. The transaction was rolled back.
+            Exception: A requested write or new work item failed. The transaction was rolled back.
         """
         backoff, transactions = new_backoff(), 0
         while True:

@@ -40,7 +40,10 @@ POSTPONE_LOCKED_S: Final = 2.0
 
 
 class BatchCompleter:
-    """A buffer of attempt results. `on_done` is called once an item's result is written or abandoned."""
+    """Buffers the results of work items and writes them to the database in batches.
+
+    `on_done` is called for an item once its result has been written or given up on.
+    """
 
     def __init__(self, pool: Pool, worker: str, on_done: Callable[[InFlightItem], None]) -> None:
         self._pool = pool
@@ -81,7 +84,10 @@ class BatchCompleter:
                 await asyncio.sleep(LINGER_S)
 
     async def _write(self, conn: Connection, items: Sequence[InFlightItem]) -> None:
-        """Write results in one transaction, bisecting on failure. Errors of an outage are re-raised."""
+        """Write results in one transaction. If that fails, split the batch in half and write each half.
+
+        An error caused by a database outage is re-raised instead.
+        """
         if not items:
             return
         reports = [item.result for item in items if item.result is not None]
@@ -120,9 +126,10 @@ class BatchCompleter:
             write("work_ended", **item.outcome_log_fields(outcome))
 
     def _handle_write_error(self, item: InFlightItem, error: Exception) -> None:
-        """Handle a result that could not be written.
+        """Handle an error from writing one work item's result to the database.
 
-        A blocked result is retried later, an invalid one fails its item, and any other is dropped.
+        After a timeout or lock conflict, the write is retried later. If the result is invalid, the item
+        fails. After any other error the result is dropped, so the item runs again when its lease expires.
         """
         fields = {**item.log_fields, "error": type(error).__name__}
         if is_timeout(error) or isinstance(error, LockNotAvailableError):
@@ -145,7 +152,10 @@ class BatchCompleter:
 
 
 async def _write_reports(conn: Connection, reports: Sequence[AttemptReport]) -> list[str]:
-    """Write reports of one type and return their outcomes. Usage counts even if a report is rejected."""
+    """Write attempt reports that all have the same type, and return an outcome or rejection reason for each.
+
+    Usage counters are stored even for rejected reports.
+    """
     await conn.execute(LIMIT_LOCK_WAIT)
     if isinstance(reports[0], AttemptUsage):
         await record_usage(conn, reports)

@@ -1,7 +1,7 @@
 """The executor, which claims work items, runs them in handler processes and records their results.
 
-Once claimed, an item belongs to the executor even if the poll activity that triggered the claim is cancelled.
-Its lease is renewed for as long as the handler lives, even if the handler blocks.
+A Temporal activity triggers each claim, but the claimed items keep running even if that activity is
+cancelled. An item's lease is renewed for as long as the handler lives, even if the handler blocks.
 
 A slot is one handler process. It normally receives one item at a time. While handlers are quick, it receives
 a batch of prefetched items, which it runs one after another; see `runlane.work.runner.prefetch`.
@@ -77,7 +77,10 @@ MIN_CHECK_INTERVAL: Final = timedelta(milliseconds=50)  # Coalesces bursts of no
 
 @dataclass(frozen=True, slots=True)
 class WorkerSlots:
-    """A worker's concurrency. `extraction` slots are reserved for that lane, which may also use the rest.
+    """The number of work items that a worker can run at once.
+
+    Of the `total` slots, `extraction` are reserved for items in the `extraction` class (lane). Such items may
+    also use the unreserved slots.
 
     Raises:
         Invalid: No slot is left for other lanes (`work.slots`).
@@ -93,11 +96,18 @@ class WorkerSlots:
 
     @classmethod
     def with_defaults(cls, total: int, extraction: int | None) -> "WorkerSlots":
-        """Build the slots. If `extraction` is None, reserve the default number but leave a general slot."""
+        """Create the slot counts, using a default for `extraction` if it is None.
+
+        The default is `EXTRACTION_SLOTS`, lowered if necessary to leave one slot for other kinds of work.
+        """
         return cls(total, min(EXTRACTION_SLOTS, total - 1) if extraction is None else extraction)
 
     def capacity(self, lane: str, extracting: int, others: int) -> int:
-        """Return how many more items of a lane may be claimed, given the numbers that are running."""
+        """Return how many more work items may be claimed for `lane`, which is `extraction` or `general`.
+
+        `extracting` is the number of running extraction items, and `others` the number of other running
+        items.
+        """
         reserved = max(0, self.extraction - extracting)
         free = max(0, self.total - extracting - others)
         return min(reserved, free) if lane == ClaimLane.EXTRACTION else max(0, free - reserved)
@@ -107,7 +117,8 @@ class WorkerSlots:
 class ExecutorConfig:
     """An executor's settings. `worker` names this process.
 
-    If several `programs` handle the same kind of item, the last one is used.
+    Each of `programs` is a set of handler modules. If several handle the same kind of item, the last one is
+    used.
     """
 
     worker: str
@@ -178,11 +189,11 @@ class WorkExecutor:
 
     @property
     def busy(self) -> int:
-        """The number of occupied slots."""
+        """The number of concurrency slots that are running a work item."""
         return len(self._slots)
 
     def capacity(self, lane: str) -> int:
-        """Return how many more items of a lane this worker may claim now."""
+        """Return how many more work items of one class (lane) this worker may claim now."""
         if self._is_draining or (self._kinds and not self.kinds):
             return 0
         if lane == ClaimLane.EXTRACTION:
@@ -197,7 +208,7 @@ class WorkExecutor:
         return self._config.slots.capacity(lane, extracting, len(self._slots) - extracting)
 
     async def claim(self, lane: str) -> int:
-        """Claim and start as many items of a lane as there are free slots for, and return their number.
+        """Claim and start as many work items of one class (lane) as there is room for. Return their number.
 
         Claimed items run even if the caller is cancelled.
 
@@ -238,7 +249,7 @@ class WorkExecutor:
         self._fill_slots()
 
     def _fill_slots(self) -> None:
-        """Start waiting items in all the slots that they may use."""
+        """Start as many of the claimed but not yet started work items as there are free slots for."""
         if self._is_closed:
             return
         if self._is_draining:
@@ -309,7 +320,7 @@ class WorkExecutor:
         self.notifier.notify()
 
     async def _run_slot(self, first: InFlightItem) -> None:
-        """Run an item, and possibly the next waiting ones, in one process."""
+        """Run the work item `first` in a handler process, followed by any waiting items that can join it."""
         processes, batch = self._processes[first.claimed.kind], deque([first])
         try:
             if self._is_draining or (child := await processes.acquire()) is None:
@@ -333,7 +344,11 @@ class WorkExecutor:
                 self._forget(item)
 
     def _take_followers(self, first: InFlightItem, child: HandlerProcess) -> list[InFlightItem]:
-        """Take a slot's share of the waiting items, as far as they can run in the same process and lane."""
+        """Remove and return the waiting work items to run after `first` in the same handler process.
+
+        They must use the same handler modules and capacity class (lane) as `first`. Their number is limited
+        so that the waiting items are divided evenly among the worker's slots.
+        """
 
         def can_follow(item: InFlightItem) -> bool:
             is_same_program = self._processes[item.claimed.kind] is self._processes[first.claimed.kind]
@@ -380,7 +395,10 @@ class WorkExecutor:
     async def _attempt(
         self, item: InFlightItem, child: HandlerProcess, submission: Submission
     ) -> AttemptReport | None:
-        """Wait for the handler and return the report to write, or None if the item has been committed."""
+        """Wait for a work item's handler to finish, and return the report to write to the database.
+
+        Returns None if the result needed its own transaction and has therefore already been written.
+        """
         if (message := await self._wait_for_handler(item, submission)) is None:
             exit_status = await child.kill()
             self._log.warning("work_child_lost", **item.log_fields, exit_status=exit_status)
@@ -416,7 +434,7 @@ class WorkExecutor:
     async def _wait_for_handler(
         self, item: InFlightItem, submission: Submission
     ) -> SuccessMessage | FailureMessage | None:
-        """Return the handler's result, or None if its process was lost."""
+        """Wait for the handler's result. Return None if its process died or broke the protocol."""
         loop = asyncio.get_running_loop()
         started_at = loop.time()
         timer = loop.call_later(item.limits.timeout.total_seconds(), self._time_out, item)
@@ -505,7 +523,7 @@ async def _cancel(tasks: Collection[asyncio.Task[Any]]) -> None:
 
 @dataclass(frozen=True, slots=True)
 class LaneWatcher:
-    """A monitor that triggers a claim when a lane has due work items and this worker has free slots."""
+    """Triggers a claim whenever work items are due and this worker has free slots for them."""
 
     pool: Pool
     executor: WorkExecutor
@@ -526,7 +544,10 @@ class LaneWatcher:
                     await asyncio.sleep(MIN_CHECK_INTERVAL.total_seconds())
 
     async def _check(self, lane: str) -> timedelta | None:
-        """Return the time until the next check, or None if a poll was requested."""
+        """Trigger a claim if work items of one class (lane) are due and this worker has room for them.
+
+        Returns how long to wait before checking again, or None if a claim was triggered.
+        """
         if self.is_polling(lane) or not self.executor.capacity(lane):
             return CHECK_INTERVAL
         try:

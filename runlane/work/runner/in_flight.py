@@ -53,7 +53,7 @@ class InFlightItem:
 
     @property
     def usage(self) -> dict[str, float]:
-        """The usage counters of the current claim, without the usage stored under earlier claims."""
+        """The usage counters, such as tokens, that have accrued since the item was last claimed."""
         return {name: total - self._earlier_usage.get(name, 0) for name, total in self.reported_usage.items()}
 
     def usage_report(self) -> AttemptUsage:
@@ -74,9 +74,10 @@ class InFlightItem:
         return self.log_fields | {"outcome": outcome, "seconds": round(self.seconds, 3)}
 
     def adopt_claim(self, claimed: ClaimedItem) -> bool:
-        """Continue this attempt under a new claim that the same worker made after its lease expired.
+        """Let a running attempt continue after its lease expired and this worker claimed the item again.
 
-        Return False if the attempt is stopping or another claim came in between.
+        Returns False if it cannot continue, because it is being stopped, has been recorded as failed, or
+        another worker claimed the item in between.
         """
         if self.is_stopped or claimed.attempt != self.claimed.attempt + 1:
             return False
@@ -88,7 +89,7 @@ class InFlightItem:
         return True
 
     def next_renewal(self, min_lease: timedelta = timedelta(0)) -> LeaseRenewal:
-        """Build the next lease renewal, moving any unwritten progress into it."""
+        """Build the request that renews this item's lease, including any progress that is not yet stored."""
         progress, self.progress = self.progress, None
         return LeaseRenewal(self.claimed.ref, max(self.lease, min_lease), progress)
 
@@ -96,7 +97,10 @@ class InFlightItem:
 def success_result(
     item: InFlightItem, message: SuccessMessage, kinds: Mapping[str, AnyKind]
 ) -> AttemptSuccess:
-    """Validate a handler's result and the follow-up items that it requested, or raise `Invalid`."""
+    """Build the success report for a handler's result and the new work items that it requested.
+
+    Raises `Invalid` if either is not valid.
+    """
     follow_ups = follow_up_items(message.follow_ups, kinds)
     return AttemptSuccess(item.claimed.ref, item.usage, follow_ups, parse_storable(message.result, "result"))
 
@@ -112,7 +116,10 @@ def parse_storable(text: str, subject: str) -> Any:
 
 
 def crash_result(item: InFlightItem, exit_status: str) -> AttemptReport:
-    """Treat the death of a handler process as a transient failure, since the item may have caused it."""
+    """Build the report for a work item whose handler process died.
+
+    This counts as a transient failure, because the item may have caused the crash.
+    """
     error = f"{TransientError.default_code}: The handler process exited unexpectedly ({exit_status})."
     return failure_result(
         item, FailureMessage(message=error, code=TransientError.default_code, is_transient=True)
@@ -120,13 +127,16 @@ def crash_result(item: InFlightItem, exit_status: str) -> AttemptReport:
 
 
 def timeout_result(item: InFlightItem) -> AttemptFailure:
-    """Treat a timeout as a permanent failure."""
+    """Build the report for a work item that timed out, which is a permanent failure."""
     error = f"work.timed_out: The attempt exceeded its timeout of {item.limits.timeout.total_seconds():g} s."
     return replace(_permanent_failure(item, error), reason="timeout")
 
 
 def unwritable_result(item: InFlightItem, error: Exception) -> AttemptFailure:
-    """Treat a rejected result or follow-up as a permanent failure, since a retry would produce it again."""
+    """Build a permanent failure report for a work item whose result could not be stored.
+
+    The item is not retried, because a retry would produce the same result.
+    """
     if isinstance(error, RunlaneError):
         fields = "".join(f" [{name}: {message}]" for name, message in error.fields.items())
         return _permanent_failure(item, f"{error.code}: {error.detail}{fields}")
@@ -136,7 +146,10 @@ def unwritable_result(item: InFlightItem, error: Exception) -> AttemptFailure:
 
 
 def failure_result(item: InFlightItem, failure: FailureMessage) -> AttemptReport:
-    """Convert a handler's error to a report. An error after the handler was told to stop is not a failure."""
+    """Build the report for an error that a work item's handler raised.
+
+    If the handler had been told to stop, the error is not a failure and only its usage is reported.
+    """
     if item.is_stopped:
         return item.usage_report()
     claimed = item.claimed

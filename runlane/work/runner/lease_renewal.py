@@ -1,4 +1,4 @@
-"""Periodic renewal of a worker's leases in one batch, and detection of lost items."""
+"""Periodic renewal of all of a worker's leases, and detection of work items that it no longer owns."""
 
 import asyncio
 from collections.abc import Callable, Collection, Mapping, Sequence
@@ -29,7 +29,8 @@ PROGRESS_DELAY_S: Final = 1.0  # Progress reports within this time share one ren
 class LeaseRenewer:
     """A background task that renews leases and calls `on_lost` for items whose results would be rejected.
 
-    An expired item that has not been claimed again is not lost, because a late result still counts.
+    An expired lease alone does not cause that call, because a late result is still accepted as long as nobody
+    has claimed the item again.
     """
 
     def __init__(
@@ -84,10 +85,11 @@ class LeaseRenewer:
         return True
 
     async def extend(self, item: InFlightItem, duration: timedelta) -> bool:
-        """Extend one lease. Return False only if the item's result is certain to be rejected.
+        """Extend one work item's lease, and return whether its handler should keep working.
 
-        A handler may react to False by returning early. If that result were accepted, unfinished work would
-        count as done.
+        The result is False only if the item's result is certain to be rejected, and not merely because the
+        database is unreachable. A handler may return early on False, and if that result were accepted,
+        unfinished work would count as done.
         """
         try:
             async with self._lock:
@@ -99,7 +101,10 @@ class LeaseRenewer:
     async def _renew(
         self, items: Sequence[InFlightItem], min_lease: timedelta = timedelta(0)
     ) -> set[ClaimRef]:
-        """Renew leases and return the lost claims. Hold the lock, which keeps progress in order."""
+        """Renew the leases of work items, and return the claims that are no longer valid.
+
+        The caller must hold `self._lock`, so that progress reports are stored in order.
+        """
         unwritten = {item: item.progress for item in items}
         renewals = [item.next_renewal(min_lease) for item in items]
         try:
@@ -124,7 +129,10 @@ class LeaseRenewer:
 async def _save_usage(
     conn: Connection, items: Sequence[InFlightItem]
 ) -> dict[InFlightItem, Mapping[str, float]]:
-    """Store new usage so that it survives the worker, and return the totals that were stored."""
+    """Store the changed usage counters of running work items, and return the stored totals by item.
+
+    This keeps the usage from being lost if the worker crashes.
+    """
     if changed := {item: item.reported_usage for item in items if item.reported_usage != item.saved_usage}:
         reports = [item.usage_report() for item in changed]
         with suppress(LockNotAvailableError):  # The leases matter more. The next renewal tries again.

@@ -12,7 +12,10 @@ from runlane.db.listener import Handler, listen_forever
 
 
 class Notifier:
-    """A broadcast signal. Each subscriber has its own event and clears it before checking its condition."""
+    """A broadcast signal that wakes all subscribers.
+
+    Each subscriber has its own `asyncio.Event`, which it must clear before checking whether it has work.
+    """
 
     def __init__(self) -> None:
         self._subscribers: set[asyncio.Event] = set()
@@ -24,7 +27,7 @@ class Notifier:
 
     @contextmanager
     def subscribe(self) -> Iterator[asyncio.Event]:
-        """Yield an event that every `notify` sets until the block exits."""
+        """Provide an `asyncio.Event` that is set by every `notify` call until the `with` block exits."""
         event = asyncio.Event()
         self._subscribers.add(event)
         try:

@@ -18,7 +18,7 @@ _MAX_LINE_BYTES: Final = 256 * 1024
 
 
 class OutputForwarder:
-    """Logs each line as a `handler_log` event with the fields in `tags`."""
+    """Logs each output line of a handler process as a `handler_log` entry with the fields in `tags`."""
 
     def __init__(self) -> None:
         self.tags: Mapping[str, object] = {}
@@ -29,7 +29,10 @@ class OutputForwarder:
         self._lines = self._bytes = self._dropped = 0
 
     def begin_batch(self, tags: Iterable[Mapping[str, object]]) -> None:
-        """Set the tags of a batch's attempts. The child marks in its output where the next one begins."""
+        """Set the log fields for each work item that the handler process is about to run, in order.
+
+        The process writes a marker in its output when it moves on to the next item.
+        """
         self._next_tags = iter(tags)
         self.tags = next(self._next_tags)
 

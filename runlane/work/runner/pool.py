@@ -18,9 +18,10 @@ _RESTART_DELAYS: Final = (timedelta(milliseconds=100), timedelta(seconds=5))
 
 
 class ProcessPool:
-    """A cache of idle processes. The executor's slots limit how many are in use.
+    """A pool of reusable handler processes. It does not limit how many are in use; the caller does.
 
-    After a failed start, `is_available` is False until a start succeeds again and `on_available` is called.
+    If a process fails to start, `is_available` becomes False. When one starts successfully again, it becomes
+    True and `on_available` is called.
     """
 
     def __init__(self, program: Program, limits: ProcessLimits, on_available: Callable[[], None]) -> None:

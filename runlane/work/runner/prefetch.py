@@ -1,8 +1,9 @@
-"""Claiming ahead of free slots while handlers are quick.
+"""Prefetching: claiming more work items than there are free slots, while handlers finish quickly.
 
-A claim and a process wake-up each cost more than a short handler, so both are shared by many items. A
-prefetched item is leased like a running one and no other worker can take it. A worker therefore prefetches
-only what it expects to start within `WINDOW_S`, and releases an item that waits for `MAX_WAIT_S`.
+A claim query and waking a handler process each cost more than a short handler, so prefetching spreads these
+costs over many items. A prefetched item is leased like a running one, and no other worker can take it. A
+worker therefore prefetches only what it expects to start within `WINDOW_S`, and releases an item that has
+waited for `MAX_WAIT_S`.
 """
 
 import asyncio
@@ -26,7 +27,7 @@ _STREAK_PER_ITEM: Final = 4
 
 
 class PrefetchLimit:
-    """An estimate of how many items may wait for a slot, from the attempts that ended recently."""
+    """Estimates how many work items to claim in advance, from how quickly recent attempts finished."""
 
     def __init__(self, max_items: int, clock: Callable[[], float] = time.monotonic) -> None:
         self._clock = clock
@@ -41,7 +42,7 @@ class PrefetchLimit:
         return min(recent, self._streak // _STREAK_PER_ITEM)
 
     def observe(self, seconds: float) -> None:
-        """Account for an attempt that has just ended."""
+        """Update the estimate with an attempt that has just ended after running for `seconds`."""
         self._streak = self._streak + 1 if seconds < WINDOW_S else 0
         self._ended_at.append(self._clock())
 
@@ -50,7 +51,7 @@ class PrefetchLimit:
 
 
 class WaitingItems:
-    """Claimed items without a slot, by priority and then claim order.
+    """Work items that have been claimed but not started, ordered by priority and then by claim time.
 
     Items that have waited for `MAX_WAIT_S` since their claim are removed and passed to `on_overdue`.
     """
@@ -83,7 +84,10 @@ class WaitingItems:
         return taken
 
     def schedule_expiry(self) -> None:
-        """Set the timer for the items that still wait. Call this after starting all that can start."""
+        """Set a timer for when the longest-waiting work item will have waited for `MAX_WAIT_S`.
+
+        Call this after starting every item for which there is a free slot.
+        """
         if self._timer is not None:
             self._timer.cancel()
         if self._items:

@@ -57,7 +57,10 @@ class Program:
 
 @dataclass(frozen=True, slots=True)
 class Submission:
-    """An attempt for a process to run. Its messages go to `on_message`; its output is logged with `tags`."""
+    """A work item attempt to run in a handler process.
+
+    The handler's messages are passed to `on_message`, and its output is logged with the fields in `tags`.
+    """
 
     request: AttemptRequest
     on_message: Callable[[AttemptMessage], None]
@@ -67,7 +70,11 @@ class Submission:
 
 
 class _Tickets:
-    """The pipe from which either the child or the worker takes each request's ticket. See the protocol."""
+    """A pipe that holds one byte (a ticket) for each batched attempt that has not started.
+
+    The handler process reads a byte to start the next attempt, and the worker reads bytes to withdraw
+    attempts. Only one of them can get each byte. See `runlane_sdk.protocol`.
+    """
 
     def __init__(self) -> None:
         reader, writer = os.pipe()
@@ -89,7 +96,7 @@ class _Tickets:
 
 
 class HandlerProcess(asyncio.SubprocessProtocol):
-    """A handler process and its watchdog, which run in their own session."""
+    """A child process that runs work item handlers, in its own session and with a watchdog process."""
 
     ready: ReadyMessage
     _tickets: _Tickets
@@ -177,9 +184,10 @@ class HandlerProcess(asyncio.SubprocessProtocol):
         return self._killing is not None
 
     def submit(self, batch: Sequence[Submission], on_recalled: Callable[[int], None]) -> None:
-        """Run attempts of distinct items one after another. The previous batch must have ended.
+        """Send a batch of different work items to the process, which runs them one after another.
 
-        `on_recalled` receives the number of attempts at the end of the batch that will never start.
+        The previous batch must have ended. If attempts at the end of the batch are withdrawn before they
+        start, `on_recalled` is called with their number.
         """
         self._batch, self._on_recalled = deque(batch), on_recalled
         self._output.begin_batch([each.tags for each in batch])
@@ -189,7 +197,10 @@ class HandlerProcess(asyncio.SubprocessProtocol):
             self._mark_lost()
 
     def recall(self) -> None:
-        """Take back the attempts that the process has not begun, even if a handler is blocking it."""
+        """Withdraw the batch's attempts that have not started.
+
+        This works even while a handler is blocking.
+        """
         if len(self._batch) > 1 and (count := self._tickets.take(len(self._batch) - 1)):
             for _ in range(count):
                 self._batch.pop()
@@ -202,7 +213,7 @@ class HandlerProcess(asyncio.SubprocessProtocol):
         self._write({"stop": str(item_id)})
 
     def reply(self, request_id: int, **outcome: object) -> None:
-        """Answer a call or lease extension with a `value` or an `error`."""
+        """Answer a handler's request to call a function or extend its lease, with a `value` or an `error`."""
         self._write({"reply": request_id, **outcome})
 
     async def kill(self) -> str:
@@ -233,7 +244,10 @@ class HandlerProcess(asyncio.SubprocessProtocol):
         self._stdin = cast("asyncio.WriteTransport", self._transport.get_pipe_transport(_STDIN))
 
     def pipe_data_received(self, fd: int, data: bytes | str) -> None:
-        """Dispatch the child's messages. Invalid data, which a handler can write, marks the child as lost."""
+        """Dispatch the messages that the handler process has written.
+
+        A handler can write anything to the pipe. After invalid data, the process is treated as dead.
+        """
         if fd == _STDERR:
             self._output.feed(cast("bytes", data))
             return
@@ -248,7 +262,10 @@ class HandlerProcess(asyncio.SubprocessProtocol):
             self._mark_lost()
 
     def process_exited(self) -> None:
-        """Wait briefly for remaining output. A descendant may keep the pipe open, so EOF may never come."""
+        """Record that the process has exited, and allow a short time for its remaining output to arrive.
+
+        This does not wait for EOF, because a descendant process may keep the pipe open.
+        """
         if not self._exited.done():
             self._exited.set_result(None)
         asyncio.get_running_loop().call_later(_OUTPUT_GRACE_S, self._mark_lost)

@@ -1,7 +1,8 @@
-"""Forks the handler process, and kills it with all its descendants when the worker closes its pipe or dies.
+"""The watchdog that forks a handler process and kills it, with all its descendants, if the worker exits.
 
-The watchdog is a separate process because a handler can hold the GIL indefinitely. It forks before importing
-anything large. Adopting orphans needs Linux; elsewhere the worker can only kill the process group.
+It also does so when the worker closes its pipe. The watchdog is a separate process because a handler can hold
+the GIL indefinitely. It forks before importing anything large. Only on Linux can it find descendants whose
+parents have exited; elsewhere the worker can only kill the process group.
 """
 
 import ctypes

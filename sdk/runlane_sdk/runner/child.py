@@ -1,7 +1,7 @@
 """The handler process, which runs one attempt at a time in its main thread.
 
 Async handlers share one event loop, so they can share clients. Sync handlers run while that loop is paused.
-The process is never partly reset: if an attempt leaves anything running, it asks to be replaced.
+If an attempt leaves a thread, task or subprocess running, the process asks the worker to replace it.
 """
 
 import asyncio
@@ -63,7 +63,10 @@ class Channel:
         self._lock = threading.Lock()
 
     def send(self, message: ChildMessage) -> None:
-        """Send a message. Thread-safe, and ignores a closed pipe because the listener handles that case."""
+        """Send a message to the worker.
+
+        Thread-safe. A closed pipe is ignored; the reading thread detects it.
+        """
         data = frame(message.model_dump_json().encode())
         with self._lock, suppress(ConnectionError):
             self._writer.write(data)
@@ -82,20 +85,20 @@ class Channel:
         return message
 
     def take_ticket(self) -> bool:
-        """Reserve the batch's next request. Return False if the worker has recalled it."""
+        """Try to reserve the next work item of the batch. Return False if the worker has withdrawn it."""
         try:
             return bool(os.read(self._tickets_fd, 1))
         except BlockingIOError:
             return False
 
     def mark_next_attempt(self) -> None:
-        """Tell the worker that further output belongs to the batch's next request."""
+        """Tell the worker that further output belongs to the next work item of the batch."""
         with suppress(OSError):
             os.write(self._output_fd, NEXT_ATTEMPT_MARK + b"\n")
 
 
 class Attempt:
-    """One run of a handler. The listener thread calls `stop` and `resolve`."""
+    """One run of a handler. The thread that reads the worker's messages calls `stop` and `resolve`."""
 
     def __init__(self, request: AttemptRequest, channel: Channel, loop: asyncio.AbstractEventLoop) -> None:
         self.is_stopped = False
@@ -109,7 +112,10 @@ class Attempt:
         self._replies: dict[int, Future[Any]] = {}
 
     def send(self, message: AttemptMessage) -> None:
-        """Send a message. After the attempt ends, drop it so that it is not attributed to the next one."""
+        """Send a message to the worker, unless this attempt has already ended.
+
+        A late message would otherwise be attributed to the next attempt.
+        """
         with self._lock:
             if not self._has_ended:
                 self._channel.send(message)
@@ -186,7 +192,7 @@ class Attempt:
 
 
 class Baseline:
-    """The process's state after its imports, against which it is compared after each attempt."""
+    """A snapshot of the handler process's state at startup, used to detect what an attempt left behind."""
 
     def __init__(self, loop: asyncio.AbstractEventLoop, max_growth_mb: int) -> None:
         self._loop = loop
@@ -197,7 +203,10 @@ class Baseline:
         self._max_memory = _peak_memory() + max_growth_mb * _MIB
 
     def restore(self) -> str:
-        """Prepare for the next attempt. Return the reason to replace the process, if there is one."""
+        """Undo the last attempt's changes to the process, such as its working directory.
+
+        Returns the reason why the process must be replaced instead, or an empty string if it can be reused.
+        """
         ignore_stop_signals()
         asyncio.set_event_loop(self._loop)  # A handler's own asyncio.run() unsets it.
         try:
@@ -237,7 +246,7 @@ def _peak_memory() -> int:
 
 
 class _RecordFormatter(logging.Formatter):
-    """Writes each record as one line from which the worker restores its level and logger."""
+    """Formats a log record as one JSON line, from which the worker restores its level and logger name."""
 
     def format(self, record: logging.LogRecord) -> str:
         line = build_log_record(record.levelno, record.name, super().format(record))
@@ -268,7 +277,10 @@ def _listen(
 
 
 def open_channel(tickets_fd: int) -> Channel:
-    """Take over stdin and stdout for the channel. Handlers get /dev/null and stderr instead."""
+    """Open the connection to the worker on this process's stdin and stdout.
+
+    Handler code then reads from /dev/null, and what it prints goes to stderr.
+    """
     reader, writer = os.dup(_STDIN), os.dup(_STDOUT)
     devnull = os.open(os.devnull, os.O_RDONLY)
     os.dup2(devnull, _STDIN)
@@ -313,7 +325,10 @@ def _load(config: dict[str, Any]) -> dict[str, WorkHandler[Any]]:
 def _run_batch(
     batch: list[Attempt], handlers: dict[str, WorkHandler[Any]], channel: Channel, baseline: Baseline
 ) -> str:
-    """Run attempts until the batch ends or is recalled. Return the reason to replace the process, if any."""
+    """Run a batch of work items in order, until it ends or the worker withdraws the rest.
+
+    Returns the reason why this process must be replaced, or an empty string if it can be reused.
+    """
     for attempt in batch:
         started_at = time.monotonic()
         result = attempt.run(handlers)

@@ -15,9 +15,10 @@ set_handler: Final[Callable[[int, Callable[[int, FrameType | None], object]], ob
 
 
 def ignore_stop_signals() -> None:
-    """Ignore stop signals, which service managers send to all processes, so that the worker can drain.
+    """Ignore stop signals in a handler process, so that it can finish its work while the worker shuts down.
 
-    Uses a no-op handler, because programs that handlers start would inherit SIG_IGN.
+    Service managers send these signals to every process of a service. A no-op signal handler is used instead
+    of SIG_IGN, which programs started by a work item's handler would inherit.
     """
     for signum in _STOP_SIGNALS:
         set_handler(signum, _ignore_signal)
