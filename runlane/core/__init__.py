@@ -1,1 +1,1 @@
-"""Building blocks without I/O libraries: errors, names, retry back-off and validation."""
+"""Basic modules that need no database or network library: errors, names, back-off and validation."""

@@ -1,4 +1,7 @@
-"""Configuration types that `Settings` fills in, defined here so that it need not import their users."""
+"""Configuration types for S3, Temporal and job dispatch.
+
+They are defined here so that `Settings` can build them without importing the modules that use them.
+"""
 
 from collections.abc import Mapping
 from dataclasses import dataclass, field

@@ -153,7 +153,7 @@ def shard_workflow_id(run_id: UUID, step_id: str, number: int) -> str:
 
 
 def work_lane_workflow_id(lane: str) -> str:
-    """Return the id of the workflow that has queue workers poll for one lane (class) of work items."""
+    """Return the id of the workflow that tells queue workers to claim the items of one capacity class."""
     return f"work/{lane}"
 
 
@@ -273,7 +273,7 @@ def is_screenshot_key(key: str) -> bool:
 
 
 def event_id(event_type: str, subject: str, ordinal: int | str = 0) -> UUID:
-    """Derive a deterministic event id, so that sinks can deduplicate the events of a repeated transaction.
+    """Derive a deterministic event id, so that consumers can deduplicate the events of a retried transaction.
 
     `ordinal` distinguishes occurrences for the same subject, such as the attempts of a job.
     """

@@ -45,7 +45,10 @@ def kill_group(pid: int, signum: signal.Signals = signal.SIGKILL) -> bool:
 
 
 def adopt_orphans() -> None:
-    """Become the subreaper of all descendants, so that none can escape by forking twice."""
+    """Make this process the Linux "subreaper" that inherits its orphaned descendants.
+
+    A descendant then cannot escape from being killed by forking twice.
+    """
     if _IS_LINUX:
         ctypes.CDLL(None).prctl(_PR_SET_CHILD_SUBREAPER, 1, 0, 0, 0)
 
@@ -72,7 +75,10 @@ def marked_processes(variable: str) -> Iterator[tuple[int, str]]:
 
 
 def kill_marked(variable: str, mark: str) -> None:
-    """Kill all other processes whose environment has this mark. Repeats a few times to catch new forks."""
+    """Kill all other processes whose environment variable `variable` has the value `mark`.
+
+    The search is repeated a few times, to catch processes that were forked meanwhile.
+    """
     for _ in range(_MAX_KILL_PASSES):
         pids = [pid for pid, value in marked_processes(variable) if value == mark and pid != os.getpid()]
         if not pids:

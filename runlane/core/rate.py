@@ -51,14 +51,14 @@ class RateBudget:
 
 
 class RateAllocator:
-    """An allocator of shares from several limits, for jobs that each need `min_share` per second."""
+    """An allocator that divides several rate limits among jobs that each need `min_share` per second."""
 
     def __init__(self, rates: Mapping[Hashable, RateBudget], min_share: int = 1) -> None:
         self._rates = rates
         self._min_share = min_share
 
     def covers(self, keys: Sequence[Hashable]) -> bool:
-        """Return whether any of the keys has a limit."""
+        """Return whether a rate limit exists for any of the keys, such as a target's or a network's id."""
         return any(key in self._rates for key in keys)
 
     def share(self, keys: Sequence[Hashable]) -> int | None:

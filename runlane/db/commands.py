@@ -1,12 +1,13 @@
 # ruff: noqa: S608  # SQL interpolates only constants; values are bound parameters.
-"""The outbox of commands for Temporal.
+"""The outbox of commands: requests to Temporal to start or signal a workflow or to update a schedule.
 
-A command is written in the transaction that causes it and relayed later. Relaying it twice is harmless: a
-start finds the running workflow, a nudge only triggers a read, and a schedule is synced from its current row.
+A command is written in the transaction that causes it, and a background task (the relay) sends it later.
+Sending it twice is harmless: a start finds the running workflow, a signal only causes a read, and a schedule
+is copied from its current row.
 
-A nudge tells a workflow to reload its rows. It sets a flag on the workflow's row, and only the statement that
-turns the flag on writes a command, so repeated nudges produce one signal. The workflow clears the flag in the
-read that starts its next iteration.
+A "nudge" is a signal that tells a workflow to reload its state from the database. It sets a flag on the
+workflow's row, and only the statement that turns the flag on writes a command, so repeated nudges produce one
+signal. The workflow clears the flag when it reloads.
 
 A nudge locks the row until commit, even if the flag was already set. Otherwise the workflow could clear the
 flag and read before the change is committed, see nothing, and never be signaled again.
@@ -44,7 +45,7 @@ class CommandKind(StrEnum):
 
 @dataclass(frozen=True, slots=True)
 class OpenRun:
-    """The run whose workflow is to be started."""
+    """An unfinished run whose workflow is to be started."""
 
     run_id: UUID
     workspace_id: UUID
@@ -129,7 +130,10 @@ async def enqueue_schedule_sync(conn: Connection, workspace_id: UUID, schedule_i
 async def enqueue_firing(
     conn: Connection, workspace_id: UUID, workflow_id: str, payload: Mapping[str, object]
 ) -> int:
-    """Enqueue the start of the workflow for a schedule firing that has to wait, and return the command id."""
+    """Queue the start of a workflow that delays a scheduled run until an earlier run ends.
+
+    Returns the id of the queued command.
+    """
     return await _enqueue(conn, workspace_id, CommandKind.FIRE, workflow_id, payload=dict(payload))
 
 
@@ -145,9 +149,10 @@ async def _enqueue(
 
 
 async def claim_due(conn: Connection, limit: int, kinds: Sequence[CommandKind]) -> list[TemporalCommand]:
-    """Lock up to `limit` due commands until the transaction ends, skipping those that others have locked.
+    """Lock and return up to `limit` queued Temporal commands that are due, skipping locked ones.
 
-    The caller marks each as done or to be retried. If it crashes, the next relay claims them.
+    The caller sends each one and marks it as done or postpones it. If the caller crashes, the locks are
+    released and another process claims the commands.
     """
     return [_to_command(row) for row in await conn.fetch(_CLAIM_DUE, limit, kinds)]
 
@@ -254,10 +259,11 @@ async def nudge(conn: Connection, workflow_ids: Sequence[str]) -> int:
 
 
 async def nudge_nowait(conn: Connection, workflow_ids: Sequence[str]) -> int:
-    """Queue reload signals without waiting for locks, which could deadlock a caller that has locked jobs.
+    """Signal workflows to reload their state, like `nudge`, but without waiting for row locks.
 
-    A workflow whose row is locked is signaled even if it has a signal pending, because the lock holder may
-    acknowledge that signal or commit its own signal before this transaction ends.
+    Use this after locking jobs, when waiting could deadlock. Returns the number of signals queued. A workflow
+    whose row is locked is signaled even if it has a signal pending, because that signal may be handled before
+    this transaction commits.
     """
     return int(await conn.fetchval(_NUDGE_NOWAIT, list(workflow_ids), _parse_run_ids(workflow_ids)))
 
@@ -267,7 +273,10 @@ def _parse_run_ids(workflow_ids: Sequence[str]) -> list[UUID]:
 
 
 async def nudge_blocked(conn: Connection, workspace_id: UUID | None) -> None:
-    """Queue a reload signal for the blocked runs of a workspace, or of all workspaces if None is given."""
+    """Signal the runs that are waiting for a worker, limit or other condition to reload their state.
+
+    If `workspace_id` is None, this applies to all workspaces.
+    """
     runs = job_histories.c
     blocked = select(runs.id).where(runs.closed_at.is_(None), runs.blocked_reason.is_not(None))
     if workspace_id is not None:
@@ -277,5 +286,8 @@ async def nudge_blocked(conn: Connection, workspace_id: UUID | None) -> None:
 
 
 async def nudge_runs(conn: Connection, run_ids: Sequence[UUID]) -> int:
-    """Signal the workflows of these runs and of their open shards to reload their state."""
+    """Signal the workflows of these runs, and their child workflows, to reload their state.
+
+    Returns the number of workflows that had no signal pending.
+    """
     return await nudge(conn, await query.fetch_values(conn, _SELECT_WORKFLOW_IDS, list(run_ids)))

@@ -75,7 +75,10 @@ async def open_connection(
 
 
 async def is_behind_pooler(conn: "Connection") -> bool:
-    """Return whether the connection goes through a pooler such as PgBouncer, which fakes process ids."""
+    """Return whether the connection goes through a pooler such as PgBouncer.
+
+    A pooler is recognized by reporting a process id that is not the server process's own.
+    """
     # Without arguments, the statement is not prepared.
     return await conn.execute(f"SELECT WHERE pg_backend_pid() = {conn.get_server_pid():d}") == "SELECT 0"
 
@@ -94,12 +97,11 @@ async def register_json_codecs(connection: "Connection") -> None:
 async def open_pool(
     url: str, *, size: int, name: str = "runlane", min_size: int = 2, planner: Mapping[str, str] | None = None
 ) -> "Pool":
-    """Open a pool of up to `size` connections. `planner` holds extra settings for its sessions.
+    """Open a pool of up to `size` connections. `planner` holds PostgreSQL settings for its sessions.
 
-    A pool with `planner`, and any connection that listens, needs sessions of its own. Other pools also work
-    behind a pooler in transaction mode.
-
-    Connections that turn read-only or are silently dropped are replaced; see `runlane.db.watchdog`.
+    The pool works behind a pooler such as PgBouncer in transaction mode, unless `planner` is set or a
+    connection is used for LISTEN. Connections that turn read-only or are silently dropped are replaced; see
+    `runlane.db.watchdog`.
 
     Raises:
         OSError, asyncpg.PostgresError: The first `min_size` connections could not be opened.

@@ -42,7 +42,10 @@ def check_version(resource: str, *, current: int, expected: int) -> None:
 
 @dataclass(frozen=True, slots=True)
 class Quota:
-    """The maximum number of rows that one workspace, or the platform (None), may have in a table."""
+    """The maximum number of rows that a table may hold per workspace.
+
+    Platform-wide rows, whose workspace is None, are counted as one more workspace.
+    """
 
     resource: str
     table: Table
@@ -53,7 +56,7 @@ class Quota:
         await locks.lock(conn, f"quota/{self.table.name}/{workspace_id}")
 
     async def reserve(self, conn: Connection, workspace_id: UUID | None, *conditions: Condition) -> None:
-        """Take the lock and check that one more row fits. Only rows that meet `conditions` count.
+        """Lock the workspace's quota and check that one more row fits. Only rows meeting `conditions` count.
 
         Raises:
             Conflict: `<resource>.too_many`.
@@ -71,7 +74,7 @@ class Quota:
     async def reserve_name(
         self, conn: Connection, workspace_id: UUID, name: str, *conditions: Condition
     ) -> None:
-        """Take the lock and check that no row that meets `conditions` has this name.
+        """Lock the workspace's quota and check that no row that meets `conditions` has this name.
 
         Raises:
             Conflict: `<resource>.duplicate`.

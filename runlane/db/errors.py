@@ -36,7 +36,7 @@ _DATA_ERRORS: Final = (
 
 
 def is_transient(error: BaseException) -> bool:
-    """Return whether the server was down, full or busy, so that the same statement may succeed later."""
+    """Return whether an error means that the server was down, full or busy, so that a retry may succeed."""
     if isinstance(error, asyncpg.InterfaceError):
         return not isinstance(error, ValueError)  # A ValueError means an invalid argument.
     return isinstance(error, _TRANSIENT)
@@ -65,5 +65,5 @@ def is_timeout(error: BaseException) -> bool:
 
 
 def is_data_error(error: BaseException) -> bool:
-    """Return whether the values were rejected, in which case a retry cannot succeed."""
+    """Return whether PostgreSQL rejected a statement's values, in which case a retry cannot succeed."""
     return isinstance(error, _DATA_ERRORS)

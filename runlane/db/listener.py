@@ -30,9 +30,10 @@ Handler: TypeAlias = Callable[[str], Awaitable[None] | None]
 async def listening(
     conn: Connection, channel: str, callback: Callable[[str | None], None]
 ) -> AsyncIterator[None]:
-    """Call `callback` with each payload, and with None when the connection is lost.
+    """Listen on a channel during the block, and call `callback` with each notification's payload.
 
-    The pool replaces a lost connection without subscribing again, so the caller must handle the None.
+    If the connection is lost, `callback` is called with None. The caller must then subscribe again, because
+    the pool does not do so on the replacement connection.
     """
 
     def on_notification(_conn: object, _pid: int, _channel: str, payload: object) -> None:
@@ -54,7 +55,10 @@ async def listening(
 
 
 async def _probe(conn: Connection, channel: str) -> None:
-    """Raise if notifications can no longer arrive. Otherwise, a dropped connection looks like a quiet one."""
+    """Check that a listening connection can still receive notifications, and raise an error if not.
+
+    Without this check, a dropped connection would look the same as a quiet one.
+    """
     await conn.execute(f'LISTEN "{channel}"')
     if is_read_only(conn):
         raise ConnectionResetError(

@@ -23,24 +23,28 @@ def lane_consumer(lane: str) -> str:
 
 
 def run_dispatch(run_id: UUID) -> str:
-    """Return the name of a run's dispatch lock.
+    """Return the name of the advisory lock that guards the dispatching of a run's jobs.
 
-    Dispatch calls hold it in shared mode. A new workflow holds it exclusively while it takes over (adopts)
-    the run.
-
-    Adoption therefore waits for calls that an earlier workflow left running. Locking the run's row instead
-    would also block result merges, which refer to it.
+    Each dispatch holds it in shared mode. A new workflow execution holds it exclusively while it takes over
+    the run, and so waits for dispatches that an earlier execution left running. Locking the run's row instead
+    would also block result merges, which refer to that row.
     """
     return f"dispatch/{run_id}"
 
 
 def lock_sql(name_sql: str) -> str:
-    """Return `lock` as a SQL expression, to save a round trip. `name_sql` is an expression such as `$2`."""
+    """Build a SQL expression that waits for an exclusive advisory lock, for use in a larger statement.
+
+    `name_sql` is a SQL expression for the lock's name, such as `$2`.
+    """
     return f"pg_advisory_xact_lock(hashtextextended({name_sql}, 0))"
 
 
 def try_lock_sql(name_sql: str) -> str:
-    """Return `try_lock` as a SQL condition. `name_sql` is an expression such as `$2`."""
+    """Build a SQL condition that takes an exclusive advisory lock if it is free, and is false otherwise.
+
+    `name_sql` is a SQL expression for the lock's name, such as `$2`.
+    """
     return f"pg_try_advisory_xact_lock(hashtextextended({name_sql}, 0))"
 
 

@@ -48,9 +48,9 @@ def _config(url: str) -> "Config":
 
 
 async def upgrade(url: str) -> None:
-    """Apply missing migrations as the owner role.
+    """Apply the missing migrations. `url` must connect as the role that owns the schema.
 
-    They run in a thread, as they start their own event loop.
+    Alembic runs in a thread, because the migrations start their own event loop.
     """
     from alembic import command
 

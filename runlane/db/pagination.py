@@ -34,7 +34,7 @@ class PageRequest:
 
 @dataclass(frozen=True, slots=True)
 class Page(Generic[RowT]):
-    """One page of rows, and the cursor of the next page; None at the end."""
+    """One page of rows, and the cursor of the next page, which is None on the last page."""
 
     items: list[RowT]
     next: str | None

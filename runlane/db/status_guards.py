@@ -17,5 +17,5 @@ def source_statuses_sql(machine: StateMachine[StatusT, VerbT], verb: VerbT) -> s
 
 
 def status_in(table: FromClause, *statuses: StrEnum) -> Condition:
-    """Build `table.status IN (...)` with inline literals, so that partial indexes apply to generic plans."""
+    """Build `table.status IN (...)` with literals, so that cached plans can use partial indexes."""
     return table.c.status.in_([inline(status) for status in statuses])

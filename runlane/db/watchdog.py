@@ -85,7 +85,7 @@ class Watchdog:
         self._expiry: asyncio.Task[None] | None = None
 
     def expire_if_read_only(self, conn: _Connection) -> None:
-        """Replace the pool's connections shortly if this one is read-only, even if nothing tries to write."""
+        """Schedule the replacement of all the pool's connections if `conn` has become read-only."""
         if is_read_only(conn) and (self._expiry is None or self._expiry.done()):
             self._expiry = asyncio.create_task(self._expire_later())
 
@@ -94,9 +94,9 @@ class Watchdog:
         await self.expire_pool()
 
     async def watch(self, conn: "WatchedConnection") -> None:
-        """Abort `conn` if the server is no longer working on its statement.
+        """Check periodically that the server is still working on `conn`'s statement, and abort `conn` if not.
 
-        This task is cancelled on a response.
+        The caller cancels this coroutine when the statement returns.
         """
         while True:
             if await self._is_dropped(conn):
@@ -131,7 +131,7 @@ class Watchdog:
 
 
 class WatchedConnection(_Connection):
-    """A connection whose statements are watched and whose cleanup is bounded.
+    """An asyncpg connection that detects when it was silently dropped, and never hangs in cleanup.
 
     asyncpg has no public hook around statements or cancellations, so two private methods are overridden.
     """

@@ -54,7 +54,10 @@ def _x509_name(common_name: str) -> x509.Name:
 
 
 def _load(certificate: x509.Certificate, key: ec.EllipticCurvePrivateKey) -> ssl.SSLContext:
-    """Build the context through a private temporary file, because `ssl` loads keys only from files."""
+    """Build a TLS server context from a certificate and its key.
+
+    They pass through a private temporary file, because `ssl` loads keys only from files.
+    """
     context = ssl.SSLContext(ssl.PROTOCOL_TLS_SERVER)
     private = key.private_bytes(
         serialization.Encoding.PEM, serialization.PrivateFormat.PKCS8, serialization.NoEncryption()

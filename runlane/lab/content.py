@@ -23,7 +23,7 @@ class Origin:
     port: int
 
     def url(self, path: str) -> str:
-        """Return the URL of `path`. The port is always included, since the lab uses no default ports."""
+        """Return the URL of `path`, always with the port, because the test network uses no default ports."""
         return f"{self.scheme}://{self.host}:{self.port}{path}"
 
     def local_path(self, url: str) -> str | None:

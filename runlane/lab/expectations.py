@@ -105,7 +105,7 @@ def _names(zone: Zone) -> list[DnsName]:
 
 
 def _resolve_host(zone: Zone, name: DnsName) -> int | None:
-    """Return a name's host number after following aliases, or None if it has no address."""
+    """Return the number of the test machine that a DNS name resolves to, or None if it has no address."""
     if name.alias is None:
         return name.host
     return _resolve_host(zone, next(other for other in zone.names if other.label == name.alias))

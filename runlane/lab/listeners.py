@@ -118,7 +118,7 @@ async def _serve_banner(banner: Banner, reader: StreamReader, writer: StreamWrit
 async def _serve_http(
     web: WebConfig, scheme: str, port: int, hits: Counter[str], reader: StreamReader, writer: StreamWriter
 ) -> None:
-    """Serve one request per connection, so that the connection latency applies to each request."""
+    """Answer one HTTP request. Connections are not reused, so a simulated delay applies to every request."""
     try:
         async with asyncio.timeout(_IDLE_S):
             request = await _read_request(reader)
@@ -168,7 +168,7 @@ def _read_login(text: str) -> tuple[str, str] | None:
 
 
 def _body_size(fields: dict[str, str]) -> int:
-    """Return the body's length. The body must be read, or closing would reset the connection."""
+    """Return a request's Content-Length, or raise `_BadRequestError` if it is invalid or too large."""
     text = fields.get("content-length", "0")
     if not text.isdecimal() or int(text) > _BODY_LIMIT_BYTES:
         raise _BadRequestError

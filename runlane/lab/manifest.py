@@ -7,7 +7,7 @@ from http import HTTPStatus
 
 @dataclass(frozen=True, slots=True)
 class ExpectedAsset:
-    """A name that a scan of the lab must find."""
+    """A host name that a scan of the test network must find."""
 
     name: str
     address: str | None
@@ -18,7 +18,7 @@ class ExpectedAsset:
 
 @dataclass(frozen=True, slots=True)
 class ExpectedService:
-    """An open port that a scan must find. Assets that share a machine each list all of its ports."""
+    """An open port that a scan must find. It is listed once for each host name of its machine."""
 
     host: str
     port: int

@@ -1,6 +1,7 @@
-"""The types that describe a lab network: zones, machines, listeners, sites and pages.
+"""The types that describe a test network (lab): DNS zones, machines, listeners, sites and pages.
 
-Addresses are host numbers within the base network, so a scenario can run on any base.
+An address is given as a host number, its offset within a loopback CIDR range (the "base network"), so that
+the same description can run on any such range.
 """
 
 from collections.abc import Mapping
@@ -131,7 +132,7 @@ class Listener:
 
 @dataclass(frozen=True, slots=True)
 class Machine:
-    """One address and its listeners."""
+    """A simulated host in the test network: one address and the TCP ports that it listens on."""
 
     host: int
     """The host number within the base network."""
@@ -140,7 +141,7 @@ class Machine:
 
 @dataclass(frozen=True, slots=True)
 class DnsName:
-    """An owner name in a zone: either an address (`host`) or another name of the zone (`alias`)."""
+    """A name in a test DNS zone. It points to a machine by number (`host`) or to another name (`alias`)."""
 
     label: str
     """Relative to the zone, or `APEX` or `WILDCARD`."""
@@ -196,10 +197,7 @@ class Scenario:
         return replace(self, machines=machines, zones=zones)
 
     def machine(self, host: int) -> Machine:
-        """Return a machine by its host number in the network.
-
-        A machine that exists only in DNS has no ports.
-        """
+        """Return the machine with this host number, or a machine without open ports if none is defined."""
         return next((machine for machine in self.machines if machine.host == host), Machine(host, ()))
 
 

@@ -21,7 +21,7 @@ _MAX_PREFIX_LENGTH = 26  # scenarios use hosts up to 62
 
 @dataclass(frozen=True, slots=True)
 class BaseNetwork:
-    """The loopback network that provides the addresses of a scenario's machines."""
+    """The loopback CIDR range from which the machines of a test network get their addresses."""
 
     cidr: str
 

@@ -63,8 +63,8 @@ class Lab:
 def _check_port_free(address: str, port: int) -> None:
     """Raise `OSError` if another program listens on the port, because scans would report it.
 
-    A wildcard listener also responds on lab addresses where the lab does not use that port. A trial bind
-    detects it without connecting.
+    A program that listens on all addresses would also respond on the test network's addresses. It is detected
+    by trying to bind the port, without connecting to it.
     """
     with socket.socket(socket.AF_INET6 if ":" in address else socket.AF_INET) as trial:
         trial.setsockopt(socket.SOL_SOCKET, socket.SO_REUSEADDR, 1)  # Ignore connections in TIME_WAIT.

@@ -134,7 +134,7 @@ def find_default_login(response: WebResponse, name: str) -> str | None:
 
 
 def find_exposed_git(response: WebResponse) -> str | None:
-    """Check whether the response is a Git HEAD file, whatever its content type."""
+    """Return evidence if the response is a Git HEAD file, whatever its content type, or else None."""
     head = response.text.strip()
     if response.status != 200 or not _GIT_HEAD.fullmatch(head):
         return None
@@ -143,7 +143,10 @@ def find_exposed_git(response: WebResponse) -> str | None:
 
 
 def find_exposed_env(response: WebResponse) -> str | None:
-    """Check whether at least two thirds of the statements assign variables. The evidence masks the values."""
+    """Return the variables of an exposed `.env` file with masked values, or None if it is not one.
+
+    A response counts as such a file if at least two thirds of its statements assign variables.
+    """
     if response.status != 200 or response.text.lstrip().startswith(("<", "{")):
         return None
     text = _PEM_BODY.sub("", "\n".join(response.text.splitlines()))
@@ -159,7 +162,7 @@ def find_exposed_env(response: WebResponse) -> str | None:
 
 
 def find_listing(response: WebResponse) -> str | None:
-    """Check whether the response is a listing of the requested directory.
+    """Return evidence if the response is a listing of the requested directory, or else None.
 
     The title is not enough, because articles can also be titled "Index of". A listing names its own path, or
     the end of it behind a reverse proxy, and links mostly to its entries and parents.
@@ -181,7 +184,7 @@ def find_listing(response: WebResponse) -> str | None:
 
 
 def find_missing_headers(response: WebResponse) -> str | None:
-    """Check an HTML response with status 200 for missing security headers."""
+    """Return the security headers that an HTML response with status 200 lacks, as evidence, or else None."""
     if response.status != 200 or not response.is_html:
         return None
     missing = [name for name in _HEADERS if not response.headers.get(name)]

@@ -161,9 +161,10 @@ class _ZoneScan:
         return max(copies, key=lambda copy: (copy.is_complete, len(copy.names)), default=None)
 
     async def _report_copy(self, copy: ZoneTransfer) -> None:
-        """Report the names from a zone transfer.
+        """Report the host names that a DNS zone transfer returned.
 
-        Delegated names, and known names that it lacks, are looked up.
+        Names delegated to other servers, and previously known names that the transfer lacks, are looked up
+        separately.
         """
         delegations = copy.delegations()
         delegated = {name for name in (*copy.names, *self._known) if is_below_any(name, delegations)}
@@ -206,7 +207,7 @@ class _ZoneScan:
         return self._wildcards[parent]
 
     async def _scan_names(self, names: Iterable[str]) -> None:
-        """Report names and follow their records until no new names in the zone appear."""
+        """Resolve and report these names and, recursively, the names in the zone that they point to."""
         while answers := await self._resolve(sorted(set(names) - self._reported)):
             for name, records in answers.items():
                 await self._report(name, records)
@@ -229,7 +230,7 @@ class _ZoneScan:
         return {name: records for name in unique if (records := self._answers.get(name)) is not None}
 
     async def _query(self, name: str, kinds: Sequence[str] = RECORD_TYPES) -> Records | None:
-        """Like `_lookup`, but return None if the lookup fails or the job is about to time out."""
+        """Return a name's DNS records, or None if the lookup fails or the job is about to time out."""
         if len(name) > _MAX_NAME_LENGTH:
             return {}
         async with self._slots:
@@ -275,7 +276,7 @@ class _ZoneScan:
 
 
 def _target_name(value: str) -> str | None:
-    """Return the name that a CNAME, MX or NS record points to."""
+    """Return the host name that a CNAME, MX or NS record points to, or None if it has no valid one."""
     with suppress(MalformedHost):
         return normalize_name(value.rsplit(maxsplit=1)[-1], underscores=True)
     return None

@@ -38,9 +38,10 @@ class Egress:
         self._spacing = RequestSpacer(options.rate_per_s) if options.rate_per_s else None
 
     async def resolve_target(self, target: ProbeTarget) -> str | None:
-        """Return the target's known address, or else one that its name resolves to, or None.
+        """Return the IP address to scan for a target, or None if its host name has no address.
 
-        Raises the same errors as `resolve`.
+        An address that the target already specifies is used without a DNS lookup. Raises `EgressDenied` if
+        the target may not be contacted, and `DnsLookupError` if the lookup fails.
         """
         self.check_exclusions(target.host, target.port)
         if target.address is not None:
@@ -126,7 +127,7 @@ class Egress:
 
 
 class Scope:
-    """The hosts that redirects and page content may lead to, each pinned to one address.
+    """The hosts that a web scan may follow redirects and links to, each fixed to one IP address.
 
     The allowed hosts are the keys of `addresses` and, if a `domain` is given, the names in that domain.
     """

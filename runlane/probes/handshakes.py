@@ -138,7 +138,10 @@ def _vector(data: bytes, length_bytes: int = 2) -> bytes:
 
 
 def _parse_messages(data: bytes) -> tuple[dict[int, bytes], bool]:
-    """Return the complete unencrypted handshake messages by type, and whether no more can follow."""
+    """Parse the unencrypted TLS handshake messages that a server has sent so far.
+
+    Returns the complete messages by type, and a flag that is true if no further ones can follow.
+    """
     stream, offset, has_ended = bytearray(), 0, False
     while not has_ended and len(data) > offset + 5:
         end = offset + 5 + int.from_bytes(data[offset + 3 : offset + 5])

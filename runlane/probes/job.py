@@ -1,4 +1,4 @@
-"""A probe's job and outcome, and the parsing of the JSON lines in which a probe receives jobs."""
+"""The input and outcome of a built-in scanner (probe), and the parsing of its JSON Lines input."""
 
 from collections.abc import Awaitable, Callable, Mapping
 from dataclasses import dataclass, field, replace
@@ -85,7 +85,7 @@ class ProbeTarget:
 
 @dataclass(frozen=True, slots=True)
 class ProbeOptions:
-    """A job's options: typed fields set by the platform, and the tool's own in `values`.
+    """A job's options. Those that Runlane sets are typed fields; tool-specific ones are in `values`.
 
     The accessor methods raise `BadInput` for invalid values.
     """

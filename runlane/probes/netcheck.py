@@ -74,7 +74,10 @@ async def run_job(job: ProbeJob, emit: Emit) -> ProbeResult:
 
 
 class _ServiceChecker:
-    """The checks of one service. `results` keeps the finished checks if a later one raises `OSError`."""
+    """A runner of the network checks on one TCP service.
+
+    If a check raises `OSError`, the results of the earlier checks remain in `results`.
+    """
 
     def __init__(self, egress: Egress, host: str, address: str, port: int) -> None:
         self.results: CheckResults = {}

@@ -94,7 +94,11 @@ CheckResults = dict[Check, str | None]
 async def emit_findings(
     results: CheckResults, location: Mapping[str, object], emit: Emit
 ) -> dict[str, object]:
-    """Emit the findings at `location` (`host` and optionally `port`). Return which checks were conclusive."""
+    """Emit a finding for each check in `results` that has evidence. `location` has `host` and maybe `port`.
+
+    Returns the job's report of what it covered: `location`, plus the ids of all checks in `results` as
+    `checks`.
+    """
     for check, evidence in results.items():
         if evidence is not None:
             await emit({**check.describe(evidence), **location})

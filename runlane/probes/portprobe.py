@@ -96,7 +96,7 @@ def _select_ports(job: ProbeJob) -> list[int]:
 
 
 async def _inspect(sock: socket.socket, host: str) -> dict[str, object]:
-    """Return the record fields that describe the service on an open port."""
+    """Identify the service on a connected port, and return its banner, TLS and software record fields."""
     banner = await read_banner(sock)
     if banner is None:
         client = TlsClient(sock, host)

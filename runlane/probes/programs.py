@@ -51,9 +51,10 @@ _WARM_UP_RUNS: Final = 16
 
 
 def warm_up() -> None:
-    """Preload lazy imports and warm the interpreter before forking.
+    """Load what the probes would otherwise load on first use, so that forked processes start faster.
 
-    The modules are library internals. If one disappears, forks are only slower.
+    Some of the imported modules are library internals. If a library removes one, probes still work but start
+    more slowly.
     """
     for name in _LAZY_IMPORTS:
         with suppress(ImportError):
@@ -63,7 +64,7 @@ def warm_up() -> None:
 
 
 def _run_empty_job() -> None:
-    """Run an empty job so that forks inherit warm code and type caches."""
+    """Run a job that does nothing, so that forked processes inherit the caches that it fills."""
     source, jobs = os.pipe()
     output, sink = os.pipe()
     try:

@@ -152,7 +152,7 @@ async def transfer_zone(sock: socket.socket, zone: str, max_records: int) -> Zon
 
 
 async def _fill(copy: ZoneTransfer, sock: socket.socket, max_records: int) -> None:
-    """Collect records until the closing SOA or the end of the stream."""
+    """Read a zone transfer's records into `copy`, until the closing SOA record or the end of the stream."""
     origin = dns.name.from_text(f"{copy.zone}.")
     async for rrset in _records(sock, origin, max_records):
         if rrset.rdtype == dns.rdatatype.SOA and rrset.name == origin and copy.zone in copy.names:
@@ -164,7 +164,7 @@ async def _fill(copy: ZoneTransfer, sock: socket.socket, max_records: int) -> No
 async def _records(
     sock: socket.socket, origin: dns.name.Name, max_records: int
 ) -> AsyncIterator[dns.rrset.RRset]:
-    """Yield records in order until the server fails or a limit is reached."""
+    """Yield the records of a zone transfer in order, until the server fails or a size limit is reached."""
     query = dns.message.make_query(origin, dns.rdatatype.AXFR)
     query.flags &= ~dns.flags.RD
     wire = query.to_wire()

@@ -41,7 +41,7 @@ def serve_stream(
 ) -> int:
     """Run the jobs read from file descriptor `source` and write their output to `sink`, then await `cleanup`.
 
-    `on_mark` receives the value of each `{"mark": ...}` line, which names the batch whose jobs follow.
+    An input line `{"mark": ...}` identifies the batch whose jobs follow; its value is passed to `on_mark`.
 
     Returns:
         Exit code 0 when input has ended and all jobs are done, or 1 if the reader closed `sink`.
@@ -171,7 +171,10 @@ class _Output:
         return self._error is not None
 
     async def write(self, message: Mapping[str, object]) -> bool:
-        """Queue a line like `put`, then wait if the buffer is full."""
+        """Queue a message as one JSON line, and wait if the buffer is full.
+
+        Returns False if the line is too long and was dropped.
+        """
         is_queued = self.put(message)
         if len(self._unsent) > MAX_UNSENT_BYTES or self.is_broken:
             await self.drain()

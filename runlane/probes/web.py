@@ -90,7 +90,11 @@ def candidate_urls(target: ProbeTarget) -> list[Url]:
 def web_result(
     coverage: Mapping[str, object], problem: Inconclusive | None, *, reachable: bool
 ) -> ProbeResult:
-    """Build a completed job's result, marked as incomplete if a request was inconclusive."""
+    """Build the outcome of a finished web scan job.
+
+    `coverage` reports what was scanned. If `problem` describes an inconclusive request, the outcome is marked
+    as incomplete.
+    """
     if problem is None:
         return ProbeResult(reachable=reachable, coverage=coverage)
     return ProbeResult(
@@ -156,7 +160,10 @@ class WebClient:
         return response
 
     async def find_ban(self, response: WebResponse) -> Inconclusive | None:
-        """Return a `BLOCKED` reason if the site refuses all requests, not just this path, or else None."""
+        """Check whether an error response means that the site has blocked the scanner altogether.
+
+        Returns a `BLOCKED` reason if other paths are refused too, and otherwise None.
+        """
         if not response.is_refusal or await self.serves_other_paths(response.url):
             return None
         detail = f"{response.url.origin} refuses all requests with HTTP {response.status}."

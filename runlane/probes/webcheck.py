@@ -109,7 +109,10 @@ class _Checker:
                 self._directories.add(path)
 
     async def _check_directory(self, path: str) -> WebResponse | None:
-        """Check a directory for a listing and exposed files. Return the response for its own URL."""
+        """Check a web directory for a listing and for exposed files.
+
+        Returns the response to the request for the directory itself, or None if that request failed.
+        """
         index = await self._get(path)
         if index is not None:
             await self._report(_LISTING, index, checks.find_listing(index))
@@ -179,7 +182,11 @@ class _Checker:
         return response
 
     async def _request(self, url: Url, headers: Mapping[str, str]) -> WebResponse:
-        """Request a URL, treating it as refused if the server drops it twice but serves other paths."""
+        """Request a URL, retrying once if the server closes the connection but does serve other paths.
+
+        If it closes the connection again, an empty placeholder response is returned, because the server is
+        deliberately refusing this URL.
+        """
         try:
             return await self._client.get(url, _MAX_BODY_BYTES, headers)
         except ClosedWithoutResponse:

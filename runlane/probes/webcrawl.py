@@ -75,7 +75,11 @@ async def run_job(job: ProbeJob, emit: Emit) -> ProbeResult:
 
 
 class Crawler:
-    """A crawl that calls `on_url` once for each URL, with None if it was not requested or did not respond."""
+    """A breadth-first crawler of one website.
+
+    It calls `on_url` once for each URL found, with the response, or with None if the URL was not requested or
+    did not respond.
+    """
 
     def __init__(
         self, client: WebClient, max_pages: int, on_url: Callable[[Link, WebResponse | None], Awaitable[None]]

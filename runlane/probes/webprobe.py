@@ -63,7 +63,10 @@ async def run_job(job: ProbeJob, emit: Emit) -> ProbeResult:
 
 
 async def _request_root(client: WebClient, url: Url) -> WebResponse:
-    """Request the root. If the server drops that request, use the status and headers of another path."""
+    """Request a service's root URL and return the response.
+
+    If the server drops that request, the status and headers of a fallback path are returned instead.
+    """
     try:
         response = await client.get(url)
     except RequestDropped:
@@ -80,7 +83,10 @@ async def _request_root(client: WebClient, url: Url) -> WebResponse:
 async def follow_redirects(
     client: WebClient, first: WebResponse, *, same_origin: bool = False
 ) -> tuple[list[WebResponse], Inconclusive | None]:
-    """Follow redirects within scope. Return the responses, starting with `first`, and any problem."""
+    """Follow the redirects from the response `first` as long as they stay on hosts that may be scanned.
+
+    Returns all responses, starting with `first`, and the reason why the result is inconclusive, or None.
+    """
     chain = [first]
     while len(chain) <= MAX_REDIRECTS and (location := _next_location(chain[-1])) is not None:
         if same_origin and location.origin != first.url.origin:

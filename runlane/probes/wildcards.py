@@ -24,7 +24,10 @@ _SAMPLES_PER_ANSWER: Final = 16
 
 @dataclass(frozen=True, slots=True)
 class Wildcard:
-    """The DNS answers for nonexistent names directly below one name. `values` is empty without a wildcard."""
+    """The DNS answers that a server gives for nonexistent subdomains of one domain.
+
+    `values` is empty if the domain has no wildcard record.
+    """
 
     values: frozenset[tuple[str, str]]
     is_unbounded: bool = False
@@ -42,7 +45,7 @@ def flatten(records: Records) -> frozenset[tuple[str, str]]:
 
 
 async def detect_wildcard(parent: str, query: Query) -> Wildcard:
-    """Query random names below `parent` until no new values appear."""
+    """Detect a DNS wildcard under `parent` by querying random subdomains until no new answers appear."""
     values: frozenset[tuple[str, str]] = frozenset()
     answers = repeats = 0
     while answers < MAX_ANSWERS:
@@ -57,7 +60,7 @@ async def detect_wildcard(parent: str, query: Query) -> Wildcard:
 
 
 def _random_labels() -> list[str]:
-    """Return labels of several shapes, because some servers synthesize answers only for certain patterns."""
+    """Return random DNS labels of several shapes, because some wildcards match only certain patterns."""
     alphabets = {"a": string.ascii_lowercase, "0": string.digits, "-": "-"}
     shapes = ("aaaaaaa", "aaaaaaaa", "aaaaaaaaaaaa", "aaaaaaa0", "aaaa-aaaa", "000000000")
     return ["".join(secrets.choice(alphabets[kind]) for kind in shape) for shape in shapes]

@@ -208,7 +208,7 @@ class PerJobBatch(ProgramBatch):
 class SharedProcessBatch(ProgramBatch):
     """A batch whose jobs all run in one process of an external program.
 
-    Each output record is matched to its jobs by a key, such as the host name. A failed process does not
+    Each output record is matched to its jobs by a key, such as the scanned address. A failed process does not
     reveal which job caused the failure. Its jobs are therefore split in half and retried until the batch
     deadline, so that one bad job does not fail the others.
     """

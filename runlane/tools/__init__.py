@@ -95,7 +95,7 @@ class Tool:
 
 @dataclass(frozen=True, slots=True)
 class ParsedRecords:
-    """The valid records of a result and the number of malformed ones."""
+    """The valid records of a scan job's output, and the number of malformed ones."""
 
     records: Collection[Record]
     reasons: Mapping[str, int]

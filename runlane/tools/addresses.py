@@ -86,11 +86,11 @@ def unwrap(address: Address) -> Address:
 
 
 def is_allowed(address: str | Address, allow: Sequence[str] = (), *, is_bound: bool = False) -> bool:
-    """Return whether `address`, after `unwrap`, may be contacted.
+    """Return whether a scan may contact an IP address.
 
-    Global addresses and those in the CIDRs `allow` are permitted. A worker that is bound to an internal
-    network may contact only `allow`. Cloud metadata, multicast, unspecified and invalid addresses are always
-    denied.
+    Public addresses and those in the CIDRs `allow` are permitted. If `is_bound` is set, the worker serves an
+    internal network and may contact only `allow`. Cloud metadata, multicast, unspecified and invalid
+    addresses are always denied. An IPv6 address that embeds an IPv4 address is judged by the embedded one.
 
     Raises:
         ValueError: `allow` contains an invalid CIDR.

@@ -24,7 +24,7 @@ _WRAPPERS: Final = (
 
 
 class ExclusionKind(StrEnum):
-    """The type of an exclusion's value."""
+    """What a scan exclusion forbids scanning: a domain, a host, a network or a port."""
 
     DOMAIN = "domain"  # a name and its subdomains
     HOST = "host"  # one name
@@ -111,7 +111,10 @@ def parse_denied(texts: tuple[str, ...]) -> DenyList:
 
 
 def read_denied(value: object) -> Sequence[str]:
-    """Return the raw `deny` option. Raises `ValueError` unless it is null or a list of exclusions."""
+    """Validate the `deny` option and return its exclusions as strings. None gives an empty sequence.
+
+    Raises `ValueError` if the value is not a list of valid exclusions.
+    """
     if value is None:
         return ()
     if not isinstance(value, list) or not all(isinstance(text, str) for text in value):

@@ -22,7 +22,10 @@ class MalformedHeaders(ValueError):
 
 
 def read_headers(value: object) -> dict[str, str]:
-    """Return headers whose secret references have been resolved, or raise `MalformedHeaders`."""
+    """Validate and return custom HTTP headers, or raise `MalformedHeaders`.
+
+    References to secrets must already have been replaced by their values.
+    """
     if value is None:
         return {}
     if not isinstance(value, Mapping) or len(value) > MAX_HEADERS:

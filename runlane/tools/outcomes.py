@@ -32,7 +32,10 @@ def parse_reason(value: object) -> JobReason | None:
 
 
 def add_rejection(counts: dict[str, int], reason: str, count: int = 1) -> None:
-    """Count rejected records. After `MAX_REJECTION_REASONS` distinct reasons, the rest share one entry."""
+    """Add `count` rejected records to `counts`, which maps a reason to a number of records.
+
+    Once there are `MAX_REJECTION_REASONS` distinct reasons, further ones share a single entry.
+    """
     reason = clean_text(reason)[:MAX_REASON_LENGTH]
     if reason not in counts and len(counts) >= MAX_REJECTION_REASONS:
         reason = OTHER_REASONS

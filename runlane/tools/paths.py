@@ -45,7 +45,10 @@ def read_excluded_paths(value: object) -> tuple[str, ...]:
 
 
 def exclusion_pattern(glob: str) -> str:
-    """Translate an excluded path to an RE2 pattern for whole URLs. Commas are escaped for list flags."""
+    """Translate the glob of an excluded path to an RE2 pattern that matches whole URLs.
+
+    Commas are escaped, because the scan programs split their option values at commas.
+    """
     path = ".*".join(map(re.escape, glob.split("*"))).replace(",", r"\x2c")
     return f"(?i)^[a-z]+://[^/]+{path}"
 

@@ -31,7 +31,7 @@ class MalformedPorts(ValueError):
 
 
 def parse_ports(value: object) -> list[int]:
-    """Expand the result of `parse_ranges` to sorted, unique ports. None selects the default ports."""
+    """Parse a port list such as `"1-1024,8080"` into sorted, unique ports. None gives the default ports."""
     if value is None:
         return sorted(DEFAULT_PORTS)
     return [port for low, high in parse_ranges(value) for port in range(low, high + 1)]

@@ -70,10 +70,10 @@ class MalformedRecord(ValueError):
 
 
 def digest(*parts: str | int) -> bytes:
-    """Hash the parts of a natural key to 32 bytes.
+    """Hash the values that identify a record to a 32-byte key that is short enough to index.
 
-    B-tree entries are limited to 2.7 kB, and scanned hosts control the length of URLs. The separator is NUL,
-    which sanitized values never contain.
+    PostgreSQL's B-tree entries are limited to 2.7 kB, and scanned hosts control the length of URLs. The
+    values are separated by NUL, which sanitized text never contains.
     """
     return hashlib.sha256("\x00".join(map(str, parts)).encode()).digest()
 
@@ -90,7 +90,7 @@ class Fields:
 
     @classmethod
     def from_raw(cls, raw: object) -> "Fields":
-        """Sanitize `raw`, which must be an object."""
+        """Wrap a sanitized copy of the JSON object `raw`. Raises `MalformedRecord` if it is not an object."""
         cleaned = sanitize_json(raw)
         if not isinstance(cleaned, dict):
             raise MalformedRecord("A record must be a JSON object.")
@@ -193,7 +193,7 @@ class Fields:
         return bytes.fromhex(value)
 
     def time_or_none(self, name: str) -> datetime | None:
-        """Return an ISO 8601 time in UTC, or None if it is invalid, as it may be in a certificate."""
+        """Parse an ISO 8601 field to a UTC time, or return None if it is missing or invalid."""
         value = self.values.get(name)
         if not isinstance(value, str):
             return None
@@ -234,7 +234,7 @@ def parse_subdomain_record(raw: object) -> SubdomainRecord:
 
 @dataclass(frozen=True, slots=True)
 class Certificate:
-    """The TLS session and the unverified leaf certificate. Any field may be missing."""
+    """A server's unverified TLS certificate, with the protocol version and cipher. Any may be missing."""
 
     version: str | None
     cipher: str | None
@@ -455,10 +455,11 @@ SEVERITIES: Final = frozenset(severity.value for severity in RecordSeverity)
 
 @dataclass(frozen=True, slots=True)
 class FindingRecord:
-    """One match of a check on a host, on a service or at a URL.
+    """One match of a vulnerability check on a host, on a service or at a URL.
 
-    The natural key is `key`, the hash of check, host, port, path and discriminator. It leaves out the query,
-    where scanners put random payloads. Records with the same key are matches of one finding.
+    Records with the same `key` belong to one finding. The key is a hash of the check, host, port, path and
+    `discriminator`, which separates different findings of one check at one place. It leaves out the URL's
+    query string, where scanners put random payloads.
     """
 
     key: bytes
@@ -530,7 +531,7 @@ def parse_finding_record(raw: object) -> FindingRecord:
 
 
 def _parse_sent_url(text: str) -> Url:
-    """Normalize a URL that a scanner sent. It may contain credentials, whitespace or an overlong payload."""
+    """Normalize a URL that a scanner requested, tolerating credentials, whitespace and excessive length."""
     if match := _URL_PARTS.fullmatch(text):
         scheme, authority, rest = match.groups()
         text = scheme + authority + _NOT_PRINTABLE.sub(lambda found: quote(found[0]), rest)

@@ -60,7 +60,7 @@ class ScanEntry:
 
 @dataclass(slots=True)
 class ScanFile:
-    """The contents of a file. `format` is None if there was nothing to detect it from."""
+    """The parsed records of a scanner's output file. `format` is None if the file had no records."""
 
     format: ScanFormat | None
     entries: list[ScanEntry] = field(default_factory=list)
@@ -225,7 +225,10 @@ def _name_or_none(text: str | None) -> str | None:
 
 
 def _separate_pages(entries: Sequence[ScanEntry]) -> Iterator[ScanEntry]:
-    """Keep each origin's shortest URL as its service's HTTP record, and turn the others into URL records."""
+    """Yield one HTTP record per web service, and convert its other responses to crawled-URL records.
+
+    The response with the shortest URL represents the service.
+    """
     shortest: dict[str, str] = {}
     responses = [(str(entry.record["url"]), entry.record, entry) for entry in entries if entry.record]
     for url, record, entry in sorted(responses, key=lambda response: len(response[0])):
@@ -258,7 +261,10 @@ def _read_nmap(text: str) -> ScanFile:
 
 
 def _has_responded(host: Element) -> bool:
-    """Return whether the host really responded. With -Pn, nmap reports every address as up (`user-set`)."""
+    """Return whether a `<host>` in nmap's XML really responded to the scan.
+
+    Its status alone does not tell: with `-Pn`, nmap reports every address as up, with the reason `user-set`.
+    """
     status = host.find("status[@state='up']")
     return status is not None and status.get("reason") != "user-set"
 

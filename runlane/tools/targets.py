@@ -84,11 +84,11 @@ class TargetFile:
 
 
 def parse_target(text: str, allowed_networks: Sequence[str] = (), *, is_bound: bool = False) -> Target:
-    """Parse and normalize a user's target.
+    """Parse and normalize a scan target that a user entered.
 
-    `allowed_networks` are the non-global CIDRs that the workspace may scan. If the target is bound to an
-    internal network, they are that network's CIDRs and no other address is accepted. Domains are checked
-    later, when a worker resolves them.
+    `allowed_networks` are the private CIDRs that may be scanned in addition to public addresses. If
+    `is_bound` is set, the target is in an internal network and only `allowed_networks` are accepted. A
+    domain's addresses are checked later, when a worker resolves it.
 
     Raises:
         Invalid: `target.address_refused` if the address may not be scanned, or another `target.*` code if the
@@ -152,7 +152,7 @@ def read_targets(
 
 
 def check_tags(tags: Sequence[str]) -> Iterator[str]:
-    """Yield the tags of one target or rule.
+    """Validate the tags of one target or rule, and yield them unchanged.
 
     Raises:
         Invalid: `targets.tags` if a tag is malformed or there are too many.

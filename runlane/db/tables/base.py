@@ -52,17 +52,20 @@ def uuid_pk() -> Column[Any]:
 
 
 def workspace_id(*, optional: bool = False) -> Column[Any]:
-    """Declare the owning workspace. If it is optional, NULL marks a platform row."""
+    """Declare the `workspace_id` column. If it is `optional`, NULL marks a platform-wide row."""
     return Column("workspace_id", Uuid, ForeignKey("workspaces.id", ondelete="CASCADE"), nullable=optional)
 
 
 def created_at() -> Column[Any]:
-    """Declare the insertion time."""
+    """Declare the `created_at` column, which holds the time of insertion."""
     return required("created_at", Timestamp, default=NOW)
 
 
 def tenant_fk(column: str, table: str, *, ondelete: str | None = None) -> ForeignKeyConstraint:
-    """Reference a row of `table` in the same workspace. SET NULL clears only `column`."""
+    """Declare a foreign key from `column` to a row of `table` in the same workspace.
+
+    With `ondelete="SET NULL"`, only `column` is cleared and `workspace_id` is kept.
+    """
     action = f"SET NULL ({column})" if ondelete == "SET NULL" else ondelete
     return ForeignKeyConstraint(
         ["workspace_id", column], [f"{table}.workspace_id", f"{table}.id"], ondelete=action
@@ -70,7 +73,7 @@ def tenant_fk(column: str, table: str, *, ondelete: str | None = None) -> Foreig
 
 
 def step_fk(column: str) -> ForeignKeyConstraint:
-    """Reference a step of the row's run; the row is deleted with the step."""
+    """Declare a foreign key from `column` to a step of the row's run. Deleting the step deletes the row."""
     step_key = ["run_steps.workspace_id", "run_steps.run_id", "run_steps.step_id"]
     return ForeignKeyConstraint(["workspace_id", "run_id", column], step_key, ondelete="CASCADE")
 

@@ -1,4 +1,4 @@
-"""Tables for the knowledge pipeline."""
+"""Tables for security advisories, the facts extracted from them and the services that they affect."""
 
 import sqlalchemy as sa
 from sqlalchemy.dialects.postgresql import ARRAY, JSONB, TSVECTOR

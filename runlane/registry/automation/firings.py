@@ -127,9 +127,10 @@ SELECT pg_notify('{names.COMMANDS_CHANNEL}', '') FROM written
 
 
 async def process_firing(conn: Connection, firing: DueFiring) -> FiringResult:
-    """Record that a schedule was due, and start its run if the overlap policy allows.
+    """Record that a schedule was due, and start a run unless an overlap with an earlier run prevents it.
 
-    Idempotent for a firing that ran or was skipped. A buffered or missed firing is evaluated again.
+    Repeating the call has no effect if that scheduled time already started a run or was skipped. If it was
+    recorded as waiting or missed, it is evaluated again.
     """
     key = {"schedule_id": firing.schedule_id, "due_at": firing.due_at}
     # FOR UPDATE would deadlock: a transaction that updates a run twice rechecks its key to the schedule.
@@ -156,7 +157,8 @@ async def process_firing(conn: Connection, firing: DueFiring) -> FiringResult:
 async def fire_now(conn: Connection, workspace_id: UUID, schedule_id: UUID, audit: AuditContext) -> FiringRow:
     """Trigger a schedule manually, even if it is paused, or raise `schedule.not_found`.
 
-    The overlap policy applies, and a buffered firing gets its own workflow. Each call is a separate firing.
+    If an earlier run is still open, the schedule's overlap policy applies as it would at a scheduled time.
+    Not idempotent: each call adds an entry to the schedule's history.
     """
     schedule = await get_schedule(conn, workspace_id, schedule_id, lock=True)
     due_at = schedule.as_of
@@ -177,22 +179,28 @@ async def fire_now(conn: Connection, workspace_id: UUID, schedule_id: UUID, audi
 async def list_firings(
     conn: Connection, workspace_id: UUID, schedule_id: UUID, page: PageRequest
 ) -> Page[FiringRow]:
-    """Return one page of a schedule's firing history, newest first, or raise `schedule.not_found`."""
+    """Return one page of the times at which a schedule was due, with their outcomes, newest first.
+
+    Raises `schedule.not_found` for an unknown schedule.
+    """
     await get_schedule(conn, workspace_id, schedule_id)
     statement = select(schedule_firings).filter_by(workspace_id=workspace_id, schedule_id=schedule_id)
     return await fetch_page(conn, statement, ORDERS, page, FiringRow)
 
 
 async def find_overdue(conn: Connection, after: UUID, limit: int) -> list[UUID]:
-    """Return the schedules that should have fired but did not, and are too late to catch up.
+    """Return one page of ids of schedules that missed a scheduled time too long ago to still run it.
 
-    Index: `schedules_expected`.
+    Uses the index `schedules_expected`.
     """
     return await query.fetch_values(conn, _OVERDUE, after, limit)
 
 
 async def record_missed(conn: Connection, schedule_ids: Sequence[UUID]) -> list[UUID]:
-    """Record missed firings and synchronize their schedules with Temporal again. Idempotent."""
+    """Record the overdue times of these schedules as missed, and copy the schedules to Temporal again.
+
+    Returns `schedule_ids` unchanged. Idempotent.
+    """
     events, to_sync = [], []
     for record in await conn.fetch(_LOCK_OVERDUE, schedule_ids):
         schedule = query.to_row(record, ScheduleRow)
@@ -211,7 +219,10 @@ async def record_missed(conn: Connection, schedule_ids: Sequence[UUID]) -> list[
 
 
 async def _insert_missed(conn: Connection, schedule: ScheduleRow, times: list[datetime]) -> list[Envelope]:
-    """Record the firings that have no outcome as missed, and return the event to publish, if any."""
+    """Record as missed those scheduled `times` that are not yet in the schedule's history.
+
+    Returns a list with one `scan.schedule.missed` event, or an empty list if nothing was recorded.
+    """
     rows = await conn.fetch(_INSERT_MISSED, schedule.id, schedule.workspace_id, times, _MISSED_REASON)
     if not (missed := sorted(row["due_at"].isoformat() for row in rows)):
         return []
@@ -220,7 +231,7 @@ async def _insert_missed(conn: Connection, schedule: ScheduleRow, times: list[da
 
 
 def list_late_firings(schedule: ScheduleRow) -> list[datetime]:
-    """Return the scheduled times since `expected_at` that are overdue but recent enough to be caught up."""
+    """Return a schedule's times that have passed unrecorded, but are recent enough to still start a run."""
     if schedule.expected_at is None or schedule.expected_at > schedule.as_of:
         return []
     timing = schedule.timing
@@ -235,9 +246,9 @@ def list_late_firings(schedule: ScheduleRow) -> list[datetime]:
 
 
 async def catch_up(conn: Connection, schedule_id: UUID, *, is_paused_in_temporal: bool) -> None:
-    """Process firings that Temporal did not deliver. If the schedule is paused, record them as missed.
+    """Handle a schedule's recent times at which Temporal failed to trigger it. Idempotent.
 
-    Idempotent.
+    Each is processed as if it had been triggered on time, or recorded as missed if `is_paused_in_temporal`.
     """
     lock = LIVE_SCHEDULES.with_for_update(key_share=True, of=schedules)
     schedule = await query.fetch_optional(conn, lock.where(schedules.c.id == schedule_id), ScheduleRow)
@@ -254,9 +265,10 @@ async def catch_up(conn: Connection, schedule_id: UUID, *, is_paused_in_temporal
 
 
 async def request_resync(conn: Connection, schedule_ids: Sequence[UUID]) -> None:
-    """Queue commands that copy schedules to Temporal again and restart the workflows of waiting firings.
+    """Queue requests to copy these schedules from the database to Temporal again.
 
-    A schedule that is deleted or missing in the database is deleted in Temporal.
+    This also restarts their workflows that are waiting for an earlier run to end. A schedule that is deleted
+    or missing in the database is deleted in Temporal.
     """
     await conn.execute(_REQUEST_SYNC, schedule_ids)
     buffered = select(schedule_firings).where(
@@ -270,9 +282,9 @@ async def request_resync(conn: Connection, schedule_ids: Sequence[UUID]) -> None
 async def _fire(
     conn: Connection, schedule: ScheduleRow, due_at: datetime, requested_by: str | None = None
 ) -> FiringRow:
-    """Process a firing that Temporal did not deliver.
+    """Trigger a schedule for the time `due_at` without Temporal, and return the new history row.
 
-    If it must wait for an earlier run, start a workflow.
+    If the run must wait for an earlier one to end, the start of a workflow that waits for it is queued.
     """
     workflow_id = f"{names.firing_workflow_id(schedule.id)}-{due_at.isoformat()}"
     firing = DueFiring(schedule.id, due_at, workflow_id, requested_by)
@@ -285,7 +297,7 @@ async def _fire(
 
 
 async def _execute(conn: Connection, schedule: ScheduleRow, firing: DueFiring) -> FiringResult:
-    """Start the firing's run unless a pause, the overlap policy or a validation error prevents it."""
+    """Start a run for a due schedule, unless a pause, an overlapping run or invalid settings prevent it."""
     open_runs = await query.fetch_values(
         conn,
         select(job_histories.c.id)

@@ -1,12 +1,12 @@
-"""Pure rules for schedules: cron parsing, firing times and the overlap policy.
+"""Pure rules for schedules: cron parsing, scheduled times and the handling of overlapping runs.
 
 Cron expressions are parsed here and passed to Temporal field by field, so that both compute the same times.
 Day of month and day of week cannot be combined, because cron implementations disagree on the meaning.
 
 At daylight saving changes, a schedule with specific hours fires once for each of its local times: a skipped
 time moves forward with the clock (02:30 becomes 03:30), and a repeated time fires on its first occurrence
-(RFC 5545 §3.3.5). A schedule for every hour keeps firing in every elapsed hour. Temporal has no such rules,
-so `firings` merges its duplicates and supplies the firings that it omits.
+(RFC 5545 §3.3.5). A schedule for every hour keeps firing in every elapsed hour. Temporal does not follow
+these rules, so the `firings` module ignores the times that Temporal repeats and adds those that it omits.
 """
 
 import re
@@ -104,7 +104,7 @@ class ScheduleTiming:
         return None if found is None or (self.ends_at is not None and found > self.ends_at) else found
 
     def normalize(self, due_at: datetime) -> datetime:
-        """Map a local time that repeats when daylight saving ends to the firing at its first occurrence."""
+        """Return `due_at`, or its first occurrence if that local time repeats when daylight saving ends."""
         local = due_at.astimezone(ZoneInfo(self.time_zone))
         if not local.fold or self.calendar is None or self.calendar.is_hourly:
             return due_at
@@ -120,7 +120,11 @@ class ScheduleTiming:
 
 
 def parse_timing(spec: Mapping[str, Any], schedule_id: UUID) -> ScheduleTiming:
-    """Parse a validated `schedules.spec`. The id determines the phase, which staggers equal intervals."""
+    """Build a schedule's timing from the validated JSON in the `schedules.spec` column.
+
+    An interval is offset by an amount derived from `schedule_id`, so that schedules with the same interval do
+    not all fire at once.
+    """
     cron, every_s, ends_at = spec.get("cron"), spec.get("every_s") or 0, spec.get("ends_at")
     return ScheduleTiming(
         calendar=parse_cron(cron) if cron is not None else None,
@@ -247,16 +251,16 @@ def _first_in_hour(
 
 @dataclass(frozen=True, slots=True)
 class FiringDecision:
-    """The overlap policy's decision for a due schedule, with a reason unless it starts a run."""
+    """Whether a due schedule starts a run, waits or is skipped, with the reason if it does not start one."""
 
     outcome: FiringOutcome
     reason: str | None = None
 
 
 def decide_firing(overlap: Overlap, *, is_paused: bool, open_runs: int, waiting: int) -> FiringDecision:
-    """Decide whether a firing runs, is skipped or waits (is buffered).
+    """Decide whether a due schedule starts a run, is skipped or waits for its open runs to end.
 
-    `waiting` counts those already waiting.
+    `waiting` is the number of earlier scheduled times that are already waiting.
     """
     if is_paused:
         return FiringDecision(FiringOutcome.SKIPPED, "the schedule is paused")

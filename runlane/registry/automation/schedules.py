@@ -1,7 +1,7 @@
 """Creation, modification and listing of schedules.
 
-The database is authoritative. Each change writes a command, and the relay then copies the current row to
-Temporal, so commands may be delivered twice or out of order.
+The database is authoritative. Each change queues a request for a background task to copy the schedule's
+current row to Temporal, so it is harmless if requests are handled twice or out of order.
 """
 
 from collections.abc import Mapping, Sequence
@@ -48,7 +48,7 @@ class NewSchedule:
 
 @dataclass(frozen=True, slots=True)
 class ScheduleChanges:
-    """A partial update, and the version that it is based on."""
+    """The changes to make to a schedule. `version` is the version that the caller last read."""
 
     version: int
     name: str | None
@@ -58,7 +58,7 @@ class ScheduleChanges:
 
 @dataclass(frozen=True, slots=True)
 class ScheduleRow:
-    """A schedule as read at `as_of`. `expected_at` is its earliest firing that has not been recorded."""
+    """A schedule as read at the time `as_of`. `expected_at` is its first scheduled time not yet recorded."""
 
     id: UUID
     workspace_id: UUID
@@ -123,9 +123,10 @@ async def create_schedule(conn: Connection, request: NewSchedule, audit: AuditCo
 async def update_schedule(
     conn: Connection, workspace_id: UUID, schedule_id: UUID, changes: ScheduleChanges, audit: AuditContext
 ) -> ScheduleRow:
-    """Update a schedule and re-evaluate its buffered firings. Its open runs are not affected.
+    """Update a schedule without affecting its open runs.
 
-    New timing applies from now on. Outstanding firings of the old timing are not reported as missed.
+    Scheduled times that are waiting for an earlier run to end are evaluated again. New timing applies from
+    now on, and overdue times of the old timing are not reported as missed.
 
     Raises:
         NotFound: `schedule.not_found`.
@@ -160,7 +161,10 @@ async def pause_schedule(
 async def resume_schedule(
     conn: Connection, workspace_id: UUID, schedule_id: UUID, audit: AuditContext
 ) -> ScheduleRow:
-    """Resume a schedule without catching up on the pause, or raise `schedule.not_found`. Idempotent."""
+    """Resume a paused schedule, or raise `schedule.not_found`. Idempotent.
+
+    No runs are started for the times that passed while it was paused.
+    """
     schedule = await get_schedule(conn, workspace_id, schedule_id, lock=True)
     if schedule.paused_at is None:
         return schedule
@@ -208,9 +212,10 @@ async def set_expected_firing(conn: Connection, schedule_id: UUID, due_at: datet
 async def lock_desired_schedules(
     conn: Connection, schedule_ids: Sequence[UUID]
 ) -> dict[UUID, DesiredSchedule]:
-    """Lock schedules for synchronization with Temporal, and then read their state.
+    """Lock these schedules and return, by id, the state that each should have in Temporal.
 
-    Schedules that another relay has locked are omitted, because with two writers the older state could win.
+    Schedules that another process has locked are omitted, because if two processes wrote to Temporal at once,
+    the older state could win.
     """
     locked = [key for key in sorted(set(schedule_ids)) if await locks.try_lock(conn, f"schedule/{key}")]
     if not locked:
@@ -223,7 +228,10 @@ async def lock_desired_schedules(
 
 
 async def _validate(conn: Connection, request: NewSchedule, now: datetime) -> dict[str, object]:
-    """Validate a request and return its column values. Groups are stored by id to survive renames."""
+    """Validate a schedule request and return its column values.
+
+    Target groups are stored by id, so that renaming one does not break the schedule.
+    """
     validate_resource_name(request.name)
     errors, run = validate_spec(request.spec, now), dict(request.run)
     try:
@@ -263,7 +271,7 @@ async def _apply(
 async def _publish(
     conn: Connection, schedule: ScheduleRow, audit: AuditContext, leaf: Leaf[Any], **fields: object
 ) -> None:
-    """Queue the synchronization with Temporal and emit the event for a change."""
+    """Emit an event of type `leaf` about a changed schedule, and queue copying the schedule to Temporal."""
     await enqueue_schedule_sync(conn, schedule.workspace_id, schedule.id)
     event = envelope(
         leaf,

@@ -2,8 +2,8 @@
 """Runs that are triggered by events.
 
 Matching events are queued by `definitions.trigger_queue` and debounced, so that importing thousands of
-targets starts one run per definition. A delayed command dequeues them and starts the run in one transaction.
-The command is retried while the workspace is at its open-run limit.
+targets starts one run per definition. After the delay, a background task removes the events from the queue
+and starts the run in one transaction. It retries while the workspace has its maximum number of open runs.
 """
 
 from collections.abc import Mapping
@@ -103,7 +103,7 @@ WHERE {TRIGGER_EVENT_SQL} = dequeued.event
 
 
 async def create_trigger_commands(conn: Connection) -> None:
-    """Create the delayed commands that start runs for queued events. Idempotent.
+    """Schedule the delayed start of a run for each group of queued trigger events. Idempotent.
 
     Indexes: `workflow_definitions_triggered`, `pending_triggers_by_definition`, `pending_triggers_project`.
     """
@@ -112,9 +112,10 @@ async def create_trigger_commands(conn: Connection) -> None:
 
 
 async def start_triggered_run(conn: Connection, payload: Mapping[str, Any]) -> UUID | None:
-    """Dequeue the events of a trigger command and start their run.
+    """Remove a group of trigger events from the queue, start a run for them and return its id.
 
-    Returns None if no events remain, or if the chain of runs that trigger each other is too long.
+    `payload` identifies the group. Returns None if no events remain, or if the chain of runs that trigger
+    each other is too long.
 
     Raises:
         Conflict: `run.too_many_open`. Retry later.
@@ -145,9 +146,9 @@ async def start_triggered_run(conn: Connection, payload: Mapping[str, Any]) -> U
 
 
 async def discard_triggers(conn: Connection, payload: Mapping[str, Any], error: Refused) -> None:
-    """Discard the trigger events of a run that can never start.
+    """Delete the queued trigger events of a run that can never start because of `error`.
 
-    An event reports this unless no target matched.
+    Emits `workflow.trigger.stopped`, unless the error is only that no target matched.
     """
     await _discard(conn, _parse_key(payload), None if error.code == NO_TARGET else error.code)
 

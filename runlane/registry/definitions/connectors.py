@@ -1,7 +1,8 @@
 """Registration of connectors: container images that a workspace or the platform adds as tools.
 
-A connector has a `connectors` row for its manifest and a `tools` row, so its jobs are created, dispatched
-and claimed like any others. A workspace's connector shadows a later platform connector with the same slug.
+A connector has a `connectors` row for its manifest and a `tools` row, so its jobs are created, dispatched and
+claimed like any others. If the platform later adds a connector with the same slug as a workspace's, that
+workspace keeps using its own.
 """
 
 from collections.abc import Collection, Mapping
@@ -41,7 +42,7 @@ class NewConnector:
 
 @dataclass(frozen=True, slots=True)
 class ConnectorRow:
-    """A registered connector. `is_changed` is true if the call that returned it modified it."""
+    """A registered connector. `is_changed` tells whether the operation that returned this row changed it."""
 
     id: UUID
     workspace_id: UUID | None
@@ -71,7 +72,9 @@ _HINT: Final = "See `runlane connector list`."
 
 
 async def save_connector(conn: Connection, request: NewConnector, audit: AuditContext) -> ConnectorRow:
-    """Register a connector or replace its manifest for later claims. Idempotent; never re-enables it.
+    """Register a connector, or replace its manifest for jobs that have not started yet.
+
+    Idempotent. A disabled connector stays disabled.
 
     Raises:
         Conflict: `connector.taken`, `connector.changed_kind`, `connector.too_many`.
@@ -107,7 +110,7 @@ async def save_connector(conn: Connection, request: NewConnector, audit: AuditCo
 async def set_connector_enabled(
     conn: Connection, workspace_id: UUID | None, slug: str, audit: AuditContext, *, enabled: bool
 ) -> ConnectorRow:
-    """Enable or disable a connector and signal its runs to reload. Idempotent. Running jobs finish.
+    """Enable or disable a connector, and notify the runs that use it. Running jobs finish. Idempotent.
 
     Raises:
         NotFound: `connector.not_found`, also if a workspace names a platform connector.

@@ -109,7 +109,7 @@ class Trigger(StrictModel):
 
     @property
     def filters(self) -> dict[str, list[str]]:
-        """The values of each filter that is set."""
+        """The accepted values of each filter that this trigger sets, by filter name."""
         return self.model_dump(exclude={"event"}, exclude_unset=True)
 
     def as_json(self) -> object:
@@ -211,12 +211,14 @@ class Definition:
     """Events that start a run once the definition is saved."""
 
     def as_json(self) -> dict[str, object]:
-        """Return the form that is saved and copied to each run."""
+        """Return the definition as the JSON object that is stored in the database and copied to each run."""
         on = {"on": [trigger.as_json() for trigger in self.on]} if self.on else {}
         return {"name": self.name, **on, "jobs": {step.step_id: _step_json(step) for step in self.steps}}
 
     def with_config(self, config: Mapping[str, Mapping[str, object]]) -> "Definition":
-        """Return a copy with options overridden per step. `*` applies to every step that accepts the option.
+        """Return a copy with tool options overridden. `config` maps a step id to its new options.
+
+        Options under the key `*` apply to every step that accepts them.
 
         Raises:
             Invalid: A step or option is invalid (`definition.invalid`), an option contains a credential
@@ -255,9 +257,10 @@ class Definition:
         return Definition(self.name, tuple(_check_options_size(steps)))
 
     def with_profiles(self, options: Mapping[tuple[str, str], Mapping[str, object]]) -> "Definition":
-        """Return a copy in which each step's profile is replaced by its options, keyed by (tool, profile).
+        """Return a copy in which each step's config profile (a named set of options) is expanded.
 
-        A step's own options take precedence.
+        `options` maps `(tool id, profile name)` to the profile's options. A step's own options take
+        precedence.
 
         Raises:
             Invalid: The combined options are too large (`definition.too_large`).
@@ -303,7 +306,10 @@ def _config_errors(tool_id: str, connector: Connector | None, config: Mapping[st
 def validate_options(
     tool_id: str, options: Mapping[str, object], connector: Connector | None = None, path: str = "options"
 ) -> dict[str, str]:
-    """Return a message for each invalid option or inline credential, keyed by its path below `path`."""
+    """Validate a tool's options, and return an error message for each invalid option or literal credential.
+
+    The keys are the options' paths in the document, starting with `path`.
+    """
     # Other messages may quote the value, so an option with a credential gets only that error.
     errors = {
         f"{path}.{str(name)[:64]}": text

@@ -47,7 +47,7 @@ _HINT: Final = "See `runlane definition list`."
 
 @dataclass(frozen=True, slots=True)
 class ResolvedDefinition:
-    """A parsed definition. The id and version are None for a built-in or inline one."""
+    """A parsed workflow definition. It has an id and version only if it is saved in the workspace."""
 
     definition: Definition
     definition_id: UUID | None = None

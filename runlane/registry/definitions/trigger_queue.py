@@ -27,7 +27,10 @@ TRIGGER_EVENT_SQL: Final = "coalesce(o.entry ->> 'event', o.entry #>> '{}')"
 
 
 def filter_matches_sql(key: str, value: str) -> str:
-    """Return the SQL condition that the filter `key` is absent or contains the SQL expression `value`."""
+    """Build a SQL condition for whether a trigger's filter named `key` accepts the expression `value`.
+
+    The query must provide the trigger's JSON as `o.entry`. A trigger without that filter accepts any value.
+    """
     return f"(NOT o.entry ? '{key}' OR o.entry -> '{key}' ? {value})"
 
 
@@ -79,7 +82,7 @@ class DiscoverySource:
 async def queue_target_triggers(
     conn: Connection, workspace_id: UUID, event: str, target_ids: Sequence[UUID], *, hops: int = 0
 ) -> None:
-    """Queue a run trigger for each target and each definition that reacts to this event."""
+    """Queue an event about these targets for each workflow definition that it triggers."""
     if target_ids:
         nulls = [None] * len(target_ids)
         columns = ([event] * len(target_ids), list(target_ids), nulls, nulls, nulls)
@@ -89,7 +92,7 @@ async def queue_target_triggers(
 async def queue_discovery_triggers(
     conn: Connection, source: DiscoverySource, envelopes: Sequence[Envelope]
 ) -> None:
-    """Queue a run trigger for each definition that reacts to the events from a run's results."""
+    """Queue the events caused by a run's results for each workflow definition that they trigger."""
     found = [event for event in envelopes if event.type in EVENTS]
     if not found:
         return
@@ -102,7 +105,7 @@ async def queue_discovery_triggers(
 
 
 async def queue_run_triggers(conn: Connection, run_id: UUID, event: str) -> None:
-    """Queue a run trigger for each of a finished run's targets and each definition that reacts to its end."""
+    """Queue a run's end, once per target of the run, for each workflow definition that it triggers."""
     await conn.execute(_QUEUE_RUN_END, run_id, event)
 
 

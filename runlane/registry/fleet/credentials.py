@@ -1,8 +1,9 @@
-"""Worker token rotation.
+"""Rotation of scan workers' tokens.
 
-The heartbeat response tells a worker that a rotation is due. Its new token is stored in `next_digest` until
-first used, so a lost response is harmless: the worker repeats the request with the old token. After the
-switch, the old token stays valid for `OVERLAP_S`, but can neither join nor request another token.
+The heartbeat response tells a worker that a rotation is due. The digest of its new token is kept in
+`next_digest` until the token is first used, so a lost response is harmless: the worker repeats the request
+with the old token. After the switch, the old token stays valid for `OVERLAP_S`, but cannot be used to
+register a process or to request another token.
 """
 
 from datetime import datetime, timedelta
@@ -48,7 +49,7 @@ _NOT_REVOKED: Final = workers.c.status != WorkerStatus.REVOKED
 async def request_rotation(
     conn: Connection, workspace_id: UUID | None, worker_id: UUID, audit: AuditContext
 ) -> datetime:
-    """Request a token rotation and return the time of the first outstanding request. Idempotent.
+    """Require a worker to rotate its token, and return when that was first requested. Idempotent.
 
     Raises:
         NotFound: `worker.not_found`.

@@ -47,7 +47,7 @@ class WorkerPoll:
 
 
 async def record_polls(conn: Connection, polls: Collection[WorkerPoll]) -> None:
-    """Record open and recent polls, and clear `not_polling` for workers that have resumed polling.
+    """Record that workers are polling these task queues, and clear their `not_polling` flags for them.
 
     Call this outside a transaction: worker rows are locked one at a time, so gateways cannot deadlock.
     """

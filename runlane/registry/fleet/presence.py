@@ -1,13 +1,14 @@
 # ruff: noqa: S608  # SQL interpolates only constants; values are bound parameters.
-"""Worker presence, worker losses and server outages.
+"""Tracking of which scan workers are online, which were lost, and when servers were unavailable.
 
-`stream_seen_at` is the last activity on a worker's control stream, or NULL while the stream is broken. A
-worker goes offline when its stream breaks and is not reopened, or when no API replica has confirmed the
-stream for a while. A replica shutting down does not by itself disconnect a worker. A worker that was taken
-offline for not polling returns when it polls again.
+Each worker keeps a streaming HTTP request, its "control stream", open to one API replica. `stream_seen_at` is
+the last activity on that stream, or NULL while it is broken. A worker goes offline when its stream breaks and
+is not reopened, or when no replica has confirmed the stream for a while. A replica shutting down does not by
+itself disconnect a worker. A worker that was taken offline for not polling its task queues comes back online
+when it polls again.
 
-Losses are recorded to detect poison jobs, which crash the workers that run them. A loss near a server outage
-or a fleet-wide failure does not count against the job.
+Lost workers are recorded to detect poison jobs, which crash the workers that run them. A loss is not blamed
+on the job if it happens near a server outage or if many workers fail together.
 """
 
 from collections.abc import Mapping, Sequence
@@ -163,7 +164,10 @@ async def end_outages(conn: Connection, server: str) -> None:
 
 
 async def open_stream(conn: Connection, worker_id: UUID, incarnation: UUID, replica: str) -> bool:
-    """Record that a control stream is open at `replica`. Return False if the worker process has ended."""
+    """Record that a worker has opened its control stream (message connection) to the API `replica`.
+
+    Returns False if the worker was revoked or deleted, or `incarnation` is no longer its current process.
+    """
     is_back = status_in(workers, WorkerStatus.OFFLINE) & (func.cardinality(workers.c.not_polling) == 0)
     statement = (
         update(workers)
@@ -180,9 +184,10 @@ async def open_stream(conn: Connection, worker_id: UUID, incarnation: UUID, repl
 
 
 async def touch_streams(conn: Connection, replica: str, streams: Sequence[tuple[UUID, UUID]]) -> set[UUID]:
-    """Record that these control streams, given as (worker id, incarnation), are still open.
+    """Record that these workers' control streams (message connections) to the API `replica` are still open.
 
-    Returns the workers that are still valid.
+    `streams` holds `(worker id, process id)` pairs, where the process id is the worker's `incarnation`.
+    Returns the ids of the workers that may stay connected.
     """
     worker_ids, incarnations = [worker for worker, _ in streams], [incarnation for _, incarnation in streams]
     rows = await conn.fetch(_TOUCH_STREAMS, replica, worker_ids, incarnations)
@@ -191,7 +196,7 @@ async def touch_streams(conn: Connection, replica: str, streams: Sequence[tuple[
 
 
 async def close_stream(conn: Connection, worker_id: UUID, incarnation: UUID, replica: str) -> None:
-    """Mark a stream as broken, unless the worker has since connected to another replica."""
+    """Record that a worker's connection to an API replica broke, unless it has since connected to another."""
     statement = update(workers).filter_by(id=worker_id, incarnation=incarnation, stream_replica=replica)
     notification = func.pg_notify(names.WORKERS_CHANNEL, str(worker_id))
     await query.execute(conn, statement.values(stream_seen_at=None).returning(notification))
@@ -207,7 +212,7 @@ async def disconnect_if_gone(conn: Connection, worker_id: UUID, incarnation: UUI
 
 
 async def disconnect_silent(conn: Connection, silent_s: float) -> list[UUID]:
-    """Disconnect and return the workers whose control stream has not been seen for `silent_s` seconds."""
+    """Take offline the workers whose connection has been silent for `silent_s` seconds. Return their ids."""
     last_contact = func.greatest(workers.c.heartbeat_at, workers.c.joined_at)
     is_silent = func.coalesce(workers.c.stream_seen_at, last_contact) < _NOW - timedelta(seconds=silent_s)
     statement = _DISCONNECT.where(workers.c.deleted_at.is_(None), is_silent)
@@ -221,9 +226,9 @@ async def find_run_workspace(conn: Connection, run_id: UUID) -> UUID | None:
 
 
 async def notify_workers(conn: Connection, rows: Sequence[Record]) -> None:
-    """Instruct workers to kill jobs. A worker that misses the message catches up at its next heartbeat.
+    """Tell workers to kill these jobs. Each row has a job's `id`, `attempt` and `worker_id`.
 
-    Each row has a job's `id`, `attempt` and `worker_id`.
+    A worker that misses the message gets the instruction in the response to its next heartbeat.
     """
     running = sorted((str(r["worker_id"]), str(r["id"]), r["attempt"]) for r in rows if r["worker_id"])
     for worker_id, jobs in groupby(running, key=lambda job: job[0]):
@@ -234,5 +239,5 @@ async def notify_workers(conn: Connection, rows: Sequence[Record]) -> None:
 
 
 async def send_control_message(conn: Connection, message: dict[str, object]) -> None:
-    """Send a worker control message to all API replicas when the transaction commits."""
+    """Send a message to a scan worker by notifying all API replicas when the transaction commits."""
     await query.execute(conn, select(func.pg_notify(names.CONTROL_CHANNEL, orjson.dumps(message).decode())))

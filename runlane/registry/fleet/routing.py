@@ -1,12 +1,13 @@
 # ruff: noqa: S608  # SQL interpolates only constants; values are bound parameters.
 """Routing of jobs to task queues, and rerouting when workers come and go.
 
-Each worker class has one queue per toolset. The classes are a workspace's own workers, the workers of each of
-its internal networks, and the shared workers. A class is live while one of its workers is online. Shared
-workers run in the platform's network, so they never receive jobs marked `workspace_workers_only`.
+There are three classes of workers: a workspace's own, those in each of its internal networks, and those
+shared by all workspaces. Each class has one task queue per toolset (group of tools). Shared workers run in
+the platform's network, so they never receive jobs marked `workspace_workers_only`.
 
-A workflow without a live class sleeps until a worker comes online. A workflow with batches on a dead queue is
-woken to dispatch their jobs again, and abandons an activity only after its batch has been emptied.
+If no suitable worker is online, a run's workflow sleeps until one is. If a queue loses its last worker, the
+workflows with batches on it are woken to dispatch those jobs again. They stop waiting for a batch's activity
+only after its jobs have been removed from the batch.
 """
 
 from collections.abc import Collection, Mapping, Sequence
@@ -135,9 +136,9 @@ WHERE zone_id <> ALL($3::uuid[])
 
 @dataclass(frozen=True, slots=True)
 class Routes:
-    """The task queues available for one toolset.
+    """The task queues that can receive a workspace's jobs for one toolset (group of tools).
 
-    `slots` sums online workers' slots by (scope, network id).
+    `slots` maps `(worker scope, network id)` to the total slots of the online workers of that kind.
     """
 
     workspace_id: UUID
@@ -167,7 +168,11 @@ class Routes:
         }
 
     def get_route(self, zone: UUID) -> tuple[str, int]:
-        """Return the task queue and slot count for jobs in `zone`, preferring the workspace's own workers."""
+        """Return the task queue for the jobs of a routing zone, and the total slots of its online workers.
+
+        A zone is a group of jobs that need the same workers. The workspace's own workers are preferred to
+        shared ones.
+        """
         network_id = None if zone in (NO_NETWORK, WORKSPACE_ONLY) else zone
         own = self.slots.get(("workspace", network_id), 0)
         shared = self.slots.get(("shared", None), 0) if zone == NO_NETWORK else 0
@@ -176,9 +181,10 @@ class Routes:
         return names.scan_queue(self.workspace_id, self.toolset, network_id), own
 
     def describe_unserved(self, zone: UUID, network: str | None) -> str:
-        """Describe the kind of worker that jobs in `zone` lack.
+        """Return a message that says which kind of worker a group of jobs needs but does not have.
 
-        `network` names their internal network, if any.
+        `zone` identifies the group by the workers that it needs. `network` names its internal network, if
+        any.
         """
         workspace_only = zone == WORKSPACE_ONLY and NO_NETWORK in self.live_zones
         return describe_no_worker(self.toolset, network, workspace_only=workspace_only)

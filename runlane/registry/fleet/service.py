@@ -1,11 +1,12 @@
 # ruff: noqa: S608  # SQL interpolates only constants; values are bound parameters.
 """Scan worker enrollment, authentication, heartbeats and administration.
 
-A row represents a host, and its `incarnation` one start of the worker process. A second process with the same
-token is rejected while the first is alive. Every request names its incarnation, so a replaced process cannot
-act. A `workspace_id` of None means a shared worker, whose events are not published.
+A row of `workers` represents a host, and its `incarnation` identifies one start of the worker process. A
+second process with the same token is rejected while the first is alive. Every request names its incarnation,
+so a replaced process cannot act. A `workspace_id` of None means a worker that all workspaces share; no events
+are published about those.
 
-The caller owns the transaction. Jobs are never changed here: their workflows are signaled to release them.
+The caller owns the transaction. This module never changes jobs: it signals their workflows to requeue them.
 """
 
 import hmac
@@ -214,9 +215,9 @@ async def find_dispatch(conn: Connection, dispatch_id: UUID) -> DispatchContext 
 async def enroll(
     conn: Connection, scope: WorkerScope, process: WorkerProcess, pepper: bytes
 ) -> tuple[Worker, str]:
-    """Create a worker and return it with its token, of which only a digest is stored.
+    """Create a worker and return `(worker, token)`. Only a digest of the token is stored.
 
-    Not idempotent: a retry creates a second worker, and the next sweep takes the unused one offline.
+    Not idempotent: a retry creates a second worker, and periodic maintenance takes the unused one offline.
 
     Raises:
         NotFound: `network.not_found`, if the network was deleted after the key was validated.
@@ -280,7 +281,10 @@ async def rejoin(conn: Connection, worker: Worker, process: WorkerProcess) -> Wo
 
 
 async def publish_rejection(conn: Connection, worker: Worker, incarnation: UUID, reason: str) -> None:
-    """Publish `worker.rejected` once per process. Best effort, so a failure cannot mask the rejection."""
+    """Publish the `worker.rejected` event, at most once per worker process.
+
+    A failure to publish is not raised, so that the caller can still report the rejection itself.
+    """
     payload = WorkerRejected(worker_id=worker.worker_id, reason=reason)
     await publish_best_effort(
         conn, build_worker_events(worker, EVENT_CATALOG.worker.rejected, payload, str(incarnation))
@@ -290,7 +294,10 @@ async def publish_rejection(conn: Connection, worker: Worker, incarnation: UUID,
 async def record_heartbeat(
     conn: Connection, worker: Worker, running: Sequence[tuple[UUID, int]], *, is_draining: bool
 ) -> list[tuple[UUID, int]]:
-    """Record a heartbeat and return the `running` (job id, attempt) pairs that the worker no longer owns."""
+    """Record a worker's heartbeat, and return the jobs that it must stop because it no longer owns them.
+
+    Both `running` and the result are lists of `(job id, attempt)` pairs.
+    """
     await conn.execute(_RECORD_HEARTBEAT, worker.worker_id, worker.incarnation, is_draining)
     if not running:
         return []
@@ -302,7 +309,8 @@ async def record_heartbeat(
 async def leave(conn: Connection, worker: Worker) -> None:
     """Record that the worker's process is exiting, and take the worker offline.
 
-    Workflows awaiting its activity results are not woken: an early reload would count released jobs as lost.
+    Workflows whose batches the worker was running are not signaled. They are about to receive its activity
+    results, and reloading before then would make them count jobs that it handed back as lost.
     """
     statement = (
         update(workers)
@@ -339,7 +347,11 @@ def build_worker_events(
 def build_offline_events(
     worker: Worker, leaf: Leaf[PayloadT], payload: PayloadT, ordinal: str
 ) -> list[Envelope]:
-    """Build a worker's event, followed by `worker.network.disconnected` if it serves an internal network."""
+    """Build the events for a worker that went offline.
+
+    These are an event of type `leaf` and, if the worker serves an internal network,
+    `worker.network.disconnected`.
+    """
     events = build_worker_events(worker, leaf, payload, ordinal)
     if worker.network_id is not None:
         lost = WorkerNetworkDisconnected(
@@ -381,7 +393,7 @@ def to_worker(row: Record) -> Worker:
 async def revoke_worker(
     conn: Connection, workspace_id: UUID | None, worker_id: UUID, audit: AuditContext
 ) -> bool:
-    """Revoke a worker, close its stream and polls, and recover its jobs. Return False if already revoked.
+    """Revoke a worker, disconnect it and requeue its jobs. Return False if it was already revoked.
 
     Raises:
         NotFound: `worker.not_found`.
@@ -424,9 +436,10 @@ async def delete_worker(
 async def drain_worker(
     conn: Connection, workspace_id: UUID | None, worker_id: UUID, audit: AuditContext
 ) -> bool:
-    """Stop a worker from claiming jobs, even after a restart. Return False if it is already drained.
+    """Stop a worker from claiming new jobs, even after a restart. Return False if already drained.
 
-    Its control stream stays open, and the gateway holds its polls. Raises like `require_active`.
+    The worker stays connected, but the gateway does not forward its polls to Temporal. Raises `NotFound` for
+    an unknown worker and `Conflict` for a revoked one.
     """
     return await _set_drained(conn, workspace_id, worker_id, audit, drained=True)
 
@@ -434,7 +447,10 @@ async def drain_worker(
 async def undrain_worker(
     conn: Connection, workspace_id: UUID | None, worker_id: UUID, audit: AuditContext
 ) -> bool:
-    """Let a worker claim jobs again. Return False if it was not drained. Raises like `require_active`."""
+    """Let a drained worker claim jobs again. Return False if it was not drained.
+
+    Raises `NotFound` for an unknown worker and `Conflict` for a revoked one.
+    """
     # A process that is shutting down sets its status back to draining with its next heartbeat.
     return await _set_drained(conn, workspace_id, worker_id, audit, drained=False)
 
@@ -464,7 +480,7 @@ async def audit_change(
     audit: AuditContext,
     ordinal: str = "",
 ) -> None:
-    """Audit an operator's action on a worker, unless the worker is shared."""
+    """Write an audit event for an operator's action on a worker, unless all workspaces share the worker."""
     if workspace_id is not None:
         entry = AuditEntry(action, workspace_id, names.worker_subject(worker_id), ordinal)
         await record_audit(conn, audit, entry)

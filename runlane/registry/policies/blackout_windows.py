@@ -1,4 +1,4 @@
-"""Time calculations for one-off and weekly blackout windows. No I/O."""
+"""Time calculations for one-off and weekly blackout windows (periods without scanning). No I/O."""
 
 from collections.abc import Sequence
 from dataclasses import dataclass
@@ -10,7 +10,7 @@ from runlane.core.errors import Invalid
 
 
 class BlackoutPolicy(StrEnum):
-    """The treatment of jobs that are running when a window opens."""
+    """What happens to jobs that are running when a blackout window begins."""
 
     FINISH = "finish"
     CANCEL = "cancel"  # They are killed without using a retry, and run again after the window closes.
@@ -18,7 +18,10 @@ class BlackoutPolicy(StrEnum):
 
 @dataclass(frozen=True, slots=True)
 class WeeklyPeriod:
-    """A weekly period. Weekday 1 is Monday. If `ends` is not after `begins`, it is on the next day."""
+    """A period that repeats on certain weekdays, where 1 is Monday.
+
+    If the time `ends` is not later than `begins`, the period ends on the next day.
+    """
 
     weekdays: Sequence[int]
     begins: time

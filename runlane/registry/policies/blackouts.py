@@ -1,5 +1,5 @@
 # ruff: noqa: S608  # SQL interpolates only constants; values are bound parameters.
-"""Blackout windows for a workspace, target, group, tag or internal network.
+"""Blackout windows: periods in which a workspace, target, group, tag or internal network is not scanned.
 
 Dispatch and claiming move the `due_at` of covered jobs to the end of the window, so their workflow can sleep
 until then. Running jobs finish or are preempted; see `runlane.registry.jobs.preemption`.
@@ -37,9 +37,10 @@ QUOTA: Final = Quota("blackout", blackout_windows, 100)
 
 @dataclass(frozen=True, slots=True)
 class NewWindow:
-    """A blackout window to create. Without a scope, it covers the workspace.
+    """A request to create a blackout window.
 
-    Groups and networks are given by name or id.
+    If no target, group, tag or network is given, it covers the whole workspace. Groups and networks are given
+    by name or id.
     """
 
     workspace_id: UUID
@@ -103,7 +104,10 @@ _LOCK: Final = _LIST.with_for_update(read=True, key_share=True)
 
 
 def covers_sql(job: str, *, first: int) -> str:
-    """Build a SQL condition for whether a window covers `job`. Its four parameters start at `$first`."""
+    """Build a SQL condition for whether a blackout window applies to the job with the table alias `job`.
+
+    The window's target, group, tag and network are four query parameters, numbered from `first`.
+    """
     target, group, tag, network = (f"${first + number}" for number in range(4))
     return f"""(num_nonnulls({target}::uuid, {group}::uuid, {tag}::text, {network}::uuid) = 0
   OR {job}.target_id = {target} OR {job}.network_id = {network}
@@ -200,9 +204,10 @@ async def list_windows(conn: Connection, workspace_id: UUID) -> list[BlackoutRow
 async def list_open_windows(
     conn: Connection, workspace_id: UUID, *, lock: bool = False
 ) -> Sequence[OpenWindow]:
-    """Return the windows that are open by the database's clock, the latest to close first.
+    """Return the blackout windows that are in effect now, starting with the one that ends last.
 
-    Use `lock` when deferring jobs, before locking any run: a delete locks the window first and then the runs.
+    Pass `lock` when postponing jobs, and do so before locking any run, because deleting a window locks the
+    window first and then the runs.
     """
     rows = await query.fetch_records(conn, _LOCK if lock else _LIST, workspace=workspace_id)
     if not rows:

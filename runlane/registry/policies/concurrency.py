@@ -2,8 +2,9 @@
 """Job limits: caps on concurrent jobs and on job starts per minute, for a workspace or a group of tools.
 
 Dispatch and claiming lock a limit's row until their transaction ends, so capacity is never granted twice.
-Each claim is a row of `limit_claims` that counts while its attempt is in progress, and for one minute towards
-the claim rate. Capacity therefore needs no explicit release. Jobs without a limit skip all of this.
+Each claimed job gets a row in `limit_claims`. The row counts as a concurrent job while its attempt is in
+progress, and as a job start for one minute, so capacity needs no explicit release. Jobs to which no limit
+applies take no locks and get no row.
 """
 
 from collections.abc import Sequence
@@ -43,7 +44,10 @@ _PRUNE_THRESHOLD: Final = 500
 
 
 def covers_sql(workspace: str, toolset: str) -> str:
-    """Build a SQL condition for whether limit `l` applies to the workspace and toolset expressions."""
+    """Build a SQL condition for whether the job limit aliased `l` applies to a workspace and tool group.
+
+    Both arguments are SQL expressions.
+    """
     return f"""(l.workspace_id IS NULL OR l.workspace_id = {workspace})
   AND (l.toolset IS NULL OR l.toolset = {toolset})"""
 
@@ -206,7 +210,10 @@ async def nudge_first_waiters(conn: Connection) -> int:
 
 
 async def nudge_waiters_if_closed(conn: Connection, dispatch_ids: Sequence[UUID]) -> int:
-    """Wake the first workflow waiting on each job limit if one of these batches belongs to a closed step."""
+    """Wake the first workflow waiting on each job limit if any of these batches belongs to an ended step.
+
+    Such a step dispatches no more jobs, so its capacity is free for others. Returns the number of signals.
+    """
     rows = await conn.fetch(_FIRST_WAITERS_IF_CLOSED, list(dispatch_ids))
     return await commands.nudge_nowait(conn, [row["workflow_id"] for row in rows]) if rows else 0
 
@@ -224,7 +231,7 @@ async def remove_waiter(conn: Connection, waiter: LimitWaiter, capacity: JobCapa
 async def count_claims(
     conn: Connection, capacity: JobCapacity, workspace_id: UUID, claimed: Sequence[tuple[UUID, int]]
 ) -> None:
-    """Count claimed (job id, attempt) pairs against the applicable limits."""
+    """Record newly claimed jobs, given as `(job id, attempt)`, as usage of the limits in `capacity`."""
     if capacity.limit_ids and claimed:
         ids, attempts = [job_id for job_id, _ in claimed], [attempt for _, attempt in claimed]
         await conn.execute(_COUNT_CLAIMS, list(capacity.limit_ids), workspace_id, ids, attempts)

@@ -1,8 +1,8 @@
 # ruff: noqa: S608  # SQL interpolates only constants; values are bound parameters.
-"""Enforcement of scan exclusions: matching jobs are skipped and never run.
+"""Enforcement of scan exclusions: the hosts, networks and ports that must never be scanned.
 
-Exclusions are matched against the name, address and port in a job's spec. Tools also receive them as a deny
-list, which they apply to resolved addresses.
+A job whose host name, address or port matches an exclusion is skipped. Tools also receive the exclusions as a
+deny list, which they apply to the addresses that they resolve.
 """
 
 from collections.abc import Mapping, Sequence
@@ -86,14 +86,20 @@ async def skip_excluded(conn: Connection, job_ids: Sequence[UUID]) -> int:
 
 
 async def skip_dispatched(conn: Connection, dispatch_id: UUID) -> int:
-    """Skip a batch's pending excluded jobs, ignoring locked rows. Uses `jobs_dispatched`."""
+    """Skip a batch's pending jobs that match a scan exclusion, and return their count.
+
+    Jobs that another transaction has locked are left alone. Uses the index `jobs_dispatched`.
+    """
     return await _skip_and_publish(conn, _SKIP_DISPATCHED, dispatch_id)
 
 
 async def get_deny_lists(
     conn: Connection, workspace_id: UUID, target_ids: Sequence[UUID], network_id: UUID | None
 ) -> Mapping[UUID | None, list[str]]:
-    """Return the `deny` option for targets in one network, by target id. The key None applies to all."""
+    """Return, by target id, the scan exclusions to pass to tools in their `deny` option.
+
+    The targets must all be in the network `network_id`. The list under the key None applies to every target.
+    """
     deny_lists: dict[UUID | None, list[str]] = {}
     for row in await conn.fetch(_DENIED, workspace_id, target_ids, network_id):
         exclusion = Exclusion(ExclusionKind(row["kind"]), row["value"])

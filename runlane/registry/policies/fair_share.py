@@ -73,7 +73,10 @@ class ShareKey:
 
 
 async def get_shared_usage(conn: Connection, key: ShareKey, *, exclude: Collection[UUID] = ()) -> SharedUsage:
-    """Return the usage of a shared queue, ignoring the batches in `exclude`. Uses `dispatches_queued`."""
+    """Return a workspace's usage of the shared workers for one group of tools.
+
+    The batches in `exclude` are not counted. Uses the index `dispatches_queued`.
+    """
     queue = names.shared_scan_queue(key.toolset)
     return await query.fetch_one(
         conn, _USAGE, SharedUsage, queue, key.workspace_id, key.toolset, list(exclude)
@@ -81,6 +84,9 @@ async def get_shared_usage(conn: Connection, key: ShareKey, *, exclude: Collecti
 
 
 async def lock_shared_usage(conn: Connection, key: ShareKey, dispatch_id: UUID) -> SharedUsage:
-    """Block concurrent claims on a shared queue, and return its usage without the batch being claimed."""
+    """Serialize claims by shared workers, and return the workspace's usage of those workers.
+
+    The batch that is being claimed, `dispatch_id`, is not counted.
+    """
     await locks.lock(conn, names.shared_scan_queue(key.toolset))
     return await get_shared_usage(conn, key, exclude=[dispatch_id])

@@ -1,8 +1,9 @@
 # SQL interpolates only constants; values are bound parameters.
-"""Dispatch pauses for a run, a toolset, a workspace or the platform.
+"""Pauses of scanning for a run, a group of tools, a workspace or the whole platform.
 
-Running jobs finish. Dispatch skips paused jobs, and a claim releases dispatched ones at no retry cost.
-Paused workflows sleep, so creating or ending a pause signals them to reload their state.
+Running jobs finish. Paused jobs are not dispatched, and those already dispatched are requeued, without using
+up a retry, when a worker tries to claim them. Paused workflows sleep, so creating or ending a pause signals
+them to reload their state.
 """
 
 from dataclasses import asdict, dataclass
@@ -106,11 +107,11 @@ ORDER BY h.id
 
 
 async def create_pause(conn: Connection, request: NewPause, audit: AuditContext) -> PauseResult:
-    """Pause dispatch. Idempotent: an active pause of the same scope is returned unchanged.
+    """Stop new jobs from starting in a scope. If it is already paused, return that pause unchanged.
 
     Raises:
         NotFound: `run.not_found`.
-        Conflict: `run.closed`; `create_pause.lifted`, if the existing pause ended concurrently.
+        Conflict: `run.closed`; `pause.lifted`, if the existing pause ended concurrently.
         Invalid: `toolset.unknown`.
     """
     if (run_id := request.run_id) is not None:
@@ -143,7 +144,7 @@ async def end_pause(
     """End a workspace's own pause, or a platform pause if `workspace_id` is None. Idempotent.
 
     Raises:
-        NotFound: `create_pause.not_found`.
+        NotFound: `pause.not_found`.
     """
     is_pause = (pauses.c.id == pause_id) & (pauses.c.workspace_id == workspace_id)
     resume = (

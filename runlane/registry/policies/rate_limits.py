@@ -1,13 +1,14 @@
 # ruff: noqa: S608  # SQL interpolates only constants; values are bound parameters.
 """Rate limits: caps on packets or requests per second for a target, network or workspace.
 
-A limit applies across all workers, so each job is granted a share of it when claimed. The claims of one
-workspace are serialized. A share counts while its attempt is in progress, and slightly longer if the worker
-may not know that the attempt has ended.
+A limit applies across all workers, so each job is granted a share of it when a worker claims the job. The
+claims of one workspace are serialized. A share stays allocated while its attempt is in progress, and slightly
+longer if the worker may not know that the attempt has ended.
 
-Reservations keep small jobs from starving large ones. Once a step has been bypassed `MAX_BYPASSES` times,
-the limit is withheld from steps of equal or lower priority until it gets its share. A workspace has one
-reservation at a time, so two steps cannot deadlock. It expires if the step stops checking.
+Reservations keep jobs that need a small share from starving those that need a large one. Once other steps
+have overtaken a waiting step `MAX_BYPASSES` times, the limit is reserved for it: steps of equal or lower
+priority get no share until it has got its own. A workspace has one reservation at a time, so two steps cannot
+deadlock. A reservation expires if its step stops trying to dispatch.
 """
 
 from collections import Counter
@@ -248,7 +249,10 @@ SELECT EXISTS (SELECT FROM served)
 
 
 async def find_reservation(conn: Connection, workspace_id: UUID, step: StepKey) -> RateReservation | None:
-    """Return the workspace's current rate limit reservation, if any, from the point of view of `step`."""
+    """Return the workspace's current reservation of rate limits for a starved step, or None.
+
+    The result's `has_precedence` tells whether `step` must wait for the step that holds the reservation.
+    """
     row = await conn.fetchrow(_FIND_RESERVATION, workspace_id, *step)
     return (
         RateReservation((row["run_id"], row["step_id"]), row["keys"], bool(row["is_first"])) if row else None
@@ -256,15 +260,18 @@ async def find_reservation(conn: Connection, workspace_id: UUID, step: StepKey) 
 
 
 async def wait_for_rates(conn: Connection, workspace_id: UUID, step: StepKey, keys: Sequence[UUID]) -> None:
-    """Record which rate limits a step is waiting for.
+    """Record that a step is waiting for the rate limits of the targets, networks or workspace in `keys`.
 
-    It keeps its place in any waiting list it is already on.
+    The step keeps its position in any waiting list that it is already on.
     """
     await conn.execute(_SET_WAITERS, workspace_id, *step, sorted(keys))
 
 
 def applies_sql(workspace: str, tool: str) -> str:
-    """Build a SQL condition for whether rate limits apply to the workspace and tool expressions."""
+    """Build a SQL condition for whether a workspace has rate limits and a tool is subject to them.
+
+    Both arguments are SQL expressions.
+    """
     silent = ", ".join(f"'{name}'" for name in sorted(PASSIVE_TOOLS))
     return f"""({tool} NOT IN ({silent})
        AND EXISTS (SELECT FROM rates r WHERE r.workspace_id IS NULL OR r.workspace_id = {workspace}))"""
@@ -393,7 +400,7 @@ class RateCapacity:
         )
 
     def select_fitting(self, rows: Sequence[Record]) -> list[Record]:
-        """Return the jobs that fit within the limits together, preserving their order."""
+        """Return those of the jobs in `rows` that can run together within the rate limits, in order."""
         if not self.is_paced:
             return list(rows)
         allocator = self.allocator
@@ -408,9 +415,10 @@ async def get_capacity(
     *,
     count_unclaimed: bool,
 ) -> RateCapacity:
-    """Return the remaining rate capacity, for the jobs of `step` if it is given.
+    """Return the capacity that is left for a tool's jobs under a workspace's rate limits.
 
-    With `count_unclaimed`, shares are also set aside for dispatched jobs that are not yet claimed.
+    If `step` is given, the result is for that step's jobs. With `count_unclaimed`, capacity is also set aside
+    for jobs that are dispatched but not yet claimed.
     """
     capacity = RateCapacity(workspace_id, is_paced=tool_id in RATE_LIMITED_TOOLS)
     if step is not None:
@@ -448,10 +456,12 @@ async def get_capacity(
 async def allocate_shares(
     conn: Connection, workspace_id: UUID, dispatch_id: UUID, max_jobs: int
 ) -> Mapping[UUID, int | None]:
-    """Return the batch's claimable jobs, each with its allowed rate per second (None if unlimited).
+    """Choose the jobs of a batch that the rate limits allow to start, and give each a rate.
 
-    Jobs without capacity are dispatched again later, and limited jobs that cannot be throttled are skipped.
-    Takes the workspace's rate lock: call `record_shares` in the same transaction. Uses `jobs_dispatched`.
+    Returns the rate per second by job id, or None for a job without a limit. Jobs for which no capacity is
+    left are dispatched again later. Jobs that have a limit but whose tool cannot be throttled are skipped.
+
+    This locks the workspace's rate limits; call `record_shares` in the same transaction.
     """
     await locks.lock(conn, f"rates/{workspace_id}")
     await conn.execute(_PRUNE, workspace_id)
@@ -513,7 +523,7 @@ async def _record_bypasses(conn: Connection, written: Sequence[Record]) -> None:
 
 
 async def nudge_waiting_runs(conn: Connection, dispatch_ids: Sequence[UUID]) -> int:
-    """Wake the blocked runs in the workspaces of these batches, because rate capacity has been freed."""
+    """Wake runs that may be waiting for the rate capacity that these ended batches have freed."""
     rows = await conn.fetch(_WAITING_RUNS, list(dispatch_ids))
     workflow_ids = [names.run_workflow_id(row["id"]) for row in rows]
     return await commands.nudge_nowait(conn, workflow_ids) if rows else 0

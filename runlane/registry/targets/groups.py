@@ -2,7 +2,7 @@
 """Target groups: named sets of targets for runs, schedules and blackout windows.
 
 A group contains its explicit members and, if it has tags, every target that currently has all of those tags.
-Functions that take a group id raise `group.not_found` unless they return a page.
+Functions raise `group.not_found` for an unknown group id, except those that return a page of results.
 """
 
 from asyncio import to_thread

@@ -18,7 +18,10 @@ _MAX_HOST_BITS: Final = MAX_NETWORK_ADDRESSES.bit_length() - 1
 async def find_host_targets(
     conn: Connection, workspace_id: UUID, network_id: UUID | None, hosts: Collection[str]
 ) -> dict[str, UUID]:
-    """Map each normalized host to the most specific target that contains it. Others are left out."""
+    """Map each normalized host to the id of the most specific target that contains it.
+
+    Hosts that no target contains are left out.
+    """
     candidates = {host: list(_containing_values(host)) for host in hosts}
     statement = select_targets(workspace_id).where(
         targets.c.network_id == network_id,
@@ -29,13 +32,20 @@ async def find_host_targets(
 
 
 def outermost_hosts(hosts: Collection[str], domains: Collection[str]) -> set[str]:
-    """Map each host to its outermost parent among `hosts` and `domains`, or to itself. Return that set."""
+    """Return the smallest set of names that covers all `hosts`, chosen from `hosts` and `domains`.
+
+    For example, the hosts `a.example.com` and `example.com` give only `example.com`.
+    """
     known = {*hosts, *domains}
     return {[value for value in _containing_values(host) if value in known][-1] for host in hosts}
 
 
 def _containing_values(host: str) -> Iterator[str]:
-    """Yield the host, and then its ever larger networks or its parent domains below the top level."""
+    """Yield the values of all targets that could contain a host, most specific first.
+
+    These are the host itself, followed by the CIDR ranges around an address or the parent domains of a name.
+    Top-level domains are left out.
+    """
     yield host
     if (address := parse_address(host)) is not None:
         for bits in range(1, _MAX_HOST_BITS + 1):

@@ -62,7 +62,7 @@ class AddressSpace:
 
     @property
     def is_bound(self) -> bool:
-        """Whether this is an internal network, which allows only `cidrs` and no other public addresses."""
+        """Whether this is an internal network, in which only addresses within `cidrs` may be scanned."""
         return self.network_id is not None
 
 
@@ -149,10 +149,10 @@ async def update_network(
 async def delete_network(
     conn: Connection, workspace_id: UUID, network_id: UUID, audit: AuditContext
 ) -> NetworkRow:
-    """Delete a network. The inventory found in it is kept.
+    """Delete an internal network, keeping the inventory that was found in it.
 
     Raises:
-        Conflict: `network.in_use`. Deleting it would widen the scope of a target, worker, active key or rule.
+        Conflict: `network.in_use`, if a target, worker, active key or rule is restricted to the network.
     """
     network = await get_network(conn, workspace_id, network_id, lock=True)
     if references := await query.fetch_values(conn, _REFERENCES, workspace_id, network_id):
@@ -195,9 +195,9 @@ async def pin_network_by_id(conn: Connection, workspace_id: UUID | None, network
 
 
 async def get_address_space(conn: Connection, workspace_id: UUID, network: str | None) -> AddressSpace:
-    """Return the CIDRs allowed in a network (for None, in the workspace).
+    """Return the CIDRs that targets in an internal network may use, and lock it against deletion.
 
-    Locks the network against deletion.
+    If `network` is None, return the CIDRs that the workspace allows for targets outside any network.
     """
     if network is None:
         allowed = select(cast(workspaces.c.allowed_networks, ARRAY(Text)))

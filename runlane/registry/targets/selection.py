@@ -28,9 +28,10 @@ class TargetSelection:
 
 @dataclass(frozen=True, slots=True)
 class TargetSource:
-    """A SQL query that yields the `target_id`s of a run.
+    """A SQL query that selects the `target_id` of each target of a run.
 
-    `$1` is the workspace id and `values` start at `$3`. `cte` is an optional statement that the query reads.
+    Its parameter `$1` is the workspace id, and `values` holds the parameters from `$3` on. `cte` is an
+    optional common table expression that the query depends on.
     """
 
     query: str
@@ -89,7 +90,7 @@ LEFT JOIN target_groups g ON g.workspace_id = $1 AND (g.name = u.name OR g.id::t
 
 
 def source_from_selection(selection: TargetSelection) -> TargetSource:
-    """Build the query for a selection, leaving out the branches that it does not use."""
+    """Build a SQL query for the ids of the targets that are selected by id, group or tag."""
     parts: list[tuple[str, list[UUID] | list[str]]] = [(_BY_ID, list(selection.targets))]
     if selection.tags:
         parts.append((_BY_TAG, list(selection.tags)))

@@ -88,7 +88,7 @@ class ImportRequest:
 
 @dataclass(frozen=True, slots=True)
 class ImportResult:
-    """The outcome of an import. `known` targets already existed, and `tagged` of those gained tags."""
+    """The outcome of a target import. `known` counts existing targets, `tagged` those that gained tags."""
 
     added: int
     known: int
@@ -224,7 +224,8 @@ async def create_imported_targets(
 ) -> int:
     """Create targets tagged `imported` for the normalized hosts of a scan file, and return their number.
 
-    No trigger fires. Any address is accepted, because workers check the allowed networks before they scan.
+    The new targets do not trigger any runs. Any address is accepted, because workers check the allowed
+    networks before they scan.
     """
     kinds = [TargetKind.DOMAIN if parse_address(host) is None else TargetKind.IP for host in hosts]
     rows = await conn.fetch(_UPSERT, workspace_id, kinds, list(hosts), ["imported"] * len(hosts), network_id)
@@ -388,7 +389,10 @@ async def delete_target(
 
 
 async def _lock_nowait(conn: Connection, target_id: UUID, statement: str, *args: object) -> list[Record]:
-    """Run a NOWAIT query. Waiting could deadlock with a result merge, which locks jobs before targets."""
+    """Run a query with a NOWAIT lock and return its rows, or raise `target.busy` if a row is locked.
+
+    Waiting could deadlock with a merge of scan results, which locks jobs before targets.
+    """
     try:
         return await conn.fetch(statement, *args)
     except asyncpg.LockNotAvailableError as error:

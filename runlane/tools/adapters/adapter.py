@@ -101,7 +101,7 @@ class OutputReader(Protocol):
 
 @dataclass(frozen=True, slots=True)
 class ToolContext:
-    """The resources available to one stage of a tool."""
+    """The folder, input records and network settings available to one program that a tool runs."""
 
     folder: str
     """A private folder that starts empty and is removed when the process exits."""
@@ -134,14 +134,17 @@ class Program:
 
 @dataclass(frozen=True, slots=True)
 class PerJob:
-    """Execution with one process per job and stage. The job's result is the records of its last stage."""
+    """A way of running a tool in which each job runs one or more programs (stages) in sequence.
+
+    The job's result consists of the records of its last stage.
+    """
 
     stages: tuple[Stage, ...]
 
 
 @dataclass(frozen=True, slots=True)
 class KeyedRecord:
-    """A record and the key of the jobs that it belongs to."""
+    """An output record with a key, such as an address or URL, that identifies the jobs it belongs to."""
 
     key: str
     record: RawRecord
@@ -149,7 +152,7 @@ class KeyedRecord:
 
 @dataclass(frozen=True, slots=True)
 class PerBatch:
-    """Execution with one process for all jobs of a batch."""
+    """A way of running a tool in which one process handles all jobs of a batch."""
 
     command: Callable[[Sequence[ToolJob], ToolOptions, ToolContext], Command]
     job_key: Callable[[ToolJob], str]

@@ -25,14 +25,14 @@ _OUTPUT_FILE: Final = "page.png"
 
 
 def can_use_sandbox() -> bool:
-    """Return False for root, for whom Chromium refuses to start with its sandbox."""
+    """Return whether Chromium can use its sandbox. It cannot if this process runs as root."""
     return os.geteuid() != 0
 
 
 def capture_blank_page(context: ToolContext) -> Command:
-    """Build a self-test that captures a blank page.
+    """Build a command that tests Chromium by taking a screenshot of a blank page.
 
-    Unlike `--version`, it exercises the sandbox and profile.
+    Unlike `--version`, this shows that the sandbox and the profile folder work.
     """
     argv = (
         *("chromium", "--headless", "--disable-dev-shm-usage", "--no-first-run", *FLAGS),

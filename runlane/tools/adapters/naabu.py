@@ -78,7 +78,7 @@ def read_port(fields: Fields) -> RawRecord:
 
 
 def conclude(job: ToolJob, options: ToolOptions, records: Sequence[RawRecord]) -> ToolOutcome:
-    """Summarize a job. A host counts as reachable only if a port is open."""
+    """Return a job's outcome after naabu has exited. A host counts as reachable only if a port is open."""
     coverage = {
         "ports": format_ports(options.ports("ports")),
         "protocol": "tcp",

@@ -113,7 +113,7 @@ def read_port(port: Element, address: str) -> RawRecord:
 
 
 def read_port_number(port: Element) -> RawRecord:
-    """Return the fields `port` and `protocol`, or raise `MalformedRecord`."""
+    """Return the `port` and `protocol` of a `<port>` element, or raise `MalformedRecord`."""
     number, protocol = port.get("portid", ""), port.get("protocol", "")
     if not re.fullmatch("[0-9]{1,5}", number) or protocol not in PROTOCOLS:
         raise MalformedRecord(f"Port {number:.20}/{protocol:.20} is not a TCP or UDP port.")
@@ -121,7 +121,11 @@ def read_port_number(port: Element) -> RawRecord:
 
 
 def read_script_findings(parent: Element) -> Iterator[RawRecord]:
-    """Yield findings without a location for the `vulners` script and scripts that report VULNERABLE."""
+    """Yield the vulnerabilities that nmap scripts report in the `<script>` children of `parent`.
+
+    These are the results of the `vulners` script and of any script that reports VULNERABLE. The records have
+    no host or port; the caller adds them.
+    """
     for script in parent.iterfind("script"):
         check = script.get("id", "").lower()
         for table in script.iterfind("table"):

@@ -1,7 +1,7 @@
 """Adapter for nuclei, which runs vulnerability templates against a web service.
 
-Each job has its own process, because nuclei reports errors and response statistics per process. They decide
-whether a finding that is no longer reported counts as fixed.
+Each job has its own process, because nuclei reports errors and response statistics only per process. Those
+reports are needed to decide whether a finding that no longer appears was fixed or just not checked.
 
 Source: nuclei 3.10, `pkg/output/output.go` and `pkg/output/stats`.
 """
@@ -234,7 +234,10 @@ def read_finding(fields: Fields, default_host: str | None = None) -> RawRecord |
 
 
 def _locate(fields: Fields, matched_at: str | None, default_host: str | None) -> RawRecord:
-    """Return the URL of an HTTP match, the host of a DNS match, and the host and port of any other."""
+    """Return the location fields of a nuclei finding.
+
+    These are `url` for an HTTP match, `host` for a DNS or WHOIS match, and `host` and `port` for any other.
+    """
     kind = text_or_none(fields, "type")
     if kind == "file":
         raise MalformedRecord(
@@ -259,7 +262,7 @@ def _check_id(template: str) -> str:
 
 
 def _words(fields: Fields, name: str) -> list[str]:
-    """Read a list, which older versions write as a comma-separated string."""
+    """Read a list of strings from nuclei's output. Older versions write it as one comma-separated string."""
     return [word.strip() for text in text_list(fields, name) for word in text.split(",") if word.strip()]
 
 

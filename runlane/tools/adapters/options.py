@@ -34,7 +34,10 @@ Schema: TypeAlias = Mapping[str, OptionType]
 
 
 def validate_provider_keys(value: object) -> None:
-    """Raise `ValueError`, without quoting a key, unless the value maps provider names to keys."""
+    """Raise `ValueError` unless the value maps subfinder's data providers to API keys.
+
+    The error message never contains a key.
+    """
     if not isinstance(value, Mapping) or not 1 <= len(value) <= MAX_PROVIDERS:
         raise ValueError(f"Use an object with 1 to {MAX_PROVIDERS} providers")
     for provider, keys in value.items():
@@ -45,7 +48,7 @@ def validate_provider_keys(value: object) -> None:
 
 
 def has_literal_key(value: object) -> bool:
-    """Return whether the option contains a literal key instead of a secret reference."""
+    """Return whether a mapping of providers to API keys holds a literal key, not a secret reference."""
     lists = [_as_list(keys) for keys in value.values()] if isinstance(value, Mapping) else []
     return any(isinstance(key, str) for keys in lists for key in keys)
 
@@ -154,7 +157,7 @@ class ToolOptions:
     """Whether the worker is bound to an internal network and may contact only `allow`."""
 
     def rate(self, name: str, default: int) -> int:
-        """Return the step's rate, capped by the rate limit."""
+        """Return the option `name`, a rate per second, lowered to the job's rate limit if it has one."""
         configured = self.integer(name, default)
         return configured if self.rate_per_s is None else min(configured, self.rate_per_s)
 
@@ -171,7 +174,7 @@ class ToolOptions:
         return tuple(str(word) for word in value) if isinstance(value, list) else default
 
     def headers(self, name: str) -> dict[str, str]:
-        """Return a headers option, which is empty by default."""
+        """Return the HTTP headers in the option `name`, or an empty mapping if it is not set."""
         return read_headers(self.values.get(name))
 
     def ports(self, name: str) -> list[int]:

@@ -98,7 +98,7 @@ class _SubfinderReader:
 
 
 class _DnsxReader:
-    """A reader that holds back the names until the wildcard samples have been resolved too."""
+    """A parser of dnsx output that reports names only at the end, once it can recognize DNS wildcards."""
 
     def __init__(
         self, job: ToolJob, names: Sequence[str], samples: frozenset[str], rejected: Mapping[str, int]
@@ -185,9 +185,10 @@ def _name(fields: Fields, zone: str) -> str:
 
 
 def _read_records(fields: Fields, name: str) -> _Records:
-    """Return the name's own records and the addresses of its CNAME chain.
+    """Return, by record type, the DNS records of `name` and the addresses that its CNAME chain leads to.
 
-    dnsx mixes the authority and additional sections into its fields. Only `all` gives each record's owner.
+    They are read from dnsx's `all` field if possible, because only that field says which name each record
+    belongs to. The other fields also include records from the authority and additional sections.
     """
     lines = (text.split(None, 4) for text in text_list(fields, "all"))
     rows = [(row[0].lower().removesuffix("."), row[3], row[4]) for row in lines if len(row) == 5]

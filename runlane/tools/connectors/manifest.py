@@ -220,7 +220,7 @@ class Manifest(StrictModel):
 
 @dataclass(frozen=True, slots=True)
 class Connector:
-    """A registered manifest. Steps refer to it by slug, jobs by `tool_id`."""
+    """A registered container tool and its manifest. Steps refer to it by slug, and jobs by `tool_id`."""
 
     tool_id: str
     manifest: Manifest

@@ -24,7 +24,7 @@ _PLACEHOLDER: Final = re.compile(r"(--?[A-Za-z0-9][A-Za-z0-9_.-]*=?)?\{([a-z0-9]
 
 
 def require_printable(text: str) -> str:
-    """Reject line breaks and control characters."""
+    """Return `text`, or raise `ValueError` if it contains line breaks or control characters."""
     if not text.isprintable():
         raise ValueError("The value must be a single line of printable characters")
     return text
@@ -66,7 +66,7 @@ class ChoiceOption(StrictModel):
 
 
 class FlagOption(StrictModel):
-    """A boolean whose placeholder expands to `argv` when it is true."""
+    """A boolean connector option that adds the arguments `argv` to the command line when it is true."""
 
     type: Literal["flag"]
     default: bool = False
@@ -145,7 +145,11 @@ def option_value(name: str, option: Option, options: ToolOptions) -> object:
 def placeholder_error(
     argument: str, fans_out: FanOut, declared: Mapping[str, Option] | None, *, has_address: bool
 ) -> str | None:
-    """Explain why an argument cannot be expanded, or return None. `declared` is None if it is invalid."""
+    """Return an error message if a command-line argument has an invalid placeholder, or else None.
+
+    `declared` holds the connector's options. It is None if their declaration is itself invalid, and
+    references to options are then not checked.
+    """
     if "{" not in argument and "}" not in argument:
         return None
     found = _PLACEHOLDER.fullmatch(argument)

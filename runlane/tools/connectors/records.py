@@ -66,7 +66,7 @@ class RecordReader:
         return ()
 
     def conclude(self, result: ProcessResult) -> ToolOutcome:
-        """Summarize the job. Exiting without a `done` line is a failure.
+        """Return the job's outcome after its container has exited. A missing `done` line is a failure.
 
         Raises:
             BadTarget: The connector reported a fatal outcome.
@@ -100,6 +100,6 @@ def _read_coverage(coverage: object) -> Mapping[str, object] | None:
 
 
 def _sanitize(message: dict[str, object]) -> Mapping[str, object]:
-    """Sanitize an object, limiting its depth so that it can be serialized and stored."""
+    """Return a copy of a connector's JSON message that is safe to store, with its nesting depth limited."""
     cleaned = sanitize_json(message)
     return cleaned if isinstance(cleaned, dict) else {}
