@@ -22,13 +22,13 @@ from runlane.tools.outcomes import sum_rejections
 from runlane.tools.staged import chunk_spans, line_spans
 
 LARGE_BODY_BYTES: Final = 256 * 1024
-"""Larger bodies are parsed in a thread, so that heartbeats continue."""
+"""The size above which a result is parsed in a thread, so that heartbeats continue."""
 
 LARGE_LINE_BYTES: Final = 256 * 1024
-"""The records of longer lines are parsed lazily instead of being kept in memory."""
+"""The line length above which a result's records are parsed lazily instead of being kept in memory."""
 
 MAX_FINALIZE_BYTES: Final = 64 * 1024 * 1024
-"""Total body size per finalization. Only a single body may exceed it."""
+"""The total size of the results that one activity merges. A single larger result is merged alone."""
 
 MAX_VALUES: Final = 8_000_000
 """JSON values per body, estimated from its commas. Small values take 30 times their size in memory."""

@@ -24,10 +24,7 @@ HEARTBEAT_TIMEOUT: Final = timedelta(seconds=10)
 RETRY: Final = RetryPolicy(
     initial_interval=timedelta(seconds=1), backoff_coefficient=2, maximum_interval=timedelta(seconds=30)
 )
-"""Retries until PostgreSQL is available.
-
-A failing endpoint is a recorded outcome, not an activity failure.
-"""
+"""The retry policy, which waits out database outages. A failing endpoint does not fail the activity."""
 
 
 @dataclass

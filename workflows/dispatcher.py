@@ -32,12 +32,12 @@ with workflow.unsafe.sandbox_import_notification_policy(workflow.SandboxImportNo
     from workflows import policies
 
 REFILL_DIVISOR: Final = 4
-"""More batches start once a quarter of the concurrency window is free, which saves dispatch calls."""
+"""New batches start once 1/n of the limit on concurrent batches is free, which saves dispatch calls."""
 
 MAX_FINALIZE_BATCHES: Final = 16
 
 MAX_FINALIZE_JOBS: Final = 500
-"""A finalization group stops growing at this many jobs. Batches are never split."""
+"""The number of jobs at which no more batches are added to one result activity. Batches are never split."""
 
 LOCKED_RECHECK_S: Final = 1.0
 """The delay before retrying due jobs that another transaction had locked."""

@@ -19,7 +19,7 @@ with workflow.unsafe.sandbox_import_notification_policy(workflow.SandboxImportNo
     from workflows.policies import TRANSACTION
 
 SCHEDULED_TIME: Final = SearchAttributeKey.for_datetime("TemporalScheduledStartTime")
-"""Set by Temporal to the scheduled time, before jitter and catch-up delays."""
+"""The search attribute in which Temporal passes the scheduled time, without jitter or other delays."""
 
 RECHECK_INTERVAL: Final = timedelta(minutes=10)
 """The fallback polling interval in case a wake-up signal is lost."""

@@ -34,7 +34,7 @@ JITTER: Final = timedelta(minutes=10)
 """Maximum random start delay of sweeps that run at most once a day."""
 
 EXECUTION_TIMEOUT: Final = timedelta(hours=2)
-"""Work that remains after this time is left for the next sweep."""
+"""The time limit of one maintenance sweep. Remaining work is left for the next one."""
 
 START_TIMEOUT_S: Final = 60.0
 POLL_INTERVAL_S: Final = 0.1

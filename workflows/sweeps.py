@@ -16,12 +16,15 @@ with workflow.unsafe.imports_passed_through():
     from runlane.core import names
 
 MAX_ITERATIONS: Final = 500
-"""Activities per part. Remaining work is left for the next sweep, which keeps the history small."""
+"""Activities per maintenance task.
+
+Remaining work is left for the next sweep, which keeps the history small.
+"""
 
 ACTIVITY_TIMEOUT: Final = timedelta(minutes=10)
 HEARTBEAT_TIMEOUT: Final = timedelta(seconds=30)
 RETRY: Final = RetryPolicy(initial_interval=timedelta(seconds=2), backoff_coefficient=2, maximum_attempts=3)
-"""Retries cover only brief outages. After a longer one, the next sweep catches up."""
+"""The retry policy, which covers only brief outages. After a longer one, the next sweep catches up."""
 
 
 @dataclass

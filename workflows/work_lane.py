@@ -22,10 +22,11 @@ MAX_POLLS: Final = 200
 """Polls per execution, which keeps the history small."""
 
 MIN_POLLS_PER_WORKER: Final = 4
-"""Scales the poll limit with the fleet, so that a large fleet does not continue-as-new constantly."""
+"""The polls per execution allowed for each worker, so that many workers do not cause constant continue-as-
+new."""
 
 START_TIMEOUT: Final = timedelta(seconds=10)
-"""A worker that does not start its poll in time is presumed gone. If alive, it requests another poll."""
+"""The time after which a worker that has not started its poll is presumed gone. If alive, it asks again."""
 
 POLL_TIMEOUT: Final = timedelta(seconds=90)
 HEARTBEAT_TIMEOUT: Final = timedelta(seconds=10)

@@ -5,7 +5,8 @@ from datetime import datetime
 from typing import Final
 
 _FORMULA_START: Final = re.compile(r"(?:^|(?<=[;\t\r\n]))(?=[ \"\xa0\ufeff]*[-=+@＝＋－＠])|^(?=[\t\r\n])")
-"""Includes positions inside a value, where a spreadsheet that expects another delimiter starts a new cell."""
+"""The possible start of a formula, also after a character that a spreadsheet may treat as a cell
+delimiter."""
 
 
 def csv_cell(value: object) -> str:

@@ -32,7 +32,7 @@ WORK_LANE_WORKFLOW: Final = "WorkLane"
 RUN_BATCH_ACTIVITY: Final = "run_batch"
 NUDGE_SIGNAL: Final = "nudge"
 POLL_SIGNAL: Final = "pump"
-"""Asks a work lane to start polling on a worker. The argument is the worker's task queue."""
+"""The signal with which a queue worker asks to claim work items. The argument is the worker's task queue."""
 
 REQUEST_SPAN: Final = "HTTP"
 """The name of a request's span until its route is known."""

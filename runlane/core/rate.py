@@ -23,10 +23,10 @@ RATE_LIMITED_TOOLS: Final = frozenset(
         *("naabu", "httpx", "nuclei", "katana", "nmap"),
     }
 )
-"""Tools that can be limited to a share."""
+"""Tools that can be throttled to a given rate."""
 
 PASSIVE_TOOLS: Final = frozenset({"subfinder", "noop"})
-"""Tools that send nothing to their target. Tools in neither set cannot run under a rate limit."""
+"""Tools that send nothing to their target, so that rate limits do not apply to them."""
 
 
 @dataclass(slots=True)

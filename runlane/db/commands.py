@@ -36,7 +36,7 @@ class CommandKind(StrEnum):
     NUDGE = "nudge"
     SCHEDULE = "schedule"
     FIRE = "fire"
-    """Start the workflow of a manual firing that has to wait."""
+    """Start the workflow that delays a scheduled run until an earlier run ends."""
     DELIVER = "deliver"
     """Send an integration's due deliveries."""
     TRIGGER = "trigger"

@@ -41,7 +41,7 @@ It must exceed the longest gap between two statements of a large merge.
 
 
 SESSION_SETTINGS: Final = {"jit": "off", "idle_in_transaction_session_timeout": f"{IDLE_IN_TRANSACTION_S}s"}
-"""Behind a pooler, sessions get these from their role instead; see `postgres-init.sql`."""
+"""PostgreSQL settings of every session. Behind a pooler they come from the role; see `postgres-init.sql`."""
 
 _SET_CONFIG: Final = "SELECT set_config(key, value, false) FROM unnest($1::text[], $2::text[]) s(key, value)"
 

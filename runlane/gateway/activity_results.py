@@ -13,7 +13,7 @@ from temporalio.api.failure.v1 import Failure
 from runlane.events import scrub, scrub_text
 
 MAX_PAYLOAD_BYTES: Final = 16 * 1024
-"""A legitimate batch result is a few hundred bytes."""
+"""The maximum size of a payload from a worker. A legitimate batch result is a few hundred bytes."""
 
 MAX_TEXT_CHARS: Final = 2000
 

@@ -30,7 +30,7 @@ POLL_TIMEOUT_S: Final = 75.0
 
 CALL_TIMEOUT_S: Final = 30.0
 DEADLINE_MARGIN_S: Final = 1.0
-"""Like Temporal, return an empty response to a held poll this long before its deadline."""
+"""How long before its deadline a poll that was not forwarded gets an empty response, as from Temporal."""
 
 RESPONSE_CACHE_TTL_S: Final = 60.0
 

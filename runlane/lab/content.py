@@ -40,7 +40,7 @@ class LabResponse:
 
     status: int
     headers: Mapping[str, str]
-    """Excludes Content-Length and Connection."""
+    """The response headers, except Content-Length and Connection."""
     body: bytes
     page: SitePage
 

@@ -127,7 +127,7 @@ class Listener:
     port: int
     service: WebConfig | Banner
     certificate: CertificateKind | None = None
-    """None disables TLS."""
+    """The kind of certificate to present, or None for a listener without TLS."""
 
 
 @dataclass(frozen=True, slots=True)
@@ -144,7 +144,7 @@ class DnsName:
     """A name in a test DNS zone. It points to a machine by number (`host`) or to another name (`alias`)."""
 
     label: str
-    """Relative to the zone, or `APEX` or `WILDCARD`."""
+    """The name relative to the zone, or `APEX` or `WILDCARD`."""
     host: int | None = None
     alias: str | None = None
 

@@ -18,7 +18,7 @@ MAX_MARKUP: Final = 50_000
 
 MAX_ATTRIBUTES: Final = 50
 MAX_VALUE_LENGTH: Final = 4_000
-"""Applies to attribute values and the title. `html.unescape` fails on longer numeric entities."""
+"""The maximum length of an attribute value or title. `html.unescape` fails on longer numeric entities."""
 
 _MARKUP: Final = re.compile(r"<[a-zA-Z/!?]")
 _TAG_NAME: Final = re.compile(r"[a-zA-Z][^\s/>]{0,50}")
@@ -27,7 +27,7 @@ _ATTRIBUTE_NAME: Final = re.compile(r"=?[^\s/>=]*")
 _EQUALS: Final = re.compile(r"\s*=\s*")
 _BARE_VALUE: Final = re.compile(r"[^\s>]*")
 _ENTITY: Final = re.compile(r"&(?:#\w+;?|\w+;)")
-"""In attributes, named references need their semicolon, so that `?a=1&copy=2` stays intact."""
+"""A character reference. Named ones must end in a semicolon, so that `?a=1&copy=2` stays intact."""
 _REFRESH: Final = re.compile(r"url\s*=\s*['\"]?([^'\"]+)", re.IGNORECASE)
 _RAW_TEXT_ENDS: Final = {
     name: re.compile(f"</{name}", re.IGNORECASE)
@@ -58,7 +58,7 @@ class HtmlPage:
     title: str | None = None
     """The first title, with whitespace collapsed. None if it is missing or empty."""
     tags: list[Tag] = field(default_factory=list)
-    """In document order."""
+    """The start tags, in document order."""
 
 
 def read_page(text: str) -> HtmlPage:

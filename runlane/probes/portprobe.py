@@ -19,7 +19,7 @@ from runlane.tools.outcomes import JobReason
 from runlane.tools.portlists import PRINTER_PORTS, MalformedPorts, format_ports, parse_ports
 
 CONNECT_TIMEOUT_S: Final = 2.0
-"""A port that does not respond within this time is inconclusive."""
+"""The time to wait for a connection. The state of a port that takes longer is unknown."""
 
 MAX_ADDRESSES: Final = 16
 DEFAULT_CONCURRENCY: Final = 50

@@ -47,7 +47,7 @@ _LAZY_IMPORTS: Final = (
 )
 
 _WARM_UP_RUNS: Final = 16
-"""The interpreter specializes code after several runs, which saves each fork 1.6 ms."""
+"""Empty jobs to run before forking. The interpreter then specializes their code, saving each fork 1.6 ms."""
 
 
 def warm_up() -> None:

@@ -112,7 +112,7 @@ class ZoneTransfer:
     names: dict[str, dict[str, list[str]]] = field(
         default_factory=lambda: defaultdict(lambda: defaultdict(list))
     )
-    """Excludes wildcards, invalid names and names outside the zone."""
+    """The records by name, without wildcards, invalid names and names outside the zone."""
     is_complete: bool = False
     """Whether the closing SOA arrived within the limits."""
     is_refused: bool = False

@@ -32,7 +32,7 @@ _BYTE_ORDER_MARKS: Final = {
     codecs.BOM_UTF16_BE: "utf-16",
 }
 _WEB_CODECS: Final = re.compile(r"utf-8|utf-16-.e|iso8859-\d+|cp\d+|koi8-.|euc_jp|iso2022_jp|gb18030|big5.*")
-"""Excludes Python's special codecs, such as `unicode_escape` and `punycode`."""
+"""The codecs that a page may declare. Python's special ones, such as `unicode_escape`, are left out."""
 _CODEC_ALIASES: Final = {
     **dict.fromkeys(("ascii", "iso8859-1"), "cp1252"),
     **dict.fromkeys(("gb2312", "gbk", "x-gbk"), "gb18030"),
@@ -55,7 +55,10 @@ _FIREWALL_ERROR: Final = re.compile(
     rb"mod_?security|web application firewall|\bWAF\b|(?:request|been|was) blocked|rate limit|edgesuite",
     re.IGNORECASE,
 )
-"""Applies only to error responses, because ordinary pages may use these words."""
+"""Text that identifies a firewall's page.
+
+Only error responses are searched, as other pages may contain it.
+"""
 
 
 @dataclass(frozen=True, slots=True)
@@ -73,7 +76,7 @@ class WebResponse:
     url: Url
     status: int
     headers: Mapping[str, str]
-    """Names are lower-case; repeated headers are joined with commas."""
+    """The response headers, with lower-case names. Repeated headers are joined with commas."""
     cookies: tuple[str, ...]
     """The names of the cookies set."""
     body: bytes

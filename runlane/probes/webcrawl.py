@@ -41,7 +41,7 @@ _LOCATION: Final = re.compile(
 _ROBOTS_LINE: Final = re.compile(r"^(allow|disallow|sitemap)\s*:\s*([^\s#]{1,4096})", re.IGNORECASE)
 _HOST: Final = re.compile(r"(?://|\\/\\/)([a-z0-9_][a-z0-9_.-]{2,252})")
 _ACTION_ATTRIBUTES: Final = ("data-method", "data-turbo-method", "data-confirm", "data-turbo-confirm")
-"""Rails, Phoenix and Yii mark links that change state with these."""
+"""The HTML attributes with which Rails, Phoenix and Yii mark links that change state."""
 
 
 @dataclass(frozen=True, slots=True)

@@ -30,7 +30,7 @@ from runlane.tools.outcomes import JobReason
 from runlane.tools.urls import Url
 
 MAX_REDIRECTS: Final = 5
-"""The egress policy checks every hop."""
+"""The most redirects to follow. The egress policy checks each of them."""
 
 _MAX_ICON_BYTES: Final = 256 * 1024
 _FALLBACK_PATH: Final = "/robots.txt"

@@ -19,7 +19,10 @@ MAX_ANSWERS: Final = 40
 """A wildcard that keeps returning new values this many times is assumed to return any value."""
 
 _SAMPLES_PER_ANSWER: Final = 16
-"""With equally likely answers, the probability of missing one is about 2^-16."""
+"""Random queries per distinct wildcard answer.
+
+An equally likely answer is missed with a chance of about 2^-16.
+"""
 
 
 @dataclass(frozen=True, slots=True)

@@ -41,7 +41,7 @@ _STOP_DELIVERY_TIMEOUT_S: Final = 5.0
 """How long a stopped batch keeps trying to deliver its finished jobs."""
 
 _REFUSED_PAUSE_S: Final = 2.0
-"""Prevents a worker whose claims are refused from spinning through the queue."""
+"""The pause after a refused claim, which keeps the worker from spinning through the task queue."""
 
 
 class ActiveBatches:
@@ -84,7 +84,7 @@ class ScanResources:
     limits: ScanLimits = field(default_factory=ScanLimits)
     tails: TailBuffers = field(default_factory=TailBuffers)
     containers: ContainerHost | None = None
-    """None if this host does not run connectors."""
+    """The resources for running tools in containers, or None if this host does not run any."""
 
 
 class ScanActivities:

@@ -43,10 +43,10 @@ MAX_LAUNCHER_LOSSES: Final = 2
 """Launcher crashes after which the affected jobs are abandoned."""
 
 _BACKSTOP_MARGIN_S: Final = 60.0
-"""Added to the time that a probe's jobs may take, to give the time after which the launcher kills it."""
+"""The extra time, beyond what its jobs may take, after which the launcher kills a probe process."""
 
 _REUSE_WINDOW_S: Final = 30.0
-"""How much of that margin a reused probe may have spent on earlier batches."""
+"""How much of `_BACKSTOP_MARGIN_S` a reused probe process may have spent on earlier batches."""
 
 
 @dataclass(frozen=True, slots=True)

@@ -129,14 +129,14 @@ class ChildSpec:
     attempt: str
     """Value of RUNLANE_ATTEMPT, which marks the process and its descendants. At most 199 bytes."""
     timeout_s: float
-    """SIGTERM after this long, SIGKILL two seconds later."""
+    """The time after which the child gets SIGTERM. SIGKILL follows two seconds later."""
     probe: str | None = None
     argv: Sequence[str] = ()
     env: Mapping[str, str] = field(default_factory=dict)
-    """Added to PATH, LANG and TMPDIR; nothing else of the worker's environment is passed on."""
+    """The child's environment variables besides PATH, LANG and TMPDIR. It inherits no others."""
     cwd: str = "/"
     output_cap_bytes: int = 64 * 1024 * 1024
-    """The child is killed if it writes more."""
+    """The maximum size of the child's output. It is killed if it writes more."""
     max_line_bytes: int = MAX_LINE_BYTES
     limits: ResourceLimits = field(default_factory=ResourceLimits)
 
@@ -147,7 +147,7 @@ class ExitInfo:
     """The exit code, -n for signal n, or None if the launcher died before reporting it."""
     wall_exceeded: bool = False
     lost: bool = False
-    """The launcher died; the child was killed with it."""
+    """Whether the child was killed because the launcher died."""
 
 
 @contextmanager

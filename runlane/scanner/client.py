@@ -44,19 +44,19 @@ _MAX_CONNECTIONS: Final = 16
 
 _CONNECT_TIMEOUT_S: Final = 5.0
 _KEEPALIVE_S: Final = 4.0
-"""Idle connections are closed before the server closes them, which could fail a request in flight."""
+"""How long idle connections are kept. Shorter than the server's timeout, which could fail a request."""
 
 _TIMEOUT: Final = aiohttp.ClientTimeout(total=30.0, sock_connect=_CONNECT_TIMEOUT_S, sock_read=15.0)
 _UPLOAD_TIMEOUT: Final = aiohttp.ClientTimeout(total=240.0, sock_connect=_CONNECT_TIMEOUT_S, sock_read=120.0)
 _STREAM_IDLE_TIMEOUT_S: Final = 8.0
-"""The API sends a message every 2 s, so a longer silence means that the stream is broken."""
+"""The silence after which the control stream counts as broken. The API sends a message every 2 s."""
 
 _STREAM_TIMEOUT: Final = aiohttp.ClientTimeout(
     connect=_STREAM_IDLE_TIMEOUT_S, sock_connect=_CONNECT_TIMEOUT_S, sock_read=_STREAM_IDLE_TIMEOUT_S
 )
 _MAX_STREAM_LINE: Final = 65_536
 _MAX_RESPONSE_BYTES: Final = 64 * 1024 * 1024
-"""Far above the largest legitimate response, a claim of 100 jobs."""
+"""The maximum size of an API response, far above the largest legitimate one (a claim of 100 jobs)."""
 
 _INITIAL_DELAY: Final = timedelta(milliseconds=100)
 _MAX_DELAY: Final = timedelta(seconds=5)

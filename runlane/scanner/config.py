@@ -18,7 +18,7 @@ class ScanLimits:
     job_output_bytes: int = 16 * 1024 * 1024
     """Maximum size of a job's records. A larger result is truncated and marked incomplete."""
     batch_output_bytes: int = 64 * 1024 * 1024
-    """A child process that writes more is killed."""
+    """The maximum output of one child process, which is killed if it writes more."""
     memory_bytes: int = 2 * 1024 * 1024 * 1024
     """Address space of one child."""
     spool_bytes: int = 256 * 1024 * 1024
@@ -62,7 +62,7 @@ class ScanSettings:
     """The gateway's host:port. If empty, the address from the join response is used."""
     limits: ScanLimits = field(default_factory=ScanLimits)
     containers: ContainerSettings | None = None
-    """None disables connectors."""
+    """The settings for running tools in containers, or None to disable them."""
 
 
 def parse_digests(text: str) -> frozenset[str]:

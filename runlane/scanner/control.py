@@ -22,7 +22,7 @@ from runlane.telemetry import health
 log = structlog.get_logger(__name__)
 
 _MAX_RECONNECT_DELAY: Final = timedelta(seconds=1)
-"""Must stay below the grace period after which the API considers a disconnected worker dead."""
+"""The longest delay before reconnecting. It must be shorter than the API waits for a disconnected worker."""
 
 
 @dataclass(frozen=True, slots=True)

@@ -13,7 +13,7 @@ from runlane.tools.outcomes import JobReason, parse_reason, sum_rejections
 MAX_ERROR_CHARS: Final = 2_000
 
 MAX_COVERAGE_BYTES: Final = 16_384
-"""Larger coverage objects are dropped, and the result is marked incomplete."""
+"""The size limit of a job's report of what it scanned. A larger one makes the result incomplete."""
 
 OUTPUT_LIMIT_ERROR: Final = "The tool exceeded its output limit."
 NO_OUTPUT_ERROR: Final = "The tool stopped producing output."
@@ -29,7 +29,7 @@ MAX_VALUE_BYTES: Final = 200
 """Longer option values, such as word lists, are recorded only by their size."""
 
 MAX_LINE_BYTES: Final = 1024 * 1024
-"""A tool that writes a longer line is killed."""
+"""The maximum length of an output line. A tool that writes a longer one is killed."""
 
 
 @dataclass(frozen=True, slots=True)

@@ -44,7 +44,10 @@ _FAILURE_OUTCOMES: Final = {
     ExitReason.FAILED: Outcome.TOOL_FAILED,
     ExitReason.NOT_STARTED: Outcome.REJECTED,
 }
-"""LOST and KILLED have no outcome: the job is restarted, or its result is no longer needed."""
+"""The job outcome for each way a program can fail.
+
+LOST jobs are restarted and KILLED jobs discarded instead.
+"""
 
 _MAX_CONCURRENT_LOOKUPS: Final = 20
 

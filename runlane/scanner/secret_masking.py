@@ -20,7 +20,7 @@ MASK: Final = "***"
 MIN_FRAGMENT_CHARS: Final = 8
 
 _GO_JSON_ESCAPES: Final = {ord(character): f"\\u{ord(character):04x}" for character in "<>&"}
-"""Most tools are written in Go, whose JSON encoder also escapes these characters."""
+"""Additional characters that Go's JSON encoder escapes. Most scan tools are written in Go."""
 
 
 class SecretMasker:

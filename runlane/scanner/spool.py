@@ -17,7 +17,7 @@ log = structlog.get_logger(__name__)
 
 _SUFFIX: Final = ".result"
 _MAX_HEADER_BYTES: Final = 524_288
-"""Keeps a package's header below the API's request size limit."""
+"""The maximum size of a result package's header, which is below the API's request size limit."""
 
 
 @dataclass(frozen=True, slots=True)
@@ -44,7 +44,7 @@ class BatchIdentity:
 
     dispatch_id: str
     incarnation: str
-    """The incarnation that claimed the jobs. A later one may deliver the results on its behalf."""
+    """The id of the worker process that claimed the jobs. A later process may deliver the results for it."""
     category: str
     tool_version: str
 

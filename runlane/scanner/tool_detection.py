@@ -23,7 +23,7 @@ log = structlog.get_logger(__name__)
 
 VERSION_TIMEOUT_S: Final = 60.0
 SELF_TEST_TIMEOUT_S: Final = 20.0
-"""A self-test that takes longer is inconclusive, because the host may only be busy."""
+"""The time limit of a program's self-test. A timeout is inconclusive, because the host may only be busy."""
 
 _MAX_OUTPUT_BYTES: Final = 65_536
 _MAX_VERSION_CHARS: Final = 50

@@ -17,7 +17,7 @@ MAX_ARGUMENT_CHARS: Final = 1_000
 """Recorded command-line arguments are truncated to this length."""
 
 TIMEOUT_MARGIN_S: Final = 5.0
-"""Lets the probe's own timeout fire first, because the probe can report a partial result."""
+"""The time added to a job's timeout, so that the probe times out first and can report a partial result."""
 
 
 @dataclass(slots=True)

@@ -84,13 +84,16 @@ class Tool:
     max_batch: int = 25
     large_max_batch: int = 100
     max_line_bytes: int = 1_000_000
-    """For probes. A longer record is dropped and its job's result is marked incomplete."""
+    """The maximum length of a probe's output line.
+
+    A longer record is dropped and makes the result incomplete.
+    """
     heartbeat_s: float = 30.0
     """Time without a heartbeat after which the worker is considered frozen."""
     version: str = "1.0.0"
-    """Recorded with each attempt."""
+    """The tool's version, which is recorded with each job attempt."""
     names_only: bool = False
-    """Whether subjects that are IP addresses get no job."""
+    """Whether the tool scans only host names, so that IP addresses get no job."""
 
 
 @dataclass(frozen=True, slots=True)

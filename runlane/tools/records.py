@@ -247,7 +247,7 @@ class Certificate:
     sha256: bytes | None
     self_signed: bool
     expired: bool
-    """At the time of the scan."""
+    """Whether the certificate had expired at the time of the scan."""
 
     @property
     def names(self) -> tuple[str, ...]:
@@ -327,7 +327,7 @@ class HttpRecord:
     content_type: str | None
     content_length: int | None
     headers: Mapping[str, str]
-    """Names are lower-case; the probe joins repeated headers."""
+    """The response headers, with lower-case names. Repeated headers are joined."""
     redirects: tuple[Redirect, ...]
     final_url: str | None
     technologies: tuple[Technology, ...]
@@ -414,7 +414,7 @@ class UrlRecord:
     host: str
     port: int
     status: int | None
-    """None if the URL was seen but not requested."""
+    """The HTTP status, or None if the URL was seen but not requested."""
     content_type: str | None
     depth: int
     """The number of links from the start page."""
@@ -471,7 +471,7 @@ class FindingRecord:
     port: int | None
     description: str | None
     evidence: str | None
-    """The tool is expected to mask secrets."""
+    """The text that demonstrates the finding, in which the tool is expected to mask secrets."""
     remediation: str | None
     references: tuple[str, ...]
     cwe: tuple[str, ...]

@@ -27,7 +27,10 @@ from runlane.tools.urls import parse_url
 
 MAX_RECORDS: Final = 100_000
 MAX_JSON_VALUES: Final = 5_000_000
-"""Estimated from commas and brackets. Small values take 30 times their size in memory."""
+"""The most JSON values per file, estimated from commas and brackets.
+
+Parsing multiplies their size by up to 30.
+"""
 
 _BLANK: Final = re.compile(r"(?>\s++|(?:#|//)[^\n]*+)*+")
 _XML_DECLARATION: Final = re.compile(r"<\?xml [^>\n]{0,200}\?>")
@@ -52,7 +55,7 @@ class ScanEntry:
     category: Category
     host: str
     record: RawRecord | None
-    """None only states that the host is up."""
+    """The parsed record, or None if the entry only states that the host is up."""
     observed_at: datetime | None = None
     address: str | None = None
     """For port scanners, the address that was scanned."""

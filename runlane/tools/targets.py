@@ -35,7 +35,7 @@ _URL_SYNTAX: Final = re.compile(r"://|[@\[\]?#%\\]")
 MAX_CIDRS: Final = 32
 
 _MIN_PREFIX_LENGTH: Final = {4: 8, 6: 7}
-"""By IP version. A shorter prefix covers a large part of the internet rather than a private network."""
+"""The shortest CIDR prefix by IP version. A shorter one covers too much to be a private network."""
 
 MAX_LINES: Final = 10_000
 MAX_TAGS: Final = 20

@@ -38,10 +38,14 @@ from runlane.registry.runs.start import StartRun, start_run
 from runlane.registry.targets.selection import TargetSelection, source_from_selection
 
 MAX_MISSED_PER_SWEEP: Final = 200
-"""Missed firings recorded per schedule and sweep. The next sweep continues from there."""
+"""The most missed times that one maintenance pass records per schedule.
+
+The next pass continues from there.
+"""
 
 LATE_AFTER_S: Final = 10
-"""Time after the jitter until Runlane stops waiting for Temporal to deliver a firing."""
+"""How long after a scheduled time, plus its jitter, Runlane waits for Temporal before starting the run
+itself."""
 
 ORDERS: Final[Orders] = {"due_at": (schedule_firings.c.due_at,)}
 

@@ -25,7 +25,8 @@ MAX_JITTER_S: Final = 3_600
 MIN_CATCH_UP_S: Final = 60
 MAX_CATCH_UP_S: Final = 7 * 86_400
 DEFAULT_JITTER_S: Final = 60
-"""Spreads out the many schedules that fire at the same time, such as midnight."""
+"""The default maximum random delay, which spreads out schedules that fire at the same time, such as
+midnight."""
 DEFAULT_CATCH_UP_S: Final = 3_600
 
 MISSED_GRACE_S: Final = 120

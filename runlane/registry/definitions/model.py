@@ -34,7 +34,7 @@ from runlane.tools.connectors import Connector
 from runlane.tools.records import RecordSeverity
 
 REQUEST: Final = "request"
-"""A manual start. Every definition allows it, so the entry is accepted but not stored."""
+"""The trigger name for a manual start. Every definition allows that, so it is accepted but not stored."""
 
 MAX_TRIGGERS: Final = 20
 """The maximum number of entries per definition, and of values per filter."""
@@ -134,7 +134,7 @@ MAX_STEPS: Final = 100
 INLINE_CREDENTIAL_ERROR: Final = (
     "Options must not contain credentials. Refer to a secret with {secret_ref: NAME}."
 )
-"""Credentials are rejected because options are stored in plain text, shown to users and sent to workers."""
+"""The error for a credential in tool options, which are stored in plain text and shown to users."""
 
 _MAX_PATH: Final = 300
 """The maximum length of an error path; options may be nested thousands of levels deep."""

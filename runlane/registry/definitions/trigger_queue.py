@@ -21,9 +21,9 @@ HOPS_EXCEEDED: Final = MAX_HOPS + 1
 """The hop count that marks a trigger chain as too long. It emits `workflow.trigger.stopped`."""
 
 TRIGGER_ENTRIES_SQL: Final = "jsonb_array_elements(d.body -> 'on') WITH ORDINALITY AS o (entry, rule)"
-"""The numbered trigger entries `o` of a definition `d`."""
+"""SQL that expands the triggers of the definition aliased `d` into numbered rows aliased `o`."""
 TRIGGER_EVENT_SQL: Final = "coalesce(o.entry ->> 'event', o.entry #>> '{}')"
-"""The event name of a trigger entry `o`."""
+"""SQL for the event name of the trigger aliased `o`."""
 
 
 def filter_matches_sql(key: str, value: str) -> str:

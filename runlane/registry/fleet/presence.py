@@ -42,7 +42,7 @@ FLEET_SHARE: Final = 0.3
 """A failure is fleet-wide if more than this share of a worker class, and at least two workers, are lost."""
 
 MAX_JOBS_PER_MESSAGE: Final = 100
-"""Keeps a cancellation message below PostgreSQL's NOTIFY limit of 8,000 bytes."""
+"""Jobs per cancellation message, few enough to stay below PostgreSQL's NOTIFY limit of 8,000 bytes."""
 
 _NOW: Final = query.clock_timestamp()
 _RETENTION_DAYS: Final = 7

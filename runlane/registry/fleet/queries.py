@@ -16,7 +16,7 @@ from runlane.registry.fleet import service as fleet_service
 from runlane.registry.fleet.service import Worker, WorkerStatus
 
 HEARTBEAT_TIMEOUT_S: Final = 15.0
-"""After three missed heartbeats a worker is frozen or unreachable, even if its connections are open."""
+"""The time (three heartbeats) after which a silent worker counts as unreachable, even if it is connected."""
 
 _IS_PRESENT: Final = and_(
     workers.c.stream_seen_at.is_not(None),

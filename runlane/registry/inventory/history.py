@@ -24,7 +24,7 @@ from runlane.tools.records import FindingRecord, HttpRecord, PortRecord, Subdoma
 MAX_CHANGES: Final = 150_000
 
 Attributes: TypeAlias = dict[str, Any]
-"""The values that runs are compared by, named like the fields of the entry's row in `queries`."""
+"""The fields of an asset, service or finding that are compared between runs, by column name."""
 
 
 class EntryKind(StrEnum):
@@ -55,7 +55,7 @@ class Change:
     name: str | None
     severity: str | None
     detail: str | None
-    """For example `version: 9.2 → 9.6`."""
+    """A description of the change, for example `version: 9.2 → 9.6`."""
 
 
 @dataclass(frozen=True, slots=True)

@@ -76,7 +76,10 @@ class MergeJob:
     complete: bool
     """Whether the tool scanned all of `coverage`."""
     reachable: bool
-    """Whether the target responded. A worker without connectivity would otherwise close everything."""
+    """Whether the target responded.
+
+    If not, nothing is closed, since the worker may have lost connectivity.
+    """
     coverage: Mapping[str, object]
     """The scope that the tool claims to have scanned; see the `*_coverage` functions."""
     records: Collection[Record]
@@ -92,7 +95,7 @@ class MergeSummary:
 
     records: int
     new: int
-    """If several jobs in a merge report a new entry, it counts for the earliest."""
+    """Records that created an entry. If several jobs in a merge report it, it counts for the earliest."""
     updated: int
     """Records that matched an existing entry, even a newer one."""
     outside: int = 0
@@ -331,7 +334,7 @@ class CheckCoverage:
     path: str
     checks: tuple[str, ...]
     profile: str | None
-    """Names the selection of checks of a tool that cannot list them."""
+    """An identifier for the set of checks that ran, for a tool that cannot list them individually."""
     inconclusive_checks: tuple[str, ...] = ()
     """Checks of the profile that gave no answer."""
 

@@ -13,7 +13,7 @@ MAX_GROWTH: Final = 4
 """The factor by which a table may outgrow its statistics. Autovacuum normally acts much earlier."""
 
 MIN_PAGES: Final = 8
-"""Any plan is cheap for a table of this size."""
+"""The size in pages up to which a table needs no new statistics, because any plan is cheap."""
 
 _TABLES: Final = (
     "assets", "ports", "asset_services", "technologies", "urls", "vulnerabilities", "run_observations",

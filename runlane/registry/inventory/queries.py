@@ -76,7 +76,10 @@ class InventoryFilter:
     host: str | None = None
     port: Sequence[int] = ()
     product: str | None = None
-    """Like `technology` and `title`, a case-insensitive substring. Other entries match by their services."""
+    """A case-insensitive part of a service's product name.
+
+    Assets, URLs and findings match by their services.
+    """
     technology: str | None = None
     title: str | None = None
     check: str | None = None

@@ -36,7 +36,7 @@ from runlane.tools.portlists import PRINTER_PORTS
 from runlane.tools.targets import TargetKind
 
 CHUNK_SIZE: Final = 1_000
-"""Targets prepared, or subjects admitted, per transaction."""
+"""The number of targets, assets or services that one transaction creates assets or jobs for."""
 
 MAX_ADDRESSES: Final = 16
 """Addresses of each IP version that are scanned per asset."""
@@ -91,7 +91,7 @@ class AdmissionResult:
 
     jobs: int
     is_done: bool
-    """True if the scope is exhausted, or the run or step is closed."""
+    """True if all of the step's jobs have been created, or if the run or step has ended."""
 
 
 _OPEN = f"""
@@ -102,7 +102,7 @@ WHERE run_id = $1 AND step_id = $2 AND {step_allows_sql(StepVerb.OPEN)}
 """
 
 HAS_SECRETS: Final = "jsonb_path_exists(s.config, '$.**.secret_ref')"
-"""Jobs whose options refer to secrets need the workspace's own workers: shared hosts never get secrets."""
+"""SQL for whether options refer to secrets. Such jobs never run on workers that workspaces share."""
 
 _STEP = f"""
 SELECT s.workspace_id, s.run_id, s.step_id, s.tool_id, s.scope_as_of, s.admit_cursor, s.admitted_at, s.status,
@@ -137,7 +137,7 @@ _SERVICE = """s.id AS subject_id, a.target_id, a.id AS asset_id, s.id AS service
                                                ELSE a.addresses[1] END))"""
 
 _START_CURSOR: Final = UUID(int=0)
-"""Sorts before every id. An `IS NULL OR` condition would stop a generic plan from seeking to the cursor."""
+"""An initial cursor that sorts before every id. Unlike NULL, it lets a cached plan seek in the index."""
 
 _SUBJECTS: Final = {
     # OFFSET 0 forces one lookup per target. With a join, every chunk would read the whole selection.

@@ -45,11 +45,13 @@ MAX_MERGE_FAILURES: Final = 3
 MAX_PARTIAL_CHARS: Final = 16_384
 
 SLOW_BATCH_S: Final = 60
-"""Minimum time that a staged result waits for its batch to end."""
+"""The minimum time that a submitted result waits before it is merged while its batch is still running."""
 
 AGE_DIVISOR: Final = 4
-"""A result also waits for a quarter of the batch's age. A day-long batch is then finalized about 20 times,
-each of which adds about 12 events to the workflow history."""
+"""Divides a running batch's age to give the time that its results wait before being merged.
+
+A day-long batch is then merged about 20 times, each of which adds about 12 events to the workflow history.
+"""
 
 _QUARANTINE_ERROR: Final = (
     f"The job was given up because {MAX_LOSSES} worker processes died while running it, and no general "

@@ -16,7 +16,7 @@ from runlane.registry.fleet.presence import send_control_message
 from runlane.registry.lifecycle.states import JobStatus
 
 _MAX_PAYLOAD_BYTES: Final = 7_000
-"""PostgreSQL limits a NOTIFY payload to less than 8,000 bytes."""
+"""The maximum size of one notification. PostgreSQL limits a NOTIFY payload to less than 8,000 bytes."""
 
 _MAX_LINE_BYTES: Final = 6_000
 """Lines whose JSON encoding is longer are truncated."""

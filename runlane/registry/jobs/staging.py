@@ -32,7 +32,7 @@ MAX_ARGUMENT_CHARS = 4_000
 
 MAX_UNSTAGED_BYTES: Final = 2 * 1024**3
 MAX_UNSTAGED_UPLOADS: Final = 64
-"""Unstaged uploads per worker. A worker runs no more batches than this at once."""
+"""Reserved uploads per worker whose results are not yet submitted. A worker runs no more batches at once."""
 
 _NOW: Final = query.clock_timestamp()
 # The grace period covers an upload that is still in transit when its URL expires.

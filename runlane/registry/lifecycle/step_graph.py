@@ -38,7 +38,7 @@ class BatchResult:
 
     dispatch_id: str
     outcome: str = "ended"
-    """`ended`, `released` (drain) or `cancelled`."""
+    """How the batch ended: `ended`, `released` (the worker shut down) or `cancelled`."""
     staged: int = 0
 
 
@@ -62,7 +62,7 @@ class StepCounts:
     live: int = 0
     failed: int = 0
     cancelled: int = 0
-    """Does not include jobs that an exclusion cancelled."""
+    """Cancelled jobs, except those that a scan exclusion cancelled."""
 
 
 def ready_steps(steps: Sequence[Step]) -> list[Step]:

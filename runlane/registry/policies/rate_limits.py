@@ -46,7 +46,7 @@ RECHECK_S: Final = 60.0
 """Recheck interval for a rate-limited step, in case the signal about freed rate capacity is lost."""
 
 WAITER_TIMEOUT_S: Final = 150
-"""A waiting step that has not checked for this long is paused or has no worker."""
+"""The time after which a step that no longer tries to dispatch stops counting as waiting for a rate limit."""
 
 HEAD_JOBS: Final = 8
 """Number of a step's next jobs that are checked to find the rate limits that it is waiting for."""

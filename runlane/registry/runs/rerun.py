@@ -72,7 +72,10 @@ class CopyOptions:
     cause: str
     priority: int | None = None
     generation: int | None = None
-    """Defaults to the next generation. Copies into another run always have generation 0."""
+    """The copy's rerun number within its run.
+
+    Defaults to the next one; copies into another run always have 0.
+    """
     inherit_failures: bool = False
     """Whether the original's failures count against the copy's retry budget."""
 

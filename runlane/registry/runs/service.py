@@ -52,9 +52,9 @@ class RunState:
     is_closed: bool
     steps: list[Step] = field(default_factory=list)
     orphans: list[UUID] = field(default_factory=list)
-    """Dispatches to finalize without waiting for their activities."""
+    """Batches whose outcomes should be recorded now, without waiting for their activities."""
     slow: list[UUID] = field(default_factory=list)
-    """Running dispatches whose staged results have waited long enough to be finalized early."""
+    """Running batches whose submitted results have waited long enough to be merged early."""
 
 
 @dataclass(frozen=True, slots=True)

@@ -48,7 +48,10 @@ RELAY_DELAY_S: Final = 1.0
 """Time for the requesting process to start the workflow itself before the command relay does."""
 
 _LOCK_MARGIN: Final = 50
-"""Within this distance of the open-run limit, starts take a lock. Must exceed the concurrent starts."""
+"""How close to the open-run limit starting a run takes a lock.
+
+Must exceed the number of concurrent starts.
+"""
 
 
 @dataclass(frozen=True, slots=True)

@@ -27,7 +27,7 @@ _NOBODY: Final = 65_534
 """User and group ID of every container, regardless of its image."""
 
 _CALL_TIMEOUT_S: Final = 30
-"""Job cancellation does not wait for calls in progress, so this timeout does not delay it."""
+"""The timeout of one call to the container engine. Job cancellation does not wait for calls in progress."""
 
 _PULL_TIMEOUT_S: Final = 3600.0
 

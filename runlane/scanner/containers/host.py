@@ -96,7 +96,7 @@ class ContainerHost:
     settings: ContainerSettings
     slots: ContainerSlots
     labels: Mapping[str, str]
-    """Applied to every container of this incarnation."""
+    """The labels of every container that this worker process creates."""
     _tasks: set[asyncio.Task[None]] = field(default_factory=set)
     _pulls: dict[str, asyncio.Task[None]] = field(default_factory=dict)
     _late_removals: set[asyncio.Task[None]] = field(default_factory=set)

@@ -24,7 +24,7 @@ _INHERITED_VARIABLES: Final = ("PATH", "HOME", "DOCKER_TLS_VERIFY", "DOCKER_CERT
 _MAX_ATTEMPTS: Final = 60
 _RETRY_S: Final = 5.0
 _IN_FLIGHT_S: Final = 3.0
-"""The engine may still create a container that the worker requested just before it died."""
+"""How long the engine may take to create a container that the worker requested just before it died."""
 
 
 @dataclass(slots=True)

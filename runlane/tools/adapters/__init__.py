@@ -17,7 +17,7 @@ ADAPTERS: Final[Mapping[str, Adapter]] = {
     "katana": katana.ADAPTER,
     "nmap": nmap.ADAPTER,
 }
-"""Every tool that is not a built-in probe has an adapter."""
+"""The adapter of each tool that is not a built-in probe."""
 
 PROGRAMS: Final[Mapping[str, tuple[Program, ...]]] = {
     **{name: adapter.programs for name, adapter in ADAPTERS.items()},

@@ -51,7 +51,7 @@ class Command:
 
     argv: tuple[str, ...]
     stdin: bytes = b""
-    """Written in full before standard input is closed."""
+    """The data to write to the program's standard input, which is then closed."""
     output: str | None = None
     """The result file in the private folder, or None if the result is on standard output."""
     files: Mapping[str, bytes] = field(default_factory=dict, repr=False)

@@ -19,7 +19,8 @@ FLAGS: Final = (
 )
 
 ENVIRONMENT: Final = {"TMPDIR": "."}
-"""Chromium creates a Unix socket in TMPDIR and aborts if that path exceeds about 100 bytes."""
+"""Environment overrides for Chromium, which aborts if the path of its socket in TMPDIR exceeds about 100
+bytes."""
 
 _OUTPUT_FILE: Final = "page.png"
 

@@ -30,7 +30,10 @@ from runlane.tools.workloads import NMAP_HOST_S, NMAP_RETRIES
 _BANNER_ARGUMENTS: Final = (
     f"banner.timeout=2s,banner.ports='1-{PRINTER_PORTS.start - 1},{PRINTER_PORTS.stop}-{MAX_PORT}'"
 )
-"""The script tries TLS on silent ports, which a printer would print. Version detection already skips them."""
+"""nmap's arguments for reading banners.
+
+They skip printer ports, where the script's TLS probe would be printed.
+"""
 
 
 def scan(job: ToolJob, options: ToolOptions, _context: ToolContext) -> tuple[Command, OutputReader]:

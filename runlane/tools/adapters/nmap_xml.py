@@ -20,7 +20,7 @@ from runlane.tools.records import SEVERITIES, MalformedRecord
 MAX_DEPTH: Final = 32
 """Maximum element nesting. nmap's own output has nine levels."""
 MAX_HOST_ELEMENTS: Final = 500_000
-"""Enough for a host with all 65,535 ports listed."""
+"""The maximum number of XML elements per host, enough to list all 65,535 ports."""
 
 _CVE: Final = re.compile(r"CVE-[0-9]{4}-[0-9]+")
 _SCORE: Final = re.compile(r"[0-9]{1,2}(\.[0-9]+)?")

@@ -58,9 +58,12 @@ _EXCLUDED_TYPES: Final = ("code", "file", "headless", "javascript", "whois")
 """Templates that act on the worker's host or contact third parties."""
 
 _MAX_HOST_ERRORS: Final = 30
-"""nuclei silently skips the remaining templates after this many errors."""
+"""The number of errors on a host after which nuclei silently skips the remaining templates."""
 _MAX_OUTAGE_RATIO: Final = 0.01
-"""A few malformed requests make any gateway answer 502, which is not an outage."""
+"""The share of gateway errors that still counts as normal.
+
+A few malformed requests make any gateway answer 502.
+"""
 
 _ERROR_LOG: Final = "errors.jsonl"
 _RESOLVERS_FILE: Final = "resolvers.txt"

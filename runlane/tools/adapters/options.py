@@ -27,7 +27,10 @@ MAX_KEYS: Final = 10
 
 _PROVIDER: Final = re.compile(r"[a-z0-9][a-z0-9_.-]{0,63}")
 _KEY: Final = re.compile(r"[\x21-\x7e]{1,1000}")
-"""Excludes whitespace, because subfinder expands words that resemble environment variables."""
+"""A valid API key.
+
+It has no whitespace, because subfinder expands words that resemble environment variables.
+"""
 
 OptionType: TypeAlias = TypeAdapter[object]
 Schema: TypeAlias = Mapping[str, OptionType]

@@ -9,7 +9,7 @@ from runlane.tools.records import Fields, MalformedRecord
 from runlane.tools.urls import parse_url
 
 GO_ADDRESS_SPACE: Final = 16 * GIB
-"""The Go runtime reserves far more virtual memory than it uses."""
+"""The virtual memory limit for Go programs, whose runtime reserves far more than it uses."""
 
 _CONFIG: Final = "config.yaml"
 

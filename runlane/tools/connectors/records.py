@@ -18,7 +18,7 @@ from runlane.tools.records import MalformedRecord
 MAX_ERROR_LENGTH: Final = 2_000
 
 MAX_COVERAGE_BYTES: Final = 16_384
-"""Larger coverage is dropped, and the result is marked incomplete."""
+"""The size limit of a job's report of what it scanned. A larger one makes the result incomplete."""
 
 
 def job_line(job: ToolJob, options: Mapping[str, object], platform: ToolOptions) -> bytes:
