@@ -203,7 +203,7 @@ class DeliveryActivities:
 
 
 def _sanitize(text: str | None, limit: int) -> str | None:
-    """Make text from an endpoint safe to store. It may contain credentials or NUL characters."""
+    """Make text from a remote endpoint safe to store by removing credentials and NUL characters."""
     return sanitize_text(scrub_text(text), limit) if text else None
 
 

@@ -68,7 +68,10 @@ class RateAllocator:
         )
 
     def allocate(self, keys: Sequence[Hashable]) -> int | None:
-        """Grant a job its rate (see `share`) and subtract that rate from every limit that applies."""
+        """Grant a job a rate per second, and subtract it from each of the limits in `keys`.
+
+        Returns the rate, which is 0 if the job must wait and None if no limit applies.
+        """
         share = self.share(keys)
         for key in keys:
             if share and key in self._rates:

@@ -116,7 +116,7 @@ def owner_name(label: str, origin: str) -> str:
 
 
 def find_zone(zones: tuple[ZoneData, ...], name: dns.name.Name) -> ZoneData | None:
-    """Return the most specific zone that contains `name`."""
+    """Return the most specific DNS zone that contains `name`, or None if no zone does."""
     enclosing = [zone for zone in zones if name.is_subdomain(zone.origin)]
     return max(enclosing, key=lambda zone: len(zone.origin), default=None)
 

@@ -44,7 +44,7 @@ class Tag:
 
     @property
     def refresh_url(self) -> str | None:
-        """The destination of a `<meta http-equiv="refresh">` tag."""
+        """The destination of a `<meta http-equiv="refresh">` tag, or None if this tag has none."""
         if self.name != "meta" or self.attributes.get("http-equiv", "").lower() != "refresh":
             return None
         match = _REFRESH.search(self.attributes.get("content", ""))

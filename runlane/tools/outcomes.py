@@ -25,7 +25,7 @@ class JobReason(StrEnum):
 
 
 def parse_reason(value: object) -> JobReason | None:
-    """Parse a reason from tool output. An unknown one becomes `INCOMPLETE`."""
+    """Parse a tool's reason for an inconclusive result, if it gave one. An unknown one is `INCOMPLETE`."""
     if value is None:
         return None
     return next((reason for reason in JobReason if reason == value), JobReason.INCOMPLETE)

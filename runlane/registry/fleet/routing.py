@@ -70,19 +70,26 @@ WHERE j.worker_id = ANY($1::uuid[]) AND j.{LIVE_JOB} AND j.dispatch_id IS NOT NU
 
 
 async def nudge_blocked_workflows(conn: Connection, worker_ids: Sequence[UUID]) -> int:
-    """Wake the workflows that were waiting for a worker and that these newly online workers could serve."""
+    """Wake the workflows that were waiting for a worker and that these newly online workers could serve.
+
+    Returns the number of signals queued.
+    """
     return await _nudge(conn, _BLOCKED, worker_ids)
 
 
 async def nudge_stranded_workflows(conn: Connection, worker_ids: Sequence[UUID]) -> int:
-    """Wake the workflows whose batches wait on task queues that only these departed workers polled."""
+    """Wake the workflows whose batches wait on task queues that only these departed workers polled.
+
+    Returns the number of signals queued.
+    """
     return await _nudge(conn, _STRANDED, worker_ids)
 
 
 async def recover_jobs(conn: Connection, worker_ids: Sequence[UUID]) -> int:
     """Wake the workflows whose jobs are running on, or can only run on, these lost or revoked workers.
 
-    Call this only once per transaction: each call locks run rows in order, so two calls could deadlock.
+    Returns the number of signals queued. Call this only once per transaction: each call locks run rows in
+    order, so two calls could deadlock.
     """
     return await _nudge(conn, _LOST, worker_ids)
 

@@ -4,7 +4,7 @@
 One statement locks the eligible jobs in dispatch order, marks them in progress and records their attempts.
 Eligibility is part of that statement, so an ineligible job never blocks the jobs behind it.
 
-Source: Job registry, Claiming.
+Source: job registry specification, "Claiming".
 """
 
 import math

@@ -8,7 +8,7 @@ cancelled and a retry after the commit does nothing.
 A batch is normally finalized when its activity ends. Results that a slow batch has already submitted are
 finalized earlier, so that one long job does not keep the other jobs' records out of the inventory.
 
-Source: Job registry, Results.
+Source: job registry specification, "Results".
 """
 
 import hashlib

@@ -90,10 +90,11 @@ async def find_workspaces(conn: Connection) -> list[UUID]:
 
 
 async def preempt_jobs(conn: Connection, workspace_id: UUID) -> int:
-    """Requeue one chunk of running jobs covered by a blackout window, and jobs that share their process.
+    """Interrupt and requeue one chunk of the running jobs that a blackout window forbids.
 
-    Safe to retry and to run concurrently. Returns the job count, which is below `CHUNK_SIZE` if none is left.
-    Uses `job_histories_open_by_workspace`, `dispatches_open` and `jobs_dispatched`.
+    Jobs that share a process with them are requeued too. Returns the number of jobs, which is below
+    `CHUNK_SIZE` if none is left. Safe to retry and to run concurrently. Uses the indexes
+    `job_histories_open_by_workspace`, `dispatches_open` and `jobs_dispatched`.
     """
     released = 0
     for window in await list_open_windows(conn, workspace_id, lock=True):

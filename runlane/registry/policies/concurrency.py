@@ -201,9 +201,9 @@ async def lock_dispatch_capacity(conn: Connection, waiter: LimitWaiter) -> JobCa
 
 
 async def nudge_first_waiters(conn: Connection) -> int:
-    """Wake the first workflow waiting on each job limit.
+    """Wake the first workflow in each job limit's waiting list, and return the number of signals queued.
 
-    Call this when a run no longer needs its capacity.
+    Call this when a run no longer needs the capacity that it was using.
     """
     rows = await conn.fetch(_FIRST_WAITERS)
     return await commands.nudge_nowait(conn, [row["workflow_id"] for row in rows]) if rows else 0

@@ -523,7 +523,10 @@ async def _record_bypasses(conn: Connection, written: Sequence[Record]) -> None:
 
 
 async def nudge_waiting_runs(conn: Connection, dispatch_ids: Sequence[UUID]) -> int:
-    """Wake runs that may be waiting for the rate capacity that these ended batches have freed."""
+    """Wake runs that may be waiting for the rate capacity that these ended batches have freed.
+
+    Returns the number of signals queued.
+    """
     rows = await conn.fetch(_WAITING_RUNS, list(dispatch_ids))
     workflow_ids = [names.run_workflow_id(row["id"]) for row in rows]
     return await commands.nudge_nowait(conn, workflow_ids) if rows else 0

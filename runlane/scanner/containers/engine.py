@@ -126,7 +126,7 @@ class ContainerEngine:
         )
 
     async def find_image(self, reference: str) -> ContainerImage | None:
-        """Look up a local image by ID, tag or `repository@digest` without pulling it."""
+        """Return the local image with this ID, tag or `repository@digest`, or None. Never pulls it."""
         response = await self._call(_inspect_or_none, self._client.inspect_image, reference)
         if response is None:
             return None

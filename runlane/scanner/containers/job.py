@@ -220,7 +220,7 @@ class ContainerExecution:
                 on_line(line)
 
     def _check_limits(self) -> ExecutionResult | None:
-        """Return a failure if the container has exceeded a limit."""
+        """Return a failure if the container has exceeded one of its limits, and otherwise None."""
         now, stderr = self._loop.time(), self._stderr_text
         if self._output.limit_exceeded:
             return ExecutionResult(ExitReason.FAILED, OUTPUT_LIMIT_ERROR, stderr=stderr)

@@ -37,7 +37,10 @@ They skip printer ports, where the script's TLS probe would be printed.
 
 
 def scan(job: ToolJob, options: ToolOptions, _context: ToolContext) -> tuple[Command, OutputReader]:
-    """Build a TCP connect scan, which needs no privileges and behaves the same for every user."""
+    """Return the nmap command for a job, and a parser for its output.
+
+    It is a TCP connect scan, which needs no privileges and behaves the same for every user.
+    """
     address = require_address(job)
     # Scripts and version detection ignore --max-rate, so a rate limit disables them.
     banners = options.flag("banners", default=True) and not options.rate_per_s

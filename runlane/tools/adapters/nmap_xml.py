@@ -79,7 +79,7 @@ class ElementParser:
 
 
 def attribute(element: Element, path: str, name: str) -> str | None:
-    """Return a non-empty attribute of the first element at `path`."""
+    """Return the attribute `name` of the first element at `path`, or None if it is missing or empty."""
     found = element.find(path)
     return None if found is None else found.get(name, "").strip() or None
 

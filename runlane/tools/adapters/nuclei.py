@@ -73,7 +73,10 @@ _STATISTICS_ROW: Final = re.compile(rb"  (.*): ([0-9]{1,12})")
 
 
 def scan(job: ToolJob, options: ToolOptions, context: ToolContext) -> tuple[Command, OutputReader]:
-    """Build the command. Raw requests and responses are omitted because they contain cookies and tokens."""
+    """Return the nuclei command for a job, and a parser for its output.
+
+    nuclei is told to omit raw requests and responses, because they contain cookies and tokens.
+    """
     config_args, files = header_files(options, "header", context)
     if context.resolver:
         files[_RESOLVERS_FILE] = f"{context.resolver}\n".encode()

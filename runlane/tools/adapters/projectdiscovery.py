@@ -60,7 +60,7 @@ def nested(fields: Fields, name: str) -> Fields:
 
 
 def text_or_none(fields: Fields, *names: str) -> str | None:
-    """Return the first of the fields that is a non-empty string."""
+    """Return the first of the named fields that is a non-empty string, or None if there is none."""
     return next((value for value in map(fields.values.get, names) if isinstance(value, str) and value), None)
 
 

@@ -43,7 +43,10 @@ _Records: TypeAlias = Mapping[str, Sequence[str]]
 
 
 def find_names(job: ToolJob, options: ToolOptions, context: ToolContext) -> tuple[Command, OutputReader]:
-    """Build the subfinder command, with the domain on standard input and API keys in a private file."""
+    """Return the subfinder command that lists a domain's subdomains, and a parser for its output.
+
+    The domain is passed on standard input, and API keys in a private file.
+    """
     sources = options.words("sources")
     keys = provider_file(options.values.get("providers"))
     argv = (
@@ -58,7 +61,11 @@ def find_names(job: ToolJob, options: ToolOptions, context: ToolContext) -> tupl
 
 
 def resolve_names(job: ToolJob, options: ToolOptions, context: ToolContext) -> tuple[Command, OutputReader]:
-    """Build the dnsx command that resolves the found and known names, and random ones to detect wildcards."""
+    """Return the dnsx command that resolves a domain's subdomains, and a parser for its output.
+
+    It resolves the names that subfinder found, those already in the inventory, and random ones that reveal
+    DNS wildcards.
+    """
     found = dict.fromkeys((job.host, *job.known_names, *(str(r["name"]) for r in context.previous_records)))
     denied = parse_denied(options.deny)
     allowed = [name for name in found if not denied.has_name(name)]
