@@ -66,7 +66,7 @@ class JoinRequest:
 
 @dataclass(frozen=True, slots=True)
 class AssignedQueue:
-    """A Temporal task queue that this worker may poll, and its number of concurrent batches."""
+    """A Temporal task queue that a scan worker may poll, and how many of its job batches may run at once."""
 
     toolset: str
     task_queue: str
@@ -75,7 +75,7 @@ class AssignedQueue:
 
 @dataclass(frozen=True, slots=True)
 class JoinResponse:
-    """The response to a join request."""
+    """The API's response to a scan worker's registration."""
 
     worker_id: str
     token: str | None = field(repr=False)
@@ -92,7 +92,7 @@ class JoinResponse:
 
 @dataclass(frozen=True, slots=True)
 class HeartbeatRequest:
-    """A heartbeat request."""
+    """A scan worker's periodic report of its running jobs and free capacity."""
 
     slots_free: int
     """The number of additional batches that the worker can run."""
@@ -121,7 +121,7 @@ class HeartbeatResponse:
 
 @dataclass(frozen=True, slots=True)
 class ClaimedJob:
-    """A job attempt that this worker owns."""
+    """A job attempt that the API has assigned to this scan worker."""
 
     job_id: str
     attempt: StrictInt
@@ -130,7 +130,7 @@ class ClaimedJob:
 
 @dataclass(frozen=True, slots=True)
 class ClaimedBatch:
-    """The response to a claim request."""
+    """The jobs that the API assigned to a scan worker in response to one request."""
 
     tool_id: str = ""
     category: str = ""
@@ -176,7 +176,7 @@ class StagedObject:
 
 @dataclass(frozen=True, slots=True)
 class StageResponse:
-    """The IDs of the jobs whose results the API accepted or rejected as stale."""
+    """The IDs of the jobs whose submitted results the API accepted, and of those it rejected as outdated."""
 
     accepted: tuple[str, ...]
     stale: tuple[str, ...]
@@ -218,7 +218,10 @@ def parse_response(model: type[ResponseT], raw: Mapping[str, object]) -> Respons
 
 
 def parse_claim(raw: Mapping[str, object]) -> ClaimedBatch:
-    """Validate a claim response, which describes the tool only if it contains jobs."""
+    """Parse the API's response to a worker's request for jobs.
+
+    The fields that describe the tool are required only if the response contains jobs.
+    """
     if raw.get("jobs") == []:
         return ClaimedBatch()
     required = dict.fromkeys(("tool_id", "category", "run_id", "options", "jobs"))

@@ -46,7 +46,9 @@ def build_functions(settings: Settings) -> WorkerFunctions:
 
 
 async def register_application(settings: Settings) -> Program:
-    """Load the modules in `work_apps` and store their kinds, which the API then accepts.
+    """Load the application's handler modules (`work_apps`) and register their kinds of work item.
+
+    From then on, the API accepts items of these kinds.
 
     Raises:
         Invalid: The modules cannot be loaded (`kind.application`).
@@ -61,7 +63,7 @@ async def register_application(settings: Settings) -> Program:
 
 
 async def run_queue_worker(settings: Settings, stop: asyncio.Event) -> None:
-    """Process work items until `stop` is set, then drain.
+    """Process work items until `stop` is set, then give running handlers time to finish.
 
     Raises:
         Invalid: The application (`kind.application`) or the slot settings (`work.slots`) are invalid.

@@ -511,7 +511,7 @@ class Settings(BaseSettings):
 
     @property
     def session_database_url(self) -> str:
-        """Database URL of the `runlane_system` role, for connections whose state outlives a transaction."""
+        """Database URL of the `runlane_system` role for connections with session state, such as LISTEN."""
         return self.database_direct_url or self.database_system_url
 
     @property
@@ -566,7 +566,7 @@ class Settings(BaseSettings):
 
     @property
     def gateway_address(self) -> str:
-        """Gateway address that scan workers connect to."""
+        """The address of the Temporal proxy (gateway) that scan workers connect to."""
         return self.gateway_public_address or f"{self.gateway_host}:{self.gateway_port}"
 
     @property
@@ -635,7 +635,7 @@ class Settings(BaseSettings):
 
 
 def variable(name: str) -> str:
-    """Return the environment variable of a field."""
+    """Return the name of the environment variable that sets the `Settings` field `name`."""
     return _PREFIX + name.upper()
 
 
@@ -666,7 +666,7 @@ def unknown_variables(environment: dict[str, str] | None = None) -> list[str]:
 
 
 def alias_conflicts(settings: Settings, environment: dict[str, str] | None = None) -> list[str]:
-    """Return a warning for each fallback variable that a different `RUNLANE_*` value overrides."""
+    """Return a warning for each alias variable that is ignored because its `RUNLANE_*` variable differs."""
     variables = environment if environment is not None else dict(os.environ)
     return [
         f"{alias}={variables[alias]} is ignored because {_PREFIX}{name.upper()}={getattr(settings, name):g} "

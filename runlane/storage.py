@@ -1,7 +1,7 @@
-"""S3 object storage for job results that await merging, screenshots and audit archives.
+"""S3 object storage for raw job results, screenshots and audit archives.
 
-Result keys contain the dispatch id and a random part, so results are never overwritten. The database decides
-which upload counts.
+A result's key contains the id of its job batch and a random part, so results are never overwritten. If a
+result is uploaded several times, the database records which object is used.
 """
 
 import asyncio
@@ -222,7 +222,11 @@ class Storage:
         return Storage(self._config, names.SCREENSHOTS_BUCKET)
 
     async def exists(self) -> bool:
-        """Return whether the bucket exists. Unlike HeadBucket, this works with access to only the prefix."""
+        """Return whether the bucket exists.
+
+        This lists objects instead of calling HeadBucket, so it works with credentials limited to the key
+        prefix.
+        """
         return await _call(lambda: self._list(limit=1), ignore=("NoSuchBucket",)) is not None
 
     async def ensure_bucket(self) -> None:
@@ -283,7 +287,7 @@ class Storage:
             response.release_conn()
 
     async def discard(self, keys: list[str]) -> None:
-        """Delete objects. Failures of individual objects are ignored; the orphan sweep retries them."""
+        """Delete objects, ignoring failures of individual ones. Periodic cleanup deletes those later."""
         if objects := [DeleteObject(self._prefix + key) for key in keys]:
             # The client sends the request only when its iterator of errors is consumed.
             await _call(

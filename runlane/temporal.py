@@ -24,7 +24,7 @@ async def connect(
     identity: str | None = None,
     rpc_metadata: Mapping[str, str] | None = None,
 ) -> Client:
-    """Create an SDK client. A lazy one connects on its first call, and cannot be used for a worker.
+    """Create a Temporal client. With `lazy`, it connects on its first call and cannot be used for a worker.
 
     Raises:
         RuntimeError: The server is unreachable, or it rejected the handshake or the API key.

@@ -1,4 +1,8 @@
-"""The core worker (workflows and light activities) and the result worker (merges, sweeps, deliveries)."""
+"""Entry points of two Temporal workers.
+
+The core worker runs workflows and light activities. The result worker adds scan results to the inventory,
+runs periodic maintenance and sends events to integrations.
+"""
 
 import asyncio
 from collections.abc import Awaitable, Callable, Iterator, Mapping
@@ -69,7 +73,11 @@ async def connect_temporal(settings: Settings) -> Client:
 
 
 async def connect_database(settings: Settings, name: str, planner: Mapping[str, str] | None = None) -> Pool:
-    """Open a system pool, retrying indefinitely. With `planner` settings, it bypasses any pooler."""
+    """Open a connection pool for the `runlane_system` role, retrying indefinitely.
+
+    `planner` has session settings. If it is given, the pool connects directly instead of through a pooler
+    such as PgBouncer.
+    """
     url = settings.session_database_url if planner else settings.database_system_url
     return await _retry_forever(
         "postgresql",
@@ -93,7 +101,7 @@ async def _retry_forever(server: str, connect: Callable[[], Awaitable[ConnectedT
 
 
 async def run_core(settings: Settings, stop: asyncio.Event) -> None:
-    """Run workflows and their activities until `stop` is set, then drain."""
+    """Run workflows and their activities until `stop` is set, then let running activities finish."""
     client = await unless_stopped(connect_temporal(settings), stop)
     pool = await unless_stopped(connect_database(settings, "runlane-core"), stop)
     activities = RunActivities(pool, heartbeat_s=settings.worker_heartbeat_timeout_s)
@@ -113,9 +121,9 @@ async def run_core(settings: Settings, stop: asyncio.Event) -> None:
 
 
 async def maintain_schedules(settings: Settings) -> None:
-    """Update the sweep schedules, then keep restoring any schedule that Temporal loses.
+    """Create or update the Temporal schedules for periodic maintenance, then keep restoring lost schedules.
 
-    This cannot be a sweep, because Temporal would lose that sweep's schedule too.
+    This runs in the worker process instead of on a schedule, because Temporal could lose that schedule too.
     """
     client = await connect_temporal(settings)
     await _retry_forever("temporal", lambda: ensure_schedules(client))
@@ -138,7 +146,7 @@ async def maintain_schedules(settings: Settings) -> None:
 
 
 async def run_results(settings: Settings, stop: asyncio.Event) -> None:
-    """Run result merges, maintenance and integration deliveries until `stop` is set, then drain."""
+    """Run the workers for scan results, maintenance and integration deliveries until `stop` is set."""
     async with asyncio.TaskGroup() as group:
         group.create_task(_run_merge(settings, stop))
         group.create_task(_run_sweeps(settings, stop))
@@ -161,7 +169,10 @@ async def _run_merge(settings: Settings, stop: asyncio.Event) -> None:
 
 
 async def _run_sweeps(settings: Settings, stop: asyncio.Event) -> None:
-    """Run maintenance on a separate pool, so that a long cleanup takes no connections from result merges."""
+    """Run the Temporal worker for periodic maintenance.
+
+    It has its own connection pool, so that a long cleanup cannot delay the storing of scan results.
+    """
     client = await unless_stopped(connect_temporal(settings), stop)
     pool = await unless_stopped(connect_database(settings, "runlane-sweeps"), stop)
     config = settings.storage
@@ -178,7 +189,10 @@ async def _run_sweeps(settings: Settings, stop: asyncio.Event) -> None:
 
 
 async def run_deliveries(settings: Settings, stop: asyncio.Event) -> None:
-    """Send integration deliveries, using a separate pool, until `stop` is set. Then drain."""
+    """Run the Temporal worker that sends events to integrations, until `stop` is set.
+
+    It has its own connection pool. Deliveries in progress are given time to finish.
+    """
     client = await unless_stopped(connect_temporal(settings), stop)
     pool = await unless_stopped(connect_database(settings, "runlane-deliveries"), stop)
     policy = EgressPolicy.from_settings(settings.outbound_allowed_networks, settings.platform_urls)
@@ -199,7 +213,10 @@ async def run_deliveries(settings: Settings, stop: asyncio.Event) -> None:
 
 @contextmanager
 def monitor_worker(worker: Worker, pool: Pool) -> Iterator[None]:
-    """Make the process's readiness depend on this worker's polls and on its connections to both servers."""
+    """Make the process's readiness depend on this Temporal worker, until the `with` block ends.
+
+    The worker must keep polling, and its connections to PostgreSQL and Temporal must work.
+    """
 
     async def check_database() -> list[str]:
         if pool.get_size() == pool.get_max_size() and not pool.get_idle_size():

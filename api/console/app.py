@@ -137,7 +137,8 @@ async def _show_form(
         route=route,
         form=form,
         fields=fields,
-        values={**context.values, "_typed": []},  # A link must not fill in the confirmation.
+        # The user must type the confirmation, so a link cannot prefill it.
+        values={**context.values, "_typed": []},
         error=scrub_text(error.detail) if error else "",
         errors={name: scrub_text(message) for name, message in errors.items()},
         back=_return_path(context),

@@ -50,7 +50,8 @@ async def verify_code(settings: Settings, code: str, nonce: str, verifier: str) 
         if not claims or not isinstance(account, str) or len(account) > 255 or not account.isprintable():
             raise Unauthenticated("The identity provider sent no valid ID token.", code="sign_in.rejected")
         if not {"email", "email_verified"} <= claims.keys() and "userinfo_endpoint" in client.server_metadata:
-            claims = await client.userinfo(token=token)  # Authlib checks that it has the same `sub`.
+            # Authlib checks that the user info has the same `sub` as the ID token.
+            claims = await client.userinfo(token=token)
     if claims.get("email_verified") is not True or not isinstance(claims.get("email"), str):
         detail = "The identity provider did not report a verified email address. Verify yours and try again."
         raise Unauthenticated(detail, code="sign_in.unverified_email")

@@ -85,7 +85,7 @@ class TailStream:
                     chunk = await subscriber.chunks.get()
             except TimeoutError:
                 return
-            if chunk is None:  # The hub is full or stopping.
+            if chunk is None:  # There are too many subscribers, or the process is stopping.
                 self.is_closed = True
                 return
             for event in self._encode_new_lines(chunk):

@@ -83,7 +83,9 @@ class ApiClient(RestClient):
         super().__init__(profile.api_url, profile.api_key)
 
     def resolve(self, path: str, text: str) -> str:
-        """Resolve an ID, `@last` or a unique ID suffix of at least 6 characters in a collection.
+        """Return the full ID of the resource that `text` refers to in the API collection at `path`.
+
+        `text` is an ID, a unique ID suffix of at least 6 characters, or `@last` for the newest resource.
 
         Raises:
             CommandError: No resource matches, or several do.
@@ -100,12 +102,15 @@ class ApiClient(RestClient):
         return matches[0]
 
     def resolve_name(self, path: str, text: str) -> str:
-        """Resolve a resource by name, falling back to `resolve`."""
+        """Return the ID of the resource named `text` in the API collection at `path`.
+
+        IDs are accepted too.
+        """
         ids = (str(row["id"]) for row in self.items(path, limit=_SEARCH_LIMIT) if row["name"] == text)
         return next(ids, None) or self.resolve(path, text)
 
     def resolve_target(self, text: str) -> str:
-        """Resolve a target by its domain, address or CIDR, or by anything that `resolve` accepts."""
+        """Return the ID of the target that `text` names by domain, address, CIDR, ID or ID suffix."""
         if "." not in text and ":" not in text:
             return self.resolve("/v1/targets", text)
         from runlane.tools.targets import parse_target
@@ -178,7 +183,7 @@ def _adapter(expected: Hashable) -> "TypeAdapter[object]":
 
 
 def load_profile() -> ClientProfile:
-    """Return the configured profile, or raise CommandError if there is none."""
+    """Return the configured API URL and key (the profile), or raise CommandError if there is none."""
     try:
         return rest.load_profile()
     except NotConfigured as error:
@@ -186,7 +191,7 @@ def load_profile() -> ClientProfile:
 
 
 def read_profile(path: Path) -> ClientProfile | None:
-    """Read a profile file, or return None if it is missing or malformed."""
+    """Read the API URL and key from a profile file, or return None if it is missing or malformed."""
     try:
         return rest.read_profile(path)
     except NotConfigured as error:
@@ -194,12 +199,12 @@ def read_profile(path: Path) -> ClientProfile | None:
 
 
 def write_profile(path: Path, profile: ClientProfile) -> None:
-    """Write a profile atomically, readable only by its owner."""
+    """Atomically write the API URL and key to a profile file that only its owner can read."""
     write_private(path, json.dumps(asdict(profile)).encode())
 
 
 def open_client() -> ApiClient:
-    """Create a client for the current profile. Use it as a context manager.
+    """Create an API client with the configured URL and key. Use it as a context manager.
 
     Raises:
         CommandError: No profile is configured.

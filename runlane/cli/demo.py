@@ -1,4 +1,4 @@
-"""Scan the local lab network, match its services with advisories, and check the results."""
+"""The `runlane demo` command: scan a local test network, match it with advisories and check the results."""
 
 import asyncio
 import os
@@ -69,7 +69,7 @@ class DemoResult:
 
     @property
     def succeeded(self) -> bool:
-        """Whether the run completed and found exactly the expected inventory and exposures."""
+        """Whether the scan completed and found exactly the expected inventory and vulnerable services."""
         return self.status == RunStatus.COMPLETED and not self.missing and not self.unexpected
 
 
@@ -194,7 +194,7 @@ class _Demo:
 
 
 async def _wait_for_outbox(conn: Connection) -> None:
-    """Wait until the outbox is empty, and warn on timeout."""
+    """Wait until all events in the outbox have been published. Print a warning on timeout."""
     deadline = time.monotonic() + DRAIN_TIMEOUT_S
     while waiting := await count_unpublished(conn):
         if time.monotonic() > deadline:

@@ -23,7 +23,7 @@ STATUS_SYMBOLS: Final = {CheckLevel.OK: "✓", CheckLevel.WARN: "!", CheckLevel.
 
 
 async def run_doctor(state_dir: Path, *, invariants: bool, at_rest: bool) -> list[CheckResult]:
-    """Check the local stack, or the servers configured in the environment."""
+    """Check the local installation, or the servers configured in the environment."""
     adopt_running_stack(state_dir)
     more: list[Diagnostic] = [*PROCESS_CHECKS, check_gateway, check_containers, check_toolsets]
     if invariants:

@@ -67,7 +67,7 @@ def exit_code_of_status(status: int) -> ExitCode:
 
 
 def from_runlane_error(error: RunlaneError) -> CommandError:
-    """Convert a domain error raised by a command that bypasses the API."""
+    """Convert a `RunlaneError` to a CLI error, for commands that call domain code instead of the API."""
     match error:
         case NotFound():
             exit_code = ExitCode.NOT_FOUND

@@ -131,7 +131,7 @@ class RootGroup(TyperGroup):
     """The top-level command: lists commands by section and adds examples to every help page."""
 
     def parse_args(self, ctx: "Context", args: list[str]) -> list[str]:
-        """Complete the help pages before --help is handled."""
+        """Add the usage examples to all help pages before parsing, which is when --help is handled."""
         _complete_help(self, "")
         return super().parse_args(ctx, args)
 

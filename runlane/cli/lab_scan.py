@@ -17,14 +17,14 @@ DEFINITION = "domain_discovery"
 
 
 def has_browser(client: ApiClient) -> bool:
-    """Return whether any worker can take screenshots."""
+    """Return whether any scan worker can take screenshots."""
     return any(
         "browser" in get_field(worker, "toolsets", list[str]) for worker in client.items("/v1/workers")
     )
 
 
 def start_scan(client: ApiClient, manifest: LabManifest, resolver: str, *, name: str = "demo") -> str:
-    """Start a discovery run on the lab's domain and return the run ID.
+    """Start a scan of the local test network's domain and return the run ID.
 
     The run includes a screenshot step if the manifest expects screenshots.
     """
@@ -43,14 +43,14 @@ def start_scan(client: ApiClient, manifest: LabManifest, resolver: str, *, name:
 
 
 def target_id(client: ApiClient, manifest: LabManifest) -> str:
-    """Return the ID of the target for the lab's domain, creating the target if necessary."""
+    """Return the ID of the target for the local test network's domain, creating it if necessary."""
     known = list(client.items("/v1/targets", {"value": manifest.target}))
     target = known[0] if known else client.post("/v1/targets", {"value": manifest.target})
     return str(target["id"])
 
 
 def read_inventory(client: ApiClient, manifest: LabManifest) -> Inventory:
-    """Fetch the full inventory of the lab's target."""
+    """Fetch everything that scans have found on the local test network."""
     query = {"target": target_id(client, manifest)}
     inventory = Inventory()
     for asset in client.items("/v1/assets", query):

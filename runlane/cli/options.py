@@ -103,7 +103,7 @@ def parse_options(options: list[str]) -> dict[str, dict[str, object]]:
 
 
 def read_definition(text: str) -> object:
-    """Load the definition in `@file`, or return a definition name unchanged.
+    """Load a scan definition from a file if `text` is `@file`, and otherwise return `text` as its name.
 
     Raises:
         CommandError: The file cannot be read.
@@ -120,7 +120,7 @@ def read_definition(text: str) -> object:
 
 
 def without_none(**values: str | None) -> dict[str, str]:
-    """Drop the options that were not given."""
+    """Return the keyword arguments whose values are not None."""
     return {name: value for name, value in values.items() if value is not None}
 
 
@@ -137,6 +137,9 @@ def confirm_cancel(noun: str, filters: Mapping[str, str], *, yes: bool) -> None:
 
 
 def export_app_options(apps: list[str] | None, directory: Path | None, python: str | None) -> None:
-    """Set the variables of the given application options, for this process and those that it starts."""
+    """Export the options that locate an application's task code as `RUNLANE_WORK_*` environment variables.
+
+    They then apply to this process and to those that it starts. Options that were not given are left alone.
+    """
     values = {"APPS": ",".join(apps or ()), "APP_DIR": directory, "PYTHON": python}
     os.environ.update({f"RUNLANE_WORK_{name}": str(value) for name, value in values.items() if value})

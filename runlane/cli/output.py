@@ -96,7 +96,7 @@ def print_result(result: object, message: str, *, as_json: bool) -> None:
 
 
 def print_created(created: object, value: object, message: str, *, as_json: bool) -> None:
-    """Print a new resource as JSON, or `value` on stdout and a confirmation on stderr."""
+    """Print a new resource: all of it as JSON, or else `value` on stdout and `message` on stderr."""
     if as_json:
         print_json(created)
     else:
@@ -198,7 +198,7 @@ def _escape(character: str) -> str:
 
 @dataclass(frozen=True, slots=True)
 class Listing:
-    """A collection's path and display options."""
+    """The API path of a list to print, with its columns, row limit, sort order and output format."""
 
     path: str
     columns: Sequence[Column]

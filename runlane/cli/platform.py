@@ -150,7 +150,7 @@ def _settings(environment: Mapping[str, str]) -> Settings:
 
 
 async def _seed(options: PlatformOptions, settings: Settings) -> _Seeded:
-    """Ensure that the default workspace and its keys exist, and write the CLI profile."""
+    """Create the default workspace and its API keys if they are missing, and save the key for the CLI."""
     path = options.state_dir / PROFILE_FILE
     known = read_profile(path) or ClientProfile(settings.api_url, "")
     pool = await open_pool(settings.database_system_url, size=2, name="runlane-seed")
@@ -248,7 +248,8 @@ class ApiProbe:
         """
         headers = {"Authorization": f"Bearer {self.profile.api_key}"}
         url = self.profile.api_url
-        no_roots = ssl.SSLContext(ssl.PROTOCOL_TLS_CLIENT)  # Loading the system's takes 45 ms per probe.
+        # Loading the system's CA certificates would take 45 ms per probe.
+        no_roots = ssl.SSLContext(ssl.PROTOCOL_TLS_CLIENT)
         async with httpx2.AsyncClient(
             base_url=url, trust_env=False, timeout=_TIMEOUT_S, verify=no_roots
         ) as client:
@@ -262,11 +263,10 @@ class ApiProbe:
 
 
 class WorkerProbe:
-    """A readiness probe for a newly started scan worker.
+    """A readiness probe that waits for a newly started scan worker to register with the API.
 
-    A worker that was killed together with the API is still recorded as `online`, so status alone
-    is not enough. The worker must have joined after `last_join`, which advances on every
-    successful check.
+    A worker that was killed together with the API is still recorded as `online`, so its status alone is not
+    enough. It must also have registered after `last_join`, which is updated on every successful check.
     """
 
     def __init__(self, api: ApiProbe, last_join: datetime | None) -> None:
@@ -288,7 +288,9 @@ class WorkerProbe:
 
 
 async def until_interrupted(work: Coroutine[object, object, ResultT]) -> ResultT | None:
-    """Run `work`. On the first signal, cancel it, wait for its cleanup and return None.
+    """Run `work` and return its result, or None if SIGINT or SIGTERM interrupts it.
+
+    The first signal cancels `work` and waits for its cleanup.
 
     Later signals are ignored, because a second cancellation would interrupt the cleanup.
     """

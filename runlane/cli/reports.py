@@ -60,7 +60,7 @@ def require_writable(path: Path) -> None:
 
 
 def download_report(client: ApiClient, scope: Query, report_format: ReportFormat) -> bytes:
-    """Fetch the report of the `run` or `target` in `scope`, or of the workspace if it is empty."""
+    """Download a report. `scope` selects a `run` or a `target`; if empty, it covers the whole workspace."""
     with client.streamed("/v1/report", {**scope, "format": report_format.value}) as response:
         return response.read()
 

@@ -70,7 +70,10 @@ def run_scan(request: ScanRequest, state_dir: Path, *, as_json: bool) -> ExitCod
 
 
 def exit_code(report: Json, failing_severities: Sequence[str]) -> ExitCode:
-    """Return the exit code for a run's report. The code for a failed scan overrides the one for findings."""
+    """Return the exit code for a scan's report.
+
+    A cancelled or failed scan takes precedence over findings with one of the `failing_severities`.
+    """
     if get_field(report, "run", Json)["status"] == RunStatus.CANCELLED:
         return ExitCode.RUN_CANCELLED
     if get_field(report, "summary", Json)["warning"]:
@@ -196,7 +199,7 @@ def _running_profile(state_dir: Path) -> ClientProfile | None:
 async def _allow(state_dir: Path, workspace_id: UUID, networks: Sequence[str]) -> None:
     """Add networks to those that a workspace may scan.
 
-    Uses the database, because API keys may not do this.
+    This writes to the database directly, because the API does not allow it.
     """
     url = running_environment(state_dir)["RUNLANE_DATABASE_SYSTEM_URL"]
     pool = await open_pool(url, size=1, name="runlane-cli")
@@ -208,9 +211,10 @@ async def _allow(state_dir: Path, workspace_id: UUID, networks: Sequence[str]) -
 
 
 def _refused_addresses(report: Json) -> list[str]:
-    """Return the words in the error messages of out-of-scope jobs, which include the refused addresses.
+    """Return candidates for the addresses that a scan refused to contact because they are not allowed.
 
-    The addresses must come from these messages, because only the worker knows what a name resolved to.
+    The result is every word in the error messages of the refused jobs; the caller picks out the addresses.
+    Those messages are the only record of what a host name resolved to on the worker.
     """
     return [
         word.rstrip(".")
@@ -223,7 +227,10 @@ def _refused_addresses(report: Json) -> list[str]:
 
 
 def _missing_networks(values: Iterable[str], allow: Sequence[str]) -> list[str]:
-    """Return the addresses and networks in `values` that are not allowed yet but could be, as CIDRs."""
+    """Return, as CIDRs, the addresses and networks in `values` that must be added to `allow` to be scanned.
+
+    Values that are not addresses, or that can never be allowed, are ignored.
+    """
     missing = []
     for value in dict.fromkeys(values):
         with suppress(ValueError):

@@ -35,7 +35,7 @@ class ScanRequest:
 
     @property
     def destinations(self) -> list[str]:
-        """The targets and the DNS resolver's address, all of which must be allowed destinations."""
+        """The targets and the DNS resolver's address, all of which the workspace must be allowed to reach."""
         resolver = self.config.get("*", {}).get("resolver")
         return [*self.targets, _split_host(resolver)[0]] if resolver else [*self.targets]
 

@@ -1,4 +1,4 @@
-"""Start-up checks, which stop a process with the name of a bad setting and a remedy.
+"""Start-up checks of settings. A failed check stops the process and names the setting and a remedy.
 
 Processes may start in any order, so a server that does not answer is not an error. A server that rejects the
 settings is an error.
@@ -41,7 +41,7 @@ _CONNECTION_CLOSED: Final = ("hyper::Error(Canceled", "ConnectionReset", "Broken
 
 
 def check_values(settings: Settings, required: Collection[str]) -> None:
-    """Check the settings that a process needs, by field name, without contacting a server.
+    """Check the values of the `Settings` fields named in `required`, without contacting a server.
 
     Raises:
         Invalid: A setting is missing or unusable.
@@ -98,7 +98,7 @@ async def check_servers(settings: Settings, required: Collection[str]) -> None:
 
 
 async def require_database(settings: Settings, name: str) -> None:
-    """Check a database URL, by field name, for a command that does not wait for the server.
+    """Check that the database URL in the setting `name` works now, without waiting for the server.
 
     Raises:
         Invalid: The URL is not set, or the server rejected it.

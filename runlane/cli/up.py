@@ -1,4 +1,4 @@
-"""Run the local stack with a live view of its processes."""
+"""The `runlane up` command: run the local installation with a live view of its processes."""
 
 import asyncio
 import os

@@ -1,4 +1,4 @@
-"""Checks of the container engine that runs connectors."""
+"""Checks of the container engine that runs containerized scan tools (connectors)."""
 
 from collections.abc import Collection
 from typing import Final
@@ -16,7 +16,7 @@ _DISABLED: Final = "Not in use, because RUNLANE_CONTAINER_ALLOWED_IMAGES is empt
 
 
 async def check_containers(settings: Settings) -> list[CheckResult]:
-    """Check the engine's resource limits, the connector network and the allowed images."""
+    """Check the container engine's resource limits, the network for scan tools and the allowed images."""
     try:
         allowed = parse_digests(settings.container_allowed_images)
     except Invalid as error:

@@ -29,7 +29,7 @@ def check_installation(settings: Settings) -> list[CheckResult]:
 
 
 async def check_toolsets(_settings: Settings) -> list[CheckResult]:
-    """Run the scan worker's tool detection. Toolsets are optional, so an unusable one is not a failure."""
+    """Check which groups of scan tools (toolsets) can run on this host. A missing one is not a failure."""
     slots = {str(TOOLS[name].toolset): 1 for name in PROGRAMS}
     with tempfile.TemporaryDirectory(prefix="runlane-doctor-") as work_dir:
         async with Launcher() as launcher:
@@ -42,7 +42,7 @@ async def check_toolsets(_settings: Settings) -> list[CheckResult]:
 
 
 def check_machine(settings: Settings) -> list[CheckResult]:
-    """Check the key pepper, free disk space and conflicting setting aliases."""
+    """Check the secret for hashing API keys, free disk space and conflicting environment variables."""
     pepper = len(settings.key_pepper.get_secret_value())
     strong = pepper >= MIN_PEPPER_LENGTH
     detail = "set" if strong else f"RUNLANE_KEY_PEPPER has {pepper} characters but needs {MIN_PEPPER_LENGTH}."

@@ -37,9 +37,10 @@ WORKER_QUEUES: Final = {
 
 @workflow.defn(name="RunlaneDoctorPing")
 class PingWorkflow:
-    """A workflow that pings task queues.
+    """A workflow that runs a trivial activity on each task queue to check that a worker responds.
 
-    The doctor runs it itself, so it needs none of the checked workers.
+    `runlane doctor` runs this workflow in its own process, so it does not depend on the workers being
+    checked.
     """
 
     @workflow.run
@@ -62,7 +63,10 @@ class PingWorkflow:
 
 
 async def check_pollers(settings: Settings) -> list[CheckResult]:
-    """Check that workers respond, by sending a task to each queue. Temporal's poller list can be outdated."""
+    """Check that Temporal workers respond, by sending a task to each task queue.
+
+    Temporal's own list of pollers is not used, because it can be outdated.
+    """
     if (client := await _connect(settings)) is None:
         return []
     name, limit_s = f"runlane-doctor-{secrets.token_hex(8)}", PING_TIMEOUT_S + COMPARISON_TIMEOUT_S
@@ -105,7 +109,7 @@ def _evaluate_worker(worker: str, silent_queues: list[str]) -> CheckResult:
 
 
 async def check_scan_workers(settings: Settings) -> list[CheckResult]:
-    """Check that a scan worker is online. An installation that only uses the work queue needs none."""
+    """Check that a scan worker is online. Having none is fine if only the work queue is used."""
     if not settings.database_system_url:
         return []
     try:
@@ -123,7 +127,7 @@ async def check_scan_workers(settings: Settings) -> list[CheckResult]:
 
 
 async def check_relay(settings: Settings) -> list[CheckResult]:
-    """Check that events are being published and consumed, and that commands are reaching Temporal."""
+    """Check that events are being published and consumed, and that queued requests are reaching Temporal."""
     if not settings.database_system_url:
         return []
     try:

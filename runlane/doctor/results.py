@@ -25,7 +25,7 @@ class CheckResult:
 
 
 def describe_error(error: Exception) -> str:
-    """Return a sentence about an error. Timeouts and some connection errors have no message of their own."""
+    """Describe an error in one sentence, even if it has no message of its own, as with timeouts."""
     fallback = (
         "The server did not respond in time" if isinstance(error, TimeoutError) else type(error).__name__
     )

@@ -100,7 +100,7 @@ async def check_s3(settings: Settings) -> list[CheckResult]:
             await _round_trip(Storage(settings.storage, bucket, timeout_s=S3_TIMEOUT_S))
     except (Unavailable, CorruptObject) as error:
         detail = f"{settings.s3_endpoint}: {describe_error(error)}"
-        if not isinstance(error, StorageRejected):  # It has its own remedy.
+        if not isinstance(error, StorageRejected):  # This error's message already includes a remedy.
             detail += " Check RUNLANE_S3_ENDPOINT and the server."
         return [CheckResult("s3", CheckLevel.FAIL, detail)]
     buckets = f"{settings.s3_results_bucket} and {settings.s3_screenshots_bucket}"

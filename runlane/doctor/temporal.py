@@ -1,4 +1,4 @@
-"""Checks of Temporal's configuration, the sweep schedules and the gateway."""
+"""Checks of Temporal's configuration, the maintenance schedules and the scan workers' proxy to Temporal."""
 
 import asyncio
 import secrets
@@ -122,12 +122,11 @@ def _evaluate_partitions(count: int) -> CheckResult:
 
 
 async def _check_fairness(client: Client, partitions: int) -> CheckResult:
-    """Check whether Temporal's task queue fairness is enabled, which no API reports.
+    """Check by experiment whether Temporal's task queue fairness is enabled, since no API reports it.
 
-    The check queues one task behind the backlog of another fairness key.
-
-    Tasks reach the queue asynchronously, hence the delays. An unfair server with one partition never delivers
-    the task early, so one early delivery is proof.
+    The check queues a backlog of tasks under one fairness key and then one task under another. Only a fair
+    server delivers that task early. Tasks reach the queue asynchronously, so the experiment is repeated with
+    longer delays before it reports a problem. It cannot be done if the queue has several partitions.
     """
     if partitions > 1:
         detail = "Fairness cannot be tested with several partitions. Check matching.enableFairness."
@@ -214,7 +213,10 @@ def _evaluate_sweeps(states: list[SweepState], failed: list[str]) -> CheckResult
 
 
 async def check_gateway(settings: Settings) -> list[CheckResult]:
-    """Check that the workers' address leads to the gateway and not directly to Temporal."""
+    """Check that the Temporal address given to scan workers leads to Runlane's proxy (the gateway).
+
+    It must not lead directly to Temporal.
+    """
     address = settings.gateway_address
     code = await _call_without_token(address)
     if code is StatusCode.UNAUTHENTICATED:

@@ -1,13 +1,12 @@
 # ruff: noqa: S608  # SQL interpolates only constants; values are bound parameters.
-"""The delivery queue: one row per integration and matching event, or per integration and digest.
+"""The queue of deliveries to integrations. A delivery carries one event or a summary of many (a digest).
 
-The integrations event consumer enqueues deliveries but never sends them. It locks the integrations first, so
-that none is disabled between being read and getting a row, and no digest is sent while events are added to
-it.
+The event consumer for integrations adds deliveries but never sends them. It first locks the integrations'
+rows, so that an integration cannot be disabled, and a digest cannot be sent, while events are being added.
 
-A workflow per integration sends them. `integrations.wakeup_at` holds the next start, and only a statement
-that moves it earlier writes a command. A sender clears it under the row lock, so it sees every delivery that
-the wake-up was for.
+One Temporal workflow per integration sends the deliveries. `integrations.wakeup_at` is the time at which it
+next starts, and a start is requested only when that time moves earlier. The workflow clears the column while
+holding the row lock, so it sees every delivery for which it was started.
 """
 
 from collections.abc import Callable, Mapping, Sequence
@@ -80,7 +79,10 @@ class _Subscriber:
 
 @dataclass(frozen=True, slots=True)
 class _Draft:
-    """A delivery to insert. Only digests have a `digest` key and a later `due_at`."""
+    """A delivery that has not been inserted yet.
+
+    `digest` and `due_at` are set only if it summarizes several events and is therefore sent later.
+    """
 
     subscriber: _Subscriber
     events: list[OutboundEvent]
@@ -150,8 +152,9 @@ DO UPDATE SET
 async def enqueue_deliveries(conn: Connection, events: Sequence[OutboundEvent]) -> None:
     """Queue a delivery to each integration that matches each event, and schedule the sending workflows.
 
-    A digest has the id of its first event and the content of its most severe one. It leaves out events that
-    already have a delivery, for example from a backfill.
+    Many similar events are combined into one delivery (a digest), which has the id of its first event and the
+    content of its most severe one. It leaves out events that already have a delivery, for example from a
+    backfill.
     """
     workspace_ids = list({event.workspace_id for event in events})
     subscribers = await query.fetch_all(conn, _LOCK_INTEGRATIONS, _Subscriber, workspace_ids)
@@ -241,7 +244,7 @@ ORDER BY i.id LIMIT $2
 
 
 async def schedule_senders(conn: Connection, integration_ids: Sequence[UUID]) -> None:
-    """Schedule each integration's workflow for the time its next delivery is due.
+    """Schedule the workflow that sends each integration's deliveries to start when the next one is due.
 
     Idempotent. Call it in the transaction that writes the deliveries.
     """
@@ -254,7 +257,10 @@ async def find_overdue(conn: Connection, after: UUID, limit: int) -> list[UUID]:
 
 
 async def reschedule_senders(conn: Connection, integration_ids: Sequence[UUID]) -> list[UUID]:
-    """Restart the lost delivery workflows of these integrations, and return the same ids. Idempotent."""
+    """Schedule the delivery workflows of integrations with overdue deliveries again. Idempotent.
+
+    Returns `integration_ids` unchanged.
+    """
     clear = update(integrations).where(
         query.any_of(integrations.c.id, integration_ids),
         integrations.c.wakeup_at < query.clock_timestamp() - OVERDUE_AFTER,
@@ -265,7 +271,10 @@ async def reschedule_senders(conn: Connection, integration_ids: Sequence[UUID]) 
 
 
 async def _assign_digest_windows(conn: Connection, events: Sequence[OutboundEvent]) -> dict[UUID, datetime]:
-    """Find the events that belong in a digest, and map each one's id to the start of the digest's window."""
+    """Choose the events to combine into summary deliveries (digests).
+
+    Returns the start of the digest's time window for each such event, by event id.
+    """
     groups: dict[tuple[UUID, str, UUID | None], list[OutboundEvent]] = {}
     for event in events:
         groups.setdefault((event.workspace_id, event.type, event.run_id), []).append(event)

@@ -145,7 +145,10 @@ def classify_status(status: int) -> DeliveryOutcome:
 
 @dataclass(frozen=True, slots=True)
 class RetryState:
-    """A delivery's state after an attempt. `attempts` counts only those with a recorded outcome."""
+    """The facts from which a delivery's next retry is decided.
+
+    `attempts` does not include attempts that were interrupted before their outcome was recorded.
+    """
 
     outcome: DeliveryOutcome
     attempts: int
@@ -155,7 +158,7 @@ class RetryState:
 
 
 def next_retry_delay(state: RetryState, jitter: float) -> timedelta | None:
-    """Return the delay before the next attempt, or None if there is none. `jitter` is from 0 to 1."""
+    """Return the delay before a delivery is retried, or None if it is not. `jitter` is from 0 to 1."""
     is_final = (
         state.outcome in {DeliveryOutcome.ACCEPTED, DeliveryOutcome.GONE, DeliveryOutcome.LOST}
         or state.is_test
@@ -179,7 +182,9 @@ def breaker_delay(failures: int) -> timedelta:
 
 
 def should_disable(first_failure: datetime, last_failure: datetime) -> bool:
-    """Decide whether to disable an integration, from its first and last failure since the last success.
+    """Return whether an integration has been failing for long enough to be disabled.
+
+    The arguments are the times of its first and latest failure since its last success.
 
     The limit is a duration rather than a count, so that a burst of failures cannot disable it.
     """

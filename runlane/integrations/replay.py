@@ -1,5 +1,5 @@
 # ruff: noqa: S608  # SQL interpolates only constants; values are bound parameters.
-"""The delivery log, and deliveries that users request: replays, backfills and tests.
+"""The delivery log, and user requests to resend events, send earlier events or send a test message.
 
 Finished deliveries never change; a replay is a new row with the same event id. Functions that enqueue
 deliveries raise `integration.not_found` and `integration.disabled`.
@@ -233,7 +233,7 @@ async def replay_deliveries(
 async def backfill(
     conn: Connection, ref: IntegrationRef, filters: BackfillFilter, audit: AuditContext
 ) -> ReplayResult:
-    """Deliver events from before the integration was created, oldest first and without digests.
+    """Deliver events from before the integration was created, one by one and oldest first.
 
     Events that already have a delivery are skipped, so a second call continues after the first.
 
@@ -271,7 +271,7 @@ async def backfill(
 
 
 async def enqueue_test_delivery(conn: Connection, ref: IntegrationRef) -> DeliveryRow:
-    """Enqueue a test message. It bypasses the event bus, the circuit breaker and `Retry-After`."""
+    """Queue a test message for an integration. It is sent even if failures have paused other deliveries."""
     integration = await _lock_active(conn, ref)
     body = {
         "type": TEST_EVENT,

@@ -1,7 +1,7 @@
 """Encrypted credentials and webhook signing keys of integrations.
 
-As with workspace secrets, only the system role can read the ciphertext. A retired signing key keeps signing
-for a day alongside the new one, which gives receivers time to switch.
+Only the `runlane_system` database role can read the ciphertext. A retired signing key keeps signing for a day
+alongside the new one, which gives receivers time to switch.
 """
 
 from collections.abc import Mapping
@@ -90,7 +90,10 @@ async def set_signing_key(conn: Connection, ref: IntegrationRef, key: str, keyri
 
 
 async def decrypt_secrets(conn: Connection, ref: IntegrationRef, keyring: Keyring) -> IntegrationSecrets:
-    """Decrypt the secrets for a delivery. Needs the system role; raises as `Keyring.decrypt` does."""
+    """Decrypt an integration's credentials and signing keys.
+
+    This needs the `runlane_system` database role, and raises the errors of `Keyring.decrypt`.
+    """
     values = {
         name: keyring.decrypt(EncryptedValue(*encrypted), ref.encryption_context)
         for name, *encrypted in await conn.fetch(_UNEXPIRED_SECRETS, ref.integration_id)
@@ -109,7 +112,7 @@ async def delete_secrets(conn: Connection, ref: IntegrationRef, *conditions: Con
 
 
 async def reencrypt_secrets(conn: Connection, keyring: Keyring) -> int:
-    """Re-encrypt the secrets of all integrations; see `reencrypt_table`."""
+    """Re-encrypt all integrations' secrets with the newest key, and return how many were changed."""
     return await reencrypt_table(
         conn, keyring, integration_secrets, lambda row: query.to_row(row, IntegrationRef).encryption_context
     )

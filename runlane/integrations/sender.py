@@ -1,8 +1,8 @@
 """Claiming of due integration deliveries and recording of their outcomes.
 
-A claim numbers the attempt and leases the delivery. If the sender dies, the next sender resends the delivery
-and counts the crash, which does not use up a retry. Claiming and finalizing both lock the integration's row,
-which keeps its health consistent with its deliveries.
+Claiming a delivery increments its attempt number and reserves it for a limited time. If the sender dies, the
+next sender resends the delivery and counts the crash, which does not use up a retry. Claiming a delivery and
+recording its outcome both lock the integration's row, which keeps its health consistent with its deliveries.
 """
 
 from collections.abc import Mapping, Sequence
@@ -220,11 +220,11 @@ WHERE id = $1
 
 
 async def claim_deliveries(conn: Connection, integration_id: UUID, keyring: Keyring) -> DeliveryBatch | None:
-    """Claim an integration's due deliveries, or return None. Commit before sending them.
+    """Reserve an integration's due deliveries for sending. Return None if there is nothing to send now.
 
-    An integration that needs ordering or is recovering from failures gets one delivery at a time. During a
-    `Retry-After` period, only test deliveries are claimed. Undecryptable secrets fail the attempts instead of
-    raising, so the reason appears in the log.
+    The caller must commit before sending them. An integration that needs ordering or is recovering from
+    failures gets one delivery at a time. During a `Retry-After` period, only test deliveries are reserved. If
+    the secrets cannot be decrypted, the batch carries that error, so that it appears in the delivery log.
     """
     endpoint = await conn.fetchrow(_BEGIN, integration_id, BREAKER_THRESHOLD)
     if endpoint is None or not endpoint["is_open"]:
@@ -283,7 +283,10 @@ async def finalize_attempts(
 async def _update_health(
     conn: Connection, health: _IntegrationHealth, attempts: Sequence[DeliveryAttempt]
 ) -> list[Envelope]:
-    """Update the circuit breaker, and disable an integration that is gone or has failed for days."""
+    """Update an integration's circuit breaker after delivery attempts, and return the events to emit.
+
+    The integration is disabled if its endpoint no longer exists or has been failing for days.
+    """
     outcomes = {attempt.outcome for attempt in attempts}
     if DeliveryOutcome.GONE in outcomes:
         return await _disable(conn, health, "gone", "The endpoint reported that it no longer exists.")
@@ -315,7 +318,10 @@ async def _disable(conn: Connection, health: _IntegrationHealth, reason: str, er
 
 
 def _build_attempt_events(integration: IntegrationIdentity, attempt: DeliveryAttempt) -> list[Envelope]:
-    """Build the events for a delivery's last attempt. Test deliveries have none."""
+    """Build the events that report a delivery's final outcome.
+
+    The list is empty for a test delivery and for one that will be retried.
+    """
     delivery = attempt.delivery
     if attempt.state is DeliveryState.PENDING or delivery.type == TEST_EVENT:
         return []

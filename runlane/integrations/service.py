@@ -178,7 +178,10 @@ async def disable_integration(conn: Connection, ref: IntegrationRef, audit: Audi
 
 
 async def enable_integration(conn: Connection, ref: IntegrationRef, audit: AuditContext) -> IntegrationRow:
-    """Enable an integration and clear its failures. It gets one delivery at a time until one succeeds."""
+    """Enable an integration and reset its failure count.
+
+    Deliveries are sent to it one at a time until the first succeeds.
+    """
     row = await get_integration(conn, ref, lock=True)
     if row.status != "disabled":
         return row

@@ -63,7 +63,8 @@ async def read_body(response: httpx2.Response, peer: str, max_bytes: int) -> byt
         body += chunk
         if len(body) > max_bytes:
             break
-    if len(body) <= max_bytes and response.headers.get("content-encoding") == "gzip":  # Sent unasked by some.
+    # Some servers compress even if not asked to.
+    if len(body) <= max_bytes and response.headers.get("content-encoding") == "gzip":
         try:
             body = bytearray(zlib.decompressobj(wbits=31).decompress(body, max_bytes + 1))
         except zlib.error as error:

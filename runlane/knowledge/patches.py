@@ -182,7 +182,8 @@ async def _bind(session: Session, patch: BindPatch) -> set[UUID]:
             raise not_found(
                 "binding", patch.name, f"No {kind} has this alternative name, so there is nothing to unbind."
             )
-        await maintenance.request_reprocessing(session)  # Only the documents know which claims to move back.
+        # Only reprocessing the documents can show which claims belong to the former alias.
+        await maintenance.request_reprocessing(session)
         return set()
     target = await _resolve(session, kind, patch.target)
     bound_to = (await claims.resolve_names(session, kind, [name]))[name]

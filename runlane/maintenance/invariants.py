@@ -450,7 +450,7 @@ INVARIANTS: Final = (
 async def check(
     conn: Connection, redis: Redis | None, *, at_rest: bool, dead_letters: int = 0
 ) -> list[Violation]:
-    """Return all violations. Read-only.
+    """Check the data consistency rules without changing anything, and return the violations.
 
     `at_rest` adds the invariants of an idle system. If `redis` is also given, the streams are checked too,
     and the dead-letter streams must contain exactly `dead_letters` entries.
@@ -502,7 +502,10 @@ async def _check_bus(redis: Redis, newest: int | None) -> list[Violation]:
 
 
 async def _scan_stream(redis: Redis) -> AsyncIterator[tuple[str, int | None]]:
-    """Yield the entry id and sequence number of every stream entry, oldest first."""
+    """Yield `(entry id, sequence number)` for every entry of the Redis event stream, oldest first.
+
+    The sequence number is None if it is missing or malformed.
+    """
     after = "-"
     while True:
         reply = await redis.xrange(names.EVENT_STREAM, after, "+", count=_PAGE_SIZE)

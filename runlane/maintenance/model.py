@@ -14,7 +14,7 @@ from runlane.work.states import AgingPolicy
 
 
 class SweepPart(StrEnum):
-    """One maintenance task. A sweep runs several of them in order."""
+    """One periodic maintenance task. A scheduled maintenance job (sweep) runs several of them in order."""
 
     SILENT_WORKERS = "silent_workers"
     MISSING_POLLS = "missing_polls"

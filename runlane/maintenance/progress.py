@@ -49,7 +49,10 @@ class Progress:
 
 
 async def get_progress(conn: Connection) -> Progress:
-    """Read the progress of all workspaces. Indexes: outbox_by_sequence, outbox_unsequenced, commands_open."""
+    """Read how far the background processes are behind, across all workspaces.
+
+    Indexes: outbox_by_sequence, outbox_unsequenced, commands_open.
+    """
     return await query.fetch_one(
         conn, _PROGRESS, Progress, 0.4 * leadership.LEASE, DELAYED_AFTER, checkpoints.DOWN_AFTER_S
     )

@@ -1,8 +1,11 @@
 # ruff: noqa: S608  # SQL interpolates only constants; values are bound parameters.
-"""Recovery sweeps for failed merges, far-future due times, lost workflows and stalled runs.
+"""Periodic recovery of stuck scan runs and jobs.
+
+It handles results that could not be added to the inventory, due times far in the future, lost workflows and
+stalled runs.
 
 Stuck runs are recovered without changing their jobs directly: a running workflow is signaled, a lost one is
-restarted, and batches without a workflow are finalized.
+restarted, and job batches without a workflow have their outcomes recorded.
 
 Source: job registry specification, "When something goes wrong".
 """
@@ -85,15 +88,19 @@ FROM run_steps WHERE run_id = $1 AND step_id = $2
 
 
 async def find_failed_merges(conn: Connection, after: UUID, limit: int) -> list[UUID]:
-    """Find jobs whose results could not be merged and that have retries left. Index: `jobs_retryable`."""
+    """Find jobs whose results could not be added to the inventory and that have retries left.
+
+    Index: `jobs_retryable`.
+    """
     return await query.fetch_values(conn, _FIND_FAILED_MERGES, after, limit)
 
 
 async def rerun_failed_merges(conn: Connection, job_ids: Sequence[UUID]) -> list[UUID]:
     """Copy failed jobs into new pending jobs that inherit their failure counts. Return the original ids.
 
-    The copies join their step if it is still open; otherwise each step gets one new run. Cancelled runs and
-    steps are skipped. Idempotent, because `retryable` is cleared.
+    A copy is added to the original step if that is unfinished. Otherwise one new run is created for all
+    copies from that step. Cancelled runs and steps are skipped. Idempotent, because the originals are marked
+    as no longer retryable.
     """
     # Lock runs before jobs, in the same order as a manual rerun.
     run_ids = select(jobs.c.run_id).where(query.any_of(jobs.c.id, job_ids))
@@ -189,14 +196,18 @@ WHERE id IN (
 
 
 async def find_far_future_runs(conn: Connection, after: UUID, limit: int) -> list[UUID]:
-    """Find open runs with jobs due far in the future. Indexes: `job_histories_open`, `jobs_dispatchable`."""
+    """Find unfinished runs with jobs that are due implausibly far in the future.
+
+    Indexes: `job_histories_open`, `jobs_dispatchable`.
+    """
     return await query.fetch_values(conn, _FIND_FAR_FUTURE, after, limit)
 
 
 async def reschedule_jobs(conn: Connection, run_ids: Sequence[UUID]) -> list[UUID]:
-    """Make far-future jobs due now, unless an open blackout window delays them. Return the woken runs.
+    """Make jobs that are due implausibly far in the future due now, and return the ids of their runs.
 
-    This repairs the effect of a clock jump. If a window does cover a job, its run postpones it again.
+    This repairs the effect of a clock jump. Jobs that are waiting for the end of a no-scan period (blackout
+    window) are left alone. If a rescheduled job does fall under such a period, its run postpones it again.
     """
     workspaces = select(job_histories.c.workspace_id).where(query.any_of(job_histories.c.id, run_ids))
     window_ends = [
@@ -213,11 +224,14 @@ async def reschedule_jobs(conn: Connection, run_ids: Sequence[UUID]) -> list[UUI
 
 
 async def reschedule_commands(conn: Connection, limit: int) -> int:
-    """Reschedule to now up to `limit` Temporal commands that are due too far ahead. Return their number."""
+    """Make up to `limit` queued Temporal requests that are due implausibly late due now.
+
+    Return their number.
+    """
     return await query.execute(conn, _RESCHEDULE_COMMANDS, limit)
 
 
-NUDGE_TIMEOUT_S: Final = 30  # An unacknowledged nudge is repeated after this.
+NUDGE_TIMEOUT_S: Final = 30  # An unacknowledged reload signal is repeated after this.
 START_GRACE_S: Final = 60  # The workflow of a younger run may not have started yet.
 ORPHANED_S: Final = 120  # A batch is orphaned once its dispatch or shard has been closed this long.
 
@@ -324,25 +338,35 @@ ORDER BY random() LIMIT {MAX_STALLED_RUNS}
 
 
 async def repeat_nudges(conn: Connection, limit: int) -> int:
-    """Resend unacknowledged reload signals, up to `limit` each for runs and shards. Return their number.
+    """Signal workflows again that have not acted on a signal to reload their state from the database.
 
-    A signal can be lost along with its workflow. A signal that has not been sent yet is not duplicated.
+    A signal can be lost along with its workflow. One that is still queued is not duplicated. `limit` applies
+    separately to run workflows and to their child workflows (shards). Returns the number of signals queued.
     """
     return int(await conn.fetchval(_REPEAT_NUDGES, limit))
 
 
 async def find_open_runs(conn: Connection, after: UUID, limit: int) -> list[UUID]:
-    """Find open runs that should have a workflow by now. Index: `job_histories_open`."""
+    """Find unfinished runs that are old enough that their workflow should have started.
+
+    Index: `job_histories_open`.
+    """
     return await query.fetch_values(conn, _FIND_OPEN_RUNS, after, limit)
 
 
 async def restart_runs(conn: Connection, run_ids: Sequence[UUID]) -> list[UUID]:
-    """Queue a start command for each open run that has none pending. Harmless if the workflow is running."""
+    """Queue a request to start the workflow of each unfinished run, and return the ids of those runs.
+
+    Runs that already have such a request are skipped. The request is harmless if the workflow is running.
+    """
     return await query.fetch_values(conn, _RESTART_RUNS, run_ids)
 
 
 async def nudge_unowned(conn: Connection, limit: int) -> int:
-    """Wake the workflows that have jobs running on a worker that is gone. Index: `jobs_dispatched`."""
+    """Signal the workflows that have jobs running on a worker that is gone, and return the signal count.
+
+    Index: `jobs_dispatched`.
+    """
     rows = await conn.fetch(_UNOWNED, limit)
     return await commands.nudge(conn, [row["workflow_id"] for row in rows]) if rows else 0
 
@@ -359,7 +383,7 @@ async def find_dispatch_runs(conn: Connection, dispatch_ids: Sequence[UUID]) -> 
 
 
 async def find_stalled(conn: Connection) -> list[UUID]:
-    """Find a sample of recent runs that are still open although all their jobs have ended.
+    """Find a sample of recent runs that have not finished although all their jobs have.
 
     Indexes: `job_histories_open`, `jobs_live`.
     """
@@ -367,6 +391,10 @@ async def find_stalled(conn: Connection) -> list[UUID]:
 
 
 async def nudge_runs(conn: Connection, run_ids: Sequence[UUID]) -> list[UUID]:
-    """Signal runs' workflows to reload. Only the result's length matters: it is the number of new signals."""
+    """Signal the workflows of these runs to reload their state from the database.
+
+    Returns a list with one run id per newly queued signal. Only its length is meaningful, not which ids it
+    has.
+    """
     nudged = await commands.nudge(conn, [names.run_workflow_id(run_id) for run_id in run_ids])
     return list(run_ids[:nudged])

@@ -1,5 +1,5 @@
 # ruff: noqa: S608  # SQL interpolates only constants; values are bound parameters.
-"""Retention sweeps for outbox partitions, audit events, finished jobs, staged results and other old rows.
+"""Periodic deletion of old outbox partitions, audit events, finished jobs, raw results and other rows.
 
 Unfinished work is never deleted, however old it is. Runs are kept because findings refer to them.
 Source: job registry specification, "Retention".
@@ -68,7 +68,10 @@ async def find_old_partitions(conn: Connection) -> list[str]:
 
 
 async def drop_partition(conn: Connection, partition: str) -> bool | None:
-    """Drop an outbox partition. Return False if an event consumer still needs it, or None if it is locked."""
+    """Try to drop an outbox partition.
+
+    Returns True if it was dropped, False if an event consumer still needs it, and None if it is locked.
+    """
     try:
         async with conn.transaction():
             return bool(await conn.fetchval("SELECT runlane_drop_outbox_partition($1)", partition))
@@ -77,7 +80,7 @@ async def drop_partition(conn: Connection, partition: str) -> bool | None:
 
 
 async def prune_default_partition(conn: Connection, limit: int) -> int:
-    """Delete up to `limit` old batches from the default partition, and return their number."""
+    """Delete up to `limit` expired rows from the outbox's default partition, and return their number."""
     return int(await conn.fetchval(_PRUNE_DEFAULT_PARTITION, limit, LANE_DEAD_AFTER))
 
 
@@ -183,7 +186,11 @@ async def prune_rows(conn: Connection, rule: PruneRule, limit: int) -> int:
 
 
 async def find_orphaned_results(conn: Connection, after: UUID, limit: int, days: int) -> list[UUID]:
-    """Find old job results that neither a running attempt nor the retry of a failed merge needs."""
+    """Find old raw job results that are no longer needed.
+
+    A result is needed while its attempt is running, or if adding it to the inventory failed and can be
+    retried.
+    """
     result = job_results.c
     statement = select(result.id).where(result.id > after, _is_orphaned(days))
     return await query.fetch_values(conn, statement.order_by(result.id).limit(limit))
@@ -206,7 +213,10 @@ async def delete_results(conn: Connection, result_ids: Sequence[UUID], days: int
 
 
 async def emit_objects_cleaned(conn: Connection, workspaces: Mapping[str, UUID]) -> None:
-    """Emit `job.result.cleaned` for each object key and its workspace. Event ids are deterministic."""
+    """Emit a `job.result.cleaned` event for each deleted object. `workspaces` maps its key to its workspace.
+
+    Event ids are derived from the keys, so a repeated call produces the same ids.
+    """
     await outbox.insert(conn, [_cleaned_event(owner, key, None) for key, owner in workspaces.items()])
 
 

@@ -1,10 +1,10 @@
 # ruff: noqa: S608  # SQL interpolates only constants; values are bound parameters.
-"""Sweeps for scan workers that have stopped polling or have gone silent.
+"""Periodic detection of scan workers that have stopped polling for jobs or sending heartbeats.
 
-A worker that sends heartbeats but leaves eligible work unclaimed is told to renew its polls. If that does not
-help, it is marked offline until it polls again. API replicas usually detect silent workers first; this sweep
-catches the ones they missed. Neither check applies while no gateway or API replica has been healthy enough to
-observe workers.
+A worker that sends heartbeats but leaves eligible work unclaimed is told to restart its polling. If that does
+not help, it is marked offline until it polls again. API replicas usually detect silent workers first; this
+sweep catches the ones they missed. Neither check applies while no gateway or API replica has been healthy
+enough to observe workers.
 
 Source: job registry specification, "When something goes wrong".
 """
@@ -93,10 +93,10 @@ async def find_not_polling(conn: Connection, after: UUID, limit: int, poll_s: fl
 
 
 async def handle_not_polling(conn: Connection, worker_ids: Sequence[UUID], poll_s: float) -> list[UUID]:
-    """Tell workers to restart their polling, and mark those that were first told `poll_s` ago as offline.
+    """Tell scan workers to restart their polling, or mark them as offline if that has not helped.
 
-    The message can be lost, so it is repeated on every sweep. Return the workers that were newly flagged or
-    marked.
+    A worker is marked as offline `poll_s` seconds after it was first told. The message can be lost, so it is
+    repeated on every call. Returns the workers that were told for the first time or marked as offline.
     """
     flagged = await query.fetch_values(conn, _FLAG_NOT_POLLING, list(worker_ids), poll_s)
     offline = await handle_lost_workers(
@@ -136,7 +136,7 @@ RETURNING *, clock_timestamp() AS gone_at
 
 
 async def record_replica_health(conn: Connection, replica: str, healthy_s: float) -> None:
-    """Record that an API replica has monitored its workers' connections without a failure for `healthy_s`."""
+    """Record that an API replica has tracked worker connections without failure for `healthy_s` seconds."""
     now = query.clock_timestamp()
     new = insert(api_replicas).values(replica=replica, healthy_since=now - timedelta(seconds=healthy_s))
     changes = {"healthy_since": new.excluded.healthy_since, "seen_at": now}
@@ -144,10 +144,13 @@ async def record_replica_health(conn: Connection, replica: str, healthy_s: float
 
 
 async def find_silent(conn: Connection, after: UUID, limit: int) -> list[UUID]:
-    """Find online or draining workers that have gone silent. Index: `workers_live`."""
+    """Find online or draining scan workers that have not been heard from recently. Index: `workers_live`."""
     return await query.fetch_values(conn, _FIND_SILENT, after, limit)
 
 
 async def mark_offline(conn: Connection, worker_ids: Sequence[UUID]) -> list[UUID]:
-    """Mark silent workers as offline, emit their events and wake the workflows that wait for their jobs."""
+    """Mark unresponsive scan workers as offline, and return their ids.
+
+    This also emits their events and signals the workflows that are waiting for their jobs.
+    """
     return await handle_lost_workers(conn, await conn.fetch(_MARK_SILENT_OFFLINE, worker_ids), "silent")

@@ -1,8 +1,9 @@
 # ruff: noqa: S608  # SQL interpolates only constants; values are bound parameters.
-"""Ordered feeds of bus events and notifications, for streaming to subscribers.
+"""Events and notifications as ordered sequences (feeds), for streaming to subscribers.
 
-If a position is visible, so are all lower ones. Each feed has a single writer (the leading relay or the event
-consumer for notifications), which holds a lock until it commits.
+Each entry has an increasing number, its position. Once a position is visible to readers, so are all lower
+ones, because each feed has a single writer that holds a lock until it commits. The writer is the outbox relay
+for events, and the notifications consumer for notifications.
 """
 
 from collections.abc import Sequence
@@ -21,7 +22,10 @@ from runlane.notifications.model import format_text, matches_pattern
 
 @dataclass(frozen=True, slots=True)
 class FeedItem:
-    """One feed entry with a JSON `body`. Without a `recipient`, it is visible to the whole workspace."""
+    """One event or notification in a stream, with its JSON `body`.
+
+    If it has no `recipient`, the whole workspace may see it.
+    """
 
     position: int
     workspace_id: UUID
@@ -33,7 +37,7 @@ class FeedItem:
 
 @dataclass(frozen=True, slots=True)
 class FeedRange:
-    """The positions `first` to `last` that a feed retains. Earlier entries may have been pruned.
+    """The sequence numbers (positions) `first` to `last` of the events or notifications still stored.
 
     `newest` is the highest position ever assigned, so it exceeds `last` if that entry was pruned. A
     subscriber can be ahead of `newest` only after the database was restored from a backup.
@@ -46,7 +50,7 @@ class FeedRange:
 
 @dataclass(frozen=True, slots=True)
 class FeedFilter:
-    """The entries that one subscriber receives."""
+    """The conditions that select which events or notifications one subscriber receives."""
 
     workspace_id: UUID
     recipient: str | None = None
@@ -63,19 +67,22 @@ class FeedFilter:
 
 
 class Feed(Protocol):
-    """A sequence of entries that can be read by position."""
+    """A sequence of events or notifications that can be read by sequence number (position)."""
 
     @property
     def name(self) -> str:
-        """The SSE event name of its entries."""
+        """The server-sent event name under which this feed's entries are streamed."""
 
     async def get_range(self, conn: Connection) -> FeedRange:
-        """Return the retained range. The connection must be able to see all workspaces."""
+        """Return the range of positions still stored. The connection must be able to see all workspaces."""
 
     async def read(
         self, conn: Connection, first: int, last: int, subscriber: FeedFilter | None = None
     ) -> Sequence[FeedItem]:
-        """Read positions `first` to `last` in order, optionally for one workspace and recipient."""
+        """Read the entries at positions `first` to `last`, in order.
+
+        If `subscriber` is given, only the entries for its workspace and recipient are read.
+        """
 
 
 _BUS_RANGE: Final = "SELECT pruned_seq + 1, last_seq, last_seq FROM bus_state"
@@ -105,7 +112,7 @@ ORDER BY seq
 
 
 class BusFeed:
-    """Bus events by sequence number. Index: `outbox_by_sequence`."""
+    """The feed of all published events, ordered by sequence number. Index: `outbox_by_sequence`."""
 
     name = "event"
 
@@ -120,7 +127,11 @@ class BusFeed:
 
 
 class NotificationFeed:
-    """Notifications in order of change, so a digest reappears as it grows. Index: `notifications_changes`."""
+    """The feed of notifications, ordered by their latest change.
+
+    A summary notification (digest) therefore appears again whenever an event is added to it. Index:
+    `notifications_changes`.
+    """
 
     name = "notification"
 

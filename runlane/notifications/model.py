@@ -31,7 +31,7 @@ _MAX_TEXT_LENGTH: Final = 200
 
 @dataclass(frozen=True, slots=True)
 class EventFacts:
-    """The properties of an event that rules match on. `groups` are those that contain its target."""
+    """The properties of an event that notification rules test. `groups` are the groups of its target."""
 
     type: str
     severity: Severity
@@ -62,7 +62,7 @@ class RoutingRule:
 
 @dataclass(frozen=True, slots=True)
 class MuteScope:
-    """The rule, event type or target that a mute applies to. Exactly one is set."""
+    """The rule, event type or target whose notifications are temporarily suppressed. Exactly one is set."""
 
     rule: str | None = None
     type: str | None = None
@@ -75,7 +75,7 @@ class MuteScope:
 
 @dataclass(frozen=True, slots=True)
 class Preferences:
-    """A member's own filter on the notifications that the rules send them."""
+    """A member's personal notification settings: a minimum severity and event types to mute."""
 
     min_severity: Severity
     muted_types: tuple[str, ...]
@@ -123,9 +123,9 @@ def is_known_pattern(pattern: str) -> bool:
 
 
 def is_own_dead_letter(event: BusEvent) -> bool:
-    """Return whether an event reports a failure of the notification consumer.
+    """Return whether an event reports that the notification consumer itself failed to handle an event.
 
-    Notifying about it could loop.
+    Such events are not notified, because that could fail again and loop.
     """
     envelope = event.envelope
     return envelope.type.startswith("dead_letter.") and envelope.data.get("lane") == Lane.NOTIFICATIONS
@@ -150,7 +150,10 @@ def select_recipients(facts: EventFacts, audience: Audience) -> frozenset[str]:
 
 
 def digest_key(event: BusEvent) -> str:
-    """Return the key shared by events that can be combined: type, run and cause."""
+    """Return the key under which similar events are combined into one summary notification.
+
+    It consists of the event's type, its run and the bulk action that caused it.
+    """
     return f"{event.envelope.type}/{event.envelope.data.get('run_id') or ''}/{get_cause(event) or ''}"
 
 
@@ -160,9 +163,10 @@ def get_cause(event: BusEvent) -> str | None:
 
 
 def count_within_row_limit(events: Sequence[BusEvent], sizes: Mapping[UUID, int], max_rows: int) -> int:
-    """Count the leading events that produce at most `max_rows` rows. The first event always counts.
+    """Return how many of `events`, from the first on, create at most `max_rows` notifications in total.
 
-    `sizes` has the number of recipients per workspace. Events that join a digest add no rows.
+    The first event is always included. `sizes` has the number of recipients per workspace. Events that are
+    added to an existing summary notification create no rows.
     """
     rows, counts = 0, Counter[tuple[UUID, str]]()
     for index, event in enumerate(events):

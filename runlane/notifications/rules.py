@@ -39,7 +39,7 @@ MUTE_QUOTA: Final = Quota("notification_mute", notification_mutes, 100)
 
 @dataclass(frozen=True, slots=True)
 class NewRule:
-    """A rule to create or replace. `group` is a name or an id."""
+    """A notification rule to create or replace. `group` is the name or id of a target group."""
 
     workspace_id: UUID
     name: str
@@ -60,7 +60,7 @@ class NewMute:
 
 @dataclass(frozen=True, slots=True)
 class RuleRow(RoutingRule):
-    """A rule with its storage metadata, which is None for the built-in default rule."""
+    """A notification rule with its stored metadata, which is None for the built-in default rule."""
 
     id: UUID | None = None
     created_by: str | None = None

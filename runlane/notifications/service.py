@@ -1,8 +1,8 @@
 # ruff: noqa: S608  # SQL interpolates only constants; values are bound parameters.
-"""Notification inboxes: one row per recipient and event, or per recipient and digest.
+"""Notification inboxes: one row per recipient and event, or per recipient and summary of events (digest).
 
-A recipient is a `Principal.inbox` and sees only its own rows. Only the event consumer for notifications
-creates rows.
+A recipient is a member or an API key name (see `Principal.inbox`) and sees only its own rows. Only the event
+consumer for notifications creates rows.
 """
 
 from collections import defaultdict
@@ -87,7 +87,7 @@ class _RoutedEvent:
 
 @dataclass(frozen=True, slots=True)
 class _DigestGroup:
-    """The key of one recipient's notifications that can be combined into a digest."""
+    """The key that identifies one recipient's similar notifications, which can be combined into a summary."""
 
     workspace_id: UUID
     recipient: str
@@ -96,7 +96,7 @@ class _DigestGroup:
 
 @dataclass(frozen=True, slots=True)
 class _Draft:
-    """The events of a new notification, or those to add to an open digest."""
+    """The events to store in a new notification, or to add to an existing summary notification (digest)."""
 
     group: _DigestGroup
     items: Sequence[_RoutedEvent]
@@ -104,7 +104,10 @@ class _Draft:
 
     @property
     def event_ids(self) -> str:
-        """Up to `MAX_DIGEST_IDS` event ids as PostgreSQL array text. `unnest` would flatten nested lists."""
+        """Up to `MAX_DIGEST_IDS` event ids, formatted as a PostgreSQL array literal.
+
+        They are passed as text because `unnest` would flatten an array of arrays.
+        """
         return "{" + ",".join(str(item.event.envelope.id) for item in self.items[:MAX_DIGEST_IDS]) + "}"
 
     @property
@@ -219,7 +222,7 @@ async def mark_notifications(
 
 
 async def choose_batch_size(conn: Connection, events: Sequence[BusEvent]) -> int:
-    """Return how many leading events can be handled without exceeding `MAX_ROWS_PER_BATCH` notifications."""
+    """Return how many of `events`, from the first on, create at most `MAX_ROWS_PER_BATCH` notifications."""
     sizes = await count_recipients(conn, sorted({event.envelope.workspace_id for event in events}))
     return count_within_row_limit(events, sizes, MAX_ROWS_PER_BATCH)
 
@@ -227,7 +230,7 @@ async def choose_batch_size(conn: Connection, events: Sequence[BusEvent]) -> int
 async def create_notifications(conn: Connection, events: Sequence[BusEvent]) -> None:
     """Write the notifications for events, in chunks of recipients.
 
-    The caller must hold the consumer's lock.
+    The caller must hold the lock of the notifications event consumer, which is the only writer.
     """
     events = [event for event in events if not is_own_dead_letter(event)]
     audiences = await load_audiences(conn, sorted({event.envelope.workspace_id for event in events}))
@@ -261,7 +264,10 @@ def _split_audiences(audiences: dict[UUID, Audience], size: int) -> Iterator[dic
 async def _load_facts(
     conn: Connection, events: Sequence[BusEvent], audiences: dict[UUID, Audience]
 ) -> list[_RoutedEvent]:
-    """Add the attributes that notification rules test. Targets and groups are queried only if needed."""
+    """Pair each event with the properties that notification rules test, such as its target.
+
+    Targets and their groups are queried only if a rule or mute needs them.
+    """
     envelopes = [event.envelope for event in events]
     targets = {event.id: target for event in envelopes if (target := _read_id(event, "target_id"))}
     unresolved = [
@@ -292,7 +298,10 @@ async def _load_facts(
 
 
 async def _write_groups(conn: Connection, groups: dict[_DigestGroup, list[_RoutedEvent]]) -> None:
-    """Write each group's first events as separate notifications, and add the rest to a digest."""
+    """Store the notifications for each group of similar events and one recipient.
+
+    The first few events of a group become separate notifications, and the rest are combined into one summary.
+    """
     states = await conn.fetch(
         _DIGEST_STATE,
         [group.workspace_id for group in groups],

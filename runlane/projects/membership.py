@@ -1,9 +1,9 @@
 # ruff: noqa: S608  # SQL interpolates only constants; values are bound parameters.
-"""Evaluation of which assets belong to which projects, and the triggers that follow from it.
+"""Evaluation of which assets belong to which projects, and triggering of scans for newly added assets.
 
 An event consumer evaluates the assets that events mention; a background task evaluates all assets in chunks.
-Both lock the project rows, which excludes rule changes and each other. Both derive membership from the
-current rules and inventory, so they are idempotent.
+Both lock the project rows, so they cannot run at the same time as each other or as a rule change. Both derive
+membership from the current rules and inventory, so they are idempotent.
 """
 
 from collections import defaultdict
@@ -55,7 +55,7 @@ class AffectedAsset:
 class _AssetOrigin:
     """The run that changed an asset.
 
-    `hops` counts the triggered runs between a user's action and that run.
+    `hops` is the length of the chain of automatically triggered runs that led to that run.
     """
 
     asset_id: UUID
@@ -166,7 +166,8 @@ SET evaluation_cursor = $2,
 WHERE id = $1
 """
 
-# A pass in progress finishes first. If every change restarted it, it might never reach the last assets.
+# An evaluation in progress finishes first. If every change restarted it, it might never reach the last
+# assets.
 _REQUEST_REEVALUATION: Final = """
 UPDATE projects p SET due_at = least(due_at, clock_timestamp()),
   needs_reevaluation = evaluation_cursor IS NOT NULL
@@ -227,12 +228,17 @@ async def apply_asset_changes(conn: Connection, workspace_id: UUID, changes: Seq
 async def request_reevaluation(
     conn: Connection, workspace_id: UUID, project_ids: Sequence[UUID], kinds: Sequence[str]
 ) -> None:
-    """Schedule a full evaluation of these projects, and of those with rules of these kinds."""
+    """Schedule a check of all assets against the rules of some projects.
+
+    These are the projects in `project_ids` and every project that has a rule of one of the `kinds`.
+    """
     await conn.execute(_REQUEST_REEVALUATION, workspace_id, list(project_ids), list(kinds))
 
 
 async def evaluate_next_chunk(conn: Connection) -> bool:
-    """Evaluate one chunk of assets for the project that is due first. Return False if none is due.
+    """Check the next chunk of assets against the rules of the project that has waited longest.
+
+    Returns False if no project needs to be checked.
 
     Concurrent callers get different projects. Indexes: `projects_due`, and `assets` by workspace and id.
     """
@@ -252,7 +258,10 @@ async def evaluate_next_chunk(conn: Connection) -> bool:
 async def _sync_membership(
     conn: Connection, workspace_id: UUID, project_names: Mapping[UUID, str], assets: Sequence[_AssetOrigin]
 ) -> None:
-    """Add and remove project members, emit the changes, and queue triggers for the added assets."""
+    """Add assets to projects or remove them as the rules require, and emit events for the changes.
+
+    Scans that a project triggers for new assets are queued too.
+    """
     origins = {asset.asset_id: asset for asset in assets}
     changes = await conn.fetch(SYNC_MEMBERSHIP, workspace_id, list(origins), list(project_names))
     if not changes:

@@ -77,7 +77,7 @@ class ProjectAssetRow:
 async def create_project(
     conn: Connection, workspace_id: UUID, name: str, rules: Sequence[MembershipRule], audit: AuditContext
 ) -> ProjectWithRules:
-    """Create a project and schedule its first evaluation.
+    """Create a project and schedule the background task that adds its assets.
 
     Raises:
         Invalid: `name.ambiguous`; `project.rules`, with an error for each invalid rule.
@@ -123,7 +123,7 @@ async def update_project(
 async def delete_project(
     conn: Connection, workspace_id: UUID, project_id: UUID, audit: AuditContext
 ) -> ProjectWithRules:
-    """Delete a project and its pending triggers. Its assets and runs are kept."""
+    """Delete a project and its triggered scans that have not started. Its assets and runs are kept."""
     project = await _fetch_project(conn, workspace_id, project_id, lock=True)
     project = await _save_next_version(conn, project, deleted_at=query.clock_timestamp())
     deleted = await _load_details(conn, project)
@@ -158,7 +158,7 @@ async def _resolve_rules(
 ) -> list[MembershipRule]:
     """Validate, normalize and deduplicate rules.
 
-    Groups are locked against deletion and replaced by their ids.
+    Target group names are replaced by ids, and those groups are locked against deletion.
     """
     parsed, errors = parse_rules(rules)
     targets = [UUID(rule.value) for rule in parsed.values() if rule.kind is RuleKind.TARGET]

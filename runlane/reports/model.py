@@ -64,8 +64,8 @@ async def build_report(
 ) -> Report:
     """Report what a run observed, or else the current inventory of a target or of the workspace.
 
-    A run's report shows the attributes that `history` tracks as that run saw them. Others, such as evidence
-    and triage status, are current.
+    In a run's report, the attributes that have a stored history show the values that the run saw. Other
+    attributes, such as evidence and triage status, show their current values.
 
     Raises:
         NotFound: `run.not_found`, `target.not_found`.
@@ -176,6 +176,6 @@ def _is_in_scope(workspace_id: UUID, filters: InventoryFilter) -> query.Conditio
 
 
 def _host_order(host: str) -> tuple[int, int, list[str]]:
-    """Sort names by domain, followed by addresses in numeric order."""
+    """Return a sort key that puts host names first, by domain, and then addresses in numeric order."""
     address = parse_address(host)
     return (0, 0, host.split(".")[::-1]) if address is None else (address.version, int(address), [])

@@ -82,7 +82,10 @@ def _uri(finding: FindingRow) -> str:
 
 
 def _message(text: str) -> dict[str, str]:
-    """Escape placeholders and embedded links, which viewers interpret even in plain text (3.11.5, 3.11.6)."""
+    """Build a SARIF message from plain text, escaping what viewers would read as placeholders or links.
+
+    Source: SARIF 2.1.0, sections 3.11.5 and 3.11.6.
+    """
     text = text.replace("{", "{{").replace("}", "}}")
     return {"text": re.sub(r"[\\\[\]]", r"\\\g<0>", text) if "](" in text else text}
 

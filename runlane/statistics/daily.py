@@ -126,7 +126,7 @@ async def read_today(conn: Connection, workspace_id: UUID, metrics: Sequence[str
 
 
 async def take_snapshots(conn: Connection, limit: int) -> int:
-    """Store today's gauges for up to `limit` workspaces that lack them, and return how many were stored.
+    """Save today's inventory counts for up to `limit` workspaces that lack them, and return how many.
 
     Workspaces created today are skipped, because they had no inventory when the day began.
     """

@@ -125,7 +125,10 @@ class AffectedResources(NamedTuple):
 
 
 def count_events(events: Iterable[BusEvent]) -> Counter[CounterKey]:
-    """Return the counter increments. Raises `event.malformed` for a finding without a valid severity."""
+    """Return how much these events add to each daily counter.
+
+    Raises `event.malformed` for an event about a finding without a valid severity.
+    """
     counts: Counter[CounterKey] = Counter()
     for event in events:
         envelope = event.envelope
@@ -137,7 +140,10 @@ def count_events(events: Iterable[BusEvent]) -> Counter[CounterKey]:
 
 
 def find_affected(events: Iterable[BusEvent]) -> AffectedResources:
-    """Collect the resources that events affect. Raises `event.malformed` if an event lacks the id."""
+    """Return the targets, assets and runs whose summaries these events may have changed.
+
+    Raises `event.malformed` if an event lacks the id of its resource.
+    """
     affected = AffectedResources(set(), set(), set())
     for envelope in (event.envelope for event in events):
         if envelope.type in _TARGET_EVENTS:

@@ -86,7 +86,10 @@ ON CONFLICT (workspace_id, run_id) DO UPDATE SET after_id = excluded.after_id
 
 
 async def mark_stale(conn: Connection, affected: AffectedResources) -> None:
-    """Mark the summaries of the affected targets and assets as stale, and queue the runs. Idempotent."""
+    """Mark the inventory summaries of the affected targets as needing a recount. Idempotent.
+
+    An affected asset marks its target. Affected runs are queued for `apply_queued_runs`.
+    """
     if affected.targets or affected.assets:
         await conn.execute(_MARK_STALE, *_unzip(affected.targets), *_unzip(affected.assets))
     if affected.runs:
@@ -94,7 +97,7 @@ async def mark_stale(conn: Connection, affected: AffectedResources) -> None:
 
 
 async def queue_runs(conn: Connection, runs: Collection[tuple[UUID, UUID]]) -> None:
-    """Queue (workspace id, run id) pairs for `apply_queued_runs`. Idempotent."""
+    """Queue runs, as (workspace id, run id) pairs, to be recorded in their targets' summaries. Idempotent."""
     await conn.execute(_QUEUE_RUNS, *_unzip(runs))
 
 
@@ -148,7 +151,9 @@ WHERE s.workspace_id = e.workspace_id AND s.run_id = e.run_id
 
 
 async def apply_queued_runs(conn: Connection) -> int:
-    """Record the latest run and scan time for one chunk of targets, and return the chunk's size.
+    """Record queued runs as the latest run in their targets' summaries, for one chunk of targets.
+
+    Returns the number of targets in the chunk.
 
     The longest-waiting runs go first. Safe to retry after a rollback. Index: `pending_summary_runs_due`.
     """

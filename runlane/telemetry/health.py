@@ -25,7 +25,10 @@ _progressed_at: Final[dict[str, float]] = {}
 
 @contextmanager
 def register_check(name: str, check: Check) -> Iterator[None]:
-    """Run `check` on each probe during the block. An error or timeout is reported as `<name>.unavailable`."""
+    """Include `check` in this process's readiness probes until the `with` block ends.
+
+    If it raises an error or times out, the probe reports the problem `<name>.unavailable`.
+    """
     _checks.append((name, check))
     try:
         yield
@@ -34,7 +37,10 @@ def register_check(name: str, check: Check) -> Iterator[None]:
 
 
 def expect_progress(name: str, timeout_s: float = LOOP_TIMEOUT_S) -> AbstractContextManager[None]:
-    """Report `<name>.stalled` whenever `report_progress(name)` has not been called for `timeout_s`."""
+    """Make readiness probes fail if the loop `name` makes no progress, until the `with` block ends.
+
+    They report `<name>.stalled` whenever `report_progress(name)` has not been called for `timeout_s` seconds.
+    """
 
     async def check() -> list[str]:
         return [f"{name}.stalled"] if time.monotonic() - _progressed_at[name] > timeout_s else []
@@ -49,7 +55,10 @@ def report_progress(name: str) -> None:
 
 
 async def find_problems() -> list[str]:
-    """Run all checks and return their sorted problem codes. A process without checks is `not_running`."""
+    """Run all readiness checks and return their problem codes, sorted.
+
+    If no check is registered, the process is not running its work, and the result is `["not_running"]`.
+    """
     if not _checks:
         return ["not_running"]
     results = await asyncio.gather(*(_run_check(name, check) for name, check in _checks))

@@ -39,7 +39,7 @@ def render_metrics(metrics: Sequence[Metric]) -> bytes:
 
 @contextmanager
 def register_collector(collector: Collector) -> Iterator[None]:
-    """Call `collector` on each scrape of the metrics port during the block."""
+    """Call `collector` on each Prometheus scrape of this process until the `with` block ends."""
     _collectors.append(collector)
     try:
         yield

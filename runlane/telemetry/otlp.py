@@ -73,9 +73,9 @@ def _to_ns(time: datetime) -> int:
 
 
 class _RootFilter(Sampler):
-    """A sampler that lets only requests and runs start a trace.
+    """A sampler that lets only HTTP requests and scan runs start a new trace.
 
-    Background activity would add one per second.
+    Otherwise background polling would create about one trace per second.
     """
 
     def __init__(self, sampler: Sampler) -> None:

@@ -30,7 +30,9 @@ _JSON: Final = "application/json"
 
 @asynccontextmanager
 async def serve_metrics(process: str, host: str, port: int) -> AsyncIterator[None]:
-    """Listen during the block. `process` becomes the label of `runlane_process_ready`.
+    """Serve metrics and health probes over HTTP until the `async with` block ends.
+
+    `process` is the label value of the `runlane_process_ready` metric.
 
     Raises:
         Unavailable: The address is in use or does not belong to this host.

@@ -71,7 +71,8 @@ _POLL_COUNTS: Final = {"temporal_long_request": 1, "temporal_long_request_failur
 async def export_temporal_metrics() -> AsyncIterator[None]:
     """Record the metrics of all Temporal clients that are created during the block.
 
-    Each successful activity poll, even an empty one, is also reported as progress (see `polling_name`).
+    Each successful activity poll, even an empty one, also tells the readiness check that the worker is alive
+    (see `polling_name`).
     """
     buffer = MetricBuffer(BUFFER_SIZE, MetricBufferDurationFormat.SECONDS)
     Runtime.set_default(Runtime(telemetry=TelemetryConfig(metrics=buffer)), error_if_already_set=False)

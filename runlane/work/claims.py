@@ -116,8 +116,8 @@ CROSS JOIN LATERAL (
 ) AS q
 """
 
-# A worker runs at most one suspect item. Items that were lost together would otherwise be claimed together
-# again and be quarantined along with the one that crashes workers. Index: work_items_lost.
+# A worker runs at most one item that is suspected of crashing workers. Items that were lost together would
+# otherwise be claimed together again, and all be quarantined because of one. Index: work_items_lost.
 _SUSPECT: Final = f"""
 suspects AS MATERIALIZED (
   SELECT * FROM work_items w WHERE {_IS_SUSPECT} AND w.ended_at IS NULL

@@ -117,7 +117,8 @@ class WorkCountRow:
     due: int
 
 
-# Follows pending dependencies to the ends of their chains. Barriers sort first, so the limit keeps them.
+# Follows pending dependencies to the ends of their chains. Failed and cancelled items sort first, so that the
+# limit does not cut them off.
 _BLOCKERS: Final = f"""
 WITH RECURSIVE chain AS (
   SELECT $2::uuid AS id

@@ -1,7 +1,7 @@
 """API keys of the form `rl_<prefix>_<secret>`. Only the prefix and an HMAC of the key are stored.
 
-A key has 256 random bits, so a fast keyed hash is enough. The pepper is kept outside the database, so a
-stolen dump cannot be used to forge keys.
+A key has 256 random bits, so a fast keyed hash is enough. The HMAC's secret (the pepper) is kept outside the
+database, so a stolen dump cannot be used to forge keys.
 """
 
 import hashlib
@@ -93,7 +93,7 @@ _ACTIVE_KEY_BY_ID: Final = _ACTIVE_KEYS.where(api_keys.c.id == bindparam("key_id
 
 @dataclass(frozen=True, slots=True)
 class NewKey:
-    """A key to create. A platform key has no `workspace_id`.
+    """An API key to create. `workspace_id` is None for a key that applies to the whole platform.
 
     A key with a `network_id` can only enroll workers, which are then bound to that network.
     """
@@ -141,9 +141,9 @@ class Principal:
 
     @property
     def inbox(self) -> str:
-        """The name of the caller's notification inbox.
+        """The recipient name under which the caller's notifications are stored.
 
-        An API key uses its own name, which survives rotation.
+        For an API key this is the key's name, so its notifications are kept when the key is rotated.
         """
         return names.member_subject(self.id) if self.actor_type == "member" else self.name
 
@@ -153,7 +153,7 @@ class Principal:
         return scope in self.scopes or (ALL_SCOPES in self.scopes and scope not in _EXPLICIT_SCOPES)
 
     def require(self, scope: Scope) -> None:
-        """Raise `key.scope` or `member.scope` unless the caller has the scope."""
+        """Raise the error `key.scope` or `member.scope` unless the caller has this permission."""
         if self.has(scope):
             return
         if self.actor_type == "member":
@@ -188,7 +188,7 @@ def hash_secret(secret: str, pepper: bytes) -> bytes:
 
 
 def check_pepper(pepper: str) -> bytes:
-    """Return the pepper as bytes, or raise `settings.key_pepper` if it is too short to be safe."""
+    """Return the secret for hashing keys (pepper) as bytes, or raise `settings.key_pepper` if too short."""
     if len(pepper) < MIN_PEPPER_LENGTH:
         detail = f"RUNLANE_KEY_PEPPER must have at least {MIN_PEPPER_LENGTH} characters."
         raise Invalid(detail, code="settings.key_pepper")
@@ -294,7 +294,7 @@ async def rotate_key(
 
 
 async def list_keys(conn: Connection, workspace_id: UUID | None = None) -> list[ApiKeyRow]:
-    """List the active keys of one workspace, or by default of all and the platform, oldest first."""
+    """List active API keys, oldest first. Without `workspace_id`, list all, including platform-wide ones."""
     workspace = func.coalesce(workspaces.c.name, "(platform)")
     columns = query.columns(api_keys, ApiKeyRow, workspace=workspace, network=internal_networks.c.name)
     statement = (
@@ -339,7 +339,7 @@ async def _emit(
     *,
     ordinal: int | str = 0,
 ) -> None:
-    """Emit an event about a key. Platform keys have no events, because every event needs a workspace."""
+    """Emit an event about an API key, unless the key is platform-wide. Every event needs a workspace."""
     if workspace_id is not None:
         subject = names.api_key_subject(key_id)
         event = envelope(

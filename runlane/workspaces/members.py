@@ -1,7 +1,8 @@
 """Members of a workspace, and the permission groups that give them their scopes.
 
-An invitation is a member who has not signed in yet. The `caller` of a change must hold every scope that it
-gives or takes away (`scope.not_grantable`). Changes are serialized per workspace by `MEMBER_QUOTA`'s lock.
+An invitation is stored as a member who has not signed in yet. The `caller` of a change must hold every scope
+that it gives or takes away (`scope.not_grantable`). A per-workspace lock (`MEMBER_QUOTA`) serializes the
+changes.
 """
 
 import re
@@ -174,7 +175,10 @@ async def save_group(
 async def delete_group(
     conn: Connection, workspace_id: UUID, group_id: UUID, caller: Principal, audit: AuditContext
 ) -> PermissionGroupRow:
-    """Delete a group, or raise `permission_group.not_found`, `.built_in` or `.in_use`."""
+    """Delete a permission group and return it.
+
+    Raises `permission_group.not_found`, `permission_group.built_in` or `permission_group.in_use`.
+    """
     await MEMBER_QUOTA.lock(conn, workspace_id)
     group = await get_group(conn, workspace_id, group_id)
     _reject_built_in(group.name)
@@ -276,7 +280,9 @@ async def move_member(
 async def remove_member(
     conn: Connection, workspace_id: UUID, member_id: UUID, caller: Principal, audit: AuditContext
 ) -> MemberDetails:
-    """Remove and sign out a member, or cancel an invitation. The row stays, to name them in the audit log.
+    """Remove and sign out a member, or cancel an invitation.
+
+    The member's row is kept, so that the audit log can still show their name.
 
     Raises:
         NotFound: `member.not_found`.
@@ -321,9 +327,9 @@ async def record_sign_in(conn: Connection, member: MemberRow, max_scopes: Collec
 
 
 async def bind_identity(conn: Connection, issuer: str, account: str, email: str) -> dict[str, MemberRow]:
-    """Return the memberships and invitations of a verified email address, by workspace name.
+    """Link a single sign-on account to the memberships and invitations of its verified email address.
 
-    Needs the system database role.
+    Returns them by workspace name. Needs the `runlane_system` database role.
 
     The memberships are bound to the provider's `account`, so that a later owner of the address does not
     inherit them.
@@ -348,7 +354,7 @@ async def bind_identity(conn: Connection, issuer: str, account: str, email: str)
 
 @asynccontextmanager
 async def _keep_an_administrator(conn: Connection, workspace_id: UUID) -> AsyncIterator[None]:
-    """Lock the workspace's members, and reject a change that takes away its last administrator."""
+    """Lock the workspace's members for a `with` block, and reject it if it removes the last administrator."""
     await MEMBER_QUOTA.lock(conn, workspace_id)
     is_admin = permission_groups.c.scopes.overlap([ALL_SCOPES, Scope.WORKSPACE_ADMIN])
     first = _DETAILS.where(members.c.workspace_id == workspace_id, _HAS_JOINED, is_admin).limit(1)

@@ -1,6 +1,7 @@
 """Encrypted workspace secrets, and key rotation for every table that stores secrets.
 
-The API's database role cannot read the ciphertext. Only the system role can, when a worker claims a job.
+The API's database role cannot read the ciphertext. Only the `runlane_system` role can, and does so when a
+scan worker takes a job that needs the secret.
 """
 
 from collections.abc import Callable, Collection, Mapping
@@ -96,7 +97,10 @@ async def list_secrets(conn: Connection, workspace_id: UUID) -> list[SecretRow]:
 async def decrypt_secrets(
     conn: Connection, keyring: Keyring, workspace_id: UUID, secret_names: Collection[str]
 ) -> DecryptedSecrets:
-    """Decrypt the secrets that claimed jobs need. Needs the system role; raises as `Keyring.decrypt` does."""
+    """Decrypt a workspace's secrets by name, for the jobs that use them.
+
+    This needs the `runlane_system` database role, and raises the errors of `Keyring.decrypt`.
+    """
     values = {
         name: keyring.decrypt(EncryptedValue(*encrypted), _encryption_context(workspace_id, name))
         for name, *encrypted in await conn.fetch(_ENCRYPTED_VALUES, workspace_id, sorted(secret_names))
@@ -105,7 +109,7 @@ async def decrypt_secrets(
 
 
 async def reencrypt_secrets(conn: Connection, keyring: Keyring) -> int:
-    """Re-encrypt the secrets of all workspaces; see `reencrypt_table`."""
+    """Re-encrypt all workspaces' secrets with the newest key, and return how many were changed."""
     return await reencrypt_table(
         conn, keyring, secrets, lambda row: _encryption_context(row["workspace_id"], row["name"])
     )
@@ -116,7 +120,8 @@ async def reencrypt_table(
 ) -> int:
     """Re-encrypt the rows that use an older key with the newest key, and return their number.
 
-    Idempotent; needs the system role. `get_context` returns the context that a row's ciphertext is bound to.
+    Idempotent; needs the `runlane_system` database role. `get_context` returns the associated data with which
+    a row's value is encrypted.
 
     Raises:
         Unavailable: `secret.no_key`, also if a row's old key is missing from the keyring.

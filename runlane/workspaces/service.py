@@ -103,7 +103,7 @@ async def list_workspaces(conn: Connection, workspace_id: UUID | None = None) ->
 
 
 async def disallow_networks(conn: Connection, workspace_id: UUID, networks: Sequence[str]) -> None:
-    """Remove CIDRs from those that a workspace may scan. Jobs that are already claimed are not affected.
+    """Remove CIDRs from those that a workspace may scan. Jobs that are already running are not affected.
 
     Raises:
         Invalid: `workspace.network`, a CIDR is malformed or is not an entry of the list.
@@ -124,7 +124,7 @@ async def allow_networks(conn: Connection, workspace_id: UUID, networks: Sequenc
 
 
 async def update_policy(conn: Connection, workspace_id: UUID, policy: WorkspacePolicy) -> WorkspacePolicy:
-    """Update a workspace's policy and return it in full. It applies from the next dispatch, claim or start.
+    """Update a workspace's capacity settings and return all of them. Running jobs are not affected.
 
     Raises:
         Invalid: `workspace.share`, `workspace.open_runs`.

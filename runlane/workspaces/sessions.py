@@ -44,7 +44,10 @@ class Session:
 
 @dataclass(frozen=True, slots=True)
 class RedeemedLink(MemberRow):
-    """The member that a link signs in. The session inherits the link's `max_scopes` (see `create_link`)."""
+    """The member that a one-time link signs in.
+
+    The resulting session is valid only while the member has no scopes beyond `max_scopes`.
+    """
 
     max_scopes: list[str] | None
 
@@ -71,15 +74,18 @@ async def create_link(
 ) -> str:
     """Return a URL under `base_url` that signs the member in once, within `lifetime`.
 
-    The link and its session stop working if the member has scopes beyond `max_scopes`. Otherwise the link's
-    creator could use it and then gain from the member's promotion.
+    The link and its session stop working if the member has scopes beyond `max_scopes`. Without this limit,
+    whoever created the link could use it themselves and gain permissions that the member is given later.
     """
     token = await _issue_token(conn, sign_in_links, member, lifetime, pepper, max_scopes)
     return f"{base_url}{names.CONSOLE_PATH}/sign-in?token={token}"
 
 
 async def redeem_link(conn: Connection, token: str, pepper: bytes) -> RedeemedLink:
-    """Use up a sign-in link and return its member, or raise `sign_in.invalid`. Needs the system role."""
+    """Use up a one-time sign-in link and return its member, or raise `sign_in.invalid`.
+
+    This needs the `runlane_system` database role.
+    """
     statement = delete(sign_in_links).where(
         sign_in_links.c.digest == hash_secret(token, pepper),
         sign_in_links.c.expires_at > query.clock_timestamp(),
@@ -113,7 +119,7 @@ async def open_session(
 async def find_session(
     conn: Connection, token: str, pepper: bytes, *, idle_timeout: timedelta, is_activity: bool
 ) -> Session | None:
-    """Return a token's session, or None if it has ended. Needs the system role.
+    """Return a token's session, or None if it has ended. Needs the `runlane_system` role.
 
     With `is_activity`, the idle timeout restarts, with a precision of one minute.
     """
@@ -133,7 +139,7 @@ async def close_session(conn: Connection, session: Session) -> None:
 async def record_member_action(
     conn: Connection, member: MemberRow, action: AuditAction, value: str | None = None
 ) -> None:
-    """Audit an action whose actor and subject are the member."""
+    """Write an audit entry, such as for a sign-in, in which the member is both the actor and the subject."""
     entry = AuditEntry(action, member.workspace_id, names.member_subject(member.id), None, value=value)
     await record_audit(conn, AuditContext(Actor(str(member.id), "member"), member.subject), entry)
 
@@ -146,7 +152,10 @@ async def _issue_token(
     pepper: bytes,
     max_scopes: list[str] | None,
 ) -> str:
-    """Store a new token. Deleting the member's expired ones here keeps the table small without a sweep."""
+    """Create a session or sign-in token for a member, store its hash in `table`, and return the token.
+
+    The member's expired tokens are deleted at the same time, so the table needs no periodic cleanup.
+    """
     owner, now = {"workspace_id": member.workspace_id, "member_id": member.id}, query.clock_timestamp()
     await query.execute(conn, delete(table).filter_by(**owner).where(table.c.expires_at < now))
     token = secrets.token_urlsafe(32)

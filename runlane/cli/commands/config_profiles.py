@@ -26,7 +26,7 @@ def save(
     reason: Reason = None,
     as_json: JsonFlag = False,
 ) -> None:
-    """Create or replace a configuration profile."""
+    """Create or replace a configuration profile (a named set of tool options)."""
     values = parse_options([f"{tool}.{text}" for text in options or ()]).get(tool, {})
     with open_client() as client:
         body: Json = {"tool": tool, "name": name, "options": values, "reason": reason}
@@ -36,7 +36,7 @@ def save(
 
 @app.command("list")
 def list_config_profiles(limit: Limit = 50, sort: Sort = None, as_json: JsonFlag = False) -> None:
-    """List configuration profiles."""
+    """List configuration profiles (named sets of tool options)."""
     print_list(Listing(PATH, COLUMNS, limit, sort, as_json))
 
 

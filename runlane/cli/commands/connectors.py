@@ -1,4 +1,4 @@
-"""The `runlane connector` commands."""
+"""The `runlane connector` commands, which manage scan tools packaged as container images."""
 
 from pathlib import Path
 from typing import Annotated, Final
@@ -28,7 +28,7 @@ Slug = Annotated[str, typer.Argument(metavar="NAME", help="Connector name, as us
 
 @app.command("validate")
 def validate(file: ManifestPath, digest: Digest = None, as_json: JsonFlag = False) -> None:
-    """Validate a manifest without registering it."""
+    """Validate a connector's manifest file without registering it."""
     from runlane.tools.connectors import read_manifest
 
     manifest = read_manifest(_read(file, digest))
@@ -47,7 +47,7 @@ def create(
     reason: Reason = None,
     as_json: JsonFlag = False,
 ) -> None:
-    """Register a connector or replace its manifest. Scan hosts must allow its digest."""
+    """Register a containerized scan tool or replace its manifest. Scan hosts must allow its image digest."""
     from runlane.tools.connectors import read_manifest
 
     manifest = read_manifest(_read(file, digest)).as_json()
@@ -58,13 +58,13 @@ def create(
 
 @app.command("list")
 def list_connectors(platform: PlatformFlag = False, as_json: JsonFlag = False) -> None:
-    """List available connectors."""
+    """List the available connectors (scan tools packaged as container images)."""
     COLLECTION.print(platform, as_json=as_json)
 
 
 @app.command("show")
 def show(slug: Slug, as_json: JsonFlag = False) -> None:
-    """Show a connector and its manifest."""
+    """Show a connector (a containerized scan tool) and its manifest."""
     import json
 
     with open_client() as client:
@@ -81,7 +81,7 @@ def show(slug: Slug, as_json: JsonFlag = False) -> None:
 def disable(
     slug: Slug, platform: PlatformFlag = False, reason: Reason = None, as_json: JsonFlag = False
 ) -> None:
-    """Disable a connector. Running jobs finish, but no new jobs start."""
+    """Disable a connector (a containerized scan tool). Its running jobs finish, but no new ones start."""
     _set_enabled(f"{COLLECTION.path(platform)}/{slug}/disable", reason, "disabled", as_json=as_json)
 
 
@@ -89,7 +89,7 @@ def disable(
 def enable(
     slug: Slug, platform: PlatformFlag = False, reason: Reason = None, as_json: JsonFlag = False
 ) -> None:
-    """Enable a connector and resume its pending jobs."""
+    """Enable a connector (a containerized scan tool), so that its pending jobs can start."""
     _set_enabled(f"{COLLECTION.path(platform)}/{slug}/enable", reason, "enabled", as_json=as_json)
 
 

@@ -1,4 +1,4 @@
-"""The `runlane dlq` commands."""
+"""The `runlane dlq` commands, which manage the events that consumers failed to handle (dead letters)."""
 
 from typing import Annotated, Final
 
@@ -43,7 +43,7 @@ def list_dead_letters(
     sort: Sort = None,
     as_json: JsonFlag = False,
 ) -> None:
-    """List dead letters, newest first."""
+    """List the events that a consumer failed to handle (dead letters), newest first."""
     if unroutable:
         print_all(UNROUTABLE, ENTRIES, as_json=as_json)
         return
@@ -53,7 +53,7 @@ def list_dead_letters(
 
 @app.command("show")
 def show(letter: str, as_json: JsonFlag = False) -> None:
-    """Show a dead letter and its event envelope."""
+    """Show an event that a consumer failed to handle (a dead letter), with its full content."""
     with open_client() as client:
         found = client.get(f"{PATH}/{client.resolve(PATH, letter)}")
     if as_json:
@@ -71,7 +71,7 @@ def redrive(
     reason: Reason = None,
     as_json: JsonFlag = False,
 ) -> None:
-    """Retry up to 500 matching open dead letters, oldest first."""
+    """Retry up to 500 matching failed events (dead letters), oldest first."""
     result = _perform("redrive", letters, {"lane": lane, "type": type_name, "reason": reason})
     print_result(result, f"Dead letters queued for redrive: {result['count']}.", as_json=as_json)
 
@@ -85,7 +85,7 @@ def purge(
     reason: Reason = None,
     as_json: JsonFlag = False,
 ) -> None:
-    """Permanently delete up to 500 matching dead letters, oldest first."""
+    """Permanently delete up to 500 matching failed events (dead letters), oldest first."""
     body: Json = {"lane": lane, "type": type_name, "reason": reason}
     result = _perform("purge", letters, body, UNROUTABLE if unroutable else PATH)
     print_result(result, f"Dead letters deleted: {result['count']}.", as_json=as_json)

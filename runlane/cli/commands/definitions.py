@@ -29,7 +29,7 @@ def save(
     file: Annotated[str, typer.Argument(help="@file with a definition (YAML or JSON).")],
     as_json: JsonFlag = False,
 ) -> None:
-    """Save a new version of a definition. Events listed under `on` start it automatically."""
+    """Save a new version of a scan definition. Events listed under its `on` key start it automatically."""
     if not file.startswith("@"):
         raise CommandError(f"Prefix the file name with @, as in @{file}.", ExitCode.USAGE)
     with open_client() as client:
@@ -39,13 +39,13 @@ def save(
 
 @app.command("list")
 def list_definitions(limit: Limit = 50, sort: Sort = None, as_json: JsonFlag = False) -> None:
-    """List saved and built-in definitions."""
+    """List saved and built-in scan definitions."""
     print_list(Listing(PATH, COLUMNS, limit, sort, as_json), extra_rows=list(_builtin().values()))
 
 
 @app.command("show")
 def show(definition: DefinitionName = "@last", as_json: JsonFlag = False) -> None:
-    """Show the current version of a definition."""
+    """Show the current version of a scan definition."""
     import json
 
     with open_client() as client:
@@ -61,7 +61,7 @@ def show(definition: DefinitionName = "@last", as_json: JsonFlag = False) -> Non
 def versions(
     definition: DefinitionName = "@last", limit: Limit = 50, sort: Sort = None, as_json: JsonFlag = False
 ) -> None:
-    """List the versions of a saved definition, newest first."""
+    """List the versions of a saved scan definition, newest first."""
     with open_client() as client:
         path = f"{PATH}/{client.resolve_name(PATH, definition)}/versions"
     print_list(Listing(path, VERSION_COLUMNS, limit, sort, as_json))
@@ -73,14 +73,14 @@ def delete(
     reason: Reason = None,
     as_json: JsonFlag = False,
 ) -> None:
-    """Delete a saved definition. Existing runs continue."""
+    """Delete a saved scan definition. Existing runs continue."""
     with open_client() as client:
         result = client.delete(f"{PATH}/{client.resolve_name(PATH, definition)}", reason)
     print_result(result, f"Deleted definition {result['name']}.", as_json=as_json)
 
 
 def _builtin() -> dict[str, Json]:
-    """Return the built-in definitions by name, in the shape of saved ones."""
+    """Return the built-in scan definitions by name, in the JSON format that the API uses for saved ones."""
     from runlane.registry.definitions.model import BUILTIN
 
     common: Json = {"id": None, "version": None, "created_at": None, "builtin": True}

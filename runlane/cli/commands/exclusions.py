@@ -20,7 +20,7 @@ COLLECTION = ScopedCollection("exclusions", (
 
 @app.command("list")
 def list_exclusions(platform: PlatformFlag = False, as_json: JsonFlag = False) -> None:
-    """List exclusions, including platform-wide ones."""
+    """List the domains, hosts, networks and ports that must not be scanned, including platform-wide ones."""
     COLLECTION.print(platform, as_json=as_json)
 
 
@@ -38,7 +38,7 @@ def create(
     reason: Reason = None,
     as_json: JsonFlag = False,
 ) -> None:
-    """Create an exclusion. Matching jobs are skipped if pending and cancelled if running."""
+    """Exclude a domain, host, network or port from scans. Matching jobs are skipped or cancelled."""
     given = {"domain": domain, "host": host, "network": network, "port": None if port is None else str(port)}
     chosen = [(kind, value) for kind, value in given.items() if value is not None]
     if len(chosen) != 1:
@@ -64,7 +64,7 @@ def delete(
     reason: Reason = None,
     as_json: JsonFlag = False,
 ) -> None:
-    """Delete an exclusion. Jobs that it stopped are not restarted."""
+    """Delete a scan exclusion. Jobs that it stopped are not restarted."""
     with open_client() as client:
         result = client.delete(f"{COLLECTION.path(platform)}/{exclusion_id}", reason)
     print_result(

@@ -34,7 +34,10 @@ def list_exposures(
     sort: Sort = None,
     as_json: JsonFlag = False,
 ) -> None:
-    """List exposures, exploited and severe ones first. Add advisories with `runlane knowledge add`."""
+    """List services that run a vulnerable version. Add advisories with `runlane knowledge add`.
+
+    Exploited and severe vulnerabilities come first.
+    """
     if target:
         with open_client() as client:
             target = client.resolve_target(target)

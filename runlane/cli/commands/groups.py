@@ -54,7 +54,7 @@ def create(name: str, tag: Rule = None, as_json: JsonFlag = False) -> None:
 
 @app.command("list")
 def list_groups(limit: Limit = 50, sort: Sort = None, as_json: JsonFlag = False) -> None:
-    """List groups."""
+    """List target groups."""
     print_list(Listing(PATH, COLUMNS, limit, sort, as_json))
 
 

@@ -40,8 +40,8 @@ def import_files(
 ) -> None:
     """Import results of nmap, nuclei, httpx, naabu or subfinder.
 
-    Reads nmap's XML and the others' JSON. Each file becomes a run, and nothing is scanned. Existing findings
-    and services stay open. A malformed file changes nothing and does not stop the other files.
+    Reads nmap's XML and the others' JSON. Each file is recorded as a run, but nothing is scanned. Existing
+    findings and services stay open. A malformed file changes nothing and does not stop the other files.
     """
     options = {"format": scan_format, "network": network, "create_targets": str(not existing_only).lower()}
     results: list[Json] = []

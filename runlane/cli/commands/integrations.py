@@ -215,9 +215,9 @@ def replay(
     reason: Reason = None,
     as_json: JsonFlag = False,
 ) -> None:
-    """Resend past deliveries, or backfill earlier events.
+    """Resend past deliveries, or send events from before the integration was created.
 
-    Queues at most 1,000 deliveries per call and keeps their IDs.
+    One call queues at most 1,000 deliveries. Events keep their IDs, so receivers can deduplicate them.
     """
     if not backfill and (until or event):
         raise CommandError("--until and --event require --backfill.", ExitCode.USAGE)
@@ -234,7 +234,7 @@ def replay(
 
 @app.command("redeliver")
 def redeliver(delivery: Delivery, reason: Reason = None, as_json: JsonFlag = False) -> None:
-    """Resend one delivery with the same ID."""
+    """Resend one delivery with the same event ID."""
     with open_client() as client:
         result = client.post(f"{DELIVERIES}/{delivery}/replay", {"reason": reason})
     print_created(result, result["id"], "Queued for redelivery.", as_json=as_json)

@@ -217,7 +217,7 @@ def triage_findings(
 ) -> None:
     """Set the status of findings.
 
-    Later scans do not change it, but they reopen resolved findings that recur.
+    Later scans keep this status, except that they reopen a resolved finding if they detect it again.
     """
     with open_client() as client:
         ids = [client.resolve("/v1/findings", each) for each in findings]

@@ -174,7 +174,7 @@ def rerun(
     reason: Reason = None,
     as_json: JsonFlag = False,
 ) -> None:
-    """Rerun a finished job. Creates a new run unless the job's step is still open."""
+    """Rerun a finished job. Creates a new run if the job's step has already finished."""
     with open_client() as client:
         path = f"{PATH}/{client.resolve(PATH, job)}/rerun"
         result = client.post(path, {"follow": follow, "reason": reason}, idempotent=True)

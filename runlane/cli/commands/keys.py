@@ -184,7 +184,10 @@ def sign_in(
 
 
 async def create_sign_in_link(settings: "Settings", workspace: str, subject: str, group: str | None) -> str:
-    """Return a sign-in link for a member. With a `group`, first add or move the member to it."""
+    """Return a console sign-in link for the member with the email address or user name `subject`.
+
+    If `group` is given, the member is first created in, or moved to, that permission group.
+    """
     from runlane.workspaces import api_keys, members, sessions
     from runlane.workspaces import service as workspace_service
 
@@ -200,7 +203,7 @@ async def create_sign_in_link(settings: "Settings", workspace: str, subject: str
 
 
 def _load_settings() -> "Settings":
-    """Load settings from the environment and the running local stack."""
+    """Load settings from the environment and from the running local installation, if there is one."""
     from runlane.embedded.urls import adopt_running_stack
     from runlane.events import use_redaction
     from runlane.settings import Settings

@@ -84,7 +84,7 @@ def add(
     timeout: Annotated[float, typer.Option(min=0, help="Seconds to wait.")] = DEFAULT_TIMEOUT_S,
     as_json: JsonFlag = False,
 ) -> None:
-    """Ingest CVE, OSV or KEV records, Markdown, HTML, PDF or text. Exits with 10 if a document fails."""
+    """Add advisories as CVE, OSV or KEV JSON, Markdown, HTML, PDF or text. Exits with 10 if one fails."""
     options = without_none(publisher=publisher, rank=rank, mode=mode)
     with open_client() as client:
         results = add_sources(client, locations, options, timeout if wait else None)
@@ -108,7 +108,10 @@ def add(
 def add_sources(
     client: ApiClient, locations: Sequence[str], options: Mapping[str, str], timeout_s: float | None
 ) -> dict[str, Json]:
-    """Submit documents and return their sources by name. With a timeout, wait for the final results."""
+    """Submit files, folders or URLs to the knowledge base, and return the API's result for each by name.
+
+    If `timeout_s` is not None, this waits for processing to finish and returns the final results.
+    """
     names = dict.fromkeys(name for location in locations for name in _expand(location))
     results = {name: _submit(client, name, options) for name in names}
     if timeout_s is None:
@@ -121,7 +124,7 @@ def add_sources(
 
 
 def _expand(location: str) -> list[str]:
-    """Return a URL or file itself, or the files below a folder except hidden ones."""
+    """Return the non-hidden files below `location` if it is a folder, and otherwise just `location`."""
 
     def walk() -> Iterator[str]:
         unreadable: list[OSError] = []
@@ -141,7 +144,11 @@ def _uri(name: str) -> str:
 
 
 def _submit(client: ApiClient, name: str, options: Mapping[str, str]) -> Json:
-    """Submit one document. If it is rejected, return a failed result so that the others continue."""
+    """Submit one file or URL to the knowledge base and return the API's result.
+
+    A rejection is returned as a failed result instead of raised, so that the other documents are still
+    submitted.
+    """
     request = {"uri": _uri(name), **options}
     try:
         if "://" in name:
@@ -230,7 +237,7 @@ def search(
     limit: Annotated[int, typer.Option(min=1, max=50, help="Maximum number of subjects and passages.")] = 10,
     as_json: JsonFlag = False,
 ) -> None:
-    """Search subjects and the text of all documents."""
+    """Search the knowledge base's subjects, such as CVEs, and the text of its documents."""
     with open_client() as client:
         found = client.get(f"{PATH}/search", {"q": " ".join(words), "limit": limit})
     if as_json:
@@ -257,7 +264,7 @@ def show(
     ] = None,
     as_json: JsonFlag = False,
 ) -> None:
-    """Show a subject's wiki article: its facts, conflicting claims and sources."""
+    """Show the wiki article about a subject such as a CVE: its facts, disagreements and sources."""
     path = f"{PATH}/subjects/{quote(subject, safe='')}"
     with open_client() as client:
         found = client.get(f"{path}/articles/{revision}" if revision else path)
@@ -314,7 +321,7 @@ def list_claims(
     limit: Limit = 50,
     as_json: JsonFlag = False,
 ) -> None:
-    """List the claims extracted from each source document."""
+    """List the statements (claims) extracted from each document."""
     print_list(
         Listing(CLAIMS, CLAIM_COLUMNS, limit, None, as_json), without_none(subject=subject, status=status)
     )
@@ -327,13 +334,13 @@ def upgrade(
     wait: Wait = True,
     as_json: JsonFlag = False,
 ) -> None:
-    """Index a source's text or extract its claims, if its original --mode skipped those steps."""
+    """Make a document searchable or extract facts from it, if its original --mode skipped those steps."""
     _run(f"{_source_path(source)}/upgrade", {"mode": mode}, f"Upgraded {source}.", wait=wait, as_json=as_json)
 
 
 @app.command("delete")
 def delete(source: SourceName, reason: Reason = None, wait: Wait = True, as_json: JsonFlag = False) -> None:
-    """Delete a source and its claims."""
+    """Delete a file or URL from the knowledge base, with the statements extracted from it."""
     with open_client() as client:
         deleted = client.delete(_source_path(source), reason)
         if wait:
@@ -351,13 +358,13 @@ def _review(action: str, claims: list[str], reason: str | None, as_json: bool) -
 
 @app.command("accept")
 def accept(claims: ClaimIds, reason: Reason = None, as_json: JsonFlag = False) -> None:
-    """Accept proposed or retracted claims, so that they count as evidence for facts."""
+    """Accept proposed or retracted statements (claims), so that they count as evidence for facts."""
     _review("accept", claims, reason, as_json)
 
 
 @app.command("retract")
 def retract(claims: ClaimIds, reason: Reason = None, as_json: JsonFlag = False) -> None:
-    """Ignore claims, even if later versions of their documents repeat them."""
+    """Ignore extracted statements (claims), even if later versions of their documents repeat them."""
     _review("retract", claims, reason, as_json)
 
 
@@ -411,13 +418,13 @@ def refresh(wait: Wait = True, as_json: JsonFlag = False) -> None:
 
 @app.command("reprocess")
 def reprocess(wait: Wait = True, as_json: JsonFlag = False) -> None:
-    """Extract claims from all stored documents again, with the current settings and language model."""
+    """Extract statements from all stored documents again, with the current settings and language model."""
     _run(f"{PATH}/reprocess", None, "Reprocessed all documents.", wait=wait, as_json=as_json)
 
 
 @app.command("status")
 def show_status(as_json: JsonFlag = False) -> None:
-    """Show the settings, token usage and queued work."""
+    """Show the knowledge base's settings, language model token usage and queued work."""
     with open_client() as client:
         found = client.get(PATH)
     counted = found | {"recent_failures": len(get_field(found, "recent_failures", list[Json]))}
@@ -427,7 +434,7 @@ def show_status(as_json: JsonFlag = False) -> None:
 
 @app.command("pack")
 def show_pack() -> None:
-    """Print the pack: the YAML that defines subjects, products and predicates."""
+    """Print the pack: the YAML that defines which subjects, products and kinds of facts are extracted."""
     with open_client() as client:
         print("\n".join(map(escape_controls, str(client.get(f"{PATH}/pack")["yaml"]).splitlines())))
 
@@ -446,7 +453,7 @@ def configure(
     wait: Wait = True,
     as_json: JsonFlag = False,
 ) -> None:
-    """Change the workspace's settings. A new pack reprocesses all documents."""
+    """Change the knowledge base's settings. New extraction rules (--pack) reprocess all documents."""
     given = {"trust_model": trust_model, "daily_tokens": daily_tokens, "wiki": wiki}
     changes: Json = {name: value for name, value in given.items() if value is not None}
     if pack is not None:

@@ -20,7 +20,7 @@ COLLECTION = ScopedCollection("job-limits", (
 
 @app.command("list")
 def list_limits(platform: PlatformFlag = False, as_json: JsonFlag = False) -> None:
-    """List job limits and their current usage."""
+    """List the caps on concurrent jobs and on job starts per minute, with their current usage."""
     COLLECTION.print(platform, as_json=as_json)
 
 

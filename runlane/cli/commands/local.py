@@ -47,7 +47,7 @@ def up(
 
 
 def down(state: StateDir = None, as_json: JsonFlag = False) -> None:
-    """Stop the local stack and keep its data."""
+    """Stop the local installation and keep its data."""
     from runlane.embedded.shutdown import down as take_down
     from runlane.logs import configure
 
@@ -97,7 +97,7 @@ def demo(
     ] = None,
     as_json: JsonFlag = False,
 ) -> None:
-    """Scan a local lab network and verify the results."""
+    """Scan a test network on this machine and verify the results."""
     from runlane.cli.demo import DemoOptions, run_demo
 
     options = DemoOptions(state or state_dir() / "demo", base, keep_running=keep, is_json=as_json)

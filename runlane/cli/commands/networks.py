@@ -64,7 +64,7 @@ def update(
     ] = None,
     as_json: JsonFlag = False,
 ) -> None:
-    """Rename a network or replace its CIDRs. They must cover all of its targets."""
+    """Rename a network or replace its CIDRs. The new CIDRs must cover all of the network's targets."""
     changes: Json = {"name": name} if name else {}
     if cidr:
         changes["cidrs"] = cidr

@@ -51,7 +51,7 @@ def abort(operation: OperationId, reason: Reason = None, as_json: JsonFlag = Fal
 
 
 def wait_for_operation(client: ApiClient, operation_id: str) -> Json:
-    """Poll an operation until it finishes, reporting progress."""
+    """Poll a bulk operation until it finishes, printing its progress, and return its final state."""
     while True:
         found = client.get(f"{PATH}/{operation_id}")
         if found["finished_at"] is not None:
@@ -61,5 +61,5 @@ def wait_for_operation(client: ApiClient, operation_id: str) -> Json:
 
 
 def print_operation(found: Json, as_json: bool) -> None:
-    """Print an operation as fields or JSON."""
+    """Print a bulk operation as name and value pairs, or as JSON."""
     print_resource(found, [(column.heading, found[column.key]) for column in COLUMNS], as_json=as_json)

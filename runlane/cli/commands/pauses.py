@@ -1,4 +1,4 @@
-"""The `runlane pause` commands."""
+"""The `runlane pause` commands, which keep new scan jobs from starting."""
 
 import typer
 
@@ -17,7 +17,7 @@ COLUMNS = (
 
 @app.command("list")
 def list_pauses(platform: PlatformFlag = False, as_json: JsonFlag = False) -> None:
-    """List active pauses."""
+    """List the active pauses that keep scan jobs from starting."""
     print_all(_path(platform), COLUMNS, as_json=as_json)
 
 

@@ -71,12 +71,12 @@ def lanes() -> None:
 
 
 def core() -> None:
-    """Run the worker for workflows and maintenance schedules."""
+    """Run the Temporal worker for scan workflows and periodic maintenance."""
     _run("core", _run_core)
 
 
 def results() -> None:
-    """Run the worker that merges results into the inventory."""
+    """Run the Temporal worker that adds scan results to the inventory."""
     from runlane.worker import run_results
 
     _run("results", run_results)
@@ -138,7 +138,8 @@ async def migrate_database(
 ) -> None:
     """Apply migrations, register built-in tools and create buckets. Idempotent.
 
-    `apply_migrations` receives the owner's URL if the schema is outdated. By default, this process migrates.
+    If the schema is outdated, `apply_migrations` is called with the database URL of the role that owns the
+    schema. If it is not given, the migrations run in this process.
     """
     from runlane.cli.startup import require_database
     from runlane.db.connection import open_pool
@@ -267,7 +268,8 @@ async def _until_stopped(
 
     def abort() -> None:
         log.error("shutdown_timed_out", timeout_s=timeout_s)
-        os._exit(ExitCode.UNEXPECTED)  # As safe as a crash, from which all work is recovered.
+        # Exiting abruptly is safe, because all work is recovered after a crash.
+        os._exit(ExitCode.UNEXPECTED)
 
     def begin_shutdown() -> None:
         stop.set()
@@ -287,7 +289,7 @@ async def _until_stopped(
 
 
 async def _wait_for_schema(settings: "Settings", stop: asyncio.Event) -> bool:
-    """Wait for the current schema, if a database is configured. Return False if stopped first."""
+    """Wait until the database, if one is configured, is migrated. Return False if `stop` is set first."""
     if not settings.database_system_url:
         return True
     from runlane.db.migrate import wait_for_schema

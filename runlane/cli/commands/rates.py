@@ -22,7 +22,7 @@ Network = Annotated[str | None, typer.Option("--network", help="Internal network
 
 @app.command("list")
 def list_rates(platform: PlatformFlag = False, as_json: JsonFlag = False) -> None:
-    """List rate limits."""
+    """List the limits on scan packets or requests per second."""
     COLLECTION.print(platform, as_json=as_json)
 
 
@@ -35,7 +35,7 @@ def put(
     reason: Reason = None,
     as_json: JsonFlag = False,
 ) -> None:
-    """Create or replace a rate limit. With --platform, it applies to each target separately."""
+    """Limit scan packets or requests per second. With --platform, each target has its own allowance."""
     if platform and (target or network):
         raise CommandError("--platform cannot be combined with --target or --network.", ExitCode.USAGE)
     body: Json = {"per_second": per_second, "reason": reason}

@@ -124,7 +124,10 @@ def update(
 
 @app.command("run")
 def run(schedule: ScheduleId, reason: Reason = None, as_json: JsonFlag = False) -> None:
-    """Trigger a schedule now, even if it is paused. Its overlap policy applies."""
+    """Start a schedule's run now, even if it is paused.
+
+    If its previous run has not finished, the schedule's overlap policy decides what happens.
+    """
     with open_client() as client:
         path = f"{PATH}/{client.resolve_name(PATH, schedule)}/run"
         fired = client.post(path, {"reason": reason}, idempotent=True)

@@ -1,4 +1,4 @@
-"""The `runlane sweep` commands. They connect directly to Temporal and need no API key."""
+"""The `runlane sweep` commands, which manage periodic maintenance through Temporal and need no API key."""
 
 import asyncio
 from collections.abc import AsyncIterator

@@ -1,1 +1,1 @@
-"""One transport per integration kind, and the SSRF-guarded HTTP client that they share."""
+"""The code that sends to each kind of integration (its transport), and a shared SSRF-safe HTTP client."""

@@ -1,4 +1,4 @@
-"""Validation of transport configurations and secrets. Errors never include the submitted values."""
+"""Validation of integrations' configurations and secrets. Errors never include the submitted values."""
 
 from collections.abc import Mapping
 from typing import Annotated, Generic, TypeVar

@@ -34,7 +34,10 @@ class ForbiddenEndpoint(ValueError):
 
 @dataclass(frozen=True, slots=True)
 class EgressPolicy:
-    """The non-public networks that may be contacted, and the platform's own servers, which may not."""
+    """The destinations that outbound requests may reach.
+
+    Public addresses and the listed private networks are allowed. Runlane's own servers never are.
+    """
 
     networks: tuple[str, ...] = ()
     platform_servers: frozenset[tuple[str, int]] = frozenset()
@@ -59,7 +62,10 @@ class EgressPolicy:
         return cls(texts, frozenset(server for server in servers if server is not None))
 
     def allows(self, address: str, *, internal_only: bool = False) -> bool:
-        """Check an IP address. With `internal_only`, it must be inside the allowed networks."""
+        """Return whether an IP address may be contacted.
+
+        With `internal_only`, public addresses are refused unless they are in the allowed networks.
+        """
         return is_allowed(address, self.networks, is_bound=internal_only)
 
     def validate_url(self, url: str) -> SplitResult:
@@ -111,7 +117,7 @@ def _split_url(url: str) -> SplitResult:
 
 
 def _parse_server(url: str) -> tuple[str, int] | None:
-    """Return the host and port of a platform server, or None if its URL has no single host and port."""
+    """Return `(host, port)` from the URL of one of Runlane's servers, or None if it has no single pair."""
     parts = urlsplit(url if "//" in url else f"//{url}")
     try:
         port = parts.port or SCHEMES.get(parts.scheme)

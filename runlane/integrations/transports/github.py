@@ -56,7 +56,7 @@ class _Comment(BaseModel):
 
 
 class GithubTracker:
-    """The `Tracker` for GitHub."""
+    """The issue tracker operations for GitHub Issues."""
 
     def __init__(
         self, client: AsyncClient, at: datetime, config: GithubConfig, secrets: GithubSecrets
@@ -89,7 +89,7 @@ class GithubTracker:
         return _ticket(issue, is_new=True)
 
     async def has_comment(self, ticket: Ticket, finding: TicketContent) -> bool:
-        """Return whether the issue has a comment for this event, checking the first 100 made since then."""
+        """Return whether the issue has a comment for this event, among the first 100 made since the event."""
         since = quote(finding.since, safe="")
         url = f"{self._issues}/{ticket.key}/comments?since={since}&per_page=100"
         comments = await self._client.fetch("GET", url, None, RootModel[list[_Comment]])

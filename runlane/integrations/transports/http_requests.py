@@ -85,7 +85,10 @@ class OutboundResponse:
         return redact_excerpt(shown.decode("utf-8", errors="replace"), self.sensitive)
 
     def to_result(self, at: datetime, *, status: int | None = None) -> SendResult:
-        """Summarize the response. `status` overrides a misleading HTTP status."""
+        """Convert the response to a delivery result.
+
+        `status`, if given, replaces a misleading HTTP status.
+        """
         retry_after_s = parse_retry_after(self.headers.get("retry-after", ""), at)
         return SendResult(status or self.status, retry_after_s, self.excerpt)
 
@@ -107,8 +110,9 @@ async def send_request(
 ) -> OutboundResponse:
     """Send one request, without redirects or retries, and read the response up to its size limit.
 
-    Pass the attempt's timeout as `status_timeout` if the status decides the outcome. It is lifted once the
-    status has arrived, and a slow or broken body is then truncated, as is that of any error response.
+    If only the response's status matters, pass the timeout of the whole attempt as `status_timeout`. It is
+    cancelled once the status has arrived, so that a slow body cannot turn a success into a failure. In that
+    case, and for any error status, a slow or broken body is truncated instead of raising an error.
 
     Raises:
         EndpointUnreachable: There was no response. The message includes neither path nor headers.
@@ -136,7 +140,7 @@ async def send_request(
 async def post_json(
     client: httpx2.AsyncClient, url: str, body: bytes, sensitive: tuple[str, ...], /, **headers: str
 ) -> OutboundResponse:
-    """Make an attempt that consists of a single POST request. Raises as `send_request` does."""
+    """Post a JSON body within the time limit of one delivery attempt. Raises the errors of `send_request`."""
     request = OutboundRequest("POST", url, {"Content-Type": "application/json", **headers}, body, sensitive)
     async with attempt_timeout() as timeout:
         return await send_request(client, request, status_timeout=timeout)

@@ -1,7 +1,7 @@
 """The Jira tracker. Source: Jira Cloud platform REST API v3; Atlassian Document Format.
 
-Each issue has a label that identifies its finding. A new issue takes seconds to appear in Jira's search; the
-first retry comes after about five seconds.
+Each issue has a label that identifies its finding. A retry searches for that label to avoid a duplicate. A
+new issue takes seconds to become searchable, and the first retry comes after about five seconds.
 """
 
 import base64
@@ -71,7 +71,7 @@ class _Transitions(BaseModel):
 
 
 class JiraTracker:
-    """The `Tracker` for Jira."""
+    """The issue tracker operations for Jira."""
 
     def __init__(self, client: AsyncClient, at: datetime, config: JiraConfig, secrets: JiraSecrets) -> None:
         basic = base64.b64encode(f"{config.email}:{secrets.token}".encode()).decode()

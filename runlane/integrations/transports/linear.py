@@ -131,7 +131,7 @@ class _Errors(BaseModel):
 
 
 class LinearTracker:
-    """The `Tracker` for Linear."""
+    """The issue tracker operations for Linear."""
 
     def __init__(
         self, client: AsyncClient, at: datetime, config: LinearConfig, secrets: LinearSecrets
@@ -191,9 +191,9 @@ class LinearTracker:
         return parse_response(model, parse_response(_Reply, response.body).data)
 
     def _id(self, marker: str) -> str:
-        """Derive a deterministic UUIDv4 for an issue or comment.
+        """Derive a deterministic id, in UUIDv4 format, for a Linear issue or comment from its `marker`.
 
-        The team is an input, as Linear's ids are global.
+        The team id is hashed in too, because Linear's ids must be unique across all teams.
         """
         digest = sha256(f"{self._config.team_id}/{marker}".encode()).digest()
         return str(UUID(bytes=digest[:16], version=4))

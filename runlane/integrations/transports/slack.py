@@ -25,7 +25,7 @@ _GONE: Final = ("channel_is_archived", "no_service", "no_team", "invalid_token",
 
 
 class SlackConfig(TransportConfig):
-    """Slack settings. There are none, because the webhook URL determines the channel."""
+    """The settings of a Slack integration, which are empty because the webhook URL determines the channel."""
 
 
 class SlackSecrets(TransportConfig):

@@ -188,7 +188,10 @@ class GuardedBackend(httpcore2.AsyncNetworkBackend):
         raise httpcore2.ConnectError("The endpoint's host name could not be resolved.")
 
     async def _reject_platform_servers(self, host: str, port: int, addresses: Sequence[str]) -> None:
-        """Reject the platform's own servers by address and port. They are often in an allowed network."""
+        """Raise `DeliveryRejected` if the address and port belong to one of Runlane's own servers.
+
+        These need their own check because they are often inside an allowed network.
+        """
         for own_host in (known for known, known_port in self._policy.platform_servers if known_port == port):
             with suppress(OSError, UnicodeError):  # a server that does not resolve cannot match
                 own = [own_host] if parse_address(own_host) else await self._resolve(own_host, port)
@@ -219,7 +222,7 @@ class GuardedBackend(httpcore2.AsyncNetworkBackend):
 
 @dataclass(slots=True)
 class _HeaderBudget:
-    """The number of bytes that may still arrive before the current response's body."""
+    """The number of header bytes that the current response may still send."""
 
     remaining: int = MAX_HEADER_BYTES
 

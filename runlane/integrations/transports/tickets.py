@@ -54,7 +54,7 @@ ModelT = TypeVar("ModelT", bound=BaseModel)
 
 @dataclass(frozen=True, slots=True)
 class TicketContent:
-    """A finding event prepared for a ticket. All strings are single lines of plain text."""
+    """The details of an event about a finding, formatted for a ticket as single lines of plain text."""
 
     marker: str
     """Identifies the finding across events. It contains only letters, digits and hyphens."""
@@ -73,7 +73,7 @@ class TicketContent:
 class Ticket:
     """An existing ticket. `key` identifies it in the tracker's API, and `ref` is its link for users.
 
-    `is_new` means that it was created for the event being delivered, possibly by an earlier attempt.
+    `is_new` means that the ticket was created for the event being delivered, possibly by an earlier attempt.
     """
 
     key: str
@@ -114,7 +114,10 @@ class TrackerError(Exception):
 
 @dataclass(frozen=True, slots=True)
 class TrackerClient:
-    """A JSON client for one attempt. `to_result` interprets the tracker's error responses."""
+    """An HTTP client for an issue tracker's JSON API, used for one delivery attempt.
+
+    `to_result` converts the tracker's error responses to delivery results.
+    """
 
     client: AsyncClient
     at: datetime
@@ -142,7 +145,7 @@ class TrackerClient:
 
 
 def parse_response(model: type[ModelT], response: bytes | Mapping[str, object]) -> ModelT:
-    """Parse a response or a part of one. Raises `EndpointUnreachable` if it has another shape."""
+    """Parse an issue tracker's response into `model`, or raise `EndpointUnreachable` if it does not fit."""
     try:
         if isinstance(response, bytes):
             return model.model_validate_json(response)

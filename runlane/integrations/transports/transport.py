@@ -36,7 +36,8 @@ class DeliveryRejected(Refused):
 class EndpointGone(Refused):
     """The endpoint reported that it no longer exists, so the integration must be disabled.
 
-    The response `excerpt` is kept out of the message, because fewer users may see it.
+    `excerpt` is the start of the response body. It is not part of the error message, because reading it
+    requires more permissions.
     """
 
     default_code = "integration.gone"
@@ -60,7 +61,8 @@ class Endpoint:
 class OutboundMessage:
     """A message to send. `event_id` and `body` are the same on every attempt.
 
-    `sequence` is the event's bus position, and `digest_count` is the number of events that it represents.
+    `sequence` is the event's sequence number, and `digest_count` is the number of events that the message
+    summarizes.
     """
 
     event_id: UUID

@@ -45,7 +45,7 @@ _CODECS: Final[Mapping[str, Codec[Any]]] = {
 class Committer:
     pool: Pool
     functions: WorkerFunctions
-    kinds: Mapping[str, AnyKind]  # Those that this worker runs.
+    kinds: Mapping[str, AnyKind]  # The kinds of work item that this worker runs.
 
     def is_needed(self, message: SuccessMessage) -> bool:
         """Return whether a handler's result must be committed in its own transaction instead of in a batch.

@@ -199,7 +199,8 @@ class WorkExecutor:
         if lane == ClaimLane.EXTRACTION:
             return self._free_slots(lane)
         prefetch = self._prefetch.items
-        if len(self._waiting) > prefetch // 2:  # Waiting for more room makes the claims larger.
+        # Waiting for more free capacity lets each claim fetch more items.
+        if len(self._waiting) > prefetch // 2:
             return 0
         return self._free_slots(lane) + prefetch - len(self._waiting)
 

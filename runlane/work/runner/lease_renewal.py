@@ -20,7 +20,7 @@ from runlane.work.usage import record_usage
 
 log = structlog.get_logger(__name__)
 
-RENEWALS_PER_LEASE: Final = 3  # Two renewals in a row may fail.
+RENEWALS_PER_LEASE: Final = 3  # A lease survives two failed renewals in a row.
 MIN_TIMEOUT_S: Final = 5.0
 RETRY_DELAY: Final = timedelta(seconds=1)
 PROGRESS_DELAY_S: Final = 1.0  # Progress reports within this time share one renewal.

@@ -226,7 +226,7 @@ class HandlerProcess(asyncio.SubprocessProtocol):
         if not self._stdin.is_closing():
             self._stdin.abort()  # The watchdog now kills all its descendants.
         await asyncio.wait({self._exited}, timeout=_KILL_TIMEOUT_S)
-        # The rest matters only if the watchdog itself was killed or stopped.
+        # The following cleanup is needed only if the watchdog itself was killed or stopped.
         kill_group(self._transport.get_pid())
         with suppress(OSError):  # Reading /proc needs a file descriptor.
             kill_marked(names.HANDLER_MARKER_ENV, self._marker)
