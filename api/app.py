@@ -3,8 +3,9 @@
 from collections.abc import AsyncIterator, Callable
 from contextlib import AbstractAsyncContextManager, asynccontextmanager
 from importlib.metadata import version
+from typing import Final
 
-from fastapi import APIRouter, Depends, FastAPI
+from fastapi import FastAPI
 from fastapi.responses import RedirectResponse
 from fastapi_offline import FastAPIOffline
 from starlette.routing import Route
@@ -14,7 +15,6 @@ from api.authentication import OPENAPI_PATH, AuthenticationMiddleware
 from api.blackouts.routes import router as blackouts
 from api.connectors.routes import router as connectors
 from api.definitions.routes import router as definitions
-from api.dependencies import reject_unknown_query
 from api.events.routes import router as events
 from api.exclusions.routes import router as exclusions
 from api.health.routes import metrics_router, monitor_api
@@ -45,9 +45,40 @@ from api.work_items.routes import router as work_items
 from api.worker.routes import router as worker
 from api.workers.routes import router as workers
 from runlane.core import names
-from runlane.core.errors import Forbidden, Invalid, RateLimited, Unauthenticated, Unavailable
 from runlane.settings import Settings
 from runlane.telemetry.process import open_telemetry
+
+_ROUTERS: Final = (
+    worker,
+    health,
+    streaming,
+    targets,
+    networks,
+    projects,
+    runs,
+    imports,
+    definitions,
+    connectors,
+    secrets,
+    members,
+    integrations,
+    schedules,
+    jobs,
+    notifications,
+    pauses,
+    limits,
+    exclusions,
+    blackouts,
+    inventory,
+    knowledge,
+    reports,
+    statistics,
+    events,
+    workers,
+    work_items,
+    metrics_router,
+)
+"""Routes match in order: the busiest come first, and `/events/stream` precedes `/events/{sequence}`."""
 
 
 def create_app(settings: Settings) -> FastAPI:
@@ -57,7 +88,6 @@ def create_app(settings: Settings) -> FastAPI:
         version=version("runlane"),
         description=openapi.DESCRIPTION,
         lifespan=lifespan(settings),
-        generate_unique_id_function=lambda route: route.name,
         static_url="/docs/static",
         swagger_ui_parameters={"docExpansion": "none", "validatorUrl": None},
         redoc_url=None,
@@ -71,10 +101,7 @@ def create_app(settings: Settings) -> FastAPI:
     problems.install(app)
     app.add_middleware(RequestIdMiddleware)
     app.add_middleware(TelemetryMiddleware)
-    # Included routers check all their routes for changes on each request, which slows down this hot path.
-    app.router.routes.extend(worker.routes)
-    app.include_router(health)
-    app.include_router(_build_v1_router())
+    app.router.routes.extend(route for router in _ROUTERS for route in router.routes)
     mcp = LazyApp("api.mcp.server:McpEndpoint", limit_bytes=settings.body_limit_bytes)
     app.router.routes.append(Route(names.MCP_PATH, mcp, methods=["POST"]))
     for path in ("/", names.CONSOLE_PATH):
@@ -82,42 +109,6 @@ def create_app(settings: Settings) -> FastAPI:
     app.mount(names.CONSOLE_PATH, LazyApp("api.console.app:create_console"))
     openapi.install(app)
     return app
-
-
-def _build_v1_router() -> APIRouter:
-    common_errors = problems.problems(Unauthenticated, Forbidden, Invalid, RateLimited, Unavailable)
-    router = APIRouter(prefix="/v1", responses=common_errors)
-    # Routes match in order, so `/events/stream` precedes `/events/{sequence}`.
-    for resource in (
-        streaming,
-        targets,
-        networks,
-        projects,
-        runs,
-        imports,
-        definitions,
-        connectors,
-        secrets,
-        members,
-        integrations,
-        schedules,
-        jobs,
-        notifications,
-        pauses,
-        limits,
-        exclusions,
-        blackouts,
-        inventory,
-        knowledge,
-        reports,
-        statistics,
-        events,
-        workers,
-        work_items,
-        metrics_router,
-    ):
-        router.include_router(resource, dependencies=[Depends(reject_unknown_query)])
-    return router
 
 
 def lifespan(settings: Settings) -> Callable[[FastAPI], AbstractAsyncContextManager[None]]:

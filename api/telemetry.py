@@ -84,8 +84,5 @@ def _get_route(scope: Scope) -> str:
     route = scope.get("route")
     if route is None or isinstance(route, Mount):
         return "unmatched"
-    # A route does not know the prefix under which it was included or mounted.
-    prefix = scope.get("root_path", "")
-    if scope["path"].startswith(ROOT) and not route.path.startswith(ROOT):
-        prefix = ROOT.rstrip("/")
-    return f"{prefix}{route.path}"
+    # A route does not know the prefix under which it was mounted.
+    return f"{scope.get('root_path', '')}{route.path}"

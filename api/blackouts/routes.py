@@ -3,17 +3,18 @@
 from typing import Annotated
 from uuid import UUID
 
-from fastapi import APIRouter, Path
+from fastapi import Path
 
 from api.blackouts.schemas import Blackout, Blackouts, NewBlackout
 from api.dependencies import ReadRuns, WritePolicies
 from api.problems import problems
+from api.routers import create_router
 from api.schemas import ReasonQuery
 from runlane.core.errors import Conflict, Invalid, NotFound
 from runlane.registry.policies import blackouts
 from runlane.registry.policies.blackout_windows import OneOffPeriod, WeeklyPeriod
 
-router = APIRouter(tags=["blackouts"])
+router = create_router("blackouts")
 
 WindowId = Annotated[UUID, Path(description="The blackout window's id.")]
 

@@ -2,17 +2,18 @@
 
 from typing import Annotated
 
-from fastapi import APIRouter, Path
+from fastapi import Path
 
 from api.connectors.schemas import Connector, ConnectorChanged, Connectors, NewConnector
 from api.dependencies import ReadRuns, ScopedReadRuns, ScopedWritePolicies
 from api.problems import problems
+from api.routers import create_router
 from api.schemas import ReasonRequest, get_reason
 from runlane.core.errors import Conflict, NotFound
 from runlane.registry.definitions import connectors
 from runlane.tools.connectors import Manifest, load_manifest, read_manifest
 
-router = APIRouter(tags=["connectors"])
+router = create_router("connectors")
 
 Slug = Annotated[str, Path(pattern=r"^[a-z0-9][a-z0-9-]{1,63}$", description="The connector's slug.")]
 

@@ -87,13 +87,24 @@ class ConsoleRoute:
 
 
 ROUTES: Final[list[ConsoleRoute]] = []
+_ROUTES_BY_SECTION: Final[dict[str, list[ConsoleRoute]]] = {}
+"""The routes by their first path segment, which is never a parameter. A page looks up each of its links."""
+
+
+def _register(route: ConsoleRoute) -> None:
+    ROUTES.append(route)
+    _ROUTES_BY_SECTION.setdefault(_get_section(route.path), []).append(route)
+
+
+def _get_section(path: str) -> str:
+    return path.removeprefix("/").partition("/")[0]
 
 
 def page(path: str, scope: Scope | None, label: str = "") -> Callable[[_PageT], _PageT]:
     """Return a decorator that registers a console page. Its handler takes a `Context` and path parameters."""
 
     def register(handler: _PageT) -> _PageT:
-        ROUTES.append(ConsoleRoute(path, scope, label, handler))
+        _register(ConsoleRoute(path, scope, label, handler))
         return handler
 
     return register
@@ -107,7 +118,7 @@ def action(path: str, scope: Scope | None, label: str, style: str = "") -> Calla
     """
 
     def register(handler: _ActionT) -> _ActionT:
-        ROUTES.append(ConsoleRoute(path, scope, label, handler, is_action=True, style=style))
+        _register(ConsoleRoute(path, scope, label, handler, is_action=True, style=style))
         return handler
 
     return register
@@ -116,7 +127,8 @@ def action(path: str, scope: Scope | None, label: str, style: str = "") -> Calla
 def find_route(url: str) -> ConsoleRoute | None:
     """Return the route that matches a URL relative to the console's root, or None."""
     path = url.partition("?")[0]
-    return next((route for route in ROUTES if route.pattern.fullmatch(path)), None)
+    candidates = _ROUTES_BY_SECTION.get(_get_section(path), ())
+    return next((route for route in candidates if route.pattern.fullmatch(path)), None)
 
 
 def find_parent(path: str) -> str:

@@ -3,17 +3,18 @@
 from typing import Annotated
 from uuid import UUID
 
-from fastapi import APIRouter, Path
+from fastapi import Path
 
 from api.definitions.schemas import DefinitionVersion, NewDefinition, NewProfile, Profile, SavedDefinition
 from api.dependencies import Paging, ReadRuns, WriteRuns
 from api.problems import problems
+from api.routers import create_router
 from api.schemas import PageOf, ReasonQuery
 from runlane.core.errors import Conflict, NotFound
 from runlane.registry.definitions import profiles
 from runlane.registry.definitions import service as definition_service
 
-router = APIRouter(tags=["definitions"])
+router = create_router("definitions")
 
 DefinitionId = Annotated[UUID, Path(description="The saved definition's id.")]
 ProfileId = Annotated[UUID, Path(description="The config profile's id.")]

@@ -3,7 +3,7 @@
 from typing import Annotated
 from uuid import UUID
 
-from fastapi import APIRouter, Path, Query
+from fastapi import Path, Query
 
 from api.dependencies import PlatformAdmin, ReadEvents, WriteEvents
 from api.events.schemas import (
@@ -22,13 +22,14 @@ from api.events.schemas import (
     UnroutableEntry,
 )
 from api.problems import problems
+from api.routers import create_router
 from api.schemas import Items, PageOf, ReasonRequest, get_reason
 from runlane.bus import checkpoints, dead_letters
 from runlane.bus import queries as bus_queries
 from runlane.core.errors import NotFound
 from runlane.db.pagination import MAX_LIMIT
 
-router = APIRouter(tags=["events"])
+router = create_router("events")
 
 SequenceNumber = Annotated[int, Path(ge=1, lt=2**62, description="Sequence number of the event.")]
 

@@ -3,16 +3,17 @@
 from typing import Annotated
 from uuid import UUID
 
-from fastapi import APIRouter, Path
+from fastapi import Path
 
 from api.dependencies import PlatformAdmin, ScopedReadRuns, ScopedWritePolicies, WritePolicies
 from api.exclusions.schemas import CreatedExclusion, Exclusion, Exclusions, NewExclusion, NewPlatformExclusion
 from api.problems import problems
+from api.routers import create_router
 from api.schemas import ReasonQuery
 from runlane.core.errors import Conflict, NotFound
 from runlane.registry.runs import exclusions
 
-router = APIRouter(tags=["exclusions"])
+router = create_router("exclusions")
 
 ExclusionId = Annotated[UUID, Path(description="The exclusion's id.")]
 

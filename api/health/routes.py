@@ -12,6 +12,7 @@ from prometheus_client import CONTENT_TYPE_PLAIN_0_0_4, Metric
 from api.dependencies import AppResources, caller_with
 from api.health.schemas import Health, Readiness
 from api.resources import Resources
+from api.routers import create_router, get_operation_id
 from runlane.bus import checkpoints
 from runlane.bus.metrics import bus_metrics
 from runlane.core.errors import Unavailable
@@ -26,7 +27,7 @@ from runlane.telemetry.metrics import register_collector, render_metrics
 from runlane.work.metrics import work_metrics
 from runlane.workspaces.api_keys import Principal, Scope
 
-router = APIRouter(tags=["health"])
+router = APIRouter(tags=["health"], generate_unique_id_function=get_operation_id)
 
 READINESS_TIMEOUT_S: Final = 2.0
 
@@ -77,7 +78,7 @@ async def _check_pool(name: str, pool: Pool) -> str | None:
         return f"{name}.unavailable"
 
 
-metrics_router = APIRouter(tags=["health"])
+metrics_router = create_router("health")
 
 
 @metrics_router.get("/platform/metrics", response_class=Response)

@@ -4,11 +4,12 @@ from asyncio import to_thread
 from typing import Annotated, Final
 from uuid import UUID
 
-from fastapi import APIRouter, Path, Query, Request, Response
+from fastapi import Path, Query, Request, Response
 
 from api.dependencies import ReadRuns, caller_with, get_resources, open_access, require_workspace
 from api.imports.schemas import ImportQuery, ImportStarted, ImportSummary
 from api.problems import problems
+from api.routers import create_router
 from runlane.core import names
 from runlane.core.errors import Conflict, NotFound, TooLarge
 from runlane.registry.runs import imports
@@ -16,7 +17,7 @@ from runlane.tools.scan_files import read_scan_file
 from runlane.workspaces.api_keys import Principal, Scope
 from workflows.starters import RunToStart
 
-router = APIRouter(tags=["runs"])
+router = create_router("runs")
 
 _FILE: Final = {"content": {"application/octet-stream": {"schema": {"type": "string", "format": "binary"}}}}
 

@@ -5,7 +5,7 @@ from dataclasses import asdict, replace
 from typing import Annotated
 from uuid import UUID
 
-from fastapi import APIRouter, Path, Response
+from fastapi import Path, Response
 from pydantic import SecretStr
 
 from api.dependencies import Access, AppResources, Paging, ReadIntegrations, WriteIntegrations
@@ -22,6 +22,7 @@ from api.integrations.schemas import (
     ReplayRequest,
 )
 from api.problems import problems
+from api.routers import create_router
 from api.schemas import PageOf, ReasonQuery, ReasonRequest, get_reason
 from runlane.core.errors import Conflict, NotFound, PreconditionRequired, Stale
 from runlane.integrations import replay, service
@@ -31,7 +32,7 @@ from runlane.integrations.transports.masking import mask_config
 from runlane.integrations.transports.webhook_signing import generate_signing_key
 from runlane.workspaces.api_keys import Scope
 
-router = APIRouter(tags=["integrations"])
+router = create_router("integrations")
 
 IntegrationId = Annotated[UUID, Path(description="The integration's ID.")]
 DeliveryId = Annotated[UUID, Path(description="The delivery's ID.")]

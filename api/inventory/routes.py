@@ -3,7 +3,7 @@
 from typing import Annotated
 from uuid import UUID
 
-from fastapi import APIRouter, Path, Query, Response
+from fastapi import Path, Query, Response
 
 from api.dependencies import Access, AppResources, ReadInventory, WriteInventory
 from api.inventory.schemas import (
@@ -23,6 +23,7 @@ from api.inventory.schemas import (
 )
 from api.openapi import binary_response
 from api.problems import problems
+from api.routers import create_router
 from api.schemas import PageOf
 from runlane.core.errors import Conflict, NotFound
 from runlane.knowledge.queries import find_subjects
@@ -30,7 +31,7 @@ from runlane.registry.inventory import queries
 from runlane.registry.inventory.triage import set_finding_status
 from runlane.storage import CorruptObject
 
-router = APIRouter(tags=["inventory"])
+router = create_router("inventory")
 
 
 InventoryParams = Annotated[InventoryQuery, Query()]

@@ -4,7 +4,7 @@ import asyncio
 from typing import Annotated, Final
 from uuid import UUID
 
-from fastapi import APIRouter, Path, Query, Response
+from fastapi import Path, Query, Response
 
 from api.dependencies import (
     AppResources,
@@ -36,6 +36,7 @@ from api.jobs.schemas import (
 )
 from api.openapi import binary_response
 from api.problems import problems
+from api.routers import create_router
 from api.runs.reruns import Reruns
 from api.runs.routes import RunId
 from api.runs.schemas import NewPriority, PriorityChanged, Rerun
@@ -57,7 +58,7 @@ from runlane.registry.runs.explain import explain_job, explain_run, list_backlog
 from runlane.storage import CorruptObject
 from runlane.tools.staged import TooManyBytes, filter_lines
 
-router = APIRouter(tags=["jobs"])
+router = create_router("jobs")
 
 MAX_DOWNLOAD_BYTES: Final = 32 * 1024 * 1024
 """Maximum size of a downloaded result: twice the output that a scan worker retains per job."""

@@ -3,7 +3,7 @@
 from typing import Annotated, Final
 from uuid import UUID
 
-from fastapi import APIRouter, Path, Query, Request
+from fastapi import Path, Query, Request
 
 from api.dependencies import Access, AppResources, ReadInventory, ReadKnowledge, WriteKnowledge
 from api.knowledge.schemas import (
@@ -21,6 +21,7 @@ from api.knowledge.schemas import (
     UpgradeRequest,
 )
 from api.problems import problems
+from api.routers import create_router
 from api.schemas import Name, PageOf, ReasonQuery
 from runlane.core.errors import Conflict, Invalid, NotFound
 from runlane.integrations.transports.egress_policy import EgressPolicy, ForbiddenEndpoint
@@ -37,7 +38,7 @@ from runlane.knowledge.queries import (
 from runlane.knowledge.service import KnowledgeStatus, NewSource
 from runlane.knowledge.session import Session, read_session, write_session
 
-router = APIRouter(tags=["knowledge"])
+router = create_router("knowledge")
 
 SourceId = Annotated[UUID, Path(description="The source's ID.")]
 SubjectName = Annotated[Name, Path(description="Any of the subject's IDs, such as a CVE or GHSA ID.")]

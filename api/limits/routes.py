@@ -3,7 +3,7 @@
 from typing import Annotated
 from uuid import UUID
 
-from fastapi import APIRouter, Path
+from fastapi import Path
 
 from api.dependencies import PlatformAdmin, ScopedReadRuns, ScopedWritePolicies, WritePolicies
 from api.limits.schemas import (
@@ -17,11 +17,12 @@ from api.limits.schemas import (
     RateLimits,
 )
 from api.problems import problems
+from api.routers import create_router
 from api.schemas import ReasonQuery
 from runlane.core.errors import Conflict, NotFound
 from runlane.registry.policies import concurrency, rate_limits
 
-router = APIRouter(tags=["limits"])
+router = create_router("limits")
 
 LimitId = Annotated[UUID, Path(description="The limit's id.")]
 

@@ -5,7 +5,7 @@ from datetime import timedelta
 from typing import Annotated
 from uuid import UUID
 
-from fastapi import APIRouter, Path
+from fastapi import Path
 
 from api.dependencies import Access, AppResources, WorkspaceAdmin
 from api.members.schemas import (
@@ -18,13 +18,14 @@ from api.members.schemas import (
 )
 from api.problems import problems
 from api.resources import Resources
+from api.routers import create_router
 from api.schemas import Items, ReasonQuery, ReasonRequest, get_reason
 from runlane.bus.audit import AuditAction, AuditEntry, record_audit
 from runlane.core import names
 from runlane.core.errors import Conflict, NotFound
 from runlane.workspaces import members, sessions
 
-router = APIRouter(tags=["members"])
+router = create_router("members")
 
 MemberId = Annotated[UUID, Path(description="The ID of a member or invitation.")]
 GroupId = Annotated[UUID, Path(description="The permission group's ID.")]

@@ -3,17 +3,18 @@
 from typing import Annotated
 from uuid import UUID
 
-from fastapi import APIRouter, Path, Response
+from fastapi import Path, Response
 
 from api.dependencies import Paging, ReadTargets, WriteWorkers
 from api.etags import IfMatch, parse_if_match, with_etag
 from api.networks.schemas import Network, NetworkPatch, NewNetwork
 from api.problems import problems
+from api.routers import create_router
 from api.schemas import PageOf, ReasonQuery
 from runlane.core.errors import Conflict, NotFound, PreconditionRequired, Stale
 from runlane.registry.targets import networks
 
-router = APIRouter(tags=["networks"])
+router = create_router("networks")
 
 NetworkId = Annotated[UUID, Path(description="The internal network's ID.")]
 

@@ -4,7 +4,7 @@ from datetime import timedelta
 from typing import Annotated
 from uuid import UUID
 
-from fastapi import APIRouter, Path, Query
+from fastapi import Path, Query
 
 from api.dependencies import Access, ReadNotifications, WriteNotifications
 from api.notifications.schemas import (
@@ -19,12 +19,13 @@ from api.notifications.schemas import (
     UnreadCount,
 )
 from api.problems import problems
+from api.routers import create_router
 from api.schemas import Items, PageOf, ReasonQuery
 from runlane.core.errors import Conflict, NotFound
 from runlane.notifications import rules, service
 from runlane.notifications.model import MuteScope
 
-router = APIRouter(tags=["notifications"])
+router = create_router("notifications")
 
 Inbox = Annotated[InboxQuery, Query()]
 RuleId = Annotated[UUID, Path(description="The notification rule's ID.")]

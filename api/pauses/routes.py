@@ -3,17 +3,18 @@
 from typing import Annotated
 from uuid import UUID
 
-from fastapi import APIRouter, Path
+from fastapi import Path
 
 from api.dependencies import PlatformAdmin, ScopedReadRuns, ScopedWritePolicies, WritePolicies
 from api.pauses.schemas import Pause, PauseRequest, Pauses
 from api.problems import problems
+from api.routers import create_router
 from api.schemas import ReasonQuery, ReasonRequest, get_reason
 from runlane.core.errors import NotFound
 from runlane.registry.policies import pauses
 from runlane.registry.policies.pauses import NewPause
 
-router = APIRouter(tags=["pauses"])
+router = create_router("pauses")
 
 PauseId = Annotated[UUID, Path(description="The pause's id.")]
 

@@ -3,18 +3,19 @@
 from typing import Annotated
 from uuid import UUID
 
-from fastapi import APIRouter, Path, Response
+from fastapi import Path, Response
 
 from api.dependencies import Paging, ReadTargets, WriteTargets
 from api.etags import IfMatch, parse_if_match, with_etag
 from api.problems import problems
 from api.projects.schemas import NewProject, Project, ProjectAsset, ProjectDetail, ProjectPatch, ProjectRule
+from api.routers import create_router
 from api.schemas import PageOf, ReasonQuery
 from runlane.core.errors import Conflict, NotFound, PreconditionRequired, Stale
 from runlane.projects import service
 from runlane.projects.model import MembershipRule
 
-router = APIRouter(tags=["projects"])
+router = create_router("projects")
 
 ProjectId = Annotated[UUID, Path(description="The project's ID.")]
 

@@ -4,12 +4,13 @@ import asyncio
 from typing import Annotated
 from uuid import UUID
 
-from fastapi import APIRouter, Query, Response
+from fastapi import Query, Response
 
 from api.dependencies import ReadInventory
 from api.openapi import binary_response
 from api.problems import problems
 from api.reports.schemas import ReportQuery, RunDiff
+from api.routers import create_router
 from api.runs.routes import RunId
 from runlane.bus.audit import AuditAction, AuditEntry, record_audit
 from runlane.core import names
@@ -19,7 +20,7 @@ from runlane.reports.formats import MEDIA_TYPES, render
 from runlane.reports.model import build_report
 from runlane.workspaces.api_keys import Scope
 
-router = APIRouter(tags=["inventory"])
+router = create_router("inventory")
 
 
 @router.get(

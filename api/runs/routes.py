@@ -3,13 +3,14 @@
 from typing import Annotated
 from uuid import UUID
 
-from fastapi import APIRouter, BackgroundTasks, Path, Query, Response
+from fastapi import BackgroundTasks, Path, Query, Response
 from fastapi.responses import JSONResponse
 
 from api.dependencies import Access, AppResources, IdempotencyKey, ReadRuns, WriteRuns, idempotent_request
 from api.pauses.schemas import Pause
 from api.problems import problems
 from api.resources import Resources
+from api.routers import create_router
 from api.runs.reruns import Reruns
 from api.runs.schemas import (
     NewPriority,
@@ -45,7 +46,7 @@ from runlane.registry.runs.queries import get_progress
 from runlane.registry.runs.start import RunRequest
 from workflows.starters import RunToStart
 
-router = APIRouter(tags=["runs"])
+router = create_router("runs")
 
 RunId = Annotated[UUID, Path(description="The run's id.")]
 StepId = Annotated[str, Path(max_length=64, pattern=r"^[a-z0-9_-]+$", description="The step's id.")]

@@ -3,18 +3,19 @@
 from typing import Annotated
 from uuid import UUID
 
-from fastapi import APIRouter, Path, Response
+from fastapi import Path, Response
 
 from api.dependencies import IdempotencyKey, Paging, ReadRuns, WriteRuns, idempotent_request
 from api.etags import IfMatch, etag, parse_if_match
 from api.problems import problems
+from api.routers import create_router
 from api.schedules.schemas import NewSchedule, Schedule, ScheduleFiring, ScheduleUpdate
 from api.schemas import PageOf, ReasonQuery, ReasonRequest, get_reason
 from runlane.core.errors import Conflict, NotFound, PreconditionRequired, Stale
 from runlane.db.idempotency import StoredResponse, run_once
 from runlane.registry.automation import firings, schedules
 
-router = APIRouter(tags=["schedules"])
+router = create_router("schedules")
 
 ScheduleId = Annotated[UUID, Path(description="The schedule's id.")]
 

@@ -2,10 +2,11 @@
 
 from typing import Annotated
 
-from fastapi import APIRouter, Path
+from fastapi import Path
 
 from api.dependencies import AppResources, PlatformAdmin, ReadRuns, WriteSecrets
 from api.problems import problems
+from api.routers import create_router
 from api.schemas import Items, ReasonQuery
 from api.secrets.schemas import Secret, SecretsRotated, SecretValue
 from runlane.core.errors import Conflict, NotFound
@@ -13,7 +14,7 @@ from runlane.core.secret_refs import MAX_SECRET_NAME
 from runlane.integrations import secrets as integration_secrets
 from runlane.workspaces import secrets
 
-router = APIRouter(tags=["secrets"])
+router = create_router("secrets")
 
 SecretName = Annotated[
     str,

@@ -4,10 +4,11 @@ from dataclasses import asdict
 from typing import Annotated
 from uuid import UUID
 
-from fastapi import APIRouter, Path, Query
+from fastapi import Path, Query
 
 from api.dependencies import PlatformAdmin, ReadInventory
 from api.problems import problems
+from api.routers import create_router
 from api.schemas import Items
 from api.statistics.schemas import (
     LastRun,
@@ -22,7 +23,7 @@ from runlane.core.errors import NotFound
 from runlane.statistics import daily, summaries
 from runlane.statistics.model import select_metrics
 
-router = APIRouter(tags=["statistics"])
+router = create_router("statistics")
 
 TargetId = Annotated[UUID, Path(description="The target's ID.")]
 

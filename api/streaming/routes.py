@@ -3,13 +3,14 @@
 from typing import Annotated
 from uuid import UUID
 
-from fastapi import APIRouter, Header, Path, Query
+from fastapi import Header, Path, Query
 from fastapi.responses import StreamingResponse
 from pydantic import BaseModel, ConfigDict, Field
 
 from api.dependencies import AppResources, JobReaderAccess, caller_with, require_workspace
 from api.problems import Responses, problems
 from api.resources import Resources
+from api.routers import create_router
 from api.streaming.feed_hub import FeedHub
 from api.streaming.feed_stream import FeedStream, resync_event
 from api.streaming.sse import EventStreamResponse
@@ -19,7 +20,7 @@ from runlane.events import Severity
 from runlane.notifications.feeds import FeedFilter
 from runlane.workspaces.api_keys import Principal, Scope
 
-router = APIRouter()
+router = create_router()
 
 _MAX_ID_DIGITS = 19  # a 64-bit integer
 _EVENT_STREAM: Responses = {200: {"content": {"text/event-stream": {"schema": {"type": "string"}}}}}

@@ -3,12 +3,13 @@
 from typing import Annotated, Final
 from uuid import UUID
 
-from fastapi import APIRouter, Path, Query, Response
+from fastapi import Path, Query, Response
 
 from api.dependencies import Paging, ReadTargets, WriteTargets
 from api.etags import IfMatch, parse_if_match, with_etag
 from api.problems import problems
 from api.request_events import emits, has_changed, response_fields
+from api.routers import create_router
 from api.schemas import PageOf, ReasonQuery
 from api.targets.schemas import (
     Group,
@@ -32,7 +33,7 @@ from runlane.events import EVENT_CATALOG
 from runlane.registry.targets import groups, service
 from runlane.registry.targets.service import ImportRequest, TagUpdate, TargetFilter
 
-router = APIRouter(tags=["targets"])
+router = create_router("targets")
 
 TargetId = Annotated[UUID, Path(description="The target's ID.")]
 

@@ -4,7 +4,7 @@ from collections.abc import Mapping, Sequence
 from datetime import timedelta
 from typing import Annotated
 
-from fastapi import APIRouter, Path, Query
+from fastapi import Path, Query
 
 from api.dependencies import (
     Access,
@@ -15,6 +15,7 @@ from api.dependencies import (
     idempotent_request,
 )
 from api.problems import problems
+from api.routers import create_router
 from api.schemas import Items, PageOf, ReasonRequest, get_reason
 from api.work_items.schemas import (
     CancelWorkItemsRequest,
@@ -42,7 +43,7 @@ from runlane.work.model import NewItem
 from runlane.work.registry import load_kinds, require_kind, validate_payload
 from runlane.work.states import WorkStatus
 
-router = APIRouter(tags=["work items"])
+router = create_router("work items")
 
 ItemPath = Annotated[ItemId, Path(description="The item's UUID, with or without the prefix `work_item:`.")]
 

@@ -3,10 +3,11 @@
 from typing import Annotated
 from uuid import UUID
 
-from fastapi import APIRouter, Path
+from fastapi import Path
 
 from api.dependencies import Paging, ReadWorkers, ScopedWriteWorkers
 from api.problems import problems
+from api.routers import create_router
 from api.schemas import PageOf, ReasonQuery, ReasonRequest, get_reason
 from api.workers.schemas import Worker, WorkerActionResult, WorkerDetail, WorkerRotation
 from runlane.core.errors import Conflict, NotFound
@@ -14,7 +15,7 @@ from runlane.registry.fleet import service as fleet_service
 from runlane.registry.fleet.credentials import request_rotation
 from runlane.registry.runs import queries
 
-router = APIRouter(tags=["workers"])
+router = create_router("workers")
 
 WorkerId = Annotated[UUID, Path(description="The worker's id.")]
 _ERRORS = problems(NotFound, Conflict)
