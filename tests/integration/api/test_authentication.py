@@ -54,13 +54,9 @@ async def test_any_body_without_a_credential_is_401_on_every_route(api: ApiHarne
             assert_problem(response, 401, code)
 
 
-@pytest.mark.parametrize(
-    "path", ["/v1/runs", "/v1/worker/join", "/v1/worker/results", "/v1/nothing", names.MCP_PATH]
-)
-@pytest.mark.parametrize("credential", [None, b"Bearer rl_wrong", b"Bearer rlw_wrong"])
-async def test_no_byte_of_a_body_is_read_without_a_valid_credential(
-    api: ApiHarness, path: str, credential: bytes | None
-) -> None:
+async def send_headers_only(api: ApiHarness, path: str, credential: bytes | None) -> list[Message]:
+    """Announce a large body and return the response's messages. Fail if the body is read."""
+
     async def receive() -> Message:
         raise AssertionError("The body was read.")
 
@@ -82,9 +78,16 @@ async def test_no_byte_of_a_body_is_read_without_a_valid_credential(
     }
 
     await api.app(scope, receive, send)
+    return sent
 
-    assert sent[0]["status"] == 401
-    assert b'"status":401' in sent[1]["body"]
+
+async def test_no_byte_of_a_body_is_read_without_a_valid_credential(api: ApiHarness) -> None:
+    for path in ("/v1/runs", "/v1/worker/join", "/v1/worker/results", "/v1/nothing", names.MCP_PATH):
+        for credential in (None, b"Bearer rl_wrong", b"Bearer rlw_wrong"):
+            start, body, *_ = await send_headers_only(api, path, credential)
+
+            assert start["status"] == 401, (path, credential)
+            assert b'"status":401' in body["body"]
 
 
 async def test_connection_survives_a_huge_unauthenticated_body(api: ApiHarness) -> None:

@@ -165,34 +165,35 @@ async def test_temporal_summary_names_the_definition_and_targets(
         assert await run_summary(conn, run["workspace_id"], run["id"]) == f"domain_discovery: {expected}"
 
 
-@pytest.mark.parametrize(
-    "command",
-    [
-        "target show {}",
-        "target move {} --no-network",
-        "target tag prod --target {}",
-        "summary {}",
-        "run start --target {}",
-        "schedule create nightly --cron @daily --target {}",
-        *(f"{noun} list --target {{}}" for noun in ("finding", "asset", "service", "url", "screenshot")),
-        "exclusion create --port 22 --target {}",
-        "blackout weekly 1 09:00 10:00 --target {}",
-        "rate set 100 --target {}",
-        "notification mute --target {}",
-        "notification rule set mine --target {}",
-        "project create shop --rule target={}",
-    ],
+TARGET_COMMANDS = (
+    "target show {}",
+    "target move {} --no-network",
+    "target tag prod --target {}",
+    "summary {}",
+    "run start --target {}",
+    "schedule create nightly --cron @daily --target {}",
+    *(f"{noun} list --target {{}}" for noun in ("finding", "asset", "service", "url", "screenshot")),
+    "exclusion create --port 22 --target {}",
+    "blackout weekly 1 09:00 10:00 --target {}",
+    "rate set 100 --target {}",
+    "notification mute --target {}",
+    "notification rule set mine --target {}",
+    "project create shop --rule target={}",
 )
-async def test_targets_are_accepted_by_value(terminal: Terminal, command: str) -> None:
-    arguments = command.format("Lab.Test.").split()
 
-    missing = await terminal.run(*arguments)
+
+async def test_targets_are_accepted_by_value(terminal: Terminal) -> None:
+    commands = [command.format("Lab.Test.").split() for command in TARGET_COMMANDS]
+    message = "error: Target 'Lab.Test.' not found.\n  try: runlane target create lab.test\n"
+
+    for arguments in commands:
+        missing = await terminal.run(*arguments)
+        assert (missing.code, missing.err) == (ExitCode.NOT_FOUND, message), arguments
+
     await terminal.run("target", "create", "lab.test")
-    found = await terminal.run(*arguments)
-
-    assert missing.code == ExitCode.NOT_FOUND
-    assert missing.err == "error: Target 'Lab.Test.' not found.\n  try: runlane target create lab.test\n"
-    assert found.code == 0, found.err
+    for arguments in commands:
+        found = await terminal.run(*arguments)
+        assert found.code == 0, (arguments, found.err)
 
 
 async def test_not_found_errors_name_the_value_and_a_remedy(terminal: Terminal) -> None:

@@ -75,9 +75,8 @@ async def test_items_are_enqueued_from_a_file_with_dependencies(terminal: Termin
     ]
 
 
-@pytest.mark.parametrize(
-    ("arguments", "code", "expected"),
-    [
+async def test_invalid_enqueue_reports_the_reason(terminal: Terminal) -> None:
+    cases = [
         (("seal_folder", "--payload", "{"), ExitCode.USAGE, "--payload is not valid JSON"),
         (("seal_folder", "--payload", '{"folder": NaN}'), ExitCode.USAGE, "NaN is not a valid number"),
         (("@nothing.json",), ExitCode.USAGE, "nothing.json"),
@@ -85,15 +84,13 @@ async def test_items_are_enqueued_from_a_file_with_dependencies(terminal: Termin
         (("seal_folder",), ExitCode.REFUSED, "code: work.payload"),
         (("paint_fence",), ExitCode.REFUSED, "code: kind.unknown"),
         (("render_doc",), ExitCode.REFUSED, "code: work.payload"),
-    ],
-)
-async def test_invalid_enqueue_reports_the_reason(
-    terminal: Terminal, arguments: tuple[str, ...], code: ExitCode, expected: str
-) -> None:
-    done = await terminal.run("work", "enqueue", *arguments)
+    ]
 
-    assert (done.code, done.out) == (code, "")
-    assert expected in done.err
+    for arguments, code, expected in cases:
+        done = await terminal.run("work", "enqueue", *arguments)
+
+        assert (done.code, done.out) == (code, ""), arguments
+        assert expected in done.err, arguments
 
 
 async def test_failed_items_are_found_and_retried(terminal: Terminal, queue: QueueHarness) -> None:

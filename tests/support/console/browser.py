@@ -33,7 +33,9 @@ async def launch_browser() -> AsyncIterator[Browser]:
     async with (
         async_playwright() as playwright,
         await playwright.chromium.launch(
-            executable_path=program, chromium_sandbox=os.geteuid() != 0
+            executable_path=program,
+            chromium_sandbox=os.geteuid() != 0,
+            args=["--disable-gpu"],  # Emulating a GPU costs more than the tests do.
         ) as browser,
     ):
         yield browser

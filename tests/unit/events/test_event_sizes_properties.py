@@ -1,5 +1,6 @@
 """The audit event of an API request always fits the size limit."""
 
+from operator import mul
 from uuid import UUID
 
 import orjson
@@ -12,12 +13,19 @@ from runlane.events.payloads.administration import AssetGroupPayload
 
 pytestmark = pytest.mark.slow
 
-JSON = st.recursive(
-    st.none() | st.integers(0, 10**6) | st.text(max_size=300),
-    lambda inner: st.lists(inner, max_size=8) | st.dictionaries(st.text(max_size=40), inner, max_size=8),
-    max_leaves=30,
-)
-FIELDS = st.dictionaries(st.text(max_size=40), JSON, max_size=40)
+NAMES = st.text(max_size=40)
+# Hypothesis rarely draws long texts, and without them no payload would exceed the limit.
+LONG_TEXTS = st.builds(mul, st.text(min_size=1, max_size=5), st.integers(100, 2_000))
+SCALARS = st.none() | st.integers(0, 10**6) | st.text(max_size=300) | LONG_TEXTS
+
+
+def containers(values: st.SearchStrategy[object], max_size: int) -> st.SearchStrategy[object]:
+    return st.lists(values, max_size=max_size) | st.dictionaries(NAMES, values, max_size=max_size)
+
+
+# `st.recursive` would spend most of its time on values that it discards as too large.
+NESTED = containers(SCALARS | containers(SCALARS | containers(SCALARS, 3), 3), 3)
+FIELDS = st.dictionaries(NAMES, SCALARS | containers(SCALARS, 8) | NESTED, max_size=40)
 
 
 @given(changes=FIELDS, metadata=FIELDS)

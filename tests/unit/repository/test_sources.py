@@ -14,8 +14,9 @@ PRODUCT = ("runlane", "api", "lanes", "workflows", "activities", "migrations")
 def _lines(*folders: str) -> Iterator[tuple[str, str]]:
     for folder in folders:
         for path in sorted((ROOT / folder).rglob("*.py")):
+            name = str(path.relative_to(ROOT))
             for number, line in enumerate(path.read_text().splitlines(), 1):
-                yield f"{path.relative_to(ROOT)}:{number}", line
+                yield f"{name}:{number}", line
 
 
 @pytest.mark.parametrize(

@@ -22,7 +22,7 @@ from runlane.tools import TOOLS, Tool
 from tests.support.waiting import WAIT_S, until
 
 
-@pytest.fixture
+@pytest.fixture(scope="module")
 async def launcher() -> AsyncIterator[Launcher]:
     async with Launcher() as launcher:
         yield launcher
@@ -75,9 +75,14 @@ async def run_in(launcher: Launcher, run_id: str, batch_spec: BatchSpec) -> set[
 
 class TestProcessReuse:
     @pytest.fixture(autouse=True)
-    def keep_idle_processes(self, monkeypatch: pytest.MonkeyPatch) -> None:
+    async def keep_idle_processes(
+        self, launcher: Launcher, monkeypatch: pytest.MonkeyPatch
+    ) -> AsyncIterator[None]:
         monkeypatch.setattr(children, "IDLE_TIMEOUT_S", 600.0)
         monkeypatch.setattr("runlane.scanner.batch._REUSE_WINDOW_S", 600.0)
+        yield
+        for child in list(launcher._idle):
+            launcher._remove_idle(child).close()
 
     async def test_next_batch_of_the_run_takes_over_the_process(self, launcher: Launcher) -> None:
         (first,) = await run_in(launcher, "a", spec(2))

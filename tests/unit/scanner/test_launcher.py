@@ -48,7 +48,7 @@ asyncio.run(main())
 """
 
 
-@pytest.fixture
+@pytest.fixture(scope="module")
 async def launcher() -> AsyncIterator[Launcher]:
     async with Launcher() as launcher:
         yield launcher
@@ -141,9 +141,7 @@ async def test_death_by_signal_is_a_negative_code(launcher: Launcher) -> None:
     assert info == ExitInfo(-signal.SIGSEGV)
 
 
-async def test_programs_get_a_minimal_environment_with_the_marker(
-    launcher: Launcher, monkeypatch: pytest.MonkeyPatch
-) -> None:
+async def test_programs_get_a_minimal_environment_with_the_marker(monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setenv("RUNLANE_TOKEN", "secret")
     async with Launcher() as fresh:
         lines, _, _ = await run(fresh, program("env", env={"HOME": "/nonexistent"}))
@@ -153,9 +151,7 @@ async def test_programs_get_a_minimal_environment_with_the_marker(
     assert b"RUNLANE_ATTEMPT=attempt-1" in lines
 
 
-async def test_forked_probe_exposes_its_marker_but_no_secrets(
-    launcher: Launcher, monkeypatch: pytest.MonkeyPatch
-) -> None:
+async def test_forked_probe_exposes_its_marker_but_no_secrets(monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setenv("RUNLANE_TOKEN", "secret")
     async with Launcher() as fresh, await fresh.launch(probe(attempt="attempt-é")) as child:
         await until(lambda: read_mark(child.pid) == "attempt-é")
@@ -178,8 +174,9 @@ async def test_timeout_sends_sigterm(launcher: Launcher) -> None:
 
 
 async def test_a_child_that_ignores_sigterm_is_killed_after_the_grace(launcher: Launcher) -> None:
+    # The shell needs time to set its trap on a busy machine.
     _, info, _ = await run(
-        launcher, program("sh", "-c", "trap '' TERM; while :; do sleep 1; done", timeout_s=0.1)
+        launcher, program("sh", "-c", "trap '' TERM; while :; do sleep 1; done", timeout_s=1)
     )
 
     assert info == ExitInfo(-signal.SIGKILL, wall_exceeded=True)

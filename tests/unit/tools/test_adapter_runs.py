@@ -52,9 +52,15 @@ class Scanner:
         return [results[job.job_id] for job in jobs]
 
 
+@pytest_asyncio.fixture(scope="module")
+async def launcher() -> AsyncIterator[Launcher]:
+    async with Launcher() as launcher:
+        yield launcher
+
+
 @pytest_asyncio.fixture
-async def scanner(tmp_path: Path) -> AsyncIterator[Scanner]:
-    async with Launcher() as launcher, serve_dns(ZONE) as dns:
+async def scanner(launcher: Launcher, tmp_path: Path) -> AsyncIterator[Scanner]:
+    async with serve_dns(ZONE) as dns:
         yield Scanner(ProgramHost(launcher, tmp_path / "work", install(tmp_path)), tmp_path, dns.address)
 
 

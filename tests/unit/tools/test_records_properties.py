@@ -66,14 +66,14 @@ def test_sanitizing_is_idempotent_and_gives_storable_json(value: Any) -> None:
     assert sanitize_json(cleaned) == cleaned
 
 
-@pytest.mark.parametrize("category", list(Category))
-@given(value=ANY_JSON)
-def test_parser_returns_a_record_or_raises_malformed_record(category: Category, value: Any) -> None:
-    try:
-        first = RECORD_PARSERS[category](value)
-    except MalformedRecord:
-        return
-    assert RECORD_PARSERS[category](value) == first
+@given(ANY_JSON)
+def test_every_parser_returns_a_record_or_raises_malformed_record(value: Any) -> None:
+    for category in Category:
+        try:
+            first = RECORD_PARSERS[category](value)
+        except MalformedRecord:
+            continue
+        assert RECORD_PARSERS[category](value) == first, category
 
 
 @given(category=st.sampled_from(Category), values=st.lists(ANY_JSON, max_size=10))
