@@ -15,7 +15,7 @@ from activities.ping import ping
 from runlane import temporal
 from runlane.core import names
 from runlane.db import query
-from runlane.db.connection import register_json_codecs
+from runlane.db.connection import register_codecs
 from runlane.db.errors import DRIVER_ERRORS
 from runlane.db.tables import workers
 from runlane.doctor.results import CheckLevel, CheckResult, describe_error
@@ -154,7 +154,7 @@ async def check_schedules(settings: Settings) -> list[CheckResult]:
         return []
     try:
         async with open_connection(settings.database_system_url) as conn:
-            await register_json_codecs(conn)
+            await register_codecs(conn)
             rows = await list_all_schedules(conn)
     except (*DRIVER_ERRORS, ValueError):
         return []
