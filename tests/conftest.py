@@ -93,6 +93,14 @@ def _shared_trust_store() -> Iterator[None]:
         yield
 
 
+@pytest.fixture(scope="session", autouse=True)
+def _fixed_build_id() -> Iterator[None]:
+    """Temporal's default build id is a hash of all loaded modules, which takes seconds to compute."""
+    with pytest.MonkeyPatch.context() as patch:
+        patch.setattr("temporalio.worker._worker._default_build_id", "test")
+        yield
+
+
 @pytest.fixture(autouse=True)
 def _restored_logging() -> Iterator[None]:
     """Undo any logging configuration that a test applies."""
@@ -147,16 +155,14 @@ async def database(
 ) -> AsyncIterator[Database]:
     """An empty, migrated database. Invariants are checked afterwards, unless marked `breaks_invariants`."""
     yield await database_recycler.acquire()
-    violations = await database_recycler.release()
-    assert not violations or request.node.get_closest_marker("breaks_invariants")
+    is_exempt = request.node.get_closest_marker("breaks_invariants") is not None
+    assert not await database_recycler.release(check_invariants=not is_exempt)
 
 
 @pytest_asyncio.fixture
-async def pool(database: Database) -> AsyncIterator[Pool]:
+async def pool(database: Database, database_recycler: DatabaseRecycler) -> Pool:
     """A pool as runlane_system on the test's database."""
-    opened = await open_pool(database.system, size=8, name="test")
-    yield opened
-    await opened.close()
+    return await database_recycler.pool()
 
 
 def pytest_generate_tests(metafunc: pytest.Metafunc) -> None:

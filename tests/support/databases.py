@@ -4,6 +4,9 @@ Copying and dropping a database costs more than most tests do. A database is the
 test has changed its schema, privileges or planner statistics, or has stored a lot of data in it.
 """
 
+import asyncio
+from collections.abc import AsyncIterator, Awaitable, Callable, Collection
+from contextlib import AsyncExitStack, aclosing, asynccontextmanager
 from dataclasses import dataclass
 from io import BytesIO
 from typing import Final, Self
@@ -12,40 +15,59 @@ from uuid import uuid4
 
 import asyncpg
 
+from runlane.db.connection import SESSION_SETTINGS, Pool, open_pool, register_codecs
+from runlane.db.errors import DRIVER_ERRORS
 from runlane.embedded.supervisor import Stack
 from runlane.maintenance import invariants
-from tests.support.waiting import until
+from tests.support.waiting import WAIT_S, until
 
 MAX_REUSED_RELATION_BYTES: Final = 256 * 1024
 """Indexes do not shrink when rows are deleted, and their size affects query plans."""
 
+_INVARIANTS: Final = [each for each in invariants.INVARIANTS if each.when is invariants.InvariantScope.ALWAYS]
+
+# Objects with an OID below 16384 are built in.
 _CATALOG_VERSION: Final = """
-SELECT count(*), sum(xmin::text::bigint) FROM (
+SELECT count(*), sum(hashxid(xmin)) FROM (
   SELECT xmin FROM pg_class
-  UNION ALL SELECT xmin FROM pg_attribute
+  UNION ALL SELECT xmin FROM pg_attribute WHERE attrelid >= 16384
   UNION ALL SELECT xmin FROM pg_constraint
   UNION ALL SELECT xmin FROM pg_trigger
-  UNION ALL SELECT xmin FROM pg_proc
+  UNION ALL SELECT xmin FROM pg_proc WHERE oid >= 16384
   UNION ALL SELECT xmin FROM pg_policy
-  UNION ALL SELECT xmin FROM pg_type
+  UNION ALL SELECT xmin FROM pg_type WHERE oid >= 16384
   UNION ALL SELECT xmin FROM pg_sequence
   UNION ALL SELECT xmin FROM pg_namespace
   UNION ALL SELECT xmin FROM pg_default_acl
-  UNION ALL SELECT xmin FROM pg_statistic
+  UNION ALL SELECT xmin FROM pg_statistic WHERE starelid >= 16384
   UNION ALL SELECT xmin FROM pg_db_role_setting
   UNION ALL SELECT xmin FROM pg_database WHERE datname = current_database()
 ) catalog_rows
 """
-_USED_RELATIONS: Final = """
-SELECT relname, relkind = 'r' AS is_table, bytes FROM pg_class, pg_relation_size(oid) bytes
-WHERE relnamespace = 'public'::regnamespace AND relkind IN ('r', 'i') AND (bytes > 0 OR reltuples >= 0)
+_USED_TABLES: Final = """
+SELECT relname, reltuples,
+  greatest(bytes, (SELECT max(pg_relation_size(indexrelid)) FROM pg_index WHERE indrelid = c.oid)) AS bytes
+FROM pg_class c, pg_relation_size(oid) bytes
+WHERE relnamespace = 'public'::regnamespace AND relkind = 'r' AND (bytes > 0 OR reltuples >= 0)
+"""
+_LOCKED_RELATIONS: Final = """
+SELECT array_agg(relation::regclass::text) FROM pg_locks WHERE pid = pg_backend_pid() AND relation IS NOT NULL
 """
 _TERMINATE_SESSIONS: Final = """
 SELECT count(pg_terminate_backend(pid)) = 0 FROM pg_stat_activity
-WHERE datname = current_database() AND pid <> pg_backend_pid()
+WHERE datname = current_database() AND pid <> pg_backend_pid() AND pid <> ALL($1)
 """
-_SEQUENCES: Final = """
-SELECT sequencename::text, coalesce(last_value, start_value), last_value IS NOT NULL FROM pg_sequences
+_RESET_SESSION: Final = ";".join(
+    [
+        "CLOSE ALL; UNLISTEN *; DISCARD PLANS; DISCARD TEMP; DISCARD SEQUENCES; RESET ROLE; RESET ALL",
+        *(f"SET {name} = '{value}'" for name, value in SESSION_SETTINGS.items()),
+        "SELECT pg_advisory_unlock_all(), pg_stat_force_next_flush()",
+    ]
+)
+_RESET_SEQUENCES: Final = """
+SELECT string_agg(format('SELECT setval(%L, %s, %L)', sequencename, coalesce(last_value, start_value),
+                         last_value IS NOT NULL), ';')
+FROM pg_sequences
 """
 _CLEAR_STATISTICS: Final = "SELECT pg_clear_relation_stats('public', name) FROM unnest($1::text[]) name"
 
@@ -98,41 +120,89 @@ class Database:
 
 
 class DatabaseRecycler:
-    """Lends a database in the template's state to one test at a time."""
+    """Lends a database in the template's state to one test at a time.
 
-    def __init__(self, stack: Stack, template: str) -> None:
+    Without `can_reset`, the database is reused only if the test changed no table.
+    """
+
+    def __init__(self, stack: Stack, template: str, *, can_reset: bool = True) -> None:
         self._stack = stack
         self._template = template
+        self._can_reset = can_reset
         self._name = ""
         self._is_clean = False
         self._conn: asyncpg.Connection[asyncpg.Record] | None = None
+        self._pool: Pool | None = None
+        self._earlier_tasks: set[asyncio.Task[object]] = set()
         self._catalog_version: asyncpg.Record | None = None
+        self._table_versions: dict[str, tuple[int, float, str | None]] = {}
         self._seed_rows: dict[str, bytes] = {}
-        self._sequences: list[tuple[object, ...]] = []
+        self._reset_sequences = ""
+        self._invariant_inputs: dict[invariants.Invariant, set[str]] = {}
 
     async def acquire(self) -> Database:
         if not self._is_clean:
             await self.aclose()
             await self._copy_template()
         self._is_clean = False
+        self._earlier_tasks = asyncio.all_tasks()
         return Database.named(self._stack, self._name)
 
-    async def release(self) -> list[invariants.Violation]:
+    async def pool(self) -> Pool:
+        """Return a pool as runlane_system. Its sessions outlive the test, to keep their catalog caches."""
+        if self._pool is None:
+            self._pool = await open_pool(Database.named(self._stack, self._name).system, size=8, name="test")
+        return self._pool
+
+    async def release(self, *, check_invariants: bool = True) -> list[invariants.Violation]:
         """End the test's sessions and reset the database. Return the invariants that the test broke."""
+        kept_pids = await self._reset_pool()
         conn = await self._connection()
-        await until(lambda: conn.fetchval(_TERMINATE_SESSIONS), poll_s=0.002)
-        violations = await invariants.check(conn, None, at_rest=False)
-        relations = await conn.fetch(_USED_RELATIONS)
-        is_small = all(row["bytes"] <= MAX_REUSED_RELATION_BYTES for row in relations)
-        if is_small and await conn.fetchrow(_CATALOG_VERSION) == self._catalog_version:
-            await self._reset([row["relname"] for row in relations if row["is_table"]])
+        await until(lambda: conn.fetchval(_TERMINATE_SESSIONS, kept_pids), poll_s=0.002)
+        if await conn.fetchrow(_CATALOG_VERSION) != self._catalog_version:
+            return await invariants.check(conn, None, at_rest=False) if check_invariants else []
+        versions = await self._read_table_versions()
+        changed = {name for name, _ in versions.items() ^ self._table_versions.items()}
+        violations = await self._check_invariants(changed) if check_invariants else []
+        is_small = all(versions[name][0] <= MAX_REUSED_RELATION_BYTES for name in changed & versions.keys())
+        if not changed or (is_small and self._can_reset):
+            await self._reset(changed)
             self._is_clean = True
         return violations
 
     async def aclose(self) -> None:
+        self._discard_pool()
         if self._conn is not None:
             await self._conn.close()
             await execute_as_admin(self._stack, f"DROP DATABASE IF EXISTS {self._name} WITH (FORCE)")
+
+    def _discard_pool(self) -> None:
+        if self._pool is not None:
+            self._pool.terminate()
+            self._pool = None
+
+    async def _reset_pool(self) -> list[int]:
+        """Return the pool's sessions to their initial state, and return their process ids."""
+        if (pool := self._pool) is None:
+            return []
+        await until(lambda: pool.get_idle_size() == pool.get_size(), poll_s=0.002)
+        if asyncio.all_tasks() - self._earlier_tasks - {asyncio.current_task()}:
+            self._discard_pool()  # A task that the test left running must not reach the next test's data.
+            return []
+        pids = []
+        try:
+            async with AsyncExitStack() as held:
+                for _ in range(pool.get_size()):
+                    conn = await held.enter_async_context(pool.acquire(timeout=WAIT_S))
+                    await conn.execute(_RESET_SESSION)
+                    await register_codecs(conn)  # This also discards the prepared statements.
+                    pids.append(conn.get_server_pid())
+            if len(pids) == pool.get_size() >= pool.get_min_size():
+                return pids
+        except DRIVER_ERRORS:
+            pass  # The test has ended some of the sessions.
+        self._discard_pool()
+        return []
 
     async def _connection(self) -> "asyncpg.Connection[asyncpg.Record]":
         """Return a superuser session without triggers. It stays open to keep its caches warm."""
@@ -145,30 +215,88 @@ class DatabaseRecycler:
         return self._conn
 
     async def _copy_template(self) -> None:
-        self._name = f"t_{uuid4().hex[:12]}"
-        await execute_as_admin(
-            self._stack,
-            f"CREATE DATABASE {self._name} TEMPLATE {self._template} OWNER runlane STRATEGY FILE_COPY",
-        )
+        self._name = await _copy_database(self._stack, self._template)
         conn = await self._connection()
-        for row in await conn.fetch(_USED_RELATIONS):
-            if row["is_table"]:
+        if not self._seed_rows:
+            for row in await conn.fetch(_USED_TABLES):
                 rows = BytesIO()
-                await conn.copy_from_table(row["relname"], output=rows)
+                if self._can_reset:
+                    await conn.copy_from_table(row["relname"], output=rows)
                 self._seed_rows[row["relname"]] = rows.getvalue()
-        self._sequences = [tuple(row) for row in await conn.fetch(_SEQUENCES)]
+            self._reset_sequences = await conn.fetchval(_RESET_SEQUENCES)
+        self._table_versions = await self._read_table_versions()
         self._catalog_version = await conn.fetchrow(_CATALOG_VERSION)
 
-    async def _reset(self, tables: list[str]) -> None:
+    async def _read_table_versions(self) -> dict[str, tuple[int, float, str | None]]:
+        """Return the size, row estimate and (for seeded tables) row checksum of each table that is in use."""
         conn = await self._connection()
-        # TRUNCATE would cascade to nearly every table and recreate hundreds of files.
-        await conn.execute(";".join(f"DELETE FROM {table}" for table in tables))  # noqa: S608
-        await conn.execute(f"VACUUM (SKIP_DATABASE_STATS) {', '.join(tables)}")
-        # The planner treats a table that is known to be empty differently from a new one.
-        await conn.execute(_CLEAR_STATISTICS, tables)
-        for table, rows in self._seed_rows.items():
-            await conn.copy_to_table(table, source=BytesIO(rows))
-        await conn.executemany("SELECT setval($1::text, $2, $3)", self._sequences)
-        await conn.execute("SELECT pg_stat_force_next_flush()")
+        checksums = " UNION ALL ".join(
+            f"SELECT '{table}', count(*) || ':' || sum(hashxid(xmin)) FROM {table}"  # noqa: S608
+            for table in self._seed_rows
+        )
+        rows = dict(map(tuple, await conn.fetch(checksums)))
+        tables = await conn.fetch(_USED_TABLES)
+        return {name: (size, estimate, rows.get(name)) for name, estimate, size in tables}
+
+    async def _check_invariants(self, changed: set[str]) -> list[invariants.Violation]:
+        """Check the invariants that read a changed table. The others hold as in the template."""
+        conn = await self._connection()
+        violations = []
+        for invariant in _INVARIANTS:
+            if invariant not in self._invariant_inputs:
+                async with conn.transaction():
+                    violations += await invariants._check_one(conn, invariant)
+                    self._invariant_inputs[invariant] = set(await conn.fetchval(_LOCKED_RELATIONS))
+            elif self._invariant_inputs[invariant] & changed:
+                violations += await invariants._check_one(conn, invariant)
+        return violations
+
+    async def _reset(self, tables: Collection[str]) -> None:
+        conn = await self._connection()
+        if tables:
+            # TRUNCATE would cascade to nearly every table and recreate hundreds of files.
+            await conn.execute(";".join(f"DELETE FROM {table}" for table in tables))  # noqa: S608
+            await conn.execute(f"VACUUM (SKIP_DATABASE_STATS, PROCESS_TOAST false) {', '.join(tables)}")
+            # The planner treats a table that is known to be empty differently from a new one.
+            await conn.execute(_CLEAR_STATISTICS, list(tables))
+            for table in self._seed_rows.keys() & tables:
+                await conn.copy_to_table(table, source=BytesIO(self._seed_rows[table]))
+            self._catalog_version = await conn.fetchrow(_CATALOG_VERSION)
+            if self._seed_rows.keys() & tables:
+                self._table_versions = await self._read_table_versions()
+        await conn.execute(f"{self._reset_sequences}; SELECT pg_stat_force_next_flush()")
         await conn.execute("SELECT pg_stat_reset()")
-        self._catalog_version = await conn.fetchrow(_CATALOG_VERSION)
+
+
+async def _copy_database(stack: Stack, template: str) -> str:
+    name = f"t_{uuid4().hex[:12]}"
+    await execute_as_admin(
+        stack, f"CREATE DATABASE {name} TEMPLATE {template} OWNER runlane STRATEGY FILE_COPY"
+    )
+    return name
+
+
+async def open_loader(stack: Stack, database: Database) -> Pool:
+    """Open a pool for fast bulk inserts. It skips foreign key checks and triggers."""
+    assert stack.database_admin is not None
+    url = database_url(stack.database_admin, urlsplit(database.owner).path.removeprefix("/"))
+    return await open_pool(url, size=1, name="loader", planner={"session_replication_role": "replica"})
+
+
+@asynccontextmanager
+async def populated_recycler(
+    stack: Stack, template: str, populate: Callable[[Pool], Awaitable[object]]
+) -> AsyncIterator[DatabaseRecycler]:
+    """Yield a recycler whose databases contain the rows that `populate` inserts with a loader pool.
+
+    Use it in a module's own `database_recycler` fixture, so that large tables are filled only once.
+    """
+    name = await _copy_database(stack, template)
+    async with await open_loader(stack, Database.named(stack, name)) as loader:
+        await populate(loader)
+        # Without activity counters, autovacuum leaves the planner statistics as they are.
+        await loader.execute("SELECT pg_stat_force_next_flush()")
+        await loader.execute("SELECT pg_stat_reset()")
+    async with aclosing(DatabaseRecycler(stack, name, can_reset=False)) as recycler:
+        yield recycler
+    await execute_as_admin(stack, f"DROP DATABASE {name} WITH (FORCE)")

@@ -1,12 +1,15 @@
 """Hot-path statements use their intended indexes on large tables."""
 
 import re
+from collections.abc import AsyncIterator
 from datetime import UTC, datetime
 from uuid import UUID, uuid4
 
 import pytest
+import pytest_asyncio
 
 from runlane.db.connection import Pool
+from runlane.embedded.supervisor import Stack
 from runlane.registry.automation import firings, triggers
 from runlane.registry.definitions.model import parse_definition
 from runlane.registry.fleet import routing
@@ -15,14 +18,15 @@ from runlane.registry.lifecycle import wakeups
 from runlane.registry.policies import blackouts, concurrency, fair_share
 from runlane.registry.runs import explain, queries
 from runlane.registry.targets import service as target_service
+from tests.support.databases import DatabaseRecycler, populated_recycler
+from tests.support.factories import insert_workspace
 from tests.support.query_plans import plan
 
 pytestmark = [pytest.mark.breaks_invariants, pytest.mark.slow]  # Rows are inserted without events.
 
 
-@pytest.fixture
-async def many_finished(pool: Pool, workspace_id: UUID) -> UUID:
-    """A run with 20,000 finished and 10,000 pending jobs."""
+async def populate(pool: Pool) -> None:
+    workspace_id = await insert_workspace(pool, "test", ["127.0.0.0/8"])
     definition = parse_definition({"name": "n", "jobs": {"a": {"run": "noop"}}}).as_json()
     run_id: UUID = await pool.fetchval(
         "INSERT INTO job_histories (workspace_id, name, definition) VALUES ($1, 'n', $2) RETURNING id",
@@ -46,7 +50,23 @@ async def many_finished(pool: Pool, workspace_id: UUID) -> UUID:
         run_id,
     )
     await pool.execute("VACUUM ANALYZE jobs")
-    return run_id
+
+
+@pytest_asyncio.fixture(scope="module")
+async def database_recycler(stack: Stack, template: str) -> AsyncIterator[DatabaseRecycler]:
+    async with populated_recycler(stack, template, populate) as recycler:
+        yield recycler
+
+
+@pytest_asyncio.fixture
+async def workspace_id(pool: Pool) -> UUID:
+    return UUID(await pool.fetchval("SELECT id::text FROM workspaces WHERE name = 'test'"))
+
+
+@pytest_asyncio.fixture
+async def many_finished(pool: Pool) -> UUID:
+    """A run with 20,000 finished and 10,000 pending jobs."""
+    return UUID(await pool.fetchval("SELECT id::text FROM job_histories"))
 
 
 async def test_due_job_selection_uses_dispatchable_index(pool: Pool, many_finished: UUID) -> None:

@@ -9,8 +9,9 @@ import pytest
 
 from benchmarks import growth
 from runlane.db.connection import Pool
+from runlane.embedded.supervisor import Stack
 from runlane.registry.jobs import claims
-from tests.support.databases import Database
+from tests.support.databases import Database, open_loader
 
 pytestmark = [
     pytest.mark.slow,
@@ -20,12 +21,13 @@ pytestmark = [
 
 
 async def test_claim_and_sweep_cost_stays_bounded_with_100_000_finished_jobs(
-    database: Database, pool: Pool, workspace_id: UUID
+    stack: Stack, database: Database, pool: Pool, workspace_id: UUID
 ) -> None:
     dataset = await growth.create_dataset(pool, database.owner, workspace_id, live=6_000)
     without = await growth.buffers(pool, dataset)
 
-    await growth.add_finished(pool, dataset, 100_000)
+    async with await open_loader(stack, database) as loader:
+        await growth.add_finished(loader, dataset, 100_000)
 
     grown = growth.Growth(100_000, without, await growth.buffers(pool, dataset))
     assert grown.claim <= growth.MAX_RATIO, grown

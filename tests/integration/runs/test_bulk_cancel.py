@@ -14,6 +14,7 @@ from runlane.bus import outbox
 from runlane.bus.audit import AuditContext
 from runlane.core.errors import Conflict, Invalid, NotFound
 from runlane.db.connection import Pool
+from runlane.embedded.supervisor import Stack
 from runlane.events import Actor
 from runlane.registry.jobs import finalization
 from runlane.registry.lifecycle.states import Outcome
@@ -22,7 +23,7 @@ from runlane.registry.runs import service as run_service
 from runlane.registry.runs.bulk import CancelFilter, abort, advance, begin_cancel
 from runlane.registry.runs.cancel import cancel_job
 from runlane.settings import Settings
-from tests.support.databases import Database
+from tests.support.databases import Database, open_loader
 from tests.support.factories import add_jobs, insert_pending_run, insert_workspace
 from tests.support.query_plans import plan
 from tests.support.registry.dispatched_run import dispatched_run
@@ -73,9 +74,10 @@ async def begin(pool: Pool, workspace_id: UUID, filters: CancelFilter) -> cancel
 
 @pytest.mark.slow
 async def test_100000_jobs_are_each_cancelled_exactly_once(
-    pool: Pool, workspace_id: UUID, database: Database
+    stack: Stack, pool: Pool, workspace_id: UUID, database: Database
 ) -> None:
-    run_id = await insert_pending_run(pool, workspace_id, JOB_COUNT)
+    async with await open_loader(stack, database) as loader:
+        run_id = await insert_pending_run(loader, workspace_id, JOB_COUNT)
     await pool.execute("ANALYZE jobs")
     await as_owner(database, _COUNT_TOUCHES)
 

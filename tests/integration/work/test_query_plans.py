@@ -9,12 +9,14 @@ import pytest_asyncio
 
 from runlane.db.connection import Pool, open_pool, workspace_transaction
 from runlane.db.pagination import PageRequest
+from runlane.embedded.supervisor import Stack
 from runlane.settings import Settings
 from runlane.work import claims, completion, dead_letters, enqueue, leases, metrics, sweeps
 from runlane.work import queries as work_queries
 from runlane.work.model import ItemSelector
 from runlane.work.states import WorkStatus
-from tests.support.databases import Database
+from tests.support.databases import Database, DatabaseRecycler, populated_recycler
+from tests.support.factories import insert_workspace
 from tests.support.work.work_queue_harness import KIND
 
 # The rows are inserted without their events.
@@ -44,9 +46,9 @@ async def blocks_read(pool: Pool, sql: str, *args: object) -> int:
     return int(top["Shared Hit Blocks"] + top["Shared Read Blocks"])
 
 
-@pytest_asyncio.fixture
-async def crowded(pool: Pool, workspace_id: UUID) -> AsyncIterator[UUID]:
+async def populate(pool: Pool) -> None:
     """Create one workspace with many done items and a long backlog, and 50 with three items each."""
+    workspace_id = await insert_workspace(pool, "test")
     await pool.execute(
         "INSERT INTO workspaces (name) SELECT 'w' || n FROM generate_series(1, $1) n", WORKSPACES
     )
@@ -71,7 +73,18 @@ async def crowded(pool: Pool, workspace_id: UUID) -> AsyncIterator[UUID]:
            SELECT workspace_id, id, '{}' FROM work_items"""
     )
     await pool.execute("VACUUM ANALYZE work_items, work_item_details, work_attempts, work_item_edges")
-    yield workspace_id
+
+
+@pytest_asyncio.fixture(scope="module")
+async def database_recycler(stack: Stack, template: str) -> AsyncIterator[DatabaseRecycler]:
+    async with populated_recycler(stack, template, populate) as recycler:
+        yield recycler
+
+
+@pytest_asyncio.fixture
+async def crowded(pool: Pool) -> UUID:
+    """The workspace with the long backlog."""
+    return UUID(await pool.fetchval("SELECT id::text FROM workspaces WHERE name = 'test'"))
 
 
 CLAIM = ("w", 16, [KIND], [timedelta(seconds=300)], 40, timedelta(0), 10, ["extraction", "general"])
