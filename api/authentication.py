@@ -88,7 +88,7 @@ def get_worker(request: Request) -> Worker:
     """Return the scan worker that sent the request.
 
     Raises:
-        Unauthenticated: `worker.token`.
+        Unauthenticated: The request was not authenticated as a scan worker (`worker.token`).
     """
     caller = request.scope.get("state", {}).get("caller")
     if not isinstance(caller, Worker):

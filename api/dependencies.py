@@ -66,7 +66,7 @@ class PlatformAccess:
 
 
 def get_traceparent(request: Request) -> str | None:
-    """Return the W3C `traceparent` header if it is valid, so that the request's events can carry it."""
+    """Return the request's W3C `traceparent` header, or None if it is missing or invalid."""
     header = request.headers.get("traceparent", "")
     return header if _TRACEPARENT.fullmatch(header) else None
 

@@ -43,7 +43,7 @@ def duration(seconds: float) -> str:
 
 
 def elapsed(start: datetime | None, end: datetime | None) -> str | None:
-    """Format the time from `start` until `end`, or until now."""
+    """Format the time from `start` until `end`, or until now. Return None if `start` is None."""
     return duration(max(0, ((end or datetime.now(UTC)) - start).total_seconds())) if start else None
 
 

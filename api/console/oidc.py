@@ -36,11 +36,12 @@ async def build_authorization_url(settings: Settings, state: str, nonce: str, ve
 
 
 async def verify_code(settings: Settings, code: str, nonce: str, verifier: str) -> tuple[str, str]:
-    """Redeem an authorization code and return the account's `sub` and verified email address.
+    """Redeem an OpenID Connect authorization code, and return `(account id, verified email address)`.
 
     Raises:
-        Unauthenticated: `sign_in.rejected`, `sign_in.unverified_email`.
-        Unavailable: `sign_in.provider`.
+        Unauthenticated: The sign-in was rejected (`sign_in.rejected`), or the email address is not verified
+            (`sign_in.unverified_email`).
+        Unavailable: The provider sent no usable response (`sign_in.provider`).
     """
     async with _connect(settings) as client:
         token = await client.fetch_access_token(code=code, code_verifier=verifier)

@@ -136,7 +136,7 @@ class ControlHub:
         """Open the stream that carries control messages to a scan worker, closing any earlier one.
 
         Raises:
-            Conflict: `worker.stale_incarnation`.
+            Conflict: The worker has restarted since (`worker.stale_incarnation`).
         """
         incarnation = worker.require_incarnation()
         async with self._pool.acquire() as conn:

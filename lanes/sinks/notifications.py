@@ -1,4 +1,4 @@
-"""The event consumer that notifies each recipient of an event, or adds the event to a digest."""
+"""The event consumer that notifies each recipient of an event, individually or in a summary."""
 
 from collections.abc import Sequence
 

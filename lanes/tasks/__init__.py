@@ -1,1 +1,1 @@
-"""Background tasks of the lanes process."""
+"""Background tasks that run in the same process as the event consumers."""

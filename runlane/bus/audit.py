@@ -148,7 +148,7 @@ class AuditContext:
 
     @property
     def clean_reason(self) -> str | None:
-        """The reason with credentials masked, safe to store and publish."""
+        """The reason with credentials masked, safe to store and publish, or None if no reason was given."""
         return scrub_text(self.reason) if self.reason else None
 
 

@@ -1,1 +1,1 @@
-"""The embedded stack: Runlane and its servers on one machine, without Docker or root."""
+"""A local installation: Runlane and its servers on one machine, without Docker or root."""

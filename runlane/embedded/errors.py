@@ -1,4 +1,4 @@
-"""Errors of the embedded stack."""
+"""Errors from starting or controlling a local installation."""
 
 from typing import ClassVar
 

@@ -137,7 +137,10 @@ def launch(spec: ProcessSpec, log_path: Path, fork_server: ForkServer | None = N
 
 
 def adopt(spec: ProcessSpec, record: ProcessRecord) -> RunningProcess | None:
-    """Return a handle to a process started by an earlier supervisor, if it still runs the same command."""
+    """Return a handle to a process that an earlier supervisor started.
+
+    Returns None if it has exited or does not run the command in `spec`.
+    """
     if not record.is_alive():
         return None
     try:

@@ -32,7 +32,7 @@ def count_individual(events: int, recent: int, *, is_bulk: bool, is_digest_open:
 
 
 def get_severity(event_type: str, data: Mapping[str, object]) -> Severity:
-    """Return the severity of the finding or exposure in an event, or else the default for its event type."""
+    """Return the severity of the vulnerability that an event reports, or else the default for its type."""
     severity = data.get("severity")
     if event_type.startswith(("vulnerability.", "exposure.")) and severity in get_args(FindingSeverity):
         return Severity(str(severity))

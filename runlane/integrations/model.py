@@ -122,7 +122,7 @@ def find_filter_errors(kind: IntegrationKind, types: Collection[str]) -> dict[st
 
 
 def matches_filter(entry: str, event_type: str) -> bool:
-    """Match an event type against a filter entry: a full type, or a prefix followed by `.*`."""
+    """Return whether an event type matches a filter entry: a full type, or a prefix followed by `.*`."""
     if entry.endswith(".*"):
         return event_type.startswith(entry[:-1])
     return entry == event_type

@@ -72,7 +72,7 @@ async def set_signing_key(conn: Connection, ref: IntegrationRef, key: str, keyri
 
     Raises:
         Conflict: `integration.too_many_keys`.
-        Unavailable: `secret.no_key`.
+        Unavailable: No encryption key is configured (`secret.no_key`).
     """
     expires_at = integration_secrets.c.expires_at
     await delete_secrets(conn, ref, expires_at <= query.clock_timestamp())

@@ -98,12 +98,12 @@ class IntegrationRow(IntegrationIdentity):
 async def create_integration(
     conn: Connection, request: NewIntegration, keyring: Keyring, audit: AuditContext
 ) -> IntegrationRow:
-    """Create an integration. The caller must have validated its configuration with the transport.
+    """Create an integration. The caller must have validated its configuration with `Transport.validate`.
 
     Raises:
-        Invalid: `integration.events`.
+        Invalid: An event filter matches no event type (`integration.events`).
         Conflict: `integration.duplicate`, `integration.too_many`.
-        Unavailable: `secret.no_key`.
+        Unavailable: No encryption key is configured (`secret.no_key`).
     """
     check_event_filter(request.kind, request.events)
     await QUOTA.reserve(conn, request.workspace_id, _IS_LIVE)
@@ -199,8 +199,8 @@ async def rotate_signing_key(
     """Give a webhook a new signing key. The previous key keeps signing for a day.
 
     Raises:
-        Conflict: `integration.unsigned`, `integration.too_many_keys`.
-        Unavailable: `secret.no_key`.
+        Conflict: `integration.unsigned` if it is not a webhook; `integration.too_many_keys`.
+        Unavailable: No encryption key is configured (`secret.no_key`).
     """
     row = await get_integration(conn, ref, lock=True)
     if row.kind is not IntegrationKind.WEBHOOK:

@@ -111,7 +111,7 @@ async def reprocess(session: Session, payload: payloads.ReprocessJob) -> None:
 
 
 async def find_workspaces(conn: Connection, after: UUID, limit: int) -> list[UUID]:
-    """Return the next page of workspaces that have a knowledge base, for the periodic sweeps."""
+    """Return the next page of IDs of workspaces that have a knowledge base, for periodic maintenance."""
     statement = select(workspaces.c.id).select_from(workspaces.join(knowledge_settings))
     statement = statement.where(workspaces.c.deleted_at.is_(None), workspaces.c.id > after)
     return await query.fetch_values(conn, statement.order_by(workspaces.c.id).limit(limit))

@@ -236,7 +236,7 @@ def load_pack(text: str | None = None) -> Pack:
     A pack with `extends: security` adds to the built-in one.
 
     Raises:
-        Invalid: `knowledge.pack`.
+        Invalid: The pack is not valid (`knowledge.pack`).
     """
     try:
         source = default_pack_text() if text is None else text

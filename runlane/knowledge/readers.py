@@ -107,7 +107,7 @@ def parse_json(text: str) -> Json:
 
 
 def detect_format(root: Json) -> DocumentFormat | None:
-    """Recognize a JSON format by its top-level keys."""
+    """Recognize a JSON document's format by its top-level keys. Return None if it is not recognized."""
     is_list = isinstance(root.value, list) and bool(root)
     first = root.value[0] if is_list else root.value
     keys = set(first) if isinstance(first, dict) else set()

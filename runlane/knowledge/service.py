@@ -151,7 +151,7 @@ async def configure(session: Session, changes: Mapping[str, Any], audit: AuditCo
     The settings are `pack`, `trust_model`, `daily_tokens` and `wiki`.
 
     Raises:
-        Invalid: `knowledge.pack`.
+        Invalid: The extraction rules in `pack` are not valid (`knowledge.pack`).
     """
     before, values = session.settings, dict(changes)
     pack = load_pack(values.get("pack", before.pack))

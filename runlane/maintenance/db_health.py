@@ -38,7 +38,7 @@ class OpenTransaction:
 
 
 async def oldest_transaction(conn: Connection) -> OpenTransaction | None:
-    """Return the oldest transaction of another session that this role can see."""
+    """Return the oldest open transaction of another session that this role can see, or None."""
     return await query.fetch_optional(conn, _OLDEST, OpenTransaction)
 
 

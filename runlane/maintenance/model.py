@@ -1,4 +1,4 @@
-"""The catalog of periodic maintenance sweeps, and their settings.
+"""The catalog of periodic maintenance jobs (sweeps), and their settings.
 
 Source: job registry specification, "When something goes wrong" and "Retention".
 """

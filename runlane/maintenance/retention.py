@@ -117,7 +117,10 @@ async def find_old_jobs(conn: Connection, after: UUID, limit: int, days: int) ->
 
 
 async def prune_jobs(conn: Connection, job_ids: Sequence[UUID], days: int) -> list[UUID]:
-    """Delete old jobs with their attempts and error logs. A run with no jobs left is hidden from lists."""
+    """Delete old jobs with their attempts and error logs, and return their ids.
+
+    A finished run with no jobs left is hidden from lists.
+    """
     old = delete(jobs).where(query.any_of(jobs.c.id, job_ids), jobs.c.completed_at < _cutoff(days))
     rows = await query.fetch_records(conn, old.returning(jobs.c.id, jobs.c.run_id))
     run = job_histories.c

@@ -113,7 +113,7 @@ def may_notify(event_type: str) -> bool:
 
 
 def matches_pattern(event_type: str, pattern: str) -> bool:
-    """Match an event type against a full type or a dotted prefix, such as `job` or `workflow.run`."""
+    """Return whether an event type matches a full type or a dotted prefix such as `workflow.run`."""
     return event_type == pattern or event_type.startswith(f"{pattern}.")
 
 

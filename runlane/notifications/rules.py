@@ -152,10 +152,12 @@ async def list_rules(conn: Connection, workspace_id: UUID) -> list[RuleRow]:
 
 
 async def save_rule(conn: Connection, rule: NewRule, audit: AuditContext) -> RuleRow:
-    """Create a rule, or replace the rule with the same name.
+    """Create a notification rule, or replace the rule with the same name.
 
     Raises:
-        Invalid: `name.ambiguous`, `notification.type`, `notification.recipient`, `notification.scope`.
+        Invalid: The name looks like an id (`name.ambiguous`), an event type or recipient is unknown
+            (`notification.type`, `notification.recipient`), or both a target and a group are set
+            (`notification.scope`).
         NotFound: `target.not_found`, `group.not_found`.
         Conflict: `notification_rule.too_many`.
     """
@@ -215,7 +217,7 @@ async def create_mute(conn: Connection, request: NewMute, audit: AuditContext) -
     """Mute a rule, an event type or a target. The duration is measured on the database's clock.
 
     Raises:
-        Invalid: `notification.type`.
+        Invalid: The event type is unknown (`notification.type`).
         NotFound: `target.not_found`, `notification_rule.not_found`.
         Conflict: `notification_mute.too_many`.
     """
@@ -260,7 +262,10 @@ async def get_preferences(conn: Connection, workspace_id: UUID, member_id: UUID)
 async def save_preferences(
     conn: Connection, workspace_id: UUID, member_id: UUID, preferences: Preferences
 ) -> None:
-    """Replace a member's preferences for future notifications, or raise `notification.type`."""
+    """Replace a member's notification preferences.
+
+    Raises `Invalid` (`notification.type`) if a muted event type is unknown.
+    """
     for pattern in preferences.muted_types:
         _check_pattern(pattern, "muted_types")
     values = {"min_severity": preferences.min_severity, "muted_types": sorted(set(preferences.muted_types))}

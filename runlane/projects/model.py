@@ -63,7 +63,7 @@ _HINTS: Final = {
 
 
 def parse_rules(rules: Sequence[MembershipRule]) -> tuple[dict[str, MembershipRule], dict[str, str]]:
-    """Normalize rules. Return the valid rules and the error messages, both keyed by field path."""
+    """Normalize project rules. Return `(valid rules, error messages)`, both keyed by field path."""
     errors: dict[str, str] = {}
     if not rules:
         errors["rules"] = "A project needs at least one rule."

@@ -179,7 +179,10 @@ class RejectionReason(StrEnum):
 
 @dataclass(frozen=True, slots=True)
 class ReportResult:
-    """The result of a worker's success or failure report. `enqueued` lists the follow-up items in order."""
+    """The outcome of recording a worker's report that an attempt succeeded or failed.
+
+    `enqueued` lists the new work items that its handler requested, in order.
+    """
 
     id: UUID
     outcome: ReportOutcome

@@ -222,7 +222,7 @@ async def save_member(conn: Connection, workspace_id: UUID, subject: str, group:
     """Add a member, or move one to `group`, without checking permissions. Used by the operator's CLI.
 
     Raises:
-        Invalid: `member.subject`.
+        Invalid: `subject` is not a valid member name (`member.subject`).
         NotFound: `permission_group.not_found`.
         Conflict: `member.too_many`.
     """
@@ -240,7 +240,7 @@ async def invite_member(
     """Create an invitation, replacing an earlier one for the address and invalidating its link.
 
     Raises:
-        Invalid: `member.email`.
+        Invalid: The email address is malformed (`member.email`).
         NotFound: `permission_group.not_found`.
         Conflict: `member.duplicate`, `member.too_many`.
     """
@@ -335,7 +335,7 @@ async def bind_identity(conn: Connection, issuer: str, account: str, email: str)
     inherit them.
 
     Raises:
-        Invalid: `member.email`.
+        Invalid: The email address is malformed (`member.email`).
         Forbidden: `sign_in.not_a_member`.
     """
     statement = (

@@ -63,7 +63,7 @@ async def set_secret(conn: Connection, secret: NewSecret, keyring: Keyring, audi
 
     Raises:
         Conflict: `secret.too_many`.
-        Unavailable: `secret.no_key`.
+        Unavailable: No encryption key is configured (`secret.no_key`).
     """
     await QUOTA.reserve(conn, secret.workspace_id, secrets.c.name != secret.name)
     encrypted = asdict(keyring.encrypt(secret.value, _encryption_context(secret.workspace_id, secret.name)))
@@ -124,7 +124,7 @@ async def reencrypt_table(
     a row's value is encrypted.
 
     Raises:
-        Unavailable: `secret.no_key`, also if a row's old key is missing from the keyring.
+        Unavailable: The keyring is empty or lacks a row's old key (`secret.no_key`).
         Defect: A ciphertext fails its integrity check.
     """
     key = list(table.primary_key)

@@ -60,7 +60,7 @@ async def create_workspace(conn: Connection, name: str, networks: Sequence[str] 
     """Create a workspace that may scan public addresses and the CIDRs in `networks`.
 
     Raises:
-        Invalid: `workspace.name`, `name.ambiguous`, `workspace.network`.
+        Invalid: A bad name (`workspace.name`, `name.ambiguous`) or CIDR (`workspace.network`).
         Conflict: `workspace.duplicate`.
     """
     if not 1 <= len(name) <= 200 or not name.isprintable():
@@ -106,7 +106,7 @@ async def disallow_networks(conn: Connection, workspace_id: UUID, networks: Sequ
     """Remove CIDRs from those that a workspace may scan. Jobs that are already running are not affected.
 
     Raises:
-        Invalid: `workspace.network`, a CIDR is malformed or is not an entry of the list.
+        Invalid: A CIDR is malformed or is not in the workspace's list (`workspace.network`).
     """
     for cidr in dict.fromkeys(map(_parse_cidr, networks)):
         name = await conn.fetchval(_DISALLOW_NETWORK, workspace_id, cidr)
@@ -127,7 +127,7 @@ async def update_policy(conn: Connection, workspace_id: UUID, policy: WorkspaceP
     """Update a workspace's capacity settings and return all of them. Running jobs are not affected.
 
     Raises:
-        Invalid: `workspace.share`, `workspace.open_runs`.
+        Invalid: A value is out of range (`workspace.share`, `workspace.open_runs`).
     """
     share, max_runs = policy.shared_slot_share, policy.max_open_runs
     if share is not None and not 0 < share <= 1:

@@ -360,7 +360,7 @@ def prioritize_step(
 
 
 def _temporal_url(run_id: str) -> str | None:
-    """Return the run's page in the Temporal UI, if the UI's address is configured."""
+    """Return the URL of the run's page in the Temporal UI, or None if the UI's address is not configured."""
     profile = load_profile()
     if not profile.temporal_ui_url:
         return None

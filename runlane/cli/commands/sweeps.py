@@ -35,7 +35,7 @@ PART_COLUMNS = (
 
 @app.command("list")
 def list_sweeps(as_json: JsonFlag = False) -> None:
-    """List the periodic maintenance sweeps with their schedules and latest results."""
+    """List the periodic maintenance jobs (sweeps) with their schedules and latest results."""
     rows = asyncio.run(_list())
     if as_json:
         print_json(rows)
@@ -47,7 +47,7 @@ def list_sweeps(as_json: JsonFlag = False) -> None:
 def run(
     name: Annotated[str, typer.Argument(help="Name from `runlane sweep list`.")], as_json: JsonFlag = False
 ) -> None:
-    """Run a maintenance sweep now, even if it is paused, and show its result."""
+    """Run a periodic maintenance job (sweep) now, even if it is paused, and show its result."""
     parts = asyncio.run(_run(name))
     if as_json:
         print_json({"name": name, "parts": parts})

@@ -66,7 +66,7 @@ def drain(
 def undrain(
     worker: WorkerRef, shared: Shared = False, reason: Reason = None, as_json: JsonFlag = False
 ) -> None:
-    """Resume assigning jobs to a drained scan worker."""
+    """Resume assigning jobs to a scan worker after `runlane worker drain`."""
     result = _perform(worker, "undrain", shared, reason)
     print_result(result, _status_message(result, "accepts jobs again", "was not drained"), as_json=as_json)
 

@@ -1,4 +1,4 @@
-"""Event types for the knowledge pipeline and exposures."""
+"""Event types for the advisory knowledge base and for services that run a vulnerable version (exposures)."""
 
 from typing import Final
 

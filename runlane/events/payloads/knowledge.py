@@ -1,4 +1,4 @@
-"""Payloads of knowledge and exposure events."""
+"""Payloads of events about the advisory knowledge base and services that run a vulnerable version."""
 
 from typing import Literal
 from uuid import UUID

@@ -68,7 +68,10 @@ class BaseTransport(Generic[ConfigT, SecretsT]):
             raise Invalid(detail, code="integration.config", fields=errors)
 
     def parse_settings(self, endpoint: Endpoint) -> tuple[ConfigT, SecretsT]:
-        """Parse stored settings. Raises `DeliveryRejected` if the current rules no longer allow them."""
+        """Parse an integration's stored settings into `(configuration, secrets)`.
+
+        Raises `DeliveryRejected` if they are not valid under the current rules.
+        """
         try:
             return (
                 self.config_model.model_validate(dict(endpoint.config), context=self._policy),

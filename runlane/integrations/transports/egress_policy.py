@@ -47,7 +47,7 @@ class EgressPolicy:
         """Build the policy from comma- or space-separated CIDRs and the platform's server URLs.
 
         Raises:
-            Invalid: `settings.outbound_allowed_networks`.
+            Invalid: A CIDR is malformed (`settings.outbound_allowed_networks`).
         """
         texts = tuple(networks.replace(",", " ").split())
         try:

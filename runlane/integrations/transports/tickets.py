@@ -86,7 +86,7 @@ class Tracker(Protocol):
     """An issue tracker's operations. Each raises `TrackerError` on an error response."""
 
     async def find(self, finding: TicketContent) -> Ticket | None:
-        """Return the finding's ticket, whether open or closed."""
+        """Return the finding's ticket, whether open or closed, or None if it has none."""
 
     async def open(self, finding: TicketContent) -> Ticket:
         """Create the finding's ticket."""

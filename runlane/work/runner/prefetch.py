@@ -68,7 +68,7 @@ class WaitingItems:
         self._items = sorted([*self._items, *items], key=_start_order)
 
     def take_first(self, condition: Callable[[InFlightItem], bool]) -> InFlightItem | None:
-        """Remove and return the first item that meets a condition."""
+        """Remove and return the first item that meets a condition, or None if there is none."""
         index = next((index for index, item in enumerate(self._items) if condition(item)), None)
         return None if index is None else self._items.pop(index)
 
