@@ -23,6 +23,7 @@ from lanes.consumer import ordered
 from lanes.consumer.counters import LaneCounters
 from lanes.consumer.ordered import OrderedConsumer
 from lanes.consumer.runner import LaneConfig, run_lane
+from lanes.consumer.sink import Sink
 from lanes.relays.outbox import RelayConfig, run_relay
 from lanes.runner import supervise
 from lanes.sinks.audit import AuditSink
@@ -54,18 +55,14 @@ POLL_S: Final = 0.01
 SequencedEvents = list[tuple[int, dict[str, str]]]
 
 
-class NullSink:
+class NullSink(Sink):
     """A sink that discards every event."""
 
     lane = LANE
     is_ordered = True
-    from_oldest = False
 
     def accepts(self, event_type: str) -> bool:
         return bool(event_type)
-
-    async def get_batch_limit(self, _conn: Connection, events: Sequence[BusEvent]) -> int:
-        return len(events)
 
     async def handle(self, conn: Connection, events: Sequence[BusEvent]) -> None:
         pass

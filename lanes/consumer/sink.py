@@ -31,5 +31,13 @@ class Sink(Protocol):
         """
         return len(events)
 
+    async def select_relevant(self, conn: Connection, events: Sequence[BusEvent]) -> Sequence[BusEvent]:
+        """Return those of the accepted events that can have an effect. Only unordered consumers ask.
+
+        The others are not recorded as handled, which saves a row each. So an event that is left out once must
+        also be left out when it is delivered again.
+        """
+        return events
+
     async def handle(self, conn: Connection, events: Sequence[BusEvent]) -> None:
         """Handle events that this consumer has not handled before, given in sequence order."""

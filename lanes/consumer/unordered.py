@@ -173,6 +173,8 @@ class UnorderedConsumer(LaneConsumer):
         await checkpoints.advance(self._conn, self._lane, checkpoint, read_seq=progress.last_seq)
 
     async def _deduplicate(self, events: Sequence[BusEvent]) -> Sequence[BusEvent]:
+        if not (events := await self._sink.select_relevant(self._conn, events)):
+            return []
         by_id = {event.envelope.id: event for event in reversed(events)}
         new = await checkpoints.add_to_inbox(self._conn, self._lane, [event.envelope.id for event in events])
         return [event for event in events if event.envelope.id in new and by_id[event.envelope.id] is event]

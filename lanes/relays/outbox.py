@@ -48,7 +48,6 @@ one publishes immediately.
 HOUSEKEEPING_INTERVAL: Final = timedelta(hours=1)
 MEMORY_CHECK_INTERVAL: Final = timedelta(seconds=2)
 FULL_SCAN_INTERVAL: Final = timedelta(minutes=1)
-MAX_PRUNE_BATCHES: Final = 200
 PRUNE_BATCH_SIZE: Final = 5000
 
 # On new partitions, the planner would otherwise sort the whole backlog instead of reading its first rows.
@@ -146,11 +145,15 @@ class OutboxRelay:
     async def _lead(self, stop: asyncio.Event) -> None:
         clock = asyncio.get_running_loop().time
         next_housekeeping = next_full_scan = next_memory_check = clock()
+        is_pruning = False
         self._position = await self._find_position()
         while not stop.is_set() and await self._hold_lease():
             if clock() >= next_housekeeping:
                 next_housekeeping = clock() + HOUSEKEEPING_INTERVAL.total_seconds()
-                await self._run_housekeeping()
+                await self._ensure_partitions()
+                is_pruning = True
+            if is_pruning:  # Pruning delays publishing, so each iteration deletes only one batch.
+                is_pruning = await self._prune()
             if clock() >= next_full_scan:
                 next_full_scan = clock() + FULL_SCAN_INTERVAL.total_seconds()
                 self._watermark.reset()
@@ -298,7 +301,7 @@ class OutboxRelay:
             return "The newest entry does not match the outbox. A restore or an external writer changed it."
         return None
 
-    async def _run_housekeeping(self) -> None:
+    async def _ensure_partitions(self) -> None:
         try:
             created = await outbox.ensure_partitions(self._conn)
         except asyncpg.PostgresError as error:
@@ -306,14 +309,12 @@ class OutboxRelay:
             log.error("outbox_partitioning_failed", error=str(error))  # noqa: TRY400
         else:
             log.info("outbox_partitions_ensured", created=created)
-        for prune in (checkpoints.prune_inbox, dead_letters.prune):
-            # Pruning delays publishing, so any remainder waits for the next housekeeping pass.
-            for _ in range(MAX_PRUNE_BATCHES):
-                if (
-                    not await self._hold_lease()
-                    or await prune(self._conn, PRUNE_BATCH_SIZE) < PRUNE_BATCH_SIZE
-                ):
-                    break
+
+    async def _prune(self) -> bool:
+        """Delete one batch each of expired inbox rows and dead letters. Return whether more may remain."""
+        inbox_rows = await checkpoints.prune_inbox(self._conn, PRUNE_BATCH_SIZE)
+        letters = await dead_letters.prune(self._conn, PRUNE_BATCH_SIZE)
+        return max(inbox_rows, letters) >= PRUNE_BATCH_SIZE
 
     def _linger(self, published: int) -> timedelta:
         if self._pacer.hold:

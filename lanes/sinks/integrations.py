@@ -20,6 +20,11 @@ class IntegrationsSink(Sink):
     def accepts(self, event_type: str) -> bool:
         return is_deliverable(event_type)
 
+    async def select_relevant(self, conn: Connection, events: Sequence[BusEvent]) -> Sequence[BusEvent]:
+        """Leave out the events that occurred before their workspace's oldest integration was created."""
+        since = await deliveries.get_subscription_starts(conn, {e.envelope.workspace_id for e in events})
+        return [e for e in events if (start := since.get(e.envelope.workspace_id)) and e.time >= start]
+
     async def handle(self, conn: Connection, events: Sequence[BusEvent]) -> None:
         await deliveries.enqueue_deliveries(conn, [_to_outbound_event(event) for event in events])
 

@@ -9,7 +9,7 @@ next starts, and a start is requested only when that time moves earlier. The wor
 holding the row lock, so it sees every delivery for which it was started.
 """
 
-from collections.abc import Callable, Mapping, Sequence
+from collections.abc import Callable, Collection, Mapping, Sequence
 from dataclasses import dataclass
 from datetime import datetime, timedelta
 from typing import Final
@@ -96,6 +96,11 @@ WHERE workspace_id = ANY($1::uuid[]) AND deleted_at IS NULL
 ORDER BY id FOR NO KEY UPDATE
 """
 
+_SUBSCRIPTION_STARTS: Final = """
+SELECT workspace_id, min(created_at) FROM integrations
+WHERE workspace_id = ANY($1::uuid[]) AND deleted_at IS NULL GROUP BY workspace_id
+"""
+
 _COUNT_IN_WINDOWS: Final = """
 INSERT INTO delivery_windows AS w (workspace_id, type, run_id, started_at, events)
 SELECT g.workspace_id, g.type, g.run_id, clock_timestamp(), g.events
@@ -147,6 +152,11 @@ DO UPDATE SET
       AS each (ordinal, severity, subject, body)
     ORDER BY array_position(ARRAY[{_LEVELS}], each.severity) DESC, each.ordinal LIMIT 1)
 """
+
+
+async def get_subscription_starts(conn: Connection, workspace_ids: Collection[UUID]) -> dict[UUID, datetime]:
+    """Return the creation time of the oldest integration of each workspace that has one."""
+    return {row[0]: row[1] for row in await conn.fetch(_SUBSCRIPTION_STARTS, list(workspace_ids))}
 
 
 async def enqueue_deliveries(conn: Connection, events: Sequence[OutboundEvent]) -> None:

@@ -132,11 +132,16 @@ async def _compute_effects(conn: Connection, tenants: Sequence[Tenant]) -> Expec
     audiences = await load_audiences(conn, workspace_ids)
     rows = await conn.fetch("SELECT lane, start_seq FROM lane_checkpoints")
     start_seqs = {row["lane"]: row["start_seq"] for row in rows}
+    rows = await conn.fetch("SELECT workspace_id, min(created_at) FROM integrations GROUP BY 1")
+    subscribed_at = {row[0]: row[1] for row in rows}
     async for event in _events(conn):
         envelope = event.envelope
         effects.ids[envelope.id] += 1
         for sink in SINKS:
             is_consumed = is_subscribed(sink.lane, envelope.type) and sink.accepts(envelope.type)
+            if sink.lane is Lane.INTEGRATIONS:
+                start = subscribed_at.get(envelope.workspace_id)
+                is_consumed = is_consumed and start is not None and event.time >= start
             if is_consumed and event.sequence > start_seqs[sink.lane]:
                 effects.inbox.setdefault(sink.lane, set()).add(envelope.id)
         effects.statistics.update(count_events([event]))

@@ -1,12 +1,17 @@
-"""Retention of outbox partitions and immutability of the audit log."""
+"""Retention of outbox partitions and inbox rows, and immutability of the audit log."""
 
+from datetime import timedelta
 from uuid import UUID
 
 import asyncpg
 import pytest
 
+from lanes.relays import outbox as outbox_relay
 from runlane.db.connection import Pool
+from runlane.settings import Settings
+from tests.support.bus.event_bus import relay, running
 from tests.support.databases import Database
+from tests.support.waiting import until
 
 pytestmark = pytest.mark.integration
 
@@ -64,6 +69,23 @@ async def test_partition_is_kept_while_it_is_needed(pool: Pool, old_day: str, re
     assert not await pool.fetchval(DROP)
 
     assert await pool.fetchval("SELECT count(*) FROM outbox") == 1
+
+
+async def test_relay_deletes_all_expired_inbox_rows_batch_by_batch(
+    pool: Pool, settings: Settings, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    monkeypatch.setattr(outbox_relay, "PRUNE_BATCH_SIZE", 1)
+    monkeypatch.setattr(outbox_relay, "POLL_INTERVAL", timedelta(milliseconds=1))
+    await pool.execute(
+        """INSERT INTO lane_inbox (lane, event_id, received_at)
+           SELECT 'projection', gen_random_uuid(), now() - n * interval '1 day' - interval '1 hour'
+           FROM generate_series(0, 20) n"""
+    )
+
+    async with running(relay(settings)):
+        await until(lambda: pool.fetchval("SELECT count(*) <= 8 FROM lane_inbox"))
+
+    assert await pool.fetchval("SELECT count(*) FROM lane_inbox") == 8
 
 
 async def test_dead_lane_does_not_retain_a_partition(pool: Pool, old_day: str) -> None:

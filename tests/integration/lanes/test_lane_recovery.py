@@ -10,6 +10,7 @@ from lanes.consumer.ordered import OrderedConsumer
 from lanes.consumer.sink import Sink
 from lanes.consumer.unordered import UnorderedConsumer
 from lanes.relays.outbox import OutboxRelay
+from lanes.sinks.integrations import IntegrationsSink
 from runlane.bus import checkpoints, stream
 from runlane.bus.audit import AuditContext
 from runlane.core import names
@@ -126,3 +127,26 @@ async def test_lane_recovers_from_redis_data_loss_in_two_iterations(
             assert await written(pool, sink) == sorted(event.id for event in events), loss
             assert await pool.fetchval("SELECT epoch FROM bus_state") == epoch, loss
     assert await pool.fetchval("SELECT sum(lost) FROM lane_checkpoints") == 0
+
+
+async def test_new_integration_gets_no_older_events_when_the_group_is_lost(
+    pool: Pool, redis: Redis, settings: Settings, delivery_harness: DeliveryHarness
+) -> None:
+    sink = IntegrationsSink()
+    old, new = cancelled(delivery_harness.workspace_id), cancelled(delivery_harness.workspace_id)
+
+    async with pool.acquire() as conn:
+        consumer = UnorderedConsumer(sink, conn, redis, LaneCounters())
+        await publish(pool, settings, [old])
+        for _ in range(LANE_ITERATIONS):
+            await consumer.run_once()
+        assert await pool.fetchval("SELECT read_seq FROM lane_checkpoints WHERE lane = $1", sink.lane)
+        assert await pool.fetchval("SELECT count(*) FROM lane_inbox") == 0
+
+        await delivery_harness.add_webhook(UNREACHABLE_URL, events=["job.cancelled"])
+        await publish(pool, settings, [new])
+        await redis.xgroup_destroy(names.EVENT_STREAM, sink.lane)
+        for _ in range(LANE_ITERATIONS):
+            await consumer.run_once()
+
+    assert await written(pool, sink) == [new.id]
