@@ -139,13 +139,16 @@ async def _read_request(reader: StreamReader) -> _Request:
     if not first.isalpha():
         # A TLS ClientHello may contain no line break, and waiting for one would stall the scanner.
         raise _BadRequestError
-    head = first + await reader.readuntil(b"\r\n\r\n")
-    if len(head) > _HEAD_LIMIT_BYTES:
-        raise _BadRequestError
-    request_line, *lines = head.decode("latin-1").split("\r\n")
-    words = request_line.split(" ")
+    head = first + await reader.readuntil(b"\r\n")
+    # Like nginx, reject another protocol's command without waiting for headers.
+    words = head.decode("latin-1").split(" ")
     if len(words) != 3 or not words[1].startswith("/") or not words[2].startswith("HTTP/1."):
         raise _BadRequestError
+    while not head.endswith(b"\r\n\r\n"):
+        head += await reader.readuntil(b"\r\n")
+        if len(head) > _HEAD_LIMIT_BYTES:
+            raise _BadRequestError
+    lines = head.decode("latin-1").split("\r\n")[1:]
     fields = {
         name.strip().lower(): value.strip() for name, _, value in (line.partition(":") for line in lines)
     }

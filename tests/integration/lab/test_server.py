@@ -226,12 +226,12 @@ async def test_head_and_post_are_supported(lab: Lab) -> None:
     "data",
     [
         b"\x16\x03\x01\x02\x00\x01",
-        b"NONSENSE\r\n\r\n",
+        b"PING\r\n",
         b"GET / HTTP/1.1\r\nNo-Host: x\r\n\r\n",
         b"GET http://elsewhere.test/ HTTP/1.1\r\nHost: x\r\n\r\n",
         b"POST / HTTP/1.1\r\nHost: x\r\nContent-Length: 9999999\r\n\r\n",
     ],
-    ids=["tls-hello", "nonsense", "no-host", "proxy-request", "huge-body"],
+    ids=["tls-hello", "other-protocol", "no-host", "proxy-request", "huge-body"],
 )
 async def test_malformed_request_returns_400(lab: Lab, data: bytes) -> None:
     answer = await exchange(find_address(lab, "app.lab.test"), 18080, data)
