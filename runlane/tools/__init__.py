@@ -81,6 +81,8 @@ class Tool:
     """Maximum number of concurrent jobs in a batch."""
     toolset: Toolset = Toolset.PROBE
     process_mode: ProcessMode = ProcessMode.STREAM
+    min_batch: int = 1
+    """Minimum jobs per batch when enough are due. It is higher for a tool that is slow to start."""
     max_batch: int = 25
     large_max_batch: int = 100
     max_line_bytes: int = 1_000_000
@@ -136,6 +138,7 @@ _ALL: Final = (
         timeout_s=120,
         parallelism=3,
         toolset=Toolset.BROWSER,
+        min_batch=12,  # Each batch starts a browser, which takes as long as several screenshots.
         max_batch=20,
         large_max_batch=20,
         max_line_bytes=records.MAX_PNG_BYTES * 3 // 2,

@@ -27,6 +27,7 @@ from runlane.registry.policies.concurrency import JobCapacity, LimitWaiter
 from runlane.registry.policies.fair_share import SHARE_RECHECK_S, ShareKey, get_shared_usage
 from runlane.registry.policies.pauses import is_paused_sql
 from runlane.registry.policies.rate_limits import HEAD_JOBS, RateCapacity, wait_for_rates
+from runlane.tools import TOOLS
 from runlane.tools.workloads import runs_sequentially
 
 MAX_DUE_COUNT: Final = 10_000
@@ -296,7 +297,9 @@ class BatchSelector:
     async def _select_jobs(
         self, capacity: int, limit: JobCapacity, rates: RateCapacity | None
     ) -> list[list[Record]]:
-        step, slots, min_size = self._step, sum(self._routes.slots.values()), self._call.min_batch_size
+        step, slots = self._step, sum(self._routes.slots.values())
+        tool = TOOLS.get(step["tool_id"])  # None for a connector.
+        min_size = max(self._call.min_batch_size, tool.min_batch if tool else 1)
         max_size = BatchLimits(step["max_batch"], step["large_max_batch"]).max_size(step["expected_jobs"])
         spread = BATCHES_PER_SLOT * max(1, slots) * max_size if min_size < max_size else 0
         count_limit = max(min(spread, MAX_DUE_COUNT), capacity * max_size) + 1
