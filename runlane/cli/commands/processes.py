@@ -167,7 +167,9 @@ async def _run_core(settings: "Settings", stop: asyncio.Event) -> None:
     try:
         await run_core(settings, stop)
     finally:
-        scheduling.cancel()
+        # Python 3.11's `wait_for`, which asyncpg uses, can swallow a cancellation. The exit would then hang.
+        while scheduling.cancel():
+            await asyncio.wait([scheduling], timeout=1)
 
 
 async def _run_scan(settings: "Settings", stop: asyncio.Event) -> None:
