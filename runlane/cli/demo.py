@@ -13,9 +13,10 @@ from runlane.bus.queries import count_events, count_unpublished
 from runlane.cli.client import ApiClient, Json, get_field
 from runlane.cli.commands.knowledge import add_sources
 from runlane.cli.errors import CommandError, ExitCode
+from runlane.cli.interrupts import until_interrupted
 from runlane.cli.lab_scan import has_browser, read_inventory, start_scan
 from runlane.cli.output import note, print_json
-from runlane.cli.platform import Platform, PlatformOptions, open_platform, until_interrupted
+from runlane.cli.platform import Platform, PlatformOptions, open_platform
 from runlane.cli.up import print_console_link
 from runlane.cli.watch import Show, open_view
 from runlane.db.connection import Connection, open_pool
@@ -32,6 +33,8 @@ POLL_S: Final = 0.25
 RUN_TIMEOUT_S: Final = 600.0
 DRAIN_TIMEOUT_S: Final = 15.0
 SHOWN_EVENTS: Final = ("asset.discovered", "vulnerability.detected", "exposure.opened")
+DEFAULT_SETTINGS: Final = {"RUNLANE_DISPATCH_MIN_BATCH_SIZE": "5"}
+"""The lab has so few hosts that each job would otherwise be a batch of its own."""
 
 
 @dataclass(frozen=True, slots=True)
@@ -90,8 +93,9 @@ async def _run(options: DemoOptions) -> bool:
     started_at = time.monotonic()
     await _reset_state_dir(options.state_dir)
     platform_options = PlatformOptions(options.state_dir, parse_base(options.base).networks)
+    env = {**DEFAULT_SETTINGS, **os.environ}
     note("Starting the lab (a simulated network to scan), the servers and the Runlane processes…")
-    async with Lab.open(options.base) as lab, open_platform(platform_options, os.environ) as platform:
+    async with Lab.open(options.base) as lab, open_platform(platform_options, env) as platform:
         note(f"Ready after {time.monotonic() - started_at:.1f} s.")
         with ApiClient(platform.profile) as client:
             demo = _Demo(client, lab, platform)

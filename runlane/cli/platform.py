@@ -2,15 +2,14 @@
 
 import asyncio
 import re
-import signal
 import ssl
-from collections.abc import AsyncIterator, Awaitable, Callable, Coroutine, Mapping
+from collections.abc import AsyncIterator, Awaitable, Callable, Mapping
 from contextlib import asynccontextmanager
 from dataclasses import dataclass, replace
 from datetime import datetime
 from functools import partial
 from pathlib import Path
-from typing import Final, TypeVar
+from typing import Final
 from uuid import UUID
 
 import httpx2
@@ -70,7 +69,6 @@ SERVER_ONLY_VARIABLES: Final = tuple(
 )
 """Server settings that the local scan worker must not inherit, since a remote one would not have them."""
 _TIMEOUT_S: Final = 3.0
-ResultT = TypeVar("ResultT")
 
 
 @dataclass(frozen=True, slots=True)
@@ -285,33 +283,3 @@ class WorkerProbe:
         if newest is None or (self._last_join is not None and newest <= self._last_join):
             raise Unavailable("The scan worker that was just started has not come online yet.")
         self._last_join = newest
-
-
-async def until_interrupted(work: Coroutine[object, object, ResultT]) -> ResultT | None:
-    """Run `work` and return its result, or None if SIGINT or SIGTERM interrupts it.
-
-    The first signal cancels `work` and waits for its cleanup.
-
-    Later signals are ignored, because a second cancellation would interrupt the cleanup.
-    """
-    loop = asyncio.get_running_loop()
-    task = asyncio.create_task(work)
-    interrupted = False
-
-    def stop() -> None:
-        nonlocal interrupted
-        if not interrupted:
-            interrupted = True
-            task.cancel()
-
-    for each in (signal.SIGINT, signal.SIGTERM):
-        loop.add_signal_handler(each, stop)
-    try:
-        await asyncio.wait([task])
-    finally:
-        if not task.done():
-            task.cancel()
-            await asyncio.wait([task])
-        for each in (signal.SIGINT, signal.SIGTERM):
-            loop.remove_signal_handler(each)
-    return None if interrupted and task.cancelled() else task.result()

@@ -26,19 +26,17 @@ from runlane.cli.client import (
     read_profile,
 )
 from runlane.cli.errors import Cause, CommandError, ExitCode
+from runlane.cli.interrupts import until_interrupted
 from runlane.cli.output import note, print_json
-from runlane.cli.platform import PlatformOptions, open_platform, until_interrupted
 from runlane.cli.reports import download_report, print_report, write_report
 from runlane.cli.scan_request import ALL_NETWORKS, ScanRequest
 from runlane.cli.watch import POLL_S, open_view
-from runlane.db.connection import open_pool
 from runlane.embedded.state import StackState, prepare_folder
 from runlane.embedded.urls import running_environment
 from runlane.logs import configure
 from runlane.registry.lifecycle.states import OUT_OF_SCOPE, RUNS, RunStatus
 from runlane.reports.formats import ReportFormat
 from runlane.tools.addresses import is_network_allowed
-from runlane.workspaces.service import allow_networks
 
 
 def run_scan(request: ScanRequest, state_dir: Path, *, as_json: bool) -> ExitCode:
@@ -170,6 +168,9 @@ async def _open_installation(request: ScanRequest, state_dir: Path) -> AsyncIter
             yield profile
             return
         note(f"Starting Runlane in {state_dir}…")
+        # Imported here because it takes over a second, and a running installation does not need it.
+        from runlane.cli.platform import PlatformOptions, open_platform
+
         async with open_platform(
             PlatformOptions(state_dir, request.allow, guarded=True), os.environ
         ) as platform:
@@ -201,6 +202,9 @@ async def _allow(state_dir: Path, workspace_id: UUID, networks: Sequence[str]) -
 
     This writes to the database directly, because the API does not allow it.
     """
+    from runlane.db.connection import open_pool
+    from runlane.workspaces.service import allow_networks
+
     url = running_environment(state_dir)["RUNLANE_DATABASE_SYSTEM_URL"]
     pool = await open_pool(url, size=1, name="runlane-cli")
     try:

@@ -15,8 +15,9 @@ from rich.text import Text
 from runlane.cli.client import PROFILE_FILE
 from runlane.cli.commands.keys import LOCAL_MEMBER, create_sign_in_link
 from runlane.cli.errors import Cause, CommandError, ExitCode
+from runlane.cli.interrupts import until_interrupted
 from runlane.cli.output import note
-from runlane.cli.platform import Platform, PlatformOptions, open_platform, until_interrupted
+from runlane.cli.platform import Platform, PlatformOptions, open_platform
 from runlane.core.errors import Conflict
 from runlane.logs import configure
 from runlane.workspaces.members import OPERATORS
