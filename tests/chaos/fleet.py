@@ -1,5 +1,6 @@
 """Extra scan workers that can be killed, suspended or partitioned. They are not restarted automatically."""
 
+import asyncio
 import os
 import signal
 from collections.abc import AsyncIterator, Mapping, Sequence
@@ -67,8 +68,9 @@ class Fleet:
             workers = [await _create_worker(installation, name, environment, stack) for name in names]
             fleet = cls(installation, workers)
             try:
-                for worker in workers:
-                    await fleet.start(worker)
+                async with asyncio.TaskGroup() as group:
+                    for worker in workers:
+                        group.create_task(fleet.start(worker))
                 yield fleet
             finally:
                 for worker in workers:

@@ -122,6 +122,7 @@ class ReleaseTimer:
             case WorkerFault.STOP | WorkerFault.KILL:
                 await self.fleet.kill(worker)
                 await self.fleet.start(worker)
+                return
             case WorkerFault.FREEZE:
                 worker.send(signal.SIGCONT)
             case WorkerFault.CUT:

@@ -4,7 +4,7 @@ import asyncio
 import os
 import tempfile
 from collections.abc import AsyncIterator, Sequence
-from contextlib import asynccontextmanager
+from contextlib import AbstractAsyncContextManager, asynccontextmanager, nullcontext
 from dataclasses import dataclass, field
 from pathlib import Path
 from typing import Final
@@ -75,22 +75,25 @@ def _spread(values: Sequence[float]) -> str:
     return f"p50 {p50:.0f} ms, p95 {p95:.0f} ms, max {maximum:.0f} ms"
 
 
-async def measure_times(samples: int) -> TimingReport:
+async def measure_times(samples: int, *, under_load: bool = True) -> TimingReport:
     machine = MachineLatency()
     with tempfile.TemporaryDirectory(prefix="runlane-times-", ignore_cleanup_errors=True) as folder:
-        async with open_installation(Path(folder) / "state", _SETTINGS) as installation:
+        async with open_installation(Path(folder) / "state", _SETTINGS, scenario="small") as installation:
             watching = asyncio.create_task(machine.watch(Path(folder) / "written"))
             try:
-                return TimingReport(await _measure(installation, Path(folder), samples), machine)
+                load = _background_load(installation) if under_load else nullcontext()
+                return TimingReport(await _measure(installation, Path(folder), samples, load), machine)
             finally:
                 watching.cancel()
 
 
-async def _measure(installation: Installation, folder: Path, samples: int) -> list[Timings]:
+async def _measure(
+    installation: Installation, folder: Path, samples: int, load: AbstractAsyncContextManager[None]
+) -> list[Timings]:
     path = await asyncio.to_thread(write_programs, folder / "bin")
     environment = {"PATH": path, "RUNLANE_WORKER_TOOLSETS": f"probe=16,{TOOLSETS}"}
     targets = await make_targets(installation)
-    async with Fleet.open(installation, ("one", "two"), environment) as fleet, _background_load(installation):
+    async with Fleet.open(installation, ("one", "two"), environment) as fleet, load:
         cancels = CancelTimer(installation, fleet, targets)
         releases = ReleaseTimer(installation, fleet, targets)
         return [

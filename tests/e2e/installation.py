@@ -6,7 +6,7 @@ import sys
 from collections import Counter
 from collections.abc import AsyncIterator, Awaitable, Callable, Mapping
 from contextlib import asynccontextmanager
-from dataclasses import dataclass
+from dataclasses import dataclass, replace
 from pathlib import Path
 from typing import Any, TypeVar, cast
 from uuid import UUID
@@ -23,6 +23,7 @@ from runlane.cli.lab_scan import read_inventory, start_scan
 from runlane.cli.platform import Platform, PlatformOptions, open_platform
 from runlane.core import names
 from runlane.db.connection import Pool, open_pool
+from runlane.embedded.state import StackState, prepare_folder
 from runlane.lab.manifest import compare
 from runlane.lab.network import parse_base
 from runlane.lab.server import Lab
@@ -31,6 +32,7 @@ from runlane.registry.lifecycle.states import JOBS, RUNS
 from runlane.scanner.confinement import marked_processes
 from runlane.storage import Storage
 from runlane.worker import connect_temporal
+from runlane.workspaces.service import allow_networks
 from tests.e2e import leftovers
 
 log = structlog.get_logger(__name__)
@@ -40,6 +42,9 @@ IDLE_TIMEOUT_S = 120.0
 EXIT_TIMEOUT_S = 60.0
 SLOW_MS = 150
 """The lab's response delay, which makes a run long enough to interrupt."""
+
+LARGER_BATCHES = {"RUNLANE_DISPATCH_MIN_BATCH_SIZE": "5"}
+"""Settings that make a scan of many hosts cheaper. By default, each of its jobs would be a batch."""
 
 _POLL_S = 0.05
 _SLOW_POLL_S = 0.3
@@ -96,10 +101,22 @@ class Installation:
     temporal: Client
     storage: Storage
 
+    @asynccontextmanager
+    async def with_lab(self, scenario: str) -> AsyncIterator["Installation"]:
+        """Start a second lab, and yield this installation with that lab as the one to scan."""
+        base = _lab_base(128)
+        async with self.pool.acquire() as conn, conn.transaction():
+            await allow_networks(conn, self.platform.workspace_id, (base,))
+        async with Lab.open(base, scenario, SLOW_MS) as lab:
+            yield replace(self, lab=lab)
+
     async def begin_scan(self, name: str) -> UUID:
         """Start a discovery of the lab with a fresh target."""
-        await self.pool.execute("UPDATE targets SET deleted_at = clock_timestamp() WHERE deleted_at IS NULL")
         lab = self.lab
+        await self.pool.execute(
+            "UPDATE targets SET deleted_at = clock_timestamp() WHERE value = $1 AND deleted_at IS NULL",
+            lab.manifest.target,
+        )
         return UUID(await asyncio.to_thread(start_scan, self.api, lab.manifest, lab.resolver, name=name))
 
     async def start_scan_until_busy(self, name: str) -> UUID:
@@ -245,10 +262,13 @@ class Installation:
         assert not (remaining := await remaining_problems(self._unfinished, IDLE_TIMEOUT_S)), remaining
         if after_sweep:
             await until(self._has_delivered, IDLE_TIMEOUT_S)
-            await leftovers.sweep_orphans(self.pool, self.temporal, self.storage)
-        remaining = await remaining_problems(
-            lambda: leftovers.unreferenced_objects(self.pool, self.storage), IDLE_TIMEOUT_S
-        )
+
+        async def find_unreferenced() -> list[str]:
+            if after_sweep:  # Repeated, because an interrupted upload can still arrive.
+                await leftovers.sweep_orphans(self.pool, self.temporal, self.storage)
+            return await leftovers.unreferenced_objects(self.pool, self.storage)
+
+        remaining = await remaining_problems(find_unreferenced, IDLE_TIMEOUT_S)
         assert not remaining, remaining
         assert not (missing := await leftovers.missing_objects(self.pool, self.storage)), missing
 
@@ -290,12 +310,22 @@ class Installation:
         assert {subject: terminal_events[subject] for subject in subjects} == dict.fromkeys(subjects, 1)
 
 
+def reserve_port(folder: Path, name: str) -> int:
+    """Allocate a port of an installation before it starts. Outgoing connections cannot take such a port."""
+    return StackState.load(prepare_folder(folder)).port(name)
+
+
+def _lab_base(offset: int) -> str:
+    """Return a network that no other test process uses."""
+    return f"127.{offset + os.getpid() % 60}.{os.getpid() // 60 % 256}.0/24"
+
+
 @asynccontextmanager
 async def open_installation(
     folder: Path, settings: Mapping[str, str], *, scenario: str = "full", slow_ms: int = SLOW_MS
 ) -> AsyncIterator[Installation]:
     """Start the servers, processes and lab, with `settings` in every process's environment."""
-    base = f"127.{192 + os.getpid() % 60}.{os.getpid() // 60 % 256}.0/24"
+    base = _lab_base(192)
     options = PlatformOptions(folder, parse_base(base).networks, guarded=True)
     env = {
         **os.environ,

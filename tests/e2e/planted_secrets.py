@@ -1,6 +1,7 @@
 """Putting credentials into an installation, and collecting everything that it records or sends."""
 
 import asyncio
+from datetime import UTC, datetime
 from typing import Final
 from urllib.parse import urlsplit
 from uuid import UUID
@@ -9,6 +10,8 @@ import httpx2
 from redis.asyncio import Redis
 
 from runlane.core import names
+from runlane.lab.certificates import CertificateFactory
+from runlane.lab.model import CertificateKind
 from tests.e2e.installation import RUN_LIMIT_S, Installation, until
 from tests.support.api_resources import dump_database
 from tests.support.bus.receivers import Received, Receiver, Reply
@@ -46,6 +49,8 @@ async def plant_secrets(installation: Installation, endpoint: Receiver) -> dict[
     def echo(request: Request) -> probe_servers.Reply:
         return page(f"<title>hello {request.headers.get('x-tenant')}</title>")
 
+    # The probes would wait for this server to answer their TLS handshakes if it spoke only HTTP.
+    tls = CertificateFactory(datetime.now(UTC)).server_context(CertificateKind.SELF_SIGNED, ("site.test",))
     async with (
         httpx2.AsyncClient(
             base_url=f"{settings.api_url}/v1",
@@ -53,7 +58,7 @@ async def plant_secrets(installation: Installation, endpoint: Receiver) -> dict[
             timeout=RUN_LIMIT_S,
             trust_env=False,
         ) as http,
-        serve_http(echo) as site,
+        serve_http(echo, tls=tls) as site,
     ):
 
         async def send(method: str, path: str, **body: object) -> dict[str, str]:

@@ -28,6 +28,9 @@ MAX_OPEN_RUNS = 24
 _OPEN_JOBS = """SELECT count(*) FROM jobs j JOIN job_histories r ON r.id = j.run_id
 WHERE r.name = 'upgrade' AND j.completed_at IS NULL"""
 
+SHORT_HEARTBEATS = {"RUNLANE_WORKER_HEARTBEAT_TIMEOUT_S": "10"}
+"""A batch that Temporal hands to a stopping worker or gateway is recovered only by this timeout."""
+
 PAUSE_S = 0.05
 STARTUP_TIMEOUT_S = 90.0
 """The startup time limit."""

@@ -36,7 +36,7 @@ async def test_invariants_hold_under_random_kills(tmp_path: Path) -> None:
 
 
 async def test_all_release_and_cancel_timings_are_measured() -> None:
-    measured = (await measure_times(samples=1)).times
+    measured = (await measure_times(samples=1, under_load=False)).times
 
     assert len({times.name for times in measured}) == 7
     assert [problem for times in measured for problem in times.problems] == []

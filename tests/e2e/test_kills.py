@@ -13,6 +13,11 @@ from tests.e2e.installation import Installation, open_installation, until
 pytestmark = [pytest.mark.e2e, pytest.mark.slow]
 
 PROCESSES = ["scan", "core", "temporal", "postgres", "results", "lanes", "valkey", "api", "gateway"]
+GROUPS = [("postgres",), ("temporal", "valkey"), ("api", "gateway"), ("scan", "lanes")]
+"""Processes to kill together. None is a client of another, so no restart hides a failure to reconnect.
+
+The core and result workers have their own tests, which kill them during a transaction.
+"""
 LISTENERS = {"runlane-api-listener", "runlane-commands", "runlane-gateway"}
 
 
@@ -24,11 +29,11 @@ async def installation(tmp_path_factory: pytest.TempPathFactory) -> AsyncIterato
         yield opened
 
 
-@pytest.mark.parametrize("process", PROCESSES)
-async def test_scan_survives_a_killed_process(process: str, installation: Installation) -> None:
-    run_id = await installation.start_scan_until_busy(process)
+@pytest.mark.parametrize("processes", GROUPS, ids="-".join)
+async def test_scan_survives_killed_processes(processes: tuple[str, ...], installation: Installation) -> None:
+    run_id = await installation.start_scan_until_busy(" ".join(processes))
 
-    await installation.kill(process)
+    await installation.kill(*processes)
 
     await installation.assert_matches_lab(run_id)
     await installation.assert_at_rest(run_id)

@@ -11,13 +11,26 @@ from runlane.cli.platform import PROCESSES, SERVER_ONLY_VARIABLES
 from runlane.core.processes import python_argv
 from runlane.embedded.processes import ProcessSpec
 from tests.chaos import work_kinds
-from tests.e2e.installation import RUN_LIMIT_S, Installation, open_installation, until
+from tests.e2e.installation import (
+    LARGER_BATCHES,
+    RUN_LIMIT_S,
+    Installation,
+    open_installation,
+    reserve_port,
+    until,
+)
 from tests.e2e.managed_services import open_managed_services
-from tests.e2e.rolling_upgrade import STARTUP_TIMEOUT_S, Callers, count_startups, load_balancer
+from tests.e2e.rolling_upgrade import (
+    SHORT_HEARTBEATS,
+    STARTUP_TIMEOUT_S,
+    Callers,
+    count_startups,
+    load_balancer,
+)
 from tests.support.factories import insert_target
 from tests.support.paths import ROOT
 from tests.support.servers.daemons import require_program
-from tests.support.servers.nginx import free_port, run_nginx
+from tests.support.servers.nginx import run_nginx
 from tests.support.servers.sources import require_conda_servers
 from tests.support.servers.tls import LOOPBACK, Authority, grpc_front, http_front
 
@@ -72,8 +85,10 @@ async def test_scan_survives_rolling_restarts_on_managed_services(
     authority = Authority(tmp_path / "ca")
     monkeypatch.setenv("RUNLANE_CA_FILE", str(authority.ca_file))
     async with open_managed_services(tmp_path / "servers", authority) as services:
-        gateway_tls = free_port()
+        gateway_tls = reserve_port(tmp_path / "state", "gateway_tls")
         settings = services | {
+            **LARGER_BATCHES,
+            **SHORT_HEARTBEATS,
             "RUNLANE_GATEWAY_PUBLIC_ADDRESS": f"https://{LOOPBACK}:{gateway_tls}",
             "RUNLANE_MAX_INLINE_RESULT_BYTES": "0",
             "RUNLANE_WORKER_TOOLSETS": "probe=6",

@@ -19,7 +19,7 @@ from uuid import UUID
 import pytest
 
 from runlane.lab.network import has_ipv6_loopback
-from tests.e2e.installation import Installation, open_installation
+from tests.e2e.installation import LARGER_BATCHES, Installation, open_installation
 from tests.support.servers.certificates import nginx_certificate
 from tests.support.servers.daemons import require_program, run_nsd, run_sshd, run_valkey
 from tests.support.servers.nginx import run_nginx, write_files
@@ -268,7 +268,9 @@ async def scans(tmp_path_factory: pytest.TempPathFactory) -> Scans:
         require_program(program)
     snapshots = []
     with socket.create_server((ADDRESS["printer"], PRINTER)) as printer:
-        async with open_installation(tmp_path_factory.mktemp("real"), {}) as installation:
+        async with open_installation(
+            tmp_path_factory.mktemp("real"), LARGER_BATCHES, scenario="small"
+        ) as installation:
             for changed in (False, True, True, False):
                 folder = tmp_path_factory.mktemp("servers")
                 with run_servers(folder, changed=changed):

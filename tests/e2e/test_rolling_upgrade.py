@@ -13,10 +13,9 @@ from runlane.core.processes import python_argv
 from runlane.embedded.processes import ProcessSpec
 from runlane.maintenance.invariants import check
 from tests.chaos.load import Load
-from tests.e2e.installation import Installation, open_installation, until
-from tests.e2e.rolling_upgrade import STARTUP_TIMEOUT_S, Callers, Upgrade, load_balancer
+from tests.e2e.installation import Installation, open_installation, reserve_port, until
+from tests.e2e.rolling_upgrade import SHORT_HEARTBEATS, STARTUP_TIMEOUT_S, Callers, Upgrade, load_balancer
 from tests.support.factories import insert_target
-from tests.support.scanner.worker_harness import free_port
 
 pytestmark = [pytest.mark.e2e, pytest.mark.slow]
 
@@ -74,12 +73,15 @@ async def wait_for_progress(installation: Installation) -> None:
 
 
 async def test_rolling_restart_loses_no_runs_and_charges_no_attempts(tmp_path: Path) -> None:
-    gateways, apis, next_gateway, next_api = (free_port() for _ in range(4))
+    gateways, apis, next_gateway, next_api = (
+        reserve_port(tmp_path / "state", name) for name in ("gateways", "apis", "gateway-next", "api-next")
+    )
     settings = {
+        **SHORT_HEARTBEATS,
         "RUNLANE_GATEWAY_PUBLIC_ADDRESS": f"127.0.0.1:{gateways}",
         "RUNLANE_WORKER_TOOLSETS": "probe=6",
     }
-    async with open_installation(tmp_path / "state", settings) as installation:
+    async with open_installation(tmp_path / "state", settings, scenario="small") as installation:
         stack = installation.platform.stack
         async with (
             load_balancer(gateways, [stack.port("gateway"), next_gateway]),

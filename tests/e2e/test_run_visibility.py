@@ -59,14 +59,16 @@ async def installation(
 ) -> AsyncIterator[Installation]:
     """An installation whose dispatch budget is small enough to require child workflows."""
     settings = {
-        "RUNLANE_DISPATCH_MAX_PER_WORKFLOW": "8",
+        "RUNLANE_DISPATCH_MAX_PER_WORKFLOW": "2",
         "RUNLANE_METRICS_HOST": METRICS_HOST,
         "RUNLANE_METRICS_PORT": str(METRICS_PORT),
         "OTEL_EXPORTER_OTLP_ENDPOINT": f"http://127.0.0.1:{collector.port}",
         "OTEL_BSP_SCHEDULE_DELAY": "200",
         **planted_secrets.SETTINGS,
     }
-    async with open_installation(tmp_path_factory.mktemp("visible"), settings, slow_ms=0) as opened:
+    async with open_installation(
+        tmp_path_factory.mktemp("visible"), settings, scenario="small", slow_ms=0
+    ) as opened:
         yield opened
 
 
@@ -220,7 +222,7 @@ async def test_promtool_accepts_the_metrics_of_every_process() -> None:
 
 
 # Keep this last: the tests above expect exactly one run.
-@pytest.mark.usefixtures("run_id")  # The lab scan comes first, because it replaces all targets.
+@pytest.mark.usefixtures("run_id")
 async def test_planted_secrets_appear_in_no_event_log_history_or_delivery(
     installation: Installation, collector: Receiver
 ) -> None:

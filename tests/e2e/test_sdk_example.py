@@ -1,4 +1,7 @@
-"""The SDK's README works in a project with its own packages and an environment without the server."""
+"""The SDK's README works in a project with its own packages and an environment without the server.
+
+The example also covers `runlane up --detach` and `runlane down`.
+"""
 
 import os
 import re
@@ -8,6 +11,7 @@ from pathlib import Path
 
 import pytest
 
+from tests.e2e.commands import find_processes
 from tests.support.paths import ROOT
 
 pytestmark = [pytest.mark.e2e, pytest.mark.slow]
@@ -40,6 +44,7 @@ ADD_WORKER = """
 timeout 180 .venv/bin/python later.py || true
 kill $! && wait $!
 .venv/bin/python -m pytest -q test_tasks.py
+"$RUNLANE/.venv/bin/runlane" sign-in > link.txt
 """
 
 
@@ -54,7 +59,7 @@ def test_readme_example_runs_in_a_clean_environment(tmp_path: Path) -> None:
     path = os.pathsep.join([str(Path(sys.executable).parent), env["PATH"]])
 
     result = subprocess.run(
-        ["sh", "-ec", f"trap '{stop}' EXIT\n{''.join(steps)}{ADD_WORKER}"],
+        ["sh", "-ec", f"trap '{stop}' EXIT\n{''.join(steps)}{ADD_WORKER}{stop}"],
         cwd=tmp_path,
         env=env | {"PATH": path, "RUNLANE": str(ROOT), "PIP_COMPILE": "0"},
         capture_output=True,
@@ -64,4 +69,8 @@ def test_readme_example_runs_in_a_clean_environment(tmp_path: Path) -> None:
     assert result.returncode == 0, result.stdout + result.stderr
     assert "\n3 2\nproject True True\ncount_words\n1 event\n" in result.stdout, result.stderr
     assert "1 passed" in result.stdout
+    link = (tmp_path / "link.txt").read_text()
+    assert f"Console       {link.partition('?')[0]}?token=" in result.stderr
+    assert re.search(r"\nStopped .*\bscan\b.*\nNothing was running\.\n$", result.stderr), result.stderr
+    assert find_processes(tmp_path) == []
     assert len(files["tasks.py"].splitlines()) <= 6
