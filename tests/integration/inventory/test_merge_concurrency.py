@@ -3,6 +3,7 @@
 import asyncio
 import random
 from collections.abc import Callable, Mapping, Sequence
+from itertools import permutations
 from uuid import UUID
 
 import pytest
@@ -22,7 +23,7 @@ from tests.support.registry.merge_harness import (
 
 pytestmark = [pytest.mark.integration, pytest.mark.slow]
 
-ROUNDS = 200
+ROUNDS = 50
 HOSTS = ("a.lab.test", "b.lab.test", "c.lab.test", "d.lab.test")
 ADDRESS = "127.7.0.3"
 Groups = Mapping[Category, Sequence[MergeJob]]
@@ -121,12 +122,15 @@ async def merge_all(conn: Connection, groups: Groups) -> None:
 
 
 async def test_concurrent_merges_of_the_same_assets_do_not_deadlock(merge_harness: MergeHarness) -> None:
+    """Three transactions at a time merge every ordered choice of three categories."""
     assets = {host: await merge_harness.add_asset(host, ADDRESS) for host in HOSTS}
     rng = random.Random(7)
+    orders = list(permutations(TOOL_BY_CATEGORY, 3))
+    rng.shuffle(orders)
 
-    def random_groups(minute: int) -> Groups:
+    def random_groups(categories: Sequence[Category], minute: int) -> Groups:
         groups: dict[Category, list[MergeJob]] = {}
-        for category in rng.sample(list(TOOL_BY_CATEGORY), k=3):
+        for category in categories:
             for host in rng.sample(HOSTS, k=3):
                 raws = [random_record(rng, category, host) for _ in range(rng.randint(0, 4))]
                 coverage = make_coverage(category, host)
@@ -141,8 +145,8 @@ async def test_concurrent_merges_of_the_same_assets_do_not_deadlock(merge_harnes
         merge_harness.pool.acquire() as second,
         merge_harness.pool.acquire() as third,
     ):
-        for minute in range(ROUNDS):
-            batches = [random_groups(minute) for _ in range(3)]
+        for minute in range(len(orders) // 3):
+            batches = [random_groups(orders.pop(), minute) for _ in range(3)]
             pairs = zip((first, second, third), batches, strict=True)
             await asyncio.gather(*(merge_all(conn, groups) for conn, groups in pairs))
 
@@ -159,14 +163,12 @@ async def test_concurrent_inserts_in_opposite_order_do_not_deadlock(merge_harnes
                 await merge(conn, Category.SUBDOMAINS, [job], discard_events)
 
     async with merge_harness.pool.acquire() as first, merge_harness.pool.acquire() as second:
-        for minute in range(ROUNDS // 4):
+        for minute in range(ROUNDS):
             await asyncio.gather(
                 merge_names(first, ("x", "y", "z"), minute), merge_names(second, ("z", "y", "x"), minute)
             )
 
-    assert len(await merge_harness.rows("SELECT FROM assets WHERE workspace_id = $1")) == 2 + 3 * (
-        ROUNDS // 4
-    )
+    assert len(await merge_harness.rows("SELECT FROM assets WHERE workspace_id = $1")) == 2 + 3 * ROUNDS
 
 
 def one_by_one(jobs: Sequence[MergeJob]) -> list[Sequence[MergeJob]]:
