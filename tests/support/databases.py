@@ -37,7 +37,7 @@ SELECT count(*), sum(hashxid(xmin)) FROM (
   UNION ALL SELECT xmin FROM pg_policy
   UNION ALL SELECT xmin FROM pg_type WHERE oid >= 16384
   UNION ALL SELECT xmin FROM pg_sequence
-  UNION ALL SELECT xmin FROM pg_namespace
+  UNION ALL SELECT xmin FROM pg_namespace WHERE nspname !~ '^pg_(toast_)?temp_'
   UNION ALL SELECT xmin FROM pg_default_acl
   UNION ALL SELECT xmin FROM pg_statistic WHERE starelid >= 16384
   UNION ALL SELECT xmin FROM pg_db_role_setting
@@ -88,13 +88,15 @@ async def execute_as_admin(stack: Stack, *statements: str) -> None:
 
 
 async def tune_for_tests(stack: Stack) -> None:
-    """Turn off disk syncs and password stretching. Tests kill servers, but never the machine."""
+    """Turn off disk syncs, parallel workers and password stretching. Tests never kill the machine."""
     urls = stack.urls
     logins = [urlsplit(url) for url in (urls.database_owner, urls.database_api, urls.database_system)]
     await execute_as_admin(
         stack,
         "ALTER SYSTEM SET fsync = off",
         "ALTER SYSTEM SET full_page_writes = off",
+        # Plans stay the same, but a scan of the outbox's empty partitions no longer forks two processes.
+        "ALTER SYSTEM SET max_parallel_workers = 0",
         "SELECT pg_reload_conf()",
         "SET scram_iterations = 1",
         *(f"ALTER ROLE {login.username} PASSWORD '{login.password}'" for login in logins),

@@ -21,6 +21,7 @@ SELECT (SELECT count(*) FROM workspaces), (SELECT count(*) FROM tools WHERE enab
         ("BEGIN; INSERT INTO workspaces (name) VALUES ('uncommitted')", True),
         ("DELETE FROM tools", True),
         ("UPDATE tools SET enabled = NOT enabled", True),
+        ("CREATE TEMPORARY TABLE scratch ()", True),
         ("ANALYZE workspaces", True),
         ("ANALYZE tools", False),
         ("INSERT INTO workspaces (name) SELECT n::text FROM generate_series(1, 5000) n", False),

@@ -6,13 +6,14 @@ from uuid import UUID
 import pytest
 
 from runlane.db.connection import Connection, Pool, open_pool
+from runlane.embedded.supervisor import Stack
 from runlane.work.claims import PLANNER_SETTINGS, claim_items, time_until_due
 from runlane.work.completion import complete_items
 from runlane.work.dead_letters import fail_attempts
 from runlane.work.leases import find_lost_claims, release_leases, renew_leases
 from runlane.work.model import AttemptFailure, AttemptSuccess, LeaseRenewal, NewItem, WorkClaimRequest
 from runlane_sdk.kinds import DEFAULT_LEASE
-from tests.support.databases import Database
+from tests.support.databases import Database, open_loader
 from tests.support.work.work_queue_harness import LEASES, QueueHarness, item
 
 # The rows are inserted without their events.
@@ -59,13 +60,14 @@ async def entries_read(conn: Connection) -> int:
     ids=["never analysed", "empty", "few", "many", "mostly archived"],
 )
 async def test_cached_plans_do_not_scan_the_backlog_of_a_burst(
-    pool: Pool, database: Database, workspace_id: UUID, done: int | None, archived: int
+    stack: Stack, pool: Pool, database: Database, workspace_id: UUID, done: int | None, archived: int
 ) -> None:
     queue = QueueHarness(pool, workspace_id)
     await queue.add(*pairs(done or 0))
     while claimed := await queue.claim(1_000):
         await queue.complete(*(claim.ref for claim in claimed))
-    await pool.execute(_ARCHIVED, workspace_id, archived)
+    async with await open_loader(stack, database) as loader:
+        await loader.execute(_ARCHIVED, workspace_id, archived)
     if done is not None:
         async with await open_pool(database.owner, size=1) as owner:
             await owner.execute(
