@@ -10,6 +10,7 @@ from collections import deque
 from collections.abc import AsyncIterator, Callable, Hashable, Iterator, Mapping, Sequence
 from contextlib import contextmanager
 from dataclasses import asdict, dataclass, field
+from io import FileIO
 from typing import Final, Self
 
 import structlog
@@ -55,6 +56,15 @@ class _StderrBuffer(asyncio.Protocol):
         self.closed.set()
 
 
+def _open_pipe(descriptor: int, mode: str) -> FileIO:
+    """Wrap a descriptor for a transport of the running loop, which then closes it exactly once.
+
+    uvloop closes both the descriptor and the file. In between, another thread can get the same descriptor
+    number, and would lose its file or socket. asyncio's own loop closes only the file.
+    """
+    return FileIO(descriptor, mode, closefd=isinstance(asyncio.get_running_loop(), asyncio.BaseEventLoop))
+
+
 class _ChildPipes:
     """The worker's ends of a child's stdin, stdout and stderr."""
 
@@ -76,14 +86,12 @@ class _ChildPipes:
         (child_stdin, stdin), (stdout, child_stdout), (stderr, child_stderr) = (os.pipe() for _ in range(3))
         reader = asyncio.StreamReader()
         stdout_transport, _ = await loop.connect_read_pipe(
-            lambda: asyncio.StreamReaderProtocol(reader), os.fdopen(stdout, "rb", buffering=0)
+            lambda: asyncio.StreamReaderProtocol(reader), _open_pipe(stdout, "rb")
         )
-        stderr_transport, tail = await loop.connect_read_pipe(
-            _StderrBuffer, os.fdopen(stderr, "rb", buffering=0)
-        )
+        stderr_transport, tail = await loop.connect_read_pipe(_StderrBuffer, _open_pipe(stderr, "rb"))
         # StreamReaderProtocol is used only for its write flow control.
         stdin_transport, protocol = await loop.connect_write_pipe(
-            lambda: asyncio.StreamReaderProtocol(asyncio.StreamReader()), os.fdopen(stdin, "wb", buffering=0)
+            lambda: asyncio.StreamReaderProtocol(asyncio.StreamReader()), _open_pipe(stdin, "wb")
         )
         writer = asyncio.StreamWriter(stdin_transport, protocol, None, loop)
         pipes = cls(writer, (reader, stdout_transport), (tail, stderr_transport))

@@ -1,0 +1,43 @@
+"""The pipes to a child process are closed exactly once, on either event loop."""
+
+import asyncio
+import os
+from collections.abc import Callable
+from io import FileIO
+
+import psutil
+import pytest
+import uvloop
+
+from runlane.scanner import children
+
+
+@pytest.mark.parametrize("new_loop", [asyncio.SelectorEventLoop, uvloop.new_event_loop])
+def test_pipes_are_closed_exactly_once(
+    new_loop: Callable[[], asyncio.AbstractEventLoop], monkeypatch: pytest.MonkeyPatch
+) -> None:
+    errors: list[OSError] = []
+
+    class RecordingFile(FileIO):
+        def close(self) -> None:
+            try:
+                super().close()
+            except OSError as error:  # uvloop would hide it.
+                errors.append(error)
+
+    async def count_leaks() -> int:
+        before = psutil.Process().num_fds()
+        pipes, child_ends = await children._ChildPipes.open()
+        pipes.close()
+        for descriptor in child_ends:
+            os.close(descriptor)
+        await pipes.stderr.closed.wait()
+        await pipes.stdin.wait_closed()
+        return psutil.Process().num_fds() - before
+
+    monkeypatch.setattr(children, "FileIO", RecordingFile)
+    with asyncio.Runner(loop_factory=new_loop) as runner:
+        runner.run(count_leaks())  # libuv opens descriptors of its own on first use.
+        assert runner.run(count_leaks()) <= 0
+
+    assert errors == []
