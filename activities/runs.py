@@ -159,7 +159,7 @@ class RunActivities:
 
     @activity.defn
     async def resync_run(self, ref: RunRef) -> RunView:
-        """Return a run's state, including its lost and slow batches, after a signal that it changed."""
+        """Acknowledge a signal that a run changed, and return its state, including lost and slow batches."""
         async with self._transaction() as conn:
             return _run_view(await run_service.resync_run(conn, UUID(ref.run_id), ref.workflow_id))
 

@@ -37,7 +37,10 @@ class CachedEvents:
 
 
 class PublishCache:
-    """A size-limited cache of the latest published events. Consumers share them and must not modify them."""
+    """A size-limited cache of the latest published events, which are adjacent entries of the Redis stream.
+
+    Consumers share the events and must not modify them.
+    """
 
     def __init__(self) -> None:
         self._events: list[BusEvent] = []

@@ -146,7 +146,10 @@ async def maintain_schedules(settings: Settings) -> None:
 
 
 async def run_results(settings: Settings, stop: asyncio.Event) -> None:
-    """Run the workers for scan results, maintenance and integration deliveries until `stop` is set."""
+    """Run the workers for scan results, maintenance and integration deliveries until `stop` is set.
+
+    Running activities are then given time to finish.
+    """
     async with asyncio.TaskGroup() as group:
         group.create_task(_run_merge(settings, stop))
         group.create_task(_run_sweeps(settings, stop))

@@ -22,8 +22,11 @@ MAX_POLLS: Final = 200
 """Polls per execution, which keeps the history small."""
 
 MIN_POLLS_PER_WORKER: Final = 4
-"""The polls per execution allowed for each worker, so that many workers do not cause constant continue-as-
-new."""
+"""The number of polls that one workflow execution allows for each worker.
+
+This raises the poll limit for a large number of workers, which would otherwise make the workflow continue
+as new constantly.
+"""
 
 START_TIMEOUT: Final = timedelta(seconds=10)
 """The time after which a worker that has not started its poll is presumed gone. If alive, it asks again."""

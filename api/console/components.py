@@ -136,7 +136,10 @@ class Facts(Block):
 
 @dataclass(frozen=True)
 class Text(Block):
-    """A block of prose, or of preformatted text with a copy button. Non-string values are shown as JSON."""
+    """A block of prose, or of preformatted text with a copy button.
+
+    Non-string values are shown as JSON. The block is left out if the value is empty.
+    """
 
     title: str
     value: object

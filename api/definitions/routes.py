@@ -81,7 +81,10 @@ async def list_config_profiles(access: ReadRuns, query: Paging) -> PageOf[Profil
 async def delete_config_profile(
     access: WriteRuns, profile_id: ProfileId, reason: ReasonQuery = None
 ) -> Profile:
-    """Delete a config profile (a named set of tool options). Scans that refer to it can no longer start."""
+    """Delete a config profile (a named set of tool options).
+
+    Scan definitions that refer to it can no longer be started.
+    """
     audit = access.audit_context(reason)
     row = await profiles.delete_profile(access.conn, access.workspace_id, profile_id, audit)
     return Profile.model_validate(row)

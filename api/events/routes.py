@@ -132,8 +132,6 @@ async def list_unroutable_entries(access: PlatformAdmin) -> Items[UnroutableEntr
     """List the newest event stream entries that have no workspace or known event type.
 
     Requires a platform-wide API key.
-
-    Requires a platform-wide API key.
     """
     rows = await dead_letters.list_unroutable(access.conn, MAX_LIMIT)
     return Items(items=[UnroutableEntry.model_validate(row) for row in rows])

@@ -104,7 +104,7 @@ class Job(ResponseModel):
 
 
 class RecordCounts(ResponseModel):
-    """The number of scan records from a job attempt: `read` = `merged` + `duplicate` + `rejected`."""
+    """The record counts of a completed job attempt: `read` = `merged` + `duplicate` + `rejected`."""
 
     read: int = 0
     merged: int = 0

@@ -37,7 +37,7 @@ class ProjectPatch(RequestModel):
 
 
 class NormalizedProjectRule(ResponseModel):
-    """A project's rule for selecting assets, with its target groups and targets given by ID."""
+    """A project's rule for selecting assets, in canonical form. Target groups and targets are given by ID."""
 
     kind: RuleKind
     value: str

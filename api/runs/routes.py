@@ -105,7 +105,7 @@ async def start_run(
 
 @router.get("/runs/{run_id}", responses=problems(NotFound))
 async def get_run(access: ReadRuns, resources: AppResources, run_id: RunId) -> RunDetail:
-    """Get a run with its steps and job counts. A finished run also lists what could not be scanned."""
+    """Get a run with its steps and job counts. A finished run also lists what it did not scan."""
     found = await run_queries.get_run(access.conn, access.workspace_id, run_id, resources.job_counts)
     run = RunDetail.model_validate(found)
     if run.closed_at is None:

@@ -208,7 +208,7 @@ async def lock_next_redrive(conn: Connection, lane: str) -> DeadLetterRow | None
 
 
 async def finish_redrive(conn: Connection, row: DeadLetterRow, error: str | None) -> None:
-    """Record the outcome of retrying a dead letter, and emit `dead_letter.redriven`.
+    """Record the outcome of retrying a dead letter, and emit the audit event `dead_letter.redriven`.
 
     `error` is None if the retry succeeded. Otherwise the dead letter returns to the status `open`.
     """

@@ -110,7 +110,7 @@ class ApiClient(RestClient):
         return next(ids, None) or self.resolve(path, text)
 
     def resolve_target(self, text: str) -> str:
-        """Return the ID of the target that `text` names by domain, address, CIDR, ID or ID suffix."""
+        """Return the ID of the target given as a domain, address, CIDR, ID, ID suffix or `@last`."""
         if "." not in text and ":" not in text:
             return self.resolve("/v1/targets", text)
         from runlane.tools.targets import parse_target

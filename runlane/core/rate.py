@@ -26,7 +26,10 @@ RATE_LIMITED_TOOLS: Final = frozenset(
 """Tools that can be throttled to a given rate."""
 
 PASSIVE_TOOLS: Final = frozenset({"subfinder", "noop"})
-"""Tools that send nothing to their target, so that rate limits do not apply to them."""
+"""Tools that send nothing to their target, so that rate limits do not apply to them.
+
+A tool that is neither here nor in `RATE_LIMITED_TOOLS` cannot run under a rate limit.
+"""
 
 
 @dataclass(slots=True)

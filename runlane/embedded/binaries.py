@@ -98,7 +98,7 @@ def from_conda(server: str, env: Mapping[str, str]) -> Binary:
 
 
 def from_wheel_or_system(server: str, env: Mapping[str, str]) -> Binary:
-    """Return a server's executable from its Python wheel or, failing that, from the system."""
+    """Return a server's executable from its Python wheel, or else a supported one from the system."""
     if server == "s3" and (package := _package_folder(NANIO)):
         return Binary(NANIO, _parse(importlib.metadata.version(NANIO)), Source.WHEELS, package)
     candidates = [(path, Source.WHEELS) for path in _wheel_paths(server) if path.is_file()]

@@ -271,7 +271,10 @@ async def backfill(
 
 
 async def enqueue_test_delivery(conn: Connection, ref: IntegrationRef) -> DeliveryRow:
-    """Queue a test message for an integration. It is sent even if failures have paused other deliveries."""
+    """Queue a test message for an integration.
+
+    It bypasses the event bus, and is sent even if failures or a `Retry-After` header have paused deliveries.
+    """
     integration = await _lock_active(conn, ref)
     body = {
         "type": TEST_EVENT,

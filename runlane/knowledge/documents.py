@@ -103,7 +103,10 @@ async def resubmit(session: Session, source_id: UUID, **values: object) -> None:
 
 
 async def ensure_source(session: Session, uri: str, new_id: UUID | None = None) -> UUID:
-    """Return the ID of the knowledge source with this URI, creating it with default options if necessary."""
+    """Return the ID of the knowledge source with this URI.
+
+    If there is none, it is created as a URL to download, with default options.
+    """
     if existing := await session.find(sources, Source, sources.c.uri == uri):
         return existing[0].id
     await QUOTA.reserve(session.conn, session.workspace_id)

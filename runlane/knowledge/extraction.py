@@ -135,9 +135,10 @@ class _ProseReader:
     def attribute(self, match: re.Match[str], predicate: str, *, is_list: bool = False) -> Candidate:
         """Build a statement from a matched value, attributing it to the nearest subject ID and product name.
 
-        The subject or product is left empty if it is ambiguous. An ID in the section's heading takes
-        precedence over IDs in its paragraphs, which are usually cross-references. If the text is a list of
-        advisories (`is_list`), an ID is never taken from another paragraph.
+        The subject or product is left empty if it is ambiguous. In prose, an ID in the value's own sentence
+        takes precedence. Next comes an ID in the section's heading, because IDs elsewhere in the section are
+        usually cross-references. If the text is a list of advisories (`is_list`), an ID is never taken from
+        another paragraph.
         """
         node, pack = self.node, self.pack
         sentence, paragraph, headings = self.sentence(match), self.paragraph(match), node.headings[:0:-1]

@@ -36,7 +36,7 @@ def decide_uncontested(predicate: Predicate, claims: Sequence[Claim], pin: str |
     """Determine a fact's value if that needs no conflict resolution, and otherwise return None.
 
     No resolution is needed if an analyst has overridden the value (`pin`), or if the statements about the
-    fact (`claims`) agree or there are none.
+    fact (`claims`) agree or there are none. With the policy `union`, values never conflict.
     """
     if pin is not None:
         return Decision(SlotState.PINNED, [pin], "Pinned by an analyst.")
@@ -66,7 +66,10 @@ def _best_first(predicate: Predicate, claims: Sequence[Claim]) -> list[Claim]:
 
 
 def apply_policy(predicate: Predicate, claims: Sequence[Claim]) -> Decision:
-    """Choose a fact's value from conflicting statements by its conflict policy, without a language model."""
+    """Apply a fact's conflict policy to the conflicting statements about it, without a language model.
+
+    The policies `parallel` and `review` keep all values and mark the fact as disputed. The others choose one.
+    """
     if predicate.policy in ("parallel", "review"):
         advice = "All values are kept." if predicate.policy == "parallel" else "Pin the correct value."
         return Decision(SlotState.DISPUTED, distinct_values(claims), f"The sources disagree. {advice}")

@@ -171,7 +171,10 @@ def _read_login(text: str) -> tuple[str, str] | None:
 
 
 def _body_size(fields: dict[str, str]) -> int:
-    """Return a request's Content-Length, or raise `_BadRequestError` if it is invalid or too large."""
+    """Return a request's Content-Length, or raise `_BadRequestError` if it is invalid or too large.
+
+    The caller must read the body, because closing a connection with unread data would reset it.
+    """
     text = fields.get("content-length", "0")
     if not text.isdecimal() or int(text) > _BODY_LIMIT_BYTES:
         raise _BadRequestError

@@ -224,9 +224,9 @@ async def reschedule_jobs(conn: Connection, run_ids: Sequence[UUID]) -> list[UUI
 
 
 async def reschedule_commands(conn: Connection, limit: int) -> int:
-    """Make up to `limit` queued Temporal requests that are due implausibly late due now.
+    """Reschedule queued Temporal requests that are due implausibly far in the future, making them due now.
 
-    Return their number.
+    Returns their number, which is at most `limit`.
     """
     return await query.execute(conn, _RESCHEDULE_COMMANDS, limit)
 

@@ -48,13 +48,13 @@ DEFAULT_WORDS: Final = tuple(_WORD_LIST.split())
 DEFAULT_CONCURRENCY: Final = 20
 MAX_WORDS: Final = 10_000
 MAX_NAMES: Final = 25_000
-"""The most names to report for one zone. A zone with more gives an incomplete result."""
+"""The most names to look up for one zone. A zone with more gives an incomplete result."""
 
 WILDCARD_REPRESENTATIVES: Final = ("www", "wildcard")
 """The first of these labels that a wildcard answers is reported, so that the wildcard's host is scanned."""
 
 _MAX_HIT_RATE: Final = 0.5
-"""The share of guessed names that may resolve before the zone is assumed to have an undetected wildcard."""
+"""If a larger share of the default words resolves, the zone is assumed to have an undetected wildcard."""
 
 _ADDRESS_KINDS: Final = frozenset({"ip", "cidr"})
 _MAX_SERVERS: Final = 16

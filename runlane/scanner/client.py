@@ -44,7 +44,10 @@ _MAX_CONNECTIONS: Final = 16
 
 _CONNECT_TIMEOUT_S: Final = 5.0
 _KEEPALIVE_S: Final = 4.0
-"""How long idle connections are kept. Shorter than the server's timeout, which could fail a request."""
+"""How long idle connections are kept.
+
+This is shorter than the server's timeout, because a request fails if the server closes its connection.
+"""
 
 _TIMEOUT: Final = aiohttp.ClientTimeout(total=30.0, sock_connect=_CONNECT_TIMEOUT_S, sock_read=15.0)
 _UPLOAD_TIMEOUT: Final = aiohttp.ClientTimeout(total=240.0, sock_connect=_CONNECT_TIMEOUT_S, sock_read=120.0)

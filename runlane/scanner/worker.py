@@ -91,7 +91,10 @@ async def run_scan_worker(
 
 @dataclass(frozen=True, slots=True)
 class _ContainerMode:
-    """The container engine and settings of a worker that is allowed to run tools in containers."""
+    """The container engine and settings of a worker that is allowed to run tools in containers.
+
+    Containers that an earlier worker process left behind have already been removed.
+    """
 
     engine: "ContainerEngine"
     settings: ContainerSettings

@@ -72,7 +72,7 @@ async def export_temporal_metrics() -> AsyncIterator[None]:
     """Record the metrics of all Temporal clients that are created during the block.
 
     Each successful activity poll, even an empty one, also tells the readiness check that the worker is alive
-    (see `polling_name`).
+    (see `names.polling_check`).
     """
     buffer = MetricBuffer(BUFFER_SIZE, MetricBufferDurationFormat.SECONDS)
     Runtime.set_default(Runtime(telemetry=TelemetryConfig(metrics=buffer)), error_if_already_set=False)

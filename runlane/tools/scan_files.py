@@ -63,7 +63,10 @@ class ScanEntry:
 
 @dataclass(slots=True)
 class ScanFile:
-    """The parsed records of a scanner's output file. `format` is None if the file had no records."""
+    """The parsed records of a scanner's output file.
+
+    `format` is None if the caller named no format and the file had no records to detect it from.
+    """
 
     format: ScanFormat | None
     entries: list[ScanEntry] = field(default_factory=list)

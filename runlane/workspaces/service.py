@@ -124,7 +124,9 @@ async def allow_networks(conn: Connection, workspace_id: UUID, networks: Sequenc
 
 
 async def update_policy(conn: Connection, workspace_id: UUID, policy: WorkspacePolicy) -> WorkspacePolicy:
-    """Update a workspace's capacity settings and return all of them. Running jobs are not affected.
+    """Update a workspace's capacity settings and return all of them.
+
+    The new settings apply from the next time that a run starts or jobs are dispatched or claimed.
 
     Raises:
         Invalid: A value is out of range (`workspace.share`, `workspace.open_runs`).

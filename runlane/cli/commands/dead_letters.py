@@ -71,7 +71,7 @@ def redrive(
     reason: Reason = None,
     as_json: JsonFlag = False,
 ) -> None:
-    """Retry up to 500 matching failed events (dead letters), oldest first."""
+    """Retry up to 500 matching failed events (dead letters) that are still open, oldest first."""
     result = _perform("redrive", letters, {"lane": lane, "type": type_name, "reason": reason})
     print_result(result, f"Dead letters queued for redrive: {result['count']}.", as_json=as_json)
 

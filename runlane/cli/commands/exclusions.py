@@ -38,7 +38,10 @@ def create(
     reason: Reason = None,
     as_json: JsonFlag = False,
 ) -> None:
-    """Exclude a domain, host, network or port from scans. Matching jobs are skipped or cancelled."""
+    """Exclude a domain, host, network or port from scans.
+
+    Matching jobs are skipped if they are pending, and cancelled if they are running.
+    """
     given = {"domain": domain, "host": host, "network": network, "port": None if port is None else str(port)}
     chosen = [(kind, value) for kind, value in given.items() if value is not None]
     if len(chosen) != 1:

@@ -130,7 +130,7 @@ class JobCancelled(JobPayload):
 
 
 class JobResetStuck(JobPayload):
-    """A job's result could not be merged into the inventory, so it was rerun as the job `retry_job_id`."""
+    """A job was automatically rerun as the job `retry_job_id`, because its result could not be merged."""
 
     retry_job_id: UUID
 

@@ -161,8 +161,9 @@ async def process_firing(conn: Connection, firing: DueFiring) -> FiringResult:
 async def fire_now(conn: Connection, workspace_id: UUID, schedule_id: UUID, audit: AuditContext) -> FiringRow:
     """Trigger a schedule manually, even if it is paused, or raise `schedule.not_found`.
 
-    If an earlier run is still open, the schedule's overlap policy applies as it would at a scheduled time.
-    Not idempotent: each call adds an entry to the schedule's history.
+    If an earlier run is still open, the schedule's overlap policy applies as it would at a scheduled time. A
+    run that has to wait gets a workflow that starts it later. Not idempotent: each call adds an entry to the
+    schedule's history.
     """
     schedule = await get_schedule(conn, workspace_id, schedule_id, lock=True)
     due_at = schedule.as_of

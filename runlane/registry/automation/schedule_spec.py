@@ -261,7 +261,7 @@ class FiringDecision:
 def decide_firing(overlap: Overlap, *, is_paused: bool, open_runs: int, waiting: int) -> FiringDecision:
     """Decide whether a due schedule starts a run, is skipped or waits for its open runs to end.
 
-    `waiting` is the number of earlier scheduled times that are already waiting.
+    `waiting` is the number of other scheduled times that are already waiting.
     """
     if is_paused:
         return FiringDecision(FiringOutcome.SKIPPED, "the schedule is paused")

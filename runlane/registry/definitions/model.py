@@ -134,7 +134,10 @@ MAX_STEPS: Final = 100
 INLINE_CREDENTIAL_ERROR: Final = (
     "Options must not contain credentials. Refer to a secret with {secret_ref: NAME}."
 )
-"""The error for a credential in tool options, which are stored in plain text and shown to users."""
+"""The error for a credential in tool options.
+
+Options are stored in plain text, shown to users and sent to workers.
+"""
 
 _MAX_PATH: Final = 300
 """The maximum length of an error path; options may be nested thousands of levels deep."""

@@ -205,7 +205,8 @@ async def close_stream(conn: Connection, worker_id: UUID, incarnation: UUID, rep
 async def disconnect_if_gone(conn: Connection, worker_id: UUID, incarnation: UUID) -> bool:
     """Take a worker offline and requeue its jobs. Return False if it reconnected or is already offline.
 
-    Source: job registry specification, "When something goes wrong".
+    Source: job registry specification, "When something goes wrong", which requires that a disconnected
+    worker's jobs are released immediately.
     """
     statement = _DISCONNECT.filter_by(id=worker_id, incarnation=incarnation, stream_seen_at=None)
     return bool(await handle_lost_workers(conn, await query.fetch_records(conn, statement), "disconnected"))

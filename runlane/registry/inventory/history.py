@@ -24,7 +24,10 @@ from runlane.tools.records import FindingRecord, HttpRecord, PortRecord, Subdoma
 MAX_CHANGES: Final = 150_000
 
 Attributes: TypeAlias = dict[str, Any]
-"""The fields of an asset, service or finding that are compared between runs, by column name."""
+"""The fields of an asset, service or finding that are compared between runs.
+
+The keys are the field names of the entry's row class in `queries`.
+"""
 
 
 class EntryKind(StrEnum):

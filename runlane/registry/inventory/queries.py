@@ -78,7 +78,7 @@ class InventoryFilter:
     product: str | None = None
     """A case-insensitive part of a service's product name.
 
-    Assets, URLs and findings match by their services.
+    Assets, URLs and findings match by their services. `technology` and `title` work in the same way.
     """
     technology: str | None = None
     title: str | None = None

@@ -32,7 +32,10 @@ MAX_ARGUMENT_CHARS = 4_000
 
 MAX_UNSTAGED_BYTES: Final = 2 * 1024**3
 MAX_UNSTAGED_UPLOADS: Final = 64
-"""Reserved uploads per worker whose results are not yet submitted. A worker runs no more batches at once."""
+"""The most uploads that a worker may have reserved without having submitted them as results.
+
+A worker never runs more batches than this at once.
+"""
 
 _NOW: Final = query.clock_timestamp()
 # The grace period covers an upload that is still in transit when its URL expires.
@@ -280,8 +283,8 @@ async def find_expired_uploads(conn: Connection, after: UUID, limit: int) -> lis
 async def delete_expired_uploads(conn: Connection, upload_ids: Sequence[UUID]) -> list[str]:
     """Delete expired upload reservations, and return the keys of their objects that nothing refers to.
 
-    The caller deletes those objects from the bucket after committing. If it crashes first, a periodic
-    maintenance task deletes them.
+    These include results that were uploaded again after they had been merged. The caller deletes the objects
+    from the bucket after committing. If it crashes first, a periodic maintenance task deletes them.
     """
     statement = delete(uploads).where(query.any_of(uploads.c.id, upload_ids), _IS_EXPIRED)
     return await find_unreferenced_keys(

@@ -260,7 +260,8 @@ async def _cancel_first_chunk(
 ) -> tuple[list[Record], int]:
     """Cancel the first chunk of a run's or step's jobs, and create a bulk operation to cancel the rest.
 
-    Returns the rows of the jobs cancelled now, and the total number of jobs including the rest.
+    Returns the rows of the jobs cancelled now, and the total number of jobs including the rest. The total
+    cannot grow while the run is locked.
     """
     action, cause = (AuditAction.STEP_CANCEL, CAUSE_STEP) if step_id else (AuditAction.RUN_CANCEL, CAUSE_RUN)
     chunk = await conn.fetch(_FIRST_CHUNK, run.id, step_id, CHUNK_SIZE)

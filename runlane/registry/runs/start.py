@@ -48,9 +48,9 @@ RELAY_DELAY_S: Final = 1.0
 """Time for the requesting process to start the workflow itself before the command relay does."""
 
 _LOCK_MARGIN: Final = 50
-"""How close to the open-run limit starting a run takes a lock.
+"""Starting a run takes a lock if the workspace is within this many runs of its limit on open runs.
 
-Must exceed the number of concurrent starts.
+The margin must exceed the number of runs that can be started concurrently.
 """
 
 

@@ -192,7 +192,7 @@ class Attempt:
 
 
 class Baseline:
-    """A snapshot of the handler process's state at startup, used to detect what an attempt left behind."""
+    """A snapshot of the handler process's state after its imports, to detect what an attempt left behind."""
 
     def __init__(self, loop: asyncio.AbstractEventLoop, max_growth_mb: int) -> None:
         self._loop = loop
