@@ -22,5 +22,5 @@ async def send_heartbeats() -> AsyncIterator[None]:
 
 async def _heartbeat_forever() -> None:
     while True:
+        await asyncio.sleep(HEARTBEAT_INTERVAL_S)  # Most activities end sooner and need no heartbeat.
         activity.heartbeat()
-        await asyncio.sleep(HEARTBEAT_INTERVAL_S)
