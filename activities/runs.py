@@ -106,6 +106,8 @@ class NextBatchesResult:
     batches: list[BatchView] = field(default_factory=list)
     steps: list[dispatch.StepBacklog] = field(default_factory=list)
     is_superseded: bool = False
+    worker_slots: dict[str, int] = field(default_factory=dict)
+    """The slots of the online workers of each step's toolset."""
 
 
 @dataclass
@@ -226,6 +228,7 @@ class RunActivities:
             is_superseded=batches.is_superseded,
             batches=[self._batch_view(batch, request.workspace_id) for batch in batches.dispatches],
             steps=batches.steps,
+            worker_slots=batches.worker_slots,
         )
 
     def _batch_view(self, batch: dispatch.Dispatch, workspace_id: UUID) -> BatchView:

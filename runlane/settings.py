@@ -293,7 +293,13 @@ class Settings(BaseSettings):
     container_pull_images: bool = Field(False, description="Whether to pull allowed images that are missing.")
 
     # Job dispatch
-    dispatch_max_in_flight: int = Field(16, ge=1, le=200, description="Maximum batches in flight per step.")
+    dispatch_max_in_flight: int = Field(
+        64,
+        ge=1,
+        le=200,
+        description="Maximum batches in flight per step. Beyond 16, a step gets only as many as its workers "
+        "have slots.",
+    )
     dispatch_max_per_workflow: int = Field(
         200, ge=1, le=1000, description="Maximum batches that one workflow dispatches, including retries."
     )

@@ -6,7 +6,7 @@ at a time; batches that end meanwhile are recorded together by the next one.
 """
 
 import asyncio
-from collections.abc import Sequence
+from collections.abc import Mapping, Sequence
 from dataclasses import dataclass
 from datetime import timedelta
 from typing import Final
@@ -31,13 +31,17 @@ with workflow.unsafe.imports_passed_through():
 with workflow.unsafe.sandbox_import_notification_policy(workflow.SandboxImportNotificationPolicy.SILENT):
     from workflows import policies
 
+MIN_WINDOW: Final = 16
+"""The fewest concurrent batches that a step is allowed, however few slots its workers have."""
+
 REFILL_DIVISOR: Final = 4
 """New batches start once 1/n of the limit on concurrent batches is free, which saves dispatch calls."""
 
-MAX_FINALIZE_BATCHES: Final = 16
-
 MAX_FINALIZE_JOBS: Final = 500
-"""The number of jobs at which no more batches are added to one result activity. Batches are never split."""
+"""The number of jobs at which no more batches are added to one result activity. Batches are never split.
+
+A result activity also takes no more batches than a step may have in flight.
+"""
 
 LOCKED_RECHECK_S: Final = 1.0
 """The delay before retrying due jobs that another transaction had locked."""
@@ -73,6 +77,8 @@ class Dispatcher:
         self._running: dict[str, RunningBatch] = {}
         self._ended: list[EndedBatch] = []
         self._sizes: dict[str, int] = {}
+        self._windows: dict[str, int] = {}
+        """By step. Histories that were recorded before dispatch calls reported worker slots have none."""
         self._finalizing = 0
         self._calls = 0
         self._started = 0
@@ -117,7 +123,18 @@ class Dispatcher:
         for batch in result.batches:
             self._start(batch)
         self._backlogged_steps = frozenset(step.step_id for step in result.steps if step.has_more)
+        self._resize_windows(result.worker_slots)
         return result
+
+    def _resize_windows(self, worker_slots: Mapping[str, int]) -> None:
+        for step_id, slots in worker_slots.items():
+            window = min(self._limits.window, max(MIN_WINDOW, slots))
+            if window > self._get_window(step_id) and step_id in self._backlogged_steps:
+                self.changed = True
+            self._windows[step_id] = window
+
+    def _get_window(self, step_id: str) -> int:
+        return self._windows.get(step_id, min(self._limits.window, MIN_WINDOW))
 
     def _capacity_by_step(self, step_ids: Sequence[str]) -> dict[str, int]:
         left = self.budget_left
@@ -125,7 +142,7 @@ class Dispatcher:
         # Steps with a backlog come first, so that a step waiting on one slow job cannot reserve the budget.
         for step_id in sorted(step_ids, key=lambda step_id: step_id not in self._backlogged_steps):
             in_flight = sum(running.batch.step_id == step_id for running in self._running.values())
-            capacity[step_id] = max(0, min(self._limits.window - in_flight, left))
+            capacity[step_id] = max(0, min(self._get_window(step_id) - in_flight, left))
             left -= capacity[step_id]
         return capacity
 
@@ -156,7 +173,7 @@ class Dispatcher:
         self._sizes[dispatch_id] = running.batch.size
         self._ended.append(EndedBatch(dispatch_id, _classify_ending(running.handle)))
         self._ended_since_dispatch += 1
-        enough = max(1, self._limits.window // REFILL_DIVISOR)
+        enough = max(1, self._windows.get(running.batch.step_id, self._limits.window) // REFILL_DIVISOR)
         if self._backlogged_steps and (self._ended_since_dispatch >= enough or not self._running):
             self.changed = True
 
@@ -201,8 +218,8 @@ class Dispatcher:
 
     def _next_group(self) -> list[EndedBatch]:
         group: list[EndedBatch] = []
-        jobs = 0
-        while self._ended and len(group) < MAX_FINALIZE_BATCHES and jobs < MAX_FINALIZE_JOBS:
+        jobs, max_batches = 0, max([MIN_WINDOW, *self._windows.values()])
+        while self._ended and len(group) < max_batches and jobs < MAX_FINALIZE_JOBS:
             group.append(self._ended.pop(0))
             jobs += self._sizes.pop(group[-1].dispatch_id, 1)
         return group

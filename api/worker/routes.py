@@ -7,6 +7,7 @@ FastAPI's parsing because this is a hot path.
 
 from base64 import b64decode
 from collections.abc import AsyncIterator, Mapping
+from dataclasses import replace
 from typing import Final, TypeVar
 from uuid import UUID
 
@@ -25,6 +26,7 @@ from api.worker.schemas import (
     HeartbeatBody,
     JoinBody,
     JoinPreamble,
+    ObjectBody,
     ResultsBody,
     TailBody,
     UploadBody,
@@ -165,29 +167,28 @@ async def claim(request: Request) -> Response:
 
     Repeating a request with the same `claim_key` returns the same jobs.
     """
-    worker = _require_worker(request)
+    worker, resources = _require_worker(request), get_resources(request)
     body = await _read_body(request, ClaimBody)
-    async with get_resources(request).system_pool.acquire() as conn:
-        dispatch = await fleet_service.find_dispatch(conn, body.dispatch_id)
-        if dispatch is None:
-            return _json({"jobs": []})
+    if worker.status is fleet_service.WorkerStatus.OFFLINE:
+        raise Unavailable(
+            "The worker is offline. It must open its control stream (its long-lived connection to the "
+            "API) before it sends this request.",
+            code="worker.offline",
+        )
+    incarnation, queues = worker.require_incarnation(), worker.queues.values()
+    claim_request = claims.ClaimRequest(
+        body.dispatch_id, body.claim_key, worker.worker_id, incarnation, body.slots, queues
+    )
+    async with resources.system_pool.acquire() as conn:
         try:
-            _require_queue(worker, dispatch)
+            async with conn.transaction():
+                result = await claims.claim_jobs(conn, claim_request)
+                result = await attach_secrets(conn, resources.keyring, claim_request, result)
         except Forbidden as error:
-            await _report_rejection(request, conn, worker, worker.require_incarnation(), error.detail)
+            await _report_rejection(request, conn, worker, incarnation, error.detail)
             raise
-        if worker.status is fleet_service.WorkerStatus.OFFLINE:
-            raise Unavailable(
-                "The worker is offline. It must open its control stream (its long-lived connection to the "
-                "API) before it sends this request.",
-                code="worker.offline",
-            )
-        async with conn.transaction():
-            claim_request = claims.ClaimRequest(
-                body.dispatch_id, body.claim_key, worker.worker_id, worker.require_incarnation(), body.slots
-            )
-            result = await claims.claim_jobs(conn, claim_request)
-            result = await attach_secrets(conn, get_resources(request).keyring, claim_request, result)
+    if not result.jobs:
+        return _json({"jobs": []})
     return _json(
         {
             "tool_id": result.tool_id,
@@ -210,7 +211,7 @@ async def upload(request: Request) -> Response:
         dispatch = await fleet_service.find_dispatch(conn, body.dispatch_id)
     if dispatch is None:
         raise not_found("dispatch", body.dispatch_id)
-    _require_queue(worker, dispatch)
+    claims.require_queue(dispatch.dispatch_id, dispatch.task_queue, worker.queues.values())
     upload_request = staging.UploadRequest(
         worker.worker_id, dispatch.workspace_id, dispatch.dispatch_id, body.size, bytes.fromhex(body.sha256)
     )
@@ -225,30 +226,39 @@ async def results(request: Request) -> Response:
     """Store the outcomes and records of job attempts, to be merged into the inventory later. Idempotent."""
     worker, resources = _require_worker(request), get_resources(request)
     body = await _read_body(request, ResultsBody)
-    inline = _decode_inline(body, resources.settings.max_inline_result_bytes)
-    async with resources.system_pool.acquire() as conn:
-        dispatch = await fleet_service.find_dispatch(conn, body.dispatch_id)
-    if dispatch is None:  # The run and its jobs were deleted.
-        return _json({"accepted": [], "stale": [member.job_id for member in body.members]})
     submission = staging.ResultSubmission(
         worker_id=worker.worker_id,
         incarnation=body.incarnation,
         dispatch_id=body.dispatch_id,
         members=[member.staged for member in body.members],
-        body=inline,
-        object_ref=_object_ref(body, dispatch),
+        body=_decode_inline(body, resources.settings.max_inline_result_bytes),
+        category=body.category,
     )
-    if ref := submission.object_ref:
+    if body.object is not None:
+        staged = await _stage_upload(resources, submission, body.object)
+    else:
         async with resources.system_pool.acquire() as conn:
-            await staging.lock_upload(conn, worker.worker_id, ref)  # Check ownership first.
-        await _require_object(resources, ref)
-    async with resources.system_pool.acquire() as conn, conn.transaction():
-        if ref:
-            await staging.lock_upload(conn, worker.worker_id, ref)
-        staged = await staging.stage_results(conn, submission)
-        if ref and staged.accepted:
-            await staging.mark_upload_staged(conn, ref)
+            staged = await staging.stage_results(conn, submission)
     return _json({"accepted": staged.accepted, "stale": staged.stale})
+
+
+async def _stage_upload(
+    resources: Resources, submission: staging.ResultSubmission, uploaded: ObjectBody
+) -> staging.StagingResult:
+    """Stage results whose records are in the bucket, after checking that this worker uploaded them."""
+    async with resources.system_pool.acquire() as conn:
+        dispatch = await fleet_service.find_dispatch(conn, submission.dispatch_id)
+        if dispatch is None:  # The run and its jobs were deleted.
+            return staging.StagingResult([], [member.job_id for member in submission.members])
+        ref = _object_ref(uploaded, dispatch)
+        await staging.lock_upload(conn, submission.worker_id, ref)  # Check ownership first.
+    await _require_object(resources, ref)
+    async with resources.system_pool.acquire() as conn, conn.transaction():
+        await staging.lock_upload(conn, submission.worker_id, ref)
+        staged = await staging.stage_results(conn, replace(submission, object_ref=ref))
+        if staged.accepted:
+            await staging.mark_upload_staged(conn, ref)
+    return staged
 
 
 async def _require_object(resources: Resources, ref: staging.ObjectRef) -> None:
@@ -284,22 +294,15 @@ def _decode_inline(body: ResultsBody, max_bytes: int) -> bytes | None:
     return inline
 
 
-def _object_ref(body: ResultsBody, dispatch: DispatchContext) -> staging.ObjectRef | None:
-    if body.category != dispatch.category:
-        raise Invalid(
-            f"The results have category {body.category}, but these jobs produce {dispatch.category} results.",
-            code="result.category",
-        )
-    if body.object is None:
-        return None
+def _object_ref(uploaded: ObjectBody, dispatch: DispatchContext) -> staging.ObjectRef:
     # Any other key could name another tenant's result, which the merge would then delete.
-    if not is_object_key(body.object.key, dispatch.workspace_id, dispatch.dispatch_id):
+    if not is_object_key(uploaded.key, dispatch.workspace_id, dispatch.dispatch_id):
         raise Invalid(
-            f"The object key does not belong to job batch '{body.dispatch_id}'. "
+            f"The object key does not belong to job batch '{dispatch.dispatch_id}'. "
             "Use the key that the API issued for this upload.",
             code="result.object",
         )
-    return staging.ObjectRef(body.object.key, body.object.size, bytes.fromhex(body.object.sha256))
+    return staging.ObjectRef(uploaded.key, uploaded.size, bytes.fromhex(uploaded.sha256))
 
 
 @router.post("/tails")
@@ -320,14 +323,6 @@ async def leave(request: Request) -> Response:
     async with get_resources(request).system_pool.acquire() as conn, conn.transaction():
         await fleet_service.leave(conn, worker)
     return _json({})
-
-
-def _require_queue(worker: Worker, dispatch: DispatchContext) -> None:
-    if dispatch.task_queue not in worker.queues.values():
-        raise Forbidden(
-            f"Job batch '{dispatch.dispatch_id}' is on a task queue that this worker does not serve.",
-            code="worker.queue",
-        )
 
 
 def _require_worker(request: Request) -> Worker:

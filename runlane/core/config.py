@@ -54,8 +54,8 @@ class TemporalConfig:
 class DispatchLimits:
     """Limits on the number and size of the job batches that one workflow dispatches."""
 
-    window: int = 16
-    """Concurrent batches per step."""
+    window: int = 64
+    """The most concurrent batches per step. Beyond 16, a step gets only as many as there are worker slots."""
     budget: int = 200
     """Total batches per workflow, including retries."""
     open_shards: int = 4

@@ -81,7 +81,9 @@ class Gateway(grpc.GenericRpcHandler):
         key: bytes,
         config: TemporalConfig,
     ) -> None:
-        self._upstream = upstream
+        self._upstream: dict[str, aio.UnaryUnaryMultiCallable[bytes, bytes]] = {
+            method: upstream.unary_unary(method) for method in ALLOWED_METHODS
+        }
         self._workers = workers
         self._recorder = recorder
         self._key = key
@@ -192,7 +194,7 @@ class Gateway(grpc.GenericRpcHandler):
         return cached.response
 
     async def _call_upstream(self, call: _Call, timeout_s: float) -> bytes:
-        method: aio.UnaryUnaryMultiCallable[bytes, bytes] = self._upstream.unary_unary(call.method)
+        method = self._upstream[call.method]
         try:
             return await method(call.request, timeout=timeout_s, metadata=call.metadata)
         except asyncio.CancelledError:

@@ -29,8 +29,8 @@ log = structlog.get_logger(__name__)
 
 REFRESH_INTERVAL_S: Final = 1.0
 
-MAX_POLLS: Final = 32
-"""Open polls per worker: two per queue, plus those left behind by broken connections."""
+MAX_POLLS: Final = 64
+"""Open polls per worker: those of its queues, plus those left behind by broken connections."""
 
 _CACHE_TTL_S: Final = 2 * REFRESH_INTERVAL_S
 _MISMATCH_RELOAD_S: Final = 0.2

@@ -61,6 +61,9 @@ _MAX_STREAM_LINE: Final = 65_536
 _MAX_RESPONSE_BYTES: Final = 64 * 1024 * 1024
 """The maximum size of an API response, far above the largest legitimate one (a claim of 100 jobs)."""
 
+_MAX_UNSTREAMED_BYTES: Final = 65_536
+"""Larger request bodies are sent in chunks, so that they do not block the event loop."""
+
 _INITIAL_DELAY: Final = timedelta(milliseconds=100)
 _MAX_DELAY: Final = timedelta(seconds=5)
 
@@ -189,7 +192,8 @@ class WorkerApi:
             ) from error
 
     async def _post(self, path: str, body: Mapping[str, object]) -> Mapping[str, object]:
-        content = io.BytesIO(orjson.dumps(body))
+        data = orjson.dumps(body)
+        content = data if len(data) <= _MAX_UNSTREAMED_BYTES else io.BytesIO(data)
         headers = {"Content-Type": "application/json"}
         call = self._http.post(self._url + path, data=content, headers=headers, allow_redirects=False)
         try:

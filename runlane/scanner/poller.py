@@ -29,8 +29,15 @@ from runlane.telemetry import health
 
 log = structlog.get_logger(__name__)
 
-_POLLS_PER_QUEUE: Final = 2
+_MIN_POLLS: Final = 2
 """Concurrent polls per queue. Each reserves a slot while it waits."""
+
+_SLOTS_PER_POLL: Final = 8
+"""A queue with many slots gets more polls. Temporal then hands it a burst of batches without first storing
+them in a backlog, and workers still receive batches in proportion to their slots."""
+
+_POLL_BUDGET: Final = 16
+"""Divided among a worker's queues by their slots, which keeps the worker within the gateway's poll limit."""
 
 _SHUTDOWN_MARGIN_S: Final = 10.0
 """Time beyond the drain period that a replaced Temporal worker gets to shut down."""
@@ -76,6 +83,12 @@ async def connect(gateway: GatewayConfig, stop: asyncio.Event) -> Client | None:
             return client
         await pause(backoff.next(), stop)
     return None
+
+
+def count_polls(queue: AssignedQueue, queues: Sequence[AssignedQueue]) -> int:
+    """Return the number of concurrent polls for one of a worker's `queues`."""
+    share = _POLL_BUDGET * queue.slots // sum(each.slots for each in queues)
+    return max(_MIN_POLLS, min(queue.slots // _SLOTS_PER_POLL, share))
 
 
 def _update_api_key(client: "weakref.ref[Client]", token: str) -> None:
@@ -136,7 +149,7 @@ class QueuePoller:
             activities=[self.activities.run_batch],
             build_id=version("runlane"),
             max_concurrent_activities=queue.slots,
-            max_concurrent_activity_task_polls=_POLLS_PER_QUEUE,
+            max_concurrent_activity_task_polls=count_polls(queue, self.queues),
             max_heartbeat_throttle_interval=_MAX_HEARTBEAT_INTERVAL,
             graceful_shutdown_timeout=timedelta(seconds=self.drain_s),
             disable_eager_activity_execution=True,

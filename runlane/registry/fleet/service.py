@@ -132,7 +132,6 @@ class DispatchContext:
     dispatch_id: UUID
     workspace_id: UUID
     task_queue: str
-    category: str
 
 
 _NOW: Final = query.clock_timestamp()
@@ -150,13 +149,7 @@ SELECT_WITH_DIGESTS: Final = select(
 
 _FIND_WORKER: Final = SELECT_WITH_DIGESTS.where(workers.c.id == bindparam("worker_id"))
 
-_FIND_DISPATCH = """
-SELECT d.id, d.workspace_id, d.task_queue, t.category
-FROM dispatches d
-JOIN run_steps s ON s.run_id = d.run_id AND s.step_id = d.step_id
-JOIN tools t ON t.id = s.tool_id
-WHERE d.id = $1
-"""
+_FIND_DISPATCH = "SELECT id, workspace_id, task_queue FROM dispatches WHERE id = $1"
 
 _RECORD_HEARTBEAT = """
 UPDATE workers

@@ -18,6 +18,7 @@ from sqlalchemy import bindparam, select
 from runlane.bus import outbox
 from runlane.core import names
 from runlane.core.crypto import Keyring
+from runlane.core.errors import Forbidden
 from runlane.core.secret_refs import find_secret_names
 from runlane.db import locks, query
 from runlane.db.connection import Connection, Record
@@ -51,6 +52,8 @@ class ClaimRequest:
     worker_id: UUID
     incarnation: UUID
     slots: int
+    task_queues: Collection[str] | None = None
+    """The task queues that the worker serves, or None to skip that check."""
 
 
 @dataclass(frozen=True, slots=True)
@@ -181,11 +184,16 @@ async def claim_jobs(conn: Connection, request: ClaimRequest) -> ClaimResult:
     The batch's remaining jobs are dispatched again without using up a retry, after a short delay if none was
     claimed. Runs in the caller's transaction, where row locks prevent duplicate claims and enforce
     concurrency limits. Uses the index `jobs_dispatched`.
+
+    Raises:
+        Forbidden: `worker.queue`.
     """
     context = await conn.fetchrow(_LOAD_CONTEXT, request.dispatch_id, request.claim_key, request.worker_id)
     if context is None:
         return ClaimResult(request.dispatch_id)
     workspace_id, dispatch_id = context["workspace_id"], request.dispatch_id
+    if request.task_queues is not None:
+        require_queue(dispatch_id, context["task_queue"], request.task_queues)
     capacity = await _get_capacity(conn, request, context)
     if context["has_exclusions"]:
         await exclusions.skip_dispatched(conn, dispatch_id)
@@ -211,6 +219,15 @@ async def claim_jobs(conn: Connection, request: ClaimRequest) -> ClaimResult:
     if shares is not None:
         granted = await rate_limits.record_shares(conn, shares, [(row["id"], row["attempt"]) for row in rows])
     return await _build_result(conn, dispatch_id, context, rows, granted)
+
+
+def require_queue(dispatch_id: UUID, task_queue: str, served_queues: Collection[str]) -> None:
+    """Raise `Forbidden` unless a batch's task queue is among those that the worker serves."""
+    if task_queue not in served_queues:
+        raise Forbidden(
+            f"Job batch '{dispatch_id}' is on a task queue that this worker does not serve.",
+            code="worker.queue",
+        )
 
 
 async def _get_capacity(conn: Connection, request: ClaimRequest, context: Record) -> JobCapacity:

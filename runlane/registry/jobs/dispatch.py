@@ -171,6 +171,8 @@ class DispatchResult:
     """Another workflow has taken over the run, so the caller gets no more batches."""
     dispatches: list[Dispatch] = field(default_factory=list)
     steps: list[StepBacklog] = field(default_factory=list)
+    worker_slots: dict[str, int] = field(default_factory=dict)
+    """The slots of the online workers of each step's toolset. Paused and closed steps are omitted."""
 
 
 @dataclass(frozen=True, slots=True)
@@ -214,6 +216,11 @@ class BatchSelector:
         self._exhausted: list[UUID] = []  # Targets, networks or the workspace that are at their rate limit.
         self._due = 0  # A capped count of the due jobs.
         self._recheck_s: float | None = None  # Set if due jobs are waiting for capacity.
+
+    @property
+    def worker_slots(self) -> int:
+        """The slots of the online workers of the step's toolset. Set by `select`."""
+        return sum(self._routes.slots.values())
 
     async def select(self, capacity: int) -> list[RoutedBatch]:
         """Select and lock the jobs for up to `capacity` batches. The caller stores the batches."""
@@ -297,7 +304,7 @@ class BatchSelector:
     async def _select_jobs(
         self, capacity: int, limit: JobCapacity, rates: RateCapacity | None
     ) -> list[list[Record]]:
-        step, slots = self._step, sum(self._routes.slots.values())
+        step, slots = self._step, self.worker_slots
         tool = TOOLS.get(step["tool_id"])  # None for a connector.
         min_size = max(self._call.min_batch_size, tool.min_batch if tool else 1)
         max_size = BatchLimits(step["max_batch"], step["large_max_batch"]).max_size(step["expected_jobs"])
@@ -474,6 +481,7 @@ async def next_batches(conn: Connection, call: DispatchRequest) -> DispatchResul
     repeated = await conn.fetch(_REPEATED, call.workflow_run_id, call.call_number)
     dispatches = [Dispatch(*row) for row in repeated]
     steps: list[StepBacklog] = []
+    slots: dict[str, int] = {}
     blocked: set[str] = set()
     stored_reason: str | None = None
     for step_id, capacity in call.max_batches.items():
@@ -497,6 +505,7 @@ async def next_batches(conn: Connection, call: DispatchRequest) -> DispatchResul
             selector = BatchSelector(conn, call, step_id, step)
             count = 0 if repeated else capacity
             selected = await selector.select(count)
+            slots[step_id] = selector.worker_slots
             dispatches += await _create_dispatches(conn, call, step_id, step, selected)
             backlog = await selector.get_backlog(selected, count)
             reasons += await selector.describe_missing_workers()
@@ -507,7 +516,7 @@ async def next_batches(conn: Connection, call: DispatchRequest) -> DispatchResul
     reason = "; ".join(sorted(blocked)) or None
     if reason != stored_reason:
         await conn.execute(_SET_BLOCKED_REASON, call.run_id, reason)
-    return DispatchResult(is_closed=False, dispatches=dispatches, steps=steps)
+    return DispatchResult(is_closed=False, dispatches=dispatches, steps=steps, worker_slots=slots)
 
 
 async def _create_dispatches(

@@ -20,7 +20,7 @@ from sqlalchemy.dialects.postgresql import insert
 from runlane.core.errors import Invalid, Unavailable
 from runlane.db import query
 from runlane.db.connection import Connection
-from runlane.db.tables import job_results, uploads, workers
+from runlane.db.tables import uploads, workers
 from runlane.events import scrub_argv, scrub_text
 from runlane.registry.lifecycle.guards import IN_PROGRESS
 from runlane.registry.lifecycle.states import Outcome
@@ -93,6 +93,8 @@ class ResultSubmission:
     members: Sequence[JobOutcome]
     body: bytes | None = None
     object_ref: ObjectRef | None = None
+    category: str | None = None
+    """The category that the worker declared for the records, which must be that of the batch's tool."""
 
 
 @dataclass(frozen=True, slots=True)
@@ -103,31 +105,38 @@ class StagingResult:
     stale: list[UUID]
 
 
-_INSERT_RESULT = """
-INSERT INTO job_results (workspace_id, run_id, category, body, object_key, size_bytes, sha256)
-SELECT d.workspace_id, d.run_id, t.category, $2, $3, $4, $5
-FROM dispatches d
-JOIN run_steps s ON s.run_id = d.run_id AND s.step_id = d.step_id
-JOIN tools t ON t.id = s.tool_id
-WHERE d.id = $1
-ON CONFLICT (object_key) DO NOTHING
-RETURNING id
-"""
-
+# The body is stored only if an attempt refers to it. An uploaded object can be submitted only once.
 _STAGE = f"""
-UPDATE job_attempts a
-SET staged_at = clock_timestamp(), staged_outcome = m.outcome, staged_error = m.error,
-    is_complete = m.complete, is_reachable = m.reachable, coverage = m.coverage,
-    argv = CASE WHEN m.argv IS NOT NULL THEN ARRAY(SELECT jsonb_array_elements_text(m.argv::jsonb)) END,
-    tool_version = m.tool_version, result_id = $4, staged_reason = m.reason, staged_rejections = m.rejected
-FROM unnest($5::uuid[], $6::int[], $7::text[], $8::text[], $9::bool[], $10::bool[], $11::jsonb[],
-            $12::text[], $13::text[], $14::text[], $15::jsonb[])
-  AS m (job_id, attempt, outcome, error, complete, reachable, coverage, argv, tool_version, reason, rejected),
-  jobs j
-WHERE a.job_id = m.job_id AND a.attempt = m.attempt AND a.dispatch_id = $1 AND a.worker_id = $2
-  AND a.incarnation = $3 AND a.ended_at IS NULL AND a.staged_at IS NULL
-  AND j.id = a.job_id AND j.attempt = a.attempt AND j.status = {IN_PROGRESS}
-RETURNING a.job_id
+WITH batch AS MATERIALIZED (
+  SELECT d.workspace_id, d.run_id, t.category,
+         CASE WHEN $18::bigint IS NOT NULL AND NOT EXISTS (SELECT FROM job_results WHERE object_key = $17)
+              THEN uuidv7() END AS result_id
+  FROM dispatches d
+  JOIN run_steps s ON s.run_id = d.run_id AND s.step_id = d.step_id
+  JOIN tools t ON t.id = s.tool_id
+  WHERE d.id = $1
+), staged AS (
+  UPDATE job_attempts a
+  SET staged_at = clock_timestamp(), staged_outcome = m.outcome, staged_error = m.error,
+      is_complete = m.complete, is_reachable = m.reachable, coverage = m.coverage,
+      argv = CASE WHEN m.argv IS NOT NULL THEN ARRAY(SELECT jsonb_array_elements_text(m.argv::jsonb)) END,
+      tool_version = m.version, result_id = (SELECT result_id FROM batch), staged_reason = m.reason,
+      staged_rejections = m.rejected
+  FROM unnest($5::uuid[], $6::int[], $7::text[], $8::text[], $9::bool[], $10::bool[], $11::jsonb[],
+              $12::text[], $13::text[], $14::text[], $15::jsonb[])
+    AS m (job_id, attempt, outcome, error, complete, reachable, coverage, argv, version, reason, rejected),
+    jobs j
+  WHERE a.job_id = m.job_id AND a.attempt = m.attempt AND a.dispatch_id = $1 AND a.worker_id = $2
+    AND a.incarnation = $3 AND a.ended_at IS NULL AND a.staged_at IS NULL
+    AND j.id = a.job_id AND j.attempt = a.attempt AND j.status = {IN_PROGRESS}
+    AND EXISTS (SELECT FROM batch WHERE category = coalesce($4, category))
+  RETURNING a.job_id
+), stored AS (
+  INSERT INTO job_results (id, workspace_id, run_id, category, body, object_key, size_bytes, sha256)
+  SELECT result_id, workspace_id, run_id, category, $16, $17, $18, $19 FROM batch
+  WHERE result_id IS NOT NULL AND EXISTS (SELECT FROM staged)
+)
+SELECT (SELECT category FROM batch), ARRAY(SELECT job_id FROM staged)
 """
 
 _STAGED_BEFORE = """
@@ -140,15 +149,17 @@ WHERE a.dispatch_id = $1 AND a.worker_id = $2 AND a.incarnation = $3 AND a.stage
 async def stage_results(conn: Connection, submission: ResultSubmission) -> StagingResult:
     """Store a worker's results until they are merged, ignoring attempts that it no longer owns.
 
-    Idempotent. Runs in the caller's transaction.
+    Idempotent. One statement makes all changes, so no transaction is needed.
+
+    Raises:
+        Invalid: `result.category`. Nothing is stored.
     """
     members = submission.members
     owner = (submission.dispatch_id, submission.worker_id, submission.incarnation)
-    result_id = await _insert_result(conn, submission)
-    rows = await conn.fetch(
+    ((category, staged),) = await conn.fetch(
         _STAGE,
         *owner,
-        result_id,
+        submission.category,
         [member.job_id for member in members],
         [member.attempt for member in members],
         [member.outcome for member in members],
@@ -160,10 +171,14 @@ async def stage_results(conn: Connection, submission: ResultSubmission) -> Stagi
         [member.tool_version for member in members],
         [member.reason for member in members],
         [scrub_rejections(member.rejected) or None for member in members],
+        *_describe_body(submission),
     )
-    accepted = {row["job_id"] for row in rows}
-    if result_id is not None and not accepted:
-        await query.execute(conn, delete(job_results).where(job_results.c.id == result_id))
+    if category is not None and submission.category not in (None, category):
+        raise Invalid(
+            f"The results have category {submission.category}, but these jobs produce {category} results.",
+            code="result.category",
+        )
+    accepted = set(staged)
     if len(accepted) < len(members):
         before = await conn.fetch(
             _STAGED_BEFORE, *owner, [m.job_id for m in members], [m.attempt for m in members]
@@ -173,16 +188,13 @@ async def stage_results(conn: Connection, submission: ResultSubmission) -> Stagi
     return StagingResult([i for i in ids if i in accepted], [i for i in ids if i not in accepted])
 
 
-async def _insert_result(conn: Connection, submission: ResultSubmission) -> UUID | None:
-    body, ref = submission.body, submission.object_ref
-    if ref is not None:
-        values: tuple[object, ...] = (None, ref.key, ref.size_bytes, ref.sha256)
-    elif body:
-        values = (body, None, len(body), hashlib.sha256(body).digest())
-    else:
-        return None
-    result_id: UUID | None = await conn.fetchval(_INSERT_RESULT, submission.dispatch_id, *values)
-    return result_id
+def _describe_body(submission: ResultSubmission) -> tuple[bytes | None, str | None, int | None, bytes | None]:
+    """Return the inline body, object key, size in bytes and SHA-256 hash. All are None without records."""
+    if ref := submission.object_ref:
+        return None, ref.key, ref.size_bytes, ref.sha256
+    if body := submission.body:
+        return body, None, len(body), hashlib.sha256(body).digest()
+    return None, None, None, None
 
 
 def _encode_argvs(members: Sequence[JobOutcome]) -> list[str | None]:
@@ -205,7 +217,7 @@ def _encode_argv(argv: Sequence[str]) -> str | None:
 
 def scrub_rejections(counts: Mapping[str, int]) -> dict[str, int]:
     """Redact the reasons why records were rejected, because they may quote a tool's output."""
-    return sum_rejections(*({scrub_text(reason): count} for reason, count in counts.items()))
+    return sum_rejections(*({scrub_text(why): count} for why, count in counts.items())) if counts else {}
 
 
 def _clean_error(text: str | None) -> str | None:

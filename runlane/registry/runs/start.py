@@ -100,10 +100,16 @@ class StartedRun:
     jobs: int
 
 
-# The extra row reveals that the limit was exceeded.
+# The extra row reveals that the limit was exceeded. A target that already is an asset needs no preparation.
+# OFFSET 0 forces one lookup per target, whatever the statistics say.
 _INSERT_TARGETS = """
 {cte}INSERT INTO run_targets (workspace_id, run_id, target_id, is_new)
-SELECT $1::uuid, $2::uuid, source.target_id, true FROM ({query}) source LIMIT {limit} + 1
+SELECT $1::uuid, $2::uuid, source.target_id, NOT EXISTS (
+  SELECT FROM assets a
+  WHERE a.workspace_id = $1 AND a.target_id = source.target_id
+    AND a.value = (SELECT t.value FROM targets t WHERE t.id = source.target_id AND t.kind <> 'cidr')
+  OFFSET 0)
+FROM ({query}) source LIMIT {limit} + 1
 """
 
 _COUNT_ADDRESSES = """

@@ -271,8 +271,10 @@ class TestResults:
         async with claimed_host(deployment) as (host, dispatch_id, claimed):
             fields = {**package(host, dispatch_id, claimed).fields, "category": "ports_scanner"}
             with pytest.raises(Invalid) as refused:
-                await host.api.stage_results(fields, None)
+                await host.api.stage_results(fields, b"{}")
         assert refused.value.code == "result.category"
+        assert await deployment.pool.fetchval("SELECT count(staged_at) FROM job_attempts") == 0
+        assert await deployment.pool.fetchval("SELECT count(*) FROM job_results") == 0
 
     @pytest.mark.breaks_invariants  # The attempt number changes without a claim.
     async def test_result_at_another_attempt_is_stale(self, deployment: WorkerHarness) -> None:

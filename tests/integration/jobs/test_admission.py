@@ -3,12 +3,14 @@
 import asyncio
 import re
 from datetime import UTC, datetime
+from unittest.mock import AsyncMock
 from uuid import UUID
 
 import pytest
 
 from runlane.db.connection import Pool
 from runlane.registry.definitions.model import parse_definition
+from runlane.registry.inventory.assets import ensure_primary_assets
 from runlane.registry.jobs import admission
 from runlane.registry.jobs.admission import admit_chunk, open_step
 from runlane.registry.runs.cancel import cancel_run
@@ -58,6 +60,26 @@ async def test_repeated_admission_creates_no_duplicate_jobs_or_events(pool: Pool
     assert again == 0
     assert await pool.fetchval("SELECT count(*) FROM jobs") == await pool.fetchval(CREATED) == 3
     assert await pool.fetchval("SELECT jobs_total FROM run_steps") == 3
+
+
+async def test_run_prepares_only_targets_that_may_lack_their_assets(
+    pool: Pool, workspace_id: UUID, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    await create_run(pool, workspace_id, "known", "renamed")
+    await pool.execute("UPDATE assets SET value = 'www.' || value WHERE value LIKE 'renamed.%'")
+    await pool.execute(
+        "INSERT INTO targets (workspace_id, kind, value) VALUES ($1, 'cidr', '192.0.2.0/31')", workspace_id
+    )
+    targets = {row["id"]: row["value"] for row in await pool.fetch("SELECT id, value FROM targets")}
+    definition = parse_definition({"name": "test", "jobs": {"only": {"run": "noop"}}})
+    ensure = AsyncMock(wraps=ensure_primary_assets)
+    monkeypatch.setattr(admission, "ensure_primary_assets", ensure)
+
+    async with pool.acquire() as conn, conn.transaction():
+        await start_run(conn, StartRun(workspace_id, definition, list(targets), "test"))
+
+    ((_, _, prepared),) = [call.args for call in ensure.await_args_list]
+    assert {targets[target_id] for target_id in prepared} == {"renamed.lab.test", "192.0.2.0/31"}
 
 
 async def test_target_added_after_step_opens_is_not_admitted(pool: Pool, workspace_id: UUID) -> None:

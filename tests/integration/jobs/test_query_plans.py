@@ -151,7 +151,8 @@ async def test_updates_by_id_use_primary_key_despite_stale_statistics(
 ) -> None:
     """With no running jobs at the last ANALYZE, the planner favors partial indexes of live rows."""
     decisions = await plan(pool, finalization._WRITE_JOBS, *([] for _ in range(10)))
-    stage = await plan(pool, staging._STAGE, uuid4(), uuid4(), uuid4(), None, *([] for _ in range(11)))
+    owner, members, body = [uuid4()] * 3, [[] for _ in range(11)], [None] * 4
+    stage = await plan(pool, staging._STAGE, *owner, None, *members, *body)
 
     assert "jobs_pkey" in decisions
     assert "jobs_pkey" in stage

@@ -1,4 +1,4 @@
-"""Sharing of a workflow's batch budget among its steps."""
+"""The number of batches that a step has in flight, and the sharing of a workflow's budget among its steps."""
 
 import asyncio
 from dataclasses import replace
@@ -10,8 +10,8 @@ from runlane.core.config import DispatchLimits
 from runlane.registry.definitions.model import parse_definition
 from runlane.registry.jobs.claims import ClaimedJobRow
 from runlane.registry.runs.start import StartRun, start_run
-from tests.support.registry.run_harness import RunHarness
-from tests.support.scanner.scan_host import FakeResult
+from tests.support.registry.run_harness import RunHarness, graph
+from tests.support.scanner.scan_host import FakeResult, enroll
 
 pytestmark = pytest.mark.integration
 
@@ -63,3 +63,18 @@ async def test_slow_step_does_not_reserve_budget_that_another_step_needs(run_har
 
     assert long_job == ("in_progress", 1)
     assert status == "completed"
+
+
+@pytest.mark.parametrize(("slots", "max_window", "window"), [(12, 64, 16), (30, 64, 30), (30, 20, 20)])
+async def test_step_has_one_batch_in_flight_per_worker_slot_within_limits(
+    run_harness: RunHarness, slots: int, max_window: int, window: int
+) -> None:
+    harness = replace(run_harness, limits=DispatchLimits(window=max_window))
+    await enroll(harness.pool, harness.workspace_id, slots=slots)  # It never polls, so no batch ends.
+
+    run_id = await harness.start(graph(a=[]), count=40)
+    await harness.until("SELECT count(*) >= $1 FROM dispatches", window)
+    await harness.cancel(run_id)
+    await harness.wait_for_result(run_id)
+
+    assert await harness.value("SELECT count(*) FROM dispatches") == window
