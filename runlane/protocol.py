@@ -24,6 +24,9 @@ from runlane.core.validation import field_errors
 from runlane.registry.lifecycle.states import Outcome
 from runlane.tools.outcomes import JobReason
 
+MAX_BULK_REQUESTS: Final = 16
+"""The most claims or result submissions in one bulk request."""
+
 
 class ProtocolSkew(StrEnum):
     """A worker's protocol version relative to the API's."""
@@ -195,6 +198,13 @@ class TokenResponse:
     """The response to a token rotation."""
 
     token: str = field(repr=False)
+
+
+@dataclass(frozen=True, slots=True)
+class BulkResponse:
+    """The responses to a bulk request, in order. None marks a request that must be sent alone."""
+
+    responses: tuple[Mapping[str, object] | None, ...] = field(repr=False)
 
 
 _ADAPTERS: Final[dict[type, TypeAdapter[Any]]] = {}

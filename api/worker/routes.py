@@ -6,7 +6,7 @@ FastAPI's parsing because this is a hot path.
 """
 
 from base64 import b64decode
-from collections.abc import AsyncIterator, Mapping
+from collections.abc import AsyncIterator, Awaitable, Mapping
 from dataclasses import replace
 from typing import Final, TypeVar
 from uuid import UUID
@@ -22,6 +22,8 @@ from api.dependencies import get_resources
 from api.resources import Resources
 from api.worker.control import ControlHub
 from api.worker.schemas import (
+    BulkClaimsBody,
+    BulkResultsBody,
     ClaimBody,
     HeartbeatBody,
     JoinBody,
@@ -32,7 +34,7 @@ from api.worker.schemas import (
     UploadBody,
 )
 from runlane.core import names
-from runlane.core.errors import Conflict, Forbidden, Invalid, TooLarge, Unavailable
+from runlane.core.errors import Conflict, Forbidden, Invalid, RunlaneError, TooLarge, Unavailable
 from runlane.db.connection import Connection
 from runlane.db.crud import not_found
 from runlane.protocol import ProtocolSkew, compare_protocols
@@ -167,8 +169,28 @@ async def claim(request: Request) -> Response:
 
     Repeating a request with the same `claim_key` returns the same jobs.
     """
-    worker, resources = _require_worker(request), get_resources(request)
+    worker = _require_worker(request)
     body = await _read_body(request, ClaimBody)
+    return _json(await _claim(request, worker, _to_claim_request(worker, body)))
+
+
+@router.post("/bulk-claims")
+async def bulk_claims(request: Request) -> Response:
+    """Claim the jobs of several batches. A claim that fails gets null; sending it alone returns its error."""
+    worker = _require_worker(request)
+    requests = [
+        _to_claim_request(worker, body) for body in (await _read_body(request, BulkClaimsBody)).requests
+    ]
+    async with get_resources(request).system_pool.acquire() as conn, conn.transaction():
+        results = await claims.claim_unrestricted(conn, requests)
+    responses = [
+        _describe_claim(result) if result else await _unless_failed(_claim(request, worker, each))
+        for each, result in zip(requests, results, strict=True)
+    ]
+    return _json({"responses": responses})
+
+
+def _to_claim_request(worker: Worker, body: ClaimBody) -> claims.ClaimRequest:
     if worker.status is fleet_service.WorkerStatus.OFFLINE:
         raise Unavailable(
             "The worker is offline. It must open its control stream (its long-lived connection to the "
@@ -176,30 +198,44 @@ async def claim(request: Request) -> Response:
             code="worker.offline",
         )
     incarnation, queues = worker.require_incarnation(), worker.queues.values()
-    claim_request = claims.ClaimRequest(
+    return claims.ClaimRequest(
         body.dispatch_id, body.claim_key, worker.worker_id, incarnation, body.slots, queues
     )
+
+
+async def _claim(
+    request: Request, worker: Worker, claim_request: claims.ClaimRequest
+) -> Mapping[str, object]:
+    resources = get_resources(request)
     async with resources.system_pool.acquire() as conn:
         try:
             async with conn.transaction():
                 result = await claims.claim_jobs(conn, claim_request)
-                result = await attach_secrets(conn, resources.keyring, claim_request, result)
+                return _describe_claim(await attach_secrets(conn, resources.keyring, claim_request, result))
         except Forbidden as error:
-            await _report_rejection(request, conn, worker, incarnation, error.detail)
+            await _report_rejection(request, conn, worker, claim_request.incarnation, error.detail)
             raise
+
+
+def _describe_claim(result: claims.ClaimResult) -> Mapping[str, object]:
     if not result.jobs:
-        return _json({"jobs": []})
-    return _json(
-        {
-            "tool_id": result.tool_id,
-            "category": result.category,
-            "run_id": result.run_id,
-            "options": result.options,
-            "connector": result.connector,
-            "jobs": [{"job_id": j.job_id, "attempt": j.attempt, "spec": j.spec} for j in result.jobs],
-            "secrets": result.secrets,
-        }
-    )
+        return {"jobs": []}
+    return {
+        "tool_id": result.tool_id,
+        "category": result.category,
+        "run_id": result.run_id,
+        "options": result.options,
+        "connector": result.connector,
+        "jobs": [{"job_id": j.job_id, "attempt": j.attempt, "spec": j.spec} for j in result.jobs],
+        "secrets": result.secrets,
+    }
+
+
+async def _unless_failed(response: Awaitable[Mapping[str, object]]) -> Mapping[str, object] | None:
+    try:
+        return await response
+    except RunlaneError:
+        return None
 
 
 @router.post("/uploads")
@@ -225,7 +261,21 @@ async def upload(request: Request) -> Response:
 async def results(request: Request) -> Response:
     """Store the outcomes and records of job attempts, to be merged into the inventory later. Idempotent."""
     worker, resources = _require_worker(request), get_resources(request)
-    body = await _read_body(request, ResultsBody)
+    return _json(await _stage(resources, worker, await _read_body(request, ResultsBody)))
+
+
+@router.post("/bulk-results")
+async def bulk_results(request: Request) -> Response:
+    """Store the results of several batches. One that fails gets null; sending it alone returns its error.
+
+    Each commits separately, because locking the attempts of several batches could deadlock with a cancel.
+    """
+    worker, resources = _require_worker(request), get_resources(request)
+    bodies = (await _read_body(request, BulkResultsBody)).requests
+    return _json({"responses": [await _unless_failed(_stage(resources, worker, body)) for body in bodies]})
+
+
+async def _stage(resources: Resources, worker: Worker, body: ResultsBody) -> Mapping[str, object]:
     submission = staging.ResultSubmission(
         worker_id=worker.worker_id,
         incarnation=body.incarnation,
@@ -239,7 +289,7 @@ async def results(request: Request) -> Response:
     else:
         async with resources.system_pool.acquire() as conn:
             staged = await staging.stage_results(conn, submission)
-    return _json({"accepted": staged.accepted, "stale": staged.stale})
+    return {"accepted": staged.accepted, "stale": staged.stale}
 
 
 async def _stage_upload(

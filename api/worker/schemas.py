@@ -12,6 +12,7 @@ from pydantic import BaseModel, ConfigDict, Field, StringConstraints, model_vali
 
 from runlane.core.json_values import clean_text, sanitize_json
 from runlane.events import scrub_text
+from runlane.protocol import MAX_BULK_REQUESTS
 from runlane.registry.fleet import service as fleet_service
 from runlane.registry.jobs import staging
 from runlane.registry.lifecycle.states import MAX_CLAIM_SIZE, Outcome
@@ -164,3 +165,11 @@ class ResultsBody(_Body):
         if self.body is not None and self.object is not None:
             raise ValueError("Set at most one of `body` and `object`.")
         return self
+
+
+class BulkClaimsBody(_Body):
+    requests: list[ClaimBody] = Field(min_length=1, max_length=MAX_BULK_REQUESTS)
+
+
+class BulkResultsBody(_Body):
+    requests: list[ResultsBody] = Field(min_length=1, max_length=MAX_BULK_REQUESTS)

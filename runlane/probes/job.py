@@ -169,7 +169,8 @@ def parse_job(job_id: str, line: Mapping[str, JsonValue], default_timeout_s: flo
     if not isinstance(target, dict) or not isinstance(options, dict):
         raise BadInput("The job's target and options must be objects.")
     parsed = _parse_options(options, target.get("deny"), default_timeout_s)
-    return ProbeJob(job_id, _parse_target(target), replace(parsed, rate_per_s=_parse_rate(target)))
+    parsed_target, rate = _parse_target(target), _parse_rate(target)
+    return ProbeJob(job_id, parsed_target, parsed if rate is None else replace(parsed, rate_per_s=rate))
 
 
 def _parse_rate(target: Mapping[str, JsonValue]) -> int | None:

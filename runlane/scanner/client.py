@@ -13,6 +13,7 @@ import io
 import ssl
 from collections.abc import AsyncIterator, Awaitable, Callable, Mapping, Sequence
 from datetime import timedelta
+from functools import partial
 from typing import Final, Self, TypeVar
 
 import aiohttp
@@ -34,6 +35,7 @@ from runlane.core.errors import (
     Unauthenticated,
     Unavailable,
 )
+from runlane.scanner.request_groups import RequestGrouper, Response
 from runlane_sdk.tls import ssl_context, system_ca_file
 
 ResultT = TypeVar("ResultT")
@@ -86,11 +88,17 @@ class WorkerApi:
         self._url = base_url.rstrip("/") + _PREFIX
         self._http = _open_session(_TIMEOUT)
         self._bucket = _open_session(_UPLOAD_TIMEOUT)
+        self._claims, self._results = (
+            RequestGrouper(partial(self._post_json, f"/{kind}"), partial(self._post_bulk, f"/bulk-{kind}"))
+            for kind in ("claims", "results")
+        )
 
     async def __aenter__(self) -> Self:
         return self
 
     async def __aexit__(self, *_: object) -> None:
+        await self._claims.close()
+        await self._results.close()
         await self._http.close()
         await self._bucket.close()
 
@@ -129,13 +137,12 @@ class WorkerApi:
     async def claim(self, dispatch_id: str, claim_key: str, slots: int) -> protocol.ClaimedBatch:
         """Claim up to `slots` jobs of a batch. Repeating a claim key returns the same jobs."""
         body = {"dispatch_id": dispatch_id, "claim_key": claim_key, "slots": slots}
-        return protocol.parse_claim(await self._post("/claims", body))
+        return protocol.parse_claim(await self._claims.send(orjson.dumps(body)))
 
     async def stage_results(self, header: Mapping[str, object], body: bytes | None) -> protocol.StageResponse:
         encoded = base64.b64encode(body).decode() if body is not None else None
-        return protocol.parse_response(
-            protocol.StageResponse, await self._post("/results", {**header, "body": encoded})
-        )
+        response = await self._results.send(orjson.dumps({**header, "body": encoded}))
+        return protocol.parse_response(protocol.StageResponse, response)
 
     async def upload(self, dispatch_id: str, body: bytes) -> protocol.StagedObject:
         """Upload a result to the bucket through a new presigned URL."""
@@ -191,8 +198,14 @@ class WorkerApi:
                 f"The control stream failed, so the worker is disconnected from the API: {_describe(error)}"
             ) from error
 
-    async def _post(self, path: str, body: Mapping[str, object]) -> Mapping[str, object]:
-        data = orjson.dumps(body)
+    async def _post(self, path: str, body: Mapping[str, object]) -> Response:
+        return await self._post_json(path, orjson.dumps(body))
+
+    async def _post_bulk(self, path: str, bodies: Sequence[bytes]) -> Sequence[Response | None]:
+        response = await self._post_json(path, b'{"requests":[%b]}' % b",".join(bodies))
+        return protocol.parse_response(protocol.BulkResponse, response).responses
+
+    async def _post_json(self, path: str, data: bytes) -> Response:
         content = data if len(data) <= _MAX_UNSTREAMED_BYTES else io.BytesIO(data)
         headers = {"Content-Type": "application/json"}
         call = self._http.post(self._url + path, data=content, headers=headers, allow_redirects=False)

@@ -35,6 +35,8 @@ WORKER_BODIES: Final[Mapping[str, type[BaseModel]]] = {
     "/v1/worker/uploads": worker.UploadBody,
     "/v1/worker/tails": worker.TailBody,
     "/v1/worker/results": worker.ResultsBody,
+    "/v1/worker/bulk-claims": worker.BulkClaimsBody,
+    "/v1/worker/bulk-results": worker.BulkResultsBody,
     "/v1/worker/join": worker.JoinBody,
 }
 

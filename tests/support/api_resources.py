@@ -216,7 +216,7 @@ def worker_bodies(dispatch_id: str, job_id: str, incarnation: str) -> dict[str, 
     outcome = attempt | {"outcome": "completed", "error": None, "complete": True, "reachable": True}
     results = {"dispatch_id": dispatch_id, "incarnation": incarnation, "category": "bench"}
     process = {"name": "host", "toolsets": ["probe"], "slots": {"probe": 2}, "version": "1"}
-    return {
+    bodies: dict[str, dict[str, object]] = {
         "/v1/worker/join": process | {"protocol": names.WORKER_PROTOCOL, "incarnation": incarnation},
         "/v1/worker/heartbeat": {"slots_free": 1, "draining": False, "running": [attempt]},
         "/v1/worker/claims": {"dispatch_id": dispatch_id, "claim_key": "key", "slots": 1},
@@ -225,6 +225,9 @@ def worker_bodies(dispatch_id: str, job_id: str, incarnation: str) -> dict[str, 
         "/v1/worker/results": results
         | {"members": [outcome | {"coverage": {}, "argv": None, "tool_version": None}]},
     }
+    for kind in ("claims", "results"):
+        bodies[f"/v1/worker/bulk-{kind}"] = {"requests": [bodies[f"/v1/worker/{kind}"]]}
+    return bodies
 
 
 async def dump_database(pool: Pool, workspace_id: UUID | None = None) -> dict[str, list[str]]:

@@ -158,12 +158,14 @@ SET heartbeat_at = clock_timestamp(),
 WHERE id = $1 AND incarnation = $2 AND status <> 'revoked'
 """
 
+# OFFSET 0 forces one lookup per job. Statistics rarely know the running jobs, so a join can be quadratic.
 _FIND_STALE_JOBS = f"""
 SELECT r.job_id, r.attempt
 FROM unnest($2::uuid[], $3::int[]) AS r (job_id, attempt)
-LEFT JOIN jobs j
-  ON j.id = r.job_id AND j.attempt = r.attempt AND j.worker_id = $1 AND j.status = {IN_PROGRESS}
-WHERE j.id IS NULL
+WHERE NOT EXISTS (
+  SELECT FROM jobs j
+  WHERE j.id = r.job_id AND j.attempt = r.attempt AND j.worker_id = $1 AND j.status = {IN_PROGRESS}
+  OFFSET 0)
 """
 
 

@@ -287,6 +287,8 @@ async def test_worker_cannot_touch_jobs_outside_its_queues(
     assert_problem(responses["uploads"], 403, "worker.queue")
     assert responses["heartbeat"].json()["cancel"] == [{"job_id": job_id, "attempt": 1}]
     assert responses["results"].json() == {"accepted": [], "stale": [job_id]}
+    assert responses["bulk-claims"].json() == {"responses": [None]}
+    assert responses["bulk-results"].json() == {"responses": [responses["results"].json()]}
     assert owned.json() == {"accepted": [job_id], "stale": []}
 
 
