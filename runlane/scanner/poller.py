@@ -44,6 +44,9 @@ _SHUTDOWN_MARGIN_S: Final = 10.0
 
 _MAX_HEARTBEAT_INTERVAL: Final = timedelta(seconds=2)
 
+_abandoned_workers: Final[set[asyncio.Task[None]]] = set()
+"""Temporal workers that are still shutting down. The event loop keeps only weak references to tasks."""
+
 
 @dataclass(frozen=True, slots=True)
 class GatewayConfig:
@@ -188,13 +191,21 @@ class _RunningWorker:
                 await asyncio.wait([self.task])
 
     async def shut_down(self, timeout_s: float) -> None:
-        """Shut down gracefully, with a timeout because a stuck connection can also block the shutdown."""
+        """Shut down gracefully, but wait at most `timeout_s`, because a stuck connection can block that.
+
+        The shutdown then continues in the background. If it were cancelled, the SDK would keep the worker
+        registered, and its client would send heartbeats and poll for commands until the process exits.
+        """
         shutdown = asyncio.create_task(self.worker.shutdown())
         try:
             done, _ = await asyncio.wait([self.task], timeout=timeout_s)
-            if not done:
-                log.warning("polls_abandoned")
-        finally:
-            shutdown.cancel()
+        except asyncio.CancelledError:
             self.task.cancel()
             await asyncio.wait([self.task])
+            raise
+        finally:
+            shutdown.cancel()
+        if not done:
+            log.warning("polls_abandoned")
+            _abandoned_workers.add(self.task)
+            self.task.add_done_callback(_abandoned_workers.discard)

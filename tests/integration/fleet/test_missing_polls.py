@@ -195,6 +195,8 @@ async def test_worker_with_dead_poll_connection_reconnects_and_runs_jobs(
         await until(lambda: deployment.pool.fetchval("SELECT not_polling = '{}' FROM workers"))
     assert await deployment.attempts(run_id) == {"completed": 1}
     assert await loss_reasons(deployment) == []
+    # The replaced Temporal worker finishes its shutdown once its connection has closed.
+    await until(lambda: not poller._abandoned_workers)
 
 
 async def test_offline_worker_returns_only_when_it_polls_again(

@@ -7,6 +7,7 @@ from uuid import uuid4
 
 import pytest
 import structlog.testing
+from temporalio.bridge.temporal_sdk_bridge import PollShutdownError  # type: ignore[import-not-found]
 from temporalio.bridge.worker import Worker as BridgeWorker
 
 from runlane.core.errors import Conflict
@@ -88,12 +89,12 @@ async def test_revoked_worker_exits(deployment: WorkerHarness) -> None:
 async def test_polling_restarts_after_a_failed_namespace_check(
     deployment: WorkerHarness, monkeypatch: pytest.MonkeyPatch
 ) -> None:
-    validate, checks = BridgeWorker.validate, 0
+    validate = BridgeWorker.validate
+    checked: list[BridgeWorker] = []
 
     async def fail_once(worker: BridgeWorker) -> object:
-        nonlocal checks
-        checks += 1
-        if checks == 1:
+        checked.append(worker)
+        if len(checked) == 1:
             raise RuntimeError("Worker validation failed")
         return await validate(worker)
 
@@ -101,8 +102,15 @@ async def test_polling_restarts_after_a_failed_namespace_check(
     stop = asyncio.Event()
     async with asyncio.TaskGroup() as group:
         group.create_task(run_scan_worker(deployment.scan_settings(), stop))
-        await until(lambda: checks > 1)
+        await until(lambda: len(checked) > 1)
         stop.set()
+
+    # The SDK never releases a worker that failed to start, so its client would poll for the whole session.
+    checked[0].initiate_shutdown()
+    async with asyncio.timeout(WAIT_S):
+        with pytest.raises(PollShutdownError):
+            await checked[0].poll_activity_task()
+        await checked[0].finalize_shutdown()
 
 
 async def test_worker_waits_for_api_at_startup(deployment: WorkerHarness) -> None:
