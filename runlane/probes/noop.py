@@ -14,6 +14,7 @@ from runlane.tools import TOOLS
 async def run_job(job: ProbeJob, emit: Emit) -> ProbeResult:
     """Simulate a job. The options apply in this order.
 
+    - `hang_first`: wait indefinitely while the option `attempt` is at most this number.
     - `sleep_ms`: wait.
     - `freeze_ms`: block the whole process, including its heartbeat.
     - `stderr_bytes`, `records`: write that many bytes to standard error, then emit that many records.
@@ -25,6 +26,9 @@ async def run_job(job: ProbeJob, emit: Emit) -> ProbeResult:
     - `data`: any value, which is ignored.
     """
     options = job.options
+    attempt = options.integer("attempt", 1, 1, 2**31)
+    if attempt <= options.integer("hang_first", 0, 0, 2**31):
+        await asyncio.Event().wait()
     if sleep_ms := options.integer("sleep_ms", 0, 0, 86_400_000):
         await asyncio.sleep(sleep_ms / 1_000)
     if freeze_ms := options.integer("freeze_ms", 0, 0, 86_400_000):
@@ -42,7 +46,7 @@ async def run_job(job: ProbeJob, emit: Emit) -> ProbeResult:
         os._exit(code)
     if fatal := options.text("fatal"):
         raise BadInput(fatal)
-    if options.integer("attempt", 1, 1, 2**31) <= options.integer("fail_first", 0, 0, 2**31):
+    if attempt <= options.integer("fail_first", 0, 0, 2**31):
         return ProbeResult(ProbeOutcome.FAILED, "Simulated failure.", complete=False, reachable=True)
     return ProbeResult(reachable=True)
 

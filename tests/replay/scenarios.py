@@ -28,6 +28,7 @@ from runlane.registry.jobs import admission
 from runlane.registry.jobs.claims import ClaimedJobRow
 from runlane.registry.lifecycle.states import Outcome
 from runlane.work.runner.executor import ExecutorConfig, WorkerSlots, WorkExecutor
+from runlane.worker import RUNNER
 from tests.support.bus.receivers import LOOPBACK, sender
 from tests.support.registry.run_harness import Gate, RunHarness, graph
 from tests.support.scanner.scan_host import FakeResult
@@ -246,6 +247,7 @@ async def _buffered_firing(harness: RunHarness) -> ScenarioResult:
         task_queue=names.CORE_QUEUE,
         workflows=[ScheduleFiringWorkflow],
         activities=[ScheduleActivities(harness.pool).decide_firing],
+        workflow_runner=RUNNER,
     )
     async with worker:
         start = partial(

@@ -44,6 +44,7 @@ PROBE_OPTIONS: Final[Mapping[str, Schema]] = {
         "records": integer(0, 10_000_000),
         "exit": integer(0, 255),
         "fail_first": integer(0, 2**31),
+        "hang_first": integer(0, 2**31),
         "data": strict(object),
     },
 }

@@ -12,7 +12,7 @@ from runlane.core import names
 from runlane.registry.lifecycle.states import Outcome
 from runlane.scanner.containers.engine import ContainerEngine
 from tests.integration.containers.container_jobs import DONE, RECORD, ContainerHarness, make_host, run, script
-from tests.support.waiting import until
+from tests.support.waiting import POLL_S, until
 
 pytestmark = [pytest.mark.integration, pytest.mark.slow]
 
@@ -198,6 +198,7 @@ async def test_containers_never_exceed_the_cap(
         nonlocal peak
         while True:
             peak = max(peak, len(await asyncio.to_thread(host.containers_now)))
+            await asyncio.sleep(POLL_S)
 
     watching = asyncio.create_task(watch())
     jobs = [f"j{number}" for number in range(4)]

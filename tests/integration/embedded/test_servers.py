@@ -163,18 +163,17 @@ async def test_a_busy_backend_of_a_killed_postgres_does_not_block_its_successor(
     connection.terminate()
 
 
-async def test_postgres_starts_despite_stale_lock_with_reused_pid(
-    folder: Path, clean_env: dict[str, str]
-) -> None:
-    async with Stack.open(folder, clean_env, guarded=True):
+async def test_postgres_starts_despite_stale_lock_with_reused_pid(stack: Stack, folder: Path) -> None:
+    env = _postgres_only(stack)
+    async with Stack.open(folder, env, guarded=True):
         lock_text = (folder / "postgres" / "data" / "postmaster.pid").read_text()
     stale = folder / "postgres" / "data" / "postmaster.pid"
     stale.write_text("\n".join([str(os.getpid()), *lock_text.split("\n")[1:]]))
     owner = (folder / "postgres" / "data").stat()
     os.chown(stale, owner.st_uid, owner.st_gid)
 
-    async with Stack.open(folder, clean_env, guarded=True) as stack:
-        assert stack.pid("postgres")
+    async with Stack.open(folder, env, guarded=True) as restarted:
+        assert restarted.pid("postgres")
 
 
 async def test_roles_have_expected_privileges(stack: Stack) -> None:
@@ -291,12 +290,13 @@ async def test_watchdog_stops_stack_of_killed_supervisor(folder: Path, clean_env
 
 
 @pytest.mark.skipif(os.geteuid() != 0, reason="Only root needs to drop privileges.")
-async def test_root_runs_postgres_under_private_folder(tmp_path: Path, clean_env: dict[str, str]) -> None:
+async def test_root_runs_postgres_under_private_folder(stack: Stack, tmp_path: Path) -> None:
     closed = tmp_path / "closed"
     closed.mkdir(mode=0o700)
 
-    async with Stack.open(closed / "stack", clean_env, guarded=True) as stack:
-        connection = await asyncpg.connect(stack.urls.database_owner)
+    async with Stack.open(closed / "stack", _postgres_only(stack), guarded=True) as private:
+        assert private.pid("postgres")
+        connection = await asyncpg.connect(private.urls.database_owner)
         assert await connection.fetchval("SELECT 1") == 1
         await connection.close()
 
@@ -319,6 +319,14 @@ async def test_conda_forge_servers_keep_their_data_and_their_folder(
         await _check_data(stack.urls, "conda")
         programs = {Path(psutil.Process(stack.pid(name)).cmdline()[0]).parent for name in SERVERS}
         assert programs == {conda.prefix(clean_env) / "bin"}
+
+
+def _postgres_only(stack: Stack) -> dict[str, str]:
+    """Return an environment in which a stack starts PostgreSQL and uses the other servers of `stack`."""
+    borrowed = ("RUNLANE_REDIS", "RUNLANE_S3", "RUNLANE_TEMPORAL")
+    return stack_environment() | {
+        name: value for name, value in stack.environment().items() if name.startswith(borrowed)
+    }
 
 
 def _is_running(pid: int) -> bool:

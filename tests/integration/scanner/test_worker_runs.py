@@ -95,7 +95,7 @@ async def test_cancelling_job_does_not_restart_its_siblings(
 
 async def test_drained_worker_releases_unfinished_jobs(full_deployment: WorkerHarness) -> None:
     async with full_deployment.scan_worker() as stop:
-        run_id = await full_deployment.start_run(3, {"sleep_ms": 4_000})
+        run_id = await full_deployment.start_run(3, {"hang_first": 1})
         await until(lambda: full_deployment.has_status(run_id, "in_progress", 3))
         stop.set()
         await until(lambda: full_deployment.has_status(run_id, "pending", 3))
@@ -135,7 +135,7 @@ async def test_killed_workers_tools_exit_and_jobs_are_reassigned(
     full_deployment: WorkerHarness,
 ) -> None:
     process = await full_deployment.spawn_scan_worker()
-    run_id = await full_deployment.start_run(3, {"sleep_ms": 4_000})
+    run_id = await full_deployment.start_run(3, {"hang_first": 1})
     await until(lambda: full_deployment.has_status(run_id, "in_progress", 3))
     await until(lambda: is_true(tool_pids(full_deployment)))
 
@@ -153,7 +153,7 @@ async def test_killed_workers_tools_exit_and_jobs_are_reassigned(
 
 async def test_killed_worker_resumes_after_restart(full_deployment: WorkerHarness) -> None:
     process = await full_deployment.spawn_scan_worker()
-    run_id = await full_deployment.start_run(3, {"sleep_ms": 3_000})
+    run_id = await full_deployment.start_run(3, {"hang_first": 1})
     await until(lambda: full_deployment.has_status(run_id, "in_progress", 3))
     process.kill()
     await process.wait()

@@ -170,7 +170,9 @@ async def test_crashing_tool_fails_each_job_with_its_stderr(launcher: Launcher) 
 
 
 async def test_killed_child_fails_only_running_jobs(launcher: Launcher) -> None:
-    batch_spec = spec(4, {"sleep_ms": 300}, kind=tool(parallelism=2))
+    batch_spec = spec(4, {"hang_first": 1}, kind=tool(parallelism=2))
+    retried = [replace(job, attempt=2) for job in batch_spec.jobs[2:]]
+    batch_spec = replace(batch_spec, jobs=(*batch_spec.jobs[:2], *retried))
     batch = ProbeBatch(launcher, batch_spec, lambda: None)
     running = asyncio.create_task(batch.run())
     await until(lambda: bool(batch_pids(batch_spec)))
