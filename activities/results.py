@@ -307,12 +307,12 @@ def _to_merge_job(attempt: OpenAttempt, parsed: ParsedRecords) -> MergeJob:
         service_id=attempt.service_id,
         tool_id=attempt.tool_id,
         observed_at=attempt.observed_at,
-        # A rejected record may be the one that confirms an entry.
-        complete=attempt.is_complete and not parsed.reasons,
+        complete=attempt.is_complete,
         reachable=attempt.is_reachable,
         coverage=dict(attempt.coverage),
         records=parsed.records,
         reason=attempt.reason,
+        rejections=parsed.reasons,
     )
 
 

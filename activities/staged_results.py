@@ -1,12 +1,13 @@
 """Parsing of the results that scan workers have submitted and that await merging.
 
 Scan hosts are untrusted, so a malformed or oversized result affects only its own jobs and cannot stop the
-merge. Parsed records take ten times the memory of their text, so large results are parsed in chunks, once to
-count the records and once to merge them. For 300,000 records the second pass costs a few seconds.
+merge. Parsed records take ten times the memory of their text, so the records of large results are parsed
+chunk by chunk while they are merged.
 """
 
 import asyncio
 import re
+from collections import deque
 from collections.abc import Collection, Iterator, Mapping, Sequence
 from dataclasses import dataclass
 from typing import Final, Self
@@ -14,6 +15,7 @@ from uuid import UUID
 
 import orjson
 
+from runlane.registry.inventory.observations import LazyRecords
 from runlane.registry.jobs.finalization import MAX_PARTIAL_CHARS, OpenAttempt, StagedBody
 from runlane.registry.lifecycle.states import Outcome
 from runlane.storage import CorruptObject, Storage
@@ -37,6 +39,7 @@ _PARTIAL_RECORDS: Final = 100
 _HEAD: Final = re.compile(rb'\{"job":"([0-9a-f-]{36})","attempt":(\d{1,9}),"records":\[')
 _TAIL: Final = re.compile(rb"\]\}\s*\Z")
 _TAIL_BYTES: Final = 16
+_NOT_BLANK: Final = re.compile(rb"\S")
 
 
 @dataclass(frozen=True, slots=True)
@@ -60,34 +63,58 @@ class LargeList:
             yield values
 
 
-@dataclass(frozen=True, slots=True)
-class LargeRecords(Collection[Record]):
-    """The valid records of a large JSON list. To save memory, they are parsed again on each iteration."""
+class LargeRecords(LazyRecords):
+    """The valid records of a large JSON list. To save memory, they are parsed on each iteration.
 
-    category: Category
-    values: LargeList
-    count: int
+    The counts are a by-product of a complete iteration. Asking for them earlier costs an extra pass.
+    """
 
-    def __iter__(self) -> Iterator[Record]:
-        for chunk in self.values.chunks():
-            yield from parse_records(self.category, chunk).records
+    def __init__(self, category: Category, values: LargeList) -> None:
+        self._category = category
+        self._values = values
+        self._counts: tuple[int, Mapping[str, int]] | None = None
+
+    def batches(self) -> Iterator[Collection[Record]]:
+        valid = 0
+        reasons: dict[str, int] = {}
+        for chunk in self._values.chunks():
+            parsed = parse_records(self._category, chunk)
+            valid += len(parsed.records)
+            reasons = sum_rejections(reasons, parsed.reasons)
+            yield parsed.records
+        self._counts = valid, reasons
 
     def __len__(self) -> int:
-        return self.count
+        return self.count()[0]
 
-    def __contains__(self, record: object) -> bool:
-        return any(candidate == record for candidate in self)
+    def count(self) -> tuple[int, Mapping[str, int]]:
+        """Return the number of valid records, and the number of malformed ones by reason."""
+        while self._counts is None:
+            deque(self, maxlen=0)
+        return self._counts
+
+
+@dataclass(frozen=True, slots=True, eq=False)
+class _LazyRejections(Mapping[str, int]):
+    """The number of malformed records by reason, which is not computed until it is read."""
+
+    records: LargeRecords
+
+    def __getitem__(self, reason: str) -> int:
+        return self.records.count()[1][reason]
+
+    def __iter__(self) -> Iterator[str]:
+        return iter(self.records.count()[1])
+
+    def __len__(self) -> int:
+        return len(self.records.count()[1])
 
 
 def parse_large(category: Category, values: LargeList) -> ParsedRecords:
-    """Count a large list's valid and malformed records. Raise `ValueError` if it is not JSON."""
-    count = 0
-    reasons: dict[str, int] = {}
-    for chunk in values.chunks():
-        parsed = parse_records(category, chunk)
-        count += len(parsed.records)
-        reasons = sum_rejections(reasons, parsed.reasons)
-    return ParsedRecords(LargeRecords(category, values, count), reasons)
+    """Return a lazy view of a large list's records. Raise `ValueError` if the list is not valid JSON."""
+    deque(values.chunks(), maxlen=0)
+    records = LargeRecords(category, values)
+    return ParsedRecords(records, _LazyRejections(records))
 
 
 @dataclass(frozen=True, slots=True)
@@ -145,7 +172,9 @@ def _parse_body(body: bytes, attempts: Sequence[OpenAttempt]) -> Mapping[UUID, A
     if body.count(b",") > MAX_VALUES:
         raise ValueError(f"The job result has more than {MAX_VALUES} values, which is too many to parse.")
     outputs = dict(
-        _parse_line(body, start, end) for start, end in line_spans(body) if not body[start:end].isspace()
+        _parse_line(body, start, end)
+        for start, end in line_spans(body)
+        if _NOT_BLANK.search(body, start, end)
     )
     return {attempt.job_id: _build_output(attempt, outputs.get(attempt.body_key, [])) for attempt in attempts}
 

@@ -281,7 +281,9 @@ class Storage:
     def _read(self, key: str, max_bytes: int) -> bytes:
         response = self._minio.get_object(bucket_name=self._bucket, object_name=self._prefix + key)
         try:
-            return bytes(response.read(max_bytes))
+            # Decoding would copy the body. The second read raises if the connection ended early.
+            body = response.read(max_bytes, decode_content=False)
+            return bytes(body + response.read(max_bytes - len(body), decode_content=False))
         finally:
             response.close()
             response.release_conn()

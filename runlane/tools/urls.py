@@ -10,6 +10,7 @@ from typing import Final
 from urllib.parse import quote, urljoin, urlsplit
 
 from runlane.tools.hosts import MalformedHost, normalize_host
+from runlane.tools.portlists import MAX_PORT
 
 MAX_URL_LENGTH: Final = 4096
 """Maximum length of a URL, both before and after normalization."""
@@ -23,7 +24,7 @@ _UNRESERVED: Final = frozenset("ABCDEFGHIJKLMNOPQRSTUVWXYZabcdefghijklmnopqrstuv
 _SAFE: Final = "/%:@!$&'()*+,;=~-._"
 _NEEDS_NO_ESCAPES: Final = re.compile(f"[A-Za-z0-9{re.escape(_SAFE.replace('%', ''))}]*+")
 _PLAIN_URL: Final = re.compile(
-    rf"(https?)://([a-z0-9.-]++)(?::([1-9][0-9]{{0,3}}))?(/{_NEEDS_NO_ESCAPES.pattern})"
+    rf"(https?)://([a-z0-9.-]++)(?::([1-9][0-9]{{0,4}}))?(/{_NEEDS_NO_ESCAPES.pattern})"
 )
 """The commonest form of URL, which can be split without `urlsplit`."""
 
@@ -71,9 +72,10 @@ def parse_url(text: str) -> Url:
         raise MalformedUrl(f"A URL must have at most {MAX_URL_LENGTH} characters and no whitespace.")
     if plain := _PLAIN_URL.fullmatch(text):
         scheme, name, digits, path = plain.groups()
-        with suppress(MalformedHost):  # The general case reports it.
-            number = int(digits) if digits else DEFAULT_PORTS[scheme]
-            return Url(scheme, normalize_host(name), number, _remove_dot_segments(path), "")
+        number = int(digits) if digits else DEFAULT_PORTS[scheme]
+        with suppress(MalformedHost):  # The general case reports an invalid host or port.
+            if number <= MAX_PORT:
+                return Url(scheme, normalize_host(name), number, _remove_dot_segments(path), "")
     try:
         parts = urlsplit(text)
         port = parts.port

@@ -28,6 +28,7 @@ from runlane.registry.inventory.observations import (
 )
 from runlane.registry.inventory.subjects import PinnedTarget, pin_targets
 from runlane.registry.inventory.upserts import (
+    array_literal,
     assign_sql,
     entry_presence_sql,
     to_json,
@@ -306,7 +307,7 @@ def _row(key: _Key, observed: Observation[SubdomainRecord], primary: str) -> tup
 def _addresses(record: SubdomainRecord) -> str:
     """Format a record's IP addresses as a PostgreSQL array literal, omitting values that are not valid."""
     parsed = (parse_address(value) for value in record.addresses)
-    return "{" + ",".join(str(address) for address in parsed if address is not None) + "}"
+    return array_literal(address for address in parsed if address is not None)
 
 
 def _by_run(

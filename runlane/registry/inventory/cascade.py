@@ -14,6 +14,7 @@ from runlane.db.connection import Connection
 from runlane.db.query import to_row
 from runlane.registry.inventory import events
 from runlane.registry.inventory.observations import MergeTracker, columns
+from runlane.registry.inventory.planner_statistics import of_asset_sql
 from runlane.registry.inventory.triage import IS_OPEN
 
 _ASSETS: Final = """unnest($1::uuid[], $2::uuid[]) AS k (workspace_id, id)
@@ -23,7 +24,7 @@ _AFFECTED: Final = f"""
 SELECT a.workspace_id, a.id FROM {_ASSETS}
 WHERE a.gone_at IS NOT NULL OR EXISTS (
   SELECT FROM asset_services s
-  WHERE s.workspace_id = a.workspace_id AND s.asset_id = a.id AND s.closed_at IS NOT NULL OFFSET 0)
+  WHERE s.workspace_id = a.workspace_id AND {of_asset_sql("s", "a.id")} AND s.closed_at IS NOT NULL OFFSET 0)
 """
 
 _CLOSE_PORTS, _CLOSE_SERVICES = (

@@ -17,6 +17,7 @@ from runlane.core.errors import Invalid
 from runlane.db.connection import Connection, Record
 from runlane.db.crud import require_found
 from runlane.registry.inventory.observations import MergeJob, columns
+from runlane.registry.inventory.planner_statistics import of_asset_sql
 from runlane.registry.inventory.triage import IS_OPEN
 from runlane.tools.hosts import format_endpoint
 from runlane.tools.records import FindingRecord, HttpRecord, PortRecord, SubdomainRecord
@@ -84,7 +85,7 @@ ON CONFLICT (run_id, entry_id) DO UPDATE SET
 """
 
 # An entry is missing if it, its service or its asset has been missed. Being seen in the same run wins.
-_RECORD_ABSENCES: Final = """
+_RECORD_ABSENCES: Final = f"""
 INSERT INTO run_observations (workspace_id, run_id, entry_id, asset_id, kind, is_present, observed_at)
 SELECT job.workspace_id, job.run_id, entry.id, a.id, entry.kind, false, job.observed_at
 FROM unnest($1::uuid[], $2::uuid[], $3::timestamptz[], $4::uuid[], $5::uuid[])
@@ -101,12 +102,13 @@ CROSS JOIN LATERAL (
   SELECT a.id, 'asset' AS kind WHERE a.is_missing
   UNION ALL
   SELECT s.id, 'service' FROM asset_services s
-  WHERE s.workspace_id = job.workspace_id AND s.asset_id = a.id
+  WHERE s.workspace_id = job.workspace_id AND {of_asset_sql("s", "a.id")}
     AND (a.is_missing OR s.missed > 0 OR s.closed_at IS NOT NULL)
   UNION ALL
   SELECT v.id, 'finding' FROM vulnerabilities v LEFT JOIN asset_services s ON s.id = v.service_id
-  WHERE v.workspace_id = job.workspace_id AND v.asset_id = a.id
+  WHERE v.workspace_id = job.workspace_id AND {of_asset_sql("v", "a.id")}
     AND (a.is_missing OR s.missed > 0 OR v.missed > 0 OR v.resolved_at IS NOT NULL AND v.triage IS NULL)
+  OFFSET 0
 ) entry
 WHERE (SELECT o.is_present AND o.observed_at < job.observed_at FROM run_observations o
        WHERE o.entry_id = entry.id ORDER BY o.observed_at DESC LIMIT 1)

@@ -6,6 +6,7 @@ complete, the target responded and the coverage includes the entry. Otherwise th
 """
 
 import asyncio
+from abc import abstractmethod
 from collections import Counter, defaultdict
 from collections.abc import (
     AsyncIterator,
@@ -21,6 +22,7 @@ from collections.abc import (
 from contextlib import suppress
 from dataclasses import dataclass, field
 from datetime import datetime
+from itertools import chain
 from typing import Final, Generic, TypeAlias, TypeVar
 from uuid import UUID
 
@@ -84,6 +86,16 @@ class MergeJob:
     """The scope that the tool claims to have scanned; see the `*_coverage` functions."""
     records: Collection[Record]
     reason: JobReason | None = None
+    rejections: Mapping[str, int] = field(default_factory=dict)
+    """The number of malformed records by reason.
+
+    A large result is counted while it is parsed, so read this and `len(records)` after iterating `records`.
+    """
+
+    @property
+    def is_exhaustive(self) -> bool:
+        """Whether `records` has everything in `coverage`. A rejected record might have confirmed an entry."""
+        return self.complete and not self.rejections
 
 
 @dataclass(frozen=True, slots=True)
@@ -206,22 +218,43 @@ def deduplicate(
     return unique
 
 
+class LazyRecords(Collection[Record]):
+    """Records that are parsed while they are read."""
+
+    @abstractmethod
+    def batches(self) -> Iterator[Collection[Record]]:
+        """Yield the valid records of each part of the input. A part may have none."""
+
+    def __iter__(self) -> Iterator[Record]:
+        return chain.from_iterable(self.batches())
+
+    def __contains__(self, record: object) -> bool:
+        return any(candidate == record for candidate in self)
+
+
 def chunks(
     jobs: Iterable[MergeJob], record_type: type[RecordT], size: int = CHUNK_SIZE
 ) -> Iterator[list[tuple[MergeJob, RecordT]]]:
-    """Yield the records of all jobs in non-empty chunks. Raises `Defect` for a record of another type."""
+    """Yield the records of all jobs in chunks. Raises `Defect` for a record of another type.
+
+    An empty chunk follows each batch of `LazyRecords`, so that the caller regains control even during a long
+    run of malformed records.
+    """
     chunk: list[tuple[MergeJob, RecordT]] = []
     for job in jobs:
-        for record in job.records:
-            if not isinstance(record, record_type):
-                raise Defect(
-                    f"Expected a {record_type.__name__} record to merge into the inventory, but got a "
-                    f"{type(record).__name__}."
-                )
-            chunk.append((job, record))
-            if len(chunk) >= size:
-                yield chunk
-                chunk = []
+        for batch in job.records.batches() if isinstance(job.records, LazyRecords) else [job.records]:
+            for record in batch:
+                if not isinstance(record, record_type):
+                    raise Defect(
+                        f"Expected a {record_type.__name__} record to merge into the inventory, but got a "
+                        f"{type(record).__name__}."
+                    )
+                chunk.append((job, record))
+                if len(chunk) >= size:
+                    yield chunk
+                    chunk = []
+            if isinstance(job.records, LazyRecords):
+                yield []
     if chunk:
         yield chunk
 
@@ -230,7 +263,11 @@ async def read_ahead(source: Iterator[list[RecordT]]) -> AsyncIterator[list[Reco
     """Yield non-empty chunks of records, parsing the next chunk while PostgreSQL stores the previous one."""
 
     async def read() -> list[RecordT]:
-        return next(source, [])
+        for chunk in source:
+            if chunk:
+                return chunk
+            await asyncio.sleep(0)  # Lets heartbeats through.
+        return []
 
     chunk = await read()
     while chunk:
@@ -246,7 +283,7 @@ def columns(rows: Sequence[tuple[object, ...]]) -> list[list[object]]:
 
 def can_prove_absence(job: MergeJob) -> bool:
     """Return whether the scan was thorough enough that an entry missing from its result is really gone."""
-    return job.complete and job.reachable
+    return job.is_exhaustive and job.reachable
 
 
 @dataclass(frozen=True, slots=True)

@@ -35,3 +35,12 @@ async def analyze_outgrown_tables(conn: Connection) -> None:
     """
     if rows := await conn.fetch(_OUTGROWN, _TABLES, MIN_PAGES, MAX_GROWTH):
         await conn.execute(f"ANALYZE (SKIP_LOCKED) {', '.join(row['name'] for row in rows)}")
+
+
+def of_asset_sql(row: str, asset_id: str) -> str:
+    """Build the condition that `row` belongs to an asset, such that the planner uses the asset's index.
+
+    If one host had most of the rows when the table was analyzed, the planner expects that of every host and
+    reads the whole table for each job. The redundant range lowers its estimate regardless of statistics.
+    """
+    return f"{row}.asset_id = {asset_id} AND {row}.asset_id BETWEEN {asset_id} AND {asset_id}"

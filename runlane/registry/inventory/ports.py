@@ -22,9 +22,11 @@ from runlane.registry.inventory.observations import (
     port_coverage,
     read_ahead,
 )
+from runlane.registry.inventory.planner_statistics import of_asset_sql
 from runlane.registry.inventory.subjects import fetch_job_addresses, pin_assets
 from runlane.registry.inventory.upserts import (
     CERTIFICATE_COLUMNS,
+    array_literal,
     assign_sql,
     certificate_json,
     entry_presence_sql,
@@ -115,7 +117,7 @@ WITH scanned AS MATERIALIZED (
   SELECT o.id, LEAST(o.missed + count(*)::int, {max_misses}) AS missed, max(scanned.observed_at) AS at
   FROM scanned
   JOIN assets a ON a.workspace_id = scanned.workspace_id AND a.id = scanned.asset_id
-  JOIN {table} o ON o.workspace_id = a.workspace_id AND o.asset_id = a.id
+  JOIN {table} o ON o.workspace_id = a.workspace_id AND {of_asset_sql("o", "a.id")}
   WHERE o.closed_at IS NULL AND o.protocol = scanned.protocol AND scanned.ports @> o.port
     AND o.last_seen < scanned.observed_at AND ({is_covered})
     AND (scanned.addresses <> '{{}}' OR a.addresses = '{{}}' AND a.records <> '{{}}')
@@ -255,9 +257,9 @@ async def _record_observations(
     rows: list[tuple[object, ...]] = []
     for job in jobs:
         if (host := hosts.get(job.job_id)) is not None:
-            literal = "{" + ",".join(map(str, sorted(host.ports))) + "}"
+            literal = array_literal(sorted(host.ports))
             ids = (job.workspace_id, job.run_id, host.asset_id, job.job_id)
-            rows.append((*ids, literal, job.complete, job.observed_at))
+            rows.append((*ids, literal, job.is_exhaustive, job.observed_at))
     if rows:
         await conn.execute(_OBSERVE, *columns(rows))
 
@@ -270,7 +272,11 @@ async def _close(
         host = hosts.get(job.job_id)
         for coverage in _get_coverage(job):
             if host is not None and all(map(host.accepts, coverage.addresses)):
-                where = (_array(coverage.addresses), _array(coverage.unscanned), coverage.protocol)
+                where = (
+                    array_literal(coverage.addresses),
+                    array_literal(coverage.unscanned),
+                    coverage.protocol,
+                )
                 ranges = (_multirange(coverage.ports), _multirange(coverage.inconclusive))
                 rows.append((job.workspace_id, host.asset_id, *where, *ranges, job.observed_at))
     if rows:
@@ -283,14 +289,10 @@ async def _close(
 
 
 def _get_coverage(job: MergeJob) -> list[PortCoverage]:
-    if job.reason is JobReason.UNRESOLVED and job.complete:  # A failed lookup gives an incomplete result.
+    if job.reason is JobReason.UNRESOLVED and job.is_exhaustive:  # A failed lookup is not exhaustive.
         return [PortCoverage((), protocol, ((1, MAX_PORT),)) for protocol in sorted(PROTOCOLS)]
     coverage = port_coverage(job.coverage) if can_prove_absence(job) else None
     return [coverage] if coverage else []
-
-
-def _array(addresses: Sequence[str]) -> str:
-    return "{" + ",".join(addresses) + "}"
 
 
 def _multirange(ranges: Ranges) -> str:

@@ -50,6 +50,11 @@ def entry_presence_sql(row: str, closed_at: str) -> str:
     stale_at = CASE WHEN excluded.last_seen <= {row}.last_seen THEN {row}.stale_at END"""
 
 
+def array_literal(values: Iterable[object]) -> str:
+    """Format numbers or addresses as a PostgreSQL array. `unnest` would flatten an array of arrays."""
+    return "{" + ",".join(map(str, values)) + "}"
+
+
 def to_json(value: object) -> str:
     """Serialize to JSON, with times in ISO 8601 and hashes in hex."""
     return orjson.dumps(

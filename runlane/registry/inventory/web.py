@@ -1,6 +1,8 @@
 # ruff: noqa: S608  # SQL interpolates only constants; values are bound parameters.
 """Merging of HTTP probe results into services, technologies and stored responses."""
 
+from array import array
+from collections import defaultdict
 from collections.abc import Iterable, Iterator, Mapping, Sequence
 from dataclasses import fields
 from typing import Final, TypeAlias
@@ -25,6 +27,7 @@ from runlane.registry.inventory.observations import (
 from runlane.registry.inventory.subjects import PinnedAsset, filter_own_records, pin_assets
 from runlane.registry.inventory.upserts import (
     CERTIFICATE_COLUMNS,
+    array_literal,
     assign_sql,
     certificate_json,
     entry_presence_sql,
@@ -98,15 +101,25 @@ SELECT * FROM merged WHERE is_new OR is_back
 
 # Tools recognize different technologies, so only the tool that detected one can find it absent.
 _REMOVE_TECHNOLOGIES: Final = """
-WITH missing AS (
-  SELECT t.id, t.missed + count(*)::int AS missed, max(job.observed_at) AS at
-  FROM unnest($1::uuid[], $2::uuid[], $3::text[], $4::timestamptz[])
-    AS job (workspace_id, service_id, tool_id, observed_at)
-  JOIN technologies t ON t.workspace_id = job.workspace_id AND t.service_id = job.service_id
-  WHERE t.gone_at IS NULL AND t.last_seen < job.observed_at AND coalesce(t.tool_id = job.tool_id, true)
+WITH probe AS (
+  SELECT DISTINCT workspace_id, asset_id, port, tool_id, observed_at
+  FROM unnest($1::uuid[], $2::uuid[], $3::text[], $4::text[], $5::timestamptz[])
+    AS job (workspace_id, asset_id, ports, tool_id, observed_at),
+    unnest(ports::int[]) AS port
+  ORDER BY workspace_id, asset_id, port
+), missing AS (
+  SELECT t.id, min(t.missed) + count(*)::int AS missed, max(probe.observed_at) AS at
+  FROM probe CROSS JOIN LATERAL (
+    SELECT t.id, t.missed FROM technologies t
+    WHERE t.workspace_id = probe.workspace_id AND t.service_id = (
+        SELECT s.id FROM asset_services s
+        WHERE s.workspace_id = probe.workspace_id AND s.asset_id = probe.asset_id AND s.port = probe.port
+          AND s.protocol = 'tcp')
+      AND t.gone_at IS NULL AND t.last_seen < probe.observed_at AND coalesce(t.tool_id = probe.tool_id, true)
+    OFFSET 0) t
   GROUP BY t.id
 ), counted AS (
-  UPDATE technologies t SET missed = m.missed, gone_at = CASE WHEN m.missed >= $5 THEN m.at END
+  UPDATE technologies t SET missed = m.missed, gone_at = CASE WHEN m.missed >= $6 THEN m.at END
   FROM missing m
   WHERE t.id = m.id
   RETURNING t.workspace_id, t.service_id, t.name, t.version, t.gone_at AS at
@@ -124,7 +137,7 @@ async def merge_web(conn: Connection, jobs: Sequence[MergeJob], tracker: MergeTr
     A record is counted as new if it is the first response stored for its service.
     """
     assets = await pin_assets(conn, jobs)
-    conclusive: set[tuple[object, ...]] = set()
+    conclusive_ports: dict[UUID, array[int]] = defaultdict(lambda: array("H"))
     async for chunk in read_ahead(chunks(jobs, HttpRecord, CHUNK_SIZE)):
         seen: list[_Seen] = [
             ((asset_id, record.port), job, record)
@@ -139,21 +152,29 @@ async def merge_web(conn: Connection, jobs: Sequence[MergeJob], tracker: MergeTr
             for key, job, record in seen:
                 tracker.count_accepted(job, key)
                 tracker.mention(job, assets[key[0]].domain, _mentioned_names(record))
-                if _is_conclusive(job, record):
-                    conclusive.add((job.workspace_id, services[key], job.tool_id, job.observed_at))
-    if conclusive:
-        removed = await conn.fetch(_REMOVE_TECHNOLOGIES, *columns(list(conclusive)), MISSES_TO_CLOSE)
-        tracker.events += [events.technology_removed(to_row(row, events.TechnologyChange)) for row in removed]
+                if _is_conclusive(record):
+                    conclusive_ports[job.job_id].append(record.port)
+    await _remove_technologies(conn, jobs, conclusive_ports, tracker)
     await merge_former_web_services(conn, jobs, assets, tracker)
 
 
-def _is_conclusive(job: MergeJob, record: HttpRecord) -> bool:
-    """Return whether a technology that is missing from this HTTP response can be considered absent.
+def _is_conclusive(record: HttpRecord) -> bool:
+    """Return whether the response shows all of the service's technologies. An error page does not."""
+    return record.status < 500 and record.status not in INCONCLUSIVE_STATUSES
 
-    It cannot if the response is an error page or the scan was incomplete.
-    """
-    is_error = record.status >= 500 or record.status in INCONCLUSIVE_STATUSES
-    return can_prove_absence(job) and job.reason is None and not is_error
+
+async def _remove_technologies(
+    conn: Connection, jobs: Sequence[MergeJob], ports: Mapping[UUID, Iterable[int]], tracker: MergeTracker
+) -> None:
+    """Count a miss for each technology that a job did not see on one of its `ports`."""
+    rows = [
+        (job.workspace_id, job.asset_id, array_literal(ports[job.job_id]), job.tool_id, job.observed_at)
+        for job in jobs
+        if job.job_id in ports and can_prove_absence(job) and job.reason is None
+    ]
+    if rows:
+        removed = await conn.fetch(_REMOVE_TECHNOLOGIES, *columns(rows), MISSES_TO_CLOSE)
+        tracker.events += [events.technology_removed(to_row(row, events.TechnologyChange)) for row in removed]
 
 
 def _mentioned_names(record: HttpRecord) -> Iterator[str]:

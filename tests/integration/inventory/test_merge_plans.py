@@ -16,6 +16,7 @@ pytestmark = pytest.mark.integration
 HOST = "app.lab.test"
 GROWTH = 800
 SAMPLE = 200
+JOBS = 40
 MAX_ROWS_PER_RECORD = 50
 """A merge ends with a few passes over the entries of its subject. A bad plan reads hundreds per record."""
 CUSTOM_PLANS = 5
@@ -62,6 +63,26 @@ async def test_plans_cached_for_tiny_tables_are_not_used_on_large_ones(
         }
 
     assert max(rows_per_record.values()) < MAX_ROWS_PER_RECORD, rows_per_record
+
+
+async def test_one_large_asset_is_not_read_for_each_job_on_other_assets(pool: Pool) -> None:
+    harness, category = await MergeHarness.create(pool), Category.PORTS_SCANNER
+    coverage = {"address": "127.7.0.3", "ports": "1-65535"}
+    jobs = [
+        harness.job(category, RECORDS[category](0), asset_id=asset_id, coverage=coverage)
+        for asset_id in [await harness.add_asset(f"host-{n}.lab.test") for n in range(JOBS)]
+    ]
+    async with pool.acquire() as conn:
+        for large in (category, Category.VULNERABILITIES):
+            await count_rows_read(conn, harness, large, 0, GROWTH)
+        await conn.execute("ANALYZE assets, ports, asset_services, vulnerabilities, run_observations")
+
+        async with conn.transaction():
+            before = await conn.fetchval(ROWS_READ)
+            await merge(conn, category, jobs, discard_events)
+            rows_read = await conn.fetchval(ROWS_READ) - before
+
+    assert rows_read < JOBS * GROWTH / 2
 
 
 async def test_merge_does_not_wait_to_analyze_a_locked_table(pool: Pool) -> None:

@@ -1,7 +1,8 @@
 """A forged or malformed result body affects only the jobs that it was submitted for."""
 
-from collections.abc import Sequence
+from collections.abc import Mapping, Sequence
 from dataclasses import dataclass
+from unittest.mock import Mock
 from uuid import UUID
 
 import pytest
@@ -16,7 +17,7 @@ from runlane.registry.jobs.staging import JobOutcome, ResultSubmission
 from runlane.registry.lifecycle.states import Outcome
 from runlane.settings import Settings
 from runlane.storage import Storage
-from runlane.tools import staged
+from runlane.tools import parse_records, staged
 from tests.support.registry.dispatched_run import RunShape, dispatched_run
 from tests.support.scanner.scan_host import FakeScanWorker, enroll
 
@@ -24,6 +25,10 @@ pytestmark = [pytest.mark.integration, pytest.mark.slow]
 
 QUARANTINED = "SELECT (summary ->> 'rejected')::int FROM job_attempts WHERE ended_at IS NOT NULL"
 NAMES = "SELECT array_agg(value ORDER BY value) FROM assets WHERE NOT is_primary"
+ADD_OLD_NAME = """
+INSERT INTO assets (workspace_id, target_id, value, first_seen, last_seen)
+SELECT workspace_id, id, 'old.b.test', '2020-01-01', '2020-01-01' FROM targets WHERE value = 'b.test'
+"""
 
 
 @dataclass(frozen=True, slots=True)
@@ -40,9 +45,17 @@ class Batch:
         head = b'{"job":"%b","attempt":%d,"records":' % (str(self.job.job_id).encode(), self.job.attempt)
         return head + b'[{"name":"%b","records":{}}]}\n' % name
 
-    async def stage(self, body: bytes, outcome: Outcome = Outcome.COMPLETED) -> None:
+    async def stage(
+        self, body: bytes, outcome: Outcome = Outcome.COMPLETED, coverage: Mapping[str, object] | None = None
+    ) -> None:
         member = JobOutcome(
-            self.job.job_id, self.job.attempt, outcome, None, complete=True, reachable=True, coverage={}
+            self.job.job_id,
+            self.job.attempt,
+            outcome,
+            None,
+            complete=True,
+            reachable=True,
+            coverage=coverage or {},
         )
         delivery = ResultSubmission(
             self.host.worker_id, self.host.incarnation, self.dispatch_id, [member], body
@@ -139,6 +152,23 @@ async def test_long_line_is_merged_in_chunks(
     assert await harness.pool.fetchval(NAMES) == [*found, "true.a.test"]
     assert sorted(row[0] or 0 for row in await harness.pool.fetch(QUARANTINED)) == [0, 1]
     assert await harness.pool.fetchval("SELECT max((summary ->> 'read')::int) FROM job_attempts") == 10
+
+
+@pytest.mark.parametrize(("last", "missed"), [(b"", 1), (b",{}", 0)], ids=["valid", "malformed"])
+async def test_long_line_is_parsed_once_and_proves_absence_only_without_malformed_records(
+    harness: FinalizeHarness, monkeypatch: pytest.MonkeyPatch, last: bytes, missed: int
+) -> None:
+    monkeypatch.setattr(staged_results, "LARGE_LINE_BYTES", 100)
+    monkeypatch.setattr(staged, "RECORDS_PER_CHUNK", 1)
+    monkeypatch.setattr(staged_results, "parse_records", parse := Mock(wraps=parse_records))
+    await harness.pool.execute(ADD_OLD_NAME)
+    body = harness.hostile.line("own").replace(b"]}", last + b"]}")
+    await harness.hostile.stage(body, coverage={"zone": "b.test", "method": ["axfr"]})
+
+    await harness.finalize([EndedBatch(str(harness.hostile.dispatch_id))])
+
+    assert await harness.pool.fetchval("SELECT missed FROM assets WHERE value = 'old.b.test'") == missed
+    assert parse.call_count == 1 + bool(last)
 
 
 @pytest.mark.parametrize(
