@@ -229,13 +229,11 @@ async def test_sequencing_cost_does_not_grow_with_the_backlog(
     pool: Pool, conn: Connection, workspace_id: UUID, neighbors: list[UUID]
 ) -> None:
     touched = []
-    await write_singly(pool, workspace_id, 3_000)
-    for _ in range(2):
+    for added in (3_000, 27_000):
+        await write_singly(pool, workspace_id, added)
         await write_singly(pool, neighbors[0], 3)
         await conn.execute("ANALYZE outbox_batches")
         touched.append(await _count_buffers(conn))
-        for _ in range(9):
-            await write_singly(pool, workspace_id, 3_000)
 
     assert touched[1] <= 1.2 * touched[0]
 
