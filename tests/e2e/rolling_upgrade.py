@@ -32,6 +32,8 @@ SHORT_HEARTBEATS = {"RUNLANE_WORKER_HEARTBEAT_TIMEOUT_S": "10"}
 """A batch that Temporal hands to a stopping worker or gateway is recovered only by this timeout."""
 
 PAUSE_S = 0.05
+RUN_PAUSE_S = 0.6
+"""The time between runs. More runs would saturate a small machine and delay every restart."""
 STARTUP_TIMEOUT_S = 90.0
 """The startup time limit."""
 
@@ -90,9 +92,9 @@ class Callers:
             self.started += 1
             if result is not None:
                 self.runs.add(str(result["run_id"]))
-            await asyncio.sleep(PAUSE_S * 4)
+            await asyncio.sleep(RUN_PAUSE_S)
             while not self.stop.is_set() and await self.pool.fetchval(_OPEN_JOBS) >= MAX_OPEN_RUNS:  # noqa: ASYNC110
-                await asyncio.sleep(PAUSE_S * 4)
+                await asyncio.sleep(RUN_PAUSE_S)
 
     async def _send(
         self, method: str, path: str, body: object, headers: dict[str, str]

@@ -94,10 +94,15 @@ async def test_rolling_restart_loses_no_runs_and_charges_no_attempts(tmp_path: P
             )
             callers = Callers(f"http://127.0.0.1:{apis}", key, str(target), installation.pool)
             load = Load(installation)
+
+            async def has_started_enough() -> bool:
+                return callers.started > 10
+
             async with asyncio.TaskGroup() as working:  # A failing load aborts the upgrade.
                 working.create_task(load.run_noops())
                 working.create_task(callers.run())
                 await restart_all(installation, next_api, next_gateway)
+                await until(has_started_enough, STARTUP_TIMEOUT_S)
                 callers.stop.set()
                 load.stop.set()
             await verify(installation, load, callers)
