@@ -170,7 +170,9 @@ async def _load(storage: Storage, staged: StagedBody) -> bytes:
 
 def _parse_body(body: bytes, attempts: Sequence[OpenAttempt]) -> Mapping[UUID, AttemptOutput]:
     if body.count(b",") > MAX_VALUES:
-        raise ValueError(f"The job result has more than {MAX_VALUES} values, which is too many to parse.")
+        raise ValueError(
+            f"The job result has more than {MAX_VALUES} JSON values, which is too many to parse."
+        )
     outputs = dict(
         _parse_line(body, start, end)
         for start, end in line_spans(body)
@@ -186,7 +188,10 @@ def _parse_line(body: bytes, start: int, end: int) -> tuple[tuple[UUID, int], li
         case {"job": str(job), "attempt": int(attempt), "records": list(records)}:
             return (UUID(job), attempt), records
         case _:
-            raise ValueError("Each line of a job result must have `job`, `attempt` and a list of `records`.")
+            raise ValueError(
+                "Each line of a job result must be a JSON object with `job` (a UUID), `attempt` (a number) "
+                "and `records` (a list)."
+            )
 
 
 def _index_large_line(body: bytes, start: int, end: int) -> tuple[tuple[UUID, int], LargeList]:
@@ -198,7 +203,8 @@ def _index_large_line(body: bytes, start: int, end: int) -> tuple[tuple[UUID, in
     head, tail = _HEAD.match(body, start, end), _TAIL.search(body, end - _TAIL_BYTES, end)
     if head is None or tail is None:
         raise ValueError(
-            "A long line of a job result must have `job`, `attempt` and a list of `records`, in that order."
+            f"A line of a job result that exceeds {LARGE_LINE_BYTES} bytes is parsed in chunks, so it must "
+            "be JSON without spaces that has the keys `job`, `attempt` and `records`, in that order."
         )
     return (UUID(head[1].decode()), int(head[2])), LargeList.from_range(body, head.end(), tail.start())
 

@@ -460,7 +460,10 @@ class Settings(BaseSettings):
             raise ValueError("Set both RUNLANE_S3_ACCESS_KEY and RUNLANE_S3_SECRET_KEY, or neither.")
         buckets = list(self.storage.buckets.values())
         if len(set(buckets)) < len(buckets) and not self.s3_prefix:
-            raise ValueError("Set RUNLANE_S3_PREFIX, or give each RUNLANE_S3_*_BUCKET a different bucket.")
+            raise ValueError(
+                "Several RUNLANE_S3_*_BUCKET variables name the same bucket. Set RUNLANE_S3_PREFIX to share "
+                "a bucket, or give each variable a different bucket."
+            )
         return self
 
     @model_validator(mode="after")

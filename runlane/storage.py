@@ -270,12 +270,12 @@ class Storage:
             CorruptObject: It is missing, too large, or has a different size or hash.
         """
         if size_bytes > MAX_OBJECT_BYTES:
-            raise CorruptObject(f"Object {key} is larger than {MAX_OBJECT_BYTES} bytes.")
+            raise CorruptObject(f"Object {key} in object storage is larger than {MAX_OBJECT_BYTES} bytes.")
         body = await _call(lambda: self._read(key, size_bytes + 1), ignore=_MISSING)
         if body is None:
-            raise CorruptObject(f"Object {key} does not exist.")
+            raise CorruptObject(f"Object {key} does not exist in object storage.")
         if len(body) != size_bytes or hashlib.sha256(body).digest() != sha256:
-            raise CorruptObject(f"Object {key} does not match its recorded size and hash.")
+            raise CorruptObject(f"Object {key} in object storage does not match its recorded size and hash.")
         return body
 
     def _read(self, key: str, max_bytes: int) -> bytes:

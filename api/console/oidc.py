@@ -49,7 +49,11 @@ async def verify_code(settings: Settings, code: str, nonce: str, verifier: str) 
         claims = token["userinfo"] = await client.parse_id_token(token, nonce, required, leeway=CLOCK_SKEW_S)
         account = claims["sub"] if claims else None
         if not claims or not isinstance(account, str) or len(account) > 255 or not account.isprintable():
-            raise Unauthenticated("The identity provider sent no valid ID token.", code="sign_in.rejected")
+            raise Unauthenticated(
+                "The identity provider sent no valid ID token. Sign in again, or ask an administrator to "
+                "check the single sign-on settings.",
+                code="sign_in.rejected",
+            )
         if not {"email", "email_verified"} <= claims.keys() and "userinfo_endpoint" in client.server_metadata:
             # Authlib checks that the user info has the same `sub` as the ID token.
             claims = await client.userinfo(token=token)

@@ -95,7 +95,10 @@ def require_csrf_token(request: Request, submitted: str, cookie: str = SESSION_C
     """Raise `console.csrf` unless the submitted token belongs to the browser's cookie."""
     value = get_cookie(request, cookie)
     if not value or not hmac.compare_digest(submitted.encode(), csrf_token(request, value).encode()):
-        raise Forbidden("This form has expired. Check it and submit it again.", code="console.csrf")
+        raise Forbidden(
+            "This form has expired. Check the values that you entered and submit the form again.",
+            code="console.csrf",
+        )
 
 
 def safe_return_path(path: str, default: str = "/") -> str:

@@ -28,7 +28,10 @@ class NewExclusion(NewPlatformExclusion):
     @model_validator(mode="after")
     def _check_single_scope(self) -> Self:
         if self.target_id and self.network:
-            raise ValueError("Set at most one of `target_id` and `network`.")
+            raise ValueError(
+                "An exclusion can be limited to one target or one network. Set at most one of `target_id` "
+                "and `network`."
+            )
         return self
 
 

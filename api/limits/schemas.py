@@ -72,7 +72,10 @@ class NewRateLimit(NewPlatformRateLimit):
     @model_validator(mode="after")
     def _check_single_scope(self) -> Self:
         if self.target_id and self.network_id:
-            raise ValueError("Set at most one of `target_id` and `network_id`.")
+            raise ValueError(
+                "A rate limit can apply to one target or one network. Set at most one of `target_id` and "
+                "`network_id`."
+            )
         return self
 
 

@@ -57,7 +57,10 @@ class MarkRequest(RequestModel):
     @model_validator(mode="after")
     def _check_selection(self) -> Self:
         if self.all == (self.ids is not None):
-            raise ValueError("Set exactly one of `ids` and `all`.")
+            raise ValueError(
+                "Select the notifications either by listing their `ids` or by setting `all` to true, not "
+                "both."
+            )
         if self.up_to is not None and not self.all:
             raise ValueError("`up_to` can only be used with `all`.")
         return self

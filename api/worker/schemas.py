@@ -57,7 +57,10 @@ class JoinBody(_Body):
     @model_validator(mode="after")
     def _has_slots_for_all(self) -> Self:
         if set(self.slots) != set(self.toolsets):
-            raise ValueError("`slots` must have exactly one entry for each name in `toolsets`.")
+            raise ValueError(
+                "`slots` (the number of concurrent jobs per toolset) must have exactly one entry for each "
+                "name in `toolsets`."
+            )
         return self
 
     @property
@@ -163,7 +166,10 @@ class ResultsBody(_Body):
     @model_validator(mode="after")
     def _has_one_body(self) -> Self:
         if self.body is not None and self.object is not None:
-            raise ValueError("Set at most one of `body` and `object`.")
+            raise ValueError(
+                "Send the results either inline in `body` or as a reference to an upload in `object`, not "
+                "both."
+            )
         return self
 
 

@@ -124,7 +124,9 @@ async def get_event(conn: Connection, workspace_id: UUID, sequence: int) -> Even
     arguments = (workspace_id, *astuple(EventFilter()), sequence + 1, 1)
     row = await query.fetch_optional(conn, LIST_EVENTS, EventRow, *arguments)
     if row is None or row.sequence != sequence:
-        raise not_found("event", sequence, "Events that are not audited expire after 7 days.")
+        raise not_found(
+            "event", sequence, "Events are deleted after 7 days unless they belong to the audit log."
+        )
     return row
 
 

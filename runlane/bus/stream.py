@@ -238,7 +238,11 @@ async def check_server(redis: Redis) -> None:
         )
     info: Mapping[str, object] = await redis.info()
     if int(str(info.get("cluster_enabled", 0))):
-        raise Invalid("The event bus requires a single Redis primary, not a cluster.", code="redis.cluster")
+        raise Invalid(
+            "The Redis server runs in cluster mode, which the event bus does not support. Use a single "
+            "Redis primary.",
+            code="redis.cluster",
+        )
     version = str(info.get("redis_version", "0.0"))
     if tuple(int(part) for part in version.split(".")[:2]) < MIN_SERVER_VERSION:
         raise Invalid(f"Redis {version} is too old. Use Redis 7.0+ or Valkey 8+.", code="redis.version")

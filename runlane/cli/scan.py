@@ -78,7 +78,7 @@ def exit_code(report: Json, failing_severities: Sequence[str]) -> ExitCode:
         return ExitCode.RUN_FAILED
     counts = get_field(report, "severities", dict[str, int])
     if matches := sum(counts[severity] for severity in failing_severities):
-        note(f"Findings that match --fail-on {failing_severities[0]}: {matches}.")
+        note(f"Findings of severity {failing_severities[0]} or higher (the --fail-on threshold): {matches}.")
         return ExitCode.CHECK_FAILED
     return ExitCode.OK
 

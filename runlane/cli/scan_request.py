@@ -104,7 +104,7 @@ def _parse_endpoint(text: str) -> tuple[str, int | None]:
 
 def _split_host(text: str) -> tuple[str, int | None]:
     if not text.isprintable() or "\\" in text:
-        raise ValueError("Remove the control characters and backslashes")
+        raise ValueError("Remove the control characters and backslashes from the target")
     url = urlsplit(text if "://" in text else f"//{text}")
     if "@" in url.netloc:
         raise _usage(f"Remove the user name and password before '@{url.hostname}'.")

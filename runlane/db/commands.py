@@ -180,7 +180,11 @@ async def run_summary(conn: Connection, workspace_id: UUID, run_id: UUID) -> str
 
 
 async def mark_started(conn: Connection, run_id: UUID) -> None:
-    """Mark a run's start command as done after starting its workflow directly. Idempotent."""
+    """Mark the outbox row that asks Temporal to start a run's workflow as done, so that it is not sent.
+
+    The API calls this after it has started the workflow itself, which is faster than waiting for the
+    background task that sends the outbox. Idempotent.
+    """
     statement = update(commands).where(
         commands.c.kind == query.inline(CommandKind.START_RUN),
         commands.c.workflow_id == names.run_workflow_id(run_id),

@@ -152,7 +152,10 @@ def _with_postgres_tools(binary: Binary) -> Binary:
     for path in (binary.path, binary.path.resolve()):
         if all(path.with_name(tool).is_file() for tool in _POSTGRES_TOOLS):
             return Binary(binary.product, binary.version, binary.source, path)
-    raise StackError(f"{binary.path.parent} must also contain {' and '.join(_POSTGRES_TOOLS)}.")
+    raise StackError(
+        f"{binary.path.parent} must also contain {' and '.join(_POSTGRES_TOOLS)}. Use a complete PostgreSQL "
+        "installation."
+    )
 
 
 def _version_output(path: Path, argument: str) -> str:

@@ -62,7 +62,10 @@ def check_ownership(env: Mapping[str, str]) -> None:
         except OSError:
             return  # Nothing can be run from it.
         if status.st_uid not in (0, os.geteuid()) or status.st_mode & stat.S_IWOTH:
-            raise StackError(f"Another user can modify {folder}. Set XDG_CACHE_HOME to a folder of your own.")
+            raise StackError(
+                f"Another user can modify {folder}, so the server programs in it are not safe to run. Set "
+                "XDG_CACHE_HOME to a folder of your own."
+            )
 
 
 async def install(env: Mapping[str, str], report: Report) -> None:
@@ -89,7 +92,9 @@ async def install(env: Mapping[str, str], report: Report) -> None:
                 if not is_installed(env):
                     await _create_environment(installer, env, lock, report)
     except TimeoutError as error:
-        raise StackError(f"The installation did not finish within {INSTALL_TIMEOUT_S:g} s.") from error
+        raise StackError(
+            f"Installing the servers from conda-forge did not finish within {INSTALL_TIMEOUT_S:g} s."
+        ) from error
     except OSError as error:
         raise StackError(
             f"Cannot install into {folder} ({error}). Set XDG_CACHE_HOME to use another folder."

@@ -116,7 +116,8 @@ def _locate(folder: Path, server: str, source: Source, env: Mapping[str, str]) -
                 binary = binaries.inspect(server, previous.path, source)
             except StackError as error:
                 raise StackError(
-                    f"The data in {folder / server} needs {previous}. {error.detail} {remedy}"
+                    f"The data in {folder / server} needs {previous}, the server that wrote it. "
+                    f"{error.detail} {remedy}"
                 ) from error
         elif source is Source.CONDA_FORGE:
             binary = binaries.from_conda(server, env)
@@ -124,8 +125,8 @@ def _locate(folder: Path, server: str, source: Source, env: Mapping[str, str]) -
             binary = binaries.from_wheel_or_system(server, env)
     if previous is not None and not _can_replace(binary, previous):
         raise StackError(
-            f"The data in {folder / server} was written by {previous}, and {binary.path} is {binary}, which "
-            f"cannot use it. {remedy}"
+            f"The data in {folder / server} was written by {previous} and cannot be used with {binary} at "
+            f"{binary.path}. {remedy}"
         )
     if previous is None and server == "s3" and (folder / "s3/data").exists() and source is Source.PATH:
         raise StackError(

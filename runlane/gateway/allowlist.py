@@ -230,7 +230,10 @@ def _command_failed(raw: bytes, caller: GatewayCaller) -> bytes:
 def _worker_heartbeat(raw: bytes, caller: GatewayCaller) -> bytes:
     request = _parse(RecordWorkerHeartbeatRequest, raw)
     if len(request.worker_heartbeat) > _MAX_WORKERS_PER_HEARTBEAT:
-        raise permission_denied(f"A heartbeat may describe at most {_MAX_WORKERS_PER_HEARTBEAT} workers.")
+        raise permission_denied(
+            f"A worker heartbeat request may report on at most {_MAX_WORKERS_PER_HEARTBEAT} Temporal "
+            f"workers, not {len(request.worker_heartbeat)}."
+        )
     return RecordWorkerHeartbeatRequest(
         namespace=caller.require_namespace(request.namespace),
         identity=caller.identity,
@@ -241,7 +244,10 @@ def _worker_heartbeat(raw: bytes, caller: GatewayCaller) -> bytes:
 def _shutdown(raw: bytes, caller: GatewayCaller) -> bytes:
     request = _parse(ShutdownWorkerRequest, raw)
     if request.sticky_task_queue:
-        raise permission_denied("Scan workers may not use sticky task queues.")
+        raise permission_denied(
+            "Scan workers run no workflows, so they may not use Temporal's sticky task queues. Leave "
+            "`sticky_task_queue` empty."
+        )
     rewritten = ShutdownWorkerRequest(
         namespace=caller.require_namespace(request.namespace),
         identity=caller.identity,

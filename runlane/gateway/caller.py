@@ -29,13 +29,18 @@ class GatewayCaller:
 
     def require_namespace(self, requested: str) -> str:
         if requested != self.namespace:
-            raise permission_denied(f"This worker may not use namespace {requested[:100]!r}.")
+            raise permission_denied(
+                f"This worker may not use the Temporal namespace {requested[:100]!r}. Use {self.namespace!r}."
+            )
         return self.namespace
 
     def require_queue(self, requested: TaskQueue) -> TaskQueue:
         """Return the name of a requested task queue, which must be a normal queue assigned to this worker."""
         if requested.kind not in _PLAIN_KINDS or requested.name not in self.queues:
-            raise permission_denied(f"This worker may not poll task queue {requested.name[:100]!r}.")
+            raise permission_denied(
+                f"This worker may not poll task queue {requested.name[:100]!r}. A scan worker may poll only "
+                "the queues that the API assigned to it."
+            )
         return TaskQueue(name=requested.name, kind=TaskQueueKind.TASK_QUEUE_KIND_NORMAL)
 
     def control_queue(self, requested: TaskQueue) -> TaskQueue:
@@ -45,8 +50,9 @@ class GatewayCaller:
         """
         if requested.kind != TaskQueueKind.TASK_QUEUE_KIND_WORKER_COMMANDS:
             raise permission_denied(
-                f"Task queue {requested.name[:100]!r} cannot be polled for worker commands, because its "
-                "kind is not TASK_QUEUE_KIND_WORKER_COMMANDS."
+                "The gateway allows Nexus task polls only on the queue through which Temporal sends "
+                f"commands to a worker, and {requested.name[:100]!r} is not such a queue. Poll a queue of "
+                "kind TASK_QUEUE_KIND_WORKER_COMMANDS."
             )
         return TaskQueue(name=self.control_queue_name(requested.name), kind=requested.kind)
 
@@ -63,4 +69,7 @@ class GatewayCaller:
             return requested
         if requested.startswith(f"{_CONTROL_QUEUE}/"):
             return self.control_queue_name(requested)
-        raise permission_denied(f"This worker may not use task queue {requested[:100]!r}.")
+        raise permission_denied(
+            f"This worker may not use task queue {requested[:100]!r}. A scan worker may use only the queues "
+            "that the API assigned to it."
+        )

@@ -114,7 +114,9 @@ async def ensure_source(session: Session, uri: str, new_id: UUID | None = None) 
     statement = (statement.values(id=new_id) if new_id else statement).on_conflict_do_nothing()
     created: UUID | None = await query.fetch_value(session.conn, statement.returning(sources.c.id))
     if created is None:
-        raise Conflict(f"Source ID {new_id} is already in use. Use a new UUID.", code="source.duplicate")
+        raise Conflict(
+            f"Another document source already has the ID {new_id}. Use a new UUID.", code="source.duplicate"
+        )
     return created
 
 

@@ -38,7 +38,9 @@ async def network_deadline(peer: str, timeout_s: float) -> AsyncIterator[None]:
         async with asyncio.timeout(timeout_s):
             yield
     except TimeoutError:
-        raise TransientError(f"{peer} did not finish within {timeout_s:g} s.", code=_CODE) from None
+        raise TransientError(
+            f"{peer} did not finish responding within {timeout_s:g} s.", code=_CODE
+        ) from None
     except _NETWORK_ERRORS as error:
         raise TransientError(
             f"{peer} is unreachable: {str(error) or type(error).__name__}", code=_CODE
@@ -85,5 +87,5 @@ async def download(url: str, policy: EgressPolicy, ca_file: str = "") -> bytes:
                         return await read_body(response, "The server", MAX_DOCUMENT_BYTES)
                     url = urldefrag(urljoin(url, response.headers["location"])).url
     except (ForbiddenEndpoint, DeliveryRejected) as error:
-        raise PermanentError(f"The download was refused. {error}", code="knowledge.uri") from None
+        raise PermanentError(f"Runlane may not download this URL. {error}", code="knowledge.uri") from None
     raise PermanentError(f"The server redirected more than {MAX_REDIRECTS} times.", code=_CODE)

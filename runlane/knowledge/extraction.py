@@ -306,16 +306,22 @@ def validate(bundle: Bundle, node: Node | None, pack: Pack) -> Bundle:
 
 def _validate_candidate(found: Candidate, node: Node, entries: dict[str, object], pack: Pack) -> Candidate:
     if not found.subject:
-        raise ValueError("the statement cannot be attributed to exactly one subject, such as a CVE ID")
+        raise ValueError(
+            "the nearby text names either no advisory ID (such as a CVE ID) or several, so it is unclear "
+            "which vulnerability this value describes"
+        )
     if not _SUBJECT.fullmatch(found.subject.upper()):
-        raise ValueError(f"{found.subject[:80]!r} is not a valid subject ID, such as CVE-2024-7347")
+        raise ValueError(
+            f"{found.subject[:80]!r} is not a valid ID for a vulnerability or other topic. Use an ID such "
+            "as CVE-2024-7347"
+        )
     if found.method is ExtractionMethod.READER:
         is_cited = readers.resolve_pointer(entries, found.locator) is not None
     else:
         start, end = map(int, found.locator.split("-"))
         is_cited = found.value in node.text[start:end]
     if not is_cited:
-        raise ValueError("the citation points to a place in the document that does not contain this value")
+        raise ValueError("the extracted value was not found at its reported position in the document")
     product = pack.find_product(found.product) or normalize_product(found.product)
     return replace(
         found,

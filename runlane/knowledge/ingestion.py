@@ -195,7 +195,9 @@ async def load_node(session: Session, payload: payloads.PlannedNode) -> ops.Load
     plan, node_id = artifact.read(ops.Plan), parse_ref(payload.doc_node_id, "node")
     if node_id not in plan.node_ids:
         raise not_found(
-            "node", node_id, f"This document section is not part of extraction plan {artifact.id}."
+            "node",
+            node_id,
+            f"The section is not among the document sections selected for extraction (plan {artifact.id}).",
         )
     node = await session.get(nodes, Node, "node", node_id)
     bundle = await session.find_artifact(ArtifactType.BUNDLE, f"{artifact.id}/{node_id}")

@@ -102,8 +102,8 @@ async def ask(pool: Pool, workspace_id: UUID, model: ModelConfig, question: Ques
     estimate, limit = question.estimated_tokens, func.least(settings.c.daily_tokens, model.daily_tokens)
     if not await charge(estimate, limit >= TOKENS_USED_TODAY + estimate):
         raise PermanentError(
-            "Today's token budget for the language model is spent. "
-            "Process the document again tomorrow (UTC), or raise the budget.",
+            "Today's token budget for the language model is spent. Process the document again tomorrow "
+            "(UTC), or raise the budget with `runlane knowledge configure --daily-tokens`.",
             code=BUDGET_EXCEEDED,
         )
     try:

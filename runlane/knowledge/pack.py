@@ -76,14 +76,19 @@ def compile_pattern(pattern: str) -> re.Pattern[str]:
 
 def _check_pattern(pattern: str) -> str:
     if len(pattern) > 500 or len(re.findall(r"\{[a-z]+\}", pattern)) > 3:
-        raise ValueError("A pattern may have at most 500 characters and 3 placeholders.")
+        raise ValueError(
+            "A regular expression may have at most 500 characters and 3 placeholders such as {version}."
+        )
     compile_pattern(pattern)
     return pattern
 
 
 def _check_value_group(pattern: str) -> str:
     if "value" not in compile_pattern(pattern).groupindex:
-        raise ValueError("The pattern needs a group named value: (?P<value>…).")
+        raise ValueError(
+            "The regular expression needs a group named value that captures the text to extract: "
+            "(?P<value>…)."
+        )
     return pattern
 
 
@@ -120,7 +125,8 @@ class Predicate(StrictModel):
     def _check_enum(self) -> Self:
         if (self.type == "enum") != bool(self.values):
             raise ValueError(
-                "A predicate of type enum needs `values`, and predicates of other types must not have them."
+                "A predicate (a kind of fact to extract) of type enum must list its allowed `values`. Other "
+                "types must not have `values`."
             )
         if unknown := set(self.synonyms.values()) - set(self.values):
             raise ValueError(
@@ -203,16 +209,22 @@ class Pack(StrictModel):
             ValueError: The predicate is unknown, or the product or value does not fit it.
         """
         if (predicate := self.predicates.get(name)) is None:
-            raise ValueError(f"predicate {name[:80]!r} is not one of {', '.join(self.predicates)}")
-        if predicate.per_product != bool(product):
             raise ValueError(
-                f"the fact {name!r} {'needs a' if predicate.per_product else 'takes no'} product"
+                f"{name[:80]!r} is not a known kind of fact (predicate). Use one of "
+                f"{', '.join(self.predicates)}"
             )
+        if predicate.per_product and not product:
+            raise ValueError(
+                f"{name!r} is recorded separately for each software product, but no single product is named. "
+                "Name the product, such as nginx, together with the value"
+            )
+        if product and not predicate.per_product:
+            raise ValueError(f"{name!r} has the same value for all software products. Leave out the product")
         if predicate.type == "range":
             return str(VersionRange.parse(value, self.scheme(product)))
         text = one_line(value, MAX_TEXT_VALUE)
         if not text or len(value) > MAX_TEXT_VALUE:
-            raise ValueError(f"a value must have 1 to {MAX_TEXT_VALUE} characters")
+            raise ValueError(f"the value of {name!r} must have 1 to {MAX_TEXT_VALUE} characters")
         if predicate.type == "version":
             parse_version(text, self.scheme(product))
             return text.removeprefix("v")
@@ -221,7 +233,10 @@ class Pack(StrictModel):
         if predicate.type == "enum":
             text = predicate.synonyms.get(text.lower(), text.lower())
             if text not in predicate.values:
-                raise ValueError(f"{value[:80]!r} is not one of {', '.join(predicate.values)}")
+                raise ValueError(
+                    f"{value[:80]!r} is not an allowed value of {name!r}. Use one of "
+                    f"{', '.join(predicate.values)}"
+                )
         return text
 
 
@@ -249,7 +264,8 @@ def load_pack(text: str | None = None) -> Pack:
             )
         if (base := document.pop("extends", None)) not in (None, "security"):
             raise Invalid(
-                f"A knowledge pack can only extend the built-in pack 'security', not {base!r:.80}.",
+                "A knowledge pack (a file of extraction rules) can only extend the built-in pack "
+                f"'security', not {base!r:.80}.",
                 code="knowledge.pack",
             )
         for key, inherited in load_pack().model_dump(mode="json").items() if base else ():

@@ -148,7 +148,12 @@ async def _resolve(session: Session, kind: claims.NameType, name: str) -> str:
     if not is_in_pack and not await query.exists(
         session.conn, slots, session.owns(slots), slots.c[kind] == resolved
     ):
-        raise not_found(kind, name, "Check the spelling, or add a document about it first.")
+        raise not_found(
+            kind,
+            name,
+            f"No document in the knowledge base has information about this {kind}. Check the spelling, or "
+            "add such a document with `runlane knowledge add`.",
+        )
     return resolved
 
 
@@ -161,7 +166,7 @@ async def _pin(session: Session, patch: PinPatch) -> set[UUID]:
         raise not_found(
             "pin",
             " ".join(key).strip(),
-            "No value is pinned for this fact. Check the fact's name and the product.",
+            "This fact has no manually set (pinned) value to remove. Check the fact's name and the product.",
         )
     try:
         value = patch.value and session.pack.normalize_value(patch.predicate, product, patch.value)
@@ -180,7 +185,9 @@ async def _bind(session: Session, patch: BindPatch) -> set[UUID]:
         binding = delete(table).where(session.owns(table), table.c.type == kind, table.c.name == name)
         if not await query.execute(session.conn, binding):
             raise not_found(
-                "binding", patch.name, f"No {kind} has this alternative name, so there is nothing to unbind."
+                "binding",
+                patch.name,
+                f"This name is not an alias of any {kind}, so there is no alias to remove.",
             )
         # Only reprocessing the documents can show which claims belong to the former alias.
         await maintenance.request_reprocessing(session)

@@ -458,7 +458,8 @@ def _read_osv_events(events: Json, scheme: Scheme) -> VersionRange:
             start = ""
         elif not intervals:
             raise ValueError(
-                f"the version range ends at {constraint} but has no 'introduced' version before that"
+                f"the version range has the upper bound {constraint} but no lower bound (an 'introduced' "
+                "version) before it"
             )
     found = VersionRange.parse("|".join(filter(None, [*intervals, start])), scheme)
     limits = [event["limit"].text for event in events if event["limit"]]

@@ -79,7 +79,9 @@ async def add_source(session: Session, new: NewSource, audit: AuditContext) -> U
         Conflict: `source.too_many`.
     """
     if len(new.uri.encode()) > MAX_URI_BYTES:
-        raise Invalid(f"The URI must have at most {MAX_URI_BYTES} bytes.", code="knowledge.uri")
+        raise Invalid(
+            f"The document's URL or path must have at most {MAX_URI_BYTES} bytes.", code="knowledge.uri"
+        )
     parameters = new.uri.partition("?")[2]
     if scrub_text(parameters) != parameters:
         detail = (

@@ -53,7 +53,7 @@ def parse_version(text: str, scheme: Scheme) -> Any:
 
     match = _SYNTAX.fullmatch(text) if len(text) <= 64 else None
     if match is None or _NOT_A_RELEASE.fullmatch(text):
-        raise ValueError(f"{text[:80]!r} is not a version")
+        raise ValueError(f"{text[:80]!r} is not a version number such as 1.2.3")
     if scheme not in ("server", "openssh"):
         return {
             "semver": versions.SemverVersion,
@@ -116,7 +116,7 @@ def _parse_interval(text: str, scheme: Scheme) -> tuple[_Bound, _Bound]:
         if constraints[0] not in "<>=" and (match := re.fullmatch(phrase, constraints, re.IGNORECASE)):
             constraints = match.expand(template)
     if _CONSTRAINT.sub("", constraints):
-        raise ValueError(f"{text[:80]!r} is not a version range")
+        raise ValueError(f"{text[:80]!r} is not a version range such as '>=1.2 <1.4'")
     low, high = _MIN, _MAX
     for operator, version in _CONSTRAINT.findall(constraints):
         if operator[0] != "<":
@@ -138,7 +138,7 @@ def _parse_intervals(text: str, scheme: Scheme) -> list[tuple[_Bound, _Bound]]:
     """
     phrase = " ".join(word for word in text.split() if word.lower() not in ("version", "versions"))
     if not 0 < len(phrase) <= 200:
-        raise ValueError(f"{text[:80]!r} is not a version range")
+        raise ValueError(f"{text[:80]!r} is not a version range such as '>=1.2 <1.4'")
     if (match := _FIX_LIST.fullmatch(phrase)) is None:
         return [_parse_interval(phrase, scheme)]
     fixes = re.split(_FIX_SEPARATOR, match[1], flags=re.IGNORECASE)

@@ -167,7 +167,7 @@ def parse_job(job_id: str, line: Mapping[str, JsonValue], default_timeout_s: flo
     """
     target, options = line.get("target"), line.get("options", {})
     if not isinstance(target, dict) or not isinstance(options, dict):
-        raise BadInput("The job's target and options must be objects.")
+        raise BadInput("The job's `target` and `options` fields must be JSON objects.")
     parsed = _parse_options(options, target.get("deny"), default_timeout_s)
     parsed_target, rate = _parse_target(target), _parse_rate(target)
     return ProbeJob(job_id, parsed_target, parsed if rate is None else replace(parsed, rate_per_s=rate))
@@ -248,5 +248,5 @@ def _expect_texts(value: JsonValue, name: str) -> tuple[str, ...]:
 
 def _expect_text(value: JsonValue, name: str) -> str:
     if not isinstance(value, str) or not value or is_unstorable(value):
-        raise BadInput(f"{name} must be a non-empty string of valid characters.")
+        raise BadInput(f"{name} must be a non-empty string without NUL characters or invalid Unicode.")
     return value

@@ -138,7 +138,9 @@ class _ServiceChecker:
             for version in sorted(OBSOLETE_VERSIONS, reverse=True):
                 with await self._egress.connect(*self._endpoint) as sock:
                     if self._starttls and not await self._upgrade(sock):
-                        raise ConnectionError("The service stopped offering STARTTLS.")
+                        raise ConnectionError(
+                            "The service accepted STARTTLS at first, but not on a later connection."
+                        )
                     legacy = await offer_version(sock, self._host, version)
                 if legacy is not None and legacy.version in OBSOLETE_VERSIONS.values():
                     accepted.add(str(legacy.version))

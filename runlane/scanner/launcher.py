@@ -240,7 +240,10 @@ def _parse_request(message: dict[str, object]) -> LaunchRequest:
     limits = confinement.ResourceLimits(**message.pop("limits"))  # type: ignore[arg-type] # a wrong field is a TypeError
     request = LaunchRequest(**message, limits=limits)  # type: ignore[arg-type] # likewise
     if (request.probe is None) == (not request.argv):
-        raise ValueError("A launch request must specify exactly one of `probe` and `argv`.")
+        raise ValueError(
+            "A request to start a scan process must specify exactly one of `probe` (a built-in scanner) and "
+            "`argv` (an external program)."
+        )
     if request.probe is not None and request.probe not in (*PROBES, BROWSER_PROBE):
         raise KeyError(f"Unknown probe {request.probe}: no built-in scanner has this name.")
     return request

@@ -118,7 +118,10 @@ async def _read_version(program: Program, path: str, launcher: Launcher) -> str:
     output = b"\n".join([*lines, child.stderr_tail]).decode(errors="replace")
     match = re.search(program.version_pattern, output)
     if match is None:
-        raise Unavailable(f"The program's version is not recognized: {output.strip()[:_MAX_REASON_CHARS]!r}.")
+        raise Unavailable(
+            "The scan tool's version is not recognized in its output: "
+            f"{output.strip()[:_MAX_REASON_CHARS]!r}."
+        )
     return _NOT_PRINTABLE.sub("", match[1])[:_MAX_VERSION_CHARS]
 
 

@@ -71,8 +71,9 @@ _POLL_COUNTS: Final = {"temporal_long_request": 1, "temporal_long_request_failur
 async def export_temporal_metrics() -> AsyncIterator[None]:
     """Record the metrics of all Temporal clients that are created during the block.
 
-    Each successful activity poll, even an empty one, also tells the readiness check that the worker is alive
-    (see `names.polling_check`).
+    The process's readiness check also depends on these metrics, because they show whether a worker is still
+    asking Temporal for activities (polling). Whenever they count a successful poll of a task queue, or show
+    that the worker is too busy to poll, that queue's health check (`names.polling_check`) is renewed.
     """
     buffer = MetricBuffer(BUFFER_SIZE, MetricBufferDurationFormat.SECONDS)
     Runtime.set_default(Runtime(telemetry=TelemetryConfig(metrics=buffer)), error_if_already_set=False)

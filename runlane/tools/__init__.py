@@ -149,7 +149,9 @@ TOOLS: Final[Mapping[str, Tool]] = MappingProxyType({tool.name: tool for tool in
 
 
 def _reject_record(raw: object) -> Record:
-    raise MalformedRecord("Tools of this category do not produce records, so the record was rejected.")
+    raise MalformedRecord(
+        "The scan tool reported a result record, but tools of its category are not expected to report any."
+    )
 
 
 RECORD_PARSERS: Final[Mapping[Category, Callable[[object], Record]]] = {

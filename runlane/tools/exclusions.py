@@ -139,7 +139,9 @@ def _parse_network(text: str) -> Exclusion:
         detail = f"{text[:100]!r} is not a network. Use a CIDR without host bits, such as 192.0.2.0/24."
         raise _invalid(ExclusionKind.NETWORK, detail) from error
     if isinstance(network, IPv6Network) and network.network_address.scope_id is not None:
-        raise _invalid(ExclusionKind.NETWORK, f"Remove the zone ID from network {text[:100]!r}.")
+        raise _invalid(
+            ExclusionKind.NETWORK, f"Remove the IPv6 zone ID (the part from '%') from network {text[:100]!r}."
+        )
     return Exclusion(ExclusionKind.NETWORK, str(_unwrap_network(network)))
 
 

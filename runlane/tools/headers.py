@@ -29,13 +29,15 @@ def read_headers(value: object) -> dict[str, str]:
     if value is None:
         return {}
     if not isinstance(value, Mapping) or len(value) > MAX_HEADERS:
-        raise MalformedHeaders(f"Use an object with at most {MAX_HEADERS} headers")
+        raise MalformedHeaders(
+            f"Use an object that maps at most {MAX_HEADERS} HTTP header names to their values"
+        )
     for name, text in value.items():
         if not isinstance(name, str) or not _NAME.fullmatch(name) or name.lower() in _RESERVED:
             raise MalformedHeaders(f"Header name {str(name)[:100]!r} is invalid or reserved")
         if not isinstance(text, str) or len(text) > MAX_VALUE_LENGTH or not _VALUE.fullmatch(text):
             raise MalformedHeaders(
-                f"Header {name!r} must be one ASCII line of up to {MAX_VALUE_LENGTH} bytes"
+                f"The value of header {name!r} must be one ASCII line of up to {MAX_VALUE_LENGTH} bytes"
             )
     return dict(value)
 

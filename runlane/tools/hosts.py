@@ -29,16 +29,19 @@ def normalize_name(text: str, *, underscores: bool = False) -> str:
         MalformedHost: The name is invalid, or a resolver could read it as an address (`127.1`, `0x7f.1`).
     """
     if not text or len(text) > MAX_NAME_LENGTH + 1:
-        raise MalformedHost(f"A name must have 1 to {MAX_NAME_LENGTH} characters, not {len(text)}.")
+        raise MalformedHost(f"A host name must have 1 to {MAX_NAME_LENGTH} characters, not {len(text)}.")
     name = _to_ascii(text).lower().removesuffix(".")
     if not name or len(name) > MAX_NAME_LENGTH:
-        raise MalformedHost(f"A name must have 1 to {MAX_NAME_LENGTH} characters, not {len(name)}.")
+        raise MalformedHost(f"A host name must have 1 to {MAX_NAME_LENGTH} characters, not {len(name)}.")
     labels = name.split(".")
     pattern = _SERVICE_LABEL if underscores else _LABEL
     if not all(map(pattern.fullmatch, labels)):
-        raise MalformedHost("Each label of a name must have 1 to 63 letters, digits or inner hyphens.")
+        raise MalformedHost(
+            "Each dot-separated part of a host name must have 1 to 63 letters, digits or hyphens, and must "
+            "not start or end with a hyphen."
+        )
     if _NUMBER.fullmatch(labels[-1]):
-        raise MalformedHost(f"Name {name!r} ends in a number and could be mistaken for an IP address.")
+        raise MalformedHost(f"Host name {name!r} ends in a number and could be mistaken for an IP address.")
     return name
 
 

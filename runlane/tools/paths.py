@@ -33,7 +33,13 @@ _GLOB: Final = re.compile(r"[/*][^\x00-\x1f]{0,199}")
 
 
 def read_excluded_paths(value: object) -> tuple[str, ...]:
-    """Return the `exclude_paths` option, which may be null. Raises `ValueError` if it is invalid."""
+    """Validate the `exclude_paths` option and return its URL path patterns, such as `/admin/` or `*.pdf`.
+
+    An unset option (None) yields an empty tuple.
+
+    Raises:
+        ValueError: The value is not a list of at most `MAX_EXCLUDED_PATHS` valid patterns.
+    """
     if value is None:
         return ()
     if not isinstance(value, list) or len(value) > MAX_EXCLUDED_PATHS:

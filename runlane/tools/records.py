@@ -497,7 +497,10 @@ def parse_finding_record(raw: object) -> FindingRecord:
     fields = Fields.from_raw(raw)
     check = fields.text("check", 200)
     if not _CHECK.fullmatch(check):
-        raise MalformedRecord("Field 'check' must be a lower-case identifier.")
+        raise MalformedRecord(
+            "Field 'check' must be an ID of lower-case letters, digits and the characters . _ : - that "
+            "starts with a letter or digit."
+        )
     sent_url = fields.excerpt("url", MAX_URL_LENGTH)
     url = _parse_sent_url(sent_url) if sent_url else None
     host = url.host if url else fields.host("host")
@@ -572,7 +575,7 @@ def parse_screenshot_record(raw: object) -> ScreenshotRecord:
 
 def _read_png(value: object) -> bytes:
     if not isinstance(value, str) or not value or len(value) > MAX_PNG_BYTES * 4 // 3 + 4:
-        raise MalformedRecord(f"Field 'png' must be base64 of at most {MAX_PNG_BYTES} bytes.")
+        raise MalformedRecord(f"Field 'png' must be a base64-encoded image of at most {MAX_PNG_BYTES} bytes.")
     try:
         return base64.b64decode(value, validate=True)
     except ValueError as error:
@@ -585,5 +588,7 @@ def _read_png_size(png: bytes) -> tuple[int, int]:
         raise MalformedRecord("Field 'png' is not a PNG image.")
     length, kind, width, height = _PNG_HEADER.unpack(head)
     if (length, kind) != (13, b"IHDR") or not (0 < width <= MAX_PNG_SIDE and 0 < height <= MAX_PNG_SIDE):
-        raise MalformedRecord("Field 'png' has an invalid header or dimensions.")
+        raise MalformedRecord(
+            f"Field 'png' must be an image with a valid PNG header, 1 to {MAX_PNG_SIDE} pixels wide and high."
+        )
     return width, height

@@ -126,8 +126,8 @@ def read_scan_file(content: bytes, scan_format: ScanFormat | None = None) -> Sca
         with file.reading(line):
             if scan_format is None and (other := _detect(raw)) not in (None, file.format):
                 raise MalformedRecord(
-                    f"The record is from {other}, but the file began with another tool's output. "
-                    "Import it in a separate file."
+                    f"The record is from {other}, but the file began with another tool's output. Import "
+                    "each tool's output as a separate file."
                 )
             _read_object(file, Fields.from_raw({k: v for k, v in raw.items() if k not in _RAW_TRAFFIC}))
     if file.format is ScanFormat.HTTPX:
@@ -166,7 +166,11 @@ def _objects(text: str) -> Iterator[tuple[int, dict[str, object]]]:
             position, is_in_array = position + 1, character != "]"
             expected = {"[": "{]", ",": "{", "]": "{["}[character]
             if character == "[" and text[position : position + 1].isalpha():
-                raise _malformed(line, "This is log or text output. Use the program's JSON output.")
+                raise _malformed(
+                    line,
+                    "The file contains log or text output instead of JSON. Import the scan tool's JSON "
+                    "output.",
+                )
     if is_in_array:
         raise _malformed(line, "The JSON array is not closed. The file may be truncated.")
 
@@ -209,7 +213,10 @@ def _read_object(file: ScanFile, fields: Fields) -> None:
             file.entries.append(ScanEntry(Category.VULNERABILITIES, host, record, time))
         case ScanFormat.HTTPX:
             if (record := httpx.read_response(fields)) is None:
-                raise MalformedRecord("The record describes an HTTP request that got no response.")
+                raise MalformedRecord(
+                    "The httpx record describes a request that got no response, so there is nothing to "
+                    "import."
+                )
             file.add(ScanEntry(Category.HTTP_PROBE, fields.url("url").host, record, time))
         case ScanFormat.NAABU:
             record = naabu.read_port(fields)
@@ -289,7 +296,9 @@ def _read_nmap_results(file: ScanFile, line: int, element: Element, host: Elemen
     if is_port:
         with file.reading(line):
             if (state := nmap_xml.attribute(element, "state", "state")) != "open":
-                raise MalformedRecord(f"The port's state is {state!s:.20}, not open.")
+                raise MalformedRecord(
+                    f"Only open ports are imported, but this port's state is {state!s:.20}."
+                )
             entry = _read_nmap_host(host, root)
             file.add(replace(entry, record=nmap_xml.read_port(element, str(entry.address))))
     for finding in nmap_xml.read_script_findings(element):

@@ -118,7 +118,9 @@ def parse_cidrs(texts: Sequence[str]) -> list[str]:
             overlap, or `network.cidrs` if there are none or too many.
     """
     if not 1 <= len(texts) <= MAX_CIDRS:
-        raise _invalid_cidrs("cidrs", f"Specify 1 to {MAX_CIDRS} CIDRs, not {len(texts)}.")
+        raise _invalid_cidrs(
+            "cidrs", f"A network must have 1 to {MAX_CIDRS} address ranges (CIDRs), not {len(texts)}."
+        )
     networks = [_parse_cidr(text) for text in texts]
     for one, other in combinations(networks, 2):
         if overlap(one, other):
@@ -185,7 +187,9 @@ def _parse_domain(text: str) -> str:
     except MalformedHost as error:
         raise _invalid("domain", f"Target {text!r} is invalid. {error}") from error
     if "." not in name:
-        raise _invalid("domain", f"Domain {name!r} needs at least two labels, as in example.com.")
+        raise _invalid(
+            "domain", f"Domain {name!r} needs at least two labels separated by a dot, as in example.com."
+        )
     return name
 
 
@@ -198,7 +202,10 @@ def _parse_network(text: str) -> Network:
     try:
         network = ip_network(text, strict=False)
     except ValueError as error:
-        raise _invalid("network", f"Network {text!r} has an invalid prefix length.") from error
+        raise _invalid(
+            "network",
+            f"Network {text!r} has an invalid prefix length. The maximum is /32 for IPv4 and /128 for IPv6.",
+        ) from error
     if str(network.network_address) != str(parse_address(address)):
         raise _invalid("network", f"Network {text!r} has host bits set. Use {network}.")
     if network.num_addresses > MAX_NETWORK_ADDRESSES:
@@ -231,7 +238,9 @@ def _parse_cidr(text: str) -> Network:
         network = ip_network(text)
     except ValueError as error:
         raise _invalid_cidrs(
-            "cidr", f"{text[:100]!r} has host bits set or an invalid prefix length."
+            "cidr",
+            f"{text[:100]!r} has host bits set or an invalid prefix length. Use the first address of the "
+            "range, as in 10.0.0.0/24.",
         ) from error
     if unwrap(network.network_address) != network.network_address:
         raise _invalid_cidrs(
@@ -276,7 +285,10 @@ def _parse_ndjson_line(line: str) -> tuple[str, list[str]]:
         or not isinstance(entry.get("value"), str)
         or set(entry) - {"value", "tags"}
     ):
-        raise Invalid('The line must be an object with "value" and optional "tags".', code="targets.line")
+        raise Invalid(
+            'The line must be a JSON object with the target in "value", optional "tags" and no other keys.',
+            code="targets.line",
+        )
     tags = entry.get("tags", [])
     if not isinstance(tags, list) or not all(isinstance(tag, str) for tag in tags):
         raise Invalid('"tags" must be a list of strings.', code="targets.line")

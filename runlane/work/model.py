@@ -146,7 +146,11 @@ class AttemptFailure:
 
 @dataclass(frozen=True, slots=True)
 class AttemptUsage:
-    """The usage counters, such as tokens, of an attempt that is still running or was stopped."""
+    """The resources that an unfinished attempt has used so far, such as language model tokens.
+
+    A worker saves this when it renews or releases the attempt's lease, so that the usage is counted even if
+    the attempt never finishes. A finished attempt reports its usage in `AttemptSuccess` or `AttemptFailure`.
+    """
 
     ref: ClaimRef
     usage: Mapping[str, float]

@@ -139,7 +139,7 @@ class Client(RestClient):
                         f"{other.status}.",
                         item,
                     )
-        raise TimeoutError(f"Item {item_id} did not end within {timeout} s.")
+        raise TimeoutError(f"Work item {item_id} did not end within {timeout} s.")
 
     def start_run(self, *targets: UUID | str, definition: str = "domain_discovery", **fields: object) -> Run:
         """Start a scan of existing targets, given by id or value. `fields` are those of POST /v1/runs."""

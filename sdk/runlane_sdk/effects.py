@@ -70,7 +70,10 @@ class Codec(Generic[ArgsT]):
     def encode(self, value: ArgsT) -> str:
         data = self._adapter.dump_json((value,), warnings="error", by_alias=True)[1:-1]
         if len(data) > MAX_TRANSFER_BYTES:
-            raise ValueError(f"The value has {len(data)} bytes as JSON; the limit is {MAX_TRANSFER_BYTES}.")
+            raise ValueError(
+                f"A value passed between a task and the queue worker has {len(data)} bytes as JSON; the "
+                f"limit is {MAX_TRANSFER_BYTES}."
+            )
         return data.decode()
 
     def decode(self, text: str) -> ArgsT:
@@ -223,9 +226,15 @@ class AttemptEffects:
     def emit(self, name: str, data: Mapping[str, object]) -> None:
         """Buffer an event until the attempt succeeds, or raise `InvalidInput` (`work.event`)."""
         if not re.fullmatch(EVENT_NAME, name):
-            raise InvalidInput(f"The event name {name!r:.80} must match {EVENT_NAME}.", code="work.event")
+            raise InvalidInput(
+                f"The event name {name!r:.80} must start with a lower-case letter and have at most 64 "
+                "lower-case letters, digits, underscores or dots.",
+                code="work.event",
+            )
         if len(self.events) >= MAX_EVENTS:
-            raise InvalidInput(f"An attempt can emit at most {MAX_EVENTS} events.", code="work.event")
+            raise InvalidInput(
+                f"A task can emit at most {MAX_EVENTS} events in one attempt.", code="work.event"
+            )
         self.events.append((name, to_json(dict(data), "event", MAX_EVENT_BYTES)))
 
     def _follow_up_errors(

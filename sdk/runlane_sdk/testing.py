@@ -54,8 +54,8 @@ class _Link:
             reply.set_result(self.functions[message.name](message.args))
         else:
             raise LookupError(
-                f"The task called the worker function {message.name}, which tests must replace. "
-                "Provide it with runlane_queue.stub()."
+                f"The task called {message.name}, a function that runs in the queue worker and is not "
+                "available in tests. Provide a replacement with runlane_queue.stub()."
             )
         return reply
 

@@ -93,7 +93,10 @@ def purge(
 
 def _perform(verb: str, letters: list[str] | None, body: Json, path: str = PATH) -> Json:
     if not letters and body["lane"] is None and body["type"] is None:
-        raise CommandError("Specify dead letter IDs, --lane or --type.", ExitCode.USAGE)
+        raise CommandError(
+            "Select the dead letters (events that could not be processed) by ID, or with --lane or --type.",
+            ExitCode.USAGE,
+        )
     with open_client() as client:
         ids = [client.resolve(path, letter) for letter in letters] if letters else None
         return client.post(f"{path}/{verb}", {**body, "ids": ids})

@@ -31,7 +31,7 @@ def save(
 ) -> None:
     """Save a new version of a scan definition. Events listed under its `on` key start it automatically."""
     if not file.startswith("@"):
-        raise CommandError(f"Prefix the file name with @, as in @{file}.", ExitCode.USAGE)
+        raise CommandError(f"Prefix the name of the definition file with @, as in @{file}.", ExitCode.USAGE)
     with open_client() as client:
         saved = client.put(PATH, {"definition": read_definition(file)})
     print_result(saved, f"Saved definition {saved['name']}, version {saved['version']}.", as_json=as_json)

@@ -134,7 +134,8 @@ def _members(values: list[str] | None, file: Path | None, tags: list[str] | None
         named += [line.strip() for line in lines if line.strip()]
     if len(named) > MAX_TARGETS:
         raise CommandError(
-            f"Got {len(named)} targets; the maximum is {MAX_TARGETS}. Use --tag to select more.",
+            f"One command accepts at most {MAX_TARGETS} targets, but {len(named)} were given. Split the "
+            "list, or select the targets with --tag.",
             ExitCode.USAGE,
         )
     return {"values": named, "tags": tags or []}

@@ -269,5 +269,8 @@ def _secrets(file: Path | None) -> Json:
     except (OSError, ValueError) as error:
         raise CommandError(f"Cannot read JSON from {file}.", ExitCode.USAGE) from error
     if not isinstance(found, dict):
-        raise CommandError(f"{file} must contain a JSON object of names and values.", ExitCode.USAGE)
+        raise CommandError(
+            f"{file} must contain a JSON object that maps the names of secrets to their values.",
+            ExitCode.USAGE,
+        )
     return found

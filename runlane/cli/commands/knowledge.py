@@ -135,7 +135,10 @@ def _expand(location: str) -> list[str]:
 
     names = [location] if "://" in location or os.path.isfile(location) else []
     if not (names := names or (list(walk()) if os.path.isdir(location) else [])):
-        raise CommandError(f"{location!r} is not a file, a folder with files or a URL.", ExitCode.USAGE)
+        raise CommandError(
+            f"Found no document at {location!r}. Specify a file, a folder that contains files, or a URL.",
+            ExitCode.USAGE,
+        )
     return names
 
 
@@ -253,7 +256,9 @@ def search(
     if not subjects and not passages:
         note("No matches.")
     elif limit in (len(subjects), len(passages)):
-        note(f"Showing the first {limit} matches. Increase --limit or add words.")
+        note(
+            f"Showing the first {limit} matches. Increase --limit, or add search words to narrow the search."
+        )
 
 
 @app.command("show")
@@ -460,9 +465,11 @@ def configure(
         try:
             changes["pack"] = None if pack == "security" else Path(pack).read_text(encoding="utf-8")
         except (OSError, UnicodeError) as error:
-            raise CommandError(f"Cannot read the pack {pack}: {error}.", ExitCode.USAGE) from error
+            raise CommandError(f"Cannot read the --pack file {pack}: {error}.", ExitCode.USAGE) from error
     if not changes:
-        raise CommandError("Specify --pack, --trust-model, --daily-tokens or --wiki.", ExitCode.USAGE)
+        raise CommandError(
+            "Specify a setting to change: --pack, --trust-model, --daily-tokens or --wiki.", ExitCode.USAGE
+        )
     _run(
         f"{PATH}/settings", {**changes, "reason": reason}, "Updated the settings.", wait=wait, as_json=as_json
     )

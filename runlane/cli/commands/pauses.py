@@ -52,14 +52,14 @@ def _path(platform: bool, toolset: str | None = None) -> str:
 
 
 def _find(client: ApiClient, path: str, toolset: str | None) -> object:
-    scopes = (
-        {"platform"} if path.startswith("/v1/platform") else {"workspace" if toolset is None else "toolset"}
-    )
+    scope = "platform" if path.startswith("/v1/platform") else "workspace" if toolset is None else "toolset"
     for row in get_field(client.get(path), "items", list[Json]):
-        if row["scope"] in scopes and row["toolset"] == toolset:
+        if row["scope"] == scope and row["toolset"] == toolset:
             return row["id"]
     raise CommandError(
-        f"No pause is active for {toolset or 'this scope'}.", ExitCode.NOT_FOUND, hint="runlane pause list"
+        f"There is no pause to delete for {toolset or f'the {scope}'}.",
+        ExitCode.NOT_FOUND,
+        hint="runlane pause list",
     )
 
 

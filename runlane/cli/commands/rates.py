@@ -63,7 +63,8 @@ def delete(
         ]
         if len(found) != 1:
             raise CommandError(
-                f"{rate!r} matches {len(found)} rate limits. Specify a full ID.",
+                f"Found {len(found)} rate limits whose ID ends in {rate!r}. Specify the full ID of one rate "
+                "limit.",
                 ExitCode.NOT_FOUND,
                 hint="runlane rate list",
             )

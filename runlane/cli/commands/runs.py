@@ -95,7 +95,7 @@ def start(
             body["name"] = name
         if definition == "external_tools":
             for problem in get_field(client.post(f"{PATH}?plan=true", body), "missing", list[str]):
-                note(f"A step of this run cannot start yet, because there is {problem}.")
+                note(f"A step of this run cannot start yet: {problem}.")
         started = client.post(PATH, body, idempotent=True)
     run_id = str(started["run_id"])
     if not as_json and (url := _temporal_url(run_id)):
@@ -157,7 +157,7 @@ def diff(
     else:
         note("No changes were observed.")
     if state["closed_at"] is None:
-        note("warning: The run has not finished.")
+        note("warning: The run has not finished, so it may still find more changes.")
     for line in describe_summary(state):
         note(line)
 

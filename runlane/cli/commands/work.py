@@ -303,7 +303,7 @@ def _parse_json(text: str, where: str) -> object:
 
 def _reject_constant(constant: str) -> object:
     """Reject NaN and Infinity, which Python accepts but JSON does not allow."""
-    raise ValueError(f"{constant} is not a valid number.")
+    raise ValueError(f"JSON does not allow the number {constant}.")
 
 
 @dataclass(frozen=True, slots=True)

@@ -84,7 +84,8 @@ class GithubTracker:
         # GitHub drops labels that the token may not set, and later events would not find the issue.
         if finding.marker not in {label.name for label in issue.labels}:
             raise DeliveryRejected(
-                "The GitHub issue was created without labels. Use a token that can set labels."
+                "GitHub created the issue without the label that Runlane needs to find the issue again. Use "
+                "a token that can set labels."
             )
         return _ticket(issue, is_new=True)
 

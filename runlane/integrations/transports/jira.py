@@ -125,7 +125,10 @@ class JiraTracker:
                 await self._client.request("POST", url, {"transition": {"id": transition.id}})
                 return
         state = "closed" if is_done else "open"
-        raise DeliveryRejected(f"The Jira workflow of {ticket.key} has no transition to any {state} status.")
+        raise DeliveryRejected(
+            f"The Jira workflow of {ticket.key} has no transition to any {state} status. Add such a "
+            "transition in Jira."
+        )
 
     def _ticket(self, key: str, *, is_open: bool, is_new: bool) -> Ticket:
         return Ticket(key, f"{self._config.url}/browse/{key}", is_open, is_new)

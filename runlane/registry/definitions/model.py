@@ -72,7 +72,7 @@ def _check_filter(values: list[str], info: ValidationInfo) -> list[str]:
             f"Event {event!r} does not have this filter; its filters are: {', '.join(supported) or 'none'}"
         )
     if info.field_name == "severity" and not set(values) <= set(RecordSeverity):
-        raise ValueError(f"Use one or more of: {', '.join(RecordSeverity)}")
+        raise ValueError(f"Use one or more of these severities: {', '.join(RecordSeverity)}")
     return values
 
 
@@ -104,7 +104,7 @@ class Trigger(StrictModel):
     @classmethod
     def _check_event(cls, event: str) -> str:
         if event != REQUEST and event not in EVENTS:
-            raise ValueError(f"Use one of: {', '.join((REQUEST, *EVENTS))}")
+            raise ValueError(f"Use one of these triggers: {', '.join((REQUEST, *EVENTS))}")
         return event
 
     @property
@@ -162,7 +162,9 @@ class _StepDocument(StrictModel):
     @classmethod
     def _check_tolerance(cls, value: object) -> str:
         if not isinstance(value, int | str) or not _TOLERANCE.match(str(value)):
-            raise ValueError("Use a number of jobs or a percentage such as '10%'")
+            raise ValueError(
+                "Give the failures to tolerate as a number of jobs or a percentage such as '10%'"
+            )
         return str(value)
 
 

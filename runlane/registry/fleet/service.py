@@ -420,7 +420,10 @@ async def delete_worker(
     if not await query.execute(conn, statement.values(deleted_at=_NOW)):
         is_deleted = await query.fetch_value(conn, select(workers.c.deleted_at.is_not(None)).where(is_worker))
         if not require_found(is_deleted, "worker", worker_id):
-            raise Conflict(f"Worker '{worker_id}' is online. Stop or revoke it first.", code="worker.present")
+            raise Conflict(
+                f"Worker '{worker_id}' is online and cannot be deleted. Stop or revoke it first.",
+                code="worker.present",
+            )
         return False
     await notify_gateways(conn, worker_id)
     await routing.recover_jobs(conn, [worker_id])

@@ -175,7 +175,8 @@ async def stage_results(conn: Connection, submission: ResultSubmission) -> Stagi
     )
     if category is not None and submission.category not in (None, category):
         raise Invalid(
-            f"The results have category {submission.category}, but these jobs produce {category} results.",
+            f"The worker submitted results of the tool category '{submission.category}', but the jobs in "
+            f"this batch have the category '{category}'.",
             code="result.category",
         )
     accepted = set(staged)

@@ -132,8 +132,8 @@ async def create_pause(conn: Connection, request: NewPause, audit: AuditContext)
     if row := await query.fetch_optional(conn, _ACTIVE.filter_by(**key), PauseRow):
         return PauseResult(row, is_changed=False)
     raise Conflict(
-        "Another request ended this pause at the same moment. "
-        "Send the request again if you still want to pause.",
+        "Another request resumed scanning while this request was pausing it. Send the request again if you "
+        "still want to pause.",
         code="pause.lifted",
     )
 

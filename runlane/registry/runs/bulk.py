@@ -89,7 +89,7 @@ async def begin_cancel(
         if key and not await query.exists(
             conn, table, table.c.workspace_id == workspace_id, table.c.id == key
         ):
-            raise not_found(resource, key, f"See `runlane {resource} list`.")
+            raise not_found(resource, key, f"List the existing {resource}s with `runlane {resource} list`.")
     operation = await cancel.create_operation(conn, workspace_id, AuditAction.JOBS_CANCEL, conditions, audit)
     await record_audit(conn, audit, _audit_entry(operation, AuditAction.JOBS_CANCEL))
     operation = await _process_chunk(conn, operation)
@@ -136,7 +136,10 @@ async def abort(
         )
         raise Conflict(detail, code="operation.final")
     if not operation.is_aborted:
-        raise Conflict(f"Operation '{operation_id}' has already finished.", code="operation.finished")
+        raise Conflict(
+            f"Bulk operation '{operation_id}' has already finished and cannot be aborted.",
+            code="operation.finished",
+        )
     return operation
 
 

@@ -90,7 +90,7 @@ async def create_exclusion(conn: Connection, request: NewExclusion, audit: Audit
     workspace_id, target_id, network_id = request.workspace_id, request.target_id, None
     parsed = parse_exclusion(request.kind, request.value)
     if target_id and (not workspace_id or await find_missing_targets(conn, workspace_id, [target_id])):
-        raise not_found("target", target_id, "See `runlane target list`.")
+        raise not_found("target", target_id, "List the existing targets with `runlane target list`.")
     if workspace_id is not None and request.network is not None:
         network_id = await pin_network(conn, workspace_id, request.network)
     scope = {"workspace_id": workspace_id, "target_id": target_id, "network_id": network_id}

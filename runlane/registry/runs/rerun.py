@@ -130,7 +130,11 @@ async def rerun_job(
     """
     job = await read_job(conn, workspace_id, job_id)
     if job.status not in JOBS.terminal:
-        raise Conflict(f"Job '{job_id}' is still {job.status}. Cancel it first.", code="job.not_final")
+        raise Conflict(
+            f"Job '{job_id}' is still {job.status} and cannot be rerun. Wait for it to end, or cancel it "
+            "first.",
+            code="job.not_final",
+        )
     if job.target_id is None:
         raise Conflict(f"The target of job '{job_id}' was deleted. Start a new run.", code="job.no_target")
     run = await lock_run(conn, workspace_id, job.run_id)
@@ -184,10 +188,17 @@ async def rerun_run(
     definition = replace(await read_definition(conn, workspace_id, run.definition), on=())
     if from_step is not None:
         if (await lock_step(conn, run, from_step)).status not in STEPS.terminal:
-            raise Conflict(f"Step '{from_step}' has not ended. Cancel it first.", code="step.open")
+            raise Conflict(
+                f"Step '{from_step}' has not ended and cannot be rerun. Wait for it to end, or cancel it "
+                "first.",
+                code="step.open",
+            )
         definition = definition.with_steps({from_step, *definition.dependents(from_step)})
     elif run.status not in RUNS.terminal:
-        raise Conflict(f"Run '{run_id}' has not ended. Cancel it first.", code="run.open")
+        raise Conflict(
+            f"Run '{run_id}' has not ended and cannot be rerun. Wait for it to end, or cancel it first.",
+            code="run.open",
+        )
     result = await _copy_run(conn, run, definition, audit)
     statement = select(run_steps.c.step_id, run_steps.c.scope_as_of).filter_by(run_id=run_id)
     scopes = {row["step_id"]: row["scope_as_of"] for row in await query.fetch_records(conn, statement)}

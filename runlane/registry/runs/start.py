@@ -247,7 +247,7 @@ async def check_open_run_limit(conn: Connection, workspace_id: UUID) -> None:
 
 async def _write_targets(conn: Connection, run_id: UUID, request: StartRun) -> None:
     if missing := await find_missing_targets(conn, request.workspace_id, request.target_ids):
-        raise not_found("target", missing[0], "See `runlane target list`.")
+        raise not_found("target", missing[0], "List the existing targets with `runlane target list`.")
     source = request.source or source_from_selection(TargetSelection(targets=request.target_ids))
     cte = f"WITH dequeued AS ({source.cte})\n" if source.cte else ""
     statement = _INSERT_TARGETS.format(cte=cte, query=source.query, limit=MAX_TARGETS)

@@ -52,7 +52,10 @@ async def prepare_engine(engine: "ContainerEngine", settings: ContainerSettings,
         Unavailable: The engine is unreachable.
     """
     if await engine.network_driver(settings.network) == _HOST_DRIVER:
-        raise Invalid(f"Network {settings.network!r} uses the host driver. Use a bridge network instead.")
+        raise Invalid(
+            f"Container network {settings.network!r} uses the host driver, which does not isolate "
+            "containers from the host. Set RUNLANE_CONTAINER_NETWORK to a bridge network."
+        )
     orphans = await engine.list_by_labels({names.CONTAINER_HOME: owner_id})
     for container_id in orphans:
         await engine.remove(container_id)
@@ -132,7 +135,10 @@ class ContainerHost:
         """Raise `Refused` if the connector's network does not exist."""
         name = self.select_network(manifest)
         if name != NO_NETWORK and await self.engine.network_driver(name) is None:
-            raise Refused(f"Container network {name!r} does not exist.")
+            raise Refused(
+                f"Container network {name!r} does not exist. Create it, or set RUNLANE_CONTAINER_NETWORK to "
+                "an existing network."
+            )
 
     def spawn(self, work: Coroutine[None, None, None]) -> asyncio.Task[None]:
         """Start a background task that may outlive its caller."""

@@ -42,12 +42,16 @@ def validate_provider_keys(value: object) -> None:
     The error message never contains a key.
     """
     if not isinstance(value, Mapping) or not 1 <= len(value) <= MAX_PROVIDERS:
-        raise ValueError(f"Use an object with 1 to {MAX_PROVIDERS} providers")
+        raise ValueError(
+            f"Use an object that maps 1 to {MAX_PROVIDERS} subfinder data providers to their API keys"
+        )
     for provider, keys in value.items():
         if not isinstance(provider, str) or not _PROVIDER.fullmatch(provider):
-            raise ValueError("Use only lower-case letters, digits and _.- in provider names")
+            raise ValueError(
+                "Use only lower-case letters, digits, underscores, dots and hyphens in provider names"
+            )
         if not 1 <= len(_as_list(keys)) <= MAX_KEYS or not all(map(_is_key, _as_list(keys))):
-            raise ValueError(f"Give provider {provider!r} 1 to {MAX_KEYS} keys without whitespace")
+            raise ValueError(f"Provider {provider!r} needs 1 to {MAX_KEYS} API keys without whitespace")
 
 
 def has_literal_key(value: object) -> bool:

@@ -49,7 +49,7 @@ def read_object(line: bytes) -> Fields:
     try:
         value: object = json.loads(line)
     except (ValueError, RecursionError) as error:
-        raise MalformedRecord("An output line is not valid JSON.") from error
+        raise MalformedRecord("A line of the scan tool's output is not valid JSON.") from error
     return Fields.from_raw(value)
 
 

@@ -61,7 +61,9 @@ class ChoiceOption(StrictModel):
     @classmethod
     def _check_listed(cls, value: str, info: ValidationInfo) -> str:
         if value not in info.data.get("of", [value]):
-            raise ValueError("The default must be one of the values listed in 'of'")
+            raise ValueError(
+                "The option's default must be one of its allowed values, which are listed under the key 'of'"
+            )
         return value
 
 
@@ -201,7 +203,10 @@ def expand_arguments(
         elif value is None:
             raise BadTarget(f"The connector's arguments use {{{name}}}, but this job has no value for it.")
         elif str(value).startswith("-"):
-            raise BadTarget(f"The value of {{{name}}} must not start with a hyphen.")
+            raise BadTarget(
+                f"The value of {{{name}}} must not start with a hyphen, because the connector would read it "
+                "as a command-line option."
+            )
         else:
             yield f"{prefix}{value}"
 

@@ -47,7 +47,7 @@ class RecordReader:
         try:
             message: object = orjson.loads(line)
         except orjson.JSONDecodeError as error:
-            raise MalformedRecord("An output line is not valid JSON.") from error
+            raise MalformedRecord("A line of the connector's output is not valid JSON.") from error
         if isinstance(message, dict) and message.get("job", self._job_id) != self._job_id:
             raise MalformedRecord(
                 "A line of the connector's output has the ID of another job in its 'job' field."
@@ -61,7 +61,8 @@ class RecordReader:
                 pass
             case _:
                 raise MalformedRecord(
-                    "Each line of the connector's output must contain 'record', 'done' or 'tick'."
+                    "Each line of the connector's output must be a JSON object with the key 'record', "
+                    "'done' or 'tick'."
                 )
         return ()
 

@@ -274,7 +274,10 @@ class HandlerProcess(asyncio.SubprocessProtocol):
         if isinstance(message, ReadyMessage | FailureMessage) and not self._started.done():
             self._started.set_result(message)
         elif isinstance(message, ReadyMessage) or not self._batch:
-            raise ValueError(f"Unexpected {message.type} message from a handler process.")
+            raise ValueError(
+                f"A handler process sent a message of type '{message.type}' when the queue worker expected "
+                "none."
+            )
         elif isinstance(message, SuccessMessage | FailureMessage):
             self._end_attempt(message)
         else:

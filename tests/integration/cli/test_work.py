@@ -78,7 +78,7 @@ async def test_items_are_enqueued_from_a_file_with_dependencies(terminal: Termin
 async def test_invalid_enqueue_reports_the_reason(terminal: Terminal) -> None:
     cases = [
         (("seal_folder", "--payload", "{"), ExitCode.USAGE, "--payload is not valid JSON"),
-        (("seal_folder", "--payload", '{"folder": NaN}'), ExitCode.USAGE, "NaN is not a valid number"),
+        (("seal_folder", "--payload", '{"folder": NaN}'), ExitCode.USAGE, "does not allow the number NaN"),
         (("@nothing.json",), ExitCode.USAGE, "nothing.json"),
         (("@nothing.json", "--key", "k"), ExitCode.USAGE, "Set them in the file"),
         (("seal_folder",), ExitCode.REFUSED, "code: work.payload"),

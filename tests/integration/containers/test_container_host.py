@@ -99,7 +99,10 @@ async def test_missing_network_rejects_job(
     results = await run(host.batch(manifest, target={"host": "127.0.0.1"}, allow=["127.0.0.0/8"]))
 
     assert results["j0"].outcome is Outcome.REJECTED
-    assert results["j0"].error == "Container network 'runlane-nowhere' does not exist."
+    assert results["j0"].error == (
+        "Container network 'runlane-nowhere' does not exist. "
+        "Create it, or set RUNLANE_CONTAINER_NETWORK to an existing network."
+    )
 
 
 async def test_unreachable_engine_rejects_job(

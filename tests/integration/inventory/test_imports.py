@@ -191,7 +191,10 @@ async def test_command_imports_files_without_a_scan_worker(
     assert "missing.xml: Cannot read the file" in text.err
     assert "bad.jsonl: Nothing was imported. Fix line 61" in text.err
     assert "scan.xml (nmap): 7 read = 5 merged (5 new) + 0 duplicate + 2 rejected" in text.out
-    assert "1 rejected. Line 15: The port's state is open|filtered" in text.out
+    assert (
+        "1 rejected. Line 15: Only open ports are imported, but this port's state is open|filtered"
+        in text.out
+    )
     assert "empty (empty): 0 read" in text.out
     assert counts(json.loads(repeated.out)[0]) == [60, 60, 0, 0, 0]
     assert runs.out.count("completed") == 4

@@ -45,7 +45,7 @@ async def test_commands_reach_every_kind(
     assert "Is a queue worker running?" in await run(
         "knowledge add later.json --mode metadata --timeout 0", 124
     )
-    assert "'nowhere' is not a file" in await run("knowledge add nowhere", 2)
+    assert "Found no document at 'nowhere'" in await run("knowledge add nowhere", 2)
     async with pipeline.running():
         added = await run("knowledge add in https://10.0.0.1/a.json", 10)
         assert "ingested   in/bulletin.md: markdown, 6 claims." in added

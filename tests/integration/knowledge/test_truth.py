@@ -85,8 +85,8 @@ async def test_invalid_patches_are_rejected_with_their_batch(pipeline: Pipeline)
     await pipeline.add("a.json", osv())
     pin: dict[str, object] = {"action": "pin", "subject": CVE, "predicate": "severity", "value": "low"}
     for patch, message in (
-        (pin | {"value": "awful"}, "'awful' is not one of none, low"),
-        (pin | {"predicate": "affected"}, "needs a product"),
+        (pin | {"value": "awful"}, "'awful' is not an allowed value of 'severity'. Use one of none, low"),
+        (pin | {"predicate": "affected"}, "no single product is named"),
         (pin | {"subject": "CVE-2099-9999"}, "not found"),
         ({"action": "bind", "type": "subject", "name": CVE, "target": "DB-1"}, "refer to each other"),
         ({"action": "bind", "type": "product", "name": "php", "target": "nginx"}, "must not define the name"),

@@ -63,7 +63,7 @@ async def test_redis_cluster_is_a_fatal_error(settings: Settings, tmp_path: Path
         on_cluster = settings.model_copy(update={"redis_url": url})
 
         async with asyncio.timeout(WAIT_S):
-            with pytest.RaisesGroup(pytest.RaisesExc(Invalid, match="not a cluster")):
+            with pytest.RaisesGroup(pytest.RaisesExc(Invalid, match="runs in cluster mode")):
                 await run_lanes(on_cluster, stop)
 
     assert stop.is_set()

@@ -86,7 +86,9 @@ async def test_external_program_results_reach_inventory(
     attempts = await full_deployment.pool.fetch(
         "SELECT argv[1] AS program, tool_version, is_complete, summary ->> 'note' FROM job_attempts"
     )
-    unreadable = "1 part(s) of the output could not be read: An output line is not valid JSON."
+    unreadable = (
+        "1 part(s) of the output could not be read: A line of the scan tool's output is not valid JSON."
+    )
     assert {tuple(row) for row in attempts} == {("naabu", "9.8.7", False, unreadable)}
 
 

@@ -60,8 +60,8 @@ def test_pdf_yields_the_same_claims() -> None:
     ("text", "warning"),
     [
         (f"{CVE} is not yet fixed in nginx 1.4.3. nginx 1.0.0 is not affected.", ""),
-        (f"{CVE} and CVE-2099-0001\nSeverity: high", "exactly one subject"),
-        (f"{CVE} affects Apache Struts 2.0.0 through 2.5.32.", "needs a product"),
+        (f"{CVE} and CVE-2099-0001\nSeverity: high", "unclear which vulnerability"),
+        (f"{CVE} affects Apache Struts 2.0.0 through 2.5.32.", "no single product is named"),
         (f"{CVE}: nginx 1.2.0 on Ubuntu 22.04 is affected.", "follows 'Ubuntu'"),
         (f"# {CVE} in nginx\nIt affects HTTP 1.1 requests.", "follows 'HTTP'"),
         (f"# {CVE} in Drupal\nArchive_Tar through 1.4.10 allows an attack.", "follows 'Archive_Tar'"),
@@ -71,8 +71,8 @@ def test_pdf_yields_the_same_claims() -> None:
         (f"# {CVE} in nginx\nAffected: 1.2.0 to 1.4.3 (exclusive)", "range is not understood"),
         (f"# {CVE} in nginx\n1.2.0 -> 1.4.2 are affected.", "range is not understood"),
         (f"{CVE}: No versions of nginx before 1.9.5 are affected.", ""),
-        (f"# {CVE} in nginx\nIt affects NGINX Plus 1.2.0.", "needs a product"),
-        (f"{CVE}\nSeverity: dreadful", "'dreadful' is not one of"),
+        (f"# {CVE} in nginx\nIt affects NGINX Plus 1.2.0.", "no single product is named"),
+        (f"{CVE}\nSeverity: dreadful", "'dreadful' is not an allowed value"),
     ],
 )
 def test_doubtful_prose_makes_no_claim(text: str, warning: str) -> None:
@@ -211,7 +211,7 @@ def test_a_value_outside_its_citation_is_dropped() -> None:
     bundle = extraction.validate(Bundle([replace(found, value="Low")]), node, load_pack())
 
     assert not bundle.candidates
-    assert "citation" in bundle.warnings[0]
+    assert "not found at its reported position" in bundle.warnings[0]
 
 
 def test_unreadable_documents_are_explained() -> None:
@@ -245,7 +245,7 @@ def test_runaway_parsing_is_interrupted() -> None:
     [
         ("subjects: ['(']", "not a valid regular expression"),
         ("products: {engine: {aliases: [NGINX]}}", "also belongs to"),
-        ("predicates: {a: {title: A, type: enum, policy: rank}}", "needs `values`"),
+        ("predicates: {a: {title: A, type: enum, policy: rank}}", "must list its allowed `values`"),
         ("predicates: {a: {title: A, type: text, policy: rank, patterns: [a]}}", "group named value"),
     ],
 )

@@ -128,7 +128,9 @@ async def test_unreadable_line_is_skipped_and_marks_result_incomplete(
         False,
         [{"host": "a.test"}],
     )
-    assert result.error == "2 part(s) of the output could not be read: An output line is not valid JSON."
+    assert result.error == (
+        "2 part(s) of the output could not be read: A line of the scan tool's output is not valid JSON."
+    )
 
 
 @pytest.mark.parametrize("make", [per_job_adapter, shared_adapter], ids=["per_job", "shared"])

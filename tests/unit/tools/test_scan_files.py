@@ -106,7 +106,7 @@ def test_nmap_file_yields_hosts_ports_and_script_findings() -> None:
     assert (cve.cve, cve.cvss_score, cve.severity, cve.port) == (("CVE-2099-1",), 9.8, "critical", 22)
     assert (smb.name, smb.severity, smb.port) == ("Sample flaw", "high", None)
     assert file.rejected == {
-        "Line 15: The port's state is open|filtered, not open.": 1,
+        "Line 15: Only open ports are imported, but this port's state is open|filtered.": 1,
         "Line 23: Host address 'redacted' is not an IP address.": 1,
     }
 
