@@ -346,10 +346,10 @@ class LaneConsumer(ABC):
             await self._dead_letters.write_event(message.event, entry_id, history, MAX_ATTEMPTS)
 
     async def _record_error(self, error: Exception) -> None:
-        """Count an error against the event that was being handled when the error occurred.
+        """Record the error of a failed iteration.
 
-        If it was a batch of events, they are retried one at a time instead. An error caused by an outage of
-        PostgreSQL or Redis is re-raised and not counted.
+        If a single event was being handled, the error counts as one of its attempts. If several were, no
+        attempt is counted and they are retried one at a time. An outage of PostgreSQL or Redis is re-raised.
         """
         call = self._sink_call
         self._needs_recovery = True

@@ -74,7 +74,9 @@ class Quota:
     async def reserve_name(
         self, conn: Connection, workspace_id: UUID, name: str, *conditions: Condition
     ) -> None:
-        """Lock the workspace's quota and check that no row that meets `conditions` has this name.
+        """Check that none of the workspace's rows that meet `conditions` has this name.
+
+        A lock on this resource type in the workspace keeps the name free until the transaction ends.
 
         Raises:
             Conflict: `<resource>.duplicate`.

@@ -172,7 +172,7 @@ async def _pin(session: Session, patch: PinPatch) -> set[UUID]:
         value = patch.value and session.pack.normalize_value(patch.predicate, product, patch.value)
     except ValueError as error:
         raise Invalid(
-            f"Cannot pin the value of {patch.predicate} for {subject}: {error}.", code="knowledge.patch"
+            f"Cannot manually set {patch.predicate} for {subject}: {error}.", code="knowledge.patch"
         ) from error
     await session.update(slots, slots.c.id == slot_id, pin=value)
     return {slot_id}

@@ -163,9 +163,7 @@ class Scope:
 def _refuse_self_connection(sock: socket.socket) -> None:
     """Reject a socket that connected to itself, which would make a closed local port look open."""
     if sock.getsockname()[:2] == sock.getpeername()[:2]:
-        raise ConnectionRefusedError(
-            "The port is closed: the socket connected to itself rather than to a server."
-        )
+        raise ConnectionRefusedError("No server is listening on this local port.")
 
 
 def target_host(target: ProbeTarget) -> str:

@@ -82,8 +82,12 @@ def parse_url(text: str) -> Url:
         host = normalize_host(parts.hostname or "")
     except (MalformedHost, ValueError) as error:
         raise MalformedUrl("The URL has an invalid host or port.") from error
-    if parts.scheme not in DEFAULT_PORTS or parts.username is not None or port == 0:
-        raise MalformedUrl("A URL must use http or https, a non-zero port and no credentials.")
+    if parts.scheme not in DEFAULT_PORTS:
+        raise MalformedUrl("The URL must start with http:// or https://.")
+    if parts.username is not None:
+        raise MalformedUrl("The URL contains a user name or password. Remove it.")
+    if port == 0:
+        raise MalformedUrl("The URL has port 0. Use a port from 1 to 65535, or leave it out.")
     path = _remove_dot_segments(_normalize_percent(parts.path))
     url = Url(
         scheme=parts.scheme,

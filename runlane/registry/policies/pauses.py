@@ -2,8 +2,8 @@
 """Pauses of scanning for a run, a group of tools, a workspace or the whole platform.
 
 Running jobs finish. Paused jobs are not dispatched, and those already dispatched are requeued, without using
-up a retry, when a worker tries to claim them. Paused workflows sleep, so creating or ending a pause signals
-them to reload their state.
+up a retry, when a worker tries to claim them. Creating or ending a pause signals the workflows of the
+affected runs, so that they stop or resume dispatching at once.
 """
 
 from dataclasses import asdict, dataclass

@@ -2,8 +2,8 @@
 """Imports of scanner output files.
 
 An import is stored as a run whose jobs already have their results, all in one transaction. The run's workflow
-then merges them like any other results. Imported results do not say what was scanned, so they never close
-existing inventory entries.
+then merges those results into the inventory, like the results of a scan. A file does not say what was
+scanned, so an import never marks a port as closed, a finding as resolved or an asset as gone.
 """
 
 import secrets
