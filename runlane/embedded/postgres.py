@@ -32,6 +32,7 @@ SETTINGS: Final = (
     "max_connections=200",
     "shared_buffers=128MB",
     "random_page_cost=1.1",  # Assume an SSD.
+    "max_parallel_workers_per_gather=0",  # On shared cores, starting them costs more than it saves.
     "unix_socket_directories=",
     "timezone=UTC",
 )
