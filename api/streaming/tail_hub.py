@@ -9,12 +9,14 @@ import asyncio
 from collections.abc import AsyncIterator
 from contextlib import asynccontextmanager
 from dataclasses import dataclass, field
+from datetime import timedelta
 from typing import Final
 from uuid import UUID
 
 import orjson
 
 from runlane.core import names
+from runlane.core.backoff import pause
 from runlane.core.errors import Conflict, Unavailable
 from runlane.db.connection import Pool
 from runlane.db.listener import listen_forever
@@ -22,6 +24,8 @@ from runlane.registry.jobs import logs
 
 MAX_SUBSCRIBERS: Final = 100
 """Maximum subscribers per process. Each holds an HTTP connection."""
+
+_LISTEN_TIMEOUT: Final = timedelta(seconds=10)
 
 _MAX_BACKLOG: Final = 256
 """Unread chunks per subscriber. A slower client loses lines and sees a gap in their numbers."""
@@ -62,6 +66,7 @@ class TailHub:
         self._max_per_workspace = max_per_workspace
         self._subscribers: dict[UUID, set[TailSubscriber]] = {}
         self._listener: asyncio.Task[None] | None = None
+        self._is_listening = asyncio.Event()
         self._is_closing = False
 
     def check_capacity(self, workspace_id: UUID) -> None:
@@ -99,8 +104,10 @@ class TailHub:
             return
         self._subscribers.setdefault(job_id, set()).add(subscriber)
         if self._listener is None:
+            self._is_listening = asyncio.Event()
+            handlers = {names.TAILS_CHANNEL: self._route}
             self._listener = asyncio.create_task(
-                listen_forever(self._listener_pool, {names.TAILS_CHANNEL: self._route})
+                listen_forever(self._listener_pool, handlers, on_connect=self._is_listening.set)
             )
         try:
             yield subscriber
@@ -109,6 +116,8 @@ class TailHub:
 
     async def request_output(self, job_id: UUID, job: logs.TailedJob, *, is_new: bool) -> None:
         """Ask the job's worker to send its output."""
+        # The worker sends each line once, so a line that arrives before the LISTEN would be lost.
+        await pause(_LISTEN_TIMEOUT, self._is_listening)
         async with self._pool.acquire() as conn:
             await logs.request_tail(conn, job_id, job, is_new=is_new)
 

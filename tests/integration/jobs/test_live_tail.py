@@ -2,15 +2,18 @@
 
 import asyncio
 from pathlib import Path
-from uuid import UUID
+from uuid import UUID, uuid4
 
 import httpx2
 import orjson
 import pytest
 
+from api.streaming.tail_hub import TailHub
 from runlane.core import names
-from runlane.db.connection import Pool
+from runlane.db.connection import Pool, open_pool
 from runlane.db.listener import listening
+from runlane.registry.jobs.logs import TailedJob
+from runlane.registry.lifecycle.states import JobStatus
 from runlane.settings import Settings
 from runlane.workspaces.api_keys import NewKey, create_key
 from tests.support.factories import insert_workspace
@@ -67,6 +70,20 @@ async def test_subscribers_receive_lines_until_job_ends(full_deployment: WorkerH
             assert [event for event in seen if event[0] == "line"] == lines
             assert seen[0] == ("state", {"status": "in_progress", "attempt": 1})
             assert seen[-1] == ("end", {"status": "cancelled"})
+
+
+async def test_output_is_requested_only_once_it_can_be_received(settings: Settings, pool: Pool) -> None:
+    job_id, job = uuid4(), TailedJob(status=JobStatus.IN_PROGRESS, attempt=1, worker_id=uuid4())
+    async with await open_pool(settings.database_system_url, size=1) as listener_pool:
+        hub, only_connection = TailHub(pool, listener_pool, 1), await listener_pool.acquire()
+        async with hub.subscribe(job_id, uuid4()):
+            request = asyncio.create_task(hub.request_output(job_id, job, is_new=True))
+            done_early, _ = await asyncio.wait([request], timeout=0.2)
+            await listener_pool.release(only_connection)
+            await request
+            await hub.close()
+
+    assert not done_early
 
 
 async def test_tail_of_finished_job_ends_for_owner_and_is_404_for_other_tenants(
