@@ -10,6 +10,7 @@ import re
 from collections import deque
 from collections.abc import Collection, Iterator, Mapping, Sequence
 from dataclasses import dataclass
+from itertools import chain
 from typing import Final, Self
 from uuid import UUID
 
@@ -21,7 +22,7 @@ from runlane.registry.lifecycle.states import Outcome
 from runlane.storage import CorruptObject, Storage
 from runlane.tools import Category, ParsedRecords, Record, parse_records
 from runlane.tools.outcomes import sum_rejections
-from runlane.tools.staged import chunk_spans, line_spans
+from runlane.tools.staged import RECORDS_PER_CHUNK, chunk_spans, line_spans
 
 LARGE_BODY_BYTES: Final = 256 * 1024
 """The size above which a result is parsed in a thread, so that heartbeats continue."""
@@ -34,6 +35,9 @@ MAX_FINALIZE_BYTES: Final = 64 * 1024 * 1024
 
 MAX_VALUES: Final = 8_000_000
 """JSON values per body, estimated from its commas. Small values take 30 times their size in memory."""
+
+_MERGED_WITHOUT_PAUSES: Final = frozenset({Category.BENCH, Category.SCREENSHOT})
+"""Parsing these lazily would block the event loop, and with it all heartbeats, for a whole result."""
 
 _PARTIAL_RECORDS: Final = 100
 _HEAD: Final = re.compile(rb'\{"job":"([0-9a-f-]{36})","attempt":(\d{1,9}),"records":\[')
@@ -60,7 +64,9 @@ class LargeList:
     def chunks(self) -> Iterator[list[object]]:
         for start, end in self.ranges:
             values: list[object] = orjson.loads(b"[" + self.body[start:end] + b"]")
-            yield values
+            # Only objects and lists count towards the size of a range, so it can hold millions of numbers.
+            for first in range(0, len(values), RECORDS_PER_CHUNK):
+                yield values[first : first + RECORDS_PER_CHUNK]
 
 
 class LargeRecords(LazyRecords):
@@ -111,7 +117,9 @@ class _LazyRejections(Mapping[str, int]):
 
 
 def parse_large(category: Category, values: LargeList) -> ParsedRecords:
-    """Return a lazy view of a large list's records. Raise `ValueError` if the list is not valid JSON."""
+    """Return a large list's records, usually as a lazy view. Raise `ValueError` if it is not valid JSON."""
+    if category in _MERGED_WITHOUT_PAUSES:
+        return parse_records(category, chain.from_iterable(values.chunks()))
     deque(values.chunks(), maxlen=0)
     records = LargeRecords(category, values)
     return ParsedRecords(records, _LazyRejections(records))
