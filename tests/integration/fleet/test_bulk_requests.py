@@ -102,5 +102,6 @@ async def test_grouped_claims_work_without_prepared_statements(deployment: Worke
             results = await claims.claim_unrestricted(
                 conn, [claims.ClaimRequest(each, str(each), *worker, 1) for each in ids]
             )
+    await deployment.pool.expire_connections()  # Later tests reuse the pool.
 
     assert [result and len(result.jobs) for result in results] == [1, 1]
