@@ -84,7 +84,8 @@ def apply_step(step: Step, root: Path) -> None:
 def checkout(tmp_path: Path) -> Path:
     """Copy the source packages with their bytecode, and the mypy cache."""
     for folder in (*PACKAGES, "sdk"):
-        shutil.copytree(ROOT / folder, tmp_path / folder)
+        # Other test processes write bytecode to temporary files, which can vanish during the copy.
+        shutil.copytree(ROOT / folder, tmp_path / folder, ignore=shutil.ignore_patterns("*.pyc.*"))
     shutil.copy(ROOT / "pyproject.toml", tmp_path)
     if (ROOT / ".mypy_cache").exists():
         shutil.copytree(ROOT / ".mypy_cache", tmp_path / ".mypy_cache")
