@@ -46,7 +46,9 @@ FAST_E2E_FILE = "tests/e2e/test_run_visibility.py"
 
 
 def pytest_configure() -> None:
+    """Trade memory for less garbage collection, in this process and in the servers written in Go."""
     gc.set_threshold(50_000)
+    os.environ.setdefault("GOGC", "400")
 
 
 @pytest.hookimpl(trylast=True)

@@ -44,7 +44,8 @@ class EmbeddedServer(ABC):
 
     def _process_env(self) -> dict[str, str]:
         """Build the server's environment, without the supervisor's settings and secrets."""
-        inherited = {name: self.env[name] for name in ("PATH", "TMPDIR", "ZONEINFO") if name in self.env}
+        names = ("PATH", "TMPDIR", "ZONEINFO", "GOGC")
+        inherited = {name: self.env[name] for name in names if name in self.env}
         locale = {"LANG": "C.UTF-8", "LC_ALL": "C.UTF-8", "TZ": "UTC"}
         return {"PATH": os.defpath, "HOME": str(self.folder), **inherited, **locale}
 
