@@ -9,7 +9,7 @@ from redis.asyncio import Redis
 
 from lanes.relays import outbox
 from runlane.bus import leadership, stream
-from runlane.db.connection import Pool, open_pool
+from runlane.db.connection import Pool, open_connection
 from runlane.doctor.processes import check_relay
 from runlane.doctor.results import CheckLevel
 from runlane.doctor.servers import check_redis
@@ -62,16 +62,14 @@ async def test_leader_frozen_in_a_transaction_is_replaced(
     pool: Pool, settings: Settings, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     monkeypatch.setattr(leadership, "TRANSACTION_TIMEOUT", timedelta(seconds=1))
-    async with (
-        await open_pool(settings.database_system_url, size=1) as own,
-        own.acquire() as frozen,
-        pool.acquire() as conn,
-    ):
+    # The frozen connection is not pooled, because a pool's reset would race with the server closing it.
+    async with open_connection(settings.database_system_url) as frozen, pool.acquire() as conn:
         await leadership.acquire(frozen, leader := uuid4())
         await frozen.execute("BEGIN")
         assert await leadership.fence(frozen, leader)
 
         await until(lambda: leadership.acquire(conn, uuid4()))
+        await until(frozen.is_closed)
 
 
 @pytest.mark.slow
