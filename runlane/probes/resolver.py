@@ -6,7 +6,8 @@ Transfers are read message by message rather than by dnspython, to limit how muc
 import asyncio
 import socket
 from collections import defaultdict
-from collections.abc import AsyncIterator
+from collections.abc import AsyncGenerator
+from contextlib import aclosing
 from dataclasses import dataclass, field
 from typing import Final, cast
 
@@ -154,16 +155,19 @@ async def transfer_zone(sock: socket.socket, zone: str, max_records: int) -> Zon
 async def _fill(copy: ZoneTransfer, sock: socket.socket, max_records: int) -> None:
     """Read a zone transfer's records into `copy`, until the closing SOA record or the end of the stream."""
     origin = dns.name.from_text(f"{copy.zone}.")
-    async for rrset in _records(sock, origin, max_records):
-        if rrset.rdtype == dns.rdatatype.SOA and rrset.name == origin and copy.zone in copy.names:
-            copy.is_complete = True
-            return
-        _add_records(copy, rrset)
+    # The transport must be closed before the socket. Otherwise the event loop rejects the next socket that
+    # gets the same file descriptor.
+    async with aclosing(_records(sock, origin, max_records)) as rrsets:
+        async for rrset in rrsets:
+            if rrset.rdtype == dns.rdatatype.SOA and rrset.name == origin and copy.zone in copy.names:
+                copy.is_complete = True
+                return
+            _add_records(copy, rrset)
 
 
 async def _records(
     sock: socket.socket, origin: dns.name.Name, max_records: int
-) -> AsyncIterator[dns.rrset.RRset]:
+) -> AsyncGenerator[dns.rrset.RRset, None]:
     """Yield the records of a zone transfer in order, until the server fails or a size limit is reached."""
     query = dns.message.make_query(origin, dns.rdatatype.AXFR)
     query.flags &= ~dns.flags.RD

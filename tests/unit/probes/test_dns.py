@@ -1,5 +1,6 @@
 """Subdomain discovery: word lists, wildcards, zone transfers and server failures."""
 
+import asyncio
 import secrets
 import socket
 from collections.abc import Callable
@@ -213,6 +214,19 @@ async def test_transfer_stops_at_the_record_limit() -> None:
 
     assert not copy.is_complete
     assert 0 < len(copy.names) <= 500
+
+
+async def test_file_descriptor_of_a_complete_transfer_can_be_reused_at_once() -> None:
+    async with serve_dns(ZONE) as server:
+        server.transfer = lambda query: [message(query, *[f"lab.test SOA {SOA}"] * 2)]
+        host, _, port = server.address.rpartition(":")
+        sock = socket.create_connection((host, int(port)))
+        sock.setblocking(False)
+        descriptor = sock.fileno()
+        copy = await resolver.transfer_zone(sock, "lab.test", max_records=500)
+
+        assert copy.is_complete
+        assert not asyncio.get_running_loop().remove_reader(descriptor)  # Raises if a transport still has it.
 
 
 async def test_forbidden_resolver_is_not_queried() -> None:
