@@ -1,4 +1,4 @@
-"""The activity that merges the results submitted by scan workers and records each job's outcome.
+"""The activity that merges the results of scan workers into the inventory and records each job's outcome.
 
 It runs on the `job-result` queue in a separate process, so parsing never delays a workflow task. Each
 workflow runs one such activity at a time; batches that end meanwhile are handled together by the next one.
@@ -148,7 +148,10 @@ class ResultActivities:
 async def _store_screenshots(
     storage: Storage, attempts: Sequence[OpenAttempt], outputs: Mapping[UUID, AttemptOutput]
 ) -> dict[UUID, str]:
-    """Upload screenshots before any row refers to them, and return their keys by job id. Idempotent."""
+    """Upload screenshots before a database row refers to them, and return their keys by job id.
+
+    Idempotent.
+    """
     keys: dict[UUID, str] = {}
     for attempt in attempts:
         if attempt.category != Category.SCREENSHOT:
@@ -170,15 +173,15 @@ async def _discard(storage: Storage, keys: list[str]) -> None:
 
 
 def _endings(batches: Sequence[EndedBatch]) -> dict[UUID, BatchEnding]:
-    """Map each batch's dispatch id to how it ended. If it is also listed as running, that is ignored."""
+    """Map each batch's id to how the batch ended. For a batch listed twice, an ending overrides `RUNNING`."""
     running_first = sorted(batches, key=lambda batch: batch.ending != BatchEnding.RUNNING)
     return {UUID(batch.dispatch_id): BatchEnding(batch.ending) for batch in running_first}
 
 
 def _find_staged_late(attempts: Sequence[OpenAttempt], locked: Sequence[OpenAttempt]) -> set[UUID]:
-    """Return the ids of batches in which a job got a result, or was cancelled, just before it was locked.
+    """Return the ids of the batches in which a job changed between being read and being locked.
 
-    Such a job is in `attempts`, which was read first, but not in `locked`.
+    Such a job got a result or was cancelled, so it is in `attempts` but not in `locked`.
     """
     decided = {attempt.job_id for attempt in locked}
     return {a.dispatch_id for a in attempts if a.staged is None and a.job_id not in decided}

@@ -1,4 +1,4 @@
-"""Short transactions that the run workflow executes as activities.
+"""The activities of a scan run's workflow, each of which is a short database transaction.
 
 All are safe to retry: state changes are conditional, and `next_batches` has an idempotency key.
 """
@@ -50,7 +50,10 @@ class AdoptInput:
 
 @dataclass
 class RunView:
-    """A run's state. `orphans` lists the batches that lost their worker, and `slow` the long-running ones."""
+    """A run's state, as its workflow sees it.
+
+    `orphans` has the ids of the job batches whose worker is gone, and `slow` those of long-running batches.
+    """
 
     run_id: str
     workspace_id: str
@@ -76,7 +79,7 @@ class SkipStepsInput:
 
 @dataclass
 class CloseRunInput:
-    """A run to close. `verb` is the state transition to apply, as a `RunVerb` value."""
+    """A run to mark as finished. `verb` is the state transition to apply, as a `RunVerb` value."""
 
     run_id: str
     verb: str
@@ -161,7 +164,10 @@ class RunActivities:
 
     @activity.defn
     async def resync_run(self, ref: RunRef) -> RunView:
-        """Acknowledge a signal that a run changed, and return its state, including lost and slow batches."""
+        """Return a run's current state to its workflow, which has been signaled that the run changed.
+
+        This also marks the signal as handled, so that the next change sends a new one.
+        """
         async with self._transaction() as conn:
             return _run_view(await run_service.resync_run(conn, UUID(ref.run_id), ref.workflow_id))
 
@@ -191,19 +197,19 @@ class RunActivities:
 
     @activity.defn
     async def close_step(self, ref: StepRef) -> str:
-        """Close a step whose jobs have ended, and return its status."""
+        """Mark a step whose jobs have all ended as finished, and return its final status."""
         async with self._transaction() as conn:
             return await run_service.close_step(conn, UUID(ref.run_id), ref.step_id)
 
     @activity.defn
     async def skip_steps(self, request: SkipStepsInput) -> None:
-        """Skip waiting steps that can never start."""
+        """Mark steps of a run as skipped, because they can never start."""
         async with self._transaction() as conn:
             await run_service.skip_steps(conn, UUID(request.run_id), request.step_ids)
 
     @activity.defn
     async def close_run(self, request: CloseRunInput) -> str:
-        """Close a run without pending or running jobs, and return its status."""
+        """Mark a run that has no pending or running jobs as finished, and return its final status."""
         async with self._transaction() as conn:  # First, so that a closed run's report is complete.
             await exposures.refresh_run(conn, UUID(request.run_id))
         async with self._transaction() as conn:
@@ -211,7 +217,7 @@ class RunActivities:
 
     @activity.defn
     async def cancel_run(self, ref: RunRef) -> None:
-        """Cancel a run whose workflow was cancelled in Temporal, unless the run is already closed."""
+        """Cancel a run whose workflow was cancelled in Temporal, unless the run has already finished."""
         async with self._transaction() as conn:
             run = await run_service.resync_run(conn, UUID(ref.run_id), ref.workflow_id)
             if not run.is_closed:
@@ -220,7 +226,10 @@ class RunActivities:
 
     @activity.defn
     async def next_batches(self, request: dispatch.DispatchRequest) -> NextBatchesResult:
-        """Dispatch due jobs. Idempotent: a retry with the same `call_number` returns the same batches."""
+        """Group the jobs that are due into batches, for the workflow to send to scan workers.
+
+        Idempotent: a retry with the same `call_number` returns the same batches.
+        """
         async with self._transaction() as conn:
             batches = await dispatch.next_batches(conn, request)
         return NextBatchesResult(

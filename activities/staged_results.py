@@ -102,7 +102,7 @@ class LargeRecords(LazyRecords):
 
 @dataclass(frozen=True, slots=True, eq=False)
 class _LazyRejections(Mapping[str, int]):
-    """The number of malformed records by reason, which is not computed until it is read."""
+    """A mapping from each reason for rejecting records to their count, computed only when it is read."""
 
     records: LargeRecords
 
@@ -117,7 +117,10 @@ class _LazyRejections(Mapping[str, int]):
 
 
 def parse_large(category: Category, values: LargeList) -> ParsedRecords:
-    """Return a large list's records, usually as a lazy view. Raise `ValueError` if it is not valid JSON."""
+    """Parse the records of a large JSON list, usually into a view that parses them again on each iteration.
+
+    Raises `ValueError` if the list is not valid JSON.
+    """
     if category in _MERGED_WITHOUT_PAUSES:
         return parse_records(category, chain.from_iterable(values.chunks()))
     deque(values.chunks(), maxlen=0)
@@ -127,7 +130,7 @@ def parse_large(category: Category, values: LargeList) -> ParsedRecords:
 
 @dataclass(frozen=True, slots=True)
 class AttemptOutput:
-    """An attempt's records (only if it completed), and an excerpt of its output for the error log."""
+    """The output of a job attempt: its records, if it completed, and an excerpt for the job's error log."""
 
     parsed: ParsedRecords
     partial: str | None

@@ -1,7 +1,8 @@
-"""The activity for maintenance sweeps. Each call does a bounded amount of work and returns a cursor.
+"""The activity that runs periodic maintenance tasks (sweeps).
 
-A page of rows is changed in one transaction. If that fails, each row is retried in its own transaction, so
-one bad row cannot block the rest. It is counted as failed and is found again by the next sweep.
+Each call does a bounded amount of work and returns a cursor from which to continue. A page of rows is changed
+in one transaction. If that fails, each row is retried in its own transaction, so one bad row cannot block the
+rest. It is counted as failed and is found again by the next sweep.
 """
 
 import asyncio
@@ -135,7 +136,7 @@ class SweepActivities:
     async def _process_pages(
         self, find: PageFinder, action: PageAction[ResultT], cursor: str, page_size: int | None = None
     ) -> SweepPartResult:
-        """Process pages until no rows are left or the time budget is used up."""
+        """Find rows and apply an action to them, page by page, until none are left or the time is up."""
         clock, page_size = asyncio.get_running_loop().time, page_size or PAGE_SIZE
         started_at, counts, after = clock(), SweepCounts(), _parse_cursor(cursor)
         while True:
@@ -196,7 +197,7 @@ class SweepActivities:
         return result
 
     async def _restart_lost_workflows(self, cursor: str) -> SweepPartResult:
-        """Restart the workflows of open runs that have none. A new workflow adopts the existing jobs.
+        """Restart the Temporal workflow of each unfinished run that has none. It continues the existing jobs.
 
         Temporal's workflow list lags, so each run that is missing from it is checked individually.
         """
@@ -259,9 +260,9 @@ class SweepActivities:
         return SweepPartResult(len(found), len(nudged), failed)
 
     async def _remove_results(self, cursor: str) -> SweepPartResult:
-        """Delete unused job results: first the rows, then their objects.
+        """Delete unused job results: first the database rows, then their objects in object storage.
 
-        A later sweep cleans up after a crash.
+        If the process crashes in between, a later maintenance task deletes the remaining objects.
         """
         days = self._periods.results_days
         async with self._pool.acquire() as conn:
@@ -271,7 +272,10 @@ class SweepActivities:
         return _page_result(found, SweepCounts(len(found), len(keys), failed))
 
     async def _remove_objects(self, cursor: str) -> SweepPartResult:
-        """Delete old objects that no row refers to. Keep those with an unknown age or key format."""
+        """Delete old objects from the results bucket that no database row refers to.
+
+        An object is kept if its age or the format of its key is unknown.
+        """
         objects = await self._storage.list_page(cursor, PAGE_SIZE)
         async with self._pool.acquire() as conn, conn.transaction():
             cutoff = await retention.days_ago(conn, self._periods.results_days)
@@ -285,7 +289,7 @@ class SweepActivities:
         return SweepPartResult(len(objects), len(orphans), cursor=next_key)
 
     async def _remove_uploads(self, cursor: str) -> SweepPartResult:
-        """Delete expired uploads: first the rows, then their objects."""
+        """Delete expired result uploads: first the database rows, then their objects in object storage."""
         async with self._pool.acquire() as conn:
             found = await staging.find_expired_uploads(conn, _parse_cursor(cursor), PAGE_SIZE)
         keys, failed = await self._apply(found, staging.delete_expired_uploads)

@@ -20,7 +20,7 @@ RECHECK_INTERVAL_S: Final = 1.0  # Delayed items become due without a notificati
 
 @dataclass
 class WorkPollInput:
-    """The work lane (a class of work items) to claim items for."""
+    """The class of work items (`general` or `extraction`) that a queue worker should claim."""
 
     lane: str
 
@@ -52,7 +52,7 @@ class WorkActivities:
 
     @activity.defn
     async def poll(self, request: WorkPollInput) -> WorkPollResult:
-        """Claim work items of one lane (capacity class) until none is left or the time limit is reached.
+        """Claim work items of one class (`lane`) until none is left or the time limit is reached.
 
         The items' handlers keep running after this activity returns. Safe to repeat: a new call stops any
         earlier call for the same lane, whose workflow may no longer be waiting for it.

@@ -240,9 +240,9 @@ async def reject_unknown_query(request: Request) -> None:
 
 @dataclass(frozen=True, slots=True)
 class JobReader:
-    """A caller with the `jobs:read` permission, for routes that stream or download.
+    """A caller who is authorized to read jobs, for routes that stream or download a job's output.
 
-    No transaction is held for the whole request. The route opens short ones with `transaction()`.
+    Such a request can take long, so it holds no transaction. The route opens short ones with `transaction()`.
     """
 
     resources: Resources

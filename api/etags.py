@@ -46,6 +46,6 @@ _VersionedT = TypeVar("_VersionedT", bound=_Versioned)
 
 
 def with_etag(response: Response, resource: _VersionedT) -> _VersionedT:
-    """Set the response's `ETag` from a resource's version, and return the resource."""
+    """Set the response's `ETag` header to a resource's version, and return the resource."""
     response.headers["ETag"] = etag(resource.version)
     return resource

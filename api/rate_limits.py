@@ -48,7 +48,7 @@ class RateLimiter:
 
 
 class RateLimits:
-    """The limiters of one API process."""
+    """The request rate limiters of one API process."""
 
     def __init__(self, settings: Settings) -> None:
         self.requests = RateLimiter(settings.api_requests_per_minute, "requests")

@@ -29,7 +29,7 @@ MAX_BULK_REQUESTS: Final = 16
 
 
 class ProtocolSkew(StrEnum):
-    """A worker's protocol version relative to the API's."""
+    """Whether a scan worker's protocol version is the same as the API's, older or newer."""
 
     NONE = "none"
     BEHIND = "behind"  # Supported, but must be upgraded before the next API upgrade.
@@ -54,7 +54,10 @@ ResponseT = TypeVar("ResponseT")
 
 @dataclass(frozen=True, slots=True)
 class JoinRequest:
-    """A worker's registration. `incarnation` is an id that is new each time the process starts."""
+    """A scan worker's request to register with the API.
+
+    `incarnation` is an id that is new each time the worker process starts.
+    """
 
     name: str
     toolsets: tuple[str, ...]
@@ -114,7 +117,7 @@ class JobAttempt:
 
 @dataclass(frozen=True, slots=True)
 class HeartbeatResponse:
-    """The response to a heartbeat."""
+    """The API's response to a scan worker's heartbeat."""
 
     cancels: Annotated[tuple[JobAttempt, ...], Field(validation_alias="cancel")]
     """Attempts that the worker no longer owns and must stop."""
@@ -170,7 +173,7 @@ class AttemptResult:
 
 @dataclass(frozen=True, slots=True)
 class StagedObject:
-    """The key, size and checksum of an uploaded result."""
+    """The key, size and checksum of a job result that a worker uploaded to object storage."""
 
     key: str
     size: int
@@ -195,14 +198,17 @@ class UploadSlot:
 
 @dataclass(frozen=True, slots=True)
 class TokenResponse:
-    """The response to a token rotation."""
+    """The API's response to a scan worker's request for a new authentication token."""
 
     token: str = field(repr=False)
 
 
 @dataclass(frozen=True, slots=True)
 class BulkResponse:
-    """The responses to a bulk request, in order. None marks a request that must be sent alone."""
+    """The API's responses to several scan worker requests that were sent as one, in order.
+
+    None means that the API did not handle that request, so the worker must send it again separately.
+    """
 
     responses: tuple[Mapping[str, object] | None, ...] = field(repr=False)
 

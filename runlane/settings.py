@@ -548,7 +548,7 @@ class Settings(BaseSettings):
 
     @property
     def work_limits(self) -> AttemptLimits:
-        """Default attempt limit and timeout for kinds of work item that set none."""
+        """The default attempt limit and timeout for kinds of work item that do not set their own."""
         return AttemptLimits(self.work_max_attempts, timedelta(seconds=self.work_item_timeout_s))
 
     @property
@@ -567,7 +567,7 @@ class Settings(BaseSettings):
 
     @property
     def llm(self) -> ModelConfig | None:
-        """The language model, if one is configured."""
+        """The connection settings of the language model, or None if none is configured."""
         if not self.llm_url:
             return None
         key = self.llm_api_key.get_secret_value().strip()
@@ -649,7 +649,10 @@ def variable(name: str) -> str:
 
 
 def invalid_settings(problems: Iterable[str]) -> Invalid:
-    """Build the error that stops a process. Each problem names a variable and a remedy."""
+    """Build the error that stops a process at startup because of invalid settings.
+
+    Each of `problems` names a variable and a remedy.
+    """
     return Invalid("\n".join(problems), code="settings.invalid")
 
 
@@ -675,7 +678,10 @@ def unknown_variables(environment: dict[str, str] | None = None) -> list[str]:
 
 
 def alias_conflicts(settings: Settings, environment: dict[str, str] | None = None) -> list[str]:
-    """Return a warning for each alias variable that is ignored because its `RUNLANE_*` variable differs."""
+    """Return a warning for each environment variable that is ignored in favor of its `RUNLANE_*` synonym.
+
+    There is no warning if both have the same value.
+    """
     variables = environment if environment is not None else dict(os.environ)
     return [
         f"{alias}={variables[alias]} is ignored because {_PREFIX}{name.upper()}={getattr(settings, name):g} "

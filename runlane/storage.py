@@ -102,7 +102,7 @@ class UploadSigner:
 
     @property
     def _host(self) -> str:
-        """The Host header that a client sends, which omits the default port."""
+        """The object storage's host as a client sends it in the Host header, which omits a default port."""
         parts = urlsplit(self.endpoint)
         is_default_port = parts.port in (None, _DEFAULT_PORTS.get(parts.scheme))
         name = f"[{parts.hostname}]" if ":" in (parts.hostname or "") else str(parts.hostname)
@@ -132,7 +132,10 @@ class CorruptObject(Exception):
 
 
 class StorageRejected(Unavailable):
-    """The server or its certificate does not match the settings, so retrying alone will not help."""
+    """An error for object storage that rejects the settings or has an untrusted certificate.
+
+    Retrying alone will not help.
+    """
 
 
 class _AmbientCredentials(Provider):

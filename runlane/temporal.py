@@ -63,7 +63,7 @@ def open_channel(config: TemporalConfig, options: Sequence[tuple[str, int | str]
 
 
 def call_metadata(config: TemporalConfig) -> tuple[tuple[str, str], ...]:
-    """Return the headers with which a server authenticates and routes a call, as the SDK sends them."""
+    """Return the gRPC headers that authenticate and route a call to Temporal, as its SDK would send them."""
     authorization = [("authorization", f"Bearer {config.api_key}")] if config.api_key else []
     return (("temporal-namespace", config.namespace), *authorization)
 

@@ -57,7 +57,10 @@ class RunningBatch:
 
 @dataclass
 class RunIdentity:
-    """The run that batches belong to. `owner` is the Temporal run id of the run's own workflow."""
+    """The scan run that a workflow starts batches for.
+
+    `owner` is the Temporal run id of the scan run's top-level workflow.
+    """
 
     run_id: str
     workspace_id: str
@@ -178,7 +181,7 @@ class Dispatcher:
             self.changed = True
 
     def abandon(self, dispatch_ids: Sequence[str], ending: BatchEnding) -> None:
-        """Cancel these batches' activities, and have their outcomes recorded without waiting for them."""
+        """Cancel these batches' activities and record their jobs' outcomes without waiting for workers."""
         for dispatch_id in dispatch_ids:
             running = self._running.pop(dispatch_id, None)
             if running is not None:
@@ -186,14 +189,14 @@ class Dispatcher:
             self._ended.append(EndedBatch(dispatch_id, ending))
 
     def finalize_partial(self, dispatch_ids: Sequence[str]) -> None:
-        """Merge the results that running batches have submitted so far, and leave the batches running."""
+        """Merge into the inventory the results that still-running batches of jobs have submitted so far."""
         running = [dispatch_id for dispatch_id in dispatch_ids if dispatch_id in self._running]
         self._ended += [EndedBatch(dispatch_id, BatchEnding.RUNNING) for dispatch_id in running]
 
     def reset(self) -> None:
-        """Cancel and forget all batches without recording their results.
+        """Cancel and forget all batches of jobs without recording their results.
 
-        The next `load_run` activity recovers their jobs.
+        Their jobs are recovered the next time the workflow loads its run (the `load_run` activity).
         """
         for running in self._running.values():
             _cancel_and_detach(running)
@@ -249,7 +252,7 @@ class Dispatcher:
         self.changed = True
 
     async def wait(self, work: Sequence[StepBacklog]) -> None:
-        """Wait until `changed` is set, or until the next job of the steps in `work` becomes due."""
+        """Wait until the attribute `changed` is set, or until a waiting job of the steps in `work` is due."""
         delays = [item.next_due_s for item in work if item.next_due_s is not None]
         if self.is_idle and self.budget_left > 0 and any(item.has_more for item in work):
             delays.append(LOCKED_RECHECK_S)
@@ -279,7 +282,7 @@ class Dispatcher:
 
 
 def _cancel_and_detach(running: RunningBatch) -> None:
-    """Cancel a batch and consume its exception, which asyncio would otherwise log."""
+    """Cancel a batch's activity and retrieve its exception, which asyncio would otherwise log."""
     running.handle.cancel()
     running.handle.add_done_callback(lambda ended: ended.cancelled() or ended.exception())
 
@@ -303,7 +306,7 @@ def _classify_ending(handle: workflow.ActivityHandle[RawValue]) -> BatchEnding:
 
 
 def _parse_ending(response: object) -> BatchEnding:
-    """Decode a worker's untrusted batch result. An invalid one is treated as a normal ending."""
+    """Decode a scan worker's untrusted report of how a batch ended. An invalid one counts as a normal end."""
     if not isinstance(response, RawValue):
         return BatchEnding.ENDED
     try:

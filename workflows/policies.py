@@ -8,7 +8,7 @@ from temporalio.common import RetryPolicy
 
 
 class LocalOptions(TypedDict):
-    """Options of a local activity."""
+    """The timeout and retry policy of a Temporal local activity."""
 
     start_to_close_timeout: timedelta
     retry_policy: RetryPolicy

@@ -1,7 +1,8 @@
-"""The workflow of a run, which opens steps as their dependencies complete and dispatches their jobs.
+"""The workflow of a scan run.
 
-Its only signal, `nudge`, makes it reload the run, for example after a cancellation or a lost worker. It works
-from any database state, so starting, restarting and recovering a run all use the same code.
+It starts each step when its dependencies complete, and sends its jobs to workers. Its only signal, `nudge`,
+makes it reload the run, for example after a cancellation or a lost worker. It works from any database state,
+so starting, restarting and recovering a run all use the same code.
 """
 
 import asyncio
@@ -59,7 +60,7 @@ class RunOutcome:
 
 @workflow.defn(name=names.RUN_WORKFLOW)
 class RunWorkflow:
-    """The orchestrator of one run."""
+    """The Temporal workflow that carries out one scan run."""
 
     @workflow.init
     def __init__(self, request: RunInput) -> None:
@@ -91,7 +92,7 @@ class RunWorkflow:
 
     @workflow.signal(name=names.NUDGE_SIGNAL)
     def nudge(self) -> None:
-        """Request a reload because the run has changed in the database."""
+        """Signal that the run has changed in the database, so that this workflow reloads it."""
         self._nudged = True
         self._dispatcher.changed = True
 
@@ -149,7 +150,10 @@ class RunWorkflow:
         return [s.step_id for s in self._steps.values() if s.status is StepStatus.RUNNING]
 
     async def _admit(self) -> None:
-        """Create one chunk of jobs for each running step that lacks some, and the rest in the background."""
+        """Create the jobs of each running step that does not have all of them yet.
+
+        One chunk per step is created now, and the rest in the background.
+        """
         for step_id in self._running():
             step = self._steps[step_id]
             if step.is_admitted or step_id in self._admitting:
@@ -242,7 +246,7 @@ class RunWorkflow:
         self._is_closed = RunStatus(self._status) in RUNS.terminal
 
     async def _open_shards(self, work: NextBatchesResult) -> None:
-        """Hand large steps to child workflows (shards) once this workflow has started its maximum of batches.
+        """Hand large steps over to child workflows (shards) when this workflow may start no more batches.
 
         A step is handed over only after all its jobs exist. A shard ends when no job is due, so one that
         started earlier would be restarted repeatedly.

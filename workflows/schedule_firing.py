@@ -66,7 +66,7 @@ class ScheduleFiringWorkflow:
 
     @workflow.signal(name=names.NUDGE_SIGNAL)
     def nudge(self) -> None:
-        """Signal that the awaited run ended or the schedule changed, so that the workflow decides again."""
+        """Signal that the earlier run ended or the schedule changed, so that the workflow decides again."""
         self._nudged = True
 
 

@@ -85,7 +85,7 @@ def _compare(row: ScheduleRow | None, found: Schedule | ScheduleListSchedule | N
 
 
 def _timing_key(spec: ScheduleSpec) -> object:
-    """Return a specification's timing in a form that is the same before and after Temporal stores it."""
+    """Return a schedule's timing in a normalized form, for comparison with Temporal's copy."""
     calendars = [
         list(field)
         for each in spec.calendars

@@ -1,4 +1,4 @@
-"""A shard: a child workflow that dispatches a limited number of a large step's batches for its run.
+"""A child workflow (shard) that sends part of a large step's jobs to workers, on behalf of its run.
 
 A slow job delays only its own shard. Jobs waiting to be retried are left for a later shard, so shards need no
 timers.
@@ -57,7 +57,7 @@ class StepShard:
 
     @workflow.signal(name=names.NUDGE_SIGNAL)
     def nudge(self) -> None:
-        """Request a reload because the run has changed in the database."""
+        """Signal that the run has changed in the database, so that this workflow reloads it."""
         self._nudged = True
         self._dispatcher.changed = True
 

@@ -28,7 +28,7 @@ RUN_KIND = SearchAttributeKey.for_keyword(names.SA_RUN_KIND)
 
 @dataclass(frozen=True, slots=True)
 class RunToStart:
-    """The attributes of a run that are shown in Temporal."""
+    """A scan run whose workflow is to be started, with the attributes to show in Temporal's UI."""
 
     run_id: UUID
     workspace_id: UUID
@@ -74,9 +74,9 @@ async def start_deliveries(client: Client, workflow_id: str, workspace_id: str) 
 
 
 async def request_poll(client: Client, lane: str, queue: str) -> None:
-    """Make the worker that serves the task queue `queue` claim work items of one lane (capacity class).
+    """Make the queue worker that serves the task queue `queue` claim work items of one class (`lane`).
 
-    This signals the lane's workflow, and starts the workflow if necessary.
+    This signals the workflow for that class, and starts the workflow if necessary.
     """
     await client.start_workflow(
         WorkLane.run,

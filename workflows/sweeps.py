@@ -1,4 +1,4 @@
-"""The workflow of a maintenance sweep, which runs its tasks (parts) in order, in resumable iterations.
+"""The workflow of a periodic maintenance job (sweep), which runs a list of tasks (parts) in order.
 
 A failing part does not block the others. The workflow fails at the end so that the failure is visible.
 """
@@ -29,9 +29,9 @@ RETRY: Final = RetryPolicy(initial_interval=timedelta(seconds=2), backoff_coeffi
 
 @dataclass
 class SweepInput:
-    """A maintenance sweep's name and tasks.
+    """The name of a periodic maintenance job (sweep) and the list of its tasks.
 
-    Passing the tasks as input keeps replay valid when they change.
+    The tasks are part of the workflow's input so that old histories still replay after the list changes.
     """
 
     name: str

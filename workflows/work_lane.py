@@ -1,4 +1,4 @@
-"""The workflow that tells queue workers to claim work items. There is one per lane (capacity class).
+"""The workflow that tells queue workers to claim work items. There is one for each class of items (lane).
 
 Items are claimed from the database by a `poll` activity on the worker's own task queue. A worker requests
 that activity when items are due, it has capacity and it is not already running one. The workflow ends when

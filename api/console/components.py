@@ -148,7 +148,7 @@ class Text(Block):
 
 @dataclass(frozen=True)
 class Article(Block):
-    """Markdown, limited to headings, lists and inline code."""
+    """A page section that shows Markdown text, limited to headings, lists and inline code."""
 
     markdown: str
 
@@ -180,7 +180,7 @@ class Stats(Block):
 
 @dataclass(frozen=True)
 class Chart(Block):
-    """A bar chart of values by label."""
+    """A page section that shows a bar chart, with one labeled bar per value."""
 
     title: str
     points: Mapping[str, int]
@@ -208,7 +208,7 @@ class Gallery(Block):
 
 @dataclass(frozen=True)
 class Output(Block):
-    """The live output of a job, streamed from `path`."""
+    """A page section that streams a job's live output from the URL `path`."""
 
     path: str
 

@@ -1,4 +1,4 @@
-"""Forms and filters, whose controls and validation come from the REST API's pydantic models."""
+"""The console's forms and filters, whose fields and validation come from the REST API's pydantic models."""
 
 import re
 from collections.abc import Awaitable, Callable, Mapping, Sequence
@@ -84,7 +84,7 @@ class Form:
 
 @cache
 def _properties(model: type[BaseModel]) -> dict[str, dict[str, Any]]:
-    """Return each field's JSON Schema, with references and optional types resolved."""
+    """Return the JSON Schema of each field of a model, with references and optional types resolved."""
     schema = model.model_json_schema()
 
     def flatten(node: dict[str, Any]) -> dict[str, Any]:

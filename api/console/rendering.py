@@ -1,4 +1,4 @@
-"""Templates, static files and the reading of submitted values."""
+"""Rendering of the console's templates, serving of its static files and reading of form values."""
 
 import hashlib
 from http import HTTPStatus
@@ -50,7 +50,7 @@ _templates.globals.update(
 
 
 def get_path(request: Request) -> str:
-    """Return the request's path relative to the console's root."""
+    """Return the request's URL path without the prefix under which the console is mounted."""
     return request.url.path.removeprefix(CONSOLE_PATH)
 
 

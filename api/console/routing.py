@@ -1,4 +1,4 @@
-"""The registry of pages and actions, and the context that their handlers receive."""
+"""Registration of the console's pages and actions, and the context that their handlers receive."""
 
 import re
 from collections.abc import AsyncIterator, Awaitable, Callable
@@ -61,9 +61,9 @@ class Context:
 
     @asynccontextmanager
     async def platform(self) -> AsyncIterator[PlatformAccess]:
-        """Open a transaction across all workspaces.
+        """Open a database transaction that can see all workspaces.
 
-        Raise `member.scope` unless the member is a platform admin.
+        Raises `Forbidden` unless the signed-in member administers the whole installation.
         """
         self.access.principal.require(Scope.PLATFORM_ADMIN)
         async with self.resources.system_pool.acquire() as conn, conn.transaction():

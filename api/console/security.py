@@ -68,7 +68,7 @@ def require_secure_transport(request: Request) -> None:
 def is_background(request: Request) -> bool:
     """Return whether a request may have been made by a page refreshing itself rather than by the user.
 
-    Such requests do not count as activity that keeps the session alive.
+    Such requests do not postpone the session's idle timeout.
     """
     is_resource = request.headers.get("accept", "").startswith(("text/event-stream", "image/"))
     return is_resource or "x-live-update" in request.headers

@@ -66,8 +66,8 @@ async def list_lanes(access: PlatformAdmin) -> BusStatus:
 async def pause_lane(access: PlatformAdmin, lane: LaneName, body: ReasonRequest | None = None) -> LaneChanged:
     """Pause a lane (event consumer) after its current batch. Requires a platform-wide API key.
 
-    Other lanes keep running. Resume the lane within 7 days, or it loses the events that expire from the
-    outbox. The request is idempotent and is audited in every workspace.
+    Other lanes keep running. Events are kept for 7 days, so a lane that is paused for longer misses some. The
+    request is idempotent and is audited in every workspace.
     """
     changed = await checkpoints.set_paused(
         access.conn, lane, access.audit_context(get_reason(body)), paused=True

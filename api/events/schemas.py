@@ -17,7 +17,7 @@ Subject = Annotated[str, Field(max_length=256, pattern=r"^[\x21-\x7e]+$")]
 
 
 class DeadLettersQuery(PageQuery):
-    """Filters and pagination for dead letters."""
+    """Filters and pagination for listing the events that a consumer failed to handle (dead letters)."""
 
     lane: LaneName | None = Field(None, description="Filter by lane.")
     type: EventType | None = Field(None, description="Filter by event type.")
@@ -33,9 +33,9 @@ class DeadLettersQuery(PageQuery):
 
 
 class DeadLetterSelection(ReasonRequest):
-    """A filter for failed events (dead letters).
+    """A filter that selects failed events (dead letters) to retry or delete.
 
-    It needs one condition and selects the oldest 500 matches.
+    At least one condition must be set. If more than 500 events match, the oldest 500 are selected.
     """
 
     ids: Annotated[list[UUID], Field(max_length=MAX_BATCH_SIZE)] | None = None
@@ -75,7 +75,7 @@ class DeadLetterSummary(ResponseModel):
 
 
 class DeadLetter(DeadLetterSummary):
-    """A dead letter, including the full event."""
+    """An event that a consumer failed to handle (a dead letter), including the event's full data."""
 
     fields: dict[str, str] = Field(description="All fields of the stream entry.")
 

@@ -36,8 +36,8 @@ async def start_import(
 ) -> ImportStarted:
     """Import nmap XML, or JSON from nuclei, httpx, naabu or subfinder. The body is the file, up to 64 MiB.
 
-    An import scans nothing, triggers no runs and closes no existing findings or services. A malformed file
-    changes nothing. Unless `create_targets` is false, the key also needs `targets:write`.
+    An import scans nothing, starts no other runs, and never marks existing findings or services as gone. A
+    malformed file changes nothing. Unless `create_targets` is false, the key also needs `targets:write`.
     """
     workspace_id = require_workspace(principal, Scope.INVENTORY_WRITE)
     if query.create_targets:

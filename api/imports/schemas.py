@@ -35,7 +35,10 @@ class ImportStarted(ResponseModel):
 
 
 class ImportSummary(ResponseModel):
-    """The record counts of a scan file import so far: `read` = `merged` + `duplicate` + `rejected`."""
+    """How many records of an imported scan file have been processed so far, by outcome.
+
+    `read` is the sum of `merged`, `duplicate` and `rejected`.
+    """
 
     run_id: UUID
     status: RunStatus

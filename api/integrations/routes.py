@@ -114,7 +114,7 @@ async def delete_integration(
 async def disable_integration(
     access: WriteIntegrations, integration_id: IntegrationId, body: ReasonRequest | None = None
 ) -> Integration:
-    """Disable an integration. Its deliveries are logged as skipped until it is enabled. Idempotent."""
+    """Disable an integration. Until it is enabled, messages to it are logged as skipped. Idempotent."""
     ref, audit = _ref(access, integration_id), access.audit_context(get_reason(body))
     return Integration.model_validate(await service.disable_integration(access.conn, ref, audit))
 
@@ -123,7 +123,10 @@ async def disable_integration(
 async def enable_integration(
     access: WriteIntegrations, integration_id: IntegrationId, body: ReasonRequest | None = None
 ) -> Integration:
-    """Enable an integration. Deliveries are sent to it one at a time until the first succeeds. Idempotent."""
+    """Enable an integration. Idempotent.
+
+    Messages are sent to it one at a time until one succeeds.
+    """
     ref, audit = _ref(access, integration_id), access.audit_context(get_reason(body))
     return Integration.model_validate(await service.enable_integration(access.conn, ref, audit))
 
@@ -151,7 +154,7 @@ async def send_test_delivery(access: WriteIntegrations, integration_id: Integrat
 async def replay_deliveries(
     access: WriteIntegrations, integration_id: IntegrationId, body: ReplayRequest
 ) -> ReplayedDeliveries:
-    """Resend the deliveries created since a given time, oldest first and with the same event IDs."""
+    """Resend an integration's messages since a given time, oldest first and with the same event IDs."""
     ref, audit = _ref(access, integration_id), access.audit_context(body.reason)
     result = await replay.replay_deliveries(access.conn, ref, body.since, body.state, audit)
     return ReplayedDeliveries.model_validate(result)
@@ -165,7 +168,7 @@ async def backfill_integration(
 ) -> ReplayedDeliveries:
     """Send an integration the stored events from before it was created, oldest first.
 
-    Events that already have a delivery are skipped, so a second call continues after the first.
+    Events that were already queued for it are skipped, so a second call continues after the first.
     """
     filters = replay.BackfillFilter(body.since, body.until, body.events)
     ref, audit = _ref(access, integration_id), access.audit_context(body.reason)
@@ -195,7 +198,10 @@ async def get_delivery(access: ReadIntegrations, delivery_id: DeliveryId) -> Del
 async def replay_delivery(
     access: WriteIntegrations, delivery_id: DeliveryId, body: ReasonRequest | None = None
 ) -> Delivery:
-    """Resend a delivery with the same event ID. Idempotent while the new delivery is pending."""
+    """Send a past message to its integration again, with the same event ID.
+
+    Repeating the request has no effect until the new delivery has finished.
+    """
     audit = access.audit_context(get_reason(body))
     row = await replay.replay_delivery(access.conn, access.workspace_id, delivery_id, audit)
     return Delivery.model_validate(row)

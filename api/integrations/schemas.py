@@ -77,7 +77,7 @@ class IntegrationPatch(RequestModel):
 
 
 class Integration(ResponseModel):
-    """An integration and its delivery health."""
+    """An integration, such as a webhook, and whether recent deliveries to it have succeeded."""
 
     id: UUID
     kind: IntegrationKind
@@ -110,14 +110,14 @@ class IntegrationWithKey(Integration):
 
 
 class ReplayRequest(ReasonRequest):
-    """A selection of deliveries to resend."""
+    """A filter that selects past deliveries to send to an integration again."""
 
     since: Timestamp = Field(description="Replay up to 1,000 deliveries created since this time.")
     state: DeliveryState | None = Field(default=None, description="Replay only deliveries in this state.")
 
 
 class BackfillRequest(ReasonRequest):
-    """A selection of events from before the integration was created."""
+    """A filter that selects past events to send to an integration that was created after they occurred."""
 
     since: Timestamp = Field(description="Deliver up to 1,000 events that occurred since this time.")
     until: Timestamp | None = Field(default=None, description="Defaults to the integration's creation time.")
@@ -125,7 +125,7 @@ class BackfillRequest(ReasonRequest):
 
 
 class ReplayedDeliveries(ResponseModel):
-    """The number of deliveries that were queued to resend events or to send earlier ones."""
+    """The number of messages that a replay or backfill request queued for an integration."""
 
     deliveries: int
     has_more: bool = Field(description="True if more deliveries matched than one call can enqueue.")
@@ -156,7 +156,7 @@ class Delivery(ResponseModel):
 
 
 class DeliveryAttemptLog(ResponseModel):
-    """One attempt to send a delivery."""
+    """One attempt to send a message to an integration."""
 
     attempt: int
     outcome: DeliveryOutcome
@@ -168,7 +168,7 @@ class DeliveryAttemptLog(ResponseModel):
 
 
 class DeliveryDetail(Delivery):
-    """A delivery with its body and all of its attempts."""
+    """A message to an integration (a delivery), with its body and all attempts to send it."""
 
     body: JsonObject
     attempt_history: list[DeliveryAttemptLog]

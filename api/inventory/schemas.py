@@ -41,7 +41,7 @@ class BulkTriageRequest(TriageRequest):
 
 
 class TriageResponse(ResponseModel):
-    """The result of a triage request."""
+    """The result of changing the status of one or more findings."""
 
     changed: int = Field(description="The number of findings whose status or reason changed.")
 
@@ -177,7 +177,10 @@ class Finding(_AssetEntry):
 
 
 class FindingDetail(Finding):
-    """A finding, with what advisories say about its CVEs. Advisories never change the scanner's severity."""
+    """A finding, with information about its CVEs from security advisories.
+
+    The advisories never change the severity that the scanner reported.
+    """
 
     advisories: list[SubjectRow]
 

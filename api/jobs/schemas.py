@@ -42,7 +42,7 @@ class JobDiagnosis(ResponseModel):
 
 
 class PendingGroup(ResponseModel):
-    """Jobs that are pending for the same reason."""
+    """A group of jobs that are waiting to start for the same reason."""
 
     jobs: int
     explanation: PendingExplanation
@@ -104,7 +104,10 @@ class Job(ResponseModel):
 
 
 class RecordCounts(ResponseModel):
-    """The record counts of a completed job attempt: `read` = `merged` + `duplicate` + `rejected`."""
+    """How many records a job attempt produced (`read`), and how many of them were added to the inventory.
+
+    `read` is the sum of `merged`, `duplicate` and `rejected`.
+    """
 
     read: int = 0
     merged: int = 0

@@ -83,7 +83,7 @@ async def change_knowledge_settings(
 
 @router.get("/knowledge/pack")
 async def get_pack(access: ReadKnowledge) -> KnowledgePack:
-    """Get the pack: the YAML that defines which subjects, products and kinds of facts are extracted."""
+    """Get the knowledge base's extraction rules (pack), the YAML that says which facts to look for."""
     session = await read_session(access.conn, access.workspace_id)
     return KnowledgePack(yaml=session.settings.pack or default_pack_text())
 
@@ -201,7 +201,7 @@ async def submit_patches(access: WriteKnowledge, body: PatchRequest) -> QueuedWo
 
 @router.post("/knowledge/refresh", status_code=202)
 async def refresh_knowledge(access: WriteKnowledge) -> QueuedWork:
-    """Flag stale facts and download URL sources again now, instead of waiting for the daily refresh."""
+    """Flag the knowledge base's stale facts and download its URLs again now, instead of once a day."""
     item_id = await service.start_maintenance(await _lock(access), "refresh", access.audit_context(None))
     return QueuedWork(item_id=item_id)
 

@@ -53,7 +53,7 @@ class KnowledgeSettingsRequest(ReasonRequest):
 
 
 class KnowledgePack(ResponseModel):
-    """The workspace's pack: YAML that defines which subjects, products and kinds of facts are extracted."""
+    """The YAML rules (pack) that say which facts the knowledge base extracts from documents."""
 
     yaml: str
 

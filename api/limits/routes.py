@@ -104,7 +104,7 @@ async def delete_rate_limit(
 
 @router.put("/platform/rate-limits")
 async def set_platform_rate_limit(access: PlatformAdmin, body: NewPlatformRateLimit) -> RateLimit:
-    """Set a per-target rate limit that workspaces cannot override. Requires a platform-wide API key."""
+    """Limit the scan rate per target in all workspaces. Requires a platform-wide API key."""
     request = rate_limits.NewRate(None, body.per_second)
     return RateLimit.model_validate(
         await rate_limits.set_rate(access.conn, request, access.audit_context(body.reason))

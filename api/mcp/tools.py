@@ -117,7 +117,7 @@ class AgentTool(Generic[ArgumentsT]):
     is_read_only: bool = True
 
     async def call(self, access: Access, arguments: Mapping[str, object]) -> ResponseModel:
-        """Validate the arguments and run the tool in the caller's transaction.
+        """Validate the arguments and run this MCP tool in the caller's transaction.
 
         Raises:
             ValidationError: The arguments do not match the tool's schema.
@@ -237,7 +237,7 @@ TOOLS: Final = {tool.run.__name__: tool for tool in _TOOLS}
 
 
 def _truncate_item(item: WorkItemDetail) -> GetItemResult:
-    """Truncate a work item's lists and large objects, and list the truncated fields in `partial`."""
+    """Shorten a work item's large fields for an MCP response, and name those fields in `partial`."""
     full = item.model_dump(mode="json")
     truncated = {name: _truncate_value(value) for name, value in full.items()}
     partial = [name for name, value in full.items() if truncated[name] != value]
@@ -245,7 +245,7 @@ def _truncate_item(item: WorkItemDetail) -> GetItemResult:
 
 
 def _truncate_entry(entry: Mapping[str, object]) -> dict[str, object]:
-    """Truncate the long strings in one list entry."""
+    """Shorten the long strings in one entry of a list that an MCP tool returns."""
     return {name: _truncate_text(value) for name, value in entry.items()}
 
 

@@ -1,1 +1,1 @@
-"""Members, invitations and permission groups."""
+"""The API for workspace members, invitations and permission groups."""

@@ -57,7 +57,10 @@ async def get_member(access: WorkspaceAdmin, member_id: MemberId) -> Member:
 
 @router.put("/members/{member_id}/group", responses=problems(NotFound, Conflict))
 async def set_member_group(access: WorkspaceAdmin, member_id: MemberId, body: MemberGroup) -> Member:
-    """Move a member to another permission group. The caller needs all scopes of both groups."""
+    """Move a member to another permission group.
+
+    The caller must have every permission of both the old and the new group.
+    """
     audit = access.audit_context(body.reason)
     row = await members.move_member(
         access.conn, access.workspace_id, member_id, body.group, access.principal, audit
@@ -69,7 +72,10 @@ async def set_member_group(access: WorkspaceAdmin, member_id: MemberId, body: Me
 async def create_sign_in_link(
     access: WorkspaceAdmin, resources: AppResources, member_id: MemberId, body: ReasonRequest | None = None
 ) -> MemberLink:
-    """Create a sign-in link, valid for one hour. The caller needs all of the member's scopes."""
+    """Create a link that signs a member in to the web console, valid for one hour.
+
+    The caller must have every permission that the member has.
+    """
     member = await members.get_member(access.conn, access.workspace_id, member_id)
     access.principal.require_grantable(member.scopes)
     if member.status == "expired":
@@ -101,7 +107,10 @@ async def list_permission_groups(access: WorkspaceAdmin) -> Items[PermissionGrou
 
 @router.put("/permission-groups", responses=problems(Conflict))
 async def save_permission_group(access: WorkspaceAdmin, body: NewPermissionGroup) -> PermissionGroup:
-    """Create a permission group or replace its scopes. The caller needs all of the old and new scopes."""
+    """Create a permission group, or replace its permissions (scopes).
+
+    The caller must have every permission that the group has before and after the change.
+    """
     audit = access.audit_context(body.reason)
     row = await members.save_group(
         access.conn, access.workspace_id, body.name, body.scopes, access.principal, audit

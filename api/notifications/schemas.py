@@ -48,7 +48,7 @@ class UnreadCount(ResponseModel):
 
 
 class MarkRequest(RequestModel):
-    """The notifications to mark: either `ids` or `all`."""
+    """The notifications to mark as read or unread: either those listed in `ids`, or `all`."""
 
     ids: list[UUID] | None = Field(default=None, max_length=1_000)
     all: bool = False
@@ -67,7 +67,7 @@ class MarkRequest(RequestModel):
 
 
 class MarkResult(ResponseModel):
-    """The number of notifications that changed."""
+    """The number of notifications that were newly marked as read or unread."""
 
     changed: int
 

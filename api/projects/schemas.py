@@ -37,7 +37,7 @@ class ProjectPatch(RequestModel):
 
 
 class NormalizedProjectRule(ResponseModel):
-    """A project's rule for selecting assets, in canonical form. Target groups and targets are given by ID."""
+    """A rule that selects a project's assets, as stored: targets and groups are given by ID, not by name."""
 
     kind: RuleKind
     value: str

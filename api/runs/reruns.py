@@ -1,4 +1,4 @@
-"""Idempotent responses for the routes that rerun a job or run, or retry storing a job's result."""
+"""Shared handling for the API routes that rerun a job or a run, or retry storing a job's result."""
 
 from collections.abc import Awaitable, Callable
 from dataclasses import dataclass
@@ -17,7 +17,7 @@ from workflows.starters import RunToStart
 
 @dataclass(frozen=True, slots=True)
 class RerunResponder:
-    """A per-request dependency that performs a rerun and starts the new run's workflow."""
+    """A FastAPI dependency that builds the response of a rerun route and starts any new run's workflow."""
 
     response: Response
     background: BackgroundTasks
@@ -29,7 +29,10 @@ class RerunResponder:
         request: IdempotentRequest | None,
         action: Callable[[], Awaitable[rerun.RerunResult]],
     ) -> Rerun:
-        """Call `action` once per idempotency key, and set `Location` to the run that performs the rerun."""
+        """Perform a rerun by calling `action`, unless the request's idempotency key has already been used.
+
+        The response's `Location` header points to the run that contains the repeated jobs.
+        """
 
         async def perform() -> StoredResponse:
             result = await action()

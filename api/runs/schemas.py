@@ -91,7 +91,10 @@ class GapSubject(ResponseModel):
 
 
 class CoverageGap(ResponseModel):
-    """The jobs of one step that failed, or were cancelled, skipped or inconclusive, for the same reason."""
+    """A part of a run that was not scanned: the jobs of one step that gave no result for the same reason.
+
+    They may have failed, or been cancelled, skipped or inconclusive.
+    """
 
     step_id: str
     status: JobStatus
@@ -102,7 +105,7 @@ class CoverageGap(ResponseModel):
 
 
 class RunOutcome(ResponseModel):
-    """What a run did not scan, and why."""
+    """A summary of the hosts and services that a finished run did not scan, with the reasons."""
 
     warning: str | None = Field(description="Null if the run completed and reached at least one host.")
     gaps: list[CoverageGap]
@@ -150,7 +153,7 @@ class PriorityChanged(ResponseModel):
 
 
 class Rerun(ResponseModel):
-    """The new run or job that was created to repeat an earlier one."""
+    """The response to a rerun request, with the IDs of the run and job that repeat the original."""
 
     run_id: UUID = Field(description="A new run, or the original run if the job's step is still open.")
     job_id: UUID | None = Field(description="The new job; null when a step or run is repeated.")
@@ -158,7 +161,7 @@ class Rerun(ResponseModel):
 
 
 class Estimate(ResponseModel):
-    """The estimated remaining time, or the reason why it is `unknown`."""
+    """An estimate of the time until a run or step finishes, or the reason why there is no estimate."""
 
     left_s: float | None = Field(description="The estimated number of seconds until completion.")
     per_minute: float | None = Field(description="Jobs finished per minute.")
@@ -190,7 +193,7 @@ class RunProgress(ResponseModel):
 
 
 class RoutePlan(ResponseModel):
-    """The number of a step's jobs that a dry run predicts for one Temporal task queue."""
+    """The number of jobs that a step would send to one Temporal task queue, as predicted by a dry run."""
 
     task_queue: str
     network: str | None = Field(description="The internal network of the targets.")
@@ -215,7 +218,7 @@ class StepPlan(ResponseModel):
 
 
 class RunPlan(ResponseModel):
-    """The result of a dry run."""
+    """The jobs that a run would create, as predicted by a dry run that starts nothing."""
 
     name: str
     jobs: int

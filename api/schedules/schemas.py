@@ -153,7 +153,7 @@ class ScheduledRun(ResponseModel):
 
 
 class Schedule(ResponseModel):
-    """A recurring run."""
+    """A schedule that starts a scan run repeatedly."""
 
     id: UUID
     name: str

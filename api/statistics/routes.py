@@ -1,4 +1,4 @@
-"""Routes for statistics and summaries."""
+"""Routes for statistics and for the summaries of targets and workspaces."""
 
 from dataclasses import asdict
 from typing import Annotated
@@ -32,7 +32,7 @@ TargetId = Annotated[UUID, Path(description="The target's ID.")]
 async def get_statistics(
     access: ReadInventory, query: Annotated[StatisticQuery, Query()]
 ) -> Items[StatisticPoint]:
-    """List metric values per day, week or month, ordered by metric and then time."""
+    """List statistics per day, week or month, ordered by metric and then by time."""
     request = daily.SeriesQuery(select_metrics(query.metric), query.days, query.until, query.by)
     points = await daily.read_series(access.conn, access.workspace_id, request)
     return Items[StatisticPoint].model_validate({"items": points})
@@ -56,5 +56,5 @@ async def get_target_summary(access: ReadInventory, target_id: TargetId) -> Targ
 
 @router.post("/platform/summaries/rebuild")
 async def rebuild_summaries(access: PlatformAdmin) -> RebuildResult:
-    """Recount the target summaries of all workspaces in the background. Idempotent."""
+    """Recompute the asset and finding counts of all targets in all workspaces, in the background."""
     return RebuildResult(marked=await summaries.rebuild_all(access.conn))

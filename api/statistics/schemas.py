@@ -54,7 +54,7 @@ class _Summary(ResponseModel):
 
 
 class LastRun(ResponseModel):
-    """The newest run on a target."""
+    """The most recent scan run that included a target."""
 
     run_id: UUID
     name: str = Field(validation_alias="run_name")
@@ -81,6 +81,6 @@ class WorkspaceSummary(_Summary):
 
 
 class RebuildResult(ResponseModel):
-    """The result of requesting a summary rebuild."""
+    """The number of targets whose asset and finding counts will be recomputed."""
 
     marked: int = Field(description="The number of summaries scheduled for a recount.")

@@ -56,7 +56,10 @@ class FeedSubscriber:
     is_closed: bool = False
 
     def push(self, item: FeedItem) -> None:
-        """Queue an item that matches the filter, or close the subscription if its backlog is full."""
+        """Queue an event or notification for this client if it matches the client's filter.
+
+        If the queue is full, the subscription is closed instead.
+        """
         if self.is_closed or item.position <= self.start or not self.feed_filter.matches(item):
             return
         if self.items.qsize() >= MAX_BACKLOG:
@@ -65,9 +68,9 @@ class FeedSubscriber:
             self.items.put_nowait(item)
 
     def close(self, reason: CloseReason) -> None:
-        """Close the subscription, discarding its unread items and queuing `reason` as the last one.
+        """Close the subscription. Idempotent.
 
-        Idempotent.
+        Unread items are discarded, and the client's next and last item is `reason`.
         """
         if not self.is_closed:
             self.is_closed = True
@@ -115,7 +118,7 @@ class FeedHub:
     async def subscribe(
         self, feed_filter: FeedFilter, resume: int | None = None
     ) -> AsyncIterator[FeedSubscriber]:
-        """Subscribe to new items that match the filter, leaving out any up to position `resume`.
+        """Subscribe to the new events or notifications that match a filter and come after position `resume`.
 
         If there are too many subscribers, the returned subscription is already closed. Database errors
         propagate.

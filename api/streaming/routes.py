@@ -31,7 +31,7 @@ LastEventId = Annotated[
 
 
 class FeedQuery(BaseModel):
-    """Filters and the starting position of a stream."""
+    """The filters and the starting position for streaming events or notifications."""
 
     model_config = ConfigDict(extra="forbid", frozen=True)
 

@@ -42,13 +42,13 @@ class OutputChunk:
 
 @dataclass(eq=False, slots=True)
 class TailSubscriber:
-    """One client's queue of output. None in the queue closes the stream."""
+    """One client's queue of live job output. A None in the queue ends the client's stream."""
 
     workspace_id: UUID
     chunks: asyncio.Queue[OutputChunk | None] = field(default_factory=lambda: asyncio.Queue(_MAX_BACKLOG))
 
     def push(self, chunk: OutputChunk | None) -> None:
-        """Queue a chunk, dropping the oldest if the queue is full."""
+        """Queue output lines for this client, dropping the oldest queued lines if the queue is full."""
         if self.chunks.full():
             self.chunks.get_nowait()
         self.chunks.put_nowait(chunk)
@@ -91,9 +91,9 @@ class TailHub:
 
     @asynccontextmanager
     async def subscribe(self, job_id: UUID, workspace_id: UUID) -> AsyncIterator[TailSubscriber]:
-        """Subscribe to a job's output.
+        """Subscribe to a job's live output.
 
-        If there are too many subscribers, the subscription is already closed.
+        If there are too many subscribers, the returned subscription is already closed.
         """
         subscriber = TailSubscriber(workspace_id)
         try:

@@ -146,6 +146,6 @@ class GroupDetail(Group):
 
 
 class GroupChanged(GroupDetail):
-    """A group after its members were changed."""
+    """A target group, as it is after targets were added to it or removed from it."""
 
     changed: int = Field(description="The number of members added or removed.")

@@ -79,7 +79,7 @@ async def enqueue_work_items(
 
 @router.get("/work-items/counts")
 async def count_work_items(access: ReadWorkItems) -> WorkCounts:
-    """Count work items by lane (class of items), kind and status."""
+    """Count work items, grouped by kind, status and lane (`general` or `extraction`)."""
     found = await queries.count_items(access.conn, access.workspace_id)
     return WorkCounts.model_validate({"items": found})
 
@@ -94,7 +94,10 @@ async def list_work_kinds(access: ReadWorkItems, resources: AppResources) -> Ite
 async def list_work_dead_letters(
     access: ReadWorkItems, query: Annotated[WorkDeadLetterQuery, Query()]
 ) -> PageOf[WorkDeadLetter]:
-    """List the permanent failures of work items, newest first. Retry the work item to run it again."""
+    """List the permanent failures of work items (dead letters), newest first.
+
+    A failed item runs again only if it is retried manually.
+    """
     page = await dead_letters.list_dead_letters(
         access.conn, access.workspace_id, query.page, kind=query.kind, reason=query.reason, is_open=query.open
     )

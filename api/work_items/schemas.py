@@ -212,7 +212,7 @@ class WorkDeadLetterSummary(ResponseModel):
 
 
 class WorkDeadLetter(WorkDeadLetterSummary):
-    """A permanent failure, with the work item that it belongs to."""
+    """The record of a work item's permanent failure, together with that item."""
 
     item_id: UUID
     is_open: bool = Field(description="True until the item is retried.")
@@ -237,7 +237,7 @@ class WorkItemDetail(WorkItem):
 
 
 class WorkCount(ResponseModel):
-    """The number of work items that share a lane (class of items), kind and status."""
+    """The number of work items with the same kind, status and lane (`general` or `extraction`)."""
 
     lane: str
     kind: str

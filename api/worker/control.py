@@ -195,10 +195,10 @@ class ControlHub:
             await asyncio.sleep(PING_S)
 
     async def _confirm(self) -> None:
-        """Record which workers are connected to this replica, and mark workers on no replica as offline.
+        """Record in the database which scan workers are connected to this API process.
 
-        After a database outage, no worker is marked offline until every replica has had time to record its
-        workers.
+        Workers that are connected to no API process are marked offline. After a database outage, that waits
+        until every API process has had time to record its workers.
         """
         now = asyncio.get_running_loop().time()
         async with self._pool.acquire() as conn:

@@ -56,7 +56,10 @@ BodyT = TypeVar("BodyT", bound=BaseModel)
 
 @router.post("/join")
 async def join(request: Request) -> Response:
-    """Register a worker process, using an enrollment key (new host) or a token (restarted host)."""
+    """Register a scan worker process that has just started.
+
+    A new host authenticates with an enrollment key, and a known host with its worker token.
+    """
     resources, caller = get_resources(request), request.state.caller
     if isinstance(caller, Principal):
         caller.require(Scope.WORKER_JOIN)
@@ -149,7 +152,10 @@ async def credential(request: Request) -> Response:
 
 @router.get("/stream")
 async def stream(request: Request) -> StreamingResponse:
-    """Stream control messages as NDJSON. The open connection also signals the worker's presence."""
+    """Stream control messages, such as cancellations, to a scan worker as NDJSON.
+
+    The worker counts as online while this connection is open.
+    """
     lines = _stream_lines(get_resources(request).control, _require_worker(request))
     return StreamingResponse(lines, media_type="application/x-ndjson")
 
@@ -176,7 +182,11 @@ async def claim(request: Request) -> Response:
 
 @router.post("/bulk-claims")
 async def bulk_claims(request: Request) -> Response:
-    """Claim the jobs of several batches. A claim that fails gets null; sending it alone returns its error."""
+    """Assign the jobs of several batches to the calling scan worker in one request.
+
+    The response has null for each batch that could not be claimed. To learn why, the worker claims that batch
+    again in a request of its own.
+    """
     worker = _require_worker(request)
     requests = [
         _to_claim_request(worker, body) for body in (await _read_body(request, BulkClaimsBody)).requests
@@ -266,9 +276,11 @@ async def results(request: Request) -> Response:
 
 @router.post("/bulk-results")
 async def bulk_results(request: Request) -> Response:
-    """Store the results of several batches. One that fails gets null; sending it alone returns its error.
+    """Store the results of several batches of jobs in one request.
 
-    Each commits separately, because locking the attempts of several batches could deadlock with a cancel.
+    The response has null for each batch that was not stored. To learn why, the worker sends that batch again
+    in a request of its own. Each batch commits separately, because locking the jobs of several batches could
+    deadlock with a cancellation.
     """
     worker, resources = _require_worker(request), get_resources(request)
     bodies = (await _read_body(request, BulkResultsBody)).requests
@@ -295,7 +307,10 @@ async def _stage(resources: Resources, worker: Worker, body: ResultsBody) -> Map
 async def _stage_upload(
     resources: Resources, submission: staging.ResultSubmission, uploaded: ObjectBody
 ) -> staging.StagingResult:
-    """Stage results whose records are in the bucket, after checking that this worker uploaded them."""
+    """Record job results whose scan records the worker uploaded to object storage.
+
+    The object must exist and must have been uploaded by the same worker.
+    """
     async with resources.system_pool.acquire() as conn:
         dispatch = await fleet_service.find_dispatch(conn, submission.dispatch_id)
         if dispatch is None:  # The run and its jobs were deleted.
@@ -357,7 +372,7 @@ def _object_ref(uploaded: ObjectBody, dispatch: DispatchContext) -> staging.Obje
 
 @router.post("/tails")
 async def tail(request: Request) -> Response:
-    """Relay a running job's output to its current subscribers without storing it."""
+    """Forward a running job's output to the clients that are following it live, without storing it."""
     worker = _require_worker(request)
     body = await _read_body(request, TailBody)
     async with get_resources(request).system_pool.acquire() as conn:

@@ -121,7 +121,7 @@ class JobOutcomeBody(_Body):
 
     @property
     def staged(self) -> staging.JobOutcome:
-        """The sanitized outcome, ready to be stored."""
+        """This outcome with the worker's untrusted text sanitized, ready to be stored."""
         coverage = sanitize_json(self.coverage)
         return staging.JobOutcome(
             job_id=self.job_id,

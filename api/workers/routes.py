@@ -55,7 +55,7 @@ async def rotate_worker_token(
 async def drain_worker(
     access: ScopedWriteWorkers, worker_id: WorkerId, body: ReasonRequest | None = None
 ) -> WorkerActionResult:
-    """Let a worker finish its running jobs without claiming new ones."""
+    """Stop giving new jobs to a scan worker. Its running jobs finish."""
     audit = access.audit_context(get_reason(body))
     changed = await fleet_service.drain_worker(access.conn, access.workspace_id, worker_id, audit)
     return WorkerActionResult(worker_id=worker_id, changed=changed)
@@ -88,7 +88,7 @@ async def revoke_worker(
 async def delete_worker(
     access: ScopedWriteWorkers, worker_id: WorkerId, reason: ReasonQuery = None
 ) -> WorkerActionResult:
-    """Delete an offline or revoked worker. Its past attempts still refer to it."""
+    """Delete an offline or revoked scan worker. The history of the jobs that it ran is kept."""
     changed = await fleet_service.delete_worker(
         access.conn, access.workspace_id, worker_id, access.audit_context(reason)
     )

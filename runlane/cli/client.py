@@ -77,7 +77,10 @@ _HINTS: Final = {
 
 
 class ApiClient(RestClient):
-    """The SDK's client with lookups by name or ID suffix. It raises CommandError on any failure."""
+    """The SDK's REST client, extended to find resources by name or by the end of their ID.
+
+    It raises `CommandError` on any failure.
+    """
 
     def __init__(self, profile: ClientProfile) -> None:
         super().__init__(profile.api_url, profile.api_key)

@@ -72,7 +72,7 @@ class DemoResult:
 
     @property
     def succeeded(self) -> bool:
-        """Whether the scan completed and found exactly the expected inventory and vulnerable services."""
+        """Whether the demo's scan completed and found exactly the expected results."""
         return self.status == RunStatus.COMPLETED and not self.missing and not self.unexpected
 
 

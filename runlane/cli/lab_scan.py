@@ -26,7 +26,7 @@ def has_browser(client: ApiClient) -> bool:
 def start_scan(client: ApiClient, manifest: LabManifest, resolver: str, *, name: str = "demo") -> str:
     """Start a scan of the local test network's domain and return the run ID.
 
-    The run includes a screenshot step if the manifest expects screenshots.
+    The run includes a screenshot step if the expected results (`manifest`) include screenshots.
     """
     config = {
         "*": {"resolver": resolver, "allow": list(manifest.networks)},

@@ -236,15 +236,15 @@ def print_all(path: str, columns: Sequence[Column], query: Query | None = None, 
 
 @dataclass(frozen=True, slots=True)
 class ScopedCollection:
-    """A collection that exists both per workspace and platform-wide."""
+    """An API list, such as job limits, that has one path for a workspace and one for the whole platform."""
 
     kind: str
     columns: Sequence[Column]
 
     def path(self, platform: bool) -> str:
-        """Return the platform or workspace API path."""
+        """Return the list's API path, either the platform-wide one or the workspace's."""
         return f"/v1/platform/{self.kind}" if platform else f"/v1/{self.kind}"
 
     def print(self, platform: bool, *, as_json: bool) -> None:
-        """Fetch and print the collection."""
+        """Fetch the list from the API and print it."""
         print_all(self.path(platform), self.columns, as_json=as_json)

@@ -93,7 +93,7 @@ class Platform:
 
     @property
     def workspace_id(self) -> UUID:
-        """The ID of the default workspace."""
+        """The ID of the installation's default workspace."""
         return UUID(self.profile.workspace_id)
 
 
@@ -125,7 +125,7 @@ async def open_platform(options: PlatformOptions, env: Mapping[str, str]) -> Asy
 
 @dataclass(frozen=True, slots=True)
 class _Seeded:
-    """The initial database state that the local processes need in order to start."""
+    """The API credentials that a local installation's processes start with, and when a worker last joined."""
 
     profile: ClientProfile
     last_join: datetime | None

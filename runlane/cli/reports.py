@@ -1,4 +1,4 @@
-"""Report files, and the terminal views of reports, run summaries and run comparisons."""
+"""Writing of report files, and printing of reports, run summaries and run comparisons in the terminal."""
 
 import os
 from collections import defaultdict

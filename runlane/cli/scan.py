@@ -215,10 +215,10 @@ async def _allow(state_dir: Path, workspace_id: UUID, networks: Sequence[str]) -
 
 
 def _refused_addresses(report: Json) -> list[str]:
-    """Return candidates for the addresses that a scan refused to contact because they are not allowed.
+    """Return every word of the error messages of jobs that were refused a forbidden address.
 
-    The result is every word in the error messages of the refused jobs; the caller picks out the addresses.
-    Those messages are the only record of what a host name resolved to on the worker.
+    The caller picks out the words that are IP addresses. These messages are the only record of what a host
+    name resolved to on the worker.
     """
     return [
         word.rstrip(".")
@@ -231,9 +231,9 @@ def _refused_addresses(report: Json) -> list[str]:
 
 
 def _missing_networks(values: Iterable[str], allow: Sequence[str]) -> list[str]:
-    """Return, as CIDRs, the addresses and networks in `values` that must be added to `allow` to be scanned.
+    """Return the addresses in `values` that the allow-list `allow` does not cover yet, as CIDRs.
 
-    Values that are not addresses, or that can never be allowed, are ignored.
+    Values that are not addresses or networks, or that can never be allowed, are ignored.
     """
     missing = []
     for value in dict.fromkeys(values):

@@ -24,7 +24,7 @@ _DECIDED_ELSEWHERE = frozenset({Outcome.CANCELLED, Outcome.STALE})
 
 
 def render_states() -> str:
-    """Render each state machine as a Markdown diagram and table."""
+    """Render the status transitions of runs, jobs and other resources as Markdown diagrams and tables."""
     parts = [
         "<!-- Generated from the job and work item state machines by `runlane docs`. Do not edit. -->",
         "# States",

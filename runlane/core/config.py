@@ -42,7 +42,7 @@ class TemporalConfig:
 
     @property
     def target(self) -> str:
-        """The address as host:port."""
+        """The Temporal server's address as host:port."""
         return self.address.removeprefix(_TLS_SCHEME)
 
     @property

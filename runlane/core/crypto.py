@@ -25,7 +25,7 @@ _ID_BYTES: Final = 6
 
 @dataclass(frozen=True, slots=True)
 class EncryptedValue:
-    """The stored form of a secret."""
+    """An encrypted secret, in the form in which it is stored in the database."""
 
     key_id: str
     nonce: bytes
@@ -34,7 +34,10 @@ class EncryptedValue:
 
 @dataclass(frozen=True, slots=True)
 class Keyring:
-    """Keys by id, newest first. The newest key encrypts; every key can decrypt."""
+    """The keys that encrypt stored secrets, by id and newest first.
+
+    The newest key encrypts; every key can decrypt.
+    """
 
     _keys: dict[str, AESGCM] = field(default_factory=dict, repr=False)
 

@@ -10,7 +10,10 @@ delimiter."""
 
 
 def csv_cell(value: object) -> str:
-    """Format a value, with an apostrophe before anything that could be a formula. Source: CWE-1236."""
+    """Format a value as a CSV cell that a spreadsheet will not evaluate.
+
+    Text that could be a formula is prefixed with an apostrophe. Source: CWE-1236.
+    """
     if value is None:
         return ""
     if isinstance(value, datetime):

@@ -68,9 +68,9 @@ class _Budget:
     left: int
 
     def take(self, size: int) -> bool:
-        """Subtract `size` from the remaining budget.
+        """Subtract `size` from the remaining size limit of the value being sanitized.
 
-        Return False, and subtract nothing, if it does not fit.
+        Returns False, and subtracts nothing, if less than `size` remains.
         """
         if size > self.left:
             return False

@@ -153,7 +153,7 @@ def shard_workflow_id(run_id: UUID, step_id: str, number: int) -> str:
 
 
 def work_lane_workflow_id(lane: str) -> str:
-    """Return the id of the workflow that tells queue workers to claim the items of one capacity class."""
+    """Return the id of the workflow that tells queue workers to claim one class (`lane`) of work items."""
     return f"work/{lane}"
 
 
@@ -248,12 +248,12 @@ workspace_subject: Final = _subject_builder("workspace/")
 
 
 def step_subject(run_id: UUID, step_id: str) -> str:
-    """Return the CloudEvents subject of a run's step."""
+    """Return the CloudEvents `subject` attribute that identifies one step of a run."""
     return f"{RUN_PREFIX}{run_id}/{step_id}"
 
 
 def parse_subject_id(subject: str) -> UUID:
-    """Extract the id from a subject of the form `kind/id`."""
+    """Extract the resource's id from an event subject of the form `<resource type>/<id>`."""
     return UUID(subject.rpartition("/")[2])
 
 

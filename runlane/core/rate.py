@@ -1,4 +1,4 @@
-"""Allocation of rate limits (packets or requests per second) among jobs, and pacing within a job.
+"""Division of a scan rate limit (packets or requests per second) among concurrent jobs.
 
 A limit is split into a few large shares. Many small shares would give the same total throughput but make jobs
 run into their timeouts.
@@ -45,9 +45,10 @@ class RateBudget:
         return max(0, self.per_second - self.used)
 
     def share(self, min_share: int = 1) -> int:
-        """Return the rate that this limit can grant the next job, or 0 if the job must wait.
+        """Return the packets or requests per second that this limit can grant the next job.
 
-        The share is at least `min_share`, unless the whole limit is lower.
+        The result is 0 if the job must wait. Otherwise it is at least `min_share`, unless the whole limit is
+        lower than that.
         """
         share = min(self.remaining, max(DEFAULT_SHARE_PER_S, -(-self.per_second // MAX_SHARES), min_share))
         return share if share >= min(min_share, self.per_second) else 0
@@ -65,7 +66,10 @@ class RateAllocator:
         return any(key in self._rates for key in keys)
 
     def share(self, keys: Sequence[Hashable]) -> int | None:
-        """Return the rate that the limits in `keys` allow a job: None if unlimited, 0 if it must wait."""
+        """Return the rate that the rate limits named by `keys` can grant a job, without allocating it.
+
+        The result is None if no limit applies, and 0 if the job must wait.
+        """
         return min(
             (self._rates[key].share(self._min_share) for key in keys if key in self._rates), default=None
         )

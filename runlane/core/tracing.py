@@ -42,7 +42,10 @@ def current_traceparent() -> str | None:
 
 
 def resume_trace(traceparent: str | None) -> AbstractContextManager[None]:
-    """Make a stored context the parent of the block's spans. Without a valid one, a new trace starts."""
+    """Continue a stored trace: make the W3C `traceparent` the parent of spans started in the block.
+
+    If it is missing or invalid, a new trace starts.
+    """
     return nullcontext() if _tracer is None else _tracer.resume(traceparent)
 
 
@@ -54,7 +57,7 @@ def start_span(name: str, kind: SpanKind, attributes: Attributes) -> "Iterator[S
 
 
 def mark_failed(span: "Span", error_type: str) -> None:
-    """Give a span the error status. `error_type` must come from a fixed set."""
+    """Mark a tracing span as failed. `error_type` must be a constant, never text from an error message."""
     from opentelemetry.trace import StatusCode
 
     span.set_status(StatusCode.ERROR)

@@ -48,7 +48,7 @@ def field_errors(error: ValidationError, prefix: str = "", *, show_values: bool 
 
 
 def to_invalid(error: ValidationError, subject: str, code: str) -> Invalid:
-    """Convert the validation error of a document, which `subject` names (for example "manifest")."""
+    """Convert a pydantic error to `Invalid`. `subject` names what was validated, for example "manifest"."""
     detail = f"The {subject} is not valid. Correct the listed fields."
     if error.error_count() > MAX_ERRORS:
         detail += f" Only the first {MAX_ERRORS} of {error.error_count()} errors are listed."
@@ -57,7 +57,10 @@ def to_invalid(error: ValidationError, subject: str, code: str) -> Invalid:
 
 
 def raise_nested(errors: Mapping[str, str]) -> None:
-    """Report errors, if any, from a validator. The keys are paths relative to the value being validated."""
+    """Raise several field errors from a pydantic validator. Do nothing if there are none.
+
+    The errors are keyed by field path, relative to the value being validated.
+    """
     if errors:
         raise ValidationError.from_exception_data(
             "nested",

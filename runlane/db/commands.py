@@ -30,7 +30,7 @@ from runlane.db.tables.runs import commands, job_histories
 
 
 class CommandKind(StrEnum):
-    """The values of `commands.kind`."""
+    """The types of request to Temporal that can be queued in the `commands` table."""
 
     START_RUN = "start_run"
     NUDGE = "nudge"
@@ -55,7 +55,7 @@ class OpenRun:
 
 @dataclass(frozen=True, slots=True)
 class TemporalCommand:
-    """A command for Temporal that is due to be sent."""
+    """A request to Temporal that was queued in the database and is due to be sent."""
 
     command_id: int
     kind: CommandKind
@@ -115,7 +115,10 @@ WHERE commands.id = u.id
 
 
 async def enqueue_start(conn: Connection, workspace_id: UUID, run_id: UUID, *, delay_s: float = 0.0) -> int:
-    """Enqueue a start or restart of a run's workflow in the current trace, and return the command id."""
+    """Queue a request to start or restart a run's workflow, and return the request's id.
+
+    The current trace context is stored with it.
+    """
     values: dict[str, object] = {"due_at": query.clock_timestamp() + timedelta(seconds=delay_s)}
     if traceparent := tracing.current_traceparent():
         values["payload"] = {"traceparent": traceparent}
@@ -123,7 +126,7 @@ async def enqueue_start(conn: Connection, workspace_id: UUID, run_id: UUID, *, d
 
 
 async def enqueue_schedule_sync(conn: Connection, workspace_id: UUID, schedule_id: UUID) -> int:
-    """Enqueue a sync of a schedule to Temporal, and return the command id."""
+    """Queue a request to copy a schedule from the database to Temporal, and return the request's id."""
     return await _enqueue(conn, workspace_id, CommandKind.SCHEDULE, names.schedule_id(schedule_id))
 
 
@@ -163,13 +166,16 @@ async def mark_done(conn: Connection, command_ids: Sequence[int]) -> None:
 
 
 async def postpone(conn: Connection, errors: Mapping[int, str], max_delay_s: float) -> None:
-    """Record each command's error and postpone it, by a delay that doubles from 0.5 s to `max_delay_s`."""
+    """Record the errors of queued Temporal requests that failed, and schedule their retries.
+
+    The delay starts at 0.5 s and doubles with each failure, up to `max_delay_s`.
+    """
     if errors:
         await conn.execute(_POSTPONE, list(errors), list(errors.values()), max_delay_s, False)
 
 
 async def park(conn: Connection, errors: Mapping[int, str]) -> None:
-    """Postpone commands that failed unexpectedly, and flag them as "parked" for monitoring."""
+    """Postpone queued Temporal requests that raised an unexpected error, and flag them for monitoring."""
     if errors:
         await conn.execute(_POSTPONE, list(errors), list(errors.values()), MAX_PARKED_DELAY_S, True)
 

@@ -121,7 +121,7 @@ def encode_json(value: object) -> str:
 
 
 async def register_codecs(connection: "Connection") -> None:
-    """Set up JSON as Python objects, and declare the array types in `ARRAY_TYPES`."""
+    """Configure a connection to convert JSON to Python objects, and declare the types in `ARRAY_TYPES`."""
     codec: dict[str, Any] = {"encoder": encode_json, "decoder": orjson.loads, "schema": "pg_catalog"}
     await connection.set_type_codec("jsonb", **codec)
     await connection.set_type_codec("json", **codec)

@@ -52,11 +52,14 @@ class Quota:
     maximum: int
 
     async def lock(self, conn: Connection, workspace_id: UUID | None) -> None:
-        """Serialize the workspace's writers to the table until the transaction ends."""
+        """Block the workspace's other writers to this table until the transaction ends."""
         await locks.lock(conn, f"quota/{self.table.name}/{workspace_id}")
 
     async def reserve(self, conn: Connection, workspace_id: UUID | None, *conditions: Condition) -> None:
-        """Lock the workspace's quota and check that one more row fits. Only rows meeting `conditions` count.
+        """Check that the workspace may add one more row to this table.
+
+        Only rows that meet `conditions` count. An advisory lock keeps the answer true until the transaction
+        ends.
 
         Raises:
             Conflict: `<resource>.too_many`.

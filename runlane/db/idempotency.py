@@ -39,7 +39,7 @@ class IdempotentRequest:
 
 @dataclass(frozen=True, slots=True)
 class StoredResponse:
-    """The HTTP status and body to replay."""
+    """The saved HTTP status and body of a response, which are returned again if the request is repeated."""
 
     status: int
     response: dict[str, object]
@@ -53,7 +53,7 @@ def hash_body(body: object) -> bytes:
 async def run_once(
     conn: Connection, request: IdempotentRequest | None, operation: Callable[[], Awaitable[StoredResponse]]
 ) -> StoredResponse:
-    """Run `operation`, unless the request has a key with a stored response from the last 24 hours.
+    """Run `operation`, or return the saved response if its idempotency key was used in the last 24 hours.
 
     Raises:
         RequestInFlight, Invalid: See `lock_key`.
@@ -75,7 +75,9 @@ async def run_once(
 
 
 async def lock_key(conn: Connection, request: IdempotentRequest) -> StoredResponse | None:
-    """Lock the key until the transaction ends, and return its response from the last 24 hours, if any.
+    """Lock an idempotency key until the transaction ends.
+
+    Return the response that was saved for it in the last 24 hours, if any.
 
     Raises:
         RequestInFlight: Another transaction holds the key.

@@ -49,22 +49,25 @@ def try_lock_sql(name_sql: str) -> str:
 
 
 async def lock(conn: Connection, name: str) -> None:
-    """Wait for an exclusive lock."""
+    """Take an exclusive advisory lock until the transaction ends, waiting if necessary."""
     await conn.execute(f"SELECT {lock_sql('$1')}", name)
 
 
 async def lock_shared(conn: Connection, name: str) -> None:
-    """Wait for a shared lock."""
+    """Take a shared advisory lock until the transaction ends, waiting if necessary."""
     await conn.execute("SELECT pg_advisory_xact_lock_shared(hashtextextended($1, 0))", name)
 
 
 async def try_lock(conn: Connection, name: str) -> bool:
-    """Take an exclusive lock without waiting. Return False if another session holds it."""
+    """Take an exclusive advisory lock without waiting. Return False if another session holds it."""
     return bool(await conn.fetchval(f"SELECT {try_lock_sql('$1')}", name))
 
 
 async def lock_inventory(conn: Connection, target_ids: Iterable[UUID]) -> None:
-    """Lock the inventory of targets, in key order so that concurrent merges cannot deadlock."""
+    """Take the advisory lock on each target's scan results (inventory) until the transaction ends.
+
+    The locks are taken in a fixed order, so that concurrent transactions cannot deadlock.
+    """
     # The last four bytes of a UUIDv7 are random.
     if keys := sorted({int.from_bytes(target.bytes[-4:], signed=True) for target in target_ids}):
         statement = "SELECT pg_advisory_xact_lock($1::int4, key) FROM unnest($2::int4[]) AS key"

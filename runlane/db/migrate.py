@@ -64,7 +64,7 @@ async def is_at_head(url: str) -> bool:
 
 
 async def seed_tools(pool: Pool) -> None:
-    """Insert or update the built-in tools."""
+    """Insert or update the database rows that describe the built-in scan tools."""
     rows = [
         {
             "id": tool.name,
@@ -91,7 +91,7 @@ async def seed_tools(pool: Pool) -> None:
 
 @cache
 def revisions() -> tuple[str, ...]:
-    """Return the known revisions, newest first, without importing the migration files."""
+    """Return the Alembic revisions of this release, newest first, without importing the migration files."""
     folder = Path(str(resources.files("migrations"))) / "versions"
     texts = [path.read_text() for path in folder.glob("*.py")]
     parents = {_first_match(_REVISION, text): _first_match(_DOWN_REVISION, text) for text in texts}
@@ -103,7 +103,7 @@ def revisions() -> tuple[str, ...]:
 
 
 def head() -> str:
-    """Return the newest known revision."""
+    """Return the newest Alembic revision of this release."""
     return revisions()[0]
 
 

@@ -201,7 +201,7 @@ def any_of(column: ColumnElement[Any], values: Iterable[object]) -> Condition:
 
 
 def inline(constant: str) -> ColumnElement[str]:
-    """Write a constant into the SQL text, so that generic plans can use partial indexes.
+    """Write a constant into the SQL text instead of binding it, so that cached plans can use partial indexes.
 
     Never pass user input.
     """
@@ -209,7 +209,7 @@ def inline(constant: str) -> ColumnElement[str]:
 
 
 def clock_timestamp() -> ColumnElement[datetime]:
-    """Build the database's current time, which keeps advancing during a transaction."""
+    """Build the SQL expression `clock_timestamp()`, which unlike `now()` advances during a transaction."""
     return func.clock_timestamp(type_=DateTime(timezone=True))
 
 

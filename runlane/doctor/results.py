@@ -17,7 +17,7 @@ class CheckLevel(StrEnum):
 
 @dataclass(frozen=True, slots=True)
 class CheckResult:
-    """One line of `runlane doctor`."""
+    """The outcome of one diagnostic check, which `runlane doctor` prints as one line."""
 
     name: str
     level: CheckLevel

@@ -53,7 +53,7 @@ def open_connection(url: str) -> AbstractAsyncContextManager[Connection]:
 
 
 async def check_postgres(settings: Settings) -> list[CheckResult]:
-    """Check the server version, the privileges of the three roles, the schema revision and disk space."""
+    """Check PostgreSQL's version, the privileges of Runlane's roles, the schema revision and disk space."""
     roles = await asyncio.gather(
         _check_role("owner", settings, "database_url", bypasses_rls=False),
         _check_role("runlane_api", settings, "database_api_url", bypasses_rls=False),
@@ -260,7 +260,7 @@ def evaluate_bus(bus: BusStatus) -> CheckResult:
 
 
 async def check_work_queue(settings: Settings) -> list[CheckResult]:
-    """Check for due work that no worker claims. Skipped if PostgreSQL is unreachable."""
+    """Check for work items that are due but that no worker claims. Skipped if PostgreSQL is unreachable."""
     if not settings.database_system_url:
         return []
     try:

@@ -22,4 +22,4 @@ class StackBusy(errors.Conflict):
 
 
 class ServerNotFound(StackError):
-    """Neither the wheels nor the system has a supported executable for a server."""
+    """No supported executable for a server was found, in the installed Python wheels or on the system."""

@@ -110,7 +110,7 @@ class PostgresServer(EmbeddedServer):
         await asyncio.to_thread(_run, argv, env)
 
     def _clean_up_after_crash(self) -> None:
-        """Kill orphaned backends and remove a stale lock file, either of which prevents a start.
+        """Kill orphaned PostgreSQL backends and remove a stale lock file, either of which prevents a start.
 
         A server started manually on this cluster is recognized by its working directory and left alone.
         """

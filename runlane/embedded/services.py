@@ -16,7 +16,7 @@ PROBE_TIMEOUT_S: Final = 3.0
 
 
 class EmbeddedServer(ABC):
-    """An embedded server with its own subfolder of the state folder."""
+    """A server of a local installation, such as PostgreSQL, that keeps its data in its own subfolder."""
 
     name: ClassVar[str]
     port_names: ClassVar[tuple[str, ...]]

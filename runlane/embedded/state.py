@@ -73,7 +73,10 @@ class ProcessRecord:
 
 @dataclass(repr=False)
 class StackState:
-    """The contents of `state.json`. Every change is saved immediately and atomically."""
+    """A local installation's ports, secrets and processes, as stored in `state.json`.
+
+    Every change is saved immediately and atomically.
+    """
 
     _path: Path
     _ports: dict[str, int]
@@ -124,7 +127,7 @@ class StackState:
 
     @property
     def processes(self) -> dict[str, ProcessRecord]:
-        """A copy of the process records, in start order."""
+        """A copy of the recorded processes of this installation, in the order in which they started."""
         return dict(self._processes)
 
     def record(self, name: str, process: ProcessRecord) -> None:
@@ -161,7 +164,7 @@ def prepare_folder(folder: Path) -> Path:
 
 @contextmanager
 def hold_lock(folder: Path) -> Iterator[None]:
-    """Hold the folder's supervisor lock, which the kernel releases if this process dies.
+    """Lock the state folder, so that only one supervisor uses it. The kernel unlocks it if this process dies.
 
     Raises:
         StackBusy: Another process holds the lock.
@@ -189,7 +192,7 @@ def hold_lock(folder: Path) -> Iterator[None]:
 
 
 def lock_holder(folder: Path) -> ProcessRecord | None:
-    """Return the process that holds the supervisor lock, if any."""
+    """Return the supervisor process that has locked the state folder, or None if it is not locked."""
     try:
         record = ProcessRecord(**json.loads((folder / "lock").read_text()))
     except (FileNotFoundError, ValueError, TypeError):

@@ -261,7 +261,7 @@ class Stack:
                 return
 
     def _reassign_busy_ports(self, service: EmbeddedServer) -> bool:
-        """Give up those ports of a server that another process is using, and return whether there were any.
+        """Unassign a server's ports that another process is using, and return whether there were any.
 
         New ports are allocated when the server next starts.
         """

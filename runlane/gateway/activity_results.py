@@ -1,4 +1,4 @@
-"""Sanitization of the activity results that workers report.
+"""Sanitization of the Temporal activity results that untrusted scan workers report.
 
 A workflow cannot decode a result with zero or several payloads: its task would fail forever and block the
 run. Discarding such a result loses nothing, because job outcomes are stored in the database.
@@ -23,17 +23,23 @@ _NULL: Final = Payload(metadata={_ENCODING: b"binary/null"})
 
 
 def sanitize_result(reported: Payloads) -> Payloads:
-    """Return a worker's activity result, redacted, or null unless it is one payload of acceptable size."""
+    """Return a scan worker's activity result with credentials masked.
+
+    A result that is too large, or is not exactly one payload, is replaced by null.
+    """
     return Payloads(payloads=_sanitize_payloads(reported) or [_NULL])
 
 
 def sanitize_details(reported: Payloads) -> Payloads:
-    """Return a worker's heartbeat details, redacted. Drop them unless they are one small payload."""
+    """Return a scan worker's heartbeat details with credentials masked.
+
+    Details that are too large, or are not exactly one payload, are dropped.
+    """
     return Payloads(payloads=_sanitize_payloads(reported))
 
 
 def sanitize_failure(reported: Failure) -> Failure:
-    """Convert any failure to an application failure without causes or details."""
+    """Reduce a failure that a scan worker reports to an application failure without causes or details."""
     info = reported.application_failure_info
     sanitized = Failure(
         message=_sanitize_text(reported.message), stack_trace=_sanitize_text(reported.stack_trace)

@@ -36,7 +36,10 @@ class PollRecorder:
 
     @contextmanager
     def track(self, polled: WorkerPoll | None) -> Iterator[None]:
-        """Track an activity poll for the duration of the block. Pass None for other polls."""
+        """Record that a worker is polling an activity task queue while the block runs.
+
+        Pass None for any other kind of poll, which is not recorded.
+        """
         if polled is None:
             yield
             return

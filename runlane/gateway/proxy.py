@@ -52,7 +52,7 @@ class _CachedResponse:
 
 @dataclass(frozen=True, slots=True)
 class _Call:
-    """An authorized call with its rewritten request."""
+    """A scan worker's gRPC call that has been authorized, with its request rewritten for Temporal."""
 
     method: str
     rule: MethodRule
@@ -167,7 +167,11 @@ class Gateway(grpc.GenericRpcHandler):
                 return await self._call_upstream(call, call.timeout_s)
 
     async def _poll(self, call: _Call, poll: OpenPoll) -> bytes:
-        """Forward a poll to Temporal once the worker is online and not draining. Abort it if that changes."""
+        """Forward a scan worker's task queue poll to Temporal as soon as the worker may receive tasks.
+
+        That is, when it is online and has not been told to stop taking jobs. If that changes, the poll is
+        aborted.
+        """
         loop = asyncio.get_running_loop()
         ends_at_s = loop.time() + call.timeout_s
         try:

@@ -23,7 +23,10 @@ def derive_signing_key(pepper: bytes) -> bytes:
 
 @dataclass(frozen=True, slots=True)
 class TaskTokenSigner:
-    """Signer for one worker process. Empty tokens and names stay empty when signed."""
+    """Signs Temporal task tokens so that only one worker process can use them.
+
+    An empty token or name stays empty when signed.
+    """
 
     key: bytes = field(repr=False)
     worker_id: UUID
@@ -33,7 +36,10 @@ class TaskTokenSigner:
         return self._digest(kind, token) + token if token else b""
 
     def verify(self, kind: str, signed: bytes) -> bytes:
-        """Return the original token. Raises NOT_FOUND if it was not signed for this worker process."""
+        """Check a signed task token and return Temporal's original token.
+
+        Raises a NOT_FOUND error if it was not signed for this worker process.
+        """
         signature, token = signed[:_SIGNATURE_BYTES], signed[_SIGNATURE_BYTES:]
         if not token or not hmac.compare_digest(signature, self._digest(kind, token)):
             raise no_such_task()

@@ -1,4 +1,4 @@
-"""The gateway's cache of worker rows, and the open polls that depend on them.
+"""The gateway's cache of scan workers' database rows, and its record of their open task queue polls.
 
 A row is reloaded on NOTIFY, and every second while its worker is polling because notifications can be lost.
 Polls are aborted as soon as their worker becomes ineligible, or it would receive tasks that it never runs.
@@ -83,7 +83,10 @@ class _CacheEntry:
     reload_lock: asyncio.Lock = field(default_factory=asyncio.Lock)
 
     def update(self, state: WorkerState | None, began_s: float) -> None:
-        """Store the worker state that was read at `began_s`, and abort polls that are no longer allowed."""
+        """Store a worker's database state, and abort any of its polls that are no longer allowed.
+
+        `began_s` is the time at which the state was read. An older read never replaces a newer one.
+        """
         if began_s < self.read_at_s:
             return  # A newer read has already finished.
         self.read_at_s = self.tried_at_s = began_s
@@ -99,7 +102,7 @@ class _CacheEntry:
         self.wake()
 
     def wake(self) -> None:
-        """Wake the polls that are waiting for the worker to be connected and not draining."""
+        """Wake the worker's task queue polls that are held until it is online and accepting jobs."""
         self.changed.set()
         self.changed.clear()
 
@@ -153,7 +156,7 @@ class WorkerCache:
             entry.polls.discard(poll)
 
     async def wait_until_present(self, worker_id: UUID, poll: OpenPoll) -> None:
-        """Wait until the worker's control stream is open and it is not draining.
+        """Wait until the scan worker is connected to the API and accepting new jobs.
 
         Raises:
             GatewayError: The poll was aborted while waiting.

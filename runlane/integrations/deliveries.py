@@ -58,7 +58,7 @@ class OutboundEvent:
 
 @dataclass(frozen=True, slots=True)
 class _Subscriber:
-    """The event filter and status of an integration that may receive events."""
+    """An integration that may receive events, with its event filter and status."""
 
     id: UUID
     workspace_id: UUID

@@ -145,7 +145,7 @@ def classify_status(status: int) -> DeliveryOutcome:
 
 @dataclass(frozen=True, slots=True)
 class RetryState:
-    """The facts from which a delivery's next retry is decided.
+    """The state of a failed delivery that determines whether and when it is retried.
 
     `attempts` does not include attempts that were interrupted before their outcome was recorded.
     """
@@ -158,7 +158,10 @@ class RetryState:
 
 
 def next_retry_delay(state: RetryState, jitter: float) -> timedelta | None:
-    """Return the delay before a delivery is retried, or None if it is not. `jitter` is from 0 to 1."""
+    """Return the delay before a failed delivery is retried, or None if it must not be retried.
+
+    `jitter`, from 0 to 1, randomizes the delay.
+    """
     is_final = (
         state.outcome in {DeliveryOutcome.ACCEPTED, DeliveryOutcome.GONE, DeliveryOutcome.LOST}
         or state.is_test

@@ -1,8 +1,8 @@
 # ruff: noqa: S608  # SQL interpolates only constants; values are bound parameters.
 """The delivery log, and user requests to resend events, send earlier events or send a test message.
 
-Finished deliveries never change; a replay is a new row with the same event id. Functions that enqueue
-deliveries raise `integration.not_found` and `integration.disabled`.
+Finished deliveries never change; a replay is a new row with the same event id. Functions that queue
+deliveries raise `integration.not_found` or `integration.disabled` if the integration is missing or disabled.
 """
 
 from collections.abc import Sequence
@@ -214,9 +214,10 @@ async def replay_delivery(
 async def replay_deliveries(
     conn: Connection, ref: IntegrationRef, since: datetime, state: DeliveryState | None, audit: AuditContext
 ) -> ReplayResult:
-    """Replay the oldest deliveries created since a time, optionally only those in one state.
+    """Queue an integration's deliveries since a given time to be sent again, oldest first.
 
-    Events with a pending delivery are skipped, so an immediate second call continues after the first.
+    They can be limited to those in one state. Events with a pending delivery are skipped, so an immediate
+    second call continues after the first.
     """
     await _lock_active(conn, ref)
     # A lower bound for the UUIDv7 ids, which are generated slightly before `created_at`.

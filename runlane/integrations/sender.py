@@ -71,7 +71,7 @@ class ClaimedDelivery:
 
     @property
     def is_lost(self) -> bool:
-        """Whether the delivery must be abandoned because too many senders crashed while sending it."""
+        """Whether to give up on this delivery, because too many processes crashed while sending it."""
         return self.losses >= MAX_LOSSES
 
 
@@ -93,7 +93,7 @@ class DeliveryBatch:
 
 @dataclass(frozen=True, slots=True)
 class DeliveryAttempt:
-    """The result of one attempt. `jitter`, from 0 to 1, randomizes the retry delay."""
+    """The result of one attempt to send a delivery. `jitter`, from 0 to 1, randomizes the retry delay."""
 
     delivery: ClaimedDelivery
     outcome: DeliveryOutcome

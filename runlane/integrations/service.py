@@ -264,7 +264,10 @@ async def _save_next_version(conn: Connection, ref: IntegrationRef, **values: ob
 async def _save_settings(
     conn: Connection, ref: IntegrationRef, audit: AuditContext, changed: Sequence[str], **values: object
 ) -> IntegrationRow:
-    """Write column values and emit `integration.settings.updated` with the names in `changed`."""
+    """Update an integration's row and emit the event `integration.settings.updated`.
+
+    `changed` lists the names of the changed settings for that event.
+    """
     row = await _save_next_version(conn, ref, **values)
     leaf = EVENT_CATALOG.integration.settings.updated
     await outbox.insert(conn, [build_event(leaf, row, row.version, audit.actor, changes=tuple(changed))])

@@ -229,7 +229,7 @@ async def has_claims(session: Session, lineage: str | None) -> bool:
 
 
 async def find_slots(session: Session, source_id: UUID) -> list[UUID]:
-    """Return the IDs of the facts (slots) about which a source's documents make statements."""
+    """Return the IDs of the facts that the documents of one file or URL make statements about."""
     statement = select(claims.c.slot_id).where(session.owns(claims), claims.c.source_id == source_id)
     return await query.fetch_values(session.conn, statement.distinct())
 
@@ -246,9 +246,10 @@ async def resolve_names(session: Session, kind: NameType, wanted: Iterable[str])
 
 
 async def bind_name(session: Session, kind: NameType, name: str, target: str) -> set[UUID]:
-    """Make `name` an alias of the subject or product `target`, and move its statements and overrides there.
+    """Make `name` an alias of `target`, which is a product or a subject such as a CVE.
 
-    Returns the IDs of the slots (facts) to recompute. The name must not be an alias already.
+    The statements and manual overrides stored under `name` move to `target`. Returns the IDs of the facts to
+    recompute. `name` must not be an alias already.
     """
     await session.update(names, names.c.type == kind, names.c.target == name, target=target)
     binding = insert(names).values(workspace_id=session.workspace_id, type=kind, name=name, target=target)

@@ -77,9 +77,10 @@ async def get_source_document(session: Session, source_ref: object, doc_ref: obj
 
 
 async def find_displaced_sources(session: Session, source_id: UUID) -> list[Source]:
-    """Return the other sources whose latest document is unused because this source's document is used.
+    """Return the other sources whose latest document is ignored in favor of this source's document.
 
-    That happens when both documents have the same content or are versions of the same advisory.
+    A source is a file or URL. Its document is ignored if another source has the same content, or a preferred
+    version of the same advisory.
     """
     own = docs.alias()
     displaced = select(docs.c.id).where(
@@ -98,7 +99,7 @@ async def update_document(session: Session, doc_id: UUID, **values: object) -> N
 
 
 async def resubmit(session: Session, source_id: UUID, **values: object) -> None:
-    """Set a source's submission time to now, so that its status no longer reflects earlier failures."""
+    """Mark a knowledge source (file or URL) as submitted now, so that its status ignores earlier failures."""
     await session.update(sources, sources.c.id == source_id, submitted_at=query.clock_timestamp(), **values)
 
 
@@ -121,7 +122,7 @@ async def ensure_source(session: Session, uri: str, new_id: UUID | None = None) 
 
 
 async def store_content(session: Session, source_id: UUID, content: bytes) -> UUID:
-    """Make `content` the source's latest document, and return that document's ID."""
+    """Store `content` as the latest document of a file or URL, and return the document's ID."""
     statement = (
         insert(docs)
         .values(

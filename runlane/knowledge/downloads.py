@@ -77,7 +77,7 @@ async def read_body(response: httpx2.Response, peer: str, max_bytes: int) -> byt
 
 
 async def download(url: str, policy: EgressPolicy, ca_file: str = "") -> bytes:
-    """Download a document, checking every redirect against the policy. See `read_body` for the errors."""
+    """Download a document, following only redirects to allowed addresses. See `read_body` for the errors."""
     try:
         async with network_deadline("The server", DOWNLOAD_TIMEOUT_S), open_client(policy, ca_file) as client:
             for _ in range(MAX_REDIRECTS + 1):

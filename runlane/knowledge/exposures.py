@@ -40,7 +40,7 @@ _Key = tuple[UUID, str, str]  # Service, subject and product.
 
 
 class ExposureSource(TypedDict):
-    """The affected versions according to one publisher, and whether they include the service's version."""
+    """The versions that one advisory publisher lists as affected, and whether a service runs one."""
 
     publisher: str
     uri: str

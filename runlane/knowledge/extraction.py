@@ -63,7 +63,7 @@ _EXCLUSIVE: Final = re.compile(r"[ ,(]+(?:exclu[a-z]+|not included)(?:[).]|$)", 
 
 @dataclass(frozen=True, slots=True)
 class OpenQuestion:
-    """A multiple-choice question for the language model, and the statement that each answer would yield."""
+    """A multiple-choice question for the language model about a text, and the fact each answer implies."""
 
     question: Question
     candidates: dict[str, Candidate]
@@ -93,7 +93,7 @@ def find_products(text: str, pack: Pack) -> set[str]:
 
 
 def _nearest(scopes: Iterable[set[str]], default: str = "") -> str:
-    """Return the single name in the first non-empty set.
+    """Return the one name in the first non-empty set of candidate names, which are given nearest first.
 
     Returns an empty string if that set has several names, and `default` if all sets are empty.
     """
@@ -203,7 +203,10 @@ class _ProseReader:
         return self.node.text[max(start, position - _CONTEXT_LENGTH) : position]
 
     def _check_start(self, match: re.Match[str], pattern: str) -> str | None:
-        """Return a warning if the unmatched words before a version may change its meaning, or else None."""
+        """Return a warning if the words just before a version number may change its meaning, or else None.
+
+        These are words that the extraction pattern did not match.
+        """
         if match.start("value") > match.start() and "{words}" not in pattern:
             return None
         before = self._before(match.start("value"))
@@ -249,7 +252,7 @@ class _ProseReader:
 
 
 def extract(node: Node, kind: DocumentFormat, pack: Pack, topic: DocumentTopic) -> Bundle:
-    """Return the statements that the JSON readers or text patterns find in one section of a document."""
+    """Return the statements, such as affected versions, that can be read from one section of a document."""
     if kind.is_structured:
         return readers.read_claims(node, kind, pack)
     return _ProseReader(node, pack, topic).read_patterns()

@@ -1,4 +1,4 @@
-"""Handlers of the 18 built-in work kinds.
+"""The handlers of the 18 built-in kinds of work item, which process documents for the knowledge base.
 
 They run in handler processes, which have no credentials, and do everything that parses untrusted input. Each
 handler ends by requesting one database write, which commits together with the item's completion and the work
@@ -88,7 +88,10 @@ async def triage_source(context: HandlerContext[payloads.Source]) -> None:
 
 @handler(kinds.INGEST_METADATA)
 async def ingest_metadata(context: HandlerContext[payloads.Source]) -> None:
-    """Read a document's title, record ID, modification time and withdrawal, and store them for validation."""
+    """Read a document's title, advisory ID, modification time and whether it was withdrawn.
+
+    They are stored for a later work item to validate.
+    """
     from runlane.knowledge import renderers
 
     document = await context.call(ops.LOAD_SOURCE, context.item.payload)
@@ -150,7 +153,7 @@ async def extract_assertions(context: HandlerContext[payloads.PlannedNode]) -> N
 
 @handler(kinds.VALIDATE_ARTIFACTS)
 async def validate_artifacts(context: HandlerContext[payloads.ArtifactBundle]) -> None:
-    """Validate extracted metadata, or the subject, predicate, value and citation of extracted statements."""
+    """Validate what an earlier work item extracted from a document: its metadata or its statements."""
     from runlane.knowledge import extraction
     from runlane.knowledge.pack import load_pack
 
@@ -162,7 +165,10 @@ async def validate_artifacts(context: HandlerContext[payloads.ArtifactBundle]) -
 
 @handler(kinds.COMMIT_ARTIFACTS)
 async def commit_artifacts(context: HandlerContext[payloads.ArtifactBundle]) -> None:
-    """Commit one validated extraction result. After a document's last one, its new statements take effect."""
+    """Store what was extracted from one part of a document, after it has been validated.
+
+    The document's statements take effect when its last part is stored.
+    """
     context.commit(ops.COMMIT_BUNDLE, context.item.payload)
 
 
@@ -180,7 +186,10 @@ async def commit_resolution_patches(context: HandlerContext[payloads.ResolutionP
 
 @handler(kinds.TM_DETECT_CONFLICTS)
 async def tm_detect_conflicts(context: HandlerContext[payloads.OutboxEvents]) -> None:
-    """Compare the statements about each fact. Store the value if they agree, or else queue a resolution."""
+    """Check whether the documents agree on each fact.
+
+    If they do, store the value. If not, queue a work item that resolves the conflict.
+    """
     context.commit(ops.DETECT_CONFLICTS, context.item.payload)
 
 

@@ -46,10 +46,10 @@ async def receive(session: Session, received: ops.Received) -> None:
 
 
 async def _find_in_effect(session: Session, doc: Document) -> Document | None:
-    """Return an already processed document with the same content and options as `doc`, or None.
+    """Return an already processed document that makes processing `doc` unnecessary, or None.
 
-    If there is one, `doc` need not be processed. A copy from another source counts only if the source of
-    `doc` has no older document in effect, which `doc` would have to replace.
+    It must have the same content and options. A copy from another file or URL does not count if `doc` has an
+    older version in effect, because `doc` must then be processed to replace that version.
     """
     source = await get_source(session, doc.source_id)
     has_own = await query.exists(
@@ -104,7 +104,7 @@ def require_processable(doc: Document) -> None:
 
 
 async def upgrade_mode(session: Session, payload: payloads.ModeUpgrade) -> None:
-    """Raise how far a document is processed (its ingestion mode), and queue its next processing stage.
+    """Increase how far a document is to be processed (its ingestion mode), and queue the next stage.
 
     The mode is never lowered.
     """
@@ -228,9 +228,9 @@ async def mark_valid(session: Session, valid: ops.ValidBundle) -> None:
 
 
 async def commit_bundle(session: Session, payload: payloads.ArtifactBundle) -> None:
-    """Commit one validated extraction result (bundle).
+    """Store the validated metadata or statements (a bundle) that one work item extracted from a document.
 
-    A document's statements take effect only when the results of all its selected sections are committed.
+    A document's statements take effect only when those of all its selected sections are stored.
     """
     artifact = await session.get_artifact(ArtifactType.BUNDLE, payload.bundle_id)
     if artifact.status is ArtifactStatus.STAGED:

@@ -1,4 +1,4 @@
-"""Identification of the software on a service, and comparison of its version with advisories."""
+"""Identification of the software on a scanned service, and comparison of its version with advisories."""
 
 import re
 from collections.abc import Iterator, Mapping, Sequence
@@ -30,7 +30,10 @@ class Fingerprint:
     technologies: Mapping[str, str] | None = None
 
     def mentions(self) -> Iterator[tuple[str, str]]:
-        """Yield the service's product names and versions. HTTP headers come first, as they are freshest."""
+        """Yield the product names and versions that a scanned service reveals.
+
+        Those from HTTP headers come first, because they are the most recent.
+        """
         yield from _PRODUCT_TOKEN.findall(self.server or "")
         yield from (self.technologies or {}).items()
         yield self.product or "", self.version or ""

@@ -135,7 +135,7 @@ class Metadata:
 
 @dataclass(frozen=True, slots=True)
 class Node:
-    """A section of prose or a group of JSON entries: the unit of search and extraction."""
+    """One section of a document (prose or a group of JSON entries), searched and analyzed as a unit."""
 
     text: str  # Paragraphs are separated by blank lines.
     headings: tuple[str, ...] = ()  # Outermost first.
@@ -182,14 +182,14 @@ class Question:
 
     @property
     def estimated_tokens(self) -> int:
-        """A deliberately high estimate of the tokens needed, including the chat template and the answer."""
+        """A deliberately high estimate of the tokens that this question and its answer will use."""
         turns = [self.instruction, self.prompt, *(text for example in self.examples for text in example)]
         return sum(len(turn.encode()) // 2 + 10 for turn in turns) + 32
 
 
 @dataclass(frozen=True, slots=True)
 class DocumentTopic:
-    """The subject and product that a document is about.
+    """The subject, such as a CVE, and the software product that a document is about.
 
     Each is empty if the document names none or several.
     """
@@ -200,7 +200,10 @@ class DocumentTopic:
 
 @dataclass(frozen=True, slots=True)
 class ModelConfig:
-    """The operator's OpenAI-compatible endpoint. `daily_tokens` is the limit per workspace and UTC day."""
+    """The language model's OpenAI-compatible endpoint.
+
+    `daily_tokens` is the limit per workspace and UTC day.
+    """
 
     url: str
     name: str

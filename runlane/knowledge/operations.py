@@ -1,4 +1,4 @@
-"""Declarations of the operations that knowledge handlers ask the queue worker to run.
+"""The operations that the knowledge base's work item handlers can ask the queue worker to run for them.
 
 `runlane.knowledge.worker` registers their implementations.
 """

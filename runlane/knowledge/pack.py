@@ -136,9 +136,10 @@ class Predicate(StrictModel):
 
 
 class QuestionTemplate(StrictModel):
-    """A multiple-choice question with which the language model classifies text that `pattern` matches.
+    """A rule for asking the language model a multiple-choice question about text that `pattern` matches.
 
-    `answers` maps each choice to the kind of fact (predicate) that the text states, or to None for no fact.
+    `answers` maps each choice to the kind of fact (predicate) that the text then states, or to None for no
+    fact.
     """
 
     pattern: _ValuePattern

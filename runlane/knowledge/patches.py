@@ -41,7 +41,10 @@ class ReviewPatch(_PatchModel):
 
 
 class PinPatch(_PatchModel):
-    """Override a fact's value regardless of what the sources claim. A null value removes the override."""
+    """A correction that overrides a fact's value, whatever the documents say.
+
+    A null value removes the override.
+    """
 
     action: Literal["pin"]
     subject: _Name
@@ -51,7 +54,7 @@ class PinPatch(_PatchModel):
 
 
 class BindPatch(_PatchModel):
-    """Declare an alias for a subject or product. A null target removes the alias."""
+    """A correction that makes one name an alias of a subject or product. A null target removes the alias."""
 
     action: Literal["bind"]
     type: claims.NameType
@@ -141,7 +144,7 @@ async def _apply(session: Session, patch: Patch) -> set[UUID]:
 
 
 async def _resolve(session: Session, kind: claims.NameType, name: str) -> str:
-    """Return the canonical name of an existing subject or product."""
+    """Return the canonical name of a product or subject (such as a CVE) that the knowledge base knows."""
     normal = name.upper() if kind == "subject" else session.pack.find_product(name) or normalize_product(name)
     resolved = (await claims.resolve_names(session, kind, [normal]))[normal]
     is_in_pack = kind == "product" and resolved in session.pack.products

@@ -1,4 +1,4 @@
-"""Read access to sources, facts, claims, articles and the text of documents."""
+"""Queries for the knowledge base's sources, facts, statements, wiki articles and document text."""
 
 from collections import defaultdict
 from collections.abc import Collection
@@ -63,7 +63,10 @@ class SourceRow:
 
 @dataclass(frozen=True, slots=True)
 class ClaimRow:
-    """A cited statement. `locator` is a JSON pointer, or a character span in a section of the document."""
+    """A statement extracted from a document (a claim), with the place where it was found.
+
+    `locator` is a JSON pointer, or a range of characters in one section of the document.
+    """
 
     id: UUID
     subject: str
@@ -298,7 +301,10 @@ async def list_subjects(
     only_conflicts: bool = False,
     only_stale: bool = False,
 ) -> Page[SubjectRow]:
-    """List subjects that have facts. Each word of `text` must occur in an ID, the title or a product."""
+    """List the subjects, such as CVEs, that the knowledge base has facts about.
+
+    Each word of `text` must occur in one of a subject's IDs, its title or one of its products.
+    """
     statement = _SUBJECTS.where(subjects.c.workspace_id == workspace_id)
     for word in text.split():
         bound = select(names.c.target).where(
@@ -343,7 +349,10 @@ async def get_subject(conn: Connection, workspace_id: UUID, name: str) -> Subjec
 
 
 async def get_article(conn: Connection, workspace_id: UUID, name: str, revision: int) -> ArticleRow:
-    """Return one revision of a subject's article, counting from 1, or raise `NotFound`."""
+    """Return one revision of the wiki article on a subject such as a CVE.
+
+    Revisions count from 1. Raises `NotFound` if it does not exist.
+    """
     statement = select(*query.columns(articles, ArticleRow)).where(
         articles.c.workspace_id == workspace_id,
         articles.c.subject == await _resolve_subject(conn, workspace_id, name),
@@ -409,7 +418,10 @@ ORDER BY score DESC, id
 
 
 async def search(conn: Connection, workspace_id: UUID, text: str, limit: int = 20) -> SearchResults:
-    """Return up to `limit` matching subjects, and as many passages of current documents, best first."""
+    """Search the knowledge base, best matches first.
+
+    Returns up to `limit` subjects, such as CVEs, and up to `limit` passages of current documents.
+    """
     found = await list_subjects(conn, workspace_id, PageRequest(limit), text=text)
     return SearchResults(
         found.items, await query.fetch_all(conn, _PASSAGES, Passage, workspace_id, text, limit)

@@ -231,7 +231,7 @@ class _Statements:
         self.bundle.unreadable_ranges.append((self.subject, product))
 
     def add_ranges(self, at: Json) -> None:
-        """Add statements for each product's affected version range, and for each fixed version outside it."""
+        """Record each product's affected version range, and the fixed versions outside that range."""
         for product, ranges in self.ranges.items():
             merged = VersionRange.union(self.pack.scheme(product), ranges)
             if merged.intervals:
@@ -241,7 +241,10 @@ class _Statements:
                     self.add(FIXED_IN, fix, product=product)
 
     def add_severity(self, labels: list[Json], vectors: list[Json]) -> None:
-        """Add all CVSS vectors and one severity: the first known label, or else the rating of a vector."""
+        """Record an advisory's CVSS vectors and its severity.
+
+        The severity is the first recognized label, such as `high`, or else is computed from a vector.
+        """
         for vector in vectors:
             self.add(CVSS, vector, re.sub(r"/[A-Z]+:X\b", "", vector.text))  # X means "not defined".
         for label in labels:
@@ -338,7 +341,10 @@ def _upper_bound(entry: Json) -> Json:
 
 
 def _join_split_ranges(entries: Json) -> list[Json]:
-    """Join `1.2 to unspecified` and `unspecified to 1.4`, as found in records converted from CVE JSON 4."""
+    """Join two half-open version ranges, such as `1.2 to unspecified` and `unspecified to 1.4`, into one.
+
+    Such pairs occur in CVE records that were converted from the CVE JSON 4 format.
+    """
     joined: list[Json] = []
     for entry in entries:
         if (

@@ -35,7 +35,11 @@ _INVISIBLE: Final = re.compile("[\x00-\x08\x0e-\x1f\x7f\xad\u200b\ud800-\udfff]"
 
 
 def decode(content: bytes) -> str:
-    """Decode by byte order mark, as UTF-8, by an HTML charset declaration, or else as Windows-1252."""
+    """Decode a document's bytes to text.
+
+    The encodings tried, in order, are that of a byte order mark, UTF-8, an HTML charset declaration and
+    Windows-1252.
+    """
     declared = re.search(rb"charset=[\"']?([\w-]{1,30})", content[:1024])
     is_utf16 = content.startswith((codecs.BOM_UTF16_LE, codecs.BOM_UTF16_BE))
     for encoding in ("utf-16" if is_utf16 else "utf-8-sig", declared[1].decode() if declared else "cp1252"):

@@ -54,7 +54,7 @@ class FailedItem:
 class KnowledgeStatus:
     """The status of a workspace's knowledge base.
 
-    Facts and exposures are current when `queued_items` is 0.
+    Its facts and its list of vulnerable services are up to date when `queued_items` is 0.
     """
 
     pack: str

@@ -84,7 +84,7 @@ class Artifact:
     node_id: UUID | None
 
     def read(self, kind: type[T]) -> T:
-        """Parse this intermediate result's JSON body as `kind`, which must be the type that was stored."""
+        """Parse this stored intermediate result of document processing into its original type, `kind`."""
         hashable: type = kind
         body: T = _adapter(hashable).validate_python(self.body)
         return body
@@ -173,7 +173,10 @@ class Session:
     async def stage(
         self, kind: ArtifactType, body: object, key: str | None = None, **references: UUID | None
     ) -> UUID | None:
-        """Store an intermediate result (artifact) and return its ID, or None if one with this key exists."""
+        """Store an intermediate result of document processing (an artifact), and return its ID.
+
+        Returns None if one with the same key already exists.
+        """
         statement = insert(knowledge_artifacts).values(
             workspace_id=self.workspace_id, type=kind, key=key or str(uuid4()), body=_dump(body), **references
         )
@@ -190,7 +193,7 @@ class Session:
         return next(iter(await self.find(table, Artifact, table.c.type == kind, table.c.key == key)), None)
 
     async def advance(self, artifact: Artifact, status: ArtifactStatus, body: object = None) -> None:
-        """Set the status of an intermediate result (artifact) and, if given, its body."""
+        """Update the status, and optionally the body, of an intermediate result of document processing."""
         values = {} if body is None else {"body": _dump(body)}
         await self.update(
             knowledge_artifacts, knowledge_artifacts.c.id == artifact.id, status=status, **values

@@ -231,7 +231,7 @@ ON CONFLICT (workspace_id, subject) DO UPDATE SET title = excluded.title, needs_
 
 
 async def _propagate(session: Session, changed: Sequence[Slot]) -> None:
-    """Update the staleness scores, summaries, vulnerable services and articles that depend on these facts."""
+    """Update what is derived from these facts: staleness, summaries, vulnerable services and articles."""
     if subjects := sorted({slot.subject for slot in changed}):
         await update_staleness(session, [slot.id for slot in changed])
         await session.conn.execute(_UPDATE_SUBJECTS, session.workspace_id, subjects, list(SourceRank))

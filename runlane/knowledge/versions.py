@@ -89,7 +89,7 @@ def grouping_key(range_text: str) -> str:
 
 @dataclass(frozen=True, slots=True, order=True)
 class _Bound:
-    """A point just before or just after a version, or at either infinity."""
+    """One end of a version interval: a point just before or just after a version, or infinity."""
 
     infinity: int
     version: Any = None
@@ -148,9 +148,9 @@ def _parse_intervals(text: str, scheme: Scheme) -> list[tuple[_Bound, _Bound]]:
 
 
 def _next_branch(fix: str, next_fix: str) -> str:
-    """Return the first version of the release branch that follows the one fixed in version `fix`.
+    """Return the first version of the next release branch after the one that contains version `fix`.
 
-    If an advisory lists fixes in 8.5.13 and 9.1.6, the second affected range starts at 9.0.
+    For example, if an advisory lists fixes in 8.5.13 and 9.1.6, the second affected range starts at 9.0.
     """
     numbers, next_numbers = (re.findall(r"\d+", each) for each in (fix, next_fix))
     for index, (number, next_number) in enumerate(zip(numbers, next_numbers, strict=False)):
@@ -168,7 +168,11 @@ class VersionRange:
 
     @classmethod
     def parse(cls, text: str, scheme: Scheme) -> Self:
-        """Parse intervals separated by `|`: constraints, a version, or a phrase such as `1.2 through 1.4`."""
+        """Parse a version range: one or more intervals separated by `|`.
+
+        An interval is written as constraints (`>=1.2 <1.4`), as one version or as a phrase such as `1.2
+        through 1.4`.
+        """
         parts = re.split(r"\|+", text)
         if len(parts) > MAX_INTERVALS:
             raise ValueError(f"a version range may have at most {MAX_INTERVALS} intervals, not {len(parts)}")

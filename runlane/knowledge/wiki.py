@@ -23,7 +23,7 @@ _INSERT: Final = (
 
 
 async def request_reconciliation(session: Session) -> None:
-    """Queue an update of the articles, unless the wiki is disabled or an update is still unfinished."""
+    """Queue an update of the wiki articles, unless the wiki is disabled or an update is under way."""
     settings = session.settings
     is_open = (
         session.owns(work_items),
@@ -74,7 +74,7 @@ def _code(text: str) -> str:
 
 
 def render_article(subject: SubjectDetail, pack: Pack, *, trust_model: bool) -> str:
-    """Render a subject's article: its facts, conflicting claims and history, with numbered citations."""
+    """Render the wiki article on a subject such as a CVE: facts, conflicts and history, with citations."""
     references: dict[str, int] = {}
 
     def cite(claims: Iterable[ClaimRow]) -> str:

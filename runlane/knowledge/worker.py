@@ -1,4 +1,4 @@
-"""Binds the operations that the handlers invoke to their implementations in the queue worker."""
+"""Registration, in the queue worker, of the operations that the knowledge base's handlers call."""
 
 from collections.abc import Awaitable, Callable
 from typing import TypeVar

@@ -22,7 +22,7 @@ from runlane.lab.server import Lab
 
 
 def main() -> int:
-    """Run the lab. Return exit code 1 if it cannot start, otherwise 0."""
+    """Run the local test network. Return exit code 1 if it cannot start, otherwise 0."""
     arguments = _parse_arguments()
     structlog.configure(logger_factory=structlog.PrintLoggerFactory(sys.stderr))
     try:

@@ -1,4 +1,4 @@
-"""Fictitious advisories for the test network's software, and the exposures that they should cause."""
+"""Fictitious advisories about the test network's software, and the services that they should flag."""
 
 from pathlib import Path
 from typing import Final

@@ -1,4 +1,4 @@
-"""Certificates for the lab's TLS listeners, generated at each start so that no keys are stored."""
+"""TLS certificates for the test network's servers, generated at each start so that no keys are stored."""
 
 import ssl
 import tempfile

@@ -36,7 +36,7 @@ class Origin:
 
 @dataclass(frozen=True, slots=True)
 class LabResponse:
-    """An HTTP response and the page that it was rendered from."""
+    """An HTTP response of the test network, and the page definition that it was rendered from."""
 
     status: int
     headers: Mapping[str, str]

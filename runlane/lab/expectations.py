@@ -53,7 +53,7 @@ _BAD_CERTIFICATES = {CertificateKind.EXPIRED: "tls-expired", CertificateKind.SEL
 
 @dataclass(frozen=True, slots=True)
 class _Endpoint:
-    """A listener and one of the names that resolve to it."""
+    """A listening port in the test network, and one of the host names under which it is reached."""
 
     host: str
     listener: Listener

@@ -1,4 +1,4 @@
-"""The lab's TCP services: a minimal HTTP/1.1 server and banner-only line protocols."""
+"""The test network's TCP services: a minimal HTTP/1.1 server, and services that only send a greeting."""
 
 import asyncio
 import base64
@@ -94,7 +94,10 @@ class _Request:
 def create_server(
     listener: Listener, hits: Counter[str], latency_s: float, tls: ssl.SSLContext | None
 ) -> TcpServer:
-    """Create a listener's server without starting it. HTTP requests are counted by host in `hits`."""
+    """Create the server for one port of the test network, without starting it.
+
+    Its HTTP requests are counted by host name in `hits`.
+    """
     match listener.service:
         case Banner() as banner:
             return TcpServer(partial(_serve_banner, banner), latency_s, tls)
@@ -104,7 +107,7 @@ def create_server(
 
 
 async def _serve_banner(banner: Banner, reader: StreamReader, writer: StreamWriter) -> None:
-    """Send the greeting, wait for any input, then send the fixed reply."""
+    """Serve one connection: send a fixed greeting, wait for any input, then send a fixed reply."""
     if banner.greeting is not None:
         writer.write(f"{banner.greeting}\r\n".encode())
         await writer.drain()

@@ -60,7 +60,7 @@ class ExpectedFinding:
 
 @dataclass(slots=True)
 class Inventory:
-    """Scan results as sets of keys built by the `*_key` functions."""
+    """Scan results in a form that can be compared: sets of keys built by this module's `*_key` functions."""
 
     assets: set[str] = field(default_factory=set)
     services: set[str] = field(default_factory=set)
@@ -114,7 +114,7 @@ class LabManifest:
 
 @dataclass(frozen=True, slots=True)
 class InventoryDiff:
-    """The sorted keys by which an inventory differs from the manifest. Falsy if there are none."""
+    """The differences between actual and expected scan results, as sorted keys. Falsy if there are none."""
 
     missing: list[str]
     unexpected: list[str]

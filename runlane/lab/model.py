@@ -55,7 +55,7 @@ class PlantedFinding(StrEnum):
 
 @dataclass(frozen=True, slots=True)
 class SitePage:
-    """One path of a site. `links`, `forms` and `scripts` are URL references as written in the HTML."""
+    """One page of a test website. `links`, `forms` and `scripts` are URLs as they appear in its HTML."""
 
     path: str
     title: str = ""
@@ -80,7 +80,7 @@ class SitePage:
 
 @dataclass(frozen=True, slots=True)
 class Site:
-    """The content of one virtual host."""
+    """A website in the test network: the pages of one virtual host."""
 
     server: str
     pages: tuple[SitePage, ...]
@@ -101,7 +101,11 @@ class Site:
 
 @dataclass(frozen=True, slots=True)
 class WebConfig:
-    """A web server. `sites` is keyed by full host name; other names and bare addresses get `default`."""
+    """A web server in the test network.
+
+    `sites` is keyed by full host name. Requests for any other name, or for an IP address, get the site
+    `default`.
+    """
 
     default: Site
     sites: Mapping[str, Site] = field(default_factory=dict)
@@ -122,7 +126,7 @@ class Banner:
 
 @dataclass(frozen=True, slots=True)
 class Listener:
-    """A TCP port of a machine."""
+    """An open TCP port of a machine in the test network."""
 
     port: int
     service: WebConfig | Banner
@@ -185,7 +189,10 @@ class Scenario:
         return tuple(sorted({listener.port for machine in self.machines for listener in machine.listeners}))
 
     def with_ipv6_port(self, port: int | None) -> "Scenario":
-        """Return a copy whose IPv6 machine listens on `port`, or without that machine if it is None."""
+        """Return a copy of this test network in which the IPv6 machine listens on `port`.
+
+        If `port` is None, the copy has no IPv6 machine.
+        """
         if port is not None:
             machines = tuple(_at_port(machine, port) for machine in self.machines)
             return replace(self, machines=machines)
@@ -197,7 +204,7 @@ class Scenario:
         return replace(self, machines=machines, zones=zones)
 
     def machine(self, host: int) -> Machine:
-        """Return the machine with this host number, or a machine without open ports if none is defined."""
+        """Return the test machine with this number, or one without open ports if the number is not in use."""
         return next((machine for machine in self.machines if machine.host == host), Machine(host, ()))
 
 

@@ -1,4 +1,7 @@
-"""The lab's DNS records and authoritative server. Source: RFC 1034 §4.3.2, and RFC 4592 for wildcards."""
+"""The test network's DNS records and authoritative server.
+
+Source: RFC 1034 §4.3.2, and RFC 4592 for wildcards.
+"""
 
 import asyncio
 import contextlib
@@ -106,12 +109,12 @@ class NameServer(asyncio.DatagramProtocol):
 
 
 def build_zones(scenario: Scenario, base: BaseNetwork) -> tuple[ZoneData, ...]:
-    """Build the records of each zone, with addresses in `base`."""
+    """Build the DNS records of each zone of a test network, with addresses in the loopback range `base`."""
     return tuple(_build_zone(zone, scenario, base) for zone in scenario.zones)
 
 
 def owner_name(label: str, origin: str) -> str:
-    """Return a label's fully qualified name without the trailing dot."""
+    """Return the fully qualified DNS name of a label in a zone, without the trailing dot."""
     return origin if label == APEX else f"{label}.{origin}"
 
 
@@ -122,7 +125,7 @@ def find_zone(zones: tuple[ZoneData, ...], name: dns.name.Name) -> ZoneData | No
 
 
 def answer_query(zones: tuple[ZoneData, ...], query: dns.message.Message) -> dns.message.Message:
-    """Answer a query authoritatively, following aliases across the lab's zones.
+    """Answer a DNS query authoritatively, following CNAME records across the test network's zones.
 
     Transfers and names outside the zones get REFUSED. NXDOMAIN and empty responses include the SOA.
     """
@@ -198,7 +201,10 @@ def _name_record(name: DnsName, zone: Zone, base: BaseNetwork) -> tuple[str, str
 
 
 def _lookup(zone: ZoneData, name: dns.name.Name) -> RecordSets | None:
-    """Return the records of `name` or its wildcard. Empty for an empty non-terminal; None for NXDOMAIN."""
+    """Return the DNS records of `name`, or of the wildcard that matches it, or None for NXDOMAIN.
+
+    The result is empty for a name that has subdomains but no records of its own.
+    """
     if name in zone.nodes:
         return zone.nodes[name]
     encloser = name

@@ -1,4 +1,4 @@
-"""The lab's loopback address range, and error messages for failures to bind it."""
+"""The test network's loopback address range, and error messages for failures to bind it."""
 
 import errno
 import ipaddress
@@ -37,7 +37,11 @@ class BaseNetwork:
 
     @property
     def ipv6_port(self) -> int:
-        """The IPv6 machine's port, derived from the CIDR so that concurrent labs can share `::1`."""
+        """The port on which the test network's IPv6 machine listens.
+
+        All test networks share the address `::1`, so the port is derived from the IPv4 range to keep them
+        apart.
+        """
         return _IPV6_PORTS[zlib.crc32(self.cidr.encode()) % len(_IPV6_PORTS)]
 
 
@@ -51,7 +55,7 @@ def has_ipv6_loopback() -> bool:
 
 
 def parse_base(text: str) -> BaseNetwork:
-    """Parse a base network such as `127.8.0.0/24`.
+    """Parse the loopback range for a test network, such as `127.8.0.0/24`.
 
     Raises:
         Invalid: It has fewer than 64 addresses or is outside 127.0.0.0/8, which would expose the deliberately
@@ -68,7 +72,10 @@ def parse_base(text: str) -> BaseNetwork:
 
 
 def bind_failure(error: OSError, endpoint: str, addresses: list[str]) -> Unavailable:
-    """Build an error with a remedy for a failed bind. `addresses` are all addresses of the lab."""
+    """Build the error, with a remedy, for an address of the test network that could not be bound.
+
+    `addresses` lists all of the test network's addresses.
+    """
     match error.errno:
         case errno.EADDRNOTAVAIL:
             aliases = "; ".join(f"sudo ifconfig lo0 alias {address} up" for address in addresses)

@@ -1,4 +1,4 @@
-"""Startup and shutdown of a lab's DNS server and listeners."""
+"""Startup and shutdown of the test network's DNS server and TCP services."""
 
 import socket
 from collections import Counter
@@ -44,10 +44,10 @@ class Lab:
     async def open(
         cls, base: str = DEFAULT_BASE, scenario: str = "full", slow_ms: int = 0
     ) -> AsyncIterator["Lab"]:
-        """Run a lab for the duration of an `async with` block.
+        """Run a test network for the duration of an `async with` block.
 
-        Labs on different base networks can run concurrently. `slow_ms` delays every connection to a service,
-        but not DNS. Scanners wait about a second for a banner, so a longer delay hides banners.
+        Test networks on different loopback ranges can run concurrently. `slow_ms` delays every connection to
+        a service, but not DNS. Scanners wait about a second for a banner, so a longer delay hides banners.
 
         Raises:
             Invalid: The scenario is unknown or the base network is not a loopback network.

@@ -1,4 +1,4 @@
-"""The lab's websites: ordinary sites, sites with planted findings, and decoys that invite false positives."""
+"""The test network's websites: ordinary, deliberately vulnerable, or only seemingly vulnerable."""
 
 from runlane.lab.model import SECURITY_HEADERS, PlantedFinding, Site, SitePage
 

@@ -30,7 +30,7 @@ _PAGE_SIZE: Final = 1_000
 
 
 class InvariantScope(StrEnum):
-    """The situations in which an invariant must hold."""
+    """The situations in which a data consistency rule (invariant) must hold."""
 
     ALWAYS = "always"  # In every committed snapshot.
     AT_REST = "rest"  # Once no work is in progress and all events have been consumed.
@@ -48,7 +48,7 @@ class Invariant:
 
 @dataclass(frozen=True, slots=True)
 class Violation:
-    """A violated invariant, with the number of offenders and up to `SAMPLE_SIZE` examples."""
+    """A violated data consistency rule, with a count of the violations and a few examples."""
 
     name: str
     description: str

@@ -130,7 +130,7 @@ class SweepCounts:
 
 @dataclass(frozen=True, slots=True)
 class Retention:
-    """Retention periods, in days."""
+    """The number of days for which each kind of data is kept before maintenance deletes it."""
 
     jobs_days: int = 180
     results_days: int = 30

@@ -96,11 +96,11 @@ async def find_failed_merges(conn: Connection, after: UUID, limit: int) -> list[
 
 
 async def rerun_failed_merges(conn: Connection, job_ids: Sequence[UUID]) -> list[UUID]:
-    """Copy failed jobs into new pending jobs that inherit their failure counts. Return the original ids.
+    """Retry jobs whose results could not be added to the inventory, by copying them into new pending jobs.
 
-    A copy is added to the original step if that is unfinished. Otherwise one new run is created for all
-    copies from that step. Cancelled runs and steps are skipped. Idempotent, because the originals are marked
-    as no longer retryable.
+    The copies inherit the failure counts. Returns the ids of the original jobs. A copy is added to the
+    original step if that is unfinished. Otherwise one new run is created for all copies from that step.
+    Cancelled runs and steps are skipped. Idempotent, because the originals are marked as no longer retryable.
     """
     # Lock runs before jobs, in the same order as a manual rerun.
     run_ids = select(jobs.c.run_id).where(query.any_of(jobs.c.id, job_ids))
@@ -338,7 +338,7 @@ ORDER BY random() LIMIT {MAX_STALLED_RUNS}
 
 
 async def repeat_nudges(conn: Connection, limit: int) -> int:
-    """Signal workflows again that have not acted on a signal to reload their state from the database.
+    """Repeat the signal to reload their state for workflows that have not acted on it.
 
     A signal can be lost along with its workflow. One that is still queued is not duplicated. `limit` applies
     separately to run workflows and to their child workflows (shards). Returns the number of signals queued.
@@ -363,9 +363,9 @@ async def restart_runs(conn: Connection, run_ids: Sequence[UUID]) -> list[UUID]:
 
 
 async def nudge_unowned(conn: Connection, limit: int) -> int:
-    """Signal the workflows that have jobs running on a worker that is gone, and return the signal count.
+    """Signal each workflow that is waiting for jobs on a scan worker that is gone, so that it recovers them.
 
-    Index: `jobs_dispatched`.
+    Returns the number of signals queued. Index: `jobs_dispatched`.
     """
     rows = await conn.fetch(_UNOWNED, limit)
     return await commands.nudge(conn, [row["workflow_id"] for row in rows]) if rows else 0
@@ -383,7 +383,7 @@ async def find_dispatch_runs(conn: Connection, dispatch_ids: Sequence[UUID]) -> 
 
 
 async def find_stalled(conn: Connection) -> list[UUID]:
-    """Find a sample of recent runs that have not finished although all their jobs have.
+    """Find a sample of recent runs that are still unfinished although all of their jobs have finished.
 
     Indexes: `job_histories_open`, `jobs_live`.
     """

@@ -136,7 +136,7 @@ async def prune_jobs(conn: Connection, job_ids: Sequence[UUID], days: int) -> li
 
 @dataclass(frozen=True, slots=True)
 class PruneRule:
-    """A table and the SQL condition, on the alias `r`, that selects its expired rows."""
+    """A table to delete expired rows from, and the SQL condition (on alias `r`) that selects them."""
 
     table: str
     condition: str

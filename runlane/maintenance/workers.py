@@ -85,9 +85,9 @@ _NOTIFY_WORKERS: Final = f"SELECT pg_notify('{names.CONTROL_CHANNEL}', n) FROM u
 
 
 async def find_not_polling(conn: Connection, after: UUID, limit: int, poll_s: float) -> list[UUID]:
-    """Find workers that have left jobs unclaimed for `poll_s`, or are already flagged as not polling.
+    """Find scan workers that appear to have stopped polling Temporal for jobs.
 
-    Index: `dispatches_queued`.
+    These have left jobs unclaimed for `poll_s` seconds, or are already flagged. Index: `dispatches_queued`.
     """
     return await query.fetch_values(conn, _FIND_NOT_POLLING, after, limit, poll_s)
 
@@ -136,7 +136,10 @@ RETURNING *, clock_timestamp() AS gone_at
 
 
 async def record_replica_health(conn: Connection, replica: str, healthy_s: float) -> None:
-    """Record that an API replica has tracked worker connections without failure for `healthy_s` seconds."""
+    """Record that an API process has monitored scan workers without failure for `healthy_s` seconds.
+
+    Workers are marked as offline only while some API process is healthy enough to observe them.
+    """
     now = query.clock_timestamp()
     new = insert(api_replicas).values(replica=replica, healthy_since=now - timedelta(seconds=healthy_s))
     changes = {"healthy_since": new.excluded.healthy_since, "seen_at": now}

@@ -1,1 +1,1 @@
-"""Notification rules, inboxes and feeds."""
+"""Notifications for users: the rules that route them, their storage and their live streaming."""

@@ -31,7 +31,10 @@ _MAX_TEXT_LENGTH: Final = 200
 
 @dataclass(frozen=True, slots=True)
 class EventFacts:
-    """The properties of an event that notification rules test. `groups` are the groups of its target."""
+    """The properties of an event that notification rules test.
+
+    `groups` are the groups that its target is in.
+    """
 
     type: str
     severity: Severity
@@ -87,7 +90,7 @@ class Preferences:
 
 @dataclass(frozen=True, slots=True)
 class Audience:
-    """A workspace's rules, its active mutes, and the inboxes that may receive notifications."""
+    """The rules, active mutes and possible recipients of one workspace's notifications."""
 
     rules: tuple[RoutingRule, ...]
     mutes: tuple[MuteScope, ...]
@@ -96,7 +99,7 @@ class Audience:
 
     @property
     def needs_targets(self) -> bool:
-        """Whether any rule or mute depends on an event's target."""
+        """Whether any notification rule or mute depends on which scan target an event is about."""
         has_target_rule = any(rule.target_id or rule.group_id for rule in self.rules)
         return has_target_rule or any(mute.target_id for mute in self.mutes)
 
@@ -132,7 +135,7 @@ def is_own_dead_letter(event: BusEvent) -> bool:
 
 
 def select_recipients(facts: EventFacts, audience: Audience) -> frozenset[str]:
-    """Return the eligible recipients of all matching rules, taking mutes and preferences into account."""
+    """Return who is to be notified of an event, according to the rules, mutes and personal preferences."""
     if any(
         (mute.type is not None and matches_pattern(facts.type, mute.type))
         or (mute.target_id is not None and mute.target_id == facts.target_id)
@@ -158,7 +161,7 @@ def digest_key(event: BusEvent) -> str:
 
 
 def get_cause(event: BusEvent) -> str | None:
-    """Return the bulk action that caused an event, if any."""
+    """Return the bulk action, such as cancelling a run, that caused an event, or None if there is none."""
     return event.envelope.attributes.get("cause")
 
 

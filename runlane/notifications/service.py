@@ -87,7 +87,7 @@ class _RoutedEvent:
 
 @dataclass(frozen=True, slots=True)
 class _DigestGroup:
-    """The key that identifies one recipient's similar notifications, which can be combined into a summary."""
+    """A key for grouping one recipient's similar notifications, which can be combined into a summary."""
 
     workspace_id: UUID
     recipient: str
@@ -252,7 +252,10 @@ def _in_inbox(workspace_id: UUID, recipient: str) -> Condition:
 
 
 def _split_audiences(audiences: dict[UUID, Audience], size: int) -> Iterator[dict[UUID, Audience]]:
-    """Split the workspaces' recipients into chunks of at most `size`, each keyed by workspace."""
+    """Split the notification recipients of several workspaces into chunks of at most `size` recipients.
+
+    Each chunk is keyed by workspace.
+    """
     recipients = [(key, name) for key, audience in audiences.items() for name in sorted(audience.eligible)]
     for start in range(0, len(recipients), size):
         chunk: dict[UUID, set[str]] = defaultdict(set)

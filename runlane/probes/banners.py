@@ -62,9 +62,9 @@ def decode_banner(data: bytes) -> str:
 
 
 def identify(banner: str) -> dict[str, object]:
-    """Return the `service`, `product`, `version` and `cpe` of a port record. Empty for an unknown banner.
+    """Identify the software that sent a greeting (banner), as `service`, `product`, `version` and `cpe`.
 
-    CPE names use the 2.2 URI form, as nmap's do.
+    The result is empty if the greeting is not recognized. CPE names use the 2.2 URI form, as nmap's do.
     """
     for service, pattern, product, cpe in _SIGNATURES:
         if match := re.match(pattern, banner, re.DOTALL | re.ASCII):

@@ -16,7 +16,7 @@ MAX_EVIDENCE_LENGTH: Final = 500
 
 @dataclass(frozen=True, slots=True)
 class Check:
-    """The metadata shared by all findings of one check."""
+    """A vulnerability check, with the metadata that all of its findings share."""
 
     id: str
     name: str
@@ -31,7 +31,7 @@ class Check:
         return {**self.describe(evidence), "url": str(url), "host": url.host, "port": url.port}
 
     def describe(self, evidence: str) -> dict[str, object]:
-        """Build the fields of a finding record other than its location."""
+        """Build the fields of a finding for this check, except those that say where it was found."""
         return {
             "check": self.id,
             "name": self.name,

@@ -1,4 +1,4 @@
-"""Checks of one DNS name: a dangling CNAME and, at the apex of a zone, open zone transfers."""
+"""Security checks of one DNS name: a dangling CNAME and, for a zone's own name, an unrestricted transfer."""
 
 import sys
 from typing import Final

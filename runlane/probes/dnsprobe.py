@@ -65,7 +65,9 @@ _NAME_RECORD_TYPES: Final = ("CNAME", "MX", "NS")
 
 
 async def run_job(job: ProbeJob, emit: Emit) -> ProbeResult:
-    """Enumerate one domain and resolve its known names again. IP and CIDR targets give an empty result.
+    """Find the subdomains of one domain, and check whether the previously known ones still resolve.
+
+    IP and CIDR targets give an empty result.
 
     Raises:
         DnsLookupError: The lookup of the domain itself failed.
@@ -86,9 +88,9 @@ async def run_job(job: ProbeJob, emit: Emit) -> ProbeResult:
 async def request_transfers(
     egress: Egress, resolver: Resolver, zone: str, max_records: int = MAX_TRANSFER_RECORDS
 ) -> dict[str, ZoneTransfer]:
-    """Request a zone from the configured DNS server and the zone's name servers, and return it by server.
+    """Request a DNS zone transfer from the configured DNS server and from each of the zone's name servers.
 
-    Servers that the egress policy forbids are omitted.
+    Returns each server's answer. Servers that the job may not contact are omitted.
 
     Raises:
         DnsLookupError: The NS lookup failed.
@@ -139,7 +141,7 @@ class _ZoneScan:
         self._wildcards: dict[str, Wildcard] = {}
 
     async def run(self, words: Sequence[str]) -> list[str]:
-        """Report the zone's names and return the discovery methods that were used."""
+        """Report the domain's subdomains, and return the discovery methods that were used."""
         self._answers[self._zone] = await self._lookup(self._zone, RECORD_TYPES)
         copy = await self._copy_zone()
         if copy is not None:
@@ -177,7 +179,10 @@ class _ZoneScan:
                 await self._report(name, {} if answer and await self._is_wildcard(name, answer) else answer)
 
     async def _guess_names(self, words: Sequence[str]) -> list[str]:
-        """Return the guessed names that exist and, if the zone has a wildcard, one name that matches it."""
+        """Return those of the guessed subdomains that exist.
+
+        If the zone has a wildcard record, one name that matches the wildcard is included too.
+        """
         await self._get_wildcard(self._zone)  # Sample first, because the guesses may use up the time.
         answers = await self._resolve(f"{word}.{self._zone}" for word in words)
         hits = {
@@ -207,7 +212,7 @@ class _ZoneScan:
         return self._wildcards[parent]
 
     async def _scan_names(self, names: Iterable[str]) -> None:
-        """Resolve and report these names and, recursively, the names in the zone that they point to."""
+        """Resolve and report these DNS names, and then the names in the zone that their records point to."""
         while answers := await self._resolve(sorted(set(names) - self._reported)):
             for name, records in answers.items():
                 await self._report(name, records)
@@ -244,7 +249,7 @@ class _ZoneScan:
                 return None
 
     async def _lookup(self, name: str, kinds: Sequence[str]) -> Records:
-        """Return a name's records. Empty if it does not exist or is an empty non-terminal."""
+        """Look up a name's DNS records. The result is empty if the name does not exist or has no records."""
         records: dict[str, tuple[str, ...]] = {}
         for kind in kinds:
             try:

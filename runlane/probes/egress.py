@@ -1,4 +1,4 @@
-"""Enforcement of the egress policy for all outbound connections of a probe.
+"""The outbound connections of the built-in scanners, which may reach only addresses that the job allows.
 
 To prevent DNS rebinding, a name is resolved once and connections go to the checked address; the name is used
 only for Host and SNI. Excluded names, addresses and ports are refused before any packet is sent.
@@ -50,7 +50,7 @@ class Egress:
         return await self.choose_address(addresses, target.port) if addresses else None
 
     async def choose_address(self, addresses: Sequence[str], port: int | None) -> str:
-        """Return the first of a host's addresses on which the port is open.
+        """Return the first of a host's addresses on which the port is open, or else simply its first address.
 
         If none, return its first address.
         """

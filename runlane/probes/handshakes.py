@@ -41,7 +41,7 @@ _LEGACY_SUITES: Final = (
 
 @dataclass(frozen=True, slots=True)
 class Handshake:
-    """The result of an attempted handshake."""
+    """The result of an attempted TLS handshake."""
 
     is_tls: bool | None
     """Whether the server responded with TLS, even if only with an alert. None if it stayed silent."""
@@ -51,7 +51,10 @@ class Handshake:
 
 
 class TlsClient:
-    """A TLS client on a connected socket, which the caller closes. `received` holds the raw input."""
+    """A TLS client on a connected socket, which the caller closes.
+
+    `received` holds the bytes that the server sent.
+    """
 
     def __init__(self, sock: socket.socket, host: str) -> None:
         self.received = b""
@@ -60,7 +63,7 @@ class TlsClient:
         self._tls = permissive_context().wrap_bio(self._incoming, self._outgoing, server_hostname=host)
 
     async def handshake(self) -> Handshake:
-        """Attempt a handshake. Network and protocol errors are part of the result."""
+        """Attempt a TLS handshake. Network and protocol errors are returned in the result, not raised."""
         try:
             await self._run(self._tls.do_handshake)
         except OSError as error:
@@ -87,7 +90,9 @@ class TlsClient:
 
 
 async def offer_version(sock: socket.socket, host: str, version: int) -> TlsSession | None:
-    """Offer one of `OBSOLETE_VERSIONS` as the highest version, without completing the handshake.
+    """Test whether a server accepts an obsolete TLS version, without completing the handshake.
+
+    `version` is offered as the highest version that the client supports.
 
     Returns:
         The version that the server chose and its certificate, or None if the server declined.

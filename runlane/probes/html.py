@@ -37,7 +37,10 @@ _RAW_TEXT_ENDS: Final = {
 
 @dataclass(frozen=True, slots=True)
 class Tag:
-    """A start tag with lower-case names and decoded values. The first duplicate attribute wins."""
+    """An HTML start tag, with lower-case tag and attribute names and decoded attribute values.
+
+    If an attribute is repeated, its first value is kept.
+    """
 
     name: str
     attributes: Mapping[str, str]
@@ -80,7 +83,7 @@ def decode_entities(value: str) -> str:
 
 
 def _read_markup(text: str, start: int, page: HtmlPage) -> int:
-    """Parse the markup whose `<` is at `start` and return the position after it."""
+    """Parse the HTML tag, comment or declaration whose `<` is at `start`, and return its end position."""
     if text.startswith("<!--", start):
         return _after(text, "-->", start + 4)
     if text.startswith(("<!", "<?", "</"), start):

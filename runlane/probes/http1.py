@@ -49,7 +49,10 @@ class BoundedBody:
         """Whether the body exceeded the limit."""
 
     def feed(self, chunk: bytes) -> bool:
-        """Add a chunk, and return False once the limit is exceeded. Raises `ValueError` if undecodable."""
+        """Add a chunk of the response body, and return False once the body exceeds the size limit.
+
+        Raises `ValueError` if the chunk cannot be decompressed.
+        """
         if self._encoding in _UNSUPPORTED_ENCODINGS:
             raise ValueError(f"Content-Encoding {self._encoding} is not supported.")
         remaining = self._limit - len(self._bytes)
@@ -79,7 +82,7 @@ class BoundedBody:
 
 @dataclass(slots=True)
 class ResponseReader:
-    """The parts of one response that have arrived. They remain available after an error or a timeout.
+    """An HTTP response reader. The parts that have arrived remain available after an error or a timeout.
 
     Reading raises `EOFError` if the server closes too early and `ValueError` for unusable data.
     """

@@ -16,15 +16,15 @@ MAX_ERROR_LENGTH: Final = 2_000
 
 
 class BadInput(ValueError):
-    """The job is invalid and retrying cannot help. Its outcome is `fatal`."""
+    """An error for a scan job whose input is invalid. The job fails without being retried."""
 
 
 class EgressDenied(BadInput):
-    """The egress policy forbids the destination."""
+    """An error for a host, address or port that the scan job is not allowed to contact."""
 
 
 class ProbeOutcome(StrEnum):
-    """The outcome of a job as reported by the probe."""
+    """The outcome of a job, as reported by the built-in scanner (probe) that ran it."""
 
     COMPLETED = "completed"  # includes empty results
     FAILED = "failed"  # retryable
@@ -34,7 +34,7 @@ class ProbeOutcome(StrEnum):
 
 @dataclass(frozen=True, slots=True)
 class ProbeResult:
-    """The last message that a probe sends for a job, with its outcome."""
+    """The last message that a built-in scanner (probe) sends for a job, with the job's outcome."""
 
     outcome: ProbeOutcome = ProbeOutcome.COMPLETED
     error: str | None = None
@@ -49,7 +49,7 @@ class ProbeResult:
     """The number of records that were read but not reported, by reason."""
 
     def as_json(self) -> dict[str, object]:
-        """Return the `done` object that ends the job's output."""
+        """Return this result as the JSON object that is written, under `done`, as the job's last output."""
         return {
             "outcome": self.outcome.value,
             "error": self.error[:MAX_ERROR_LENGTH] if self.error else None,
@@ -63,7 +63,7 @@ class ProbeResult:
 
 @dataclass(frozen=True, slots=True)
 class ProbeTarget:
-    """The host or service to scan. Optional fields are set if earlier steps found them."""
+    """The host or service to scan. Optional fields are set if earlier steps of the run found them."""
 
     host: str
     """A domain name or IP address, used for DNS, SNI and the Host header."""
@@ -159,7 +159,7 @@ RunJob: TypeAlias = Callable[[ProbeJob, Emit], Awaitable[ProbeResult]]
 
 
 def parse_job(job_id: str, line: Mapping[str, JsonValue], default_timeout_s: float) -> ProbeJob:
-    """Parse a job line.
+    """Parse one line of a built-in scanner's input, a JSON object that describes one job.
 
     Raises:
         BadInput: A field is missing or invalid.

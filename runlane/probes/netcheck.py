@@ -43,7 +43,7 @@ _STARTTLS: Final = {
 
 
 async def run_job(job: ProbeJob, emit: Emit) -> ProbeResult:
-    """Check one port of one host.
+    """Run the security checks on one port of one host.
 
     The result's `coverage` lists only the checks that gave a definite answer.
     """
@@ -123,7 +123,7 @@ class _ServiceChecker:
             await self._check_tls(handshake)
 
     async def _upgrade(self, sock: socket.socket) -> bool:
-        """Read the greeting, request STARTTLS and return whether the server agreed."""
+        """Read the service's greeting, request STARTTLS and return whether the service agreed."""
         for command, expected in ((b"", b""), *self._starttls):
             reply = await _request(sock, command, _FINAL_LINE)
             _raise_if_temporary(reply)

@@ -94,10 +94,10 @@ CheckResults = dict[Check, str | None]
 async def emit_findings(
     results: CheckResults, location: Mapping[str, object], emit: Emit
 ) -> dict[str, object]:
-    """Emit a finding for each check in `results` that has evidence. `location` has `host` and maybe `port`.
+    """Emit a finding for each security check in `results` that found evidence of a problem.
 
-    Returns the job's report of what it covered: `location`, plus the ids of all checks in `results` as
-    `checks`.
+    `location` has the `host`, and optionally the `port`, that was checked. Returns the job's report of what
+    it examined: `location`, plus the ids of all the checks under the key `checks`.
     """
     for check, evidence in results.items():
         if evidence is not None:

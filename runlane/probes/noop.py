@@ -1,4 +1,4 @@
-"""A probe that simulates tool behavior without scanning, for benchmarks and tests."""
+"""A scanner that only simulates a tool's delays, output and failures, for benchmarks and tests."""
 
 import asyncio
 import os

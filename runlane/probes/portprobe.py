@@ -34,7 +34,7 @@ _EXHAUSTED_ERRNOS: Final = frozenset({errno.EMFILE, errno.ENFILE, errno.ENOBUFS}
 
 
 async def run_job(job: ProbeJob, emit: Emit) -> ProbeResult:
-    """Scan the job's address, or else all allowed addresses of its host.
+    """Scan the TCP ports of the job's IP address or, if it has none, of its host's allowed addresses.
 
     A refused connection proves that a port is closed. A port that does not respond is inconclusive.
     """
@@ -109,7 +109,10 @@ async def _inspect(sock: socket.socket, host: str) -> dict[str, object]:
 
 
 async def _connect(egress: Egress, address: str, port: int) -> socket.socket | None:
-    """Connect, or return None if the port does not respond. Raises `ConnectionError` if it is closed."""
+    """Connect to a TCP port, or return None if it does not respond.
+
+    Raises `ConnectionError` if it is closed.
+    """
     while True:
         try:
             return await egress.connect(address, port, CONNECT_TIMEOUT_S)

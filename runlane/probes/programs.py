@@ -1,4 +1,4 @@
-"""The entry point for a process that imports all probes once and forks to run them.
+"""The entry point of a process that imports all built-in scanners (probes) and forks to run them.
 
 Importing this module starts no threads and opens no files, so it is safe to fork afterwards.
 """
@@ -77,7 +77,7 @@ def _run_empty_job() -> None:
 
 
 def serve(tool: str, on_mark: Callable[[str], None]) -> int:
-    """Run a probe on standard input and output until input ends, and return the exit code."""
+    """Run a built-in scanner on standard input and output until input ends, and return the exit code."""
     if tool == BROWSER_PROBE:
         return screenshot.serve()
     return serve_stream(TOOLS[tool], PROBES[tool], on_mark=on_mark)

@@ -1,4 +1,4 @@
-"""A loopback SOCKS5 proxy that applies a job's egress policy to the connections of another program.
+"""A loopback SOCKS5 proxy that limits another program to the hosts that its scan job may contact.
 
 Source: RFC 1928. Only CONNECT is supported, and without authentication because Chromium offers none.
 """
@@ -27,7 +27,7 @@ _SUCCEEDED, _NOT_ALLOWED, _UNREACHABLE, _REFUSED = 0, 2, 4, 5
 
 
 class EgressProxy:
-    """A proxy to the hosts of a `Scope`, except for their excluded ports and printer ports.
+    """A SOCKS5 proxy that connects only to the hosts in a job's `Scope`, except on excluded or printer ports.
 
     `dns_server` is reachable too, for programs that send DNS through a proxy. Leaving the context closes all
     tunnels.

@@ -50,7 +50,7 @@ class Resolver:
     """The server's address and port, or None for the system configuration."""
 
     async def records(self, name: str, kind: str) -> tuple[str, ...] | None:
-        """Return a name's own records, sorted and in zone file notation, or None if it does not exist."""
+        """Return a name's DNS records, sorted and in zone file notation, or None if it does not exist."""
         question = dns.name.from_text(f"{name}.")
         response = await self._query(question, kind)
         # After a CNAME, the response code describes the alias's target (RFC 6604).
@@ -107,7 +107,7 @@ class Resolver:
 
 @dataclass(slots=True)
 class ZoneTransfer:
-    """The transferred records by name and type, in zone file notation."""
+    """The DNS records that a zone transfer returned, by name and type, in zone file notation."""
 
     zone: str
     names: dict[str, dict[str, list[str]]] = field(
@@ -121,7 +121,7 @@ class ZoneTransfer:
 
     @property
     def has_records(self) -> bool:
-        """Whether the server sent more than the SOA record, which is public anyway."""
+        """Whether the zone transfer returned more than the SOA record, which is public anyway."""
         return any(kind != "SOA" for records in self.names.values() for kind in records)
 
     def delegations(self) -> frozenset[str]:
@@ -138,7 +138,10 @@ def is_below_any(name: str, zones: frozenset[str]) -> bool:
 
 
 async def transfer_zone(sock: socket.socket, zone: str, max_records: int) -> ZoneTransfer:
-    """Request a zone from a connected server and close the socket. The result may be partial or empty."""
+    """Request a DNS zone transfer on a connected socket, then close it.
+
+    The result may be partial or empty.
+    """
     copy = ZoneTransfer(zone)
     try:
         async with asyncio.timeout(TRANSFER_TIMEOUT_S):

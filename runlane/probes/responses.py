@@ -1,4 +1,4 @@
-"""Interpretation of HTTP responses: their text, and whether they are conclusive."""
+"""Interpretation of HTTP responses: decoding their text, and detecting blocked or failed requests."""
 
 import codecs
 import re
@@ -116,12 +116,15 @@ class WebResponse:
 
     @property
     def is_refusal(self) -> bool:
-        """Whether the status is an error other than "not found" or a login prompt."""
+        """Whether the HTTP status is an error other than 401 (login required) and 404 or 410 (not found)."""
         return self.status >= 400 and self.status not in (401, 404, 410)
 
     @cached_property
     def inconclusive(self) -> Inconclusive | None:
-        """Why this response is inconclusive (rate limit, firewall, server error or interruption), or None."""
+        """The reason why this HTTP response may not show the real page, or None if there is none.
+
+        The reason is a rate limit, a firewall, a server error or an interrupted transfer.
+        """
         summary = f"{self.url} returned HTTP {self.status}"
         if self.status in (420, 429):
             return Inconclusive(JobReason.RATE_LIMITED, f"{summary}. Lower the scan's rate.")
@@ -174,5 +177,5 @@ def _find_codec(label: str) -> str | None:
 
 
 def resolve_link(base: Url, reference: str) -> Url | None:
-    """Resolve a reference as browsers do. Return None if the result is not an HTTP(S) URL."""
+    """Resolve a link against a page's URL as browsers do. Return None if the result is not an HTTP(S) URL."""
     return base.join(_LINE_BREAKS.sub("", reference).strip().replace(" ", "%20"))

@@ -46,7 +46,7 @@ _HOST_ERROR: Final = re.compile(r"ERR_(?:INSUFFICIENT_RESOURCES|OUT_OF_MEMORY|NE
 
 
 class NoScreenshot(Exception):
-    """The page cannot be displayed, and retrying would not help."""
+    """An error for a web page that cannot be displayed, so that retrying its screenshot would not help."""
 
 
 class SharedBrowser:
@@ -198,7 +198,7 @@ class _PageVisit:
         page.on("requestfailed", self._on_request_done)
 
     async def capture(self, url: Url, load_s: float) -> str:
-        """Load the page for at most `load_s` and capture whatever it has rendered by then."""
+        """Load a web page for at most `load_s` seconds, and take a screenshot of what it shows by then."""
         session = await self._page.context.new_cdp_session(self._page)
         deadline = asyncio.get_running_loop().time() + load_s
         async with asyncio.timeout_at(deadline):
@@ -225,7 +225,7 @@ class _PageVisit:
         return png
 
     def proxy_error(self) -> str | None:
-        """Return why the proxy did not connect to the page's latest URL, or None if it had no error."""
+        """Return why the job's proxy could not connect to the URL that the browser last opened, or None."""
         try:
             url = parse_url(self._navigation.url if self._navigation else "")
         except MalformedUrl:
@@ -260,7 +260,7 @@ class _PageVisit:
 
 
 def serve() -> int:
-    """Run the probe on standard input and output until input ends, and return the exit code."""
+    """Take screenshots for the jobs on standard input until it ends, and return the exit code."""
     browser = SharedBrowser()
     return serve_stream(TOOLS["screenshot"], browser.run_job, cleanup=browser.close)
 

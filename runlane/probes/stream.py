@@ -1,7 +1,8 @@
-"""The JSON Lines loop shared by all probes: jobs and cancellations in, records and outcomes out.
+"""The main loop of the built-in scanners (probes), which exchange JSON Lines with the scan worker.
 
-A cancellation stops its job immediately, and the `done` line is always a job's last. An error affects only
-its own job. Periodic `tick` lines show that the event loop is responsive.
+They read jobs and cancellations, and write scan records and outcomes. A cancellation stops its job
+immediately, and the `done` line is always a job's last. An error affects only its own job. Periodic `tick`
+lines show that the event loop is responsive.
 """
 
 import asyncio
@@ -167,7 +168,7 @@ class _Output:
 
     @property
     def is_broken(self) -> bool:
-        """Whether the reader is gone, in which case every write raises."""
+        """Whether the process that reads this output has closed it, in which case every write raises."""
         return self._error is not None
 
     async def write(self, message: Mapping[str, object]) -> bool:
@@ -181,7 +182,7 @@ class _Output:
         return is_queued
 
     def put(self, message: Mapping[str, object]) -> bool:
-        """Queue a line without waiting. Return False if it is too long and was dropped."""
+        """Queue an output line without waiting. Return False if it is too long and was dropped."""
         line = json.dumps(message, separators=(",", ":")).encode() + b"\n"
         if len(line) > self._max_line_bytes:
             sys.stderr.write(

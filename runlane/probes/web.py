@@ -1,4 +1,7 @@
-"""The probes' HTTP client. It stays in scope, limits size and time, and does not follow redirects."""
+"""The HTTP client of the built-in scanners.
+
+It contacts only hosts that the job may scan, limits size and time, and does not follow redirects.
+"""
 
 import asyncio
 import re
@@ -49,7 +52,7 @@ _Connection: TypeAlias = tuple[asyncio.StreamReader, asyncio.StreamWriter]
 
 
 class NoHttpResponse(Exception):
-    """No HTTP status line arrived."""
+    """An error for an HTTP request that got no response, not even a status line."""
 
     def __init__(self, url: Url, detail: str, reason: JobReason = JobReason.UNREACHABLE) -> None:
         super().__init__(f"No response from {url}: {detail}")
@@ -61,7 +64,7 @@ class RequestDropped(NoHttpResponse):
 
 
 class ClosedWithoutResponse(RequestDropped):
-    """The service closed the connection in an orderly way, as nginx does for `return 444`."""
+    """The service closed the connection cleanly without responding, as nginx does for `return 444`."""
 
 
 class OtherProtocol(NoHttpResponse):
@@ -170,7 +173,7 @@ class WebClient:
         return Inconclusive(JobReason.BLOCKED, detail)
 
     async def serves_other_paths(self, url: Url) -> bool:
-        """Return whether a random path or the root of `url` gets a normal response.
+        """Return whether the site at `url` responds normally to a request for its root or a random path.
 
         The result is not cached, because a firewall may ban the scanner at any point.
         """

@@ -202,7 +202,7 @@ class _Checker:
 
 
 def _finding_directory(url: Url) -> str:
-    """Return the directory that must be checked to reproduce a finding at `url`."""
+    """Return the URL directory to scan in order to check an earlier finding at `url` again."""
     return url.path.removesuffix(".git/HEAD").rpartition("/")[0] + "/"
 
 

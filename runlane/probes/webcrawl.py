@@ -170,7 +170,7 @@ class Crawler:
         return response
 
     async def _read_indexes(self) -> list[Link]:
-        """Return the links from robots.txt, followed by those from sitemaps."""
+        """Return the links listed in the site's robots.txt, followed by those in its sitemaps."""
         robots = await self._get(replace(self._start, path="/robots.txt", query=""))
         if not self.is_reachable:
             return []
@@ -231,7 +231,7 @@ def find_links(response: WebResponse) -> list[Link]:
 
 
 def find_names(responses: Sequence[WebResponse], domain: str | None) -> list[str]:
-    """Return the other host names in `domain` that occur in URLs in the headers, markup or scripts."""
+    """Return the other host names under `domain` that appear in URLs in these HTTP responses."""
     if domain is None:
         return []
     names = {

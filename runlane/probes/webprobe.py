@@ -1,7 +1,7 @@
 """An HTTP probe that records a service's response to `GET /` and the page that it redirects to.
 
-A port that does not speak HTTP gives a valid empty result. If it responds in another protocol, the coverage
-has `"is_http": false`.
+A port that does not speak HTTP gives a valid empty result. If it responds in another protocol, the result's
+`coverage` field has `"is_http": false`.
 """
 
 import hashlib
@@ -39,7 +39,7 @@ _NEEDS_TLS: Final = re.compile(rb"sent to HTTPS port|SSL-enabled server port|to 
 
 
 async def run_job(job: ProbeJob, emit: Emit) -> ProbeResult:
-    """Probe one port of one host."""
+    """Request the root page from one port of one host, and report the HTTP response."""
     async with WebClient(job) as client:
         coverage: dict[str, object] = {"host": client.start.host, "port": client.start.port}
         problem, was_dropped = None, False

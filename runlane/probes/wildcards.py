@@ -36,14 +36,14 @@ class Wildcard:
     is_unbounded: bool = False
 
     def matches(self, records: Records) -> bool:
-        """Return whether the wildcard could have produced these records."""
+        """Return whether these DNS records could be the wildcard's answer rather than a real subdomain's."""
         if self.is_unbounded:
             return records.keys() <= {kind for kind, _ in self.values}
         return flatten(records) <= self.values
 
 
 def flatten(records: Records) -> frozenset[tuple[str, str]]:
-    """Return the records as pairs of type and value."""
+    """Return DNS records, given by type, as `(type, value)` pairs."""
     return frozenset((kind, value) for kind, values in records.items() for value in values)
 
 

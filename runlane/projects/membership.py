@@ -42,7 +42,7 @@ REEVALUATION_INTERVAL_H: Final = 1
 
 @dataclass(frozen=True, slots=True)
 class AffectedAsset:
-    """The asset or service that an event concerns, with its finding and run if it has them."""
+    """The asset or service that an event is about, with the related finding and run, if any."""
 
     asset_id: UUID | None = None
     service_id: UUID | None = None
@@ -212,7 +212,10 @@ _QUEUE_FINDING_TRIGGERS: Final = _queue_triggers_sql(
 
 
 async def apply_asset_changes(conn: Connection, workspace_id: UUID, changes: Sequence[AffectedAsset]) -> None:
-    """Update the project membership of changed assets, in the event consumer's transaction."""
+    """Add changed assets to the projects whose rules they now match, and remove them from the others.
+
+    This runs in the event consumer's transaction.
+    """
     project_names = {row["id"]: row["name"] for row in await conn.fetch(_LOCK_PROJECTS, workspace_id)}
     if not project_names:
         return

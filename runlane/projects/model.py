@@ -24,7 +24,7 @@ _MAX_TECHNOLOGY: Final = 200
 
 
 class RuleKind(StrEnum):
-    """The property of an asset that a rule matches on."""
+    """The property of an asset that a project's membership rule tests."""
 
     DOMAIN = "domain"
     """The asset's name is this domain or one of its subdomains."""
@@ -46,7 +46,10 @@ class RuleKind(StrEnum):
 
 @dataclass(frozen=True, slots=True, order=True)
 class MembershipRule:
-    """A project rule. For a group rule, `value` is the group's name or id."""
+    """A rule that selects assets for a project.
+
+    If it selects by target group, `value` is the group's name or id.
+    """
 
     kind: RuleKind
     value: str

@@ -45,7 +45,7 @@ _REFUSED_PAUSE_S: Final = 2.0
 
 
 class ActiveBatches:
-    """The job batches running on this worker. Cancellations of finished or unknown jobs are ignored."""
+    """The job batches running on this worker. Requests to cancel a finished or unknown job are ignored."""
 
     def __init__(self) -> None:
         self.executions: set[BatchExecution] = set()
@@ -157,7 +157,7 @@ class BatchExecution:
         return self._jobs is not None and self._jobs.cancel(job_id, attempt)
 
     def stop(self) -> None:
-        """Kill the tools and submit the results of the jobs that have already finished. Idempotent."""
+        """Stop the batch: kill its tools and submit the results of its finished jobs. Idempotent."""
         self._is_stopped = True
         if self._claim_task is not None:
             self._claim_task.cancel()

@@ -16,7 +16,7 @@ from runlane.tools.targets import TargetKind
 
 @dataclass(frozen=True, slots=True)
 class EarlyOutcome:
-    """The outcome of a job that ends before its program starts, for example on a forbidden address."""
+    """The outcome of a job that ends before its scan tool starts, for example as its address is forbidden."""
 
     outcome: Outcome
     error: str
@@ -61,7 +61,7 @@ async def pin_address(job: ClaimedJob, adapter: Adapter, options: ToolOptions) -
 
 
 def apply_job_options(options: ToolOptions, job: ClaimedJob) -> ToolOptions:
-    """Add a job's own exclusions and rate limit to the batch options.
+    """Return the tool options of a job's batch, extended with that job's own exclusions and rate limit.
 
     Raises:
         BadInput: The job's exclusions are invalid.

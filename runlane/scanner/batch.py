@@ -1,4 +1,4 @@
-"""The base class for running a batch of jobs, and the subclass that streams jobs to a built-in probe."""
+"""Execution of a batch of jobs: the base class, and its implementation for the built-in scanners."""
 
 import asyncio
 from abc import ABC, abstractmethod
@@ -68,7 +68,10 @@ class BatchSpec:
 
     @property
     def timeout_s(self) -> float:
-        """The per-job timeout. Options may lower the tool's timeout but not raise it."""
+        """The timeout of each job, in seconds.
+
+        A step's options may lower the tool's default but not raise it.
+        """
         limit = self.options.get("timeout_s")
         if isinstance(limit, int | float) and not isinstance(limit, bool) and limit > 0:
             return min(float(limit), self.tool.timeout_s)
@@ -107,7 +110,7 @@ class ToolBatch(ABC):
     @property
     @abstractmethod
     def is_alive(self) -> bool:
-        """Whether the running tools have produced output recently."""
+        """Whether the batch's running tools have produced output recently."""
 
     @abstractmethod
     async def run(self) -> None:
@@ -260,7 +263,7 @@ class ProbeBatch(ToolBatch):
             self._on_finished()
 
     def _send_cancel(self, job_id: str) -> None:
-        """Ask the child to cancel a job, or kill the child if no other job is left."""
+        """Ask the scanner process to cancel a job, or kill the process if it has no other job left."""
         self._is_reusable = False
         if self._tracker.is_done:
             self._kill()

@@ -11,7 +11,7 @@ from runlane.tools.adapters import chromium
 
 
 class BrowserBatch(ProbeBatch):
-    """A probe batch with a private folder for the browser's profile."""
+    """A batch of screenshot jobs, with a private folder for the browser's profile."""
 
     _waits_for_exit = True
 

@@ -1,4 +1,7 @@
-"""Asyncio client of the launcher process: start child processes, read their output and kill them."""
+"""The scan worker's control of its child processes, which a separate launcher process starts for it.
+
+This module starts them, reads their output and kills them.
+"""
 
 import asyncio
 import json
@@ -40,7 +43,7 @@ log = structlog.get_logger(__name__)
 
 
 class _StderrBuffer(asyncio.Protocol):
-    """A protocol that retains the last bytes it receives."""
+    """An asyncio protocol that keeps only the end of what a child process writes to stderr."""
 
     def __init__(self) -> None:
         self.tail = bytearray()
@@ -57,7 +60,7 @@ class _StderrBuffer(asyncio.Protocol):
 
 
 def _open_pipe(descriptor: int, mode: str) -> FileIO:
-    """Wrap a descriptor for a transport of the running loop, which then closes it exactly once.
+    """Wrap a pipe's file descriptor for an asyncio transport, in such a way that it is closed exactly once.
 
     uvloop closes both the descriptor and the file. In between, another thread can get the same descriptor
     number, and would lose its file or socket. asyncio's own loop closes only the file.
@@ -106,7 +109,7 @@ class _ChildPipes:
             self._is_reading = False
 
     def schedule_eof(self) -> None:
-        """Force EOF after a grace period for reading the remaining output of an exited child."""
+        """End the output streams of an exited child process after a short time for reading what is left."""
         self._abort_stdin()
         asyncio.get_running_loop().call_later(_EOF_GRACE_S, self._force_eof)
 
@@ -132,7 +135,7 @@ class _ChildPipes:
 
 @dataclass(frozen=True, slots=True)
 class ChildSpec:
-    """A child process to start: either a built-in probe or an argument list, with its limits."""
+    """A child process to start, with its limits: either a built-in scanner (probe) or a command line."""
 
     attempt: str
     """Value of RUNLANE_ATTEMPT, which marks the process and its descendants. At most 199 bytes."""
@@ -201,7 +204,7 @@ class ChildProcess:
 
     @property
     def stderr_tail(self) -> bytes:
-        """The last 16 KiB of stderr. Complete after `wait`."""
+        """The last 16 KiB that the child process wrote to stderr. It is complete once `wait` has returned."""
         return bytes(self._pipes.stderr.tail)
 
     @property
@@ -263,7 +266,10 @@ class ChildProcess:
 
 
 class Launcher:
-    """Client of the resident launcher process, which it restarts after a crash."""
+    """A client of the launcher, the long-lived process that starts scan tools.
+
+    It restarts a crashed launcher.
+    """
 
     def __init__(self) -> None:
         self._connection: _Connection | None = None
@@ -323,7 +329,7 @@ class Launcher:
         return self
 
     async def __aexit__(self, *_: object) -> None:
-        """Stop the launcher, which kills every child."""
+        """Stop the launcher process, which kills all scan tools that it has started."""
         for child in list(self._idle):
             self._remove_idle(child).close()
         if self._connection is not None:
@@ -382,7 +388,7 @@ class _Connection:
         return child
 
     def send(self, message: Mapping[str, object], descriptors: tuple[int, ...] = ()) -> None:
-        """Queue a message. Takes ownership of `descriptors` and closes them once they are sent."""
+        """Queue a message for the launcher process. The file `descriptors` are closed once they are sent."""
         self._unsent.append((json.dumps(message).encode() + b"\n", descriptors))
         self._flush()
 
@@ -470,7 +476,7 @@ def _build_request(child_id: int, spec: ChildSpec) -> dict[str, object]:
 
 
 def _launcher_environment() -> dict[str, str]:
-    """Return the only variables that the launcher, and therefore any tool, inherits."""
+    """Return the few environment variables that are passed on to the launcher process and to scan tools."""
     return {
         "PATH": os.environ.get("PATH", os.defpath),
         "LANG": "C.UTF-8",

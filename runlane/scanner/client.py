@@ -135,7 +135,10 @@ class WorkerApi:
         self._http.headers["Authorization"] = f"Bearer {token}"
 
     async def claim(self, dispatch_id: str, claim_key: str, slots: int) -> protocol.ClaimedBatch:
-        """Claim up to `slots` jobs of a batch. Repeating a claim key returns the same jobs."""
+        """Ask the API to assign up to `slots` jobs of a batch to this worker.
+
+        Repeating the request with the same claim key returns the same jobs.
+        """
         body = {"dispatch_id": dispatch_id, "claim_key": claim_key, "slots": slots}
         return protocol.parse_claim(await self._claims.send(orjson.dumps(body)))
 
@@ -161,7 +164,7 @@ class WorkerApi:
         return protocol.StagedObject(slot.key, len(body), sha256)
 
     async def tail(self, job_id: str, attempt: int, first: int, lines: Sequence[str]) -> None:
-        """Send live output of a job. `first` is the number of the first line."""
+        """Send lines of a job's live output to the API. `first` is the number of the first line."""
         await self._post(
             "/tails", {"job_id": job_id, "attempt": attempt, "first": first, "lines": list(lines)}
         )
@@ -171,7 +174,7 @@ class WorkerApi:
         await self._post("/leave", {})
 
     async def stream(self) -> AsyncIterator[Mapping[str, object]]:
-        """Yield control messages until the API closes the stream.
+        """Yield the API's control messages for this worker, such as cancellations, until the stream closes.
 
         Raises:
             Unavailable: The stream failed or timed out.
@@ -239,7 +242,7 @@ async def retry_while_unavailable(call: Callable[[], Awaitable[ResultT]], timeou
 
 
 def new_backoff(max_delay: timedelta = _MAX_DELAY) -> Backoff:
-    """Create a backoff with wide jitter, because all workers lose the API at the same moment."""
+    """Create a retry back-off with wide jitter, so that workers do not all reconnect at the same moment."""
     return Backoff(_INITIAL_DELAY, max_delay, jitter=(0.5, 1.0))
 
 

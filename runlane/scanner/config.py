@@ -13,7 +13,7 @@ _DIGEST: Final = re.compile(r"sha256:[0-9a-f]{64}")
 
 @dataclass(frozen=True, slots=True)
 class ScanLimits:
-    """Resource limits and timeouts for batches."""
+    """A scan worker's resource limits and timeouts for running batches of jobs."""
 
     job_output_bytes: int = 16 * 1024 * 1024
     """Maximum size of a job's records. A larger result is truncated and marked incomplete."""

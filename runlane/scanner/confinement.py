@@ -1,4 +1,4 @@
-"""Isolation applied to a child process after the fork.
+"""Isolation and resource limits that are applied to a scan tool's process after it is forked.
 
 The parent-death signal and process name are Linux-only. The separate session, resource limits, closed
 descriptors and minimal environment apply on every platform.
@@ -33,7 +33,10 @@ _MARK_ADDRESS: Final = _LIBC.getenv(MARK.encode()) if os.environ.get(MARK) == BL
 
 @dataclass(frozen=True, slots=True)
 class ResourceLimits:
-    """Resource limits of a child; None leaves the launcher's own. Core files are never written."""
+    """The resource limits of a scan tool's process. Core files are never written.
+
+    A limit of None is inherited from the parent process.
+    """
 
     address_space_bytes: int | None = 2 * 1024**3
     file_size_bytes: int | None = 256 * 1024**2
@@ -41,7 +44,7 @@ class ResourceLimits:
 
 
 def enter_own_session(launcher_pid: int, name: str) -> None:
-    """Start a new session and process group, and arrange to die with the launcher."""
+    """Start a new session and process group, and have the kernel kill this process if its parent dies."""
     os.setsid()
     if _IS_LINUX:
         _LIBC.prctl(_PR_SET_PDEATHSIG, signal.SIGKILL, 0, 0, 0)

@@ -54,7 +54,7 @@ def delete_credential(folder: Path) -> None:
 
 @dataclass(slots=True)
 class CurrentToken:
-    """The current token and the callbacks to notify when it changes."""
+    """A scan worker's current authentication token, and the callbacks to notify when it changes."""
 
     value: str = field(repr=False)
     listeners: list[Callable[[str], None]] = field(default_factory=list)

@@ -1,4 +1,4 @@
-"""Delivery of results to the API: inline if small, through the bucket if large."""
+"""Sending of job results to the API: small ones in the request, large ones through object storage."""
 
 import asyncio
 from contextlib import suppress
@@ -30,7 +30,8 @@ class ResultSender:
         """Send a package of job results to the API, retrying for up to `timeout_s`. Idempotent.
 
         Raises:
-            Unavailable: The timeout has expired. `redeliver` retries the package if it fit in the spool.
+            Unavailable: The timeout has expired. If the package could be saved to disk, `redeliver` retries
+                it.
             Refused: The API rejected the package, which is discarded.
         """
         try:

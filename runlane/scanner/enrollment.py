@@ -1,4 +1,4 @@
-"""Enrollment of a new scan worker, and rejoining after a restart."""
+"""Registration of a scan worker with the API, for the first time or after a restart."""
 
 import asyncio
 import fcntl

@@ -42,7 +42,7 @@ _MAX_FDS: Final = 64
 
 @dataclass(frozen=True, slots=True)
 class LaunchRequest:
-    """A request to start a child. Exactly one of `probe` and `argv` is set."""
+    """A request to start a scan tool: either a built-in scanner (`probe`) or a command line (`argv`)."""
 
     id: int
     attempt: str
@@ -77,7 +77,7 @@ class LauncherLoop:
         self._is_open = True
 
     def run(self) -> None:
-        """Serve until the worker disconnects or SIGTERM arrives, then kill all children."""
+        """Start scan tools on request until the worker disconnects or SIGTERM arrives, then kill them all."""
         self._prepare()
         while self._is_open:
             for key, events in self._selector.select(self._next_timeout()):

@@ -1,4 +1,4 @@
-"""Line splitting of untrusted tool output, and the JSON Lines protocol of the probes. Performs no I/O."""
+"""Parsing of scan tools' untrusted output into lines, and of the built-in scanners' JSON Lines."""
 
 from collections.abc import Iterable, Mapping
 from dataclasses import dataclass, field, replace
@@ -34,12 +34,12 @@ MAX_LINE_BYTES: Final = 1024 * 1024
 
 @dataclass(frozen=True, slots=True)
 class TickLine:
-    """A keepalive message."""
+    """An output line by which a built-in scanner shows that it is still responsive."""
 
 
 @dataclass(frozen=True, slots=True)
 class RecordLine:
-    """One record of a job, as JSON text."""
+    """An output line of a built-in scanner that holds one scan record of a job, as JSON text."""
 
     job_id: str
     record: bytes
@@ -61,21 +61,21 @@ class DoneLine:
 
     @property
     def summary(self) -> bytes:
-        """A human-readable line for the job's live output."""
+        """A one-line description of the job's outcome, for users who are following its live output."""
         outcome = self.outcome or "dropped"
         return f"{outcome}: {self.error}".encode() if self.error else f"{outcome}".encode()
 
 
 @dataclass(frozen=True, slots=True)
 class InvalidLine:
-    """An unparsable line, which cannot be attributed to a job."""
+    """An output line of a built-in scanner that cannot be parsed, so its job is unknown."""
 
 
 ProbeLine: TypeAlias = TickLine | RecordLine | DoneLine | InvalidLine
 
 
 def append_stderr(error: str, stderr: str) -> str:
-    """Append as much of the end of stderr as fits in an error message."""
+    """Append the end of a tool's stderr to an error message, as far as the message's size limit allows."""
     return f"{error.removesuffix('.')}: {stderr[-(MAX_ERROR_CHARS - len(error) - 2) :]}" if stderr else error
 
 
@@ -127,7 +127,7 @@ def _parse_done(job_id: str, done: Mapping[str, object]) -> DoneLine:
 
 
 def encode_jobs(jobs: Iterable[ClaimedJob], options: Mapping[str, object]) -> bytes:
-    """Encode jobs as probe input, adding each job's attempt number to the shared options."""
+    """Encode jobs as the input lines of a built-in scanner, each with the options and its attempt number."""
     common = orjson.dumps(options)[1:-1]
     return b"".join(_encode_job(job, common) for job in jobs)
 
@@ -147,9 +147,10 @@ def encode_mark(mark: str) -> bytes:
 
 
 class ProbeArgv:
-    """Builder of the command line recorded for a probe job: the probe's module and its input line.
+    """A builder of the command line that is shown to users for a job of a built-in scanner.
 
-    Piping that line to `python -m <module>` repeats the job.
+    It consists of the scanner's module and the job's input line. Piping that line to `python -m <module>`
+    repeats the job.
     """
 
     def __init__(self, probe: str, options: Mapping[str, object]) -> None:
@@ -181,7 +182,10 @@ class LineSplitter:
         return self.received_bytes > self._max_bytes or len(self._rest) > self._max_line_bytes
 
     def feed(self, chunk: bytes) -> list[bytes]:
-        """Return the lines completed by this chunk, without newlines, or none once a limit is exceeded."""
+        """Add a chunk of output, and return the lines that it completes, without their newlines.
+
+        No more lines are returned once a size limit has been exceeded.
+        """
         self.received_bytes += len(chunk)
         *lines, self._rest = (self._rest + chunk).split(b"\n")
         return [] if self.limit_exceeded else lines

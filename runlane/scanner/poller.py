@@ -50,7 +50,7 @@ _abandoned_workers: Final[set[asyncio.Task[None]]] = set()
 
 @dataclass(frozen=True, slots=True)
 class GatewayConfig:
-    """The gateway's address and this worker's credentials."""
+    """The address of the proxy through which a scan worker reaches Temporal, and the worker's credentials."""
 
     address: str
     """host:port, or https://host:port behind a TLS proxy."""
@@ -89,7 +89,10 @@ async def connect(gateway: GatewayConfig, stop: asyncio.Event) -> Client | None:
 
 
 def count_polls(queue: AssignedQueue, queues: Sequence[AssignedQueue]) -> int:
-    """Return the number of concurrent polls for one of a worker's `queues`."""
+    """Return how many Temporal polls a scan worker keeps open at once on the task queue `queue`.
+
+    The worker's total is divided among its `queues` in proportion to their capacity.
+    """
     share = _POLL_BUDGET * queue.slots // sum(each.slots for each in queues)
     return max(_MIN_POLLS, min(queue.slots // _SLOTS_PER_POLL, share))
 
@@ -101,7 +104,10 @@ def _update_api_key(client: "weakref.ref[Client]", token: str) -> None:
 
 @dataclass(frozen=True, slots=True)
 class QueuePoller:
-    """Poller of a worker's task queues. At shutdown, running batches have `drain_s` to finish."""
+    """Runs the Temporal workers for a scan worker's task queues.
+
+    At shutdown, running batches have `drain_s` seconds to finish.
+    """
 
     gateway: GatewayConfig
     queues: Sequence[AssignedQueue]
@@ -110,7 +116,10 @@ class QueuePoller:
     _renewals: dict[str, asyncio.Event] = field(default_factory=lambda: defaultdict(asyncio.Event))
 
     def renew(self, toolsets: Sequence[str]) -> None:
-        """Restart polling these toolsets' task queues on a new connection, letting running batches drain."""
+        """Restart polling on a new connection for these groups of tools.
+
+        Running batches are allowed to finish.
+        """
         for toolset in toolsets:
             self._renewals[toolset].set()
 

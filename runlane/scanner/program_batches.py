@@ -53,7 +53,10 @@ _MAX_CONCURRENT_LOOKUPS: Final = 20
 
 
 class ProgramBatch(ToolBatch):
-    """Base class of batches driven by a tool adapter. Invalid options fail all jobs before any starts."""
+    """The base class of job batches that run an external scan program.
+
+    If the tool's options are invalid, all jobs fail before any of them starts.
+    """
 
     def __init__(self, spec: BatchSpec, adapter: Adapter, on_finished: Callable[[], None]) -> None:
         super().__init__(spec, BatchTracker(spec.jobs, spec.limits.job_output_bytes), on_finished)
@@ -143,7 +146,7 @@ class PerJobBatch(ProgramBatch):
         return self._tracker.is_open(job.job_id) and not self._is_stopped
 
     async def _run_job(self, job: ClaimedJob, options: ToolOptions) -> bool:
-        """Run one job. Return True if the launcher crashed and the job must be restarted."""
+        """Run one job. Return True if it must be run again because the process that starts tools crashed."""
         pinned = await pin_address(job, self._adapter, options)
         if isinstance(pinned, EarlyOutcome):
             self._finish_early(job.job_id, pinned)
@@ -258,7 +261,7 @@ class SharedProcessBatch(ProgramBatch):
                 self._on_finished()
 
     def _group_jobs(self) -> list[list[ToolJob]]:
-        """Group the jobs that can share a process: they must agree on exclusions, rate and addresses.
+        """Group the jobs that can share one process: those with the same exclusions and host addresses.
 
         Rate-limited jobs run alone, because a program could spend a combined rate on a single target.
         """

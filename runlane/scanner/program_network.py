@@ -1,4 +1,4 @@
-"""The DNS server and egress proxy that are passed to an external program."""
+"""The DNS server and the address-restricting proxy that an external scan program is told to use."""
 
 from collections.abc import AsyncIterator, Sequence
 from contextlib import asynccontextmanager, suppress
@@ -28,7 +28,7 @@ class ProgramNetwork:
         )
 
     def annotate(self, job: ToolJob, outcome: ToolOutcome, *, has_records: bool) -> ToolOutcome:
-        """Return a job's outcome, extended with the addresses left unscanned and the proxy's errors."""
+        """Return a job's outcome, extended with its host's unscanned addresses and any failed connections."""
         if outcome.failure is not None:
             return outcome
         if job.other_addresses and "address" in outcome.coverage:
@@ -70,7 +70,10 @@ async def open_network(
 
 
 def _add_unscanned(job: ToolJob, outcome: ToolOutcome) -> ToolOutcome:
-    """Note the host's unscanned addresses in the outcome, so that their services are not marked as closed."""
+    """Add to a job's outcome the IP addresses of its host that were not scanned.
+
+    Services on those addresses are then not marked as closed.
+    """
     note = f"Only {job.address} was scanned, not {', '.join(job.other_addresses[:_MAX_LISTED])}."
     return replace(
         outcome,

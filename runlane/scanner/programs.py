@@ -66,13 +66,13 @@ class ToolExecution(Protocol):
 
 
 class ToolRunner(Protocol):
-    """Factory of the executions of one batch."""
+    """The interface for running a batch's scan commands, either as local processes or in containers."""
 
     def work_folder(self) -> AbstractAsyncContextManager[Path]:
-        """Provide a private folder for one execution, with its path as the program sees it."""
+        """Provide a private folder for one run of a scan program, and yield the path that it will see."""
 
     def create_execution(self, job: ClaimedJob, timeout_s: float) -> ToolExecution:
-        """Create an execution for a job without starting it."""
+        """Prepare to run a scan program for a job, without starting it."""
 
 
 @dataclass(frozen=True, slots=True)
@@ -127,7 +127,7 @@ class ProgramRunner:
 
 
 class ProcessExecution:
-    """The `ToolExecution` implementation for local processes."""
+    """One run of a scan program as a local process."""
 
     def __init__(
         self, host: ProgramHost, adapter: Adapter, mark: str, timeout_s: float, output_bytes: int
@@ -198,7 +198,7 @@ class ProcessExecution:
             return await child.wait()
 
     def _check(self, was_paused: bool) -> None:
-        """Kill the child if it has been silent for too long."""
+        """Kill the scan program if it has produced no output for too long."""
         now = self._loop.time()
         if self._child is None:
             return

@@ -25,10 +25,11 @@ class _Waiting:
 
 
 class RequestGrouper:
-    """A sender of one kind of idempotent request. Those made while one is in flight are sent together.
+    """Sends idempotent API requests of one kind, combining those that queue up during an earlier call.
 
-    `send_bulk` returns one response per request, or None for a request that failed. That request, like those
-    of a refused group, is repeated with `send_one`, so that each caller gets its own error.
+    `send_bulk` sends several requests at once and returns a response for each, or None for one that failed. A
+    failed request is sent again on its own with `send_one`, so that its caller gets the error. The same
+    happens to all of them if the API rejects the combined call.
     """
 
     def __init__(

@@ -24,7 +24,7 @@ _GO_JSON_ESCAPES: Final = {ord(character): f"\\u{ord(character):04x}" for charac
 
 
 class SecretMasker:
-    """Masker for the secrets of one batch."""
+    """Masks the secrets that a batch's jobs were given wherever they appear in the scan tool's output."""
 
     def __init__(self, secrets: Iterable[str] = ()) -> None:
         values = {
@@ -49,7 +49,7 @@ class SecretMasker:
         return line
 
     def mask_text(self, text: str) -> str:
-        """Mask whole secrets and their fragments."""
+        """Mask the secrets in a text, including fragments of them that truncation left behind."""
         text = self._mask_exact(text)
         return self._mask_fragments(text) if self._fragments else text
 
@@ -66,7 +66,7 @@ class SecretMasker:
         )
 
     def _mask_record(self, record: bytes) -> bytes:
-        """Mask a JSON record so that it remains valid JSON."""
+        """Mask the secrets in a scan record's JSON text, keeping the JSON valid."""
         if self.mask_line(record) == record:
             return record
         return orjson.dumps(self._mask_value(orjson.loads(record)))

@@ -1,4 +1,4 @@
-"""Result packages and the on-disk spool that preserves them across API outages and worker restarts."""
+"""Packaging of job results, and their storage on disk while the API is unavailable."""
 
 import asyncio
 from collections.abc import Sequence
@@ -40,7 +40,7 @@ class ResultPackage:
 
 @dataclass(frozen=True, slots=True)
 class BatchIdentity:
-    """Fields shared by all results of a batch."""
+    """The batch, worker process and tool that a package of job results comes from."""
 
     dispatch_id: str
     incarnation: str
@@ -50,7 +50,7 @@ class BatchIdentity:
 
 
 def pack_results(identity: BatchIdentity, results: Sequence[AttemptResult]) -> list[ResultPackage]:
-    """Pack results into as few packages as the header size limit allows."""
+    """Pack job results into as few API submissions as the size limit of each one's header allows."""
     packages: list[ResultPackage] = []
     group: list[AttemptResult] = []
     lines: list[bytes] = []
@@ -130,14 +130,14 @@ class Spool:
         return path
 
     async def list_files(self) -> list[Path]:
-        """List the spooled files, oldest first."""
+        """List the result packages that are waiting on disk, oldest first."""
         return await asyncio.to_thread(self._list_files)
 
     def _list_files(self) -> list[Path]:
         return sorted(self._folder.glob(f"*{_SUFFIX}"), key=lambda path: path.stat().st_mtime)
 
     async def load(self, path: Path) -> ResultPackage | None:
-        """Read a package. If the file is corrupt, delete it and return None."""
+        """Read a package of job results from disk. If the file is corrupt, delete it and return None."""
         content = await asyncio.to_thread(path.read_bytes)
         header, _, body = content.partition(b"\n")
         try:

@@ -44,7 +44,7 @@ class _RingBuffer:
             self.size_bytes -= len(self.lines.popleft())
 
     def since(self, number: int) -> tuple[int, list[str]]:
-        """Return the buffered lines from line `number` on, as (number of the first line, lines)."""
+        """Return a job's buffered output from line `number` on, as `(number of the first line, lines)`."""
         first = max(number, self.next_number - len(self.lines))
         skipped = len(self.lines) - (self.next_number - first)
         return first, [line.decode(errors="replace") for line in list(self.lines)[skipped:]]
@@ -71,7 +71,10 @@ class TailBuffers:
             self._rings[key] = _RingBuffer()
 
     def close(self, keys: Iterable[AttemptKey]) -> None:
-        """Release the buffers of finished jobs. Existing subscriptions still get the remaining lines."""
+        """Free the output buffers of finished jobs.
+
+        Clients that follow them still get the remaining lines.
+        """
         for key in keys:
             self._rings.pop(key, None)
 
@@ -80,7 +83,10 @@ class TailBuffers:
             ring.add(line)
 
     def subscribe(self, job_id: str, attempt: int, *, is_new: bool) -> None:
-        """Start or renew a subscription. A new subscriber also gets the buffered lines."""
+        """Start or continue sending a job's live output to the API.
+
+        For a new subscriber, the buffered lines are sent too.
+        """
         key = (job_id, attempt)
         if (ring := self._rings.get(key)) is None:
             return
@@ -91,7 +97,7 @@ class TailBuffers:
         self._has_subscriptions.set()
 
     async def send_forever(self, api: TailApi) -> None:
-        """Send new lines periodically, sleeping while there are no subscriptions."""
+        """Send jobs' new output lines to the API periodically, and sleep while no client follows a job."""
         while True:
             await self._has_subscriptions.wait()
             await self._send(api)

@@ -126,7 +126,7 @@ async def _read_version(program: Program, path: str, launcher: Launcher) -> str:
 
 
 async def _run_self_test(program: Program, path: str, launcher: Launcher, work_dir: Path) -> None:
-    """Run the program's self-test, if any, under the same confinement as a job."""
+    """Run a scan program's self-test, if it has one, with the same isolation and limits as a job."""
     if program.self_test is None:
         return
     async with private_folder(work_dir) as folder:

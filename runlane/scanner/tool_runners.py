@@ -1,4 +1,4 @@
-"""Selection of the way a claimed tool runs on this host: as a probe, a program or a container."""
+"""The choice of how this host runs a job's tool: as a built-in scanner, a program or a container."""
 
 from collections.abc import Callable
 from dataclasses import dataclass

@@ -47,7 +47,7 @@ class _JobState:
 
     @property
     def warnings(self) -> list[str]:
-        """The reasons why records may be missing."""
+        """Messages that explain why some of the job's scan records may be missing."""
         reasons = []
         if self.unreadable:
             reasons.append(
@@ -81,7 +81,7 @@ class BatchTracker:
         return job_id in self._open and self._open[job_id].job.attempt == attempt
 
     def take_finished(self) -> list[AttemptResult]:
-        """Return the results added since the previous call."""
+        """Return the results of the jobs that have finished since the previous call."""
         finished, self._finished = self._finished, []
         return finished
 
@@ -112,7 +112,7 @@ class BatchTracker:
             entry.size_bytes += len(text)
 
     def mark_unreadable(self, job_id: str, reason: str) -> None:
-        """Mark a job as incomplete because output that may belong to it could not be parsed."""
+        """Mark a job's result as incomplete, because output that may belong to it could not be parsed."""
         entry = self._open.get(job_id)
         if entry is not None:
             entry.unreadable += 1
@@ -156,7 +156,7 @@ class BatchTracker:
         )
 
     def fail(self, job_id: str, outcome: Outcome, error: str) -> None:
-        """Finish a job unsuccessfully, keeping its records."""
+        """Mark a job as failed, keeping the scan records that it has produced so far."""
         if entry := self._open.pop(job_id, None):
             self._finished.append(entry.to_result(outcome, error))
 
@@ -166,10 +166,10 @@ class BatchTracker:
 
 
 class ProbeTracker(BatchTracker):
-    """A tracker that also infers which jobs a probe process is running.
+    """Tracks a batch's jobs, and infers which of them a built-in scanner's process is running.
 
-    A probe runs its jobs in order, `parallelism` at a time. Only running jobs can time out or be failed by a
-    crash. Times are seconds on a monotonic clock.
+    The process runs its jobs in order, `parallelism` at a time. Only running jobs can time out or be failed
+    by a crash. Times are seconds on a monotonic clock.
     """
 
     def __init__(
@@ -182,7 +182,7 @@ class ProbeTracker(BatchTracker):
         self._running_since: dict[str, float] = {}
 
     def start_child(self, now: float) -> None:
-        """Assign the open jobs to a new process and discard their earlier records."""
+        """Assign the unfinished jobs to a new scanner process, discarding their earlier records."""
         self._waiting = deque(self._open)
         for job_id in self._waiting:
             self.start(job_id, ())
@@ -241,7 +241,7 @@ class ProbeTracker(BatchTracker):
         return overdue
 
     def fail_running(self, outcome: Outcome, error: str) -> None:
-        """Fail the running jobs after a crash. Waiting jobs stay open."""
+        """Fail the jobs that were running when the scanner process crashed. Jobs not yet started are kept."""
         for job_id in self._running_since:
             self.fail(job_id, outcome, error)
         self._running_since.clear()

@@ -1,4 +1,4 @@
-"""The scan worker's lifecycle: join, poll for batches, drain and leave.
+"""The scan worker's lifecycle: register with the API, run batches of jobs, and shut down gracefully.
 
 The event loop only performs I/O; tools run in child processes. The worker survives restarts of the API,
 PostgreSQL and Temporal, and exits if the API reports that it was replaced or revoked.
@@ -44,10 +44,10 @@ _LEAVE_TIMEOUT_S: Final = 3.0
 async def run_scan_worker(
     settings: ScanSettings, stop: asyncio.Event, engine: "ContainerEngine | None" = None
 ) -> None:
-    """Run a scan worker until `stop` is set, by the caller or at the API's request, then drain it.
+    """Run a scan worker until `stop` is set, by the caller or at the API's request.
 
-    Batches that do not finish within the drain period are released. The `container` toolset requires both an
-    engine and container settings.
+    Running batches then get some time to finish, after which their jobs are returned for another worker to
+    run. Running tools in containers requires both a container engine and container settings.
 
     Raises:
         JoinFailed: No toolset is usable, or the API rejected, replaced or revoked the worker.
@@ -157,7 +157,7 @@ async def _join_unless_stopped(
 
 @dataclass(frozen=True, slots=True)
 class _WorkerSession:
-    """The worker's session with the API, from joining to leaving."""
+    """A scan worker's session with the API, from registration to shutdown."""
 
     settings: ScanSettings
     api: WorkerApi

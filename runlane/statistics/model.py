@@ -69,7 +69,7 @@ PROJECTED_EVENTS: Final = frozenset(EVENT_COUNTERS) | _TARGET_EVENTS | _ASSET_EV
 
 
 class StatisticKind(StrEnum):
-    """The aggregation over a week or month: counters are summed, and gauges use the latest value."""
+    """How a statistic is aggregated over a week or month: counters are summed, gauges use the last value."""
 
     COUNTER = "counter"
     GAUGE = "gauge"
@@ -117,7 +117,7 @@ class CounterKey(NamedTuple):
 
 
 class AffectedResources(NamedTuple):
-    """The resources whose summaries may have changed, as (workspace id, resource id) pairs."""
+    """The resources whose summary counts may be out of date, as `(workspace id, resource id)` pairs."""
 
     targets: set[tuple[UUID, UUID]]
     assets: set[tuple[UUID, UUID]]

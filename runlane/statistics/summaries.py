@@ -97,7 +97,10 @@ async def mark_stale(conn: Connection, affected: AffectedResources) -> None:
 
 
 async def queue_runs(conn: Connection, runs: Collection[tuple[UUID, UUID]]) -> None:
-    """Queue runs, as (workspace id, run id) pairs, to be recorded in their targets' summaries. Idempotent."""
+    """Queue runs to be recorded as the latest run in the summaries of their targets. Idempotent.
+
+    The runs are given as `(workspace id, run id)` pairs.
+    """
     await conn.execute(_QUEUE_RUNS, *_unzip(runs))
 
 
@@ -245,7 +248,10 @@ ON CONFLICT (workspace_id, target_id) DO UPDATE SET
 
 
 async def rebuild_all(conn: Connection) -> int:
-    """Schedule every summary for a recount and return their number. This reads all targets and runs."""
+    """Schedule a recount of every target's assets and findings, and return the number of targets.
+
+    This reads all targets and runs.
+    """
     return await query.execute(conn, _REBUILD)
 
 

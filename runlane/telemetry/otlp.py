@@ -94,7 +94,7 @@ class _RootFilter(Sampler):
 
 
 class _RedactingExporter(OTLPSpanExporter):
-    """Drops exception events and error messages, which may quote credentials or text from a scan host."""
+    """A span exporter that drops exceptions and error messages, which may quote credentials."""
 
     def export(self, spans: Sequence[ReadableSpan]) -> SpanExportResult:
         return super().export([_without_messages(span) for span in spans])

@@ -52,7 +52,7 @@ class Toolset(StrEnum):
 
 
 class ProcessMode(StrEnum):
-    """How the jobs of a batch map to child processes."""
+    """Whether a tool runs each job of a batch in its own process, or several jobs in one."""
 
     STREAM = "stream"  # one process per batch; jobs, cancellations and outcomes are JSON Lines
     PER_JOB = "each"  # one process per job, up to the tool's parallelism

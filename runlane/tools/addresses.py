@@ -1,4 +1,4 @@
-"""The egress policy's rules for which IP addresses may be contacted.
+"""The rules for which IP addresses scans and outgoing requests may contact.
 
 The special-purpose ranges are listed here because the standard library's `is_global` varies between patch
 releases and accepts addresses that reach internal networks (NAT64, 6to4, site-local and multicast).
@@ -90,7 +90,8 @@ def is_allowed(address: str | Address, allow: Sequence[str] = (), *, is_bound: b
 
     Public addresses and those in the CIDRs `allow` are permitted. If `is_bound` is set, the worker serves an
     internal network and may contact only `allow`. Cloud metadata, multicast, unspecified and invalid
-    addresses are always denied. An IPv6 address that embeds an IPv4 address is judged by the embedded one.
+    addresses are always denied. An IPv6 address that embeds an IPv4 address is allowed only if the embedded
+    one is.
 
     Raises:
         ValueError: `allow` contains an invalid CIDR.
@@ -105,18 +106,21 @@ def is_allowed(address: str | Address, allow: Sequence[str] = (), *, is_bound: b
 
 
 def is_network_allowed(network: Network, allow: Sequence[str] = (), *, is_bound: bool = False) -> bool:
-    """Return whether every address passes `is_allowed`. Takes linear time, so use it on small networks."""
+    """Return whether a scan may contact every address in a network.
+
+    This checks each address, so use it only on small networks.
+    """
     return all(is_allowed(address, allow, is_bound=is_bound) for address in network)
 
 
 def is_always_denied(network: Network) -> bool:
-    """Return whether the whole network is denied regardless of allow-lists."""
+    """Return whether no address in this network may ever be scanned, even if an allow-list includes it."""
     return any(is_subnet(network, forbidden) for forbidden in _ALWAYS_DENIED)
 
 
 @lru_cache(maxsize=4096)
 def is_internal_only(text: str, allow: tuple[str, ...]) -> bool:
-    """Return whether an address or network is not global and is permitted only by `allow`.
+    """Return whether an address or network is non-public and may be scanned only because `allow` lists it.
 
     Returns False for domain names, which the worker checks after resolving them.
 

@@ -34,14 +34,14 @@ class ExclusionKind(StrEnum):
 
 @dataclass(frozen=True, slots=True)
 class Exclusion:
-    """A normalized exclusion. Equivalent inputs compare equal."""
+    """A domain, host, network or port that must not be scanned, in normalized form."""
 
     kind: ExclusionKind
     value: str
 
     @property
     def text(self) -> str:
-        """The form used in the `deny` option: `.example.com`, `www.example.com`, `192.0.2.0/24` or `:22`."""
+        """This exclusion as text for a tool's `deny` option: `.example.com`, `192.0.2.0/24` or `:22`."""
         prefix = {ExclusionKind.DOMAIN: ".", ExclusionKind.PORT: ":"}.get(self.kind, "")
         return prefix + self.value
 
@@ -77,7 +77,7 @@ class DenyList:
     ports: frozenset[int] = frozenset()
 
     def has_name(self, name: str) -> bool:
-        """Return whether a normalized name is excluded."""
+        """Return whether a normalized host name is excluded from scanning."""
         return name in self.hosts or any(is_under(name, zone) for zone in self.domains)
 
     def has_address(self, address: Address) -> bool:
@@ -96,7 +96,10 @@ class DenyList:
 
 @lru_cache(maxsize=256)
 def parse_denied(texts: tuple[str, ...]) -> DenyList:
-    """Parse the `deny` option. Raises `ValueError` for an invalid entry."""
+    """Parse a tool's `deny` option, which lists what must not be scanned.
+
+    Raises `ValueError` for an invalid entry.
+    """
     domains, hosts, networks, ports = set(), set(), [], set()
     for text in texts:
         if "/" in text:  # Checked first, because an IPv6 network can also start with a colon.

@@ -12,7 +12,7 @@ OTHER_REASONS: Final = "Other reasons."
 
 
 class JobReason(StrEnum):
-    """Why a job scanned its host only partly or not at all. The job still counts as completed."""
+    """The reason why a job scanned its host only partly or not at all, although it counts as completed."""
 
     UNREACHABLE = "unreachable"
     UNRESOLVED = "unresolved"  # the name has no address
@@ -25,7 +25,10 @@ class JobReason(StrEnum):
 
 
 def parse_reason(value: object) -> JobReason | None:
-    """Parse a tool's reason for an inconclusive result, if it gave one. An unknown one is `INCOMPLETE`."""
+    """Parse the reason that a tool gave for an inconclusive result, or return None if it gave none.
+
+    An unrecognized reason becomes `INCOMPLETE`.
+    """
     if value is None:
         return None
     return next((reason for reason in JobReason if reason == value), JobReason.INCOMPLETE)
@@ -43,7 +46,7 @@ def add_rejection(counts: dict[str, int], reason: str, count: int = 1) -> None:
 
 
 def sum_rejections(*sources: object) -> dict[str, int]:
-    """Add up untrusted `{reason: count}` mappings, ignoring anything of another shape."""
+    """Add up a tool's counts of rejected records, given as `{reason: count}`. Malformed input is ignored."""
     counts: dict[str, int] = {}
     for source in sources:
         for reason, count in source.items() if isinstance(source, Mapping) else ():

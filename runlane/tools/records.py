@@ -50,7 +50,10 @@ _PNG_HEADER: Final = struct.Struct(">I4sII")
 
 
 class Category(StrEnum):
-    """The kind of records that a tool produces. Source: job registry specification, "Results"."""
+    """The kind of scan records that a tool produces, such as ports or findings.
+
+    Source: job registry specification, "Results".
+    """
 
     SUBDOMAINS = "subdomains"
     PORTS_SCANNER = "ports_scanner"
@@ -121,7 +124,7 @@ class Fields:
         return None if self.values.get(name) is None else self.integer(name, low, high)
 
     def score(self, name: str, high: float) -> float | None:
-        """Return a number from 0 to `high`, or None for any other value."""
+        """Return a field's value if it is a number from 0 to `high`, and otherwise None."""
         value = self.values.get(name)
         if isinstance(value, bool) or not isinstance(value, int | float) or not 0 <= value <= high:
             return None
@@ -206,7 +209,7 @@ class Fields:
 
 @dataclass(frozen=True, slots=True)
 class SubdomainRecord:
-    """The result of resolving a name. The natural key is `name` within the target."""
+    """A scan record of a host name and its DNS records. It is identified by `name` within its target."""
 
     name: str
     records: Mapping[str, tuple[str, ...]]
@@ -216,7 +219,7 @@ class SubdomainRecord:
 
     @property
     def addresses(self) -> tuple[str, ...]:
-        """The A values followed by the AAAA values."""
+        """The host's IPv4 addresses (A records), followed by its IPv6 addresses (AAAA records)."""
         return (*self.records.get("A", ()), *self.records.get("AAAA", ()))
 
 
@@ -251,13 +254,13 @@ class Certificate:
 
     @property
     def names(self) -> tuple[str, ...]:
-        """The unvalidated names that the certificate was issued for."""
+        """The host names that the certificate was issued for. They have not been validated."""
         return (*self.san, self.subject_cn) if self.subject_cn else self.san
 
 
 @dataclass(frozen=True, slots=True)
 class PortRecord:
-    """An open port. The natural key is `port` and `protocol` within the asset."""
+    """A scan record of an open port. It is identified by `port` and `protocol` within its asset."""
 
     port: int
     protocol: str
@@ -312,7 +315,7 @@ class Technology:
 
 @dataclass(frozen=True, slots=True)
 class HttpRecord:
-    """A web service's response to `GET /`. The natural key is `key`, the hash of `url`."""
+    """A scan record of a web service's response to `GET /`. It is identified by `key`, the hash of `url`."""
 
     key: bytes
     url: str
@@ -407,7 +410,7 @@ def _parse_certificate(fields: Fields | None) -> Certificate | None:
 
 @dataclass(frozen=True, slots=True)
 class UrlRecord:
-    """A URL found by a crawl. The natural key is `key`, the hash of `url`."""
+    """A scan record of a URL that a crawl found. It is identified by `key`, the hash of `url`."""
 
     key: bytes
     url: str

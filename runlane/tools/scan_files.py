@@ -39,7 +39,7 @@ _RAW_TRAFFIC: Final = frozenset({"request", "response", "body", "template-encode
 
 
 class ScanFormat(StrEnum):
-    """The program that wrote a file, which is also the ID of its tool."""
+    """The scan tool that wrote an imported file. The values are the tools' IDs."""
 
     NMAP = "nmap"
     NUCLEI = "nuclei"
@@ -50,7 +50,7 @@ class ScanFormat(StrEnum):
 
 @dataclass(frozen=True, slots=True)
 class ScanEntry:
-    """A valid record and the normalized host that it is about."""
+    """A valid record from an imported scan file, and the normalized host that it is about."""
 
     category: Category
     host: str
@@ -87,7 +87,10 @@ class ScanFile:
 
     @contextmanager
     def reading(self, line: int) -> Iterator[None]:
-        """Count one record, and reject it if the block raises `MalformedRecord`."""
+        """Count one record of the file while the `with` block parses it.
+
+        If the block raises `MalformedRecord`, the record is counted as rejected and the error is suppressed.
+        """
         self._read += 1
         if self._read > MAX_RECORDS:
             raise TooLarge(f"The file has more than {MAX_RECORDS} records. Split it into smaller files.")
@@ -145,7 +148,7 @@ def _skip_blank(text: str, position: int) -> int:
 
 
 def _objects(text: str) -> Iterator[tuple[int, dict[str, object]]]:
-    """Yield each object with the line on which it starts."""
+    """Yield each JSON object in a scan file, with the number of the line on which it starts."""
     line, counted, position = 1, 0, 0
     expected, is_in_array = "{[", False
     while (position := _skip_blank(text, position)) < len(text):

@@ -1,4 +1,4 @@
-"""Splitting of a batch's submitted result into lines and record chunks without parsing its JSON."""
+"""Splitting of the NDJSON results that workers submit into lines and chunks, without parsing the JSON."""
 
 import re
 from collections.abc import Iterator
@@ -13,7 +13,7 @@ _WHITESPACE: Final = b" \t\r"
 
 
 class TooManyBytes(ValueError):
-    """The lines of one job exceed the size limit."""
+    """An error for a job whose lines in a stored result exceed the size limit."""
 
 
 def filter_lines(body: bytes, prefix: bytes, max_bytes: int) -> bytes:

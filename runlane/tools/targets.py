@@ -44,7 +44,7 @@ _TAG: Final = re.compile(r"[a-z0-9][a-z0-9_.:-]{0,63}")
 
 
 class TargetKind(StrEnum):
-    """The type of a target's value."""
+    """Whether a target is a domain, an IP address or a CIDR range."""
 
     DOMAIN = "domain"
     IP = "ip"

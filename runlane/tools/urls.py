@@ -55,7 +55,7 @@ class Url:
         return f"{self.scheme}://{self.authority}/"
 
     def join(self, reference: str) -> "Url | None":
-        """Resolve a reference against this URL. Return None if the result is not a valid HTTP(S) URL."""
+        """Resolve a link relative to this URL. Return None if the result is not a valid HTTP(S) URL."""
         try:
             return parse_url(urljoin(str(self), reference.strip()))
         except ValueError:

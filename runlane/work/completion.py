@@ -179,7 +179,7 @@ def _chunk_reports(reports: Iterable[AttemptSuccess]) -> Iterator[list[AttemptSu
 
 
 def _rebase_follow_up(item: NewItem, offset: int, parent: ClaimRef) -> NewItem:
-    """Prepare a work item that a handler requested for being enqueued in a batch with other handlers' items.
+    """Adjust a work item that a handler requested, so that it can be enqueued with other handlers' items.
 
     Dependencies given as list indexes are shifted by `offset`, and `parent` is recorded as the item's origin.
     """
@@ -216,7 +216,7 @@ LEFT JOIN work_attempts a ON a.workspace_id = w.workspace_id AND a.item_id = w.i
 async def explain_rejections(
     conn: Connection, refs: Sequence[ClaimRef]
 ) -> dict[ClaimRef, RejectionReason | None]:
-    """Return, for each claim on a work item, the reason why the worker's report on it was not accepted.
+    """Explain, for each work item, why a worker's report of success or failure was not accepted.
 
     The reason is None if the item had already been completed under the same claim.
     """

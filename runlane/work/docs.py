@@ -8,7 +8,7 @@ from runlane_sdk.kinds import Payload, WorkKind
 
 
 def render_kinds() -> str:
-    """Render each kind's priority, limits and payload fields as Markdown."""
+    """Render the priority, limits and payload fields of each kind of work item as Markdown."""
     defaults = AttemptLimits()
     parts = [
         "<!-- Generated from runlane/work/kinds.py and payloads.py by `runlane docs`. Do not edit. -->",

@@ -38,12 +38,15 @@ class EnqueuePlan:
     hashes: dict[int, bytes]  # Body hashes of the items that have a key.
 
     def resolve(self, dep: UUID | int, ids: Mapping[int, UUID]) -> UUID:
-        """Return a dependency's item id. A dependency given as a batch index is looked up in `ids`."""
+        """Return the id of a work item's dependency.
+
+        One given as an index into the batch is looked up in `ids`.
+        """
         return ids[self.first_index[dep]] if isinstance(dep, int) else dep
 
 
 def make_plan(items: Sequence[NewItem]) -> EnqueuePlan:
-    """Validate and order a batch without using the database.
+    """Validate a batch of work items to enqueue and sort it by dependencies, without using the database.
 
     Raises:
         Invalid: `work.too_many`, `work.item`, `work.dependency`, `work.cycle`, or
@@ -104,7 +107,7 @@ def _hash_item(items: Sequence[NewItem], index: int) -> bytes:
 
 
 def _dependency_identity(items: Sequence[NewItem], index: int, dep: UUID | int) -> str:
-    """Return a string that identifies a dependency of `items[index]` wherever the item is in its batch.
+    """Return a string that identifies a dependency of a work item, for comparing repeated requests.
 
     It is the dependency's id, its idempotency key or its distance from the item in the batch.
     """

@@ -28,7 +28,10 @@ def item_done(row: Record, *, is_late: bool) -> Envelope:
 
 
 def item_emitted(item: ClaimedItem, index: int, name: str, data: dict[str, object]) -> Envelope:
-    """Build a `work_item.emitted` event for the handler's `emit` call number `index`."""
+    """Build the `work_item.emitted` event for a custom event from a handler.
+
+    `index` numbers the handler's `emit` calls.
+    """
     payload = WorkItemEmitted(item_id=item.id, kind=item.kind, attempt=item.attempt, name=name, data=data)
     leaf, subject = EVENT_CATALOG.work_item.emitted, names.work_item_subject(item.id)
     return envelope(leaf, payload, workspace_id=item.workspace_id, subject=subject, ordinal=index)
@@ -73,7 +76,7 @@ def item_cancelled(row: Record, audit: AuditContext, cause: str | None) -> Envel
 
 
 def operator_acted(rows: Sequence[Record], action: AuditAction, audit: AuditContext) -> Envelope:
-    """Build the audit event for an operator action. It names a single item, or counts several."""
+    """Build the audit event for an operator's action on work items. It names one item or counts several."""
     first = rows[0]
     subject, value = names.work_item_subject(first["id"]), first["kind"]
     if len(rows) > 1:

@@ -19,7 +19,10 @@ MAX_PREFETCH: Final = 256
 
 
 def eligible_lanes(lane: str) -> list[str]:
-    """Return the lanes (classes of items) that may use a lane's worker slots. `general` accepts all lanes."""
+    """Return the classes of work item (lanes) that may run in the worker slots reserved for `lane`.
+
+    The slots of the `general` class accept items of every class.
+    """
     return list(ClaimLane) if lane == ClaimLane.GENERAL else [lane]
 
 

@@ -64,7 +64,7 @@ class EnqueueResult:
 
 @dataclass(frozen=True, slots=True)
 class WorkClaimRequest:
-    """A worker process's request for items to run."""
+    """A queue worker's request to claim work items."""
 
     worker: str
     capacity: Mapping[str, int]  # Free slots by lane. `general` slots accept any lane.
@@ -73,7 +73,7 @@ class WorkClaimRequest:
 
 @dataclass(frozen=True, slots=True)
 class ClaimRef:
-    """Identifies one claim of a work item by a worker. A later claim of the item invalidates the token."""
+    """A worker's claim on a work item, identified by a lease token that any later claim invalidates."""
 
     workspace_id: UUID
     id: UUID
@@ -82,7 +82,7 @@ class ClaimRef:
 
 @dataclass(frozen=True, slots=True)
 class ClaimedItem:
-    """An item that a worker has claimed. `failures` counts the earlier transient failures."""
+    """A work item that a worker has claimed. `failures` counts its earlier retryable failures."""
 
     workspace_id: UUID
     id: UUID
@@ -170,7 +170,7 @@ class ReportOutcome(StrEnum):
 
 
 class RejectionReason(StrEnum):
-    """The reason why a worker's report was rejected."""
+    """The reason why a worker's report of a work item's success or failure was rejected."""
 
     UNKNOWN = "unknown"  # The item does not exist or never had this token.
     NEWER = "newer"  # The item has been claimed again.
@@ -209,7 +209,7 @@ class ItemSelector:
 def new_item(
     kind: WorkKind[Payload], payload: Payload, *, source: str | None = None, key: str | None = None
 ) -> NewItem:
-    """Build a work item to enqueue, taking its priority and its capacity class (lane) from `kind`."""
+    """Build a work item to enqueue, with the priority and class (lane) that its `kind` defines."""
     return NewItem(
         kind.name, kind.lane, kind.priority, validate_payload(kind, kind.dump(payload)), key, source
     )

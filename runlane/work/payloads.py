@@ -77,7 +77,7 @@ class ResolutionPatches(Payload):
 
 
 class OutboxEvents(Payload):
-    """The payload that lists events about new documents, whose statements must be checked for conflicts."""
+    """The payload that lists events about new documents, whose facts must be checked for conflicts."""
 
     event_ids: Refs
 
@@ -120,9 +120,9 @@ class ReprocessJob(Payload):
 
 
 class WikiGrant(Payload):
-    """The payload that authorizes an update of wiki articles.
+    """The payload of a work item that updates the knowledge base's wiki articles.
 
-    Disabling the wiki revokes the authorization.
+    It holds an authorization to do so, which disabling the wiki revokes.
     """
 
     grant_id: Ref

@@ -53,7 +53,7 @@ class ItemFilter:
 
 @dataclass(frozen=True)
 class WorkItemRow:
-    """A work item without its lease token, which only its worker may know."""
+    """A work item as shown to users, which omits the secret lease token of the worker that is running it."""
 
     id: UUID
     kind: str
@@ -179,7 +179,7 @@ ORDER BY lane, kind, status
 
 
 async def count_items(conn: Connection, workspace_id: UUID) -> list[WorkCountRow]:
-    """Count work items exactly, by capacity class (lane), kind and status.
+    """Count work items exactly, grouped by kind, status and lane (`general` or `extraction`).
 
     The cost grows with history, because one index entry is read for each finished item.
     """
@@ -276,5 +276,5 @@ ORDER BY kind
 
 
 async def find_unclaimed_kinds(conn: Connection, due_for: timedelta) -> list[str]:
-    """Return the kinds of work item, in any workspace, that have long-overdue items and none running."""
+    """Return the kinds of work item that no worker seems to handle: some are long overdue, none running."""
     return await query.fetch_values(conn, _UNCLAIMED_KINDS, due_for)

@@ -100,5 +100,8 @@ async def find_archivable(conn: Connection, after: UUID, limit: int, days: int) 
 
 
 async def archive_items(conn: Connection, ids: Sequence[UUID], days: int) -> list[UUID]:
-    """Archive the items that are old enough and return their ids. Idempotent, and skips locked rows."""
+    """Archive those of these work items that are old enough, and return their ids.
+
+    Idempotent, and skips locked rows.
+    """
     return await query.fetch_values(conn, _ARCHIVE, days, ids)

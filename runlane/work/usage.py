@@ -40,9 +40,9 @@ async def record_usage(conn: Connection, reports: Sequence[AttemptReport]) -> No
 
 
 async def sum_usage(conn: Connection, attempts: Sequence[Record]) -> None:
-    """Recompute the total usage of the work items whose `attempts` reported some.
+    """Recompute the total usage counters, such as tokens, of the work items that these attempts belong to.
 
-    The items must be locked.
+    Attempts without usage are ignored. The caller must have locked the items.
     """
     if rows := [(row["workspace_id"], row["id"]) for row in attempts if row["usage"]]:
         await conn.execute(_SUM, *zip(*rows, strict=True))

@@ -129,7 +129,7 @@ class ApiKeyRow:
 
 @dataclass(frozen=True, slots=True)
 class Principal:
-    """The API key or member behind a request."""
+    """The authenticated caller of a request, an API key or a member, with its permissions."""
 
     id: UUID
     workspace_id: UUID | None
@@ -168,14 +168,14 @@ class Principal:
         return [*self.scopes & {ALL_SCOPES}, *held]
 
     def require_grantable(self, scopes: Collection[str]) -> None:
-        """Raise `scope.not_grantable` unless all scopes are in `grantable_scopes`."""
+        """Raise `scope.not_grantable` if the caller tries to grant a permission that they do not have."""
         if missing := sorted(set(scopes).difference(self.grantable_scopes)):
             detail = f"You cannot manage the scope {missing[0][:64]!r}, because you do not have it."
             raise Forbidden(detail, code="scope.not_grantable", fields={"scopes": detail})
 
 
 def check_scopes(scopes: Collection[str], resource: str) -> list[str]:
-    """Return the distinct scopes in order, or raise `<resource>.unknown_scope`."""
+    """Return the distinct permissions (scopes) in order, or raise `<resource>.unknown_scope`."""
     if unknown := sorted(set(scopes) - {*Scope, ALL_SCOPES}):
         detail = f"Unknown scope {unknown[0]!r}. Use '*' or any of: {', '.join(Scope)}."
         raise Invalid(detail, code=f"{resource}.unknown_scope", fields={"scopes": unknown[0]})
@@ -264,9 +264,10 @@ async def is_key_active(conn: Connection, key_id: UUID) -> bool:
 async def rotate_key(
     conn: Connection, key_id: UUID, overlap_s: float, pepper: bytes, actor: Actor | None = None
 ) -> CreatedKey:
-    """Create a successor with the same scopes and lifetime, and expire the old key after `overlap_s` seconds.
+    """Replace an API key with a new one that has the same permissions and lifetime.
 
-    Not idempotent. Runs in the caller's transaction and raises `key.not_found` unless the key is active.
+    The old key expires after `overlap_s` seconds. Not idempotent. Runs in the caller's transaction and raises
+    `key.not_found` unless the key is active.
     """
     now = query.clock_timestamp()
     lifetime = query.old(api_keys.c.expires_at) - api_keys.c.created_at

@@ -56,7 +56,7 @@ BUILT_IN_GROUPS: Final[Mapping[str, tuple[str, ...]]] = {
 
 @dataclass(frozen=True, slots=True)
 class PermissionGroupRow:
-    """A named set of scopes."""
+    """A permission group: a named set of permissions (scopes) that members can be given."""
 
     id: UUID
     name: str
@@ -110,7 +110,10 @@ _DETAILS: Final = (
 
 
 async def find_group(conn: Connection, workspace_id: UUID, name: str) -> PermissionGroupRow:
-    """Return a group, creating a built-in one on first use, or raise `permission_group.not_found`."""
+    """Return a permission group by name, or raise `permission_group.not_found`.
+
+    A built-in group is created on first use.
+    """
     key = {"workspace_id": workspace_id, "name": name}
     if name in BUILT_IN_GROUPS:
         create = insert(permission_groups).values(**key, scopes=sorted(BUILT_IN_GROUPS[name]))
@@ -121,14 +124,14 @@ async def find_group(conn: Connection, workspace_id: UUID, name: str) -> Permiss
 
 
 async def get_group(conn: Connection, workspace_id: UUID, group_id: UUID) -> PermissionGroupRow:
-    """Return a group, or raise `permission_group.not_found`."""
+    """Return a permission group, or raise `permission_group.not_found`."""
     statement = select(*_GROUP_COLUMNS).filter_by(workspace_id=workspace_id, id=group_id)
     row = await query.fetch_optional(conn, statement, PermissionGroupRow)
     return require_found(row, "permission_group", group_id)
 
 
 async def list_groups(conn: Connection, workspace_id: UUID) -> list[PermissionGroupRow]:
-    """List the built-in groups, followed by the others by name."""
+    """List a workspace's permission groups: the built-in ones first, then the others by name."""
     built_in = [await find_group(conn, workspace_id, name) for name in BUILT_IN_GROUPS]
     statement = select(*_GROUP_COLUMNS).filter_by(workspace_id=workspace_id).order_by("name")
     rows = await query.fetch_all(conn, statement, PermissionGroupRow)
@@ -143,7 +146,7 @@ async def save_group(
     caller: Principal,
     audit: AuditContext,
 ) -> PermissionGroupRow:
-    """Create a group or replace its scopes.
+    """Create a permission group, or replace its permissions (scopes).
 
     Raises:
         Invalid: `name.ambiguous`, `permission_group.unknown_scope`.
@@ -260,7 +263,7 @@ async def invite_member(
 async def move_member(
     conn: Connection, workspace_id: UUID, member_id: UUID, group: str, caller: Principal, audit: AuditContext
 ) -> MemberDetails:
-    """Move a member or invitation to another group. Open sessions get its scopes immediately.
+    """Move a member or invitation to another permission group. This affects open sessions immediately.
 
     Raises:
         NotFound: `member.not_found`, `permission_group.not_found`.
@@ -307,7 +310,7 @@ async def close_all_sessions(conn: Connection, workspace_id: UUID, member_id: UU
 
 
 async def record_sign_in(conn: Connection, member: MemberRow, max_scopes: Collection[str] | None) -> None:
-    """Record a sign-in, which accepts a pending invitation.
+    """Record that a member signed in. If they were only invited so far, this accepts the invitation.
 
     Raises:
         Unauthenticated: `sign_in.invalid`, if the member was removed, the invitation has expired, or the
@@ -354,7 +357,10 @@ async def bind_identity(conn: Connection, issuer: str, account: str, email: str)
 
 @asynccontextmanager
 async def _keep_an_administrator(conn: Connection, workspace_id: UUID) -> AsyncIterator[None]:
-    """Lock the workspace's members for a `with` block, and reject it if it removes the last administrator."""
+    """Lock a workspace's members while the `with` block changes them.
+
+    Raises an error if the change leaves the workspace without an administrator.
+    """
     await MEMBER_QUOTA.lock(conn, workspace_id)
     is_admin = permission_groups.c.scopes.overlap([ALL_SCOPES, Scope.WORKSPACE_ADMIN])
     first = _DETAILS.where(members.c.workspace_id == workspace_id, _HAS_JOINED, is_admin).limit(1)

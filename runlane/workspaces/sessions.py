@@ -46,7 +46,7 @@ class Session:
 class RedeemedLink(MemberRow):
     """The member that a one-time link signs in.
 
-    The resulting session is valid only while the member has no scopes beyond `max_scopes`.
+    The resulting session is valid only while the member has no permissions beyond `max_scopes`.
     """
 
     max_scopes: list[str] | None
@@ -119,9 +119,10 @@ async def open_session(
 async def find_session(
     conn: Connection, token: str, pepper: bytes, *, idle_timeout: timedelta, is_activity: bool
 ) -> Session | None:
-    """Return a token's session, or None if it has ended. Needs the `runlane_system` role.
+    """Return the console session that a token belongs to, or None if it has ended.
 
-    With `is_activity`, the idle timeout restarts, with a precision of one minute.
+    This needs the `runlane_system` database role. With `is_activity`, the idle timeout restarts, with a
+    precision of one minute.
     """
     row = await conn.fetchrow(_FIND, hash_secret(token, pepper), idle_timeout)
     if row is None:

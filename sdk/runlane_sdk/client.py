@@ -27,7 +27,10 @@ _UNSUCCESSFUL: Final = ("failed", "cancelled")
 
 
 class EnqueueOptions(TypedDict, total=False):
-    """Optional settings of a work item to enqueue. All except `after` are described in `FollowUpOptions`."""
+    """Optional settings of a work item to enqueue.
+
+    `after` lists its dependencies. The other fields are described in `FollowUpOptions`.
+    """
 
     after: Sequence["ItemHandle[Any] | FollowUp | UUID"]
     """Items that must be done first. Only follow-ups can depend on follow-ups."""
@@ -93,7 +96,10 @@ class Client(RestClient):
         payload: Payload | Mapping[str, object] | None = None,
         **options: Unpack[EnqueueOptions],
     ) -> ItemHandle[Any]:
-        """Enqueue a work item, given its handler or the name of its kind. Retries create no duplicate."""
+        """Enqueue a work item, given its handler or the name of its kind.
+
+        If the HTTP request has to be retried, no duplicate is created.
+        """
         if isinstance(kind, WorkHandler):
             payload = kind.kind.dump(payload) if isinstance(payload, Payload) else payload
             kind = kind.kind.name
@@ -157,7 +163,10 @@ class Client(RestClient):
         self.post(f"/v1/runs/{run_id}/cancel")
 
     def wait_for_run(self, run_id: UUID | str, timeout: float | None = None) -> Run:
-        """Return a run once it has ended in any way, or raise `TimeoutError` after `timeout` seconds."""
+        """Wait until a scan run has ended, successfully or not, and return it.
+
+        Raises `TimeoutError` after `timeout` seconds.
+        """
         for run in _poll(lambda: self.get_run(run_id), timeout):
             if run.status in ("completed", *_UNSUCCESSFUL):
                 return run

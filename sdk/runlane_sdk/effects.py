@@ -42,7 +42,7 @@ _CONFIG: Final = ConfigDict(
 
 
 def to_json(value: object, subject: str, max_bytes: int = MAX_TRANSFER_BYTES) -> str:
-    """Serialize anything that pydantic can, or raise `InvalidInput` with the code `work.<subject>`."""
+    """Serialize any value that pydantic supports to JSON, or raise `InvalidInput` (code `work.<subject>`)."""
     try:
         plain = to_jsonable_python(value, bytes_mode="base64", by_alias=True, round_trip=True)
         text = json.dumps(plain, separators=(",", ":"), ensure_ascii=False, allow_nan=False)

@@ -30,7 +30,10 @@ class Error(Exception):
 
 
 class TransientError(Error):
-    """The item may succeed if it is retried. `delay` is the minimum time until the next attempt."""
+    """A handler's error that may go away, so its work item is retried.
+
+    `delay` is the minimum time until the next attempt.
+    """
 
     default_code = "work.transient"
     retryable = True
@@ -41,17 +44,17 @@ class TransientError(Error):
 
 
 class PermanentError(Error):
-    """The item will keep failing until an operator fixes the cause."""
+    """A handler's error that a retry would not fix, so its work item fails without further attempts."""
 
     default_code = "work.permanent"
 
 
 class InvalidInput(PermanentError):
-    """A definition, argument or payload is not valid."""
+    """An error for an invalid task definition, argument or payload."""
 
     @classmethod
     def from_validation(cls, error: "ValidationError", subject: str, code: str) -> Self:
-        """Convert pydantic's error without quoting the input, which may be secret."""
+        """Convert a pydantic validation error, without quoting the input, which may be secret."""
         fields = {".".join(map(str, each["loc"]))[:200]: each["msg"] for each in error.errors()[:50]}
         return cls(f"Invalid {subject}.", code=code, fields=fields)
 
@@ -81,7 +84,7 @@ class ApiError(Error):
 
 
 class WorkFailed(Error):
-    """An awaited item has no result, because it or one of its dependencies failed or was cancelled."""
+    """An error for an awaited work item that has no result, as it or a dependency failed or was cancelled."""
 
     default_code = "work.failed"
 
@@ -91,6 +94,6 @@ class WorkFailed(Error):
 
 
 class EventsMissed(Error):
-    """An event stream cannot continue without a gap."""
+    """An error for an event stream that cannot resume, because the missed events cannot be replayed."""
 
     default_code = "events.missed"

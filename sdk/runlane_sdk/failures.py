@@ -25,7 +25,7 @@ _MAX_TEXT: Final = 10_000
 
 @dataclass(frozen=True, slots=True)
 class FailureClassification:
-    """Whether a failure is retried, and its error code."""
+    """Whether a handler's error leads to a retry, and the error code to store for it."""
 
     is_transient: bool
     code: str

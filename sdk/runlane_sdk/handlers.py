@@ -55,10 +55,11 @@ class WorkerLink(Protocol):
 
 
 class HandlerContext(Generic[PayloadT_co]):
-    """A handler's interface to the queue. It may be shared between the handler's threads.
+    """The object through which a running handler talks to the work queue.
 
-    `follow_up`, `commit` and `emit` take effect in the transaction that completes the item: exactly once, and
-    not at all if the attempt fails. They raise `InvalidInput` if a limit is exceeded.
+    It may be shared between the handler's threads. `follow_up`, `commit` and `emit` take effect in the
+    transaction that completes the item: exactly once, and not at all if the attempt fails. They raise
+    `InvalidInput` if a limit is exceeded.
     """
 
     def __init__(self, item: CurrentItem[PayloadT_co], link: WorkerLink, effects: AttemptEffects) -> None:
@@ -96,7 +97,7 @@ class HandlerContext(Generic[PayloadT_co]):
         after: Sequence[FollowUp | UUID] = (),
         options: FollowUpOptions = FollowUpOptions(),  # noqa: B008  # frozen
     ) -> FollowUp:
-        """Enqueue another item. It runs once all items in `after` are done."""
+        """Enqueue another work item when this one completes. It runs once all items in `after` are done."""
         with self._lock:
             return self._effects.follow_up(kind, payload, after, options)
 

@@ -1,4 +1,4 @@
-"""Work kinds: the payload type, capacity class (lane), priority and limits of each type of work item."""
+"""The definitions of kinds of work item: each kind's payload type, class (lane), priority and limits."""
 
 from dataclasses import dataclass, fields
 from datetime import timedelta
@@ -37,7 +37,7 @@ PayloadT_co = TypeVar("PayloadT_co", bound=Payload, covariant=True)
 
 
 class ClaimLane(StrEnum):
-    """A class of items for which workers can reserve capacity."""
+    """A class of work items for which queue workers can reserve part of their capacity."""
 
     EXTRACTION = "extraction"  # High volume and medium priority: would starve without reserved slots.
     GENERAL = "general"

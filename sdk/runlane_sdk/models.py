@@ -1,4 +1,4 @@
-"""API resources. The most used fields are typed, and all others are kept as extra attributes."""
+"""Models of the API's responses. The most used fields are typed, and others are kept as extra attributes."""
 
 from datetime import datetime
 from typing import Any

@@ -72,7 +72,7 @@ class AttemptRequest(BaseModel):
 
 
 def frame(body: bytes) -> bytes:
-    """Prefix a message with its length."""
+    """Prefix a message between the queue worker and a handler process with its length."""
     return LENGTH_PREFIX.pack(len(body)) + body
 
 
@@ -134,14 +134,14 @@ class ProgressMessage(Payload):
 
 
 class UsageMessage(Payload):
-    """The attempt's usage totals so far."""
+    """A handler process's report of the running attempt's usage counters so far, such as tokens."""
 
     type: Literal["usage"] = "usage"
     usage: Annotated[Usage, Field(max_length=MAX_USAGE_COUNTERS)]
 
 
 class ExtendMessage(Payload):
-    """A request to extend the lease."""
+    """A handler's request to extend the lease on its work item."""
 
     type: Literal["extend"] = "extend"
     id: Count
@@ -165,7 +165,7 @@ class WriteSpec(Payload):
 
 
 class EventSpec(Payload):
-    """An event's name and its data as JSON text."""
+    """A custom event that a handler emits: its name, and its data as JSON text."""
 
     name: Annotated[str, Field(pattern=EVENT_NAME)]
     data: Annotated[str, Field(max_length=MAX_EVENT_BYTES)]
@@ -216,7 +216,7 @@ class SuccessMessage(_ResultMessage):
 
 
 class FailureMessage(_ResultMessage):
-    """The handler raised an exception. `delay_s` is the minimum time until the next attempt."""
+    """A message that reports a handler's exception. `delay_s` is the minimum time until the next attempt."""
 
     type: Literal["failure"] = "failure"
     message: Annotated[str, Field(max_length=MAX_MESSAGE_LENGTH)]
@@ -244,7 +244,7 @@ def _message_parser() -> TypeAdapter[ChildMessage]:
 
 
 def parse_message(body: bytes) -> ChildMessage:
-    """Parse a child's frame, or raise `ValueError` if it is not a valid message."""
+    """Parse a message from a handler process, or raise `ValueError` if it is not valid."""
     return _message_parser().validate_json(body)
 
 

@@ -77,7 +77,7 @@ class RestClient:
         return self.request("GET", path, params=query)
 
     def post(self, path: str, body: Json | None = None, *, idempotent: bool = False) -> Json:
-        """Send a POST. With `idempotent`, add an Idempotency-Key and retry transient failures."""
+        """Send a POST request. With `idempotent`, add an Idempotency-Key and retry transient failures."""
         return self.request("POST", path, json=body, idempotent=idempotent)
 
     @contextmanager

@@ -37,7 +37,7 @@ _default_client: Final = cache(Client)
 
 
 class KindOptions(TypedDict, total=False):
-    """Settings of the kind of work item that a task defines. The name defaults to the function's."""
+    """Settings of the kind of work item that a task defines. Its name defaults to the function's name."""
 
     name: str
     lane: ClaimLane

@@ -22,7 +22,7 @@ from runlane_sdk.tasks import QUEUE_OVERRIDES
 
 @dataclass
 class RecordedAttempt:
-    """A successful attempt. Payloads, arguments and results are JSON values."""
+    """The record of a handler's successful run in a test. Payloads, arguments and results are JSON values."""
 
     id: UUID
     kind: str
@@ -112,7 +112,7 @@ class InlineQueue:
 
 @pytest.fixture(scope="session")
 def runlane_event_loop() -> Iterator[asyncio.AbstractEventLoop]:
-    """Provide one event loop for all async handlers, as a worker does, so that they can share clients."""
+    """Provide one event loop for all async handlers in a test session, as a worker does."""
     loop = asyncio.new_event_loop()
     yield loop
     loop.close()
@@ -120,7 +120,7 @@ def runlane_event_loop() -> Iterator[asyncio.AbstractEventLoop]:
 
 @pytest.fixture
 def runlane_queue(runlane_event_loop: asyncio.AbstractEventLoop) -> Iterator[InlineQueue]:
-    """Redirect every task's `enqueue` to an `InlineQueue`."""
+    """Make every task's `enqueue` run the task immediately in the test's process (see `InlineQueue`)."""
 
     async def resolve(awaitable: Awaitable[Any]) -> Any:
         return await awaitable

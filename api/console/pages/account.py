@@ -1,4 +1,4 @@
-"""The member's own permissions, theme and sign-out."""
+"""Console pages for the signed-in user's own permissions, color theme and sign-out."""
 
 from typing import Final, Literal
 

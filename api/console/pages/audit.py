@@ -1,4 +1,4 @@
-"""The audit log and its export."""
+"""Console pages for viewing and exporting the audit log."""
 
 from dataclasses import asdict
 from datetime import UTC, datetime

@@ -1,4 +1,4 @@
-"""Findings, with their evidence and triage."""
+"""Console pages for vulnerability findings, their evidence and their triage."""
 
 from typing import Final
 from uuid import UUID

@@ -1,4 +1,4 @@
-"""Integrations and their deliveries."""
+"""Console pages for integrations, such as webhooks, and the messages sent to them."""
 
 from dataclasses import replace
 from functools import partial

@@ -1,4 +1,4 @@
-"""Assets, services, URLs and screenshots."""
+"""Console pages for the discovered assets, services, URLs and screenshots."""
 
 from collections.abc import Mapping
 from datetime import datetime

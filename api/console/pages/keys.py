@@ -1,4 +1,4 @@
-"""API keys. Members can manage only keys whose scopes they have themselves."""
+"""Console pages for API keys. Members can manage only keys whose permissions they have themselves."""
 
 from collections.abc import Sequence
 from datetime import UTC, datetime, timedelta

@@ -1,4 +1,4 @@
-"""The event consumers (lanes) and the events that they failed to handle (dead letters)."""
+"""Console pages for the event consumers (lanes) and the events that they failed on (dead letters)."""
 
 from uuid import UUID
 

@@ -1,4 +1,4 @@
-"""Members, invitations and permission groups."""
+"""Console pages for workspace members, invitations and permission groups."""
 
 from functools import partial
 from uuid import UUID

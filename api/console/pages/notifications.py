@@ -1,4 +1,4 @@
-"""The member's notifications."""
+"""Console pages for the signed-in user's notifications."""
 
 from functools import partial
 from typing import Literal

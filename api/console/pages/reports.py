@@ -1,4 +1,4 @@
-"""Run comparisons and report downloads."""
+"""Console pages for comparing scan runs and downloading reports."""
 
 from functools import partial
 from typing import Final

@@ -1,4 +1,4 @@
-"""Runs, with their step graph and controls."""
+"""Console pages for scan runs, with a graph of their steps and actions such as cancelling."""
 
 from functools import partial
 from typing import Final

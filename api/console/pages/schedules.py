@@ -1,4 +1,4 @@
-"""Schedules and their firing history."""
+"""Console pages for schedules and the history of the runs that they started or skipped."""
 
 from functools import partial
 from typing import Final

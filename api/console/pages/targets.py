@@ -1,4 +1,4 @@
-"""Targets and their tags."""
+"""Console pages for scan targets and their tags."""
 
 from collections.abc import Collection
 from uuid import UUID

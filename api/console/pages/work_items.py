@@ -1,4 +1,4 @@
-"""Work items, with their attempts and dependencies."""
+"""Console pages for work items, their attempts and their dependencies."""
 
 from functools import partial
 from typing import Final

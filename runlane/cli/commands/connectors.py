@@ -108,7 +108,7 @@ def _print_change(result: Json, action: str, *, as_json: bool) -> None:
 
 
 def _read(file: Path, digest: str | None) -> Json:
-    """Load a manifest, optionally overriding its image digest."""
+    """Load a connector's manifest from a file, optionally replacing the image digest in it."""
     from runlane.tools.connectors import load_manifest
 
     path = file / MANIFEST if file.is_dir() else file

@@ -65,7 +65,7 @@ def show(sequence: int, as_json: JsonFlag = False) -> None:
 
 @dataclass(slots=True)
 class Subscription:
-    """A stream subscription and the position from which to resume it."""
+    """The filters of a live stream of events or notifications, and the last ID that was received from it."""
 
     path: str
     types: list[str]
@@ -90,7 +90,7 @@ def tail_notifications(
 
 
 def follow(subscription: Subscription) -> None:
-    """Print a stream until Ctrl-C, reconnecting when necessary.
+    """Print a live stream of events or notifications until Ctrl-C, reconnecting when necessary.
 
     Raises:
         CommandError: The API rejected the request.

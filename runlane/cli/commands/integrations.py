@@ -133,14 +133,14 @@ def delete(integration: Integration, reason: Reason = None, as_json: JsonFlag = 
 
 @app.command("enable")
 def enable(integration: Integration, reason: Reason = None, as_json: JsonFlag = False) -> None:
-    """Enable an integration. Deliveries are sent one at a time until one succeeds."""
+    """Enable an integration. Messages are sent to it one at a time until one succeeds."""
     result = _perform(integration, "enable", {"reason": reason})
     print_result(result, f"Enabled integration {result['name']}.", as_json=as_json)
 
 
 @app.command("disable")
 def disable(integration: Integration, reason: Reason = None, as_json: JsonFlag = False) -> None:
-    """Disable an integration. Its deliveries are recorded as skipped."""
+    """Disable an integration. Messages to it are logged as skipped."""
     result = _perform(integration, "disable", {"reason": reason})
     print_result(result, f"Disabled integration {result['name']}.", as_json=as_json)
 
@@ -156,7 +156,7 @@ def rotate(integration: Integration, as_json: JsonFlag = False) -> None:
 
 @app.command("test")
 def send_test(integration: Integration, as_json: JsonFlag = False) -> None:
-    """Send a test delivery and wait for the result."""
+    """Send a test message to an integration and wait for the result."""
     with open_client() as client:
         sent = client.post(f"{PATH}/{client.resolve_name(PATH, integration)}/test", {})
         deadline = time.monotonic() + TEST_TIMEOUT_S
@@ -234,7 +234,7 @@ def replay(
 
 @app.command("redeliver")
 def redeliver(delivery: Delivery, reason: Reason = None, as_json: JsonFlag = False) -> None:
-    """Resend one delivery with the same event ID."""
+    """Send a past message to its integration again, with the same event ID."""
     with open_client() as client:
         result = client.post(f"{DELIVERIES}/{delivery}/replay", {"reason": reason})
     print_created(result, result["id"], "Queued for redelivery.", as_json=as_json)

@@ -206,9 +206,9 @@ def _wait_until_idle(client: ApiClient, timeout_s: float) -> Json:
 
 
 def _run(path: str, body: Json | None, done: str, *, wait: bool, as_json: bool) -> None:
-    """Start background work through the API.
+    """Start a background operation on the knowledge base through the API.
 
-    With `wait`, wait for it and report any work items that failed.
+    With `wait`, wait until it finishes and report any work items that failed.
     """
     with open_client() as client:
         earlier = get_field(client.get(PATH), "recent_failures", list[Json]) if wait else []
@@ -363,7 +363,7 @@ def _review(action: str, claims: list[str], reason: str | None, as_json: bool) -
 
 @app.command("accept")
 def accept(claims: ClaimIds, reason: Reason = None, as_json: JsonFlag = False) -> None:
-    """Accept proposed or retracted statements (claims), so that they count as evidence for facts."""
+    """Accept statements extracted from documents (claims) that await review or were retracted."""
     _review("accept", claims, reason, as_json)
 
 
@@ -382,7 +382,7 @@ def pin(
     reason: Reason = None,
     as_json: JsonFlag = False,
 ) -> None:
-    """Set a fact manually, overriding the source documents."""
+    """Set a fact in the knowledge base manually, overriding what the documents say."""
     slot: Json = {"subject": subject, "predicate": predicate, "product": product}
     _patch([{"action": "pin", **slot, "value": value}], reason, f"Pinned {predicate} of {subject}.", as_json)
 
@@ -402,7 +402,7 @@ def unpin(
 
 @app.command("bind")
 def bind(kind: NameType, name: str, target: str, reason: Reason = None, as_json: JsonFlag = False) -> None:
-    """Declare NAME as another name for the subject or product TARGET."""
+    """Declare NAME as another name for TARGET, which is a product or a subject such as a CVE."""
     patch: Json = {"action": "bind", "type": kind, "name": name, "target": target}
     _patch([patch], reason, f"Bound {name} to {target}.", as_json)
 
@@ -439,7 +439,7 @@ def show_status(as_json: JsonFlag = False) -> None:
 
 @app.command("pack")
 def show_pack() -> None:
-    """Print the pack: the YAML that defines which subjects, products and kinds of facts are extracted."""
+    """Print the extraction rules (pack): YAML that says which facts to look for in documents."""
     with open_client() as client:
         print("\n".join(map(escape_controls, str(client.get(f"{PATH}/pack")["yaml"]).splitlines())))
 

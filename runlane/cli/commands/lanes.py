@@ -58,7 +58,7 @@ def _change(lane: str, verb: str, words: Mapping[bool, str], reason: str | None,
 
 @app.command("rebuild")
 def rebuild(as_json: JsonFlag = False) -> None:
-    """Rebuild all target summaries from the inventory. Requires a platform key."""
+    """Recompute the asset and finding counts of all targets. Requires a platform key."""
     with open_client() as client:
         result = client.post("/v1/platform/summaries/rebuild", {})
     print_result(result, f"Summaries queued for rebuilding: {result['marked']}.", as_json=as_json)

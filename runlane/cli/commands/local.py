@@ -18,7 +18,7 @@ StateDir = Annotated[
 
 
 def register(app: typer.Typer) -> None:
-    """Add the top-level commands."""
+    """Add the commands of this module to the `runlane` CLI."""
     app.command("up")(up)
     app.command("down")(down)
     app.command("doctor")(doctor)

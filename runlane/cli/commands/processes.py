@@ -39,7 +39,7 @@ REQUIRED_SETTINGS: Final = {
 
 
 def register(app: typer.Typer) -> None:
-    """Add the top-level commands."""
+    """Add the commands of this module to the `runlane` CLI."""
     app.command("api")(api)
     app.command("gateway")(gateway)
     app.command("lanes")(lanes)

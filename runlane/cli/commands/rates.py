@@ -35,7 +35,7 @@ def put(
     reason: Reason = None,
     as_json: JsonFlag = False,
 ) -> None:
-    """Limit scan packets or requests per second. With --platform, each target has its own allowance."""
+    """Limit scan packets or requests per second. With --platform, the limit applies per target."""
     if platform and (target or network):
         raise CommandError("--platform cannot be combined with --target or --network.", ExitCode.USAGE)
     body: Json = {"per_second": per_second, "reason": reason}

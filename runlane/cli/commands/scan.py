@@ -15,7 +15,7 @@ from runlane.reports.formats import ReportFormat
 
 
 def register(app: typer.Typer) -> None:
-    """Add the top-level commands."""
+    """Add the `scan` and `report` commands to the `runlane` CLI."""
     app.command("scan")(scan)
     app.command("report")(report)
 

@@ -1,4 +1,4 @@
-"""`runlane stats` and `runlane summary`."""
+"""The `runlane stats` and `runlane summary` commands."""
 
 from typing import Annotated, Final
 
@@ -12,7 +12,7 @@ COLUMNS: Final = (Column("METRIC", "metric"), Column("SINCE", "since"), Column("
 
 
 def register(app: typer.Typer) -> None:
-    """Add the top-level commands."""
+    """Add the `stats` and `summary` commands to the `runlane` CLI."""
     app.command("stats")(stats)
     app.command("summary")(summary)
 

@@ -219,7 +219,7 @@ def cancel(
 
 @app.command("counts")
 def counts(as_json: JsonFlag = False) -> None:
-    """Count work items by lane (class of items), kind and status. DUE counts those that can run now."""
+    """Count work items by kind, status and lane. The DUE column counts those that can run now."""
     print_all(f"{PATH}/counts", COUNTS, as_json=as_json)
 
 
@@ -241,7 +241,7 @@ def dead_letters(
     sort: Sort = None,
     as_json: JsonFlag = False,
 ) -> None:
-    """List permanent failures, newest first. Run their items again with `runlane work retry`."""
+    """List work items' permanent failures, newest first. Retry an item with `runlane work retry`."""
     query = without_none(kind=kind, reason=reason, open=None if is_open is None else str(is_open).lower())
     print_list(Listing(f"{PATH}/dead-letters", DEAD_LETTER_COLUMNS, limit, sort, as_json), query)
 

@@ -1,4 +1,4 @@
-"""Tables for the current inventory and the observations of each run."""
+"""Tables for the discovered assets, services, URLs and findings, and for what each run saw of them."""
 
 import sqlalchemy as sa
 from sqlalchemy.dialects.postgresql import ARRAY, INET, JSONB

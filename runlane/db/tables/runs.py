@@ -1,4 +1,4 @@
-"""Tables for runs, their steps, and commands to their workflows."""
+"""Tables for runs, their steps, and the queued requests to start or signal their workflows."""
 
 import sqlalchemy as sa
 from sqlalchemy.dialects.postgresql import JSONB

@@ -12,7 +12,7 @@ from runlane.integrations.transports.transport import DeliveryRejected, Endpoint
 
 
 class TransportConfig(BaseModel):
-    """The base class of configuration and secret models."""
+    """The base class of the pydantic models for an integration's configuration and secrets."""
 
     model_config = ConfigDict(frozen=True, extra="forbid", hide_input_in_errors=True)
 
@@ -41,7 +41,7 @@ Credential = Annotated[str, StringConstraints(pattern=r"^[!-~]+$", max_length=1_
 
 
 class BaseTransport(Generic[ConfigT, SecretsT]):
-    """The base class of transports, which validates settings.
+    """The base class of the senders (transports) for each kind of integration. It validates their settings.
 
     Subclasses name their configuration and secret models and implement `send`.
     """

@@ -59,7 +59,7 @@ def _facts(body: Mapping[str, object]) -> Iterable[tuple[str, str]]:
 
 
 def _flatten(fields: Mapping[str, object]) -> Iterator[tuple[str, object]]:
-    """Yield the non-empty fields, flattening one level of nesting."""
+    """Yield an event's non-empty fields for a message, flattening one level of nesting."""
     for name, value in fields.items():
         if isinstance(value, Mapping):
             yield from ((f"{name} {inner}", item) for inner, item in value.items() if item not in (None, ""))

@@ -90,7 +90,10 @@ class GithubTracker:
         return _ticket(issue, is_new=True)
 
     async def has_comment(self, ticket: Ticket, finding: TicketContent) -> bool:
-        """Return whether the issue has a comment for this event, among the first 100 made since the event."""
+        """Return whether the GitHub issue already has a comment about this event.
+
+        Only the first 100 comments made since the event are searched.
+        """
         since = quote(finding.since, safe="")
         url = f"{self._issues}/{ticket.key}/comments?since={since}&per_page=100"
         comments = await self._client.fetch("GET", url, None, RootModel[list[_Comment]])

@@ -1,4 +1,4 @@
-"""The mapping from integration kinds to transports."""
+"""The class that sends messages (the transport) for each kind of integration."""
 
 from collections.abc import Mapping
 

@@ -44,7 +44,9 @@ _HEADERS: Final = {"User-Agent": "Runlane", "Accept": "*/*", "Accept-Encoding": 
 def open_client(
     policy: EgressPolicy, ca_file: str = "", resolve: Resolve | None = None
 ) -> httpx2.AsyncClient:
-    """Create a guarded client, which the caller must close. `ca_file` adds trusted CA certificates.
+    """Create an HTTP client with SSRF protection, which the caller must close.
+
+    `ca_file` adds trusted CA certificates.
 
     Raises:
         OSError: `ca_file` is unreadable or contains no certificate.
@@ -90,7 +92,10 @@ def _resolve_blocking(host: str, port: int) -> Sequence[str]:
 
 
 class GuardedTransport(httpx2.AsyncBaseTransport):
-    """An HTTP transport over guarded connections. Plain `http` is limited to the allowed networks."""
+    """An HTTP transport with SSRF protection.
+
+    Unencrypted `http` may reach only explicitly allowed networks.
+    """
 
     def __init__(self, policy: EgressPolicy, context: ssl.SSLContext, resolve: Resolve) -> None:
         self._pools = {
@@ -132,7 +137,7 @@ class GuardedTransport(httpx2.AsyncBaseTransport):
 
 
 class GuardedBackend(httpcore2.AsyncNetworkBackend):
-    """A network backend that enforces the egress policy. `internal_only` also forbids public addresses."""
+    """A network backend that connects only to allowed addresses. `internal_only` also forbids public ones."""
 
     def __init__(self, policy: EgressPolicy, resolve: Resolve, *, internal_only: bool) -> None:
         self._policy = policy
@@ -222,7 +227,7 @@ class GuardedBackend(httpcore2.AsyncNetworkBackend):
 
 @dataclass(slots=True)
 class _HeaderBudget:
-    """The number of header bytes that the current response may still send."""
+    """A counter of the header bytes that an HTTP response may still send before it exceeds the limit."""
 
     remaining: int = MAX_HEADER_BYTES
 

@@ -27,7 +27,7 @@ _ChatName = Annotated[str, StringConstraints(pattern=r"^@[A-Za-z][A-Za-z0-9_]{3,
 
 
 class TelegramConfig(TransportConfig):
-    """The chat, as a numeric id or `@channel`, and optionally a thread in it."""
+    """The Telegram chat to post to, as a numeric id or `@channel`, and optionally a thread in it."""
 
     chat_id: Annotated[int, Field(strict=True)] | _ChatName
     thread_id: Annotated[int, Field(strict=True, gt=0)] | None = None

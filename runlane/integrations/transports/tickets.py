@@ -105,7 +105,7 @@ class Tracker(Protocol):
 
 
 class TrackerError(Exception):
-    """An error response from a tracker, which ends the attempt and becomes its result."""
+    """An error response from an issue tracker. It ends the delivery attempt and is recorded as its result."""
 
     def __init__(self, result: SendResult) -> None:
         super().__init__(f"The tracker responded with {result.status}.")
@@ -126,7 +126,7 @@ class TrackerClient:
     to_result: Callable[[OutboundResponse, datetime], SendResult] = OutboundResponse.to_result
 
     async def fetch(self, method: str, url: str, body: object, model: type[ModelT]) -> ModelT:
-        """Like `request`, but parse the response into a model."""
+        """Send a request to the issue tracker, and parse the response into a pydantic model."""
         response = await self.request(method, url, body)
         return parse_response(model, response.body)
 

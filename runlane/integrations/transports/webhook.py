@@ -46,7 +46,7 @@ HeaderValue = Annotated[str, StringConstraints(pattern=r"^[!-~]([ -~]*[!-~])?$",
 
 
 class WebhookSecrets(RootModel[Annotated[dict[HeaderName, HeaderValue], Field(max_length=MAX_HEADERS)]]):
-    """Custom request headers."""
+    """A webhook's custom request headers, which are stored as secrets because they may hold credentials."""
 
     model_config = ConfigDict(frozen=True, hide_input_in_errors=True)
 

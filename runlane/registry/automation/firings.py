@@ -1,8 +1,9 @@
 # ruff: noqa: S608  # SQL interpolates only constants; values are bound parameters.
-"""Schedule firings: each time a schedule is due, it adds a history row and starts at most one run.
+"""The handling of due schedules.
 
-The history is keyed by schedule and scheduled time, so a firing that is delivered twice is processed once.
-Lock order: the schedule, then its open runs.
+Each time a schedule is due (a firing), it adds a history row and starts at most one run. The history is keyed
+by schedule and scheduled time, so a firing that is delivered twice is processed once. Lock order: the
+schedule, then its open runs.
 """
 
 from collections.abc import Sequence
@@ -58,7 +59,7 @@ _IS_BUFFERED: Final = schedule_firings.c.outcome == query.inline(FiringOutcome.B
 
 @dataclass(frozen=True, slots=True)
 class DueFiring:
-    """One time at which a schedule is due, and the workflow that handles it."""
+    """One time at which a schedule is due, and the Temporal workflow that was started for that time."""
 
     schedule_id: UUID
     due_at: datetime
@@ -69,7 +70,7 @@ class DueFiring:
 
 @dataclass(frozen=True, slots=True)
 class FiringResult:
-    """The outcome of one schedule firing. The outcome is None if the schedule was deleted."""
+    """Whether a due schedule started a run. The outcome is None if the schedule was deleted."""
 
     outcome: FiringOutcome | None
     run_id: UUID | None = None
@@ -194,7 +195,7 @@ async def list_firings(
 
 
 async def find_overdue(conn: Connection, after: UUID, limit: int) -> list[UUID]:
-    """Return one page of ids of schedules that missed a scheduled time too long ago to still run it.
+    """Return one page of ids of schedules that missed a start time and are now too late to run it.
 
     Uses the index `schedules_expected`.
     """
@@ -236,7 +237,7 @@ async def _insert_missed(conn: Connection, schedule: ScheduleRow, times: list[da
 
 
 def list_late_firings(schedule: ScheduleRow) -> list[datetime]:
-    """Return a schedule's times that have passed unrecorded, but are recent enough to still start a run."""
+    """Return the recent times at which a schedule was due but was not triggered, and may still run late."""
     if schedule.expected_at is None or schedule.expected_at > schedule.as_of:
         return []
     timing = schedule.timing
@@ -251,7 +252,7 @@ def list_late_firings(schedule: ScheduleRow) -> list[datetime]:
 
 
 async def catch_up(conn: Connection, schedule_id: UUID, *, is_paused_in_temporal: bool) -> None:
-    """Handle a schedule's recent times at which Temporal failed to trigger it. Idempotent.
+    """Handle the recent times at which a schedule was due but Temporal did not trigger it. Idempotent.
 
     Each is processed as if it had been triggered on time, or recorded as missed if `is_paused_in_temporal`.
     """

@@ -105,7 +105,10 @@ class ScheduleTiming:
         return None if found is None or (self.ends_at is not None and found > self.ends_at) else found
 
     def normalize(self, due_at: datetime) -> datetime:
-        """Return `due_at`, or its first occurrence if that local time repeats when daylight saving ends."""
+        """Return the scheduled time `due_at`, adjusted so that a schedule fires once when clocks go back.
+
+        The second occurrence of a repeated local time is replaced by the first.
+        """
         local = due_at.astimezone(ZoneInfo(self.time_zone))
         if not local.fold or self.calendar is None or self.calendar.is_hourly:
             return due_at
@@ -140,7 +143,7 @@ def parse_timing(spec: Mapping[str, Any], schedule_id: UUID) -> ScheduleTiming:
 
 
 def validate_spec(spec: Mapping[str, object], now: datetime) -> dict[str, str]:
-    """Return a message for each invalid timing field."""
+    """Validate a schedule's timing settings, and return an error message for each invalid field."""
     errors: dict[str, str] = {}
     cron, every_s = spec.get("cron"), spec.get("every_s")
     if (cron is None) is (every_s is None):
@@ -185,7 +188,7 @@ def parse_cron(expression: str) -> Calendar:
 def _parse_field(
     name: str, field: str, minimum: int, maximum: int, words: tuple[str, ...] = ()
 ) -> tuple[int, ...]:
-    """Expand a comma-separated list of `*`, `a` or `a-b`, each with an optional `/step`."""
+    """Return the values of one cron field: a list of `*`, `a` or `a-b`, each with an optional `/step`."""
     found: set[int] = set()
     for part in field.split(","):
         match = _FIELD.match(part)

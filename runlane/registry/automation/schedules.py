@@ -58,7 +58,10 @@ class ScheduleChanges:
 
 @dataclass(frozen=True, slots=True)
 class ScheduleRow:
-    """A schedule as read at the time `as_of`. `expected_at` is its first scheduled time not yet recorded."""
+    """A schedule, as read from the database at the time `as_of`.
+
+    `expected_at` is the earliest time at which it is due that is not yet in its history.
+    """
 
     id: UUID
     workspace_id: UUID
@@ -189,7 +192,7 @@ async def list_schedules(conn: Connection, workspace_id: UUID, page: PageRequest
 
 
 async def list_all_schedules(conn: Connection) -> list[ScheduleRow]:
-    """Return the live schedules of all workspaces, for comparison with Temporal."""
+    """Return the undeleted schedules of all workspaces, for comparison with those in Temporal."""
     return await query.fetch_all(conn, LIVE_SCHEDULES, ScheduleRow)
 
 
@@ -205,7 +208,10 @@ async def get_schedule(
 
 
 async def set_expected_firing(conn: Connection, schedule_id: UUID, due_at: datetime | None) -> None:
-    """Set the time from which the maintenance sweep looks for a schedule's missed firings."""
+    """Store the next time at which a schedule is expected to fire.
+
+    Periodic maintenance reports the schedule as missed if that time passes without a firing.
+    """
     await query.execute(conn, update(schedules).filter_by(id=schedule_id).values(expected_at=due_at))
 
 
@@ -271,7 +277,7 @@ async def _apply(
 async def _publish(
     conn: Connection, schedule: ScheduleRow, audit: AuditContext, leaf: Leaf[Any], **fields: object
 ) -> None:
-    """Emit an event of type `leaf` about a changed schedule, and queue copying the schedule to Temporal."""
+    """Emit an event of type `leaf` about a changed schedule, and queue the update of its copy in Temporal."""
     await enqueue_schedule_sync(conn, schedule.workspace_id, schedule.id)
     event = envelope(
         leaf,

@@ -1,9 +1,10 @@
 # ruff: noqa: S608  # SQL interpolates only constants; values are bound parameters.
 """Runs that are triggered by events.
 
-Matching events are queued by `definitions.trigger_queue` and debounced, so that importing thousands of
-targets starts one run per definition. After the delay, a background task removes the events from the queue
-and starts the run in one transaction. It retries while the workspace has its maximum number of open runs.
+Matching events are queued (see `definitions.trigger_queue`) and collected for a short time, so that importing
+thousands of targets starts one run per definition. After the delay, a background task removes the events from
+the queue and starts the run in one transaction. It retries while the workspace has its maximum number of open
+runs.
 """
 
 from collections.abc import Mapping
@@ -34,7 +35,7 @@ HOP_LIMIT: Final = "hop_limit"
 
 
 class _TriggerKey(NamedTuple):
-    """The key that groups the queued trigger events that will start one run together."""
+    """A key for grouping queued events, such that the events with the same key trigger a single run."""
 
     definition_id: UUID
     hops: int
@@ -163,7 +164,10 @@ async def _find_definition(conn: Connection, key: _TriggerKey) -> DefinitionRow 
 
 
 async def _discard(conn: Connection, key: _TriggerKey, reason: str | None) -> None:
-    """Delete queued events. With a `reason`, emit `workflow.trigger.stopped` if the definition exists."""
+    """Delete queued events that would have triggered a run.
+
+    If a `reason` is given and the scan definition still exists, `workflow.trigger.stopped` is emitted.
+    """
     statement = delete(pending_triggers).filter_by(**key._asdict()).returning(pending_triggers)
     rows = await query.fetch_records(conn, statement)
     definition = await _find_definition(conn, key)

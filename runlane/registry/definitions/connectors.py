@@ -35,14 +35,20 @@ class NewConnector:
 
     @property
     def tool_id(self) -> str:
-        """The globally unique tool id. Different workspaces may use the same slug."""
+        """The connector's globally unique tool id.
+
+        Its slug is not enough, as workspaces may use the same one.
+        """
         slug = self.manifest.slug
         return slug if self.workspace_id is None else f"{slug}_{self.workspace_id.hex[-12:]}"
 
 
 @dataclass(frozen=True, slots=True)
 class ConnectorRow:
-    """A registered connector. `is_changed` tells whether the operation that returned this row changed it."""
+    """A registered connector (a containerized scan tool).
+
+    `is_changed` tells whether the operation that returned this row changed it.
+    """
 
     id: UUID
     workspace_id: UUID | None
@@ -72,7 +78,7 @@ _HINT: Final = "See `runlane connector list`."
 
 
 async def save_connector(conn: Connection, request: NewConnector, audit: AuditContext) -> ConnectorRow:
-    """Register a connector, or replace its manifest for jobs that have not started yet.
+    """Register a containerized scan tool, or replace its manifest for jobs that have not started yet.
 
     Idempotent. A disabled connector stays disabled.
 
@@ -131,12 +137,12 @@ async def set_connector_enabled(
 
 
 async def list_connectors(conn: Connection, workspace_id: UUID | None) -> list[ConnectorRow]:
-    """Return the workspace's and the platform's connectors, sorted by slug."""
+    """Return the workspace's own containerized scan tools and the shared ones, sorted by slug."""
     return await query.fetch_all(conn, _SELECT.where(_is_visible(workspace_id)), ConnectorRow)
 
 
 async def get_connector(conn: Connection, workspace_id: UUID | None, slug: str) -> ConnectorRow:
-    """Return the connector that a slug refers to in a workspace, or raise `connector.not_found`."""
+    """Return a workspace's containerized scan tool by its slug, or raise `connector.not_found`."""
     statement = _SELECT.where(_is_visible(workspace_id), connectors.c.slug == slug).limit(1)
     return require_found(await query.fetch_optional(conn, statement, ConnectorRow), "connector", slug, _HINT)
 
@@ -144,7 +150,7 @@ async def get_connector(conn: Connection, workspace_id: UUID | None, slug: str) 
 async def resolve_connectors(
     conn: Connection, workspace_id: UUID, slugs: Collection[str]
 ) -> dict[str, Connector]:
-    """Return the connectors that the slugs refer to in a workspace. Unknown slugs are omitted."""
+    """Return a workspace's containerized scan tools by their slugs. Unknown slugs are omitted."""
     if not slugs:
         return {}
     statement = _SELECT.where(_is_visible(workspace_id), query.any_of(connectors.c.slug, slugs))
@@ -153,7 +159,7 @@ async def resolve_connectors(
 
 
 async def get_manifest(conn: Connection, tool_id: str) -> Mapping[str, object] | None:
-    """Return a connector's manifest, or None for a built-in tool."""
+    """Return the manifest of a containerized scan tool, or None if the tool is built in."""
     manifest: Mapping[str, object] | None = await query.fetch_value(conn, _SELECT_MANIFEST, tool_id=tool_id)
     return manifest
 

@@ -113,7 +113,7 @@ class Trigger(StrictModel):
         return self.model_dump(exclude={"event"}, exclude_unset=True)
 
     def as_json(self) -> object:
-        """Return the stored form, which is only the event name if there are no filters."""
+        """Return this trigger as stored JSON: an object, or only the event name if it has no filters."""
         return {"event": self.event, **self.filters} if self.filters else self.event
 
 
@@ -178,7 +178,7 @@ class _DefinitionDocument(StrictModel):
 
 @dataclass(frozen=True, slots=True)
 class StepDefinition:
-    """One step of a definition: a tool that runs on every target, asset or service in the step's scope."""
+    """One step of a scan definition: a tool to run on each of a run's targets, assets or services."""
 
     step_id: str
     name: str
@@ -192,11 +192,11 @@ class StepDefinition:
 
     @property
     def tool_name(self) -> str:
-        """The built-in tool's name or the connector's slug."""
+        """The name of the step's tool: a built-in tool's name or a containerized tool's slug."""
         return self.tool_id if self.connector is None else self.connector.manifest.slug
 
     def config_errors(self) -> dict[str, str]:
-        """Return a message for each invalid option."""
+        """Return an error message for each of the step's tool options that is invalid."""
         return _config_errors(self.tool_id, self.connector, self.config)
 
     @property
@@ -208,7 +208,7 @@ class StepDefinition:
 
 @dataclass(frozen=True, slots=True)
 class Definition:
-    """A validated definition: steps in the order in which they were written, free of cycles."""
+    """A validated scan definition: its steps, in their written order and without dependency cycles."""
 
     name: str
     steps: tuple[StepDefinition, ...]
@@ -290,7 +290,7 @@ class Definition:
         return frozenset(found - {step_id})
 
     def with_steps(self, step_ids: Collection[str]) -> "Definition":
-        """Return a copy with only these steps and the dependencies among them."""
+        """Return a copy of this scan definition with only these steps and the dependencies among them."""
         kept = (step for step in self.steps if step.step_id in step_ids)
         steps = (replace(s, needs=tuple(need for need in s.needs if need in step_ids)) for s in kept)
         return Definition(self.name, tuple(steps))
@@ -325,7 +325,10 @@ def validate_options(
 
 
 def connector_slugs(document: Mapping[str, object]) -> frozenset[str]:
-    """Return the tool names in an unvalidated definition that are not built in and may be connectors."""
+    """Return the names of the tools in an unvalidated scan definition that are not built in.
+
+    They may be the slugs of containerized tools (connectors).
+    """
     tools = (step.get("run") for step in _raw_steps(document).values())
     return frozenset(tool for tool in tools if isinstance(tool, str) and tool not in TOOLS)
 
@@ -333,7 +336,9 @@ def connector_slugs(document: Mapping[str, object]) -> frozenset[str]:
 def parse_definition(
     source: bytes | str | Mapping[str, object], connectors: Mapping[str, Connector] = _NO_CONNECTORS
 ) -> Definition:
-    """Parse and validate a definition. `connectors` holds the connectors that steps may use, by slug.
+    """Parse and validate a scan definition.
+
+    `connectors` has the containerized tools that its steps may use, by slug.
 
     Raises:
         Invalid: `definition.invalid`, with one entry in `fields` per error, or `definition.inline_secret` if
@@ -393,7 +398,7 @@ def _tool_errors(
 
 
 def _inline_secrets(value: object, path: str) -> Iterator[str]:
-    """Yield the paths of inline credentials, recognized by their key or by their format."""
+    """Yield the paths of options that contain a literal credential, recognized by its key or format."""
     left = [(path, value)]
     while left:
         path, value = left.pop()

@@ -39,7 +39,7 @@ ORDERS: Final[Orders] = {
 
 @dataclass(frozen=True, slots=True)
 class NewProfile:
-    """A request to save a profile. `tool_id` names a built-in tool or a connector."""
+    """A request to save a named set of tool options (a config profile) for the tool `tool_id`."""
 
     workspace_id: UUID
     tool_id: str
@@ -49,7 +49,7 @@ class NewProfile:
 
 @dataclass(frozen=True, slots=True)
 class ConfigProfileRow:
-    """A stored profile, unique by workspace, tool and name."""
+    """A stored config profile (a named set of tool options), unique by workspace, tool and name."""
 
     id: UUID
     workspace_id: UUID
@@ -64,7 +64,9 @@ _TOOL_AND_NAME: Final = tuple_(config_profiles.c.tool_id, config_profiles.c.name
 
 
 async def save_profile(conn: Connection, request: NewProfile, audit: AuditContext) -> ConfigProfileRow:
-    """Create a profile or replace its options. Idempotent: only a change is audited.
+    """Create a config profile (a named set of tool options), or replace its options.
+
+    Idempotent. An audit event is written only if something changed.
 
     Raises:
         Invalid: `tool.unknown`; `config_profile.invalid`, listing every invalid option;
@@ -94,7 +96,9 @@ async def save_profile(conn: Connection, request: NewProfile, audit: AuditContex
 async def delete_profile(
     conn: Connection, workspace_id: UUID, profile_id: UUID, audit: AuditContext
 ) -> ConfigProfileRow:
-    """Delete a profile. Workflows that still refer to it can no longer be started.
+    """Delete a config profile (a named set of tool options).
+
+    Scan definitions that still refer to it can no longer be started.
 
     Raises:
         NotFound: `config_profile.not_found`.
@@ -111,13 +115,13 @@ async def delete_profile(
 
 
 async def list_profiles(conn: Connection, workspace_id: UUID, page: PageRequest) -> Page[ConfigProfileRow]:
-    """Return one page of a workspace's profiles, newest first by default."""
+    """Return one page of a workspace's config profiles (named sets of tool options), newest first."""
     statement = select(*_COLUMNS).where(config_profiles.c.workspace_id == workspace_id)
     return await fetch_page(conn, statement, ORDERS, page, ConfigProfileRow)
 
 
 async def with_profiles(conn: Connection, workspace_id: UUID, definition: Definition) -> Definition:
-    """Return the definition with each step's profile merged into its options.
+    """Return a scan definition in which each step has the tool options of the config profile it names.
 
     Raises:
         Invalid: `config_profile.unknown`, listing every step whose profile is missing;
@@ -145,7 +149,7 @@ async def with_profiles(conn: Connection, workspace_id: UUID, definition: Defini
 
 
 async def require_secrets(conn: Connection, workspace_id: UUID, definition: Definition) -> None:
-    """Raise `secret.unknown`, listing the affected steps, if any option refers to a missing secret."""
+    """Raise `secret.unknown` if a step's tool options refer to a secret that does not exist."""
     by_step = {step.step_id: find_secret_names(step.config) for step in definition.steps}
     if not (referenced := frozenset().union(*by_step.values())):
         return
@@ -162,7 +166,7 @@ async def require_secrets(conn: Connection, workspace_id: UUID, definition: Defi
 
 
 async def _find_connector(conn: Connection, request: NewProfile) -> Connector | None:
-    """Return the profile's connector, or None for a built-in tool."""
+    """Return the containerized tool that a config profile is for, or None if its tool is built in."""
     if request.tool_id in TOOLS:
         return None
     found = await connectors.resolve_connectors(conn, request.workspace_id, [request.tool_id])

@@ -77,7 +77,7 @@ class DefinitionVersionRow:
 async def read_definition(
     conn: Connection, workspace_id: UUID, source: bytes | str | Mapping[str, object]
 ) -> Definition:
-    """Parse a definition, resolving any connectors that its steps use.
+    """Parse a scan definition, and look up any containerized tools that its steps use.
 
     Raises:
         Invalid: `definition.invalid`, `definition.inline_secret`.
@@ -90,7 +90,7 @@ async def read_definition(
 async def find_definition(
     conn: Connection, workspace_id: UUID, source: str | Mapping[str, object]
 ) -> ResolvedDefinition:
-    """Resolve the name of a built-in or saved definition, or parse an inline document.
+    """Return the built-in or saved scan definition with this name, or parse one given as a document.
 
     Raises:
         Invalid: `definition.unknown`, `definition.invalid`.
@@ -110,7 +110,7 @@ async def find_definition(
 async def save_definition(
     conn: Connection, workspace_id: UUID, definition: Definition, audit: AuditContext
 ) -> DefinitionRow:
-    """Save a new version of a definition, even if it is unchanged. Existing runs are not affected.
+    """Save a new version of a scan definition, even if it is unchanged. Existing runs are not affected.
 
     Raises:
         Invalid: `name.ambiguous`, `config_profile.unknown`.
@@ -144,7 +144,10 @@ async def save_definition(
 async def delete_definition(
     conn: Connection, workspace_id: UUID, definition_id: UUID, audit: AuditContext
 ) -> DefinitionRow:
-    """Delete a definition, which stops its triggers but not its runs, or raise `definition.not_found`."""
+    """Delete a saved scan definition, or raise `definition.not_found`.
+
+    Events no longer trigger it, but its existing runs continue.
+    """
     statement = (
         update(workflow_definitions)
         .filter_by(workspace_id=workspace_id, id=definition_id, deleted_at=None)

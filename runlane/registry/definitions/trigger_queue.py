@@ -1,5 +1,5 @@
 # ruff: noqa: S608  # SQL interpolates only constants; values are bound parameters.
-"""The queue of events that match a saved definition's triggers. `automation.triggers` consumes it.
+"""The queue of events that will trigger a run of a saved scan definition. `automation.triggers` consumes it.
 
 Events are queued in the transaction that emits them, with plain inserts that never block each other.
 """
@@ -72,7 +72,7 @@ WHERE h.id = $1 AND h.kind <> '{IMPORT_KIND}' AND {TRIGGER_EVENT_SQL} = $2
 
 @dataclass(frozen=True, slots=True)
 class DiscoverySource:
-    """The run and tool whose results caused a set of events."""
+    """The run and tool whose scan results caused a set of events."""
 
     workspace_id: UUID
     run_id: UUID
@@ -105,7 +105,10 @@ async def queue_discovery_triggers(
 
 
 async def queue_run_triggers(conn: Connection, run_id: UUID, event: str) -> None:
-    """Queue a run's end, once per target of the run, for each workflow definition that it triggers."""
+    """Queue the end of a run as a trigger for each scan definition that is set to start on it.
+
+    One entry is queued for each target of the run.
+    """
     await conn.execute(_QUEUE_RUN_END, run_id, event)
 
 

@@ -69,13 +69,18 @@ async def request_rotation(
 
 
 async def is_rotation_due(conn: Connection, worker_id: UUID, max_age_days: int) -> bool:
-    """Return whether a rotation was requested or the token is too old. 0 days means no age limit."""
+    """Return whether a scan worker must replace its token, because it was asked to or the token is old.
+
+    A maximum age of 0 days means that tokens do not expire.
+    """
     max_age = timedelta(days=max_age_days) or None
     return bool(await query.fetch_value(conn, _CHECK_DUE, worker_id=worker_id, max_age=max_age))
 
 
 async def issue_token(conn: Connection, worker: Worker, pepper: bytes, max_age_days: int) -> str:
-    """Issue a token that replaces the current one on first use. Only the last token issued is valid.
+    """Issue a new token to a scan worker.
+
+    It replaces the current one on first use, and only the last one issued is valid.
 
     Raises:
         Unauthenticated: `worker.token`, if the presented token has been replaced.
@@ -96,7 +101,7 @@ async def issue_token(conn: Connection, worker: Worker, pepper: bytes, max_age_d
 
 
 async def replace_token(conn: Connection, worker: Worker, token: str, pepper: bytes) -> None:
-    """Make a newly issued token the current one. Does nothing if a concurrent request already has."""
+    """Make a scan worker's newly issued token its current one, unless a concurrent request has done so."""
     statement = (
         update(workers)
         .where(

@@ -1,4 +1,4 @@
-"""The last task queue poll of each worker and group of tools (toolset), recorded by the gateways.
+"""The time of each scan worker's last task queue poll, recorded by the proxy to Temporal (gateway).
 
 A worker can send heartbeats while its polling connection is dead. `runlane.maintenance.workers` uses these
 records to distinguish it from an idle worker.
@@ -61,7 +61,10 @@ async def record_polls(conn: Connection, polls: Collection[WorkerPoll]) -> None:
 
 
 async def record_gateway_health(conn: Connection, replica: str, healthy_s: float) -> None:
-    """Store that a gateway has been recording polls for `healthy_s` seconds without a failure."""
+    """Record that a gateway (the workers' proxy to Temporal) has tracked polls for `healthy_s` seconds.
+
+    The period restarts after a failure.
+    """
     now = query.clock_timestamp()
     values = {"healthy_since": now - timedelta(seconds=healthy_s), "seen_at": now}
     statement = insert(gateway_replicas).values(replica=replica, **values)

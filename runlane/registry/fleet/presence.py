@@ -117,9 +117,9 @@ async def record_losses(conn: Connection, worker_ids: Sequence[UUID]) -> None:
 
 
 async def handle_lost_workers(conn: Connection, rows: Sequence[Record], reason: LossReason) -> list[UUID]:
-    """Record the loss of workers that were just taken offline, recover their jobs and return their ids.
+    """Record that scan workers were lost, have their jobs requeued, and return the workers' ids.
 
-    Each row has the columns of `workers`, plus `gone_at`.
+    The caller has just marked them as offline. Each row has the columns of `workers`, plus `gone_at`.
     """
     worker_ids = [row["id"] for row in rows]
     await record_losses(conn, worker_ids)
@@ -148,7 +148,7 @@ async def count_lost_incarnations(conn: Connection, job_ids: Sequence[UUID]) -> 
 
 
 async def begin_outage(conn: Connection, server: str, since_s: float) -> None:
-    """Record that a server became unavailable `since_s` seconds ago, unless its outage is already open."""
+    """Record that a server became unavailable `since_s` seconds ago, unless that is already recorded."""
     await query.execute(
         conn, delete(outages).where(outages.c.ended_at < _NOW - timedelta(days=_RETENTION_DAYS))
     )
@@ -158,7 +158,7 @@ async def begin_outage(conn: Connection, server: str, since_s: float) -> None:
 
 
 async def end_outages(conn: Connection, server: str) -> None:
-    """Close all open outages of a server, including those opened by a process that has since died."""
+    """Record that a server is available again, whichever process recorded the start of its outage."""
     statement = update(outages).where(outages.c.server == server, outages.c.ended_at.is_(None))
     await query.execute(conn, statement.values(ended_at=_NOW))
 

@@ -27,7 +27,7 @@ _IS_PRESENT: Final = and_(
 
 @dataclass(frozen=True, slots=True)
 class WorkerState:
-    """A worker with its valid tokens and its availability."""
+    """A scan worker's valid tokens, and whether it is online and accepting jobs."""
 
     worker: Worker
     digests: tuple[bytes, ...] = field(repr=False)

@@ -70,7 +70,7 @@ WHERE j.worker_id = ANY($1::uuid[]) AND j.{LIVE_JOB} AND j.dispatch_id IS NOT NU
 
 
 async def nudge_blocked_workflows(conn: Connection, worker_ids: Sequence[UUID]) -> int:
-    """Wake the workflows that were waiting for a worker and that these newly online workers could serve.
+    """Signal the workflows that were waiting for a scan worker like these, which have just come online.
 
     Returns the number of signals queued.
     """
@@ -78,7 +78,7 @@ async def nudge_blocked_workflows(conn: Connection, worker_ids: Sequence[UUID]) 
 
 
 async def nudge_stranded_workflows(conn: Connection, worker_ids: Sequence[UUID]) -> int:
-    """Wake the workflows whose batches wait on task queues that only these departed workers polled.
+    """Signal the workflows that have jobs on task queues that nobody polls now that these workers left.
 
     Returns the number of signals queued.
     """
@@ -159,7 +159,10 @@ class Routes:
 
     @property
     def live_zones(self) -> list[UUID]:
-        """The routing zones (groups of jobs that need the same workers) that have an online worker."""
+        """The ids of the groups of jobs (zones) that an online worker can run.
+
+        Jobs are in the same zone if they need the same workers, such as those of one internal network.
+        """
         live = {network or NO_NETWORK for (_, network), slots in self.slots.items() if slots}
         return sorted(live | {WORKSPACE_ONLY} if self.slots.get(("workspace", None)) else live)
 

@@ -56,7 +56,7 @@ _TOKEN: Final = re.compile(rf"{TOKEN_PREFIX}([0-9a-f]{{32}})_[A-Za-z0-9_-]{{43}}
 
 
 class TokenGeneration(StrEnum):
-    """Which token a worker presented: its current, next or previous one. See the `credentials` module."""
+    """Whether a scan worker authenticated with its current token, a newly issued one or its previous one."""
 
     CURRENT = "current"
     NEXT = "next"  # Newly issued and used for the first time.
@@ -105,7 +105,7 @@ class Worker:
 
 @dataclass(frozen=True, slots=True)
 class WorkerScope:
-    """The workspace and internal network that an enrollment key permanently assigns to a worker."""
+    """The workspace and internal network that a scan worker serves, as fixed by its enrollment key."""
 
     workspace_id: UUID | None
     network_id: UUID | None = None
@@ -113,7 +113,7 @@ class WorkerScope:
 
 @dataclass(frozen=True, slots=True)
 class WorkerProcess:
-    """The properties that a worker process reports when it joins."""
+    """The properties that a scan worker process reports when it registers with the API."""
 
     name: str
     toolsets: Sequence[str]
@@ -127,7 +127,7 @@ class WorkerProcess:
 
 @dataclass(frozen=True, slots=True)
 class DispatchContext:
-    """The properties of a dispatched batch, against which a worker's request is checked."""
+    """The workspace and task queue of a batch of jobs, used to authorize a worker's requests about it."""
 
     dispatch_id: UUID
     workspace_id: UUID
@@ -170,7 +170,7 @@ WHERE NOT EXISTS (
 
 
 async def get_last_join_time(conn: Connection, workspace_id: UUID) -> datetime | None:
-    """Return when a worker of the workspace last joined, or None if none ever has."""
+    """Return when one of the workspace's scan workers last registered with the API, or None if none has."""
     statement = select(func.max(workers.c.joined_at)).where(workers.c.workspace_id == workspace_id)
     joined_at: datetime | None = await query.fetch_value(conn, statement)
     return joined_at
@@ -202,7 +202,7 @@ async def authenticate(conn: Connection, token: str, pepper: bytes) -> Worker:
 
 
 async def find_dispatch(conn: Connection, dispatch_id: UUID) -> DispatchContext | None:
-    """Return a dispatched batch, or None if it is unknown or its run was deleted."""
+    """Return a batch of jobs that was sent to workers, or None if it is unknown or its run was deleted."""
     row = await conn.fetchrow(_FIND_DISPATCH, dispatch_id)
     return None if row is None else DispatchContext(*row)
 
@@ -246,7 +246,9 @@ async def enroll(
 
 
 async def rejoin(conn: Connection, worker: Worker, process: WorkerProcess) -> Worker:
-    """Register a worker's new process and recover the jobs of its previous one. Idempotent per process.
+    """Register the new process of a restarted scan worker, and requeue the jobs of its previous one.
+
+    Repeating the call for the same process has no effect.
 
     Raises:
         Conflict: `worker.identity_conflict`, if the previous process is still alive.
@@ -302,10 +304,10 @@ async def record_heartbeat(
 
 
 async def leave(conn: Connection, worker: Worker) -> None:
-    """Record that the worker's process is exiting, and take the worker offline.
+    """Record that a scan worker's process is exiting, and mark the worker as offline.
 
-    Workflows whose batches the worker was running are not signaled. They are about to receive its activity
-    results, and reloading before then would make them count jobs that it handed back as lost.
+    The workflows whose jobs it was running are not signaled. Its activity results are about to reach them,
+    and a signal that arrived first would make them treat the jobs that it returned as lost.
     """
     statement = (
         update(workers)
@@ -466,7 +468,7 @@ def update_worker(workspace_id: UUID | None, worker_id: UUID) -> Update:
 
 
 async def notify_gateways(conn: Connection, worker_id: UUID) -> None:
-    """Make the gateways reload a worker when the transaction commits."""
+    """Tell the gateways (the workers' proxies to Temporal) to reload a worker's row after the commit."""
     await query.execute(conn, select(func.pg_notify(names.WORKERS_CHANNEL, str(worker_id))))
 
 

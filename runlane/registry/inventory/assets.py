@@ -154,11 +154,12 @@ _Key: TypeAlias = tuple[UUID, str]
 async def ensure_primary_assets(
     conn: Connection, workspace_id: UUID, target_ids: Sequence[UUID], *, run_id: UUID | None = None
 ) -> list[Envelope]:
-    """Create the first assets of new targets, so that a step that scans assets has work immediately.
+    """Create the first assets (host names or IP addresses) of new targets, before anything is scanned.
 
-    A domain or IP address target gets one "primary" asset of the same name; a CIDR range gets one ordinary
-    asset per address. New assets take the run's creation time, so that the run's steps include them. Existing
-    assets are unchanged. Works under row-level security.
+    A step that scans assets then has work immediately. A domain or IP address target gets one "primary" asset
+    of the same name, and a CIDR range gets one ordinary asset per address. New assets take the run's creation
+    time, so that the run's steps include them. Existing assets are unchanged. This works under row-level
+    security.
 
     Returns:
         One event per new asset, for the caller's outbox. Empty if `run_id` is None.

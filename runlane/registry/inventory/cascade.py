@@ -1,5 +1,5 @@
 # ruff: noqa: S608  # SQL interpolates only constants; values are bound parameters.
-"""Closing of the services, URLs, findings and technologies that belong to a closed asset or service.
+"""Marking as closed the services, URLs, findings and technologies of an asset or service that is gone.
 
 The rules look at whether the parent is closed now, not at whether it has just closed, so they also apply to
 an old scan result that is merged late. An entry seen after its parent closed stays open. Reopening a parent

@@ -134,7 +134,10 @@ def asset_stale(row: AssetChange, counts: Counter[str]) -> Envelope:
 
 
 def port_opened(row: PortChange, run_id: UUID | None = None) -> Envelope:
-    """Build the event for an opened port. `run_id` is the run that discovered it, or None if it reopened."""
+    """Build the event for a port that was found open.
+
+    `run_id` is the run that first discovered the port, or None if a closed port has reopened.
+    """
     address = str(row.address)
     payload = AssetPortOpened(
         asset_id=row.asset_id, address=address, port=row.port, protocol=row.protocol, run_id=run_id
@@ -171,7 +174,10 @@ def service_seen(row: Record, host: str, observed: Observation[RecordT]) -> list
 
 
 def service_discovered(row: ServiceChange, host: str, run_id: UUID | None = None) -> Envelope:
-    """Build the event for a new or reopened service. `run_id` is the discovering run, or None if reopened."""
+    """Build the event for a newly discovered service, or for a closed one that has reappeared.
+
+    `run_id` is the run that first discovered the service, or None if it has reappeared.
+    """
     payload = AssetServiceDiscovered(
         service_id=row.id,
         asset_id=row.asset_id,

@@ -48,7 +48,7 @@ _MATCH_COLUMNS: Final = "matches, evidence, matched_at, reproduction"
 
 
 def _matches_sql(matches: str) -> str:
-    """Build a query that deduplicates and summarizes the matches (pieces of evidence) of one finding.
+    """Build a query that deduplicates and summarizes the places where one finding was detected (matches).
 
     `matches` is a SQL expression for a JSON array. The query returns the values of `_MATCH_COLUMNS`: at most
     `MAX_MATCHES` distinct matches, their combined evidence, and the location and reproduction of the first.

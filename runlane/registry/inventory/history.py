@@ -1,5 +1,5 @@
 # ruff: noqa: S608  # SQL interpolates only constants; values are bound parameters.
-"""What each run saw, and the differences between runs.
+"""A record of what each scan run saw, and the differences between runs.
 
 The inventory tables hold only the current state. `run_observations` records the assets, services and findings
 that each run saw, and those that it was the first to miss. An entry that a run did not check has no row, so
@@ -117,7 +117,7 @@ ON CONFLICT (run_id, entry_id) DO NOTHING
 
 
 async def record_assets(conn: Connection, seen: Iterable[tuple[UUID, MergeJob, SubdomainRecord]]) -> None:
-    """Record in the run history that these names were seen, each with its asset's ID."""
+    """Record that a run saw these host names, each given with its asset's ID."""
     rows = []
     for asset_id, job, record in seen:
         addresses = sorted(record.addresses)
@@ -126,7 +126,7 @@ async def record_assets(conn: Connection, seen: Iterable[tuple[UUID, MergeJob, S
 
 
 async def record_ports(conn: Connection, seen: Iterable[tuple[UUID, MergeJob, PortRecord]]) -> None:
-    """Record in the run history that these ports were seen, each with its service's ID."""
+    """Record that a run saw these open ports, each given with its service's ID."""
     entries = (
         (service_id, job, {"product": record.product, "version": record.version} if record.product else {})
         for service_id, job, record in seen
@@ -135,7 +135,7 @@ async def record_ports(conn: Connection, seen: Iterable[tuple[UUID, MergeJob, Po
 
 
 async def record_responses(conn: Connection, seen: Iterable[tuple[UUID, MergeJob, HttpRecord]]) -> None:
-    """Record in the run history that these HTTP responses were seen, each with its service's ID."""
+    """Record that a run got these HTTP responses, each given with its service's ID."""
     entries = []
     for service_id, job, record in seen:
         labels = sorted(f"{each.name} {each.version or ''}".strip() for each in record.technologies)
@@ -145,14 +145,14 @@ async def record_responses(conn: Connection, seen: Iterable[tuple[UUID, MergeJob
 
 
 async def record_non_http(conn: Connection, services: Iterable[tuple[UUID, MergeJob]]) -> None:
-    """Record that the web services with these IDs now speak another protocol."""
+    """Record that a run found that the services with these IDs no longer speak HTTP."""
     attributes: Attributes = {"status": None, "title": None, "server": None, "technologies": []}
     entries = ((service_id, job, attributes) for service_id, job in services)
     await _record_with_assets(conn, EntryKind.SERVICE, entries)
 
 
 async def record_findings(conn: Connection, seen: Iterable[tuple[UUID, MergeJob, FindingRecord]]) -> None:
-    """Record in the run history that these findings were seen, each with its ID."""
+    """Record that a run saw these findings, each given with its ID."""
     entries = ((finding_id, job, {"severity": record.severity}) for finding_id, job, record in seen)
     await _record_with_assets(conn, EntryKind.FINDING, entries)
 
@@ -160,7 +160,7 @@ async def record_findings(conn: Connection, seen: Iterable[tuple[UUID, MergeJob,
 async def _record_with_assets(
     conn: Connection, kind: EntryKind, entries: Iterable[tuple[UUID, MergeJob, Mapping[str, object]]]
 ) -> None:
-    """Record in the run history that these entries were seen, and with them the assets that were scanned."""
+    """Record that a run saw these services or findings, and therefore also the assets that they are on."""
     rows, jobs = [], {}
     for entry_id, job, attributes in entries:
         rows.append(_row(job, entry_id, job.asset_id, attributes))
@@ -170,9 +170,9 @@ async def _record_with_assets(
 
 
 async def record_absences(conn: Connection, jobs: Sequence[MergeJob]) -> None:
-    """Record in the run history the inventory entries that these jobs were the first scan to miss.
+    """Record the known assets, services and findings that these jobs were the first to find missing.
 
-    Call this after the jobs' results have been merged.
+    Call this after the jobs' results have been merged into the inventory.
     """
     await conn.execute(_RECORD_ABSENCES, *columns([_row(job, job.target_id, job.asset_id) for job in jobs]))
 

@@ -94,7 +94,10 @@ class MergeJob:
 
     @property
     def is_exhaustive(self) -> bool:
-        """Whether `records` has everything in `coverage`. A rejected record might have confirmed an entry."""
+        """Whether the job reported everything that exists in the range that it scanned (`coverage`).
+
+        This is false if any record was rejected, because that record might have shown that something exists.
+        """
         return self.complete and not self.rejections
 
 
@@ -118,7 +121,7 @@ class MergeSummary:
 
 @dataclass(frozen=True, slots=True)
 class Observation(Generic[RecordT]):
-    """The latest record of one inventory entry, and the newest and oldest jobs that reported it."""
+    """The newest scan record about one inventory entry, and the newest and oldest jobs that reported it."""
 
     record: RecordT
     newest: MergeJob
@@ -127,7 +130,7 @@ class Observation(Generic[RecordT]):
 
 @dataclass(slots=True)
 class MergeTracker:
-    """The counters and unpublished events of a merge in progress."""
+    """The record counts and unpublished events that accumulate while scan results are being merged."""
 
     jobs: Sequence[MergeJob]
     publish: PublishEvents
@@ -142,16 +145,16 @@ class MergeTracker:
     _deferred: list[asyncio.Task[None]] = field(default_factory=list)
 
     def count_accepted(self, job: MergeJob, key: Hashable) -> None:
-        """Count an accepted record. It counts as a duplicate if its job has already reported `key`."""
+        """Count a scan record as accepted, or as a duplicate if its job already reported this `key`."""
         hashed = hash((job.job_id, key))
         if hashed in self._keys:
             self._duplicate[job.job_id] += 1
         self._keys.add(hashed)
 
     def mention(self, job: MergeJob, domain: str | None, names: Iterable[str]) -> None:
-        """Remember the host names under `domain` that a result mentions.
+        """Collect the subdomains of `domain` that a scan result mentions, so that they can become assets.
 
-        Wildcards and addresses are ignored.
+        Wildcards and IP addresses are ignored.
         """
         if domain is None:
             return
@@ -219,11 +222,11 @@ def deduplicate(
 
 
 class LazyRecords(Collection[Record]):
-    """Records that are parsed while they are read."""
+    """A collection of scan records that are parsed only as they are iterated, to save memory."""
 
     @abstractmethod
     def batches(self) -> Iterator[Collection[Record]]:
-        """Yield the valid records of each part of the input. A part may have none."""
+        """Yield the valid scan records in groups, parsing one group at a time. A group may be empty."""
 
     def __iter__(self) -> Iterator[Record]:
         return chain.from_iterable(self.batches())
@@ -235,10 +238,10 @@ class LazyRecords(Collection[Record]):
 def chunks(
     jobs: Iterable[MergeJob], record_type: type[RecordT], size: int = CHUNK_SIZE
 ) -> Iterator[list[tuple[MergeJob, RecordT]]]:
-    """Yield the records of all jobs in chunks. Raises `Defect` for a record of another type.
+    """Yield the scan records of all jobs in chunks. Raises `Defect` for a record of an unexpected type.
 
-    An empty chunk follows each batch of `LazyRecords`, so that the caller regains control even during a long
-    run of malformed records.
+    While lazily parsed records are read, empty chunks are yielded regularly, so that a long series of
+    malformed records cannot keep the caller from running.
     """
     chunk: list[tuple[MergeJob, RecordT]] = []
     for job in jobs:
@@ -376,9 +379,10 @@ class CheckCoverage:
     """Checks of the profile that gave no answer."""
 
     def profile_key(self, tool_id: str) -> bytes | None:
-        """Return a hash of the tool, location and scan settings, or None if the settings are unknown.
+        """Return a hash of the tool, location and settings of a vulnerability scan.
 
-        A scan counts as having rechecked the findings of an earlier scan with the same hash.
+        The result is None if the settings are unknown. A scan counts as having rechecked the findings of an
+        earlier scan with the same hash.
         """
         return digest(tool_id, self.port or "", self.path, self.profile) if self.profile else None
 

@@ -38,7 +38,7 @@ async def analyze_outgrown_tables(conn: Connection) -> None:
 
 
 def of_asset_sql(row: str, asset_id: str) -> str:
-    """Build the condition that `row` belongs to an asset, such that the planner uses the asset's index.
+    """Build a SQL condition that `row` belongs to an asset, in a form that makes PostgreSQL use an index.
 
     If one host had most of the rows when the table was analyzed, the planner expects that of every host and
     reads the whole table for each job. The redundant range lowers its estimate regardless of statistics.

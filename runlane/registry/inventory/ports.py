@@ -1,5 +1,5 @@
 # ruff: noqa: S608  # SQL interpolates only constants; values are bound parameters.
-"""Merging of port scans into ports, services and per-job observations."""
+"""Merging of port scan results into the inventory's ports and services."""
 
 from collections.abc import Mapping, Sequence
 from dataclasses import dataclass, field

@@ -203,7 +203,7 @@ class ScreenshotRow:
 
 @dataclass(frozen=True, slots=True)
 class StoredScreenshot:
-    """An image's key in object storage, and the size and hash to verify on download."""
+    """A screenshot's key in object storage, and the size and hash to verify on download."""
 
     object_key: str
     size_bytes: int
@@ -318,7 +318,7 @@ def _references(child: FromClause, column: str, parent: FromClause) -> query.Con
 
 
 def _conditions(table: FromClause, workspace_id: UUID, filters: InventoryFilter) -> list[query.Condition]:
-    """Build the tenant and filter conditions for a statement that includes `assets`."""
+    """Build the workspace and filter conditions of an inventory query that includes the `assets` table."""
     deleted = select(targets.c.id).where(
         _references(assets, "target_id", targets), targets.c.deleted_at.is_not(None)
     )

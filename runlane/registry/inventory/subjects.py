@@ -54,7 +54,7 @@ ServiceIds: TypeAlias = Mapping[tuple[UUID, int], UUID]
 
 @dataclass(frozen=True, slots=True)
 class PinnedTarget:
-    """A target that cannot be deleted until the transaction ends."""
+    """A target whose row is locked against deletion until the transaction ends."""
 
     kind: str
     value: str
@@ -62,7 +62,7 @@ class PinnedTarget:
 
 @dataclass(frozen=True, slots=True)
 class PinnedAsset:
-    """An asset that cannot be deleted until the transaction ends."""
+    """An asset whose row is locked against deletion until the transaction ends."""
 
     value: str
     addresses: frozenset[str]
@@ -74,7 +74,7 @@ class PinnedAsset:
 
 
 class HasHost(Protocol):
-    """A record that is about one host, given in normalized form."""
+    """The protocol of scan records that are about one host, whose name or address is normalized."""
 
     @property
     def host(self) -> str: ...
@@ -84,7 +84,7 @@ RecordT = TypeVar("RecordT", bound=HasHost)
 
 
 class HasSubject(Protocol):
-    """A job that scanned a target or an asset."""
+    """The protocol of jobs that identify the target or asset that they scanned."""
 
     @property
     def workspace_id(self) -> UUID: ...

@@ -41,9 +41,10 @@ def presence_sql(row: str, closed_at: str) -> str:
 
 
 def entry_presence_sql(row: str, closed_at: str) -> str:
-    """Build the upsert assignments of `presence_sql`, plus those for `run_id` and `stale_at`.
+    """Build the `ON CONFLICT DO UPDATE` assignments that record that a scan saw an inventory row again.
 
-    `run_id` keeps the run that saw the row first, and a newer scan clears `stale_at`.
+    They are those of `presence_sql`, and two more: `run_id` keeps the run that saw the row first, and a newer
+    scan clears `stale_at`.
     """
     return f"""{presence_sql(row, closed_at)},
     run_id = CASE WHEN excluded.first_seen < {row}.first_seen THEN excluded.run_id ELSE {row}.run_id END,
@@ -51,7 +52,10 @@ def entry_presence_sql(row: str, closed_at: str) -> str:
 
 
 def array_literal(values: Iterable[object]) -> str:
-    """Format numbers or addresses as a PostgreSQL array. `unnest` would flatten an array of arrays."""
+    """Format numbers or addresses as the text of a PostgreSQL array.
+
+    Text is needed for one array per row, because `unnest` would flatten an array of arrays.
+    """
     return "{" + ",".join(map(str, values)) + "}"
 
 

@@ -1,5 +1,5 @@
 # ruff: noqa: S608  # SQL interpolates only constants; values are bound parameters.
-"""Merging of crawl results into URLs and per-run observations."""
+"""Merging of a web crawler's results into the inventory's URLs."""
 
 from collections.abc import Iterable, Mapping, Sequence
 from dataclasses import replace

@@ -166,7 +166,10 @@ def _is_conclusive(record: HttpRecord) -> bool:
 async def _remove_technologies(
     conn: Connection, jobs: Sequence[MergeJob], ports: Mapping[UUID, Iterable[int]], tracker: MergeTracker
 ) -> None:
-    """Count a miss for each technology that a job did not see on one of its `ports`."""
+    """Count a missed scan for each known technology that a job no longer detected on its `ports`.
+
+    A technology, such as nginx, is removed from its service after `MISSES_TO_CLOSE` misses.
+    """
     rows = [
         (job.workspace_id, job.asset_id, array_literal(ports[job.job_id]), job.tool_id, job.observed_at)
         for job in jobs

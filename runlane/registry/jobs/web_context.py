@@ -30,7 +30,7 @@ WHERE j.workspace_id = $1 AND j.id = ANY ($2::uuid[])
 async def get_web_context(
     conn: Connection, workspace_id: UUID, tool_id: str, job_ids: Sequence[UUID]
 ) -> dict[UUID, dict[str, object]]:
-    """Return, by job id, the inventory details that the built-in web scanners need about their targets.
+    """Return, by job id, what the inventory knows about each job's host that a built-in web scanner needs.
 
     The fields are `domain`, `was_web` and `known_urls`. The result is empty if `tool_id` is another tool.
     """

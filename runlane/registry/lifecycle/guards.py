@@ -28,7 +28,7 @@ def step_allows_sql(verb: StepVerb, alias: str = "run_steps") -> str:
 
 
 def is_rerun(alias: str) -> str:
-    """Return the SQL condition that a rerun has superseded the job, so that its own outcome is ignored."""
+    """Return a SQL condition that is true if the job aliased `alias` has been replaced by a rerun."""
     return f"""EXISTS (
   SELECT FROM jobs later
   WHERE later.run_id = {alias}.run_id AND later.step_id = {alias}.step_id

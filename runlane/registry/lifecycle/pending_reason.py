@@ -18,7 +18,7 @@ MAX_COUNTED_AHEAD: Final = 10_000
 
 
 class PendingReason(StrEnum):
-    """The cause of a job's wait, in the order of evaluation."""
+    """The possible reasons why a job is waiting to start, in the order in which they are checked."""
 
     CANCELLED = "cancelled"  # a large cancellation of its run or step has not reached it yet
     MAINTENANCE = "maintenance"  # the whole platform is paused
@@ -52,7 +52,7 @@ class PauseScope(StrEnum):
 
 @dataclass(frozen=True, slots=True)
 class ActivePause:
-    """A pause that applies to the job."""
+    """An active pause of scanning that keeps a job from starting."""
 
     scope: PauseScope
     since: datetime
@@ -77,7 +77,7 @@ class LimitUsage:
 
 @dataclass(frozen=True, slots=True)
 class WorkerAvailability:
-    """The worker slots available to a job, and counts of workers that have its tool but cannot run it."""
+    """The worker capacity available to a job, and how many workers have its tool but cannot run it."""
 
     toolset: str
     network: str | None = None
@@ -98,7 +98,7 @@ class WorkerAvailability:
 
 @dataclass(frozen=True, slots=True)
 class QueuedBatch:
-    """The batch that a job was dispatched in."""
+    """The batch in which a pending job has been put on a Temporal task queue."""
 
     task_queue: str
     since: datetime
@@ -137,7 +137,7 @@ class PendingState:
 
 @dataclass(frozen=True, slots=True)
 class PendingCheck:
-    """The result of checking one possible reason."""
+    """The result of checking one possible reason why a job has not started."""
 
     reason: PendingReason
     is_blocking: bool
@@ -162,14 +162,17 @@ _PAUSES: Final = {
 
 
 def explain(state: PendingState) -> PendingExplanation:
-    """Run all checks and report the first one that blocks the jobs."""
+    """Check every possible reason why jobs have not started, and report the first one that applies."""
     checks = tuple(_run_checks(state))
     first = next(check for check in checks if check.is_blocking)
     return PendingExplanation(first.reason, first.text, checks)
 
 
 def describe_no_worker(toolset: str, network: str | None = None, *, workspace_only: bool = False) -> str:
-    """Describe a lack of workers. With `workspace_only`, shared workers are online but not eligible."""
+    """Build the message that tells a user that no suitable scan worker is online.
+
+    `workspace_only` means that shared workers are online, but only the workspace's own may run the job.
+    """
     owner = " workspace-owned" if workspace_only else ""
     location = f" in the network {network}" if network else ""
     programs = " and ".join(program.name for program in required_programs(toolset))

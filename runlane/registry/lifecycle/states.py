@@ -127,7 +127,7 @@ RUNS: Final = StateMachine(
 
 
 class Outcome(StrEnum):
-    """The outcome of one attempt."""
+    """The outcome of one attempt to run a job."""
 
     COMPLETED = "completed"
     TOOL_FAILED = "tool_failed"
@@ -178,13 +178,13 @@ class Priority(StrEnum):
 
     @property
     def rank(self) -> int:
-        """The stored value, from 0 (critical) to 4 (background)."""
+        """The number that is stored for this priority, from 0 (critical) to 4 (background)."""
         return list(Priority).index(self)
 
 
 @dataclass(frozen=True, slots=True)
 class AttemptDecision:
-    """The effect of a finished attempt on its job."""
+    """What happens to a job after an attempt ends: its status change, and any retry delay or reason."""
 
     verb: JobVerb
     charged: bool

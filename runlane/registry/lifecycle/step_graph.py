@@ -23,7 +23,10 @@ _BLOCKING: Final = frozenset({StepStatus.FAILED, StepStatus.SKIPPED, StepStatus.
 
 @dataclass(frozen=True, slots=True)
 class BatchInput:
-    """The input of a batch activity. It carries only ids; the worker claims the jobs separately."""
+    """The input of the Temporal activity that runs a batch of scan jobs.
+
+    It holds only ids. The scan worker fetches the jobs themselves from the API.
+    """
 
     dispatch_id: str
     run_id: str
@@ -44,7 +47,7 @@ class BatchResult:
 
 @dataclass(frozen=True, slots=True)
 class Step:
-    """A node of the step graph."""
+    """One step of a run, as a node in the graph of dependencies between steps."""
 
     step_id: str
     tool_id: str
@@ -66,7 +69,7 @@ class StepCounts:
 
 
 def ready_steps(steps: Sequence[Step]) -> list[Step]:
-    """Return the waiting steps whose dependencies have all completed, in definition order."""
+    """Return the waiting steps whose dependencies have all completed, in the order they were defined."""
     status = {step.step_id: step.status for step in steps}
     return [
         step
@@ -121,7 +124,7 @@ def decide_run_end(steps: Sequence[Step]) -> RunVerb | None:
 
 @dataclass(frozen=True, slots=True)
 class BatchLimits:
-    """A tool's maximum batch sizes for ordinary and large steps."""
+    """The maximum number of a tool's jobs per batch, for ordinary steps and for steps with many jobs."""
 
     max_batch: int
     large_max_batch: int
@@ -132,7 +135,7 @@ class BatchLimits:
 
 
 def batch_size(due: int, live_slots: int, max_size: int, min_size: int = 1) -> int:
-    """Return how many jobs to put in each batch so that `due` jobs spread over `live_slots` worker slots.
+    """Return the number of jobs per batch that spreads `due` jobs evenly over `live_slots` worker slots.
 
     The size is between `min_size` and `max_size`. If the two conflict, `max_size` wins.
     """

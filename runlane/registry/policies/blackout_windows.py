@@ -36,7 +36,7 @@ class OneOffPeriod:
 
 
 def open_until(window: WeeklyPeriod | OneOffPeriod, now: datetime) -> datetime | None:
-    """Return when the window closes, or None if it is not open at `now`."""
+    """Return when a no-scan period (blackout window) ends, or None if it is not in effect at `now`."""
     if isinstance(window, OneOffPeriod):
         return window.ends_at if window.starts_at <= now < window.ends_at else None
     zone = ZoneInfo(window.time_zone)
@@ -51,7 +51,7 @@ def open_until(window: WeeklyPeriod | OneOffPeriod, now: datetime) -> datetime |
 
 
 def check_window(window: WeeklyPeriod | OneOffPeriod) -> None:
-    """Reject a window that can never be open.
+    """Validate a no-scan period (blackout window), rejecting one that could never be in effect.
 
     Raises:
         Invalid: `blackout.order`, `blackout.weekdays`, `blackout.time_zone`.

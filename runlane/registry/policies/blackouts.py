@@ -37,7 +37,7 @@ QUOTA: Final = Quota("blackout", blackout_windows, 100)
 
 @dataclass(frozen=True, slots=True)
 class NewWindow:
-    """A request to create a blackout window.
+    """A request to create a period during which nothing is scanned (a blackout window).
 
     If no target, group, tag or network is given, it covers the whole workspace. Groups and networks are given
     by name or id.
@@ -54,7 +54,7 @@ class NewWindow:
 
 @dataclass(frozen=True, slots=True)
 class BlackoutRow:
-    """A stored blackout window, with either the one-off or the weekly fields set."""
+    """A stored no-scan period (blackout window), with either its one-off or its weekly fields set."""
 
     id: UUID
     target_id: UUID | None
@@ -75,7 +75,7 @@ class BlackoutRow:
 
 @dataclass(frozen=True, slots=True)
 class OpenWindow:
-    """A blackout window that is in effect now."""
+    """A no-scan period (blackout window) that is in effect now."""
 
     until: datetime
     target_id: UUID | None
@@ -87,12 +87,12 @@ class OpenWindow:
 
     @property
     def scope(self) -> tuple[UUID | None, UUID | None, str | None, UUID | None]:
-        """The window's target, group, tag and network, as the four query arguments of `covers_sql`."""
+        """The target, group, tag and network that this no-scan period covers, as `covers_sql` takes them."""
         return self.target_id, self.group_id, self.tag, self.network_id
 
     @property
     def text(self) -> str:
-        """The text that explains why jobs covered by this window are pending."""
+        """The message that tells users that their jobs are waiting for this no-scan period to end."""
         suffix = f": {self.reason}" if self.reason else ""
         return f"blackout until {self.until:%Y-%m-%d %H:%M:%S} UTC{suffix}"
 
@@ -150,7 +150,7 @@ WHERE workspace_id = $2 AND dispatch_id IS NULL AND {_OPEN} AND due_at = $1
 
 
 async def create_window(conn: Connection, request: NewWindow, audit: AuditContext) -> BlackoutRow:
-    """Create a blackout window and signal the workspace's open runs to reload their state.
+    """Create a no-scan period (blackout window), and signal the workspace's unfinished runs to obey it.
 
     Raises:
         Invalid: `blackout.order`, `blackout.weekdays`, `blackout.time_zone`, `blackout.scope`.
@@ -182,7 +182,7 @@ async def create_window(conn: Connection, request: NewWindow, audit: AuditContex
 async def delete_window(
     conn: Connection, workspace_id: UUID, window_id: UUID, audit: AuditContext
 ) -> BlackoutRow:
-    """Delete a window and make the jobs that it deferred due now.
+    """Delete a no-scan period (blackout window), and let the jobs that it postponed start now.
 
     Raises:
         NotFound: `blackout.not_found`.
@@ -222,7 +222,7 @@ async def list_open_windows(
 
 
 async def defer_step_jobs(conn: Connection, workspace_id: UUID, run_id: UUID, step_id: str) -> Sequence[str]:
-    """Postpone a step's jobs that an open blackout window covers, and return the reasons.
+    """Postpone a step's jobs that fall under a current no-scan period, and return the reasons.
 
     Index: `jobs_live`.
     """
@@ -236,7 +236,7 @@ async def defer_step_jobs(conn: Connection, workspace_id: UUID, run_id: UUID, st
 
 
 async def defer_dispatched_jobs(conn: Connection, workspace_id: UUID, dispatch_id: UUID) -> None:
-    """Remove jobs that an open blackout window covers from a batch, and postpone them.
+    """Remove from a batch the jobs that fall under a current no-scan period, and postpone them.
 
     Index: `jobs_dispatched`.
     """
@@ -253,7 +253,7 @@ def _to_period(row: Record) -> WeeklyPeriod | OneOffPeriod:
 async def _announce_change(
     conn: Connection, workspace_id: UUID, window_id: UUID, audit: AuditContext, action: AuditAction
 ) -> None:
-    """Signal the workspace's open runs to reload their state, and audit the change."""
+    """Audit a change to a no-scan period, and signal the workspace's unfinished runs to reload."""
     open_runs = select(job_histories.c.id).filter_by(workspace_id=workspace_id, closed_at=None).order_by("id")
     if run_ids := await query.fetch_values(conn, open_runs):
         await commands.nudge_runs(conn, run_ids)

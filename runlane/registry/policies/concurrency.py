@@ -54,7 +54,7 @@ def covers_sql(workspace: str, toolset: str) -> str:
 
 @dataclass(frozen=True, slots=True)
 class JobCapacity:
-    """The capacity left under the applicable limits. `jobs` is None if it is unlimited."""
+    """How many more jobs the applicable job limits allow to start. `jobs` is None if there is no limit."""
 
     jobs: int | None = None
     wait_s: float = RECHECK_S
@@ -69,7 +69,7 @@ class JobCapacity:
 
 @dataclass(frozen=True, slots=True)
 class LimitWaiter:
-    """A workflow that needs capacity to dispatch jobs, with the priority of its run."""
+    """A workflow that is waiting for a job limit to allow more jobs, with the priority of its run."""
 
     workflow_id: str
     workspace_id: UUID
@@ -210,9 +210,10 @@ async def nudge_first_waiters(conn: Connection) -> int:
 
 
 async def nudge_waiters_if_closed(conn: Connection, dispatch_ids: Sequence[UUID]) -> int:
-    """Wake the first workflow waiting on each job limit if any of these batches belongs to an ended step.
+    """Pass job limit capacity on to waiting workflows if any of these batches belongs to a finished step.
 
-    Such a step dispatches no more jobs, so its capacity is free for others. Returns the number of signals.
+    A finished step dispatches no more jobs, so the first workflow waiting on each limit is signaled. Returns
+    the number of signals.
     """
     rows = await conn.fetch(_FIRST_WAITERS_IF_CLOSED, list(dispatch_ids))
     return await commands.nudge_nowait(conn, [row["workflow_id"] for row in rows]) if rows else 0
@@ -231,7 +232,7 @@ async def remove_waiter(conn: Connection, waiter: LimitWaiter, capacity: JobCapa
 async def count_claims(
     conn: Connection, capacity: JobCapacity, workspace_id: UUID, claimed: Sequence[tuple[UUID, int]]
 ) -> None:
-    """Record newly claimed jobs, given as `(job id, attempt)`, as usage of the limits in `capacity`."""
+    """Count newly claimed jobs, given as `(job id, attempt)`, against the job limits in `capacity`."""
     if capacity.limit_ids and claimed:
         ids, attempts = [job_id for job_id, _ in claimed], [attempt for _, attempt in claimed]
         await conn.execute(_COUNT_CLAIMS, list(capacity.limit_ids), workspace_id, ids, attempts)
@@ -246,7 +247,7 @@ class JobLimitUsage:
 
 
 async def get_limit_usage(conn: Connection, workspace_id: UUID, toolset: str) -> JobLimitUsage:
-    """Return the usage of the applicable limits without locking them."""
+    """Return the current usage of the job limits that apply to a workspace, without locking them."""
     rows = await conn.fetch(_APPLICABLE, workspace_id, toolset)
     if not rows:
         return JobLimitUsage((), ())
@@ -266,7 +267,7 @@ async def get_limit_usage(conn: Connection, workspace_id: UUID, toolset: str) ->
 
 
 def describe_scope(workspace_id: UUID | None, toolset: str | None) -> str:
-    """Describe a limit's scope for use in a message."""
+    """Describe what a job limit applies to, such as a workspace or a group of tools, for a message."""
     if workspace_id is None:
         return f"the toolset {toolset} in all workspaces"
     return f"the toolset {toolset}" if toolset else "the workspace"
@@ -316,10 +317,10 @@ def _compute_capacity(limit: Record, used: Record, unclaimed: int) -> JobCapacit
 
 @dataclass(frozen=True, slots=True)
 class NewLimit:
-    """A cap on concurrent jobs, on claims per minute, or on both.
+    """A request for a job limit: a cap on concurrent jobs, on jobs started per minute, or on both.
 
-    Without `workspace_id` it is a platform limit, shared by all workspaces. Without `toolset` it covers every
-    tool of the workspace.
+    Without `workspace_id`, all workspaces share the limit. Without `toolset` (a group of tools), it covers
+    every tool.
     """
 
     workspace_id: UUID | None
@@ -330,7 +331,7 @@ class NewLimit:
 
 @dataclass(frozen=True, slots=True)
 class LimitRow(NewLimit):
-    """A stored limit, unique by workspace and toolset."""
+    """A stored cap on concurrent jobs or job starts, unique by workspace and group of tools (toolset)."""
 
     id: UUID
     created_at: datetime
@@ -338,7 +339,7 @@ class LimitRow(NewLimit):
 
 @dataclass(frozen=True, slots=True)
 class LimitWithUsage(LimitRow):
-    """A limit with the number of jobs now in progress and of claims in the last minute."""
+    """A job limit, with the numbers of jobs that are running now and that started in the last minute."""
 
     in_progress: int
     last_minute: int
@@ -348,7 +349,9 @@ _COLUMNS: Final = query.columns(limits, LimitRow)
 
 
 async def set_limit(conn: Connection, request: NewLimit, audit: AuditContext) -> LimitRow:
-    """Create a limit or replace its values. Idempotent: only a change is audited.
+    """Create a job limit or replace its values.
+
+    Idempotent. An audit event is written only if something changed.
 
     Raises:
         Invalid: `limit.empty`, if neither value is set; `toolset.unknown`.
@@ -378,7 +381,7 @@ async def set_limit(conn: Connection, request: NewLimit, audit: AuditContext) ->
 async def delete_limit(
     conn: Connection, workspace_id: UUID | None, limit_id: UUID, audit: AuditContext
 ) -> LimitRow:
-    """Delete a workspace's own limit, or a platform limit if `workspace_id` is None.
+    """Delete a workspace's job limit, or a platform-wide one if `workspace_id` is None.
 
     Raises:
         NotFound: `limit.not_found`.
@@ -391,7 +394,7 @@ async def delete_limit(
 
 
 async def list_limits(conn: Connection, workspace_id: UUID | None) -> list[LimitWithUsage]:
-    """Return the platform's limits followed by the workspace's own, with their current usage."""
+    """Return the platform-wide job limits and then the workspace's own, with their current usage."""
     statement = (
         select(*_COLUMNS)
         .where(or_(limits.c.workspace_id == workspace_id, limits.c.workspace_id.is_(None)))
@@ -413,7 +416,7 @@ async def validate_toolset(conn: Connection, toolset: str | None) -> None:
 
 
 async def _count_running_jobs(conn: Connection, limit: LimitRow) -> None:
-    """Count jobs already in progress against a new limit, which would otherwise start out unused."""
+    """Count the jobs that are already running against a new job limit, so that it does not start at zero."""
     running = select(
         literal(limit.id, Uuid), jobs.c.workspace_id, jobs.c.id, jobs.c.attempt, jobs.c.picked_at
     ).where(
@@ -431,7 +434,7 @@ async def _count_running_jobs(conn: Connection, limit: LimitRow) -> None:
 async def _announce_change(
     conn: Connection, limit: LimitRow, audit: AuditContext, action: AuditAction
 ) -> None:
-    """Wake runs that the limit may have blocked, and audit the change in every affected workspace."""
+    """Audit a change to a job limit, and signal the runs that it may have been holding back."""
     await commands.nudge_blocked(conn, limit.workspace_id)
     caps = f"{limit.max_in_progress or '-'} in progress, {limit.per_minute or '-'} a minute"
     summary = f"{describe_scope(limit.workspace_id, limit.toolset)}: {caps}"

@@ -35,7 +35,7 @@ def covers_sql(job: str) -> str:
 
 
 def is_excluded_sql(job: str) -> str:
-    """Build a SQL condition for whether any exclusion covers the job with this alias."""
+    """Build a SQL condition for whether a scan exclusion forbids the job with this table alias."""
     return f"EXISTS (SELECT FROM exclusions x WHERE {covers_sql(job)})"
 
 
@@ -81,7 +81,7 @@ async def skip_jobs(conn: Connection, job_ids: Sequence[UUID], reason: str = OUT
 
 
 async def skip_excluded(conn: Connection, job_ids: Sequence[UUID]) -> int:
-    """Skip those of the given jobs that are pending and excluded, and return their count."""
+    """Skip those of the given pending jobs that a scan exclusion forbids, and return their count."""
     return await _skip_and_publish(conn, _SKIP_EXCLUDED, list(job_ids))
 
 

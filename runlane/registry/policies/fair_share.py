@@ -1,8 +1,8 @@
 # ruff: noqa: S608  # SQL interpolates only constants; values are bound parameters.
-"""The cap on the shared worker slots that one workspace may hold while others wait.
+"""Fair use of the scan workers that all workspaces share: a cap on each workspace's concurrent batches.
 
-A slot runs one batch. Temporal assigns free slots to workspaces round-robin, but without this cap a workspace
-with long batches would eventually hold all of them.
+The cap applies only while other workspaces are waiting. Temporal assigns free worker slots to workspaces
+round-robin, but without the cap a workspace with long batches would eventually hold all of them.
 """
 
 from collections.abc import Collection
@@ -51,7 +51,7 @@ class SharedUsage:
 
     @property
     def max_slots(self) -> int:
-        """The number of shared worker slots that the workspace may hold while others wait."""
+        """The most batches that the workspace may run at once on shared workers while others wait."""
         return max(1, floor(self.slots * self.share))
 
     @property
@@ -84,7 +84,7 @@ async def get_shared_usage(conn: Connection, key: ShareKey, *, exclude: Collecti
 
 
 async def lock_shared_usage(conn: Connection, key: ShareKey, dispatch_id: UUID) -> SharedUsage:
-    """Serialize claims by shared workers, and return the workspace's usage of those workers.
+    """Return a workspace's usage of the shared scan workers, under a lock that serializes their claims.
 
     The batch that is being claimed, `dispatch_id`, is not counted.
     """

@@ -27,7 +27,7 @@ from runlane.registry.policies.concurrency import validate_toolset
 
 @dataclass(frozen=True, slots=True)
 class NewPause:
-    """A pause to create. Without `workspace_id` it covers the whole platform."""
+    """A request to pause scanning. Without `workspace_id`, it applies to all workspaces."""
 
     workspace_id: UUID | None
     run_id: UUID | None = None
@@ -44,7 +44,7 @@ class NewPause:
 
 @dataclass(frozen=True, slots=True)
 class PauseRow:
-    """A stored pause, which is active until `resumed_at` is set."""
+    """A stored pause of scanning, which is active until `resumed_at` is set."""
 
     id: UUID
     scope: PauseScope
@@ -60,16 +60,16 @@ class PauseRow:
 
 @dataclass(frozen=True, slots=True)
 class PauseResult:
-    """A pause, and whether this call changed it."""
+    """A pause of scanning, and whether the request that returned it created or ended it."""
 
     row: PauseRow
     is_changed: bool
 
 
 def covers_sql(workspace: str, run: str, toolset: str) -> str:
-    """Build a SQL condition for whether pause `p` is active and covers a workspace, run and toolset.
+    """Build a SQL condition for whether a pause of scanning applies to a workspace, run and group of tools.
 
-    The arguments are SQL expressions.
+    The query must alias the `pauses` table as `p`. The arguments are SQL expressions.
     """
     return (
         f"p.resumed_at IS NULL AND (p.workspace_id IS NULL OR p.workspace_id = {workspace})"
@@ -78,7 +78,7 @@ def covers_sql(workspace: str, run: str, toolset: str) -> str:
 
 
 def is_paused_sql(workspace: str, run: str, toolset: str) -> str:
-    """Build a SQL condition for whether any active pause covers a workspace, run and toolset.
+    """Build a SQL condition for whether scanning is paused for a workspace, run and group of tools.
 
     The arguments are SQL expressions.
     """
@@ -107,7 +107,7 @@ ORDER BY h.id
 
 
 async def create_pause(conn: Connection, request: NewPause, audit: AuditContext) -> PauseResult:
-    """Stop new jobs from starting in a scope. If it is already paused, return that pause unchanged.
+    """Pause scanning, so that no new jobs start. If the same pause already exists, return it unchanged.
 
     Raises:
         NotFound: `run.not_found`.
@@ -141,7 +141,7 @@ async def create_pause(conn: Connection, request: NewPause, audit: AuditContext)
 async def end_pause(
     conn: Connection, workspace_id: UUID | None, pause_id: UUID, audit: AuditContext
 ) -> PauseResult:
-    """End a workspace's own pause, or a platform pause if `workspace_id` is None. Idempotent.
+    """End a workspace's pause of scanning, or a platform-wide one if `workspace_id` is None. Idempotent.
 
     Raises:
         NotFound: `pause.not_found`.
@@ -171,7 +171,7 @@ async def list_active_pauses(conn: Connection, workspace_id: UUID | None) -> lis
 
 
 async def _announce_change(conn: Connection, row: PauseRow, audit: AuditContext, action: AuditAction) -> None:
-    """Signal the affected runs to reload their state, and audit the change in every affected workspace."""
+    """Audit a change to a pause of scanning, and signal the affected runs to reload their state."""
     if run_ids := await query.fetch_values(conn, _AFFECTED_RUNS, row.workspace_id, row.run_id, row.toolset):
         await commands.nudge_runs(conn, run_ids)
     subject = names.pause_subject(row.id)

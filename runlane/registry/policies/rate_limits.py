@@ -74,7 +74,7 @@ ORDER BY r.per_second LIMIT 1
 async def check_rates_sufficient(
     conn: Connection, workspace_id: UUID, run_id: UUID, definition: Definition
 ) -> None:
-    """Reject a new run whose jobs would time out even with the whole of the lowest applicable rate limit.
+    """Reject a new run if a rate limit is so low that a job would time out even when running alone.
 
     Limits that are set after the run starts are not validated.
 
@@ -101,7 +101,10 @@ async def check_rates_sufficient(
 
 @dataclass(frozen=True, slots=True)
 class NewRate:
-    """A rate limit for a target, network or workspace. Without a workspace, it applies to every target."""
+    """A request for a scan rate limit on a target, network or workspace.
+
+    Without a workspace, the limit applies separately to every target on the platform.
+    """
 
     workspace_id: UUID | None
     per_second: int
@@ -117,7 +120,9 @@ class RateLimitRow(NewRate):
 
 
 async def set_rate(conn: Connection, request: NewRate, audit: AuditContext) -> RateLimitRow:
-    """Create or replace a rate limit for future claims. Idempotent: only a change is audited.
+    """Create or replace a scan rate limit, for jobs that start from now on.
+
+    Idempotent. An audit event is written only if something changed.
 
     Raises:
         NotFound: `target.not_found`, `network.not_found`.
@@ -175,7 +180,7 @@ def _applies_to(workspace_id: UUID | None) -> query.Condition:
 async def _announce_change(
     conn: Connection, limit: RateLimitRow, audit: AuditContext, action: AuditAction
 ) -> None:
-    """Signal blocked runs to reload their state, and audit the change in every affected workspace."""
+    """Audit a change to a rate limit, and signal the runs that it may have been holding back."""
     await commands.nudge_blocked(conn, limit.workspace_id)
     subject, value = names.rate_subject(limit.id), f"{limit.per_second}/s"
     await record_audit(
@@ -185,7 +190,7 @@ async def _announce_change(
 
 @dataclass(frozen=True, slots=True)
 class RateReservation:
-    """A reservation of rate limits for a step that other steps keep overtaking.
+    """A reservation of rate limit capacity for a step that has waited while other steps kept going first.
 
     `keys` holds the ids of the targets, networks or workspace that the limits belong to.
     """
@@ -249,7 +254,7 @@ SELECT EXISTS (SELECT FROM served)
 
 
 async def find_reservation(conn: Connection, workspace_id: UUID, step: StepKey) -> RateReservation | None:
-    """Return the workspace's current reservation of rate limits for a starved step, or None.
+    """Return the workspace's reservation of rate limit capacity for a long-waiting step, or None.
 
     The result's `has_precedence` tells whether `step` must wait for the step that holds the reservation.
     """
@@ -357,7 +362,7 @@ UNION ALL SELECT id, name FROM internal_networks WHERE workspace_id = $1 AND id 
 
 @dataclass(slots=True)
 class RateCapacity:
-    """The capacity left for one tool under a workspace's rate limits."""
+    """The packets or requests per second that a workspace's rate limits still allow one tool's jobs."""
 
     workspace_id: UUID
     rates: dict[Hashable, RateBudget] = field(default_factory=dict)
@@ -380,7 +385,7 @@ class RateCapacity:
         return [target_id, job["network_id"], self.workspace_id]
 
     def apply_reservation(self) -> None:
-        """Mark the limits that are reserved for another step as exhausted."""
+        """Treat the rate limits that are reserved for another, longer-waiting step as having no capacity."""
         for key in (
             self.reservation.keys if self.reservation is not None and self.reservation.has_precedence else ()
         ):
@@ -394,7 +399,7 @@ class RateCapacity:
         return RateAllocator(self.rates, self.min_share)
 
     def exhausted_keys(self) -> list[UUID]:
-        """Return the ids of the targets, networks or workspace for which no job can start now."""
+        """Return the ids of the targets, networks or workspace whose rate limits allow no more jobs now."""
         return (
             [key for key in self.allocator.exhausted_keys() if isinstance(key, UUID)] if self.is_paced else []
         )
@@ -494,7 +499,7 @@ async def allocate_shares(
 async def record_shares(
     conn: Connection, shares: Mapping[UUID, int | None], claimed: Sequence[tuple[UUID, int]]
 ) -> Mapping[UUID, int]:
-    """Store and return the rates granted to claimed (job id, attempt) pairs.
+    """Store and return the scan rates granted to newly claimed jobs, given as `(job id, attempt)`.
 
     A retry returns the same rates.
     """
@@ -507,7 +512,10 @@ async def record_shares(
 
 
 async def _record_bypasses(conn: Connection, written: Sequence[Record]) -> None:
-    """Record that a batch got rate capacity ahead of other waiting steps, and end its own step's wait."""
+    """Record that a step's jobs got rate limit capacity while other steps were waiting for it.
+
+    A step that is passed over too often gets a reservation. The step that got capacity stops waiting.
+    """
     if not written:
         return
     workspace_id = written[0]["workspace_id"]

@@ -70,7 +70,7 @@ class StoredResult:
 
     @property
     def line_prefix(self) -> bytes:
-        """The prefix of the lines that belong to this attempt."""
+        """The bytes with which this job attempt's lines begin in the stored NDJSON result."""
         return f'{{"job":"{self.body_job_id}","attempt":{self.body_attempt},'.encode()
 
 

@@ -113,7 +113,7 @@ async def advance(conn: Connection) -> bool:
 async def abort(
     conn: Connection, workspace_id: UUID, operation_id: UUID, audit: AuditContext
 ) -> OperationRow:
-    """Stop an operation early, without restoring the jobs that it has cancelled. Idempotent.
+    """Stop a bulk cancellation early, without restoring the jobs that it has cancelled. Idempotent.
 
     Raises:
         NotFound: `operation.not_found`.
@@ -144,14 +144,14 @@ async def abort(
 
 
 async def get_operation(conn: Connection, workspace_id: UUID, operation_id: UUID) -> OperationRow:
-    """Return an operation, or raise `operation.not_found`."""
+    """Return a bulk operation on jobs, or raise `operation.not_found`."""
     statement = select(operations).filter_by(workspace_id=workspace_id, id=operation_id)
     row = await query.fetch_optional(conn, statement, OperationRow)
     return require_found(row, "operation", operation_id, "See `runlane operation list`.")
 
 
 async def list_operations(conn: Connection, workspace_id: UUID, page: PageRequest) -> Page[OperationRow]:
-    """Return one page of a workspace's operations. Index: `operations (workspace_id, id)`."""
+    """Return one page of a workspace's bulk operations on jobs. Index: `operations (workspace_id, id)`."""
     statement = select(operations).where(operations.c.workspace_id == workspace_id)
     return await fetch_page(conn, statement, ORDERS, page, OperationRow)
 

@@ -238,7 +238,7 @@ async def cancel_jobs(
 async def create_operation(
     conn: Connection, workspace_id: UUID, action: AuditAction, filters: dict[str, str], audit: AuditContext
 ) -> OperationRow:
-    """Store a bulk operation for `bulk.advance` to process."""
+    """Store a bulk operation on jobs, for the background task (`bulk.advance`) to carry out."""
     statement = insert(operations).values(
         workspace_id=workspace_id,
         action=action,

@@ -83,7 +83,10 @@ async def emit_project_run_event(
 async def queue_scan_events(
     conn: Connection, workspace_id: UUID, run_id: UUID, *, is_start: bool = False
 ) -> None:
-    """Queue a run for `emit_scan_events`, in the transaction that starts or closes it. Idempotent."""
+    """Request the `target.scan.*` events for each target of a run that is starting or ending. Idempotent.
+
+    Call this in the transaction that changes the run. `emit_scan_events` emits the events later.
+    """
     statement = insert(pending_scan_events).values(
         workspace_id=workspace_id, run_id=run_id, is_start=is_start
     )
@@ -115,7 +118,10 @@ async def emit_scan_events(conn: Connection) -> bool:
 
 
 async def _count_jobs(conn: Connection, run_id: UUID, targets: list[Record]) -> list[Record]:
-    """Return job counts for each of the sorted `targets` that has finished jobs and no cancelled ones."""
+    """Return how many of a run's jobs completed and failed for each of the sorted `targets`.
+
+    A target is left out if it has a cancelled job, or has no completed or failed job.
+    """
     ids = [target["target_id"] for target in targets]
     counts = {
         row["target_id"]: row for row in await conn.fetch(_JOB_COUNTS_BY_TARGET, run_id, ids[0], ids[-1])

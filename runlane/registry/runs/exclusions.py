@@ -51,9 +51,9 @@ class NewExclusion:
 
 @dataclass(frozen=True, slots=True)
 class ExclusionRow:
-    """A stored exclusion.
+    """A stored scan exclusion: a domain, host, network or port that must not be scanned.
 
-    `jobs` counts the jobs that it skipped or cancelled, and is set only on creation.
+    `jobs` counts the jobs that it skipped or cancelled, and is set only when it has just been created.
     """
 
     id: UUID
@@ -80,7 +80,7 @@ ORDER BY j.workspace_id, j.id
 
 
 async def create_exclusion(conn: Connection, request: NewExclusion, audit: AuditContext) -> ExclusionRow:
-    """Create an exclusion and end the pending or running jobs that it covers. Idempotent.
+    """Create a scan exclusion, and skip or cancel the unfinished jobs that it forbids. Idempotent.
 
     Raises:
         Invalid: `exclusion.domain`, `.host`, `.network` or `.port` if the value is malformed.
@@ -126,7 +126,10 @@ async def list_exclusions(conn: Connection, workspace_id: UUID | None) -> list[E
 
 
 async def _end_covered_jobs(conn: Connection, exclusion_id: UUID, audit: AuditContext) -> dict[UUID, int]:
-    """Skip or cancel the covered jobs and return their number by workspace. Runs are locked before jobs."""
+    """Skip or cancel the jobs that a new scan exclusion forbids, and return their number by workspace.
+
+    Runs are locked before jobs.
+    """
     rows = await conn.fetch(_COVERED_JOBS, exclusion_id)
     if not rows:
         return {}

@@ -1,9 +1,12 @@
 # ruff: noqa: S608  # SQL interpolates only constants; values are bound parameters.
-"""Explanations of why jobs are pending. Loads the backlog and the state for `lifecycle.pending_reason`.
+"""Explanations of why jobs have not started yet.
 
-Jobs in the same situation are grouped, so a run with 100,000 pending jobs yields a few rows. Diagnoses use
-the system role, because platform pauses and shared workers belong to no workspace. Every statement therefore
-filters by workspace, and only counts are returned about other tenants.
+This module loads the data, and `lifecycle.pending_reason` has the rules. Jobs in the same situation are
+grouped, so a run with 100,000 pending jobs yields a few rows.
+
+The queries use the `runlane_system` database role, because platform-wide pauses and shared workers belong to
+no workspace. Every statement therefore filters by workspace, and only counts are returned about other
+tenants.
 """
 
 from collections.abc import Mapping, Sequence
@@ -78,7 +81,7 @@ class BacklogEntry:
 
 
 async def list_backlog(conn: Connection, workspace_id: UUID) -> Sequence[BacklogEntry]:
-    """Return the oldest pending job per toolset and priority, which reveals starvation of low priorities.
+    """Return the oldest pending job for each group of tools and priority, to show if any is starved.
 
     The cost depends on the number of open steps and batches, not on the number of pending jobs. Indexes:
     `job_histories_open_by_workspace`, `jobs_dispatchable`, `dispatches_open`, `jobs_dispatched`.
@@ -182,7 +185,7 @@ class PendingGroup:
 
 @dataclass(frozen=True, slots=True)
 class StepDiagnosis:
-    """The pending jobs of an open step, largest group first."""
+    """The pending jobs of an unfinished step, grouped by why they are waiting, largest group first."""
 
     step_id: str
     status: StepStatus
@@ -191,7 +194,7 @@ class StepDiagnosis:
 
 @dataclass(frozen=True, slots=True)
 class RunDiagnosis:
-    """The pending jobs of each open step of a run."""
+    """The reasons why jobs are waiting to start, for each unfinished step of a run."""
 
     run_id: UUID
     status: RunStatus
@@ -240,7 +243,7 @@ async def explain_run(
 
 @dataclass(frozen=True, slots=True)
 class _ToolsetPolicies:
-    """The limits, fair share and blackout windows that apply to the jobs of one toolset (group of tools)."""
+    """The job limits, shared worker usage and no-scan periods that apply to one group of tools (toolset)."""
 
     uses: JobLimitUsage
     shared: LimitUsage | None

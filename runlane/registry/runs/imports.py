@@ -145,7 +145,9 @@ SELECT * FROM job ORDER BY ordinal
 
 
 async def start_import(conn: Connection, request: ScanImport) -> StartedImport:
-    """Store a file's records as a new run for merging, and create the targets and assets that they need.
+    """Store a scan file's records as a new run, whose workflow then adds them to the inventory.
+
+    The targets and assets that the records need are created.
 
     Raises:
         NotFound: `network.not_found`.
@@ -198,9 +200,9 @@ def _check_size(hosts: int) -> None:
 async def _assign_targets(
     conn: Connection, request: ScanImport, space: AddressSpace
 ) -> tuple[list[ScanEntry], dict[str, UUID], int]:
-    """Assign imported entries to targets.
+    """Find or create the target that each record of an imported scan file belongs to.
 
-    Return the entries, each host's target id and the new target count.
+    Returns the records, the target id of each host, and the number of targets created.
     """
     scope = (request.workspace_id, space.network_id)
     hosts = {host for entry in request.file.entries for host in (entry.host, entry.address) if host}

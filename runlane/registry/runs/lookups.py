@@ -42,7 +42,7 @@ class LockedRun:
     project_id: UUID | None
 
     def require_open(self) -> None:
-        """Raise `run.closed` if the run has ended."""
+        """Raise the error `run.closed` if the run has ended."""
         if self.status in RUNS.terminal:
             detail = f"Run '{self.id}' has already ended ({self.status}). Repeat it with `runlane run rerun`."
             raise Conflict(detail, code="run.closed")
@@ -83,7 +83,7 @@ class JobSnapshot:
     failures: int
 
     def require_live(self) -> None:
-        """Raise `job.final` if the job has ended."""
+        """Raise the error `job.final` if the job has ended."""
         if self.status in JOBS.terminal:
             detail = f"Job '{self.id}' has already ended ({self.status}). Repeat it with `runlane job rerun`."
             raise Conflict(detail, code="job.final")

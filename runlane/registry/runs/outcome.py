@@ -60,7 +60,7 @@ class GapSubject:
 
 @dataclass(frozen=True, slots=True)
 class CoverageGap:
-    """A step's jobs that left something unscanned for the same reason.
+    """A part of a run that was not scanned: the jobs of one step that gave no result for the same reason.
 
     `jobs` is 0 if the step never started.
     """

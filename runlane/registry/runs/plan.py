@@ -62,7 +62,7 @@ class StepPlan:
 
 @dataclass(frozen=True, slots=True)
 class RunPlan:
-    """The result of a dry run."""
+    """The jobs that a run would create, as predicted by a dry run that starts nothing."""
 
     name: str
     jobs: int

@@ -23,7 +23,7 @@ from runlane.registry.runs.lookups import is_step, lock_run, lock_step, read_job
 
 @dataclass(frozen=True, slots=True)
 class PriorityChange:
-    """The number of jobs whose priority changed (`jobs`), and how many of them were pending (`moved`)."""
+    """The result of a priority change: the number of `jobs` affected, of which `moved` were pending."""
 
     run_id: UUID
     jobs: int
@@ -54,7 +54,9 @@ _UPDATE_JOB: Final = _update_jobs_sql(f"id = $2 AND {job_allows_sql(JobVerb.CANC
 async def set_run_priority(
     conn: Connection, workspace_id: UUID, run_id: UUID, priority: Priority, audit: AuditContext
 ) -> PriorityChange:
-    """Set the priority of a run and its unfinished jobs, and clear the overrides of its open steps.
+    """Set the priority of a run and its unfinished jobs.
+
+    Unfinished steps that had a priority of their own use the run's again.
 
     Raises:
         NotFound: `run.not_found`.

@@ -37,18 +37,18 @@ class StepSnapshot:
 
     @property
     def total(self) -> int:
-        """Jobs created so far."""
+        """The number of jobs that have been created for the step so far."""
         return sum(self.jobs.values())
 
     @property
     def ended(self) -> int:
-        """Jobs in a final state."""
+        """The number of the step's jobs that have finished, successfully or not."""
         return sum(count for status, count in self.jobs.items() if status in JOBS.terminal)
 
 
 @dataclass(frozen=True, slots=True)
 class TimeEstimate:
-    """Either the remaining seconds (`left_s`) or the reason why they are `unknown`."""
+    """The estimated seconds until a step or run finishes (`left_s`), or the reason why that is `unknown`."""
 
     left_s: float | None = None
     per_minute: float | None = None

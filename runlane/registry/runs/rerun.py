@@ -55,7 +55,7 @@ REMERGE_KEY: Final = "remerge"
 
 @dataclass(frozen=True, slots=True)
 class RerunResult:
-    """The run and job that repeat an earlier one. `started` is set if the run is new."""
+    """The run and job that a rerun created. `started` is set only if the rerun needed a new run."""
 
     run_id: UUID
     job_id: UUID | None = None
@@ -66,7 +66,7 @@ class RerunResult:
 
 @dataclass(frozen=True, slots=True)
 class CopyOptions:
-    """The destination run of copied jobs, and the values that differ from the originals."""
+    """Options for copying jobs in order to rerun them: the run to put them in, and the values to change."""
 
     into: UUID
     cause: str

@@ -43,7 +43,7 @@ from runlane.registry.runs.lookups import STEP_NEEDS, is_step
 
 @dataclass(frozen=True, slots=True)
 class RunState:
-    """A run's step graph, and its lost or slow batches, which the workflow must finalize."""
+    """A run's state for its workflow: its steps, and the job batches that lost their worker or are slow."""
 
     run_id: UUID
     workspace_id: UUID
@@ -59,7 +59,7 @@ class RunState:
 
 @dataclass(frozen=True, slots=True)
 class RunOwner:
-    """The Temporal execution that drives a run. A later execution supersedes an earlier one."""
+    """The Temporal workflow execution that controls a run. A later execution replaces an earlier one."""
 
     workflow_run_id: str
     started_at: datetime
@@ -171,7 +171,10 @@ async def adopt_run(conn: Connection, run_id: UUID, owner: RunOwner) -> RunState
 
 
 async def mark_running(conn: Connection, run_id: UUID) -> bool:
-    """Start an accepted run and emit its `started` events. Return False for a run in any other status."""
+    """Mark a newly accepted run as running and emit its `started` events.
+
+    Return False if the run is in any other status.
+    """
     statement = (
         update(job_histories)
         .where(job_histories.c.id == run_id, status_allows(job_histories, RunVerb.START))
@@ -184,11 +187,11 @@ async def mark_running(conn: Connection, run_id: UUID) -> bool:
 
 
 async def resync_run(conn: Connection, run_id: UUID, workflow_id: str) -> RunState:
-    """Return a run's current state to a workflow that was signaled to reload it, and acknowledge the signal.
+    """Return a run's current state to its workflow, and mark the signal that prompted this as handled.
 
-    The state's `orphans` are the batches that the workflow should stop waiting for: those whose worker is
-    gone, and those without unfinished jobs, which would otherwise count against its limit of concurrent
-    batches.
+    `orphans` in the result lists the job batches that the workflow should stop waiting for: those whose
+    worker is gone, and those without unfinished jobs. They would otherwise count against its limit of
+    concurrent batches.
     """
     await conn.execute(_CLEAR_NUDGE, workflow_id, run_id)
     orphans = await query.fetch_values(conn, _ABANDONED_DISPATCHES, run_id, workflow_id)

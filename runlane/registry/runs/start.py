@@ -56,7 +56,10 @@ The margin must exceed the number of runs that can be started concurrently.
 
 @dataclass(frozen=True, slots=True)
 class RunRequest:
-    """A client's request for a run. `definition` is a name or a document; `groups` are names or ids."""
+    """A client's request to start a scan run.
+
+    `definition` is a scan definition or its name. `groups` are the names or ids of target groups.
+    """
 
     workspace_id: UUID
     definition: str | Mapping[str, object]
@@ -131,7 +134,7 @@ SELECT DISTINCT $1::uuid, $2::uuid, u.* FROM unnest($3::text[], $4::text[]) u
 
 
 async def resolve_request(conn: Connection, request: RunRequest) -> StartRun:
-    """Look up a request's groups and definition, and apply its option overrides.
+    """Prepare a request to start a run: look up its target groups and scan definition, and apply its options.
 
     Raises:
         Invalid: `definition.*`.
@@ -167,10 +170,11 @@ async def start_run(conn: Connection, request: StartRun) -> StartedRun:
 
 
 async def write_run(conn: Connection, request: StartRun, *, merge_only: bool = False) -> UUID:
-    """Store a run whose steps have not started, with a copy of their config profiles, and return its id.
+    """Store a new run without starting its steps, and return its id.
 
-    Raises the same errors as `start_run`. A `merge_only` run only merges stored results and scans nothing, so
-    its secrets, its rate limits and the limit on open runs are not checked.
+    The options of its steps' config profiles are copied into it. Raises the same errors as `start_run`. A
+    `merge_only` run only merges stored results and scans nothing, so its secrets, its rate limits and the
+    limit on unfinished runs are not checked.
     """
     if not merge_only:
         await check_open_run_limit(conn, request.workspace_id)
@@ -205,7 +209,7 @@ async def open_root_steps(
 ) -> int:
     """Start a run's steps that have no dependencies, and return the number of jobs created so far.
 
-    `scopes` restricts steps to the inventory that existed at an earlier time.
+    If `scopes` gives a time for a step, that step scans only the inventory that existed then.
     """
     jobs = 0
     for step in definition.steps:

@@ -39,7 +39,7 @@ MEMBER_ORDERS: Final[Orders] = {"value": (targets.c.value, targets.c.id), "creat
 
 @dataclass(frozen=True, slots=True)
 class MemberSelection:
-    """Targets to add or remove: by id, by value, or by having any of the tags."""
+    """The targets to add to or remove from a group, selected by id, by value or by having any of the tags."""
 
     targets: Sequence[UUID] = ()
     values: Sequence[str] = ()
@@ -68,7 +68,7 @@ class GroupRow:
 
 @dataclass(frozen=True, slots=True)
 class GroupWithCounts(GroupRow):
-    """A group with counts of its explicit members, all its targets and the members just added or removed."""
+    """A target group, with counts of its explicit members, of all its targets and of those just changed."""
 
     members: int
     targets: int
@@ -174,7 +174,7 @@ async def delete_group(conn: Connection, workspace_id: UUID, group_id: UUID) -> 
 async def add_members(
     conn: Connection, workspace_id: UUID, group_id: UUID, members: MemberSelection
 ) -> GroupWithCounts:
-    """Add any number of explicit members in one statement. Idempotent.
+    """Add any number of targets to a group as explicit members, in one statement. Idempotent.
 
     Raises:
         NotFound: `target.not_found`; no member is added.
@@ -193,7 +193,9 @@ async def add_members(
 async def remove_members(
     conn: Connection, workspace_id: UUID, group_id: UUID, members: MemberSelection
 ) -> GroupWithCounts:
-    """Remove explicit members, ignoring non-members. Targets that match the group's tags stay in it.
+    """Remove explicitly added targets from a group, ignoring any that are not in it.
+
+    Targets that match the group's tags stay in it.
 
     Raises:
         Invalid: `group.no_member`, the selection is empty.
@@ -245,7 +247,7 @@ async def _save_next_version(conn: Connection, group: GroupRow, **values: object
 async def _normalize_members(
     conn: Connection, workspace_id: UUID, members: MemberSelection
 ) -> MemberSelection:
-    """Normalize the target values, leaving those that cannot be parsed unchanged."""
+    """Normalize the domains and addresses that select a group's members, leaving invalid ones unchanged."""
     if not (members.targets or members.values or members.tags):
         detail = "No members were selected. Set `targets`, `values` or `tags`."
         raise Invalid(detail, code="group.no_member", fields={"targets": detail})

@@ -55,7 +55,7 @@ class NetworkRow:
 
 @dataclass(frozen=True, slots=True)
 class AddressSpace:
-    """The CIDRs that targets may use: an internal network's, or the workspace's if `network_id` is None."""
+    """The address ranges allowed for targets: an internal network's, or else the workspace's."""
 
     network_id: UUID | None
     cidrs: Sequence[str]

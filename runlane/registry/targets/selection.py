@@ -19,7 +19,7 @@ from runlane.db.tables import target_groups
 
 @dataclass(frozen=True, slots=True)
 class TargetSelection:
-    """Target ids, group ids and tags. Deleted targets are left out when it is resolved."""
+    """The targets to scan, selected by id, by group or by tag. Deleted targets never match."""
 
     targets: Sequence[UUID] = ()
     groups: Sequence[UUID] = ()
@@ -101,7 +101,7 @@ def source_from_selection(selection: TargetSelection) -> TargetSource:
 
 
 def source_from_run(run_id: UUID) -> TargetSource:
-    """Build the query for the undeleted targets of an existing run."""
+    """Build a SQL query for the ids of an existing run's targets, except deleted ones."""
     return TargetSource(_BY_RUN, (run_id,))
 
 
@@ -126,7 +126,7 @@ async def find_groups(conn: Connection, workspace_id: UUID, groups: Sequence[str
 
 
 async def pin_groups(conn: Connection, workspace_id: UUID, groups: Sequence[str]) -> list[UUID]:
-    """Like `find_groups`, but also keep the groups from being deleted until the transaction ends."""
+    """Resolve target group names or ids to ids, and lock the groups against deletion in this transaction."""
     ids = await find_groups(conn, workspace_id, groups)
     pin = (
         select(target_groups.c.id)

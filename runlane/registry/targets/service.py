@@ -159,7 +159,7 @@ async def count_assets(conn: Connection, workspace_id: UUID, target_id: UUID) ->
 
 
 async def get_target_values(conn: Connection, workspace_id: UUID, ids: Collection[UUID]) -> dict[UUID, str]:
-    """Return the values of targets by id, in alphabetical order. Deleted and unknown targets are omitted."""
+    """Return the domains or addresses of targets by id, sorted. Deleted and unknown targets are omitted."""
     statement = select_targets(workspace_id).where(query.any_of(targets.c.id, ids)).order_by(targets.c.value)
     return {target.id: target.value for target in await query.fetch_all(conn, statement, TargetRow)}
 

@@ -27,7 +27,10 @@ class ContainerImage:
 
 @dataclass(frozen=True, slots=True)
 class ContainerSpec:
-    """The settings that vary between containers. `build_create_request` fixes all others to safe values."""
+    """The settings of one scan tool's container, such as its image and command.
+
+    All other container settings are fixed to safe values by `build_create_request`.
+    """
 
     image_id: str
     argv: tuple[str, ...]

@@ -15,7 +15,10 @@ _READ_BYTES: Final = 65_536
 
 
 class OutputDemultiplexer:
-    """Incremental decoder of multiplexed output. Each frame's 8-byte header gives its stream and length."""
+    """An incremental decoder of Docker's combined stdout and stderr stream.
+
+    Each frame's 8-byte header gives its stream and length.
+    """
 
     def __init__(self) -> None:
         self._header = b""
@@ -23,7 +26,7 @@ class OutputDemultiplexer:
         self._is_stderr = False
 
     def feed(self, data: bytes) -> list[tuple[bool, bytes]]:
-        """Decode bytes into `(is_stderr, data)` chunks."""
+        """Decode the next bytes of a container's output into `(is_stderr, data)` chunks."""
         chunks: list[tuple[bool, bytes]] = []
         while data:
             if self._remaining:
@@ -53,7 +56,10 @@ class RawSocket(Protocol):
 
 
 class ContainerStreams:
-    """An attach connection that allows one read and one write at a time, each blocking a pool thread."""
+    """A connection to a container's stdin, stdout and stderr.
+
+    It allows one read and one write at a time, each of which blocks a thread of the pool.
+    """
 
     def __init__(self, sdk_socket: RawSocket, pool: Executor) -> None:
         # Duplicate the SDK's socket, which has a timeout and does not support half-closing.
@@ -65,7 +71,7 @@ class ContainerStreams:
         self._is_closed = False
 
     async def read(self) -> list[tuple[bool, bytes]] | None:
-        """Return the next `(is_stderr, data)` chunks, or None at EOF.
+        """Return the container's next output as `(is_stderr, data)` chunks, or None at EOF.
 
         A broken connection counts as EOF; the container's exit status explains it.
         """

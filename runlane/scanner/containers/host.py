@@ -43,7 +43,7 @@ def load_owner_id(state_dir: Path) -> str:
 
 
 async def prepare_engine(engine: "ContainerEngine", settings: ContainerSettings, owner_id: str) -> None:
-    """Validate the connector network and remove containers left by earlier runs of this worker.
+    """Check the network for scan tool containers, and remove containers left by this worker's last process.
 
     Call this while holding the state folder's lock and before starting any container.
 
@@ -64,12 +64,15 @@ async def prepare_engine(engine: "ContainerEngine", settings: ContainerSettings,
 
 
 def short_digest(digest: str) -> str:
-    """Abbreviate a digest for messages, where a full digest would be redacted as a secret."""
+    """Abbreviate an image digest for messages, where a full one would be masked as a secret."""
     return digest[:19]
 
 
 class ContainerSlots:
-    """The limit on concurrent containers. A slot is held from before creation until after removal."""
+    """A semaphore that limits concurrent containers.
+
+    Each holds a slot from before its creation until after its removal.
+    """
 
     def __init__(self, max_concurrent: int) -> None:
         self._free = asyncio.Semaphore(max_concurrent)
@@ -108,7 +111,7 @@ class ContainerHost:
         return self.settings.network if manifest.network is ConnectorNetwork.TARGETS else NO_NETWORK
 
     async def resolve_image(self, manifest: Manifest) -> str:
-        """Resolve a connector's digest to a local image ID.
+        """Return the ID of the local image that has the digest in a containerized scan tool's manifest.
 
         Raises:
             Refused: The image is missing or unsafe to run.
@@ -132,7 +135,7 @@ class ContainerHost:
         raise Refused(self._handle_missing_image(manifest))
 
     async def require_network(self, manifest: Manifest) -> None:
-        """Raise `Refused` if the connector's network does not exist."""
+        """Raise `Refused` if the container network for scan tools does not exist."""
         name = self.select_network(manifest)
         if name != NO_NETWORK and await self.engine.network_driver(name) is None:
             raise Refused(
@@ -160,7 +163,7 @@ class ContainerHost:
                 return
 
     def remove_later(self, name: str) -> None:
-        """Schedule the removal of a container that a timed-out request may still create."""
+        """Schedule the removal of a container whose creation timed out but may still succeed."""
         task = self.spawn(self._remove_after_delay(name))
         self._late_removals.add(task)
         task.add_done_callback(self._late_removals.discard)

@@ -50,7 +50,10 @@ class ContainerRunner:
         return nullcontext(_WORK_DIR)
 
     def create_execution(self, job: ClaimedJob, timeout_s: float) -> "ContainerExecution":
-        """Prepare to run a job in a container. This runner's own timeout applies, not `timeout_s`."""
+        """Prepare to run a job in a container.
+
+        `timeout_s` is ignored, because this runner has its own timeout.
+        """
         job_labels = {
             names.CONTAINER_RUN: self.run_id,
             names.CONTAINER_JOB: job.job_id,
@@ -62,7 +65,7 @@ class ContainerRunner:
 
 
 class ContainerExecution:
-    """The `ToolExecution` implementation for containers."""
+    """One run of a scan tool in a container, from the container's creation to its removal."""
 
     def __init__(
         self, host: ContainerHost, manifest: Manifest, timeout_s: float, labels: Mapping[str, str]
@@ -233,7 +236,7 @@ class ContainerExecution:
         return None
 
     async def _wait_for_exit(self, name: str) -> ExecutionResult:
-        """Wait for the exit of a container that has closed its output. Its limits still apply."""
+        """Wait for a container to exit after it has closed its output, still enforcing its limits."""
         try:
             while (result := await self._host.engine.wait(name, 2 * CHECK_INTERVAL_S)) is None:
                 if self._killed.is_set():

@@ -27,18 +27,21 @@ PROGRAMS: Final[Mapping[str, tuple[Program, ...]]] = {
 
 
 def required_programs(toolset: str) -> tuple[Program, ...]:
-    """Return the programs that a worker needs for a group of tools. The built-in probes need none."""
+    """Return the programs that a worker needs for a group of tools. The built-in scanners need none."""
     names = [tool.name for tool in TOOLS.values() if tool.toolset == toolset and tool.name in PROGRAMS]
     return tuple(program for name in names for program in PROGRAMS[name])
 
 
 def option_schema(tool_id: str) -> Schema:
-    """Return the options of a built-in probe or adapter, apart from those that all tools accept."""
+    """Return the options of a built-in scan tool, apart from those that all tools accept."""
     return ADAPTERS[tool_id].schema if tool_id in ADAPTERS else PROBE_OPTIONS[tool_id]
 
 
 def config_errors(tool_id: str, config: Mapping[str, object]) -> dict[str, str]:
-    """Return an error message per unknown or invalid step option. Empty if the tool is not built in."""
+    """Return an error message for each unknown or invalid option of a built-in scan tool.
+
+    The result is empty if the tool is not built in.
+    """
     if tool_id not in TOOLS:
         return {}
     schema = option_schema(tool_id)

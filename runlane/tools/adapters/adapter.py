@@ -47,7 +47,7 @@ class ToolJob:
 
 @dataclass(frozen=True, slots=True)
 class Command:
-    """A child process to start."""
+    """The command line and input of a scan program to start."""
 
     argv: tuple[str, ...]
     stdin: bytes = b""
@@ -72,7 +72,7 @@ class ProcessResult:
 
 @dataclass(frozen=True, slots=True)
 class ToolOutcome:
-    """An adapter's summary of one job after its process has exited."""
+    """The outcome of one job, as derived from its scan program's output and exit status."""
 
     complete: bool = False
     """Whether all of `coverage` was scanned. Only complete results can close inventory entries."""
@@ -96,12 +96,12 @@ class OutputReader(Protocol):
         """Return the records in one line of output, or raise `MalformedRecord` for that line only."""
 
     def conclude(self, result: ProcessResult) -> ToolOutcome:
-        """Summarize the job after the last line."""
+        """Return the job's outcome after the last line of output has been read."""
 
 
 @dataclass(frozen=True, slots=True)
 class ToolContext:
-    """The folder, input records and network settings available to one program that a tool runs."""
+    """The folder, input records and network settings for one run of an external scan program."""
 
     folder: str
     """A private folder that starts empty and is removed when the process exits."""
@@ -165,7 +165,7 @@ class PerBatch:
 
 @dataclass(frozen=True, slots=True)
 class Adapter:
-    """The description of how to run a tool that consists of external programs."""
+    """A description of how to run a scan tool's external programs and how to parse their output."""
 
     programs: tuple[Program, ...]
     """The required programs. The first one's version is reported as the tool's version."""
@@ -187,7 +187,7 @@ class Adapter:
 
 
 class BadTarget(ValueError):
-    """The target cannot be passed to a program. Retrying does not help."""
+    """An error for a job's target that cannot be passed to a scan program. Retrying does not help."""
 
 
 def read_job(job_id: str, spec: Mapping[str, object]) -> ToolJob:

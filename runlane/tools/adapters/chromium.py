@@ -1,4 +1,4 @@
-"""The browser that the `screenshot` probe drives: its executables, flags and self-test."""
+"""The Chromium browser that takes screenshots: its executables, flags and self-test."""
 
 import os
 from typing import Final

@@ -46,7 +46,7 @@ def _input_line(job: ToolJob) -> str:
 
 
 def build_command(jobs: Sequence[ToolJob], options: ToolOptions, context: ToolContext) -> Command:
-    """Build the command, with one service per line on standard input."""
+    """Build the httpx command, with one service per line on standard input."""
     config_args, files = header_files(options, "header", context)
     argv = (
         *("httpx", "-json", "-silent", "-no-color", "-disable-update-check"),
@@ -64,14 +64,14 @@ def build_command(jobs: Sequence[ToolJob], options: ToolOptions, context: ToolCo
 
 
 def parse_line(line: bytes) -> KeyedRecord | None:
-    """Parse one response, or return None for a line that reports a failed request."""
+    """Parse one line of httpx output, or return None if it reports a failed request."""
     fields = read_object(line)
     record = read_response(fields)
     return None if record is None else KeyedRecord(fields.text("input", 4_096), record)
 
 
 def read_response(fields: Fields) -> RawRecord | None:
-    """Convert a result to an HTTP record, or return None if the request failed."""
+    """Convert an httpx result to an HTTP record, or return None if the request failed."""
     if fields.values.get("failed") is True:
         return None
     # Older versions write field names with hyphens.

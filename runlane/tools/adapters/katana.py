@@ -45,7 +45,10 @@ _SOURCES: Final[Mapping[str, str]] = {
 
 
 def build_command(jobs: Sequence[ToolJob], options: ToolOptions, context: ToolContext) -> Command:
-    """Build the command, with one URL per line on standard input. The crawl stays on the given services."""
+    """Build the katana command, with one URL per line on standard input.
+
+    The crawl stays on the given services.
+    """
     config_args, files = header_files(options, "headers", context)
     # The patterns go in files, because katana splits arguments at commas.
     scope = (f"(?i)^{re.escape(job_origin(job).removesuffix('/'))}([/?#]|$)" for job in jobs)

@@ -35,7 +35,7 @@ from runlane.tools.workloads import NAABU_TRIES, required_rate
 
 
 def build_command(jobs: Sequence[ToolJob], options: ToolOptions, _context: ToolContext) -> Command:
-    """Build the command, with one address per line on standard input."""
+    """Build the naabu command, with one address per line on standard input."""
     addresses = sorted({require_address(job) for job in jobs})
     # The hosts share naabu's rate. It is raised if they would time out, up to the configured rate per host.
     rate = options.rate("rate", 1_000)
@@ -58,7 +58,7 @@ def parse_line(line: bytes) -> KeyedRecord:
 
 
 def read_port(fields: Fields) -> RawRecord:
-    """Convert a result to a port record, or raise `MalformedRecord`."""
+    """Convert a naabu result to a port record, or raise `MalformedRecord`."""
     if port := nested(fields, "port").values:  # Some 2.1 releases write {"Port": 80, "Protocol": 0}.
         protocol = "udp" if port.get("Protocol") == 1 else "tcp"
         fields = Fields(

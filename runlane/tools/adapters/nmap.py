@@ -75,7 +75,7 @@ class NmapXmlReader:
         self._has_timed_out = False
 
     def feed(self, line: bytes) -> Sequence[RawRecord]:
-        """Return the open ports whose elements end on this line.
+        """Parse one line of nmap's XML, and return a record for each open port whose element it completes.
 
         Raises:
             MalformedRecord: A port is invalid, or the XML is malformed and the rest will be ignored.
@@ -92,7 +92,10 @@ class NmapXmlReader:
         return records
 
     def conclude(self, result: ProcessResult) -> ToolOutcome:
-        """Summarize the scan. Truncated XML is a failure; a host timeout is an incomplete result."""
+        """Return the job's outcome after nmap has exited.
+
+        Truncated XML is a failure. If nmap gave up on the host after a timeout, the result is incomplete.
+        """
         if result.code:
             return ToolOutcome(failure=f"nmap exited with code {result.code}.")
         if not self._is_finished:

@@ -49,7 +49,7 @@ class ElementParser:
         return self._parser.CurrentLineNumber
 
     def feed(self, data: bytes | str, *, is_final: bool = False) -> None:
-        """Parse more input. After a `MalformedRecord`, the parser cannot continue."""
+        """Parse the next piece of XML. Once this has raised `MalformedRecord`, the parser cannot continue."""
         try:
             self._parser.Parse(data, is_final)
         except expat.ExpatError as error:

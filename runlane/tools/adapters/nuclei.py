@@ -143,7 +143,10 @@ class _NucleiReader:
         return []
 
     def conclude(self, result: ProcessResult) -> ToolOutcome:
-        """Summarize the job. Templates and URLs whose requests failed do not count as checked."""
+        """Return the job's outcome after nuclei has exited.
+
+        Templates and URLs whose requests failed do not count as checked.
+        """
         if "no templates provided" in result.stderr:
             return ToolOutcome(
                 failure="nuclei has no matching templates. Run `nuclei -update-templates` as the worker's "

@@ -81,24 +81,27 @@ class BadOption(ValueError):
 
 
 def strict(annotation: Any) -> OptionType:
-    """Return the type of an option that must match `annotation` without coercion."""
+    """Return the pydantic type of a tool option that must match `annotation` without coercion."""
     return TypeAdapter(annotation, config=ConfigDict(strict=True, allow_inf_nan=False))
 
 
 @lru_cache
 def integer(low: int, high: int) -> OptionType:
-    """Return the type of an integer from `low` to `high`, inclusive."""
+    """Return the pydantic type of a tool option that is an integer from `low` to `high`, inclusive."""
     return strict(Annotated[int, Field(ge=low, le=high)])
 
 
 @lru_cache
 def choice(*allowed: str) -> OptionType:
-    """Return the type of one word out of `allowed`."""
+    """Return the pydantic type of a tool option that is one of the words in `allowed`."""
     return strict(Literal[allowed])
 
 
 def word_list(*allowed: str) -> OptionType:
-    """Return the type of a list of lower-case words, restricted to `allowed` if any are given."""
+    """Return the pydantic type of a tool option that is a list of lower-case words.
+
+    If `allowed` is given, only those words are accepted.
+    """
     pattern = "|".join(map(re.escape, sorted(allowed))) or "[a-z0-9][a-z0-9_.-]{0,63}"
     return strict(
         Annotated[list[Annotated[str, Field(pattern=f"^({pattern})$")]], Field(min_length=1, max_length=100)]
@@ -132,7 +135,7 @@ COMMON: Final[Schema] = {
 def schema_errors(
     schema: Schema, config: Mapping[str, object], *, show_values: bool = True
 ) -> dict[str, str]:
-    """Return a message for each unknown or invalid option. A null value selects the default."""
+    """Return an error message for each unknown or invalid tool option. A null value selects the default."""
     known = {**COMMON, **schema}
     errors: dict[str, str] = {}
     for name, value in config.items():
@@ -185,7 +188,7 @@ class ToolOptions:
         return read_headers(self.values.get(name))
 
     def ports(self, name: str) -> list[int]:
-        """Return the sorted ports (by default the common ones) without the excluded ports."""
+        """Return the sorted ports to scan: the requested or else the common ones, less excluded ports."""
         denied = parse_denied(self.deny).ports
         return [port for port in parse_ports(self.values.get(name)) if port not in denied]
 

@@ -15,7 +15,10 @@ _CONFIG: Final = "config.yaml"
 
 
 def program(name: str) -> Program:
-    """Describe a ProjectDiscovery program. The version check rejects other programs with the same name."""
+    """Describe an executable from ProjectDiscovery, such as httpx.
+
+    Its version check rejects unrelated programs with the same name.
+    """
     return Program(
         name, (name, "-version", "-disable-update-check"), r"(?:Current|Nuclei Engine) [Vv]ersion: v?(\S+)"
     )

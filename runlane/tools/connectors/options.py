@@ -34,7 +34,7 @@ ShortArgument = Annotated[str, Field(min_length=1, max_length=200), AfterValidat
 
 
 class IntegerOption(StrictModel):
-    """An integer from `low` to `high`, inclusive."""
+    """A connector option whose value is an integer from `low` to `high`, inclusive."""
 
     type: Literal["integer"]
     low: _Integer = 0
@@ -51,7 +51,7 @@ class IntegerOption(StrictModel):
 
 
 class ChoiceOption(StrictModel):
-    """One of the words listed in `of`."""
+    """A connector option whose value is one of the words listed in its `of` field."""
 
     type: Literal["choice"]
     of: list[_Word] = Field(min_length=1, max_length=32)
@@ -76,7 +76,7 @@ class FlagOption(StrictModel):
 
 
 class PortsOption(StrictModel):
-    """A port list, which defaults to the common ports."""
+    """A connector option whose value is a list of ports. It defaults to the common ports."""
 
     type: Literal["ports"]
 
@@ -122,7 +122,7 @@ DeclaredOptions = Annotated[
 
 
 def option_type(option: Option) -> OptionType:
-    """Return the validator for the values that a step may give the option."""
+    """Return the pydantic type that validates the values a step may give a connector's option."""
     if option.type == "integer":
         return integer(option.low, option.high)
     if option.type == "choice":
@@ -131,7 +131,9 @@ def option_type(option: Option) -> OptionType:
 
 
 def option_value(name: str, option: Option, options: ToolOptions) -> object:
-    """Return the step's value for an option, or its default. Port lists omit excluded ports.
+    """Return the value that a step gives a connector's option, or else the option's default.
+
+    Ports that are excluded from scanning are removed from a port list.
 
     Raises:
         BadTarget: Every port is excluded.
@@ -182,7 +184,7 @@ def expand_arguments(
     declared: Mapping[str, Option],
     ipv6: Sequence[str],
 ) -> Iterator[str]:
-    """Replace the placeholders in validated arguments with the values of one job.
+    """Replace placeholders such as `{host}` in a connector's arguments with the values of one job.
 
     Raises:
         BadTarget: A value is missing or starts with a hyphen.

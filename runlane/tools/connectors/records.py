@@ -1,7 +1,8 @@
-"""The JSON Lines protocol for connectors with `output: records`, which is that of the built-in probes.
+"""The JSON Lines output format of connectors that set `output: records`.
 
-`{"record": {…}}` is a record, `{"done": {"outcome": …}}` the outcome and `{"tick": 1}` a heartbeat. A
-container runs one job, so the `job` field is optional and must not name another job.
+The built-in scanners use the same format. `{"record": {…}}` is a record, `{"done": {"outcome": …}}` the
+outcome and `{"tick": 1}` a heartbeat. A container runs one job, so the `job` field is optional and must not
+name another job.
 """
 
 from collections.abc import Mapping, Sequence
@@ -37,7 +38,7 @@ def job_line(job: ToolJob, options: Mapping[str, object], platform: ToolOptions)
 
 
 class RecordReader:
-    """The `OutputReader` for one container's output."""
+    """A parser for the JSON Lines output of one connector's container."""
 
     def __init__(self, job_id: str) -> None:
         self._job_id = job_id

@@ -53,12 +53,12 @@ class BatchCompleter:
         self._not_empty = asyncio.Event()
 
     def put(self, item: InFlightItem) -> None:
-        """Queue an item's result for writing."""
+        """Queue a work item's result to be written to the database."""
         self._waiting[item] = None
         self._not_empty.set()
 
     async def run(self) -> None:
-        """Write batches forever, retrying while the database is unavailable.
+        """Write work items' results to the database forever, retrying while it is unavailable.
 
         Repeating a write whose response was lost is harmless.
         """

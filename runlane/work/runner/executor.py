@@ -115,7 +115,7 @@ class WorkerSlots:
 
 @dataclass(frozen=True, slots=True)
 class ExecutorConfig:
-    """An executor's settings. `worker` names this process.
+    """The settings of the executor that runs work items. `worker` is the name of this process.
 
     Each of `programs` is a set of handler modules. If several handle the same kind of item, the last one is
     used.
@@ -209,7 +209,7 @@ class WorkExecutor:
         return self._config.slots.capacity(lane, extracting, len(self._slots) - extracting)
 
     async def claim(self, lane: str) -> int:
-        """Claim and start as many work items of one class (lane) as there is room for. Return their number.
+        """Claim and start as many work items of one class (`lane`) as capacity allows. Return their number.
 
         Claimed items run even if the caller is cancelled.
 
@@ -285,7 +285,10 @@ class WorkExecutor:
             self._spawn(self._release(item))
 
     async def drain(self, grace: timedelta) -> None:
-        """Stop claiming, wait up to `grace` for the handlers, then kill the rest and release their items."""
+        """Shut down gracefully: stop claiming work items and give running handlers `grace` to finish.
+
+        The remaining handlers are then killed, and their items are released for other workers.
+        """
         self._is_draining = True
         self._fill_slots()
         await self.notifier.wait_until(lambda: not self._slots and not self._claiming.locked(), grace)
@@ -362,7 +365,7 @@ class WorkExecutor:
         return followers
 
     async def _run_batch(self, batch: deque[InFlightItem], child: HandlerProcess) -> None:
-        """Run items in order, removing each from `batch` as its result is queued for writing."""
+        """Run a batch of work items in order, removing each from `batch` once it has a result."""
 
         def requeue(count: int) -> None:
             recalled = [batch.pop() for _ in range(count)][::-1]
@@ -524,7 +527,7 @@ async def _cancel(tasks: Collection[asyncio.Task[Any]]) -> None:
 
 @dataclass(frozen=True, slots=True)
 class LaneWatcher:
-    """Triggers a claim whenever work items are due and this worker has free slots for them."""
+    """A background task that triggers a claim whenever work items are due and this worker has capacity."""
 
     pool: Pool
     executor: WorkExecutor
@@ -532,7 +535,7 @@ class LaneWatcher:
     is_polling: Callable[[str], bool]
 
     async def run(self, lane: str) -> None:
-        """Watch one lane (class of work items) forever."""
+        """Trigger claims for one class of work items (`lane`) whenever some are due, forever."""
         notifier = self.executor.notifier
         with notifier.subscribe() as wakeup:
             while True:
@@ -545,7 +548,7 @@ class LaneWatcher:
                     await asyncio.sleep(MIN_CHECK_INTERVAL.total_seconds())
 
     async def _check(self, lane: str) -> timedelta | None:
-        """Trigger a claim if work items of one class (lane) are due and this worker has room for them.
+        """Trigger a claim if work items of one class (`lane`) are due and this worker has capacity for them.
 
         Returns how long to wait before checking again, or None if a claim was triggered.
         """

@@ -1,4 +1,4 @@
-"""The state of a claimed item inside a worker, and the result to write for each way an attempt can end."""
+"""The in-memory state of a work item that a worker has claimed, and the reports of how it can end."""
 
 import json
 import time
@@ -61,7 +61,7 @@ class InFlightItem:
 
     @property
     def log_fields(self) -> dict[str, object]:
-        """Log fields that identify the item's rows."""
+        """The fields that identify this work item in log entries."""
         return {
             "item": f"{names.WORK_ID_PREFIX}{self.claimed.id}",
             "workspace": str(self.claimed.workspace_id),
@@ -74,7 +74,7 @@ class InFlightItem:
         return self.log_fields | {"outcome": outcome, "seconds": round(self.seconds, 3)}
 
     def adopt_claim(self, claimed: ClaimedItem) -> bool:
-        """Let a running attempt continue after its lease expired and this worker claimed the item again.
+        """Let a running handler continue when this worker claims its item again after the lease expired.
 
         Returns False if it cannot continue, because it is being stopped, has been recorded as failed, or
         another worker claimed the item in between.

@@ -51,11 +51,11 @@ class LeaseRenewer:
         self._progress_due_at = 0.0
 
     def renew_now(self) -> None:
-        """Trigger a renewal immediately, to detect cancelled items."""
+        """Renew all leases immediately, which also detects work items that have been cancelled."""
         self._wakeup.set()
 
     def renew_soon(self) -> None:
-        """Schedule a renewal within `PROGRESS_DELAY_S`, to store progress or usage."""
+        """Schedule a lease renewal within `PROGRESS_DELAY_S`, because it also stores progress and usage."""
         loop = asyncio.get_running_loop()
         if loop.time() >= self._progress_due_at:
             self._progress_due_at = loop.time() + PROGRESS_DELAY_S

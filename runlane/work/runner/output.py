@@ -58,7 +58,7 @@ class OutputForwarder:
             self._forward(line.decode(errors="replace"))
 
     def flush(self) -> None:
-        """Log an unterminated last line and the number of dropped lines."""
+        """Log the handler's last output line if it lacks a newline, and the number of dropped lines."""
         if self._partial:
             self.feed(b"\n")
         self._report_dropped()

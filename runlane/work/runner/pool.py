@@ -1,4 +1,4 @@
-"""A pool of handler processes, which start on demand and are reused until they idle or reach a limit."""
+"""A pool of handler processes. They start on demand, and are stopped when idle or at a resource limit."""
 
 import asyncio
 from collections.abc import Callable, Coroutine
@@ -34,7 +34,10 @@ class ProcessPool:
         self._tasks: set[asyncio.Task[None]] = set()
 
     async def acquire(self) -> HandlerProcess | None:
-        """Take the most recently used process or start one. Return None if none can be started."""
+        """Take the most recently used idle handler process, or start one.
+
+        Return None if none can be started.
+        """
         while self._idle:
             child, timer = self._idle.popitem()
             timer.cancel()
@@ -48,7 +51,7 @@ class ProcessPool:
         return started
 
     def release(self, child: HandlerProcess) -> None:
-        """Keep a process for the next item, or kill it if it is unhealthy or has reached a limit."""
+        """Return a handler process to the pool, or kill it if it is unhealthy or has reached a limit."""
         if child.is_alive and child.attempts < self._limits.recycle_items:
             self._idle[child] = asyncio.get_running_loop().call_later(
                 self._limits.idle_s, self._retire, child

@@ -42,7 +42,7 @@ class PrefetchLimit:
         return min(recent, self._streak // _STREAK_PER_ITEM)
 
     def observe(self, seconds: float) -> None:
-        """Update the estimate with an attempt that has just ended after running for `seconds`."""
+        """Update the estimate of how many items to claim in advance, after an attempt took `seconds`."""
         self._streak = self._streak + 1 if seconds < WINDOW_S else 0
         self._ended_at.append(self._clock())
 

@@ -70,10 +70,10 @@ class Submission:
 
 
 class _Tickets:
-    """A pipe that holds one byte (a ticket) for each batched attempt that has not started.
+    """A pipe with one byte (a ticket) for each work item sent to a handler process but not yet started.
 
-    The handler process reads a byte to start the next attempt, and the worker reads bytes to withdraw
-    attempts. Only one of them can get each byte. See `runlane_sdk.protocol`.
+    The handler process reads a byte to start the next item, and the worker reads bytes to take items back.
+    Only one of them can get each byte. See `runlane_sdk.protocol`.
     """
 
     def __init__(self) -> None:
@@ -197,7 +197,7 @@ class HandlerProcess(asyncio.SubprocessProtocol):
             self._mark_lost()
 
     def recall(self) -> None:
-        """Withdraw the batch's attempts that have not started.
+        """Take back the work items that were sent to this handler process but have not started.
 
         This works even while a handler is blocking.
         """

@@ -1,4 +1,4 @@
-"""The two sources of handlers: Runlane's built-in modules and an application's."""
+"""Loading of work item handlers: Runlane's built-in ones and those of a user's application."""
 
 from collections.abc import Sequence
 from dataclasses import replace
@@ -20,7 +20,7 @@ def built_in_program() -> Program:
 async def load_application(
     modules: Sequence[str], directory: Path, python: str, limits: ProcessLimits
 ) -> Program:
-    """Import an application's modules in a short-lived process to learn their kinds.
+    """Import an application's handler modules in a short-lived process, to learn their kinds of work item.
 
     If `python` is empty, the interpreter is that of `directory/.venv`, or else this process's.
 

@@ -1,4 +1,4 @@
-"""The watchdog that forks a handler process and kills it, with all its descendants, if the worker exits.
+"""The watchdog that forks a handler process, and kills it and its descendants if the queue worker exits.
 
 It also does so when the worker closes its pipe. The watchdog is a separate process because a handler can hold
 the GIL indefinitely. It forks before importing anything large. Only on Linux can it find descendants whose
@@ -35,7 +35,10 @@ def _kill_on_hangup(pid: int) -> None:
 
 
 def _kill_descendants() -> None:
-    """Kill all descendants, one generation at a time. This process adopts the children of each killed one."""
+    """Kill all descendants of this process, one generation at a time.
+
+    The children of a killed process become children of this one, so the next round finds them.
+    """
     with suppress(ChildProcessError):
         while True:
             while os.waitpid(-1, os.WNOHANG)[0]:

@@ -53,7 +53,7 @@ _SERVER_PACKAGES: Final = ("activities", "api", "lanes", "migrations", "workflow
 
 
 class Channel:
-    """The pipes to and from the worker."""
+    """A handler process's pipes to and from the queue worker."""
 
     def __init__(self, reader: BinaryIO, writer: BinaryIO, output_fd: int, tickets_fd: int) -> None:
         self._reader = reader
@@ -92,7 +92,7 @@ class Channel:
             return False
 
     def mark_next_attempt(self) -> None:
-        """Tell the worker that further output belongs to the next work item of the batch."""
+        """Write a marker that tells the queue worker that further output belongs to the next work item."""
         with suppress(OSError):
             os.write(self._output_fd, NEXT_ATTEMPT_MARK + b"\n")
 
