@@ -169,7 +169,7 @@ async def read_bodies(
             else:
                 outputs |= _parse_body(body, own)
         except (CorruptObject, ValueError) as error:
-            corrupt[staged.result_id] = f"The staged result cannot be read: {error}"
+            corrupt[staged.result_id] = f"The job's stored result cannot be read: {error}"
     return outputs, corrupt
 
 
@@ -214,8 +214,9 @@ def _index_large_line(body: bytes, start: int, end: int) -> tuple[tuple[UUID, in
     head, tail = _HEAD.match(body, start, end), _TAIL.search(body, end - _TAIL_BYTES, end)
     if head is None or tail is None:
         raise ValueError(
-            f"A line of a job result that exceeds {LARGE_LINE_BYTES} bytes is parsed in chunks, so it must "
-            "be JSON without spaces that has the keys `job`, `attempt` and `records`, in that order."
+            f"A line of the job's result exceeds {LARGE_LINE_BYTES} bytes and does not have the layout "
+            "required of such long lines: JSON without spaces, with the keys `job`, `attempt` and "
+            "`records` in that order."
         )
     return (UUID(head[1].decode()), int(head[2])), LargeList.from_range(body, head.end(), tail.start())
 

@@ -234,7 +234,9 @@ async def reject_unknown_query(request: Request) -> None:
     }
     if fields := {name[:64]: "unknown parameter" for name in request.query_params if name not in known}:
         raise Invalid(
-            "Remove the unknown query parameters listed in `fields`.", code="request.invalid", fields=fields
+            "The request has unknown query parameters. Remove those listed in this error's `fields`.",
+            code="request.invalid",
+            fields=fields,
         )
 
 

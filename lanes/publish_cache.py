@@ -27,7 +27,7 @@ MAX_PUBLISH_WAIT: Final = timedelta(milliseconds=200)
 
 @dataclass(frozen=True, slots=True)
 class CachedEvents:
-    """A series of consecutive events and their Redis stream ids.
+    """Consecutive events from the in-memory cache of published events, with their Redis stream ids.
 
     `entry_ids` starts with the id of the entry before the first event, followed by one id per event.
     """

@@ -194,7 +194,7 @@ class Row(Block):
 
 
 @dataclass(frozen=True)
-class Picture:
+class Thumbnail:
     path: str
     caption: Link
     taken_at: datetime
@@ -202,7 +202,7 @@ class Picture:
 
 @dataclass(frozen=True)
 class Gallery(Block):
-    pictures: Sequence[Picture]
+    thumbnails: Sequence[Thumbnail]
     empty: str = ""
 
 

@@ -62,7 +62,9 @@ class MarkRequest(RequestModel):
                 "both."
             )
         if self.up_to is not None and not self.all:
-            raise ValueError("`up_to` can only be used with `all`.")
+            raise ValueError(
+                "`up_to` limits which notifications `all` selects. Set `all` to true, or leave out `up_to`."
+            )
         return self
 
 
@@ -123,7 +125,7 @@ class NewMute(ReasonRequest):
     @model_validator(mode="after")
     def _check_scope(self) -> Self:
         if sum(value is not None for value in (self.rule, self.type, self.target_id)) != 1:
-            raise ValueError("Set exactly one of `rule`, `type` and `target_id`.")
+            raise ValueError("Choose what to mute: set exactly one of `rule`, `type` and `target_id`.")
         return self
 
 

@@ -203,7 +203,7 @@ async def bulk_claims(request: Request) -> Response:
 def _to_claim_request(worker: Worker, body: ClaimBody) -> claims.ClaimRequest:
     if worker.status is fleet_service.WorkerStatus.OFFLINE:
         raise Unavailable(
-            "The worker is offline. It must open its control stream (its long-lived connection to the "
+            "The scan worker is offline. It must open its control stream (its long-lived connection to the "
             "API) before it sends this request.",
             code="worker.offline",
         )

@@ -67,7 +67,7 @@ _HANDLER_SECONDS: Final = Histogram("bridge_handler_seconds", "Duration of handl
 
 @dataclass(frozen=True, slots=True)
 class SinkCall:
-    """The events of one call to a consumer's handler, and the last sequence number of their batch."""
+    """The events of one call to an event consumer's handler, and the last sequence number of their batch."""
 
     events: Sequence[BusEvent] = ()
     last: int = 0
@@ -151,7 +151,7 @@ class LaneConsumer(ABC):
     async def run_once(self) -> bool:
         """Handle one batch of events in a transaction, then acknowledge them in Redis.
 
-        Returns False if this consumer is paused or another instance holds its lock, and otherwise True.
+        Returns False if this event consumer is paused or another instance holds its lock, and otherwise True.
         """
         self._sink_call, self._is_idle = SinkCall(), False
         try:
@@ -211,7 +211,7 @@ class LaneConsumer(ABC):
         return HandledBatch(cached=cached)
 
     async def _skip(self, cached: CachedEvents) -> None:
-        """Advance the Redis consumer group past events handled from the cache.
+        """Move the Redis consumer group past events that were already handled from the in-memory cache.
 
         If that fails, Redis delivers the events and this consumer discards them as duplicates.
         """
@@ -326,7 +326,7 @@ class LaneConsumer(ABC):
 
     @abstractmethod
     async def _deduplicate(self, events: Sequence[BusEvent]) -> Sequence[BusEvent]:
-        """Record events as received, and return those that this consumer has not handled before."""
+        """Record these events' ids as received, and return the events that were not received before."""
 
     async def _deliver(self, events: Sequence[BusEvent]) -> None:
         fresh = await self._deduplicate(events)
@@ -346,7 +346,7 @@ class LaneConsumer(ABC):
             await self._dead_letters.write_event(message.event, entry_id, history, MAX_ATTEMPTS)
 
     async def _record_error(self, error: Exception) -> None:
-        """Record the error of a failed iteration.
+        """Record an error that occurred while this event consumer was processing a batch of events.
 
         If a single event was being handled, the error counts as one of its attempts. If several were, no
         attempt is counted and they are retried one at a time. An outage of PostgreSQL or Redis is re-raised.

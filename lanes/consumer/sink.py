@@ -32,10 +32,10 @@ class Sink(Protocol):
         return len(events)
 
     async def select_relevant(self, conn: Connection, events: Sequence[BusEvent]) -> Sequence[BusEvent]:
-        """Return those of the accepted events that can have an effect. Only unordered consumers ask.
+        """Return those of the events that can have an effect on this handler.
 
-        The others are not recorded as handled, which saves a row each. So an event that is left out once must
-        also be left out when it is delivered again.
+        This is called only by consumers that do not need strict ordering. They do not record the other events
+        as handled, which saves a row each, so an event that is left out once must always be left out.
         """
         return events
 

@@ -51,7 +51,10 @@ class UnorderedConsumer(LaneConsumer):
         return await self._handle(position, messages, {message.sequence for message in retries})
 
     async def _advance_position(self, position: LanePosition) -> LanePosition:
-        """Return `position` with its checkpoint moved to just before the oldest unacknowledged event."""
+        """Return `position` with its checkpoint advanced to just before the oldest unacknowledged event.
+
+        The checkpoint is the sequence number up to which all events have been handled.
+        """
         oldest = await self._reader.oldest_pending()
         if oldest is None:
             return replace(position, last_seq=position.read_seq)

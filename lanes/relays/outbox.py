@@ -86,7 +86,7 @@ async def run_relay(config: RelayConfig, stop: asyncio.Event) -> None:
 
 @dataclass(frozen=True, slots=True)
 class _Position:
-    """The last sequence number in the Redis stream.
+    """The position in the Redis stream at which publishing continues: after sequence number `last`.
 
     `base` is set only if the stream is empty, and is the sequence number of the first event to publish.
     """
@@ -136,7 +136,7 @@ class OutboxRelay:
                     await pause(POLL_INTERVAL, stop)
 
     async def _hold_lease(self) -> bool:
-        """Take or renew the leader lease when it is time to, and return whether this relay holds it."""
+        """Take or renew the lease that lets only one relay publish, and return whether this one has it."""
         now = asyncio.get_running_loop().time()
         if now >= self._renew_at and await leadership.acquire(self._conn, self._id):
             self._renew_at = now + leadership.LEASE.total_seconds() / RENEWALS_PER_LEASE
@@ -240,7 +240,7 @@ class OutboxRelay:
         return sequenced.events[:limit]
 
     async def _publish(self, position: _Position, events: list[BusEvent]) -> _Position | None:
-        """Publish events in chunks. Return the new position, or None if the stream rejected an event."""
+        """Append events to the Redis stream. Return the new position, or None if the stream rejected one."""
         for start in range(0, len(events), self._chunk_size):
             chunk = events[start : start + self._chunk_size]
             entries = [(event.sequence, to_fields(event)) for event in chunk]
@@ -289,7 +289,7 @@ class OutboxRelay:
         return _Position(base - 1, base)
 
     async def _find_mismatch(self, newest: stream.NewestEntry, bus: outbox.BusSnapshot) -> str | None:
-        """Describe how the stream's newest entry conflicts with the outbox, or return None if it does not."""
+        """Describe how the Redis stream's newest entry conflicts with the outbox, or return None."""
         if newest.sequence > bus.last_seq:
             return "The stream is ahead of the outbox. The database may have been restored."
         if newest.sequence < bus.last_seq:
@@ -311,7 +311,10 @@ class OutboxRelay:
             log.info("outbox_partitions_ensured", created=created)
 
     async def _prune(self) -> bool:
-        """Delete one batch each of expired inbox rows and dead letters. Return whether more may remain."""
+        """Delete one batch each of expired records of handled event ids and of expired dead letters.
+
+        Returns whether more may remain.
+        """
         inbox_rows = await checkpoints.prune_inbox(self._conn, PRUNE_BATCH_SIZE)
         letters = await dead_letters.prune(self._conn, PRUNE_BATCH_SIZE)
         return max(inbox_rows, letters) >= PRUNE_BATCH_SIZE

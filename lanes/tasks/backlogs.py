@@ -72,7 +72,7 @@ async def advance_operations(pool: Pool, stop: asyncio.Event) -> int:
 
 
 async def evaluate_projects(pool: Pool) -> bool:
-    """Check which assets in the next chunk match a project's membership rules, and update the project.
+    """Update one project's membership for the next chunk of assets, according to its rules.
 
     Returns False if no project needs to be checked.
     """

@@ -1,4 +1,4 @@
-"""The task that refreshes stale target summaries and takes a daily snapshot of each workspace."""
+"""The task that recounts targets' assets and findings after changes, and saves daily workspace totals."""
 
 import asyncio
 from datetime import timedelta
@@ -32,7 +32,7 @@ async def run_summaries(pool: Pool, stop: asyncio.Event) -> None:
 
 
 async def apply_run_changes(pool: Pool) -> int:
-    """Copy the latest run status into the summaries of the next chunk of targets.
+    """Record each target's latest run in its summary, for the next chunk of targets whose runs changed.
 
     Returns the size of the chunk, or 0 if another process is updating summaries.
     """

@@ -219,8 +219,8 @@ def build_audit_event(audit: AuditContext, entry: AuditEntry | RequestAuditEntry
     workspace_id, subject, reason = entry.workspace_id, entry.subject, audit.clean_reason
     if workspace_id is None:
         raise Defect(
-            f"The audit entry for '{subject}' belongs to no workspace, so it cannot be published as an "
-            "event. Write it with record_audit()."
+            f"The audit entry for '{subject}' has no workspace, but an event needs one. Use record_audit(), "
+            "which writes a platform-wide entry to every workspace."
         )
     ordinal = str(uuid4()) if entry.ordinal is None else entry.ordinal
     fields: dict[str, Any]

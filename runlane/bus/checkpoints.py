@@ -265,7 +265,7 @@ async def ensure(conn: Connection, lane: str, *, from_oldest: bool) -> None:
 
 
 async def set_stall_timeout(conn: Connection, limit: timedelta) -> None:
-    """Make PostgreSQL end this session if it stalls in a transaction for longer than `limit`.
+    """Make PostgreSQL end this session if it is idle in a transaction for longer than `limit`.
 
     This releases the event consumer's lock, so that another instance can take over.
     """
@@ -288,7 +288,10 @@ async def get_last_sequence(conn: Connection) -> int:
 
 
 async def rewind(conn: Connection, lane: str) -> None:
-    """Move a consumer's read position back to its checkpoint. Events that it rereads are deduplicated."""
+    """Make an event consumer reread everything after the last event that it is known to have handled.
+
+    Events that it had already handled are filtered out as duplicates.
+    """
     statement = update(lane_checkpoints).values(read_seq=lane_checkpoints.c.last_seq)
     await query.execute(conn, statement.where(lane_checkpoints.c.lane == lane))
 

@@ -107,7 +107,7 @@ class PurgedDeadLetter:
 
 @dataclass(frozen=True, slots=True)
 class DeadLetterFilter:
-    """Conditions that select dead letters. None matches any value."""
+    """Conditions that select failed events (dead letters). None matches any value."""
 
     ids: list[UUID] | None = None
     lane: str | None = None
@@ -200,7 +200,7 @@ async def create_unroutable(
 
 
 async def lock_next_redrive(conn: Connection, lane: str) -> DeadLetterRow | None:
-    """Lock and return a consumer's oldest dead letter that is marked for a retry, or None if there is none.
+    """Lock and return a consumer's oldest failed event that is marked for a retry, or None if there is none.
 
     Index: dead_letters_by_status.
     """
@@ -266,12 +266,12 @@ async def prune(conn: Connection, limit: int) -> int:
 async def list_dead_letters(
     conn: Connection, workspace_id: UUID, filters: DeadLetterFilter, page: PageRequest
 ) -> Page[DeadLetterRow]:
-    """List a workspace's dead letters. Index: dead_letters_list."""
+    """List a workspace's failed events (dead letters). Index: dead_letters_list."""
     return await fetch_page(conn, _select(workspace_id, filters), _ORDERS, page, DeadLetterRow)
 
 
 async def get_dead_letter(conn: Connection, workspace_id: UUID, letter_id: UUID) -> DeadLetterRow:
-    """Return one dead letter, or raise `dead_letter.not_found`."""
+    """Return one failed event (dead letter), or raise `dead_letter.not_found`."""
     row = await query.fetch_optional(
         conn, _select(workspace_id, DeadLetterFilter([letter_id])), DeadLetterRow
     )
@@ -289,7 +289,7 @@ async def list_unroutable(conn: Connection, limit: int) -> list[UnroutableRow]:
 async def redrive(
     conn: Connection, workspace_id: UUID, filters: DeadLetterFilter, audit: AuditContext
 ) -> int:
-    """Mark one batch of open dead letters for a retry, and return their number.
+    """Mark one batch of unresolved failed events (dead letters) for a retry, and return their number.
 
     Raises:
         Invalid: `filter.empty`.

@@ -165,7 +165,7 @@ async def _insert(conn: Connection, envelopes: Sequence[Envelope], texts: Sequen
 
 @dataclass(frozen=True, slots=True)
 class BusSnapshot:
-    """The progress of the outbox and its consumers, from which the relay decides how much to publish."""
+    """The progress of the outbox and the event consumers, which determines how much may be published."""
 
     last_seq: int  # Highest sequence number assigned.
     slowest: int | None  # Lowest checkpoint of the live lanes within the lag limit.
@@ -178,7 +178,7 @@ class BusSnapshot:
 
 @dataclass(frozen=True, slots=True)
 class LagLimits:
-    """The largest lag, in events, at which the outbox relay still slows down for a consumer.
+    """How far, in events, a consumer may lag before publishing stops slowing down for it.
 
     `live` applies to consumers with a recent heartbeat, and `active` to those that recently made progress.
     """
@@ -192,7 +192,7 @@ NO_LAG_LIMITS: Final = LagLimits(2**62, 2**62)
 
 @dataclass(frozen=True, slots=True)
 class SequencedBatch:
-    """Events that were just assigned the sequence numbers following `before`."""
+    """Outbox events that have just been given consecutive sequence numbers, starting at `before + 1`."""
 
     before: int
     events: list[BusEvent]

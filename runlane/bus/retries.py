@@ -79,7 +79,7 @@ class FailureTracker:
         return await self._call_or_reset(mark)
 
     async def clear_in_flight(self) -> None:
-        """Remove the mark on the event being handled, without counting a failure.
+        """Remove the marker of the event that is being handled, without counting a failure.
 
         Redis errors are ignored.
         """
@@ -123,7 +123,7 @@ class FailureTracker:
         return {sequence for sequence, count in zip(sequences, failures, strict=True) if count}
 
     async def clear(self, sequences: Sequence[int]) -> None:
-        """Delete the failure history of these events, and the mark on the event being handled."""
+        """Delete the failure counts of these events, and the marker of the event that is being handled."""
         if sequences:
             self._has_in_flight = False
             fields = [f"{sequence}{part}" for sequence in sequences for part in ("", "/first", "/error")]

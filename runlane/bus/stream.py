@@ -314,7 +314,7 @@ class StreamPublisher:
         await self._redis.delete(names.EVENT_STREAM)
 
     async def get_newest(self) -> NewestEntry | None:
-        """Return the newest entry that has a sequence number, if any."""
+        """Return the Redis stream's newest entry that has a sequence number, or None if there is none."""
         upper = "+"
         try:
             while page := _parse_entries(

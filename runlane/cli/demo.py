@@ -226,9 +226,9 @@ def _print_report(result: DemoResult, found: Inventory, manifest: LabManifest) -
         )
         note(f"    fixed in {exposure['fixed_in']}; sources: {sources}")
     for each in result.missing:
-        note(f"  missing     {each}")
+        note(f"  Expected, but not found: {each}")
     for each in result.unexpected:
-        note(f"  unexpected  {each}")
+        note(f"  Found, but not expected: {each}")
     for each in sorted(expected.screenshots - found.screenshots - set(result.missing)):
-        note(f"  optional    {each} (this browser cannot capture a login prompt)")
+        note(f"  No screenshot of {each}, because this browser cannot capture a login prompt.")
     note(f"The inventory {'matches' if result.succeeded else 'differs from'} the expected results.")

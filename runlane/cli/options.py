@@ -78,7 +78,7 @@ def selection(
         CommandError: The selection is empty, or a target does not exist.
     """
     if not (targets or groups or tags):
-        raise CommandError("Specify --target, --group or --tag.", ExitCode.USAGE)
+        raise CommandError("Select the targets with --target, --group or --tag.", ExitCode.USAGE)
     found = [client.resolve_target(each) for each in targets or []]
     return {"targets": found, "groups": groups or [], "tags": tags or []}
 
@@ -131,7 +131,7 @@ def confirm_cancel(noun: str, filters: Mapping[str, str], *, yes: bool) -> None:
     conditions = " ".join(f"{name}={value}" for name, value in filters.items())
     if not sys.stdin.isatty():
         raise CommandError(
-            f"This cancels every {noun} with {conditions}. Confirm with --yes.", ExitCode.USAGE
+            f"This would cancel every {noun} that matches {conditions}. Confirm with --yes.", ExitCode.USAGE
         )
     typer.confirm(f"Cancel every {noun} with {conditions}?", abort=True, err=True)
 

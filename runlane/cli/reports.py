@@ -139,8 +139,8 @@ def print_report(report: Json) -> None:
         print(f"{totals} ({counts})." if counts else f"{totals}.")
         if exposures:
             print(
-                f"{_count(len(exposures), 'exposure')} to known vulnerabilities, inferred from software "
-                "versions and not tested."
+                f"{_count(len(exposures), 'exposure')} to known vulnerabilities. Services were matched with "
+                "advisories by software version, and were not tested."
             )
         if not changes:
             print("No changes since the last scan." if diff["previous_run_id"] else "This is the first scan.")

@@ -63,7 +63,7 @@ def run_scan(request: ScanRequest, state_dir: Path, *, as_json: bool) -> ExitCod
     if request.reports:
         note(f"Wrote {', '.join(map(str, request.reports))}.")
     elif report["findings"] and not as_json:
-        note("For evidence and remediation, add --report report.html.")
+        note("To get each finding's evidence and how to fix it, add --report report.html.")
     return exit_code(report, request.failing_severities)
 
 

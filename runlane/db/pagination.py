@@ -109,7 +109,10 @@ def _read_value(value: object, column: SortKey) -> object:
     if kind is datetime:
         moment = datetime.fromisoformat(str(value))
         if moment.tzinfo is None or moment.year not in _YEARS:
-            raise ValueError("The timestamp in the pagination cursor has no time zone or is out of range.")
+            raise ValueError(
+                "The timestamp in the pagination cursor has no time zone or is out of range. Pass the "
+                "previous page's `next` value unchanged."
+            )
         return moment
     maximum = 2**63 if isinstance(column.type, BigInteger) else 2**31
     match value:
@@ -118,4 +121,7 @@ def _read_value(value: object, column: SortKey) -> object:
         case int() if kind is int and not isinstance(value, bool) and abs(value) < maximum:
             return value
         case _:
-            raise TypeError("A value in the pagination cursor does not match the type of the sort column.")
+            raise TypeError(
+                "A value in the pagination cursor does not match the type of the sort column. Pass the "
+                "previous page's `next` value unchanged."
+            )

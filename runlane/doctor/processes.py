@@ -140,8 +140,8 @@ async def check_relay(settings: Settings) -> list[CheckResult]:
             progress.is_relay_silent or not progress.has_relay_started
         ),
         "Events have been waiting to be published for over a minute.": progress.are_events_delayed,
-        "Commands have been waiting to be sent to Temporal for over a minute.": progress.are_commands_delayed,
-        f"Lanes are down: {', '.join(progress.down_lanes)}.": bool(progress.down_lanes),
+        "Queued requests to Temporal have been waiting for over a minute.": progress.are_commands_delayed,
+        f"Event consumers (lanes) are down: {', '.join(progress.down_lanes)}.": bool(progress.down_lanes),
     }
     if detail := " ".join(text for text, applies in problems.items() if applies):
         return [CheckResult("relay", CheckLevel.FAIL, f"{detail} Check `runlane lanes` and its log.")]

@@ -73,8 +73,8 @@ def collect_leaves(root: object) -> Mapping[str, Leaf[Payload]]:
     persisted = {name for name, leaf in leaves.items() if leaf.policy.persist}
     if mismatched := persisted ^ AUDIT_ACTIONS:
         raise UnknownEvent(
-            "These event types must either be both persisted and listed in AUDIT_ACTIONS, or neither: "
-            f"{', '.join(sorted(mismatched))}."
+            "An event type must be listed in AUDIT_ACTIONS if and only if its policy sets `persist`. These "
+            f"break that rule: {', '.join(sorted(mismatched))}."
         )
     return MappingProxyType(leaves)
 

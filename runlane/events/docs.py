@@ -47,7 +47,7 @@ def _render_row(leaf: Leaf[Payload]) -> str:
 
 
 def _sink_accepts(lane: Lane, leaf: Leaf[Payload]) -> bool:
-    """Return whether an event consumer handles this event type.
+    """Return whether an event consumer's handler accepts this event type.
 
     The caller has already checked that the consumer subscribes to the type's prefix, such as `job`.
     """

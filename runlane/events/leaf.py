@@ -31,7 +31,6 @@ class Leaf(Generic[PayloadT]):
     policy: EventPolicy
     producer: str  # The module that publishes the event.
     is_outbound: bool = False  # Integrations may deliver it to external systems.
-    is_batchable: bool = False  # It occurs in bulk, so sinks may combine occurrences into a digest.
 
 
 @dataclass(frozen=True, slots=True)
@@ -46,9 +45,8 @@ class _LeafFactory:
         producer: str,
         *,
         outbound: bool = False,
-        batchable: bool = False,
     ) -> Leaf[PayloadT]:
-        return Leaf(name, payload, EventPolicy(self.persist, severity), producer, outbound, batchable)
+        return Leaf(name, payload, EventPolicy(self.persist, severity), producer, outbound)
 
 
 audited: Final = _LeafFactory(persist=True)

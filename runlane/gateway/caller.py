@@ -50,9 +50,8 @@ class GatewayCaller:
         """
         if requested.kind != TaskQueueKind.TASK_QUEUE_KIND_WORKER_COMMANDS:
             raise permission_denied(
-                "The gateway allows Nexus task polls only on the queue through which Temporal sends "
-                f"commands to a worker, and {requested.name[:100]!r} is not such a queue. Poll a queue of "
-                "kind TASK_QUEUE_KIND_WORKER_COMMANDS."
+                f"This worker may not poll the Nexus task queue {requested.name[:100]!r}. Scan workers may "
+                "poll for Nexus tasks only on a queue of kind TASK_QUEUE_KIND_WORKER_COMMANDS."
             )
         return TaskQueue(name=self.control_queue_name(requested.name), kind=requested.kind)
 

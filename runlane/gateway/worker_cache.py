@@ -58,7 +58,11 @@ class OpenPoll:
         if error := check_incarnation(state, self.incarnation):
             self.abort(error)
         elif self.upstream_call is not None and state is not None and not state.is_present:
-            self.abort(unavailable("The worker is draining or its control stream is disconnected."))
+            self.abort(
+                unavailable(
+                    "The worker may not take tasks now: it is draining, or its connection to the API is down."
+                )
+            )
 
     def abort(self, error: GatewayError) -> None:
         """Abort the poll with `error`, unless it has already been aborted."""

@@ -101,7 +101,7 @@ async def activate(
     )
     if (total := sum(len(each.candidates) + len(each.aliases) for each in bundles.values())) > MAX_CLAIMS:
         raise MalformedDocument(
-            f"The document contains {total} claims (extracted statements), but the limit is {MAX_CLAIMS}. "
+            f"The document yields {total} extracted statements (claims), but the limit is {MAX_CLAIMS}. "
             "Split it into smaller documents."
         )
     await _require_readable_ranges(session, doc, bundles.values())
@@ -178,8 +178,8 @@ async def _require_readable_ranges(session: Session, doc: Document, bundles: Col
     for subject, product in sorted(missing):
         if (subjects[subject], product) in in_effect:
             raise MalformedDocument(
-                f"The affected versions of {product} for {subject} cannot be read in the updated document. "
-                "Correct them, or delete the earlier document to discard what it stated."
+                f"The updated advisory for {subject} lists affected versions of {product} that cannot be "
+                "read. Correct them, or delete the earlier version of the document first."
             )
 
 

@@ -197,7 +197,8 @@ async def load_node(session: Session, payload: payloads.PlannedNode) -> ops.Load
         raise not_found(
             "node",
             node_id,
-            f"The section is not among the document sections selected for extraction (plan {artifact.id}).",
+            "This section of the document was not selected for fact extraction (by extraction plan "
+            f"{artifact.id}).",
         )
     node = await session.get(nodes, Node, "node", node_id)
     bundle = await session.find_artifact(ArtifactType.BUNDLE, f"{artifact.id}/{node_id}")
@@ -234,7 +235,10 @@ async def commit_bundle(session: Session, payload: payloads.ArtifactBundle) -> N
     """
     artifact = await session.get_artifact(ArtifactType.BUNDLE, payload.bundle_id)
     if artifact.status is ArtifactStatus.STAGED:
-        detail = f"Bundle {artifact.id} has not been validated. Run validate_artifacts first."
+        detail = (
+            f"Extraction result {artifact.id} has not been validated. Run a validate_artifacts work item "
+            "first."
+        )
         raise Conflict(detail, code="knowledge.not_validated")
     if artifact.status is ArtifactStatus.COMMITTED:
         return

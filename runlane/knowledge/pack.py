@@ -216,11 +216,13 @@ class Pack(StrictModel):
             )
         if predicate.per_product and not product:
             raise ValueError(
-                f"{name!r} is recorded separately for each software product, but no single product is named. "
-                "Name the product, such as nginx, together with the value"
+                f"The fact {name!r} applies to one software product, but no single product is named. Name "
+                "the product, such as nginx, together with the value"
             )
         if product and not predicate.per_product:
-            raise ValueError(f"{name!r} has the same value for all software products. Leave out the product")
+            raise ValueError(
+                f"The fact {name!r} does not depend on a software product. Leave out the product"
+            )
         if predicate.type == "range":
             return str(VersionRange.parse(value, self.scheme(product)))
         text = one_line(value, MAX_TEXT_VALUE)

@@ -101,7 +101,10 @@ async def commit(session: Session, payload: payloads.ResolutionPatches) -> None:
     changed: set[UUID] = set()
     for artifact in await _load_open(session, payload):
         if artifact.status is ArtifactStatus.STAGED:
-            detail = f"Patch {artifact.id} has not been validated. Run validate_resolution_patches first."
+            detail = (
+                f"Patch {artifact.id} has not been validated. Run a validate_resolution_patches work item "
+                "first."
+            )
             raise Conflict(detail, code="knowledge.not_validated")
         staged = artifact.read(_StagedPatch)
         changed |= await _apply(session, staged.patch)

@@ -84,8 +84,8 @@ def plan(revision: LoadedRevision) -> Plan:
     has_record = revision.format in (DocumentFormat.CVE, DocumentFormat.OSV) and bool(revision.nodes)
     if revision.replaces_claims and not (has_record or readable or mentioned):
         raise MalformedDocument(
-            "The new version of the document names no subject (such as a CVE ID), so it may be truncated or "
-            "an error page. To discard what the earlier version stated, delete the source."
+            "The new version of the document names no subject (such as a CVE ID), so it may be truncated "
+            "or an error page, and the earlier version is kept. To discard that version, delete the source."
         )
     if AFFECTED in pack.predicates and (unmatched := sorted(mentioned - with_range)):
         warnings.append(f"No affected versions were recognized for {', '.join(unmatched)}.")

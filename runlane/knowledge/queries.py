@@ -166,7 +166,8 @@ _OWN_ITEMS: Final = and_(
 )
 _FAILURE: Final = (
     select(
-        work_items.c.id, func.coalesce(work_dead_letters.c.error, "Its work was cancelled.").label("error")
+        work_items.c.id,
+        func.coalesce(work_dead_letters.c.error, "Processing of the document was cancelled.").label("error"),
     )
     .select_from(work_items.outerjoin(work_dead_letters))
     .where(_OWN_ITEMS, work_items.c.created_at >= sources.c.submitted_at)
@@ -344,7 +345,10 @@ async def get_subject(conn: Connection, workspace_id: UUID, name: str) -> Subjec
     if found := await load_subjects(conn, workspace_id, [await _resolve_subject(conn, workspace_id, name)]):
         return found[0]
     raise not_found(
-        "subject", name, "Look for it with `runlane knowledge search`, or add an advisory about it."
+        "subject",
+        name,
+        "Search the knowledge base with `runlane knowledge search`, or add an advisory with `runlane "
+        "knowledge add`.",
     )
 
 

@@ -80,11 +80,11 @@ class Json:
             moment = datetime.fromisoformat(self.text)
             return moment.astimezone(UTC) if moment.tzinfo else moment.replace(tzinfo=UTC)
         except (ValueError, OverflowError):
-            raise self.error("an ISO 8601 time") from None
+            raise self.error(expected="an ISO 8601 time") from None
 
     def identifier(self, pattern: re.Pattern[str]) -> str:
         if not pattern.fullmatch(self.text):
-            raise self.error("a valid ID")
+            raise self.error(expected="a valid ID")
         return self.text
 
     def error(self, expected: str) -> MalformedDocument:
@@ -127,7 +127,7 @@ def _entries(root: Json, kind: DocumentFormat) -> list[Json]:
     if key and root[key].value is not None:
         return list(root[key])
     if kind is DocumentFormat.KEV:
-        raise root[key].error("a list")
+        raise root[key].error(expected="a list")
     return [root]
 
 
@@ -139,7 +139,7 @@ def read_metadata(root: Json, kind: DocumentFormat) -> Metadata:
         header, cna = root["cveMetadata"], root["containers"]["cna"]
         is_rejected = header["state"].text == "REJECTED"
         if not cna and not is_rejected:
-            raise cna.error("an object")
+            raise cna.error(expected="an object")
         modified_at = header["dateUpdated"].time or header["datePublished"].time
         title = one_line(cna["title"].text or _description(root, kind))
         return Metadata(title, header["cveId"].identifier(_CVE_ID), modified_at, is_rejected)
@@ -406,7 +406,7 @@ def _read_cve_versions(
 def _read_osv(record: Json, metadata: Metadata, pack: Pack, bundle: Bundle) -> None:
     ids = [metadata.record_id or "", *(alias.text for alias in record["aliases"])]
     if len(ids) - 1 > MAX_ALIASES:
-        raise record["aliases"].error(f"a list of at most {MAX_ALIASES} IDs")
+        raise record["aliases"].error(expected=f"a list of at most {MAX_ALIASES} IDs")
     subjects = sorted(set(filter(_CVE_ID.fullmatch, ids))) or ids[:1]
     if len(subjects) == 1 and _CVE_ID.fullmatch(subjects[0]):
         bundle.aliases |= {name: subjects[0] for name in ids if not _CVE_ID.fullmatch(name.upper())}

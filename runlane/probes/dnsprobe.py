@@ -291,7 +291,7 @@ def _parse_zone(job: ProbeJob) -> str:
     try:
         return normalize_name(job.target.host, underscores=True)
     except MalformedHost as error:
-        raise BadInput(f"target.host must be a domain. {error}") from error
+        raise BadInput(f"Subdomain discovery needs a domain in the job's target.host. {error}") from error
 
 
 def _parse_wordlist(job: ProbeJob) -> Sequence[str]:

@@ -49,7 +49,7 @@ async def run_job(job: ProbeJob, emit: Emit) -> ProbeResult:
     """
     host, port = target_host(job.target), job.target.port
     if port is None:
-        raise BadInput("The probe needs a port, but the job's target has none.")
+        raise BadInput("The security check needs a port, but the job's target has none.")
     if port in PRINTER_PORTS:
         raise EgressDenied(
             f"Port {port} is a printer port. No data is sent to it, because a printer would print it."

@@ -78,7 +78,7 @@ def candidate_urls(target: ProbeTarget) -> list[Url]:
         BadInput: The target has neither a port nor a valid URL.
     """
     if target.url is None and target.port is None:
-        raise BadInput("The probe needs target.port or target.url, but the job has neither.")
+        raise BadInput("The web scanner needs a port or a URL, but the job's target has neither.")
     host = target_host(target)
     authority = f"[{host}]" if ":" in host else host
     # Try HTTPS first, because many TLS servers respond to plain HTTP with an HTTP error page.

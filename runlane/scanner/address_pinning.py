@@ -34,7 +34,10 @@ async def pin_address(job: ClaimedJob, adapter: Adapter, options: ToolOptions) -
     if adapter.public_domains_only and job.target.get("kind") in (TargetKind.IP, TargetKind.CIDR):
         return EarlyOutcome(Outcome.COMPLETED, "The target is not a domain, so it has no subdomains.")
     if adapter.public_domains_only and options.is_bound:
-        return EarlyOutcome(Outcome.SKIPPED, "The tool would send internal names to third parties.")
+        return EarlyOutcome(
+            Outcome.SKIPPED,
+            "The tool was not run, because it would send internal host names to third parties.",
+        )
     try:
         tool_job = read_job(job.job_id, job.target)
         options = apply_job_options(options, job)

@@ -150,7 +150,7 @@ TOOLS: Final[Mapping[str, Tool]] = MappingProxyType({tool.name: tool for tool in
 
 def _reject_record(raw: object) -> Record:
     raise MalformedRecord(
-        "The scan tool reported a result record, but tools of its category are not expected to report any."
+        "The scan tool reported a record, but this tool is not supposed to produce any records."
     )
 
 

@@ -62,7 +62,7 @@ def make_plan(items: Sequence[NewItem]) -> EnqueuePlan:
 
 
 def _body_mismatch(key: str) -> Invalid:
-    detail = f"The key {key!r} belongs to an item with a different body. Use a new key."
+    detail = f"The idempotency key {key!r} already belongs to a different work item. Use a new key."
     return Invalid(detail, code="idempotency.body_mismatch", fields={"key": detail})
 
 

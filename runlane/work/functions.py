@@ -82,6 +82,9 @@ class WorkerFunctions:
     async def write(self, context: CommitContext, name: str, args: str) -> None:
         """Run a registered database write. Its arguments are JSON text."""
         if name not in self._writers:
-            detail = f"Unknown writer or statement {name!r:.200}. Create statements at import time."
+            detail = (
+                f"The handler requested an unknown database write {name!r:.200}. Create each Statement when "
+                "its module is imported."
+            )
             raise PermanentError(detail, code="work.unknown_writer")
         await self._writers[name](context, args)

@@ -109,7 +109,10 @@ async def export_records(
         if (cursor := page.next) is None:
             break
     if not records:
-        raise Invalid("No events match. Remove a filter or choose a longer period.", code="audit.empty")
+        raise Invalid(
+            "No events match, so there is nothing to export. Remove a filter or choose a longer period.",
+            code="audit.empty",
+        )
     times = [record.occurred_at for record in records]
     event = envelope(
         EVENT_CATALOG.audit.exported,

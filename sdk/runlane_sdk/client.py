@@ -87,7 +87,10 @@ class Client(RestClient):
             profile = load_profile()
             api_url, api_key = profile.api_url, profile.api_key
         if not api_url or not api_key:
-            raise InvalidInput("Pass both api_url and api_key, or neither.")
+            raise InvalidInput(
+                "Pass both api_url and api_key, or neither. Without them, the client uses RUNLANE_API_URL "
+                "and RUNLANE_API_KEY or the local installation."
+            )
         super().__init__(api_url, api_key)
 
     def enqueue(
@@ -106,8 +109,9 @@ class Client(RestClient):
         after = [each.id if isinstance(each, ItemHandle) else each for each in options.pop("after", ())]
         if any(isinstance(each, FollowUp) for each in after):
             raise InvalidInput(
-                "enqueue() cannot depend on an item created with follow_up(), which does not exist until "
-                "the task succeeds. Use follow_up() for both items."
+                "An item passed to enqueue() cannot depend on one created with follow_up(), because "
+                "follow-up items are not created until the running task succeeds. Use follow_up() for both "
+                "items."
             )
         delay_s = options.pop("delay", timedelta(0)).total_seconds()
         item = {"kind": kind, "payload": payload or {}, "after": after, "delay_s": delay_s, **options}

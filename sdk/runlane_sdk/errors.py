@@ -53,10 +53,10 @@ class InvalidInput(PermanentError):
     """An error for an invalid task definition, argument or payload."""
 
     @classmethod
-    def from_validation(cls, error: "ValidationError", subject: str, code: str) -> Self:
+    def from_validation(cls, error: "ValidationError", message: str, code: str) -> Self:
         """Convert a pydantic validation error, without quoting the input, which may be secret."""
         fields = {".".join(map(str, each["loc"]))[:200]: each["msg"] for each in error.errors()[:50]}
-        return cls(f"Invalid {subject}.", code=code, fields=fields)
+        return cls(message, code=code, fields=fields)
 
 
 class NotConfigured(Error):

@@ -95,7 +95,7 @@ class WorkKind(Generic[PayloadT_co]):
             _KindFields.model_validate({field.name: getattr(self, field.name) for field in fields(self)})
         except ValidationError as error:
             raise InvalidInput.from_validation(
-                error, f"work kind {self.name!r:.80}", "kind.contract"
+                error, f"Invalid work kind {self.name!r:.80}.", "kind.contract"
             ) from None
 
     @property
@@ -111,7 +111,9 @@ class WorkKind(Generic[PayloadT_co]):
         try:
             return self.payload.model_validate_json(text)
         except ValidationError as error:
-            raise InvalidInput.from_validation(error, f"payload for {self.name}", "work.payload") from None
+            raise InvalidInput.from_validation(
+                error, f"Invalid payload for {self.name}.", "work.payload"
+            ) from None
 
     def dump(self, payload: Payload) -> dict[str, Any]:
         """Convert a payload's explicitly set fields to JSON values.

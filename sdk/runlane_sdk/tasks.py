@@ -110,7 +110,7 @@ class Task(WorkHandler[Payload], Generic[P, ReturnT_co]):
             return self.kind.payload.model_validate(self._signature.bind(*args, **kwargs).arguments)
         except ValidationError as error:
             raise InvalidInput.from_validation(
-                error, f"arguments for {self.kind.name}", "work.payload"
+                error, f"Invalid arguments for {self.kind.name}.", "work.payload"
             ) from None
 
     def _run(self, context: HandlerContext[Payload]) -> object:

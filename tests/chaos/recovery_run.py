@@ -186,7 +186,7 @@ class _Scenario:
         await self._stack.stop_process("standby")
 
     async def full_redis(self) -> None:
-        """Redis has room for about a hundred more events, and the limit stays in place."""
+        """Redis has memory for about a hundred more events, and the limit stays in place."""
         workspace_id = self._installation.platform.workspace_id
         await produce(self._pool, [created(workspace_id) for _ in range(2000)])
         await self._round_trip()

@@ -16,10 +16,10 @@ from api.console.components import (
     Gallery,
     Link,
     Pager,
-    Picture,
     Status,
     Table,
     Text,
+    Thumbnail,
     View,
     run_tabs,
 )
@@ -185,13 +185,13 @@ async def _load_related(context: Context, **filters: object) -> list[Block]:
     more = Link("All findings", with_query("/findings", **filters))
     return [
         Table(findings.items, FINDING_COLUMNS, title="Findings", more=more),
-        Gallery([_picture(each) for each in screenshots.items]),
+        Gallery([_thumbnail(each) for each in screenshots.items]),
     ]
 
 
-def _picture(screenshot: Screenshot) -> Picture:
+def _thumbnail(screenshot: Screenshot) -> Thumbnail:
     caption = Link(screenshot.url, f"/inventory/services/{screenshot.service_id}")
-    return Picture(f"/screenshots/{screenshot.id}", caption, screenshot.observed_at)
+    return Thumbnail(f"/screenshots/{screenshot.id}", caption, screenshot.observed_at)
 
 
 @page("/screenshots", Scope.INVENTORY_READ, "Screenshots")
@@ -199,7 +199,7 @@ async def list_screenshots(context: Context) -> View:
     query = context.query(ScopeQuery)
     found = await rest.list_screenshots(context.access, query)
     empty = "No screenshots yet. Select “Take screenshots” when you start a scan."
-    gallery = Gallery([_picture(each) for each in found.items], empty)
+    gallery = Gallery([_thumbnail(each) for each in found.items], empty)
     return View(
         "Screenshots",
         [Filters(ScopeQuery, _SEARCH_FIELDS), gallery, Pager(found.next)],

@@ -74,7 +74,10 @@ async def add_targets(context: Context) -> Form:
         result = await rest.import_targets(context.access, body.model_copy(update={"format": FileFormat.CSV}))
         if result.errors:
             lines = " ".join(f"Line {error.line}: {error.detail}" for error in result.errors[:10])
-            raise Invalid(f"Found {plural(len(result.errors), 'invalid line')}.", fields={"text": lines})
+            raise Invalid(
+                f"Found {plural(len(result.errors), 'invalid line')}. No targets were added.",
+                fields={"text": lines},
+            )
         known = f" {result.known:,} already existed." if result.known else ""
         return Done(f"Added {plural(result.added, 'target')}.{known}", "/targets")
 

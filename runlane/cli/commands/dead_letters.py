@@ -73,7 +73,9 @@ def redrive(
 ) -> None:
     """Retry up to 500 matching failed events (dead letters) that are still open, oldest first."""
     result = _perform("redrive", letters, {"lane": lane, "type": type_name, "reason": reason})
-    print_result(result, f"Dead letters queued for redrive: {result['count']}.", as_json=as_json)
+    print_result(
+        result, f"Failed events (dead letters) queued for a retry: {result['count']}.", as_json=as_json
+    )
 
 
 @app.command("purge")

@@ -286,4 +286,4 @@ def _print_tail_event(event: str, data: dict[str, object], *, as_json: bool) -> 
     elif event == "line":
         print(escape_controls(data["text"]), flush=True)
     elif event == "state":
-        note(f"{data['status']}, attempt {data['attempt']}")
+        note(f"The job is {data['status']} (attempt {data['attempt']}).")

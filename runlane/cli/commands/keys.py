@@ -226,7 +226,9 @@ async def in_transaction(
     from runlane.db.connection import open_pool
 
     if not settings.database_system_url:
-        message = "No database is configured. Set RUNLANE_DATABASE_SYSTEM_URL or start the local stack."
+        message = (
+            "No database is configured. Set RUNLANE_DATABASE_SYSTEM_URL or start Runlane with `runlane up`."
+        )
         raise CommandError(message, ExitCode.UNREACHABLE, hint="runlane up")
     await require_database(settings, "database_system_url")
     pool = await open_pool(settings.database_system_url, size=1, name="runlane-cli")

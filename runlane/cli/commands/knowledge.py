@@ -95,7 +95,7 @@ def add(
         for name, source in results.items():
             _print_source(name, source)
     counts = Counter(str(source["status"]) for source in results.values())
-    note(f"{', '.join(f'{count} {status}' for status, count in counts.most_common())}.")
+    note(f"Documents: {', '.join((f'{count} {status}' for status, count in counts.most_common()))}.")
     if exposures:
         note(
             f"Open exposures (services that run a vulnerable version): {exposures}. "

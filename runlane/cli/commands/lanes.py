@@ -35,7 +35,7 @@ def status(as_json: JsonFlag = False) -> None:
         if lane["paused_at"]:
             why = f": {lane['pause_reason']}" if lane["pause_reason"] else ""
             note(f"Lane {lane['lane']} was paused at {lane['paused_at']} by {lane['paused_by']}{why}")
-    note(f"Latest sequence number: {found['last_seq']}. Unpublished events: {found['unpublished']}.")
+    note(f"Latest event sequence number: {found['last_seq']}. Unpublished events: {found['unpublished']}.")
 
 
 @app.command("pause")
@@ -61,4 +61,4 @@ def rebuild(as_json: JsonFlag = False) -> None:
     """Recompute the asset and finding counts of all targets. Requires a platform key."""
     with open_client() as client:
         result = client.post("/v1/platform/summaries/rebuild", {})
-    print_result(result, f"Summaries queued for rebuilding: {result['marked']}.", as_json=as_json)
+    print_result(result, f"Target summaries queued for a recount: {result['marked']}.", as_json=as_json)

@@ -59,7 +59,7 @@ def delete(
                 break
         else:
             raise CommandError(
-                f"No limit is set for {toolset or 'the workspace'}.",
+                f"No job limit is set for {toolset or 'the workspace'}.",
                 ExitCode.NOT_FOUND,
                 hint="runlane limit list",
             )

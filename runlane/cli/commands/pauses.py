@@ -57,7 +57,7 @@ def _find(client: ApiClient, path: str, toolset: str | None) -> object:
         if row["scope"] == scope and row["toolset"] == toolset:
             return row["id"]
     raise CommandError(
-        f"There is no pause to delete for {toolset or f'the {scope}'}.",
+        f"Scanning is not paused for {toolset or f'the {scope}'}, so there is no pause to delete.",
         ExitCode.NOT_FOUND,
         hint="runlane pause list",
     )

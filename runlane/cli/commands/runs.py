@@ -155,7 +155,7 @@ def diff(
     elif changes := get_field(found, "changes", list[Json]):
         print_rows(changes, CHANGE_COLUMNS)
     else:
-        note("No changes were observed.")
+        note("The run found no changes to assets, services or findings.")
     if state["closed_at"] is None:
         note("warning: The run has not finished, so it may still find more changes.")
     for line in describe_summary(state):

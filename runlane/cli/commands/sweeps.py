@@ -109,7 +109,10 @@ async def _run(name: str) -> list[dict[str, object]]:
         except RPCError as error:
             if error.status is not RPCStatusCode.NOT_FOUND:
                 raise
-            message = f"Sweep {name!r} has no schedule yet. The core worker creates it on startup."
+            message = (
+                f"Maintenance task {name!r} has no Temporal schedule yet. Start `runlane worker core`, "
+                "which creates it."
+            )
             raise CommandError(message, ExitCode.NOT_FOUND, hint="runlane worker core") from error
 
 
@@ -136,7 +139,9 @@ async def _temporal() -> "AsyncIterator[Client]":
     adopt_running_stack(state_dir())
     settings = Settings.load()
     if not settings.temporal_address:
-        message = "Temporal is not configured. Set RUNLANE_TEMPORAL_ADDRESS or start the local stack."
+        message = (
+            "Temporal is not configured. Set RUNLANE_TEMPORAL_ADDRESS or start Runlane with `runlane up`."
+        )
         raise CommandError(message, ExitCode.UNREACHABLE, hint="runlane up")
     try:
         yield await temporal.connect(settings.temporal)

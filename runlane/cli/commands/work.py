@@ -252,7 +252,7 @@ def _resolve(client: ApiClient, text: str) -> str:
 
 def _require_selection(items: list[str] | None, filters: Mapping[str, str]) -> None:
     if not items and not filters:
-        raise CommandError("Specify item IDs or a filter such as --kind.", ExitCode.USAGE)
+        raise CommandError("Specify work item IDs or a filter such as --kind.", ExitCode.USAGE)
 
 
 def _selection(
@@ -282,7 +282,9 @@ def read_items(kind_or_file: str, payload: str | None, options: Mapping[str, obj
         return [{**options, "kind": kind_or_file, "payload": _parse_json(payload or "{}", "--payload")}]
     if payload is not None or options:
         raise CommandError(
-            "Item options cannot be combined with @FILE. Set them in the file.", ExitCode.USAGE
+            "Options that describe a work item cannot be combined with @FILE. Set them for each item in "
+            "the file.",
+            ExitCode.USAGE,
         )
     try:
         text = Path(kind_or_file[1:]).read_text()
@@ -290,7 +292,7 @@ def read_items(kind_or_file: str, payload: str | None, options: Mapping[str, obj
         raise CommandError(f"Cannot read {kind_or_file[1:]}: {error}", ExitCode.USAGE) from error
     items = _parse_json(text, kind_or_file[1:])
     if not isinstance(items, list):
-        raise CommandError(f"{kind_or_file[1:]} must contain a JSON list of items.", ExitCode.USAGE)
+        raise CommandError(f"{kind_or_file[1:]} must contain a JSON list of work items.", ExitCode.USAGE)
     return items
 
 

@@ -14,24 +14,12 @@ _TRIAGE: Final = "runlane.registry.inventory.triage"
 
 
 class _TargetScan(Branch):
-    started: Final = transient(
-        "target.scan.started", inventory.TargetScanPayload, Severity.NONE, _SCANS, batchable=True
-    )
+    started: Final = transient("target.scan.started", inventory.TargetScanPayload, Severity.NONE, _SCANS)
     completed: Final = transient(
-        "target.scan.completed",
-        inventory.TargetScanPayload,
-        Severity.INFO,
-        _SCANS,
-        outbound=True,
-        batchable=True,
+        "target.scan.completed", inventory.TargetScanPayload, Severity.INFO, _SCANS, outbound=True
     )
     failed: Final = transient(
-        "target.scan.failed",
-        inventory.TargetScanPayload,
-        Severity.MEDIUM,
-        _SCANS,
-        outbound=True,
-        batchable=True,
+        "target.scan.failed", inventory.TargetScanPayload, Severity.MEDIUM, _SCANS, outbound=True
     )
 
 
@@ -56,70 +44,52 @@ class TargetEvents(Branch):
 
 class _AssetService(Branch):
     discovered: Final = transient(
-        "asset.service.discovered",
-        inventory.AssetServiceDiscovered,
-        Severity.INFO,
-        _MERGE,
-        outbound=True,
-        batchable=True,
+        "asset.service.discovered", inventory.AssetServiceDiscovered, Severity.INFO, _MERGE, outbound=True
     )
-    closed: Final = transient(
-        "asset.service.closed", inventory.AssetServicePayload, Severity.NONE, _MERGE, batchable=True
-    )
+    closed: Final = transient("asset.service.closed", inventory.AssetServicePayload, Severity.NONE, _MERGE)
 
 
 class _AssetPort(Branch):
     opened: Final = transient(
-        "asset.port.opened", inventory.AssetPortOpened, Severity.LOW, _MERGE, outbound=True, batchable=True
+        "asset.port.opened", inventory.AssetPortOpened, Severity.LOW, _MERGE, outbound=True
     )
-    closed: Final = transient(
-        "asset.port.closed", inventory.AssetPortClosed, Severity.NONE, _MERGE, batchable=True
-    )
+    closed: Final = transient("asset.port.closed", inventory.AssetPortClosed, Severity.NONE, _MERGE)
 
 
 class _AssetUrl(Branch):
-    discovered: Final = transient(
-        "asset.url.discovered", inventory.AssetUrlDiscovered, Severity.NONE, _MERGE, batchable=True
-    )
+    discovered: Final = transient("asset.url.discovered", inventory.AssetUrlDiscovered, Severity.NONE, _MERGE)
 
 
 class _AssetTechnology(Branch):
     detected: Final = transient(
-        "asset.technology.detected", inventory.AssetTechnologyDetected, Severity.NONE, _MERGE, batchable=True
+        "asset.technology.detected", inventory.AssetTechnologyDetected, Severity.NONE, _MERGE
     )
     removed: Final = transient(
-        "asset.technology.removed", inventory.AssetTechnologyRemoved, Severity.NONE, _MERGE, batchable=True
+        "asset.technology.removed", inventory.AssetTechnologyRemoved, Severity.NONE, _MERGE
     )
 
 
 class _AssetCertificate(Branch):
     expired: Final = transient(
-        "asset.certificate.expired",
-        inventory.AssetCertificateExpired,
-        Severity.MEDIUM,
-        _MERGE,
-        outbound=True,
-        batchable=True,
+        "asset.certificate.expired", inventory.AssetCertificateExpired, Severity.MEDIUM, _MERGE, outbound=True
     )
 
 
 class _AssetScreenshot(Branch):
     captured: Final = transient(
-        "asset.screenshot.captured", inventory.AssetScreenshotCaptured, Severity.NONE, _MERGE, batchable=True
+        "asset.screenshot.captured", inventory.AssetScreenshotCaptured, Severity.NONE, _MERGE
     )
 
 
 class AssetEvents(Branch):
     discovered: Final = transient(
-        "asset.discovered", inventory.AssetDiscovered, Severity.INFO, _MERGE, outbound=True, batchable=True
+        "asset.discovered", inventory.AssetDiscovered, Severity.INFO, _MERGE, outbound=True
     )
-    updated: Final = transient("asset.updated", inventory.AssetUpdated, Severity.NONE, _MERGE, batchable=True)
+    updated: Final = transient("asset.updated", inventory.AssetUpdated, Severity.NONE, _MERGE)
     disappeared: Final = transient(
-        "asset.disappeared", inventory.AssetPayload, Severity.LOW, _MERGE, outbound=True, batchable=True
+        "asset.disappeared", inventory.AssetPayload, Severity.LOW, _MERGE, outbound=True
     )
-    stale: Final = transient(
-        "asset.stale", inventory.AssetStale, Severity.INFO, _MERGE, outbound=True, batchable=True
-    )
+    stale: Final = transient("asset.stale", inventory.AssetStale, Severity.INFO, _MERGE, outbound=True)
     service: Final = _AssetService()
     port: Final = _AssetPort()
     url: Final = _AssetUrl()

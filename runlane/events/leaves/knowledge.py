@@ -11,20 +11,12 @@ _EXPOSURES: Final = "runlane.knowledge.exposures"
 
 class KnowledgeEvents(Branch):
     committed: Final = transient(
-        "knowledge.committed", DocumentCommitted, Severity.NONE, "runlane.knowledge.claims", batchable=True
+        "knowledge.committed", DocumentCommitted, Severity.NONE, "runlane.knowledge.claims"
     )
-    changed: Final = transient(
-        "knowledge.changed", FactChanged, Severity.NONE, "runlane.knowledge.truth", batchable=True
-    )
+    changed: Final = transient("knowledge.changed", FactChanged, Severity.NONE, "runlane.knowledge.truth")
 
 
 class ExposureEvents(Branch):
-    opened: Final = transient(
-        "exposure.opened", ExposureChanged, Severity.MEDIUM, _EXPOSURES, outbound=True, batchable=True
-    )
-    changed: Final = transient(
-        "exposure.changed", ExposureChanged, Severity.LOW, _EXPOSURES, outbound=True, batchable=True
-    )
-    closed: Final = transient(
-        "exposure.closed", ExposureChanged, Severity.INFO, _EXPOSURES, outbound=True, batchable=True
-    )
+    opened: Final = transient("exposure.opened", ExposureChanged, Severity.MEDIUM, _EXPOSURES, outbound=True)
+    changed: Final = transient("exposure.changed", ExposureChanged, Severity.LOW, _EXPOSURES, outbound=True)
+    closed: Final = transient("exposure.closed", ExposureChanged, Severity.INFO, _EXPOSURES, outbound=True)

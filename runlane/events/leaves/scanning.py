@@ -32,49 +32,29 @@ class ScanEvents(Branch):
 
 class _JobResult(Branch):
     cleaned: Final = transient(
-        "job.result.cleaned",
-        scanning.JobResultCleaned,
-        Severity.NONE,
-        "runlane.maintenance.retention",
-        batchable=True,
+        "job.result.cleaned", scanning.JobResultCleaned, Severity.NONE, "runlane.maintenance.retention"
     )
 
 
 class JobEvents(Branch):
     created: Final = transient(
-        "job.created", scanning.JobCreated, Severity.NONE, "runlane.registry.jobs.admission", batchable=True
+        "job.created", scanning.JobCreated, Severity.NONE, "runlane.registry.jobs.admission"
     )
     started: Final = transient(
-        "job.started", scanning.JobStarted, Severity.NONE, "runlane.registry.jobs.claims", batchable=True
+        "job.started", scanning.JobStarted, Severity.NONE, "runlane.registry.jobs.claims"
     )
-    completed: Final = transient(
-        "job.completed", scanning.JobCompleted, Severity.NONE, _FINALIZE, batchable=True
-    )
-    failed: Final = transient(
-        "job.failed", scanning.JobFailed, Severity.MEDIUM, _FINALIZE, outbound=True, batchable=True
-    )
+    completed: Final = transient("job.completed", scanning.JobCompleted, Severity.NONE, _FINALIZE)
+    failed: Final = transient("job.failed", scanning.JobFailed, Severity.MEDIUM, _FINALIZE, outbound=True)
     skipped: Final = transient(
-        "job.skipped", scanning.JobSkipped, Severity.NONE, "runlane.registry.lifecycle.events", batchable=True
+        "job.skipped", scanning.JobSkipped, Severity.NONE, "runlane.registry.lifecycle.events"
     )
     cancelled: Final = audited(
-        "job.cancelled",
-        scanning.JobCancelled,
-        Severity.INFO,
-        "runlane.registry.runs.cancel",
-        outbound=True,
-        batchable=True,
+        "job.cancelled", scanning.JobCancelled, Severity.INFO, "runlane.registry.runs.cancel", outbound=True
     )
-    retried: Final = transient("job.retried", scanning.JobRetried, Severity.NONE, _FINALIZE, batchable=True)
-    released: Final = transient(
-        "job.released", scanning.JobReleased, Severity.NONE, _FINALIZE, batchable=True
-    )
+    retried: Final = transient("job.retried", scanning.JobRetried, Severity.NONE, _FINALIZE)
+    released: Final = transient("job.released", scanning.JobReleased, Severity.NONE, _FINALIZE)
     reset_stuck: Final = transient(
-        "job.reset_stuck",
-        scanning.JobResetStuck,
-        Severity.LOW,
-        "runlane.maintenance.recovery",
-        outbound=True,
-        batchable=True,
+        "job.reset_stuck", scanning.JobResetStuck, Severity.LOW, "runlane.maintenance.recovery", outbound=True
     )
     result: Final = _JobResult()
 

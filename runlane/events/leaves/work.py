@@ -10,19 +10,13 @@ _EVENTS: Final = "runlane.work.events"
 
 
 class WorkItemEvents(Branch):
-    done: Final = transient("work_item.done", work.WorkItemDone, Severity.NONE, _EVENTS, batchable=True)
+    done: Final = transient("work_item.done", work.WorkItemDone, Severity.NONE, _EVENTS)
     failed: Final = transient(
-        "work_item.failed", work.WorkItemFailed, Severity.MEDIUM, _EVENTS, outbound=True, batchable=True
+        "work_item.failed", work.WorkItemFailed, Severity.MEDIUM, _EVENTS, outbound=True
     )
-    retried: Final = transient(
-        "work_item.retried", work.WorkItemRetried, Severity.NONE, _EVENTS, batchable=True
-    )
-    released: Final = transient(
-        "work_item.released", work.WorkItemReleased, Severity.NONE, _EVENTS, batchable=True
-    )
-    cancelled: Final = transient(
-        "work_item.cancelled", work.WorkItemCancelled, Severity.NONE, _EVENTS, batchable=True
-    )
+    retried: Final = transient("work_item.retried", work.WorkItemRetried, Severity.NONE, _EVENTS)
+    released: Final = transient("work_item.released", work.WorkItemReleased, Severity.NONE, _EVENTS)
+    cancelled: Final = transient("work_item.cancelled", work.WorkItemCancelled, Severity.NONE, _EVENTS)
     emitted: Final = transient(
         "work_item.emitted", work.WorkItemEmitted, Severity.INFO, _EVENTS, outbound=True
     )

@@ -8,7 +8,7 @@ from runlane.events.payloads.base import Count, Payload, Text
 
 
 class ActionPayload(Payload):
-    """An operator action on a resource. `value` is the new setting; `jobs` counts the affected jobs."""
+    """An operator's action on a resource. `value` is the new setting; `jobs` counts the affected jobs."""
 
     action: Text
     resource_id: UUID

@@ -20,7 +20,7 @@ class ProjectAssets(ProjectPayload):
 
 
 class ProjectTriggerMatched(ProjectPayload):
-    """An event matched a project's trigger. `cause` is that event's type."""
+    """An event matched the trigger of a project's scan. `cause` is that event's type."""
 
     cause: Text
     definition_id: UUID

@@ -85,7 +85,7 @@ class JobCompleted(JobPayload):
 
 
 class JobFailed(JobPayload):
-    """A job failed permanently, for a `reason` such as `budget` (no retries left).
+    """A job failed permanently, for a `reason` such as `budget` (all retries used up).
 
     `failures` is the number of attempts that counted toward the retry limit.
     """

@@ -41,7 +41,7 @@ class WorkItemRetried(WorkItemPayload):
 
 
 class WorkItemReleased(WorkItemPayload):
-    """A work item can be claimed again because its lease was `expired` or `released`. No retry is used."""
+    """A work item can be claimed again, because its lease expired or was released. This uses up no retry."""
 
     outcome: Text
 

@@ -98,7 +98,7 @@ class _Rule:
 
 @dataclass(frozen=True, slots=True)
 class _Key:
-    """How redaction treats a field with a given name, and that name with any credentials masked."""
+    """A field name with any credentials in it masked, and how redaction treats the value of such a field."""
 
     name: str
     is_dropped: bool
@@ -206,7 +206,10 @@ class _Scrubber:
         self._path: list[str] = []
 
     def visit(self, value: object, hash_depth: int) -> Scrubbed:
-        """Redact a value. Hexadecimal strings are treated as hashes while `hash_depth` is positive."""
+        """Return a redacted copy of a value.
+
+        While `hash_depth` is positive, hexadecimal strings are taken to be hashes and are not masked.
+        """
         if isinstance(value, _BUILT_IN_CONTAINERS):
             return self._container(value, hash_depth)
         if isinstance(value, str):
@@ -308,7 +311,10 @@ class _Scrubber:
 
 
 def _names_secret(name: str, value: Scrubbed) -> bool:
-    """Return whether `name` is a credential's name and `value` looks like its secret, not another name."""
+    """Return whether a `(name, value)` pair holds a credential, such as `("password", "hunter2")`.
+
+    It does not if the value itself looks like a field name, as in a list of column names.
+    """
     if not isinstance(value, str) or value == MASK or not _PAIR_NAME.fullmatch(name):
         return False
     return _lookup_key(name).is_dropped and not _FIELD_NAME.fullmatch(value)

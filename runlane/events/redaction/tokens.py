@@ -104,7 +104,7 @@ def looks_random(word: str, is_hash: bool) -> bool:
 
 
 def count_random_chars(parts: Iterable[str]) -> int:
-    """Return the total length of those parts of a split identifier that are neither words nor numbers."""
+    """Return the total length of those parts of an identifier that look like neither words nor numbers."""
     return sum(len(part) for part in parts if not (_WORDLIKE.fullmatch(part) or _is_readable(part)))
 
 

@@ -96,7 +96,7 @@ def _find_closing_bracket(text: str, start: int) -> int:
 
 
 def mask_spans(text: str, anchor: re.Pattern[str], find: Callable[[re.Match[str]], Span | None]) -> str:
-    """Mask the span that `find` returns for each match of `anchor`, and continue after that span."""
+    """Mask secrets in `text`. For each match of `anchor`, `find` returns the span to mask, or None."""
     parts: list[str] = []
     copied_to = position = 0
     while match := anchor.search(text, position):

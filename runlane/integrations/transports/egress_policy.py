@@ -106,7 +106,7 @@ def _split_url(url: str) -> SplitResult:
     try:
         parts = urlsplit(url)
     except ValueError as error:
-        raise ForbiddenEndpoint("The URL is malformed.") from error
+        raise ForbiddenEndpoint("The URL is malformed. Use the form https://host/path.") from error
     if parts.scheme not in SCHEMES:
         raise ForbiddenEndpoint("The URL must use https.")
     if "@" in parts.netloc:

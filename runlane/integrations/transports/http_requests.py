@@ -130,7 +130,9 @@ async def send_request(
         finally:
             await response.aclose()
     except httpx2.InvalidURL as error:
-        raise DeliveryRejected("The endpoint's URL is invalid.") from error
+        raise DeliveryRejected(
+            "The integration's endpoint URL is invalid. Correct it in the integration's settings."
+        ) from error
     except _NETWORK_ERRORS as error:
         raise EndpointUnreachable(redact_excerpt(_describe_error(error), request.sensitive)) from error
     headers = {name.lower(): value for name, value in response.headers.items()}

@@ -194,7 +194,8 @@ class TicketTransport(BaseTransport[ConfigT, SecretsT]):
 def _build_content(message: OutboundMessage) -> TicketContent:
     if message.digest_count != 1:
         raise DeliveryRejected(
-            "This message is a digest of several findings, but a ticket can describe only one finding."
+            "This message summarizes several findings, so it cannot become a ticket, which describes only "
+            "one."
         )
     body, payload = message.body, message.body.get("payload")
     fields = payload if isinstance(payload, Mapping) else {}

@@ -104,7 +104,7 @@ class Trigger(StrictModel):
     @classmethod
     def _check_event(cls, event: str) -> str:
         if event != REQUEST and event not in EVENTS:
-            raise ValueError(f"Use one of these triggers: {', '.join((REQUEST, *EVENTS))}")
+            raise ValueError(f"Use one of these events to trigger the scan: {', '.join((REQUEST, *EVENTS))}")
         return event
 
     @property
@@ -163,7 +163,7 @@ class _StepDocument(StrictModel):
     def _check_tolerance(cls, value: object) -> str:
         if not isinstance(value, int | str) or not _TOLERANCE.match(str(value)):
             raise ValueError(
-                "Give the failures to tolerate as a number of jobs or a percentage such as '10%'"
+                "Give the number of failed jobs to tolerate as an integer, or as a percentage such as '10%'"
             )
         return str(value)
 

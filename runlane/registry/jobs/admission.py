@@ -43,7 +43,7 @@ MAX_ADDRESSES: Final = 16
 
 
 def is_unprepared_sql(run: str) -> str:
-    """Build a SQL condition for whether a run has targets without initial assets.
+    """Build a SQL condition for whether a run has new targets whose first assets have not been created yet.
 
     Index: `run_targets_new`.
     """
@@ -67,9 +67,9 @@ _PREPARE_BY_ID: Final = _mark_prepared_sql("SELECT unnest($2::uuid[]) AS target_
 
 
 async def prepare_targets(conn: Connection, run_id: UUID) -> int:
-    """Create the initial assets for one chunk of a run's targets, with events.
+    """Create the first assets (host names or IP addresses) for one chunk of a run's new targets.
 
-    Return the number of targets.
+    Emits their events, and returns the number of targets.
     """
     return await _prepare(conn, run_id, _PREPARE_CHUNK, CHUNK_SIZE)
 

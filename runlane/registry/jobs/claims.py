@@ -58,7 +58,7 @@ class ClaimRequest:
 
 @dataclass(frozen=True, slots=True)
 class ClaimedJobRow:
-    """A claimed job. `spec` is the target object passed to the tool."""
+    """A job that has been assigned to a scan worker. `spec` describes what to scan, as passed to the tool."""
 
     job_id: UUID
     attempt: int
@@ -212,10 +212,10 @@ async def claim_jobs(conn: Connection, request: ClaimRequest) -> ClaimResult:
 
 
 async def claim_unrestricted(conn: Connection, requests: Sequence[ClaimRequest]) -> list[ClaimResult | None]:
-    """Serve several claims of one worker in the caller's transaction, with three round trips in total.
+    """Handle several job requests from one scan worker together, in three database round trips in total.
 
-    Claims that lock a policy's rows or need secrets are left out, because one of them could deadlock or roll
-    back the others.
+    This runs in the caller's transaction. Requests that would lock the rows of a job limit or rate limit, or
+    that need secrets, are not handled, because one of them could deadlock or roll back the others.
 
     Returns:
         One entry per request. None means that it has to go through `claim_jobs`.
@@ -262,7 +262,10 @@ async def _finish_claim(
     rows: Sequence[Record],
     shares: Mapping[UUID, int | None] | None = None,
 ) -> ClaimResult:
-    """Release the batch's other jobs and describe the claimed `rows`, or those of an earlier request."""
+    """Build the response for the claimed jobs `rows`, and requeue the rest of their batch.
+
+    If `rows` is empty, the response has the jobs that an earlier request with the same key claimed, if any.
+    """
     dispatch_id, claimant = request.dispatch_id, (request.worker_id, request.incarnation)
     if not rows:
         rows = await conn.fetch(_CLAIMED_BEFORE, dispatch_id, request.claim_key, *claimant)

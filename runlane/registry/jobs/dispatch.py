@@ -202,7 +202,7 @@ async def _without_sorting(conn: Connection) -> AsyncIterator[None]:
 
 
 class BatchSelector:
-    """Selection of batches from the due jobs of one step."""
+    """Selects due jobs of one step and groups them into batches for scan workers."""
 
     def __init__(self, conn: Connection, call: DispatchRequest, step_id: str, step: Record) -> None:
         self.wait_reasons: list[str] = []
@@ -219,7 +219,7 @@ class BatchSelector:
 
     @property
     def worker_slots(self) -> int:
-        """The slots of the online workers of the step's toolset. Set by `select`."""
+        """The total slots of the online workers that have the step's tool. It is set by `select`."""
         return sum(self._routes.slots.values())
 
     async def select(self, capacity: int) -> list[RoutedBatch]:
@@ -386,7 +386,10 @@ class BatchSelector:
 
 
 def _group_jobs(rows: Iterable[Record], size: int) -> Iterable[list[Record]]:
-    """Batch consecutive jobs of equal priority that need the same workers. An `isolated` job runs alone."""
+    """Group consecutive jobs into batches if they have the same priority and need the same workers.
+
+    A job that is marked as `isolated` gets a batch of its own.
+    """
     batch: list[Record] = []
     for row in rows:
         fits = (

@@ -110,7 +110,7 @@ class OpenAttempt:
 
 @dataclass(frozen=True, slots=True)
 class StagedBody:
-    """The records that a worker submitted and that await merging, stored in the database or the bucket."""
+    """Scan records that a worker submitted and that await merging, held in the database or object storage."""
 
     result_id: UUID
     body: bytes | None
@@ -340,7 +340,7 @@ async def _write_errors(conn: Connection, decisions: Sequence[FinalizedAttempt])
 
 
 async def count_merge_failure(conn: Connection, attempts: Sequence[OpenAttempt]) -> None:
-    """Count a failed merge for each attempt, leaving it in progress so that the merge is retried."""
+    """Count a failure to merge each attempt's result into the inventory. The merge will be retried."""
     await conn.execute(_COUNT_MERGE_FAILURE, [a.job_id for a in attempts], [a.attempt for a in attempts])
 
 

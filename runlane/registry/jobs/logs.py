@@ -36,7 +36,7 @@ class LogSource:
 
 @dataclass(frozen=True, slots=True)
 class TailedJob:
-    """The state of a job that a log subscriber follows."""
+    """The status of a job whose live output a client is following."""
 
     status: JobStatus
     attempt: int

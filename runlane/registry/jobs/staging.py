@@ -1,5 +1,5 @@
 # ruff: noqa: S608  # SQL interpolates only constants; values are bound parameters.
-"""Result staging: storing a worker's results so that they survive the worker until they are merged.
+"""Durable storage (staging) of the results that workers submit, until they are merged into the inventory.
 
 Each submission is a row of `job_results`. Small bodies are stored inline; large ones are first uploaded to
 a reserved key in the bucket. The upload URL signs the size, and the merge verifies the hash. An upload counts
@@ -190,7 +190,10 @@ async def stage_results(conn: Connection, submission: ResultSubmission) -> Stagi
 
 
 def _describe_body(submission: ResultSubmission) -> tuple[bytes | None, str | None, int | None, bytes | None]:
-    """Return the inline body, object key, size in bytes and SHA-256 hash. All are None without records."""
+    """Return `(inline body, object key, size in bytes, SHA-256 hash)` for a submitted result.
+
+    All are None if the result has no scan records.
+    """
     if ref := submission.object_ref:
         return None, ref.key, ref.size_bytes, ref.sha256
     if body := submission.body:
@@ -199,7 +202,7 @@ def _describe_body(submission: ResultSubmission) -> tuple[bytes | None, str | No
 
 
 def _encode_argvs(members: Sequence[JobOutcome]) -> list[str | None]:
-    """Encode each job's argv. Jobs that shared a process have the same one, which is redacted only once."""
+    """Redact and encode each job's command line. One that several jobs share is processed only once."""
     argvs = [tuple(member.argv or ()) for member in members]
     texts = {argv: _encode_argv(argv) for argv in set(argvs)}
     return [texts[argv] for argv in argvs]
@@ -217,7 +220,7 @@ def _encode_argv(argv: Sequence[str]) -> str | None:
 
 
 def scrub_rejections(counts: Mapping[str, int]) -> dict[str, int]:
-    """Redact the reasons why records were rejected, because they may quote a tool's output."""
+    """Mask credentials in the reasons why scan records were rejected, which may quote a tool's output."""
     return sum_rejections(*({scrub_text(why): count} for why, count in counts.items())) if counts else {}
 
 
@@ -288,7 +291,7 @@ async def mark_upload_staged(conn: Connection, ref: ObjectRef) -> None:
 
 
 async def find_expired_uploads(conn: Connection, after: UUID, limit: int) -> list[UUID]:
-    """Return one page of expired upload ids. Rows are short-lived, so the table stays small."""
+    """Return one page of ids of expired upload reservations. They are short-lived, so there are few."""
     statement = select(uploads.c.id).where(uploads.c.id > after, _IS_EXPIRED)
     return await query.fetch_values(conn, statement.order_by(uploads.c.id).limit(limit))
 

@@ -276,7 +276,8 @@ async def remerge_job(conn: Connection, workspace_id: UUID, job_id: UUID, audit:
         )
     if failed["is_remerged"]:
         raise Conflict(
-            f"The result of job '{job_id}' has already been merged into the inventory by a later job.",
+            f"Merging the result of job '{job_id}' into the inventory has already been retried, as a new "
+            "job. Check that job instead.",
             code="job.remerged",
         )
     # The lock stops a sweep from deleting the result before the new attempt references it.

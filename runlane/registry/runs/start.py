@@ -245,7 +245,10 @@ async def check_open_run_limit(conn: Connection, workspace_id: UUID) -> None:
         return
     await locks.lock(conn, f"starts/{workspace_id}")
     if (count := await query.count(conn, job_histories, *is_open)) >= limit:
-        detail = f"The workspace has {count} open runs and its limit is {limit}. Wait for one or cancel one."
+        detail = (
+            f"The workspace has {count} open runs and its limit is {limit}. Wait for a run to finish, or "
+            "cancel one."
+        )
         raise Conflict(detail, code="run.too_many_open")
 
 

@@ -147,7 +147,11 @@ class _DnsxReader:
             elif not records:
                 add_rejection(self._rejected, "The name has no DNS records.")
             elif (is_wildcard := self._is_wildcard(name, records)) and _parent(name) in represented:
-                add_rejection(self._rejected, "The name resolves like a wildcard.")
+                add_rejection(
+                    self._rejected,
+                    "The name has the same DNS records as the domain's wildcard, so it may not be a real "
+                    "host.",
+                )
             else:
                 represented.update([_parent(name)] if is_wildcard else [])
                 found.append({"name": name, "records": records})

@@ -167,8 +167,8 @@ class Manifest(StrictModel):
             or "ports" not in info.data.get("options", ["ports"])
         ):
             raise ValueError(
-                "The nmap XML output format requires category 'ports_scanner', network 'targets' and an "
-                "option named 'ports'"
+                "A connector whose output is nmap XML must have category 'ports_scanner', network "
+                "'targets' and an option named 'ports'"
             )
         return output
 

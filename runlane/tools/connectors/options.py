@@ -62,7 +62,7 @@ class ChoiceOption(StrictModel):
     def _check_listed(cls, value: str, info: ValidationInfo) -> str:
         if value not in info.data.get("of", [value]):
             raise ValueError(
-                "The option's default must be one of its allowed values, which are listed under the key 'of'"
+                "The option's default must be one of its allowed values, which are listed in its 'of' field"
             )
         return value
 

@@ -62,8 +62,8 @@ class RecordReader:
                 pass
             case _:
                 raise MalformedRecord(
-                    "Each line of the connector's output must be a JSON object with the key 'record', "
-                    "'done' or 'tick'."
+                    "Each line of the connector's output must be a JSON object with the key 'record' (a "
+                    "result), 'done' (the outcome) or 'tick' (a heartbeat)."
                 )
         return ()
 

@@ -80,7 +80,7 @@ async def test_invalid_enqueue_reports_the_reason(terminal: Terminal) -> None:
         (("seal_folder", "--payload", "{"), ExitCode.USAGE, "--payload is not valid JSON"),
         (("seal_folder", "--payload", '{"folder": NaN}'), ExitCode.USAGE, "does not allow the number NaN"),
         (("@nothing.json",), ExitCode.USAGE, "nothing.json"),
-        (("@nothing.json", "--key", "k"), ExitCode.USAGE, "Set them in the file"),
+        (("@nothing.json", "--key", "k"), ExitCode.USAGE, "Set them for each item in the file"),
         (("seal_folder",), ExitCode.REFUSED, "code: work.payload"),
         (("paint_fence",), ExitCode.REFUSED, "code: kind.unknown"),
         (("render_doc",), ExitCode.REFUSED, "code: work.payload"),

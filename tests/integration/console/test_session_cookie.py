@@ -63,9 +63,9 @@ async def test_unknown_and_expired_cookies_are_refused_without_an_audit_record(
     api: ApiHarness, caller: Caller, console: ConsoleClient
 ) -> None:
     (name,) = (name for name in console.http.cookies if name.endswith("session"))
-    async with anonymous(api) as stranger:
+    async with anonymous(api) as visitor:
         for value in ("", "unknown", "%00%FF", "x" * 5_000):
-            response = await stranger.http.get(TARGETS, headers={"Cookie": f"{name}={value}"})
+            response = await visitor.http.get(TARGETS, headers={"Cookie": f"{name}={value}"})
             assert_problem(response, 401, "key.invalid")
     await api.pool.execute("UPDATE sessions SET expires_at = now()")
     assert_problem(await console.http.get(TARGETS), 401, "key.invalid")

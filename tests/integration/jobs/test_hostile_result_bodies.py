@@ -202,7 +202,7 @@ async def test_body_with_too_many_values_is_rejected(
     await harness.finalize_all()
 
     assert await harness.pool.fetchval("SELECT message FROM job_error_logs") == (
-        "The staged result cannot be read: "
+        "The job's stored result cannot be read: "
         "The job result has more than 1000 JSON values, which is too many to parse."
     )
 

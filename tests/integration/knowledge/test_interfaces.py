@@ -112,7 +112,7 @@ async def test_mcp_tools_see_only_their_workspace(
     await pipeline.add_service("a.test", "nginx/1.24.0")
     await pipeline.add("a.json", osv())
 
-    async with api.caller("theirs") as stranger:
+    async with api.caller("theirs") as other_tenant:
         for tool, arguments in (("list_exposures", {}), ("search_knowledge", {"q": CVE})):
             call = {
                 "jsonrpc": "2.0",
@@ -122,7 +122,7 @@ async def test_mcp_tools_see_only_their_workspace(
             }
             ours, theirs = [
                 (await each.http.post(names.MCP_PATH, json=call)).json()["result"]
-                for each in (caller, stranger)
+                for each in (caller, other_tenant)
             ]
 
             assert "1.25.0" in str(ours["structuredContent"])

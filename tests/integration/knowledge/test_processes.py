@@ -105,16 +105,16 @@ async def test_every_item_can_be_repeated_but_not_by_another_workspace(pipeline:
         "SELECT kind, payload FROM work_items JOIN work_item_details ON item_id = id"
     )
     copies = [item(kind=kind, payload=json.dumps(payload)) for kind, payload in rows]
-    stranger = Pipeline(pipeline.pool, await insert_workspace(pipeline.pool, "stranger"))
+    other_tenant = Pipeline(pipeline.pool, await insert_workspace(pipeline.pool, "other"))
 
     await pipeline.queue.add(*copies)
-    await stranger.queue.add(*copies)
+    await other_tenant.queue.add(*copies)
     await pipeline.drain(seed=1)
 
     assert await pipeline.snapshot() == before
     assert not await pipeline.rows("error", "work_dead_letters")
-    assert set(await stranger.rows("kind", "work_items", "status <> 'failed'")) == {
+    assert set(await other_tenant.rows("kind", "work_items", "status <> 'failed'")) == {
         ("freshness_sweep",),
         ("tm_recompute",),
     }
-    assert await stranger.snapshot() == [[], [], []]
+    assert await other_tenant.snapshot() == [[], [], []]

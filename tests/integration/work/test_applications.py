@@ -233,7 +233,7 @@ async def test_rows_events_follow_ups_and_result_commit_together(
 
     assert [row["result"] for row in (first, duplicate, injected)] == ["a", None, None]
     assert "UniqueViolation" in duplicate["last_error"]
-    assert "Create statements at import time" in injected["last_error"]
+    assert "Create each Statement when its module is imported" in injected["last_error"]
     (note,) = await runner.pool.fetch("SELECT * FROM notes")
     assert tuple(note) == ("a", runner.workspace_id, [ordinary_tasks.WRITTEN_AT], b"\xff", {"a": 1})
     (event,) = await runner.pool.fetch("SELECT data FROM outbox WHERE type = 'work_item.emitted'")

@@ -179,7 +179,9 @@ async def test_subfinder_refuses_internal_networks() -> None:
 
     refused = await pin_address(ClaimedJob("job", 1, {"host": "corp.test"}), ADAPTERS["subfinder"], bound)
 
-    assert refused == EarlyOutcome(Outcome.SKIPPED, "The tool would send internal names to third parties.")
+    assert refused == EarlyOutcome(
+        Outcome.SKIPPED, "The tool was not run, because it would send internal host names to third parties."
+    )
 
 
 @pytest.mark.parametrize("name", ["naabu", "httpx", "katana", "subfinder"])
