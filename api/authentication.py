@@ -75,7 +75,7 @@ def get_principal(request: Request) -> Principal:
     """Return the identity and permissions of the request's API key, and add its ids to the log context.
 
     Raises:
-        Unauthenticated: `key.invalid`.
+        Unauthenticated: `key.invalid` if the key is not valid.
     """
     caller = request.scope.get("state", {}).get("caller")
     if not isinstance(caller, Principal):

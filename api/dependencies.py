@@ -224,7 +224,7 @@ async def reject_unknown_query(request: Request) -> None:
     """Reject query parameters that the matched route does not declare, so that a typo is never ignored.
 
     Raises:
-        Invalid: `request.invalid`.
+        Invalid: `request.invalid` if a parameter is unknown.
     """
     if not request.query_params:
         return

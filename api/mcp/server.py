@@ -82,7 +82,7 @@ def _reject_browser(request: Request) -> None:
     Browsers send `Origin` with every POST and agents never do, so no list of allowed host names is needed.
 
     Raises:
-        Forbidden: `mcp.origin`.
+        Forbidden: `mcp.origin` if the request has an `Origin` header.
     """
     if "origin" in request.headers:
         raise Forbidden("Browser requests are not allowed. Omit the Origin header.", code="mcp.origin")

@@ -292,7 +292,7 @@ async def redrive(
     """Mark one batch of unresolved failed events (dead letters) for a retry, and return their number.
 
     Raises:
-        Invalid: `filter.empty`.
+        Invalid: `filter.empty` if the filter has no condition.
     """
     statement = _update_oldest(workspace_id, replace(filters, status=DeadLetterStatus.OPEN)).values(
         status=DeadLetterStatus.REDRIVE_REQUESTED,
@@ -313,7 +313,7 @@ async def purge(
     to no workspace's audit log, so their deletion is written to the process log.
 
     Raises:
-        Invalid: `filter.empty`.
+        Invalid: `filter.empty` if the filter has no condition.
     """
     statement = _update_oldest(workspace_id, filters).values(status=DeadLetterStatus.PURGING)
     count = await query.execute(conn, statement)

@@ -122,7 +122,7 @@ def validate_resource_name(name: str) -> None:
     """Reject a resource name that could be mistaken for an id, or for the CLI's `@last` and `@file`.
 
     Raises:
-        Invalid: `name.ambiguous`.
+        Invalid: `name.ambiguous` if the name looks like an ID.
     """
     if name.startswith("@") or _is_uuid(name):
         detail = f"The name {name!r:.80} is ambiguous. Choose one that is not a UUID and has no leading @."

@@ -81,7 +81,7 @@ async def lock_key(conn: Connection, request: IdempotentRequest) -> StoredRespon
 
     Raises:
         RequestInFlight: Another transaction holds the key.
-        Invalid: `idempotency.body_mismatch`.
+        Invalid: `idempotency.body_mismatch` if the key was used with another request body.
     """
     if not await locks.try_lock(conn, f"idempotency/{request.workspace_id}/{request.route}/{request.key}"):
         raise RequestInFlight("A request with this Idempotency-Key is in progress. Try again shortly.")

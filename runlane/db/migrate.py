@@ -120,7 +120,7 @@ async def require_current(conn: Connection) -> None:
     """Check that the schema is at the newest known revision, or at an unknown and therefore newer one.
 
     Raises:
-        Unavailable: `schema.behind`.
+        Unavailable: `schema.behind` if migrations are missing.
     """
     found = await get_revision(conn)
     if found is None or found in revisions()[1:]:

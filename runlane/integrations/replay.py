@@ -239,7 +239,8 @@ async def backfill(
     Events that already have a delivery are skipped, so a second call continues after the first.
 
     Raises:
-        Invalid: `integration.events`; `integration.time` if the time range is empty.
+        Invalid: `integration.events` if the event filter is invalid; `integration.time` if the time range is
+            empty.
     """
     integration = await _lock_active(conn, ref)
     until = min(filters.until or integration.created_at, integration.created_at)

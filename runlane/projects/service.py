@@ -80,7 +80,8 @@ async def create_project(
     """Create a project and schedule the background task that adds its assets.
 
     Raises:
-        Invalid: `name.ambiguous`; `project.rules`, with an error for each invalid rule.
+        Invalid: `name.ambiguous` if the name looks like an ID; `project.rules`, with an error for each
+            invalid rule.
         Conflict: `project.duplicate`, `project.too_many`.
     """
     validate_resource_name(name)

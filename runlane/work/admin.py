@@ -72,7 +72,7 @@ async def cancel_items(
     cancelled item stay pending.
 
     Raises:
-        Invalid: `filter.empty`.
+        Invalid: `filter.empty` if the filter has no condition.
     """
     rows = await conn.fetch(_CANCEL, *_selector_args(workspace_id, selector), audit.clean_reason)
     if not rows:
@@ -127,7 +127,7 @@ async def retry_item(conn: Connection, workspace_id: UUID, item_id: UUID, audit:
 
     Raises:
         NotFound: `work_item.not_found`.
-        Conflict: `work.not_failed`.
+        Conflict: `work.not_failed` if the item has not failed.
     """
     if await retry_items(conn, workspace_id, ItemSelector(ids=(item_id,)), audit):
         return
@@ -144,7 +144,7 @@ async def retry_items(
     record of its failure is kept.
 
     Raises:
-        Invalid: `filter.empty`.
+        Invalid: `filter.empty` if the filter has no condition.
     """
     rows = await conn.fetch(_RESET, *_selector_args(workspace_id, selector))
     if not rows:

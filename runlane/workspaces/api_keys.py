@@ -199,9 +199,10 @@ async def create_key(conn: Connection, key: NewKey, pepper: bytes, actor: Actor 
     """Create a key in the caller's transaction. Not idempotent.
 
     Raises:
-        Invalid: `key.name`, `key.unknown_scope`; `key.network` if a network key has other scopes.
+        Invalid: `key.name` if the name is reserved; `key.unknown_scope`; `key.network` if a network key has
+            other scopes.
         NotFound: `network.not_found`.
-        Conflict: `key.too_many_recipients`.
+        Conflict: `key.too_many_recipients` if too many key names receive notifications.
     """
     scopes = check_scopes(key.scopes, "key")
     if key.name.startswith(reserved := names.member_subject("")):  # It would share a member's inbox.

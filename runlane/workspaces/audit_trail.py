@@ -95,7 +95,8 @@ async def export_records(
     """Return the matching records as a UTF-8 file, oldest first, and publish `audit.exported`.
 
     Raises:
-        Invalid: `audit.empty`; `audit.too_many` for more than `MAX_EXPORT_EVENTS` records.
+        Invalid: `audit.empty` if no record matches; `audit.too_many` for more than `MAX_EXPORT_EVENTS`
+            records.
     """
     records: list[AuditRecord] = []
     cursor = None

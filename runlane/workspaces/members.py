@@ -149,8 +149,9 @@ async def save_group(
     """Create a permission group, or replace its permissions (scopes).
 
     Raises:
-        Invalid: `name.ambiguous`, `permission_group.unknown_scope`.
-        Conflict: `permission_group.built_in`, `permission_group.too_many`, `member.last_administrator`.
+        Invalid: `name.ambiguous` if the name looks like an ID; `permission_group.unknown_scope`.
+        Conflict: `permission_group.built_in`; `permission_group.too_many`; `member.last_administrator` if no
+            administrator would remain.
     """
     names.validate_resource_name(name)
     _reject_built_in(name)
@@ -267,7 +268,7 @@ async def move_member(
 
     Raises:
         NotFound: `member.not_found`, `permission_group.not_found`.
-        Conflict: `member.last_administrator`.
+        Conflict: `member.last_administrator` if no administrator would remain.
     """
     async with _keep_an_administrator(conn, workspace_id):
         previous = await get_member(conn, workspace_id, member_id)
@@ -289,7 +290,7 @@ async def remove_member(
 
     Raises:
         NotFound: `member.not_found`.
-        Conflict: `member.last_administrator`.
+        Conflict: `member.last_administrator` if no administrator would remain.
     """
     async with _keep_an_administrator(conn, workspace_id):
         member = await get_member(conn, workspace_id, member_id)

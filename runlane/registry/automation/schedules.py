@@ -110,7 +110,8 @@ async def create_schedule(conn: Connection, request: NewSchedule, audit: AuditCo
     """Create a schedule.
 
     Raises:
-        Invalid: `name.ambiguous`; `schedule.invalid`, listing every invalid field.
+        Invalid: `name.ambiguous` if the name looks like an ID; `schedule.invalid`, listing every invalid
+            field.
         Conflict: `schedule.duplicate`, `schedule.too_many`.
     """
     values = await _validate(conn, request, await query.fetch_value(conn, select(query.clock_timestamp())))
@@ -133,8 +134,9 @@ async def update_schedule(
 
     Raises:
         NotFound: `schedule.not_found`.
-        Stale: `etag.stale`.
-        Invalid: `name.ambiguous`; `schedule.invalid`, listing every invalid field.
+        Stale: `etag.stale` if it has changed since the caller read it.
+        Invalid: `name.ambiguous` if the name looks like an ID; `schedule.invalid`, listing every invalid
+            field.
         Conflict: `schedule.duplicate`.
     """
     current = await get_schedule(conn, workspace_id, schedule_id, lock=True)

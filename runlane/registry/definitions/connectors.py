@@ -83,7 +83,8 @@ async def save_connector(conn: Connection, request: NewConnector, audit: AuditCo
     Idempotent. A disabled connector stays disabled.
 
     Raises:
-        Conflict: `connector.taken`, `connector.changed_kind`, `connector.too_many`.
+        Conflict: `connector.taken` if the slug is in use; `connector.changed_kind` if the category or input
+            type would change; `connector.too_many`.
     """
     manifest, workspace_id, slug = request.manifest, request.workspace_id, request.manifest.slug
     await QUOTA.lock(conn, workspace_id)

@@ -80,7 +80,7 @@ async def read_definition(
     """Parse a scan definition, and look up any containerized tools that its steps use.
 
     Raises:
-        Invalid: `definition.invalid`, `definition.inline_secret`.
+        Invalid: `definition.invalid`; `definition.inline_secret` if an option contains a credential.
     """
     document = load_definition(source)
     available = await connectors.resolve_connectors(conn, workspace_id, connector_slugs(document))
@@ -113,8 +113,8 @@ async def save_definition(
     """Save a new version of a scan definition, even if it is unchanged. Existing runs are not affected.
 
     Raises:
-        Invalid: `name.ambiguous`, `config_profile.unknown`.
-        Conflict: `definition.builtin`, `definition.too_many`.
+        Invalid: `name.ambiguous` if the name looks like an ID; `config_profile.unknown`.
+        Conflict: `definition.builtin` if the name is that of a built-in definition; `definition.too_many`.
     """
     name, body = definition.name, definition.as_json()
     validate_resource_name(name)

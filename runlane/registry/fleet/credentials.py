@@ -84,7 +84,7 @@ async def issue_token(conn: Connection, worker: Worker, pepper: bytes, max_age_d
 
     Raises:
         Unauthenticated: `worker.token`, if the presented token has been replaced.
-        Conflict: `worker.rotation_not_due`, `worker.stale_incarnation`.
+        Conflict: `worker.rotation_not_due`; `worker.stale_incarnation` if the worker process was replaced.
     """
     reject_replaced_token(worker)
     token = new_token(worker.worker_id)

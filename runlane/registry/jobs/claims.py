@@ -186,7 +186,7 @@ async def claim_jobs(conn: Connection, request: ClaimRequest) -> ClaimResult:
     concurrency limits. Uses the index `jobs_dispatched`.
 
     Raises:
-        Forbidden: `worker.queue`.
+        Forbidden: `worker.queue` if the worker does not serve the batch's task queue.
     """
     context = await conn.fetchrow(_LOAD_CONTEXT, request.dispatch_id, request.claim_key, request.worker_id)
     if context is None:
@@ -371,7 +371,7 @@ async def attach_secrets(
     Raises:
         NotFound: `dispatch.not_found`, if the run has just been deleted.
         Unavailable: `secret.no_key`. The claim is rolled back and the jobs stay pending at no retry cost.
-        Defect: `secret.broken`.
+        Defect: `secret.broken` if a stored secret is corrupt.
     """
     secret_names = find_secret_names(result.options)
     if not (secret_names and result.jobs):

@@ -54,7 +54,8 @@ def check_window(window: WeeklyPeriod | OneOffPeriod) -> None:
     """Validate a no-scan period (blackout window), rejecting one that could never be in effect.
 
     Raises:
-        Invalid: `blackout.order`, `blackout.weekdays`, `blackout.time_zone`.
+        Invalid: `blackout.order` if it does not end after it starts; `blackout.weekdays`;
+            `blackout.time_zone`.
     """
     if isinstance(window, OneOffPeriod):
         if window.starts_at >= window.ends_at:

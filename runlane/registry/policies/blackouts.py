@@ -153,7 +153,8 @@ async def create_window(conn: Connection, request: NewWindow, audit: AuditContex
     """Create a no-scan period (blackout window), and signal the workspace's unfinished runs to obey it.
 
     Raises:
-        Invalid: `blackout.order`, `blackout.weekdays`, `blackout.time_zone`, `blackout.scope`.
+        Invalid: `blackout.order` if it does not end after it starts; `blackout.weekdays`;
+            `blackout.time_zone`; `blackout.scope` if more than one scope is set.
         NotFound: `target.not_found`, `group.not_found`, `network.not_found`.
         Conflict: `blackout.too_many`.
     """

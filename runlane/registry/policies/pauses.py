@@ -111,7 +111,7 @@ async def create_pause(conn: Connection, request: NewPause, audit: AuditContext)
 
     Raises:
         NotFound: `run.not_found`.
-        Conflict: `run.closed`; `pause.lifted`, if the existing pause ended concurrently.
+        Conflict: `run.closed` if the run has ended; `pause.lifted`, if the existing pause ended concurrently.
         Invalid: `toolset.unknown`.
     """
     if (run_id := request.run_id) is not None:

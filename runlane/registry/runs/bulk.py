@@ -78,7 +78,7 @@ async def begin_cancel(
     """Create a bulk cancellation and process its first chunk. A background task processes the rest.
 
     Raises:
-        Invalid: `filter.empty`.
+        Invalid: `filter.empty` if the filter has no condition.
         NotFound: `run.not_found`, `target.not_found`.
     """
     if not (conditions := filters.as_json()):

@@ -171,7 +171,7 @@ async def cancel_step(conn: Connection, ref: StepIdentity, audit: AuditContext =
 
     Raises:
         NotFound: `run.not_found`, `step.not_found`.
-        Conflict: `run.closed`, `step.closed`.
+        Conflict: `run.closed` if the run has ended; `step.closed` if the step has ended.
     """
     run = await lock_run(conn, ref.workspace_id, ref.run_id)
     step = await lock_step(conn, run, ref.step_id)

@@ -151,7 +151,7 @@ async def start_import(conn: Connection, request: ScanImport) -> StartedImport:
 
     Raises:
         NotFound: `network.not_found`.
-        Conflict: `run.too_many_open`.
+        Conflict: `run.too_many_open` if the workspace has too many unfinished runs.
         TooLarge: The file has more than `MAX_HOSTS` hosts.
     """
     await check_open_run_limit(conn, request.workspace_id)

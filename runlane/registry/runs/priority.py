@@ -60,7 +60,7 @@ async def set_run_priority(
 
     Raises:
         NotFound: `run.not_found`.
-        Conflict: `run.closed`.
+        Conflict: `run.closed` if the run has ended.
     """
     run = await lock_run(conn, workspace_id, run_id)
     run.require_open()
@@ -82,7 +82,7 @@ async def set_step_priority(
 
     Raises:
         NotFound: `run.not_found`, `step.not_found`.
-        Conflict: `run.closed`, `step.closed`.
+        Conflict: `run.closed` if the run has ended; `step.closed` if the step has ended.
     """
     run = await lock_run(conn, ref.workspace_id, ref.run_id)
     run.require_open()
@@ -107,7 +107,7 @@ async def set_job_priority(
 
     Raises:
         NotFound: `job.not_found`.
-        Conflict: `job.final`.
+        Conflict: `job.final` if the job has ended.
     """
     job = await read_job(conn, workspace_id, job_id)
     job.require_live()

@@ -125,7 +125,8 @@ async def rerun_job(
 
     Raises:
         NotFound: `job.not_found`.
-        Conflict: `job.not_final`, `job.no_target`, `run.imported`.
+        Conflict: `job.not_final` if the job has not ended; `job.no_target` if the job's target was deleted;
+            `run.imported` if the run was a file import.
         Invalid: As for `start_run`, if a new run is needed.
     """
     job = await read_job(conn, workspace_id, job_id)
@@ -181,7 +182,8 @@ async def rerun_run(
 
     Raises:
         NotFound: `run.not_found`, `step.not_found`.
-        Conflict: `run.open`, `step.open`, `run.no_target`, `run.imported`.
+        Conflict: `run.open` if the run has not ended; `step.open` if the step has not ended; `run.no_target`
+            if there is no target to scan; `run.imported` if the run was a file import.
     """
     run = await lock_run(conn, workspace_id, run_id)
     _refuse_import(run)
@@ -263,7 +265,8 @@ async def remerge_job(conn: Connection, workspace_id: UUID, job_id: UUID, audit:
 
     Raises:
         NotFound: `job.not_found`.
-        Conflict: `job.not_mergeable`, `job.remerged`, `job.result_gone`, `job.rerun_open`.
+        Conflict: `job.not_mergeable` if no merge failed; `job.remerged` if the merge was already retried;
+            `job.result_gone` if the result was deleted; `job.rerun_open` if a rerun is in progress.
     """
     job = await read_job(conn, workspace_id, job_id)
     await lock_run(conn, workspace_id, job.run_id)  # Reruns and sweeps also lock the run before the job.

@@ -145,7 +145,7 @@ async def adopt_run(conn: Connection, run_id: UUID, owner: RunOwner) -> RunState
 
     Raises:
         NotFound: `run.not_found`.
-        Conflict: `run.superseded`.
+        Conflict: `run.superseded` if a newer execution owns the run.
     """
     await locks.lock(conn, locks.run_dispatch(run_id))
     if await conn.fetchval(_ADOPT, run_id, owner.workflow_run_id, owner.started_at) is None:

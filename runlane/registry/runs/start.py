@@ -137,7 +137,7 @@ async def resolve_request(conn: Connection, request: RunRequest) -> StartRun:
     """Prepare a request to start a run: look up its target groups and scan definition, and apply its options.
 
     Raises:
-        Invalid: `definition.*`.
+        Invalid: `definition.*` if the definition or an option is invalid.
         NotFound: `group.not_found`.
     """
     groups = await find_groups(conn, request.workspace_id, request.groups)
@@ -159,9 +159,10 @@ async def start_run(conn: Connection, request: StartRun) -> StartedRun:
     """Store a run, create its first jobs and queue the start of its workflow.
 
     Raises:
-        Invalid: `run.no_target`, `run.too_large`, `config_profile.unknown`, `secret.unknown`, `rate.too_low`.
+        Invalid: `run.no_target` if there is no target to scan; `run.too_large`; `config_profile.unknown`;
+            `secret.unknown`; `rate.too_low` if a rate limit would make jobs time out.
         NotFound: `target.not_found`.
-        Conflict: `run.too_many_open`.
+        Conflict: `run.too_many_open` if the workspace has too many unfinished runs.
     """
     run_id = await write_run(conn, request)
     jobs = await open_root_steps(conn, run_id, request.definition, scopes={})
@@ -225,7 +226,7 @@ async def resume_run(conn: Connection, workspace_id: UUID, run_id: UUID, audit: 
 
     Raises:
         NotFound: `run.not_found`.
-        Conflict: `run.closed`.
+        Conflict: `run.closed` if the run has ended.
     """
     run = await lock_run(conn, workspace_id, run_id)
     run.require_open()

@@ -123,7 +123,7 @@ async def create_group(
     """Create a group without explicit members.
 
     Raises:
-        Invalid: `name.ambiguous`, `targets.tags`.
+        Invalid: `name.ambiguous` if the name looks like an ID; `targets.tags` if the tags are invalid.
         Conflict: `group.duplicate`, `group.too_many`.
     """
     validate_resource_name(name)
@@ -143,7 +143,7 @@ async def update_group(
 
     Raises:
         Stale: The group has changed since `changes.version`.
-        Invalid: `name.ambiguous`, `targets.tags`.
+        Invalid: `name.ambiguous` if the name looks like an ID; `targets.tags` if the tags are invalid.
         Conflict: `group.duplicate`.
     """
     group = await _fetch_group(conn, workspace_id, group_id, lock=True)

@@ -102,7 +102,8 @@ async def create_network(
     """Create a network.
 
     Raises:
-        Invalid: `name.ambiguous`, `network.cidr`, `network.cidrs`, `network.overlap`.
+        Invalid: `name.ambiguous` if the name looks like an ID; `network.cidr` if a CIDR is invalid;
+            `network.cidrs` if there are none or too many; `network.overlap` if two of them overlap.
         Conflict: `network.duplicate`, `network.too_many`.
     """
     validate_resource_name(name)
