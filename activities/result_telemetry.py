@@ -24,7 +24,7 @@ _RECORDS: Final = Counter("runlane_merge_records_total", "Records in job results
 
 
 def record_decisions(decisions: Sequence[FinalizedAttempt]) -> None:
-    """Record metrics and spans for finalized job attempts, after their transaction has committed."""
+    """Record metrics and spans for ended job attempts, after their outcomes have been committed."""
     for decision in decisions:
         attempt = decision.attempt
         duration = attempt.staged_at - attempt.claimed_at if attempt.staged_at else None

@@ -209,7 +209,7 @@ def inline(constant: str) -> ColumnElement[str]:
 
 
 def clock_timestamp() -> ColumnElement[datetime]:
-    """Build the SQL expression `clock_timestamp()`, which unlike `now()` advances during a transaction."""
+    """Build a SQL expression for the current time, which keeps advancing during a transaction."""
     return func.clock_timestamp(type_=DateTime(timezone=True))
 
 

@@ -64,7 +64,7 @@ class _Call:
 
     @property
     def polled(self) -> WorkerPoll | None:
-        """The worker and toolset if this call polls an activity task queue, and None otherwise."""
+        """The worker and its group of tools if this call polls an activity task queue, and None otherwise."""
         queue, worker = polled_queue(self.method, self.request), self.state.worker
         toolset = next((toolset for toolset, name in worker.queues.items() if name == queue), None)
         return WorkerPoll(worker.worker_id, self.caller.signer.incarnation, toolset) if toolset else None

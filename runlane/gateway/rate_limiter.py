@@ -16,7 +16,7 @@ class CallRateLimiter:
         self._filled_at_s = now_s
 
     def try_acquire(self, now_s: float) -> bool:
-        """Consume a token. Return False if none is available."""
+        """Count one call against the rate limit. Return False if the limit does not allow it."""
         self._tokens = min(BURST, self._tokens + (now_s - self._filled_at_s) * CALLS_PER_S)
         self._filled_at_s = now_s
         if self._tokens < 1.0:

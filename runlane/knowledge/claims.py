@@ -235,7 +235,7 @@ async def find_slots(session: Session, source_id: UUID) -> list[UUID]:
 
 
 async def resolve_names(session: Session, kind: NameType, wanted: Iterable[str]) -> dict[str, str]:
-    """Map each alias of a subject or product to its canonical name. Other names map to themselves."""
+    """Map each alias of a vulnerability or product to its canonical name. Other names map to themselves."""
     resolved = {name: name for name in wanted}
     statement = select(names.c.name, names.c.target).where(
         session.owns(names), names.c.type == kind, query.any_of(names.c.name, resolved)

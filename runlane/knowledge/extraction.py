@@ -133,7 +133,7 @@ class _ProseReader:
         return before.rpartition("\n\n")[2] + match[0] + after.partition("\n\n")[0]
 
     def attribute(self, match: re.Match[str], predicate: str, *, is_list: bool = False) -> Candidate:
-        """Build a statement from a matched value, attributing it to the nearest subject ID and product name.
+        """Build a statement from a value found in text, about the nearest advisory ID and product name.
 
         The subject or product is left empty if it is ambiguous. In prose, an ID in the value's own sentence
         takes precedence. Next comes an ID in the section's heading, because IDs elsewhere in the section are
@@ -337,7 +337,7 @@ def _validate_candidate(found: Candidate, node: Node, entries: dict[str, object]
 
 
 def merge_ranges(candidates: Sequence[Candidate], pack: Pack) -> list[Candidate]:
-    """Combine the affected version ranges that one publisher states for the same subject and product.
+    """Combine the affected version ranges that one publisher states for one vulnerability and product.
 
     The value of each such statement is replaced by the union of the ranges.
     """

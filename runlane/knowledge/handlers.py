@@ -234,5 +234,5 @@ async def execute_reprocess_job(context: HandlerContext[payloads.ReprocessJob]) 
 
 @handler(kinds.RECONCILE_LIVING_WIKI)
 async def reconcile_living_wiki(context: HandlerContext[payloads.WikiGrant]) -> None:
-    """Regenerate the wiki articles of subjects whose facts have changed."""
+    """Regenerate the wiki article of each subject, such as a CVE, whose facts have changed."""
     context.commit(ops.RECONCILE_WIKI, context.item.payload)

@@ -273,7 +273,7 @@ def _has_slot(condition: query.Condition) -> query.Condition:
 
 
 def _any_slot(condition: query.Condition) -> ColumnElement[bool]:
-    """Build a column that tells whether any of a subject's facts meets the condition.
+    """Build a SQL column that tells whether any fact about a subject, such as a CVE, meets the condition.
 
     This avoids EXISTS, which PostgreSQL would answer in a select list by hashing the facts of all subjects.
     """

@@ -147,7 +147,7 @@ async def record_replica_health(conn: Connection, replica: str, healthy_s: float
 
 
 async def find_silent(conn: Connection, after: UUID, limit: int) -> list[UUID]:
-    """Find online or draining scan workers that have not been heard from recently. Index: `workers_live`."""
+    """Find connected scan workers that have not been heard from recently. Index: `workers_live`."""
     return await query.fetch_values(conn, _FIND_SILENT, after, limit)
 
 

@@ -199,7 +199,7 @@ async def save_rule(conn: Connection, rule: NewRule, audit: AuditContext) -> Rul
 
 
 async def delete_rule(conn: Connection, workspace_id: UUID, rule_id: UUID, audit: AuditContext) -> RuleRow:
-    """Delete a rule and its mutes, or raise `notification_rule.not_found`."""
+    """Delete a notification rule and any temporary mutes of it, or raise `notification_rule.not_found`."""
     statement = delete(notification_rules).filter_by(workspace_id=workspace_id, id=rule_id)
     deleted = await query.fetch_optional(conn, statement.returning(*_RULE_COLUMNS), RuleRow)
     rule = require_found(deleted, "notification_rule", rule_id)
@@ -209,7 +209,7 @@ async def delete_rule(conn: Connection, workspace_id: UUID, rule_id: UUID, audit
 
 
 async def list_mutes(conn: Connection, workspace_id: UUID) -> list[MuteRow]:
-    """List the mutes that have not expired."""
+    """List the temporary suppressions of notifications (mutes) that have not expired."""
     return await query.fetch_all(conn, _ACTIVE_MUTES, MuteRow, workspace_ids=[workspace_id])
 
 
@@ -244,7 +244,7 @@ async def create_mute(conn: Connection, request: NewMute, audit: AuditContext) -
 
 
 async def delete_mute(conn: Connection, workspace_id: UUID, mute_id: UUID, audit: AuditContext) -> MuteRow:
-    """End a mute early, or raise `notification_mute.not_found`."""
+    """End a temporary suppression of notifications early, or raise `notification_mute.not_found`."""
     statement = delete(notification_mutes).filter_by(workspace_id=workspace_id, id=mute_id)
     deleted = await query.fetch_optional(conn, statement.returning(*_MUTE_COLUMNS), MuteRow)
     mute = require_found(deleted, "notification_mute", mute_id)

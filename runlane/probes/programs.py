@@ -51,7 +51,7 @@ _WARM_UP_RUNS: Final = 16
 
 
 def warm_up() -> None:
-    """Load what the probes would otherwise load on first use, so that forked processes start faster.
+    """Preload what the built-in scanners would load on first use, so that forked processes start faster.
 
     Some of the imported modules are library internals. If a library removes one, probes still work but start
     more slowly.

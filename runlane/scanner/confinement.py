@@ -54,7 +54,7 @@ def enter_own_session(launcher_pid: int, name: str) -> None:
 
 
 def reset_process() -> None:
-    """Reset the signal handlers, umask and random state inherited from the launcher."""
+    """Reset the signal handlers, umask and random state that this process inherited from its parent."""
     signal.set_wakeup_fd(-1)
     for number in (signal.SIGCHLD, signal.SIGTERM, signal.SIGINT):
         signal.signal(number, signal.SIG_DFL)

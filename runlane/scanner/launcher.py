@@ -279,7 +279,7 @@ def _list_children(pid: int) -> list[int]:
 
 
 def main() -> None:
-    """Run the launcher on the socket whose descriptor is the first argument."""
+    """Run the process that starts scan tools. Its first argument is the descriptor of its control socket."""
     control = socket.socket(fileno=int(sys.argv[1]))
     adopt_orphans()
     warm_up()

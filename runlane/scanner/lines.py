@@ -47,7 +47,7 @@ class RecordLine:
 
 @dataclass(frozen=True, slots=True)
 class DoneLine:
-    """A probe's last output line for a job, with its outcome. `outcome` is None if the job was cancelled."""
+    """A built-in scanner's last output line for a job. `outcome` is None if the job was cancelled."""
 
     job_id: str
     outcome: Outcome | None
@@ -80,7 +80,7 @@ def append_stderr(error: str, stderr: str) -> str:
 
 
 def parse_line(line: bytes) -> ProbeLine:
-    """Parse one line of a probe's output. Never raises."""
+    """Parse one line of a built-in scanner's output. Never raises."""
     try:
         return _parse_message(orjson.loads(line))
     except (orjson.JSONDecodeError, orjson.JSONEncodeError):  # Encoding fails on deeply nested values.

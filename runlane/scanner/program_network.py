@@ -50,7 +50,7 @@ class ProgramNetwork:
 async def open_network(
     adapter: Adapter, jobs: Sequence[ToolJob], options: ToolOptions
 ) -> AsyncIterator[ProgramNetwork]:
-    """Provide the DNS server and egress proxy, if needed, for one process of an external program.
+    """Provide the DNS server and filtering proxy, if needed, for one process of an external scan program.
 
     The proxy connects only to the IP addresses that were chosen for `jobs`.
     """

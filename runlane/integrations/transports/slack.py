@@ -1,4 +1,4 @@
-"""The transport for Slack and compatible services. Source: Slack, "Incoming webhooks" and "Block Kit".
+"""Sending of messages to Slack and compatible services. Source: Slack, "Incoming webhooks" and "Block Kit".
 
 Values are sent as `plain_text`, which disables markup. Slack's three control characters are escaped as well.
 """

@@ -1,4 +1,4 @@
-"""The Telegram transport. Source: Telegram Bot API, `sendMessage`.
+"""Sending of messages to Telegram. Source: Telegram Bot API, `sendMessage`.
 
 The bot token is part of the URL path, so the path must stay out of errors and logs.
 """

@@ -1,4 +1,4 @@
-"""The transport for issue trackers: one ticket per finding, closed and reopened along with it.
+"""Synchronization of findings to issue trackers: one ticket per finding, closed and reopened with it.
 
 Each ticket carries a marker derived from the finding's id. Every attempt first searches for that marker, so a
 retry after a lost response does not create a duplicate.

@@ -1,4 +1,4 @@
-"""The webhook transport, which posts signed JSON. Source: Standard Webhooks."""
+"""Sending of messages to webhooks, as signed JSON. Source: Standard Webhooks."""
 
 import re
 from datetime import datetime

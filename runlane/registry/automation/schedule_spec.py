@@ -262,7 +262,7 @@ class FiringDecision:
 
 
 def decide_firing(overlap: Overlap, *, is_paused: bool, open_runs: int, waiting: int) -> FiringDecision:
-    """Decide whether a due schedule starts a run, is skipped or waits for its open runs to end.
+    """Decide whether a due schedule starts a run, is skipped or waits for its earlier runs to end.
 
     `waiting` is the number of other scheduled times that are already waiting.
     """

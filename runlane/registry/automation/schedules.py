@@ -127,7 +127,7 @@ async def create_schedule(conn: Connection, request: NewSchedule, audit: AuditCo
 async def update_schedule(
     conn: Connection, workspace_id: UUID, schedule_id: UUID, changes: ScheduleChanges, audit: AuditContext
 ) -> ScheduleRow:
-    """Update a schedule without affecting its open runs.
+    """Update a schedule without affecting the runs that it has already started.
 
     Scheduled times that are waiting for an earlier run to end are evaluated again. New timing applies from
     now on, and overdue times of the old timing are not reported as missed.
@@ -180,7 +180,7 @@ async def resume_schedule(
 async def delete_schedule(
     conn: Connection, workspace_id: UUID, schedule_id: UUID, audit: AuditContext
 ) -> ScheduleRow:
-    """Soft-delete a schedule, keeping its runs and firing history, or raise `schedule.not_found`."""
+    """Mark a schedule as deleted, keeping its runs and history, or raise `schedule.not_found`."""
     await get_schedule(conn, workspace_id, schedule_id, lock=True)
     schedule = await _update(conn, schedule_id, deleted_at=query.clock_timestamp(), expected_at=None)
     await _publish(conn, schedule, audit, EVENT_CATALOG.scan.schedule.deleted, reason=audit.clean_reason)

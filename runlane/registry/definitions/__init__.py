@@ -1,1 +1,1 @@
-"""Workflow definitions, config profiles and registered connectors."""
+"""Scan definitions, named sets of tool options (config profiles) and containerized tools (connectors)."""

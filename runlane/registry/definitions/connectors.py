@@ -28,7 +28,7 @@ QUOTA: Final = Quota("connector", connectors, 200)
 
 @dataclass(frozen=True, slots=True)
 class NewConnector:
-    """A request to register a connector. Platform-wide if `workspace_id` is None."""
+    """A request to register a containerized scan tool. It is for all workspaces if `workspace_id` is None."""
 
     workspace_id: UUID | None
     manifest: Manifest
@@ -117,7 +117,9 @@ async def save_connector(conn: Connection, request: NewConnector, audit: AuditCo
 async def set_connector_enabled(
     conn: Connection, workspace_id: UUID | None, slug: str, audit: AuditContext, *, enabled: bool
 ) -> ConnectorRow:
-    """Enable or disable a connector, and notify the runs that use it. Running jobs finish. Idempotent.
+    """Enable or disable a containerized scan tool, and signal the runs that use it.
+
+    Running jobs finish. Idempotent.
 
     Raises:
         NotFound: `connector.not_found`, also if a workspace names a platform connector.

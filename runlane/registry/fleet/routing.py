@@ -154,7 +154,7 @@ class Routes:
 
     @property
     def is_served(self) -> bool:
-        """Whether any online worker can run this toolset's jobs for the workspace."""
+        """Whether any online worker can run the workspace's jobs for this group of tools."""
         return sum(self.slots.values()) > 0
 
     @property

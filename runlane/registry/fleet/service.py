@@ -447,9 +447,10 @@ async def drain_worker(
 async def undrain_worker(
     conn: Connection, workspace_id: UUID | None, worker_id: UUID, audit: AuditContext
 ) -> bool:
-    """Let a drained worker claim jobs again. Return False if it was not drained.
+    """Let a worker that was told to stop taking jobs take them again.
 
-    Raises `NotFound` for an unknown worker and `Conflict` for a revoked one.
+    Return False if it had not been stopped. Raises `NotFound` for an unknown worker and `Conflict` for a
+    revoked one.
     """
     # A process that is shutting down sets its status back to draining with its next heartbeat.
     return await _set_drained(conn, workspace_id, worker_id, audit, drained=False)

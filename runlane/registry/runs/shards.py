@@ -45,5 +45,8 @@ async def close_shard(conn: Connection, workflow_id: str) -> None:
 
 
 async def close_shards(conn: Connection, run_id: UUID) -> None:
-    """Mark all of a run's shards as ended, when the run is cancelled or a new workflow takes it over."""
+    """Mark all of a run's child workflows (shards) as ended.
+
+    This happens when the run is cancelled or a new workflow takes it over.
+    """
     await query.execute(conn, _CLOSE.where(run_shards.c.run_id == run_id))

@@ -228,7 +228,7 @@ def _translate_errors() -> Iterator[None]:
 
 
 class _Client(docker.APIClient):  # type: ignore[misc]  # the SDK has no types
-    """An SDK client that ignores the environment, where a CA bundle would override the engine's CA."""
+    """A Docker SDK client that ignores environment variables, which could override the engine's CA."""
 
     @property
     def trust_env(self) -> bool:

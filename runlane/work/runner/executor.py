@@ -96,9 +96,10 @@ class WorkerSlots:
 
     @classmethod
     def with_defaults(cls, total: int, extraction: int | None) -> "WorkerSlots":
-        """Create the slot counts, using a default for `extraction` if it is None.
+        """Build a worker's concurrency settings.
 
-        The default is `EXTRACTION_SLOTS`, lowered if necessary to leave one slot for other kinds of work.
+        If `extraction` (its reserved slots) is None, use the default. The default is `EXTRACTION_SLOTS`,
+        lowered if necessary to leave one slot for other kinds of work.
         """
         return cls(total, min(EXTRACTION_SLOTS, total - 1) if extraction is None else extraction)
 
@@ -189,7 +190,7 @@ class WorkExecutor:
 
     @property
     def busy(self) -> int:
-        """The number of concurrency slots that are running a work item."""
+        """The number of work items that this worker is running at the moment."""
         return len(self._slots)
 
     def capacity(self, lane: str) -> int:
