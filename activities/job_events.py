@@ -2,11 +2,12 @@
 
 from collections.abc import Sequence
 from datetime import UTC, datetime
+from functools import lru_cache
 from typing import TypedDict, TypeVar
 from uuid import UUID
 
 from runlane.core import names
-from runlane.events import EVENT_CATALOG, Envelope, Leaf, envelope
+from runlane.events import EVENT_CATALOG, TEMPLATE_ID, Envelope, Leaf, copy_envelope, envelope
 from runlane.events.payloads import scanning
 from runlane.registry.jobs.finalization import FinalizedAttempt, OpenAttempt
 from runlane.registry.lifecycle.states import JobVerb
@@ -37,8 +38,10 @@ def _build_event(decision: FinalizedAttempt, now: datetime) -> Envelope:
     match transition.verb:
         case JobVerb.COMPLETE:
             read, rejected, new = (_count(decision.summary, name) for name in ("read", "rejected", "new"))
-            payload = scanning.JobCompleted(**fields, records=read - rejected, quarantined=rejected, new=new)
-            return _wrap(_JOB.completed, payload, job)
+            template = _build_completed_template(
+                job.workspace_id, job.run_id, job.step_id, job.tool_id, job.attempt, (read, rejected, new)
+            )
+            return copy_envelope(template, names.job_subject(job.job_id), job.attempt, job_id=job.job_id)
         case JobVerb.FAIL:
             failed = scanning.JobFailed(**fields, reason=transition.reason, error=error, failures=failures)
             return _wrap(_JOB.failed, failed, job)
@@ -54,6 +57,18 @@ def _build_event(decision: FinalizedAttempt, now: datetime) -> Envelope:
             free_attempts = job.free_attempts + 1
             released = scanning.JobReleased(**fields, outcome=decision.outcome, free_attempts=free_attempts)
             return _wrap(_JOB.released, released, job)
+
+
+@lru_cache
+def _build_completed_template(
+    workspace_id: UUID, run_id: UUID, step_id: str, tool_id: str, attempt: int, counts: tuple[int, int, int]
+) -> Envelope:
+    read, rejected, new = counts
+    fields = _JobFields(job_id=TEMPLATE_ID, run_id=run_id, step_id=step_id, tool_id=tool_id, attempt=attempt)
+    payload = scanning.JobCompleted(**fields, records=read - rejected, quarantined=rejected, new=new)
+    return envelope(
+        _JOB.completed, payload, workspace_id=workspace_id, subject=names.job_subject(TEMPLATE_ID)
+    )
 
 
 def _wrap(leaf: Leaf[JobPayloadT], payload: JobPayloadT, job: OpenAttempt) -> Envelope:

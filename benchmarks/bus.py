@@ -52,8 +52,6 @@ MAX_RECOVERY_S: Final = 5.0
 TIMEOUT_S: Final = 30.0
 POLL_S: Final = 0.01
 
-SequencedEvents = list[tuple[int, dict[str, str]]]
-
 
 class NullSink(Sink):
     """A sink that discards every event."""
@@ -178,20 +176,20 @@ class Bench:
         finally:
             gc.enable()
 
-    async def _bare(self, events: SequencedEvents) -> None:
-        for _, fields in events:
-            await self._redis.xadd(names.EVENT_STREAM, dict(fields), maxlen=CAP)  # type: ignore[arg-type]
+    async def _bare(self, events: list[BusEvent]) -> None:
+        for event in events:
+            await self._redis.xadd(names.EVENT_STREAM, to_fields(event), maxlen=CAP)  # type: ignore[arg-type]
 
-    async def _publish(self, events: SequencedEvents, batch: int) -> None:
+    async def _publish(self, events: list[BusEvent], batch: int) -> None:
         for offset in range(0, len(events), batch):
             await self._publisher.publish(
-                events[offset : offset + batch], events[0][0] if offset == 0 else None
+                events[offset : offset + batch], events[0].sequence if offset == 0 else None
             )
 
 
-def _events(first: int, count: int) -> SequencedEvents:
+def _events(first: int, count: int) -> list[BusEvent]:
     workspace_id = uuid4()
-    return [(number, to_fields(_event(workspace_id, number))) for number in range(first, first + count)]
+    return [_event(workspace_id, number) for number in range(first, first + count)]
 
 
 def _event(workspace_id: UUID, number: int) -> BusEvent:

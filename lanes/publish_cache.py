@@ -16,11 +16,11 @@ from typing import Final
 from runlane.core.backoff import pause
 from runlane.events import BusEvent
 
-MAX_EVENTS: Final = 3_000
+MAX_EVENTS: Final = 4_000
 """Enough for a lane that lags as far as the relay's pacing allows."""
 
 MAX_LENGTH: Final = 4_000_000
-"""Characters of event data."""
+"""Bytes of encoded events."""
 
 MAX_PUBLISH_WAIT: Final = timedelta(milliseconds=200)
 
@@ -45,7 +45,7 @@ class PublishCache:
     def __init__(self) -> None:
         self._events: list[BusEvent] = []
         self._entry_ids: list[str] = []
-        self._chunks: deque[tuple[int, int]] = deque()  # The event count and data length of each addition.
+        self._chunks: deque[tuple[int, int]] = deque()  # The event count and length of each addition.
         self._length = 0
         self._is_settled = asyncio.Event()
         self._is_settled.set()
@@ -67,7 +67,7 @@ class PublishCache:
             await pause(MAX_PUBLISH_WAIT, self._is_settled)
 
     def add(self, published: CachedEvents, length: int) -> None:
-        """Cache published events whose data totals `length` characters.
+        """Cache published events that total `length` bytes when encoded.
 
         If they do not directly follow the cached events, the cache is emptied first.
         """

@@ -39,6 +39,11 @@ SELECT EXISTS (SELECT FROM work_items w WHERE {RUNNABLE_WORK})
   OR EXISTS (SELECT FROM work_items w WHERE {RUNNING_WORK})
 """  # noqa: S608  # Interpolates only constants.
 
+_SUMMARIES_ARE_CURRENT: Final = """
+SELECT NOT EXISTS (SELECT FROM pending_summary_runs)
+  AND NOT EXISTS (SELECT FROM target_summaries WHERE stale_since IS NOT NULL)
+"""
+
 _WRITTEN: Final = """
 SELECT (SELECT count(*) FROM results), (SELECT count(*) FROM assets), (SELECT count(*) FROM attempts),
   (SELECT count(*) FROM outbox), (SELECT count(*) FROM inbox)
@@ -89,6 +94,8 @@ class Registry(_Runlane):
     async def run(self, workload: Workload, jobs: int) -> Cost:
         load = registry.Load(BATCH, jobs)
         measured = await registry.measure(self.platform, self.pool, self.client, load, self.targets)
+        # The targets' summaries are recounted in the background, which would slow the next system's turn.
+        await wait_until(lambda: self.pool.fetchval(_SUMMARIES_ARE_CURRENT))
         await self._vacuum()
         return measured.cost
 

@@ -16,7 +16,7 @@ from runlane.bus.outbox import BusSnapshot, LagLimits
 
 log = structlog.get_logger(__name__)
 
-READ_LIMIT: Final = 500
+READ_LIMIT: Final = 1_000
 """Maximum number of events per relay iteration."""
 
 BRAKE_RATIO: Final = 0.8
@@ -32,7 +32,9 @@ MAX_PACED_LAG: Final = 10_000
 """The relay does not slow down for a consumer that lags by more events than this."""
 
 MAX_PACE_TIME: Final = timedelta(seconds=1)
-"""After waiting this long for consumers to catch up, the relay publishes one batch regardless."""
+"""After waiting this long for consumers to catch up, the relay publishes `PACED_LIMIT` events regardless."""
+
+PACED_LIMIT: Final = 500
 
 LOG_INTERVAL: Final = timedelta(minutes=1)
 LOG_THRESHOLD: Final = 0.5
@@ -73,7 +75,8 @@ class Pacer:
         if capacity <= 0:
             self.hold = HoldReason.BRAKE
         else:
-            self.hold = HoldReason.PACE if self._is_pacing(last, bus, now) else None
+            capacity = min(capacity, self._get_paced_limit(last, bus, now))
+            self.hold = None if capacity else HoldReason.PACE
         self._log_held_time(last, bus, now)
         return 0 if self.hold else capacity
 
@@ -97,20 +100,21 @@ class Pacer:
         self._braked_since = None
         return READ_LIMIT
 
-    def _is_pacing(self, last: int, bus: BusSnapshot, now: float) -> bool:
-        """Return whether to delay publishing because an active consumer has too many unread events.
+    def _get_paced_limit(self, last: int, bus: BusSnapshot, now: float) -> int:
+        """Return how many events to publish: few or none if an active consumer has too many unread events.
 
         Events that already have a sequence number are never delayed, because their order can no longer
         change.
         """
         is_near = bus.slowest_active is None or last < bus.slowest_active + self._pace_lead
         since = now if self._paced_since is None else self._paced_since
-        has_timed_out = now - since >= MAX_PACE_TIME.total_seconds()
-        if is_near or has_timed_out or bus.last_seq > last or not bus.has_more:
-            self._paced_since = None
-            return False
+        self._paced_since = None
+        if is_near or bus.last_seq > last or not bus.has_more:
+            return READ_LIMIT
+        if now - since >= MAX_PACE_TIME.total_seconds():
+            return PACED_LIMIT
         self._paced_since = since
-        return True
+        return 0
 
     def _record_held_time(self, now: float) -> None:
         if self.hold:

@@ -33,7 +33,7 @@ from runlane.telemetry import health
 log = structlog.get_logger(__name__)
 
 RENEWALS_PER_LEASE: Final = 4
-PUBLISH_CHUNK_SIZE: Final = 100
+PUBLISH_CHUNK_SIZE: Final = 250
 PACE_INTERVAL: Final = timedelta(milliseconds=50)
 POLL_INTERVAL: Final = timedelta(milliseconds=500)
 
@@ -243,10 +243,9 @@ class OutboxRelay:
         """Append events to the Redis stream. Return the new position, or None if the stream rejected one."""
         for start in range(0, len(events), self._chunk_size):
             chunk = events[start : start + self._chunk_size]
-            entries = [(event.sequence, to_fields(event)) for event in chunk]
-            is_valid = _validate(chunk, entries)
+            is_valid = _validate(chunk)
             started = perf_counter()
-            result = await self._publisher.publish(entries, position.base)
+            result = await self._publisher.publish(chunk, position.base)
             _PUBLISHED.inc(result.accepted)
             _PUBLISH_SECONDS.observe(perf_counter() - started)
             if (
@@ -259,8 +258,7 @@ class OutboxRelay:
                 return None
             position = _Position(chunk[-1].sequence)
             if is_valid:
-                length = sum(len(fields["data"]) for _, fields in entries)
-                self._cache.add(CachedEvents(chunk, result.entry_ids), length)
+                self._cache.add(CachedEvents(chunk, result.entry_ids), result.size)
         if events:
             await outbox.mark_published(self._conn, position.last)
         return position
@@ -330,7 +328,7 @@ class OutboxRelay:
             self._position = None  # Use the idle time to check that the stream still exists.
 
 
-def _validate(events: Sequence[BusEvent], entries: Sequence[tuple[int, dict[str, str]]]) -> bool:
+def _validate(events: Sequence[BusEvent]) -> bool:
     """Log invalid events, and return whether all are valid and in the catalog.
 
     Invalid events are published anyway, because skipping one would leave a gap. Consumers store the entries
@@ -339,13 +337,13 @@ def _validate(events: Sequence[BusEvent], entries: Sequence[tuple[int, dict[str,
     """
     is_valid = True
     checked: set[tuple[object, ...]] = set()
-    for event, (_, fields) in zip(events, entries, strict=True):
+    for event in events:
         envelope = event.envelope
         shape = (envelope.type, *envelope.attributes.items())
         if shape in checked and envelope.subject and envelope.subject.isprintable():
             continue
         try:
-            validate(event, fields)
+            validate(event, to_fields(event))
         except Defect as error:
             log.error("event_invalid", event_id=str(envelope.id), error=error.detail)  # noqa: TRY400
             is_valid = False

@@ -19,5 +19,8 @@ class NotificationSink(Sink):
         """Return how many events fit in one transaction, given that each creates one row per recipient."""
         return await notification_service.choose_batch_size(conn, events)
 
+    async def select_relevant(self, conn: Connection, events: Sequence[BusEvent]) -> Sequence[BusEvent]:
+        return await notification_service.select_notifiable(conn, events)
+
     async def handle(self, conn: Connection, events: Sequence[BusEvent]) -> None:
         await notification_service.create_notifications(conn, events)

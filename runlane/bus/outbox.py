@@ -15,6 +15,7 @@ from datetime import timedelta
 from typing import Final
 from uuid import UUID
 
+from asyncpg.pgproto import pgproto
 from sqlalchemy import update
 
 from runlane.bus.counters import OVERSIZED_EVENTS, SWALLOWED_EVENTS, UNKNOWN_EVENTS
@@ -422,6 +423,6 @@ def _to_events(row: Record) -> Iterator[BusEvent]:
     events, workspace_id, time = row["events"], row["workspace_id"], row["occurred_at"]
     first = row["last_seq"] - len(events) + 1
     for sequence, (event_id, name, subject, attributes, data) in enumerate(events, first):
-        yield BusEvent(
-            Envelope(UUID(event_id), name, workspace_id, subject, data, attributes), sequence, time
-        )
+        # The driver's subclass of UUID parses and formats ten times faster.
+        envelope = Envelope(pgproto.UUID(event_id), name, workspace_id, subject, data, attributes)
+        yield BusEvent(envelope, sequence, time)

@@ -4,32 +4,38 @@ Requires a single primary running Redis 7.0+ or Valkey 8+, and uses RESP2 replie
 command; the relay decides which events to send again.
 """
 
+import asyncio
+import math
 import re
-from collections.abc import Awaitable, Iterator, Mapping, Sequence
-from contextlib import contextmanager
+from collections.abc import AsyncIterator, Awaitable, Iterator, Mapping, Sequence
+from contextlib import asynccontextmanager, contextmanager
 from dataclasses import dataclass, field
 from datetime import UTC, datetime, timedelta
 from itertools import chain
 from typing import Any, Final, TypeAlias, cast
 from uuid import UUID
 
+import hiredis
 import orjson
 import structlog
 from redis.asyncio import Redis
+from redis.asyncio.connection import AbstractConnection
 from redis.asyncio.retry import Retry
 from redis.backoff import NoBackoff
-from redis.exceptions import ResponseError
-from redis.utils import HIREDIS_AVAILABLE
+from redis.exceptions import ExecAbortError, ResponseError
+from redis.exceptions import TimeoutError as RedisTimeoutError
 
 from runlane.core import names
 from runlane.core.errors import Invalid
-from runlane.events.wire import parse_sequence
+from runlane.events.wire import SEQUENCE_DIGITS, BusEvent, parse_sequence, to_fields
 from runlane_sdk.tls import ca_file
 
 log = structlog.get_logger(__name__)
 
 RETENTION: Final = timedelta(days=7)
 """Lifetime of the stream after its last write. Source: Event bridge, Delivery guarantees."""
+
+_RETENTION_MS: Final = int(RETENTION.total_seconds() * 1000)
 
 DLQ_MAX_LENGTH: Final = 10_000
 DLQ_RETENTION: Final = timedelta(days=30)
@@ -42,6 +48,9 @@ COMMAND_TIMEOUT_S: Final = 5.0
 
 HIGH_MEMORY_USAGE: Final = 0.9
 """The fraction of `maxmemory` from which handled entries are trimmed early."""
+
+MIN_TRANSACTION_EVENTS: Final = 20
+"""The batch size from which publishing in a transaction is worth its second round trip."""
 
 MIN_SERVER_VERSION: Final = (7, 0)
 _TRANSIENT_ERROR: Final = re.compile(r"\b(?:BUSY|MISCONF|NOREPLICAS|UNKILLABLE)\b")
@@ -82,6 +91,15 @@ end
 if accepted > 0 then redis.call('PEXPIRE', stream, ttl_ms) end
 return {accepted, last, begun, table.concat(ids, ' ')}
 """
+
+_OWN_FIELDS: Final = ("id", "subject", "sequence", "data")
+"""The fields that differ between the events of a bulk action. `_APPEND` ends with them."""
+
+# An XADD command in the Redis protocol (RESP), where `$<length>` precedes each argument.
+_APPEND: Final = (
+    "%b$2\r\nid\r\n$36\r\n%b\r\n$7\r\nsubject\r\n$%d\r\n%b\r\n"
+    f"$8\r\nsequence\r\n${SEQUENCE_DIGITS}\r\n%0{SEQUENCE_DIGITS}d\r\n$4\r\ndata\r\n$%d\r\n%b\r\n"
+).encode()
 
 # Returns 1 if the group has nothing pending, its last delivered id is ARGV[2] and the entry ARGV[3] exists.
 # If ARGV[4] is given, the group then moves to that entry, which is ARGV[4] entries later.
@@ -156,6 +174,7 @@ class PublishResult:
     is_new_stream: bool  # Whether this call wrote the stream's first entry.
     entry_ids: Sequence[str] = field(default=(), compare=False)
     """The id of the entry that was the newest before the call, then those of the accepted entries."""
+    size: int = field(default=0, compare=False)  # Bytes sent for the accepted entries.
 
 
 @dataclass(frozen=True, slots=True)
@@ -229,13 +248,7 @@ def memory_usage(info: Mapping[str, str | int]) -> float:
 
 
 async def check_server(redis: Redis) -> None:
-    """Raise `Invalid` if the server is a cluster or too old, or if hiredis is missing."""
-    if not HIREDIS_AVAILABLE:
-        raise Invalid(
-            "The Python package hiredis is missing. "
-            "Install hiredis: without it, parsing Redis replies is five times slower.",
-            code="redis.hiredis",
-        )
+    """Raise `Invalid` if the server is a cluster or too old."""
     info: Mapping[str, object] = await redis.info()
     if int(str(info.get("cluster_enabled", 0))):
         raise Invalid(
@@ -254,7 +267,8 @@ async def check_server(redis: Redis) -> None:
 class StreamPublisher:
     """Appends events to the Redis stream and trims it.
 
-    Concurrent publishers are safe, because a Lua script accepts each sequence number only once.
+    Concurrent publishers are safe, because a Lua script accepts each sequence number only once. Large batches
+    are first tried in an optimistic transaction (WATCH), which takes a third of the script's CPU time.
     """
 
     def __init__(self, redis: Redis, *, cap: int) -> None:
@@ -262,27 +276,52 @@ class StreamPublisher:
         self._cap = cap
         self._script = redis.register_script(_PUBLISH)
 
-    async def publish(
-        self, events: Sequence[tuple[int, Mapping[str, str]]], base: int | None = None
-    ) -> PublishResult:
-        """Append events, given as `(sequence number, fields)` pairs, to the Redis stream.
+    async def publish(self, events: Sequence[BusEvent], base: int | None = None) -> PublishResult:
+        """Append events to the Redis stream.
 
         Appending stops at the first event whose number is not one higher than the stream's newest.
 
         An empty stream accepts entries only if `base` gives its first sequence number. Retrying after a lost
         reply is safe: nothing is appended, and the result reports where the stream ends.
         """
-        batch = [[str(sequence), *chain.from_iterable(fields.items())] for sequence, fields in events]
-        ttl_ms = int(RETENTION.total_seconds() * 1000)
         try:
-            accepted, last, was_empty, ids = await self._script(
-                keys=[names.EVENT_STREAM], args=[base or 0, self._cap, ttl_ms, orjson.dumps(batch)]
-            )
+            if len(events) >= MIN_TRANSACTION_EVENTS and (result := await self._try_transaction(events)):
+                return result
+            return await self._run_script(events, base)
         except ResponseError as error:
             await self._delete_if_corrupt(error)
             return PublishResult(0, None, is_new_stream=False)
-        is_new_stream = bool(was_empty and accepted)
-        return PublishResult(accepted, None if last < 0 else last, is_new_stream, ids.decode().split())
+
+    async def _run_script(self, events: Sequence[BusEvent], base: int | None) -> PublishResult:
+        batch = orjson.dumps([[str(e.sequence), *chain.from_iterable(to_fields(e).items())] for e in events])
+        accepted, last, was_empty, ids = await self._script(
+            keys=[names.EVENT_STREAM], args=[base or 0, self._cap, _RETENTION_MS, batch]
+        )
+        is_new = bool(was_empty and accepted)
+        return PublishResult(accepted, None if last < 0 else last, is_new, ids.decode().split(), len(batch))
+
+    async def _try_transaction(self, events: Sequence[BusEvent]) -> PublishResult | None:
+        """Append events if they directly follow the stream's last entry and no other client interferes.
+
+        Returns None if nothing was appended.
+        """
+        first, appends = events[0].sequence, _encode_appends(events)
+        # WATCH belongs to one connection, so a reconnection must not go unnoticed.
+        async with _borrow_connection(self._redis) as connection:
+            last_id, last = await _watch_stream(connection)
+            if last != first - 1:
+                await _execute(connection, [_pack("UNWATCH")])
+                return None
+            commands = [
+                *appends,
+                _pack("XTRIM", names.EVENT_STREAM, "MAXLEN", "~", self._cap),
+                _pack("PEXPIRE", names.EVENT_STREAM, _RETENTION_MS),
+            ]
+            replies = await _execute_atomically(connection, commands)
+        if not replies:
+            return None
+        ids = [last_id, *(entry_id.decode() for entry_id in replies[: len(appends)])]
+        return PublishResult(len(appends), last + len(appends), False, ids, sum(map(len, appends)))
 
     async def get_memory_usage(self) -> float:
         return memory_usage(await self._redis.info("memory"))
@@ -327,6 +366,86 @@ class StreamPublisher:
         except ResponseError as error:
             await self._delete_if_corrupt(error)
         return None
+
+
+def _pack(*arguments: str | int) -> bytes:
+    """Encode a command in the Redis protocol."""
+    return hiredis.pack_command(arguments)  # type: ignore[arg-type]  # The stub allows only one argument.
+
+
+def _encode_appends(events: Sequence[BusEvent]) -> list[bytes]:
+    """Encode an XADD command for each event, up to the first gap in their sequence numbers.
+
+    The result equals packing `to_fields(event)`, but the fields that events share are encoded only once.
+    """
+    commands = []
+    prefixes: dict[tuple[object, ...], bytes] = {}
+    for sequence, event in enumerate(events, events[0].sequence):
+        if event.sequence != sequence:
+            break
+        envelope = event.envelope
+        key = (envelope.type, envelope.workspace_id, event.time, *envelope.attributes.items())
+        prefix = prefixes.get(key) or prefixes.setdefault(key, _encode_append_prefix(event))
+        event_id, subject = str(envelope.id).encode(), envelope.subject.encode()
+        data = orjson.dumps(envelope.data)
+        commands.append(_APPEND % (prefix, event_id, len(subject), subject, sequence, len(data), data))
+    return commands
+
+
+def _encode_append_prefix(event: BusEvent) -> bytes:
+    """Encode the start of an XADD command, which announces `_OWN_FIELDS` but does not contain them."""
+    shared = [pair for pair in to_fields(event).items() if pair[0] not in _OWN_FIELDS]
+    arguments = ("XADD", names.EVENT_STREAM, "*", *chain.from_iterable(shared))
+    count = len(arguments) + 2 * len(_OWN_FIELDS)
+    return b"*%d\r\n%b" % (count, _pack(*arguments).partition(b"\r\n")[2])
+
+
+@asynccontextmanager
+async def _borrow_connection(redis: Redis) -> AsyncIterator[AbstractConnection]:
+    """Take a connection from the pool. After an error it is closed, which discards its unread replies."""
+    connection = await redis.connection_pool.get_connection()  # type: ignore[no-untyped-call]
+    try:
+        yield connection
+    except BaseException:
+        await connection.disconnect(nowait=True)
+        raise
+    finally:
+        await redis.connection_pool.release(connection)
+
+
+async def _watch_stream(connection: AbstractConnection) -> tuple[str, int | None]:
+    """Watch the event stream for changes, and return the id and sequence number of its last entry."""
+    commands = [("WATCH", names.EVENT_STREAM), ("XREVRANGE", names.EVENT_STREAM, "+", "-", "COUNT", "1")]
+    for entry_id, values in await _execute(connection, [_pack(*command) for command in commands]):
+        return entry_id.decode(), parse_sequence(dict(zip(values[::2], values[1::2], strict=True)))
+    return "0-0", None
+
+
+async def _execute_atomically(connection: AbstractConnection, commands: Sequence[bytes]) -> list[Any]:
+    """Run encoded commands in a transaction. Return their replies, or none if Redis discarded it."""
+    try:
+        replies = await _execute(connection, [_pack("MULTI"), *commands, _pack("EXEC")])
+    except ExecAbortError:
+        return []
+    for reply in replies or ():
+        if isinstance(reply, ResponseError):
+            raise reply
+    return replies or []
+
+
+async def _execute(connection: AbstractConnection, commands: Sequence[bytes]) -> Any:
+    """Send encoded commands in one request and return the last reply. The first error reply is raised.
+
+    redis-py's pipeline is not used, because it encodes commands in Python and starts a timer for each reply.
+    """
+    await connection.send_packed_command(b"".join(commands))
+    try:
+        async with asyncio.timeout(COMMAND_TIMEOUT_S):
+            for _ in commands:
+                reply = await connection.read_response(timeout=math.inf)
+    except TimeoutError:
+        raise RedisTimeoutError(f"Redis did not reply within {COMMAND_TIMEOUT_S:g} seconds.") from None
+    return reply
 
 
 class LaneReader:

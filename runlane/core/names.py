@@ -5,9 +5,10 @@ Each is defined only here, so that its producers and consumers are easy to find.
 
 import re
 from collections.abc import Callable
+from hashlib import sha1
 from typing import Final
 from urllib.parse import quote
-from uuid import UUID, uuid5
+from uuid import UUID
 
 from runlane.core.errors import Invalid
 
@@ -115,7 +116,9 @@ WORK_ID_PREFIX: Final = "work_item:"
 HANDLER_MARKER_ENV: Final = "RUNLANE_HANDLERS"
 """Environment variable that identifies a handler process and its descendants."""
 
-_EVENT_NAMESPACE: Final = UUID("6f0c6a1e-5d0b-5c56-9d42-3f2a55b0a9d1")
+_EVENT_NAMESPACE: Final = UUID("6f0c6a1e-5d0b-5c56-9d42-3f2a55b0a9d1").bytes
+_UUID_HASH_BITS: Final = 0xFFFFFFFF_FFFF_0FFF_3FFF_FFFFFFFFFFFF
+_UUID_VERSION_5: Final = 0x00000000_0000_5000_8000_000000000000  # Includes the variant (RFC 9562).
 
 
 def validate_resource_name(name: str) -> None:
@@ -277,4 +280,6 @@ def event_id(event_type: str, subject: str, ordinal: int | str = 0) -> UUID:
 
     `ordinal` distinguishes occurrences for the same subject, such as the attempts of a job.
     """
-    return uuid5(_EVENT_NAMESPACE, f"{event_type}/{subject}/{ordinal}")
+    # Equal to `uuid.uuid5`, in two thirds of the time.
+    digest = sha1(_EVENT_NAMESPACE + f"{event_type}/{subject}/{ordinal}".encode(), usedforsecurity=False)
+    return UUID(int=int.from_bytes(digest.digest()[:16]) & _UUID_HASH_BITS | _UUID_VERSION_5)

@@ -1,7 +1,7 @@
 """The event contract: catalog, payloads, policies, envelopes and redaction. This package does no I/O."""
 
 from runlane.events.catalog import EVENT_CATALOG, EVENT_POLICY, LEAVES, find_leaf, require_publishable
-from runlane.events.envelope import Actor, Envelope, envelope
+from runlane.events.envelope import TEMPLATE_ID, Actor, Envelope, copy_envelope, envelope
 from runlane.events.leaf import Leaf
 from runlane.events.payloads.base import EVENT_SCHEMA_VERSION
 from runlane.events.policy import SUBSCRIPTIONS, EventPolicy, Lane, Severity, is_subscribed
@@ -16,6 +16,7 @@ __all__ = [
     "EVENT_SCHEMA_VERSION",
     "LEAVES",
     "SUBSCRIPTIONS",
+    "TEMPLATE_ID",
     "Actor",
     "BusEvent",
     "Envelope",
@@ -24,6 +25,7 @@ __all__ = [
     "Leaf",
     "Redaction",
     "Severity",
+    "copy_envelope",
     "envelope",
     "find_leaf",
     "is_subscribed",

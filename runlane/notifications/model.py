@@ -15,6 +15,7 @@ from runlane.events import EVENT_POLICY, BusEvent, Lane, Severity, is_subscribed
 from runlane.events.digests import DIGEST_THRESHOLD, get_severity, severities_from
 
 DEFAULT_RULE: Final = "default"
+DEFAULT_MIN_SEVERITY: Final = Severity.MEDIUM
 
 DIGEST_IDLE: Final = timedelta(minutes=1)
 """A digest closes when it has received no event for this long."""
@@ -48,7 +49,7 @@ class RoutingRule:
 
     name: str
     types: tuple[str, ...] = ()
-    min_severity: Severity = Severity.MEDIUM
+    min_severity: Severity = DEFAULT_MIN_SEVERITY
     target_id: UUID | None = None
     group_id: UUID | None = None
     recipients: tuple[str, ...] = ()
@@ -171,6 +172,8 @@ def count_within_row_limit(events: Sequence[BusEvent], sizes: Mapping[UUID, int]
     The first event is always included. `sizes` has the number of recipients per workspace. Events that are
     added to an existing summary notification create no rows.
     """
+    if len(events) * max(sizes.values(), default=0) <= max_rows:
+        return len(events)
     rows, counts = 0, Counter[tuple[UUID, str]]()
     for index, event in enumerate(events):
         key = (event.envelope.workspace_id, digest_key(event))

@@ -2,13 +2,13 @@
 """Storage of notification rules, mutes and members' preferences."""
 
 from collections import defaultdict
-from collections.abc import Sequence
+from collections.abc import Collection, Sequence
 from dataclasses import dataclass, replace
 from datetime import datetime, timedelta
 from typing import Final
 from uuid import UUID
 
-from sqlalchemy import any_, bindparam, delete, select, update
+from sqlalchemy import any_, bindparam, delete, func, select, update
 from sqlalchemy.dialects.postgresql import ARRAY, insert
 
 from runlane.bus.audit import AuditAction, AuditContext, AuditEntry, record_audit
@@ -87,6 +87,11 @@ _RULES: Final = (
     .where(notification_rules.c.workspace_id == _ANY_WORKSPACE)
     .order_by("workspace_id", "name")
 )
+_OLDEST_RULE_TIMES: Final = (
+    select(notification_rules.c.workspace_id, func.min(notification_rules.c.created_at))
+    .where(notification_rules.c.workspace_id == _ANY_WORKSPACE)
+    .group_by(notification_rules.c.workspace_id)
+)
 _ACTIVE_MUTES: Final = (
     select(notification_mutes.c.workspace_id, *_MUTE_COLUMNS)
     .where(notification_mutes.c.workspace_id == _ANY_WORKSPACE, _IS_ACTIVE_MUTE)
@@ -143,6 +148,12 @@ async def count_recipients(conn: Connection, workspace_ids: Sequence[UUID]) -> d
     """Count the eligible recipients per workspace, omitting workspaces that have none."""
     rows = await conn.fetch(_COUNT_RECIPIENTS, workspace_ids, RECIPIENT_SCOPES)
     return {row["workspace_id"]: row["size"] for row in rows}
+
+
+async def get_oldest_rule_times(conn: Connection, workspace_ids: Collection[UUID]) -> dict[UUID, datetime]:
+    """Return the creation time of the oldest rule of each workspace that has one."""
+    rows = await query.fetch_records(conn, _OLDEST_RULE_TIMES, workspace_ids=list(workspace_ids))
+    return {row[0]: row[1] for row in rows}
 
 
 async def list_rules(conn: Connection, workspace_id: UUID) -> list[RuleRow]:

@@ -28,10 +28,12 @@ from runlane.events.digests import (
     SEVERITY_ORDER,
     count_individual,
     get_severity,
+    severities_from,
 )
 from runlane.events.payloads.delivery import NotificationPayload
 from runlane.notifications.model import (
     BULK_DIGEST_IDLE,
+    DEFAULT_MIN_SEVERITY,
     DIGEST_IDLE,
     MAX_DIGEST_AGE,
     MAX_DIGEST_IDS,
@@ -44,7 +46,7 @@ from runlane.notifications.model import (
     is_own_dead_letter,
     select_recipients,
 )
-from runlane.notifications.rules import count_recipients, load_audiences
+from runlane.notifications.rules import count_recipients, get_oldest_rule_times, load_audiences
 from runlane.registry.targets.selection import in_group_sql
 from runlane.workspaces.api_keys import MAX_RECIPIENTS
 
@@ -225,6 +227,21 @@ async def choose_batch_size(conn: Connection, events: Sequence[BusEvent]) -> int
     """Return how many of `events`, from the first on, create at most `MAX_ROWS_PER_BATCH` notifications."""
     sizes = await count_recipients(conn, sorted({event.envelope.workspace_id for event in events}))
     return count_within_row_limit(events, sizes, MAX_ROWS_PER_BATCH)
+
+
+async def select_notifiable(conn: Connection, events: Sequence[BusEvent]) -> list[BusEvent]:
+    """Leave out the events that are too minor for the default rule and older than all other rules.
+
+    An event that is left out once is always left out, because later rules are newer still.
+    """
+    since = await get_oldest_rule_times(conn, {event.envelope.workspace_id for event in events})
+    default_severities = severities_from(DEFAULT_MIN_SEVERITY)
+    return [
+        event
+        for event in events
+        if get_severity(event.envelope.type, event.envelope.data) in default_severities
+        or ((start := since.get(event.envelope.workspace_id)) and event.time >= start)
+    ]
 
 
 async def create_notifications(conn: Connection, events: Sequence[BusEvent]) -> None:

@@ -129,13 +129,14 @@ def count_events(events: Iterable[BusEvent]) -> Counter[CounterKey]:
 
     Raises `event.malformed` for an event about a finding without a valid severity.
     """
+    by_time = Counter(
+        (event.envelope.workspace_id, event.time, _counter_name(event.envelope))
+        for event in events
+        if event.envelope.type in EVENT_COUNTERS
+    )
     counts: Counter[CounterKey] = Counter()
-    for event in events:
-        envelope = event.envelope
-        if envelope.type in EVENT_COUNTERS:
-            counts[
-                CounterKey(envelope.workspace_id, event.time.astimezone(UTC).date(), _counter_name(envelope))
-            ] += 1
+    for (workspace_id, time, metric), count in by_time.items():
+        counts[CounterKey(workspace_id, time.astimezone(UTC).date(), metric)] += count
     return counts
 
 

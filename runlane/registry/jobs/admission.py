@@ -22,7 +22,7 @@ from runlane.bus import outbox
 from runlane.core import names
 from runlane.db import locks
 from runlane.db.connection import Connection, Record
-from runlane.events import EVENT_CATALOG, Envelope, envelope
+from runlane.events import EVENT_CATALOG, TEMPLATE_ID, Envelope, copy_envelope, envelope
 from runlane.events.payloads.scanning import JobCreated
 from runlane.registry.definitions import trigger_queue
 from runlane.registry.definitions.trigger_queue import DiscoverySource
@@ -219,7 +219,7 @@ async def admit_chunk(conn: Connection, run_id: UUID, step_id: str) -> Admission
     if step["is_unprepared"]:
         await _prepare(conn, run_id, _PREPARE_BY_ID, [subject["target_id"] for subject in subjects])
     created = await _insert(conn, step, subjects) if subjects else []
-    await outbox.insert(conn, [_build_created_event(step, row) for row in created])
+    await outbox.insert(conn, _build_created_events(step, created))
     if step["has_exclusions"]:
         await exclusions.skip_excluded(conn, [row["id"] for row in created])
     is_done = len(subjects) < CHUNK_SIZE
@@ -270,19 +270,28 @@ async def _insert(conn: Connection, step: Record, rows: list[Record]) -> list[Re
     )
 
 
-def _build_created_event(step: Record, row: Record) -> Envelope:
-    return envelope(
-        EVENT_CATALOG.job.created,
-        JobCreated(
+def _build_created_events(step: Record, rows: Sequence[Record]) -> list[Envelope]:
+    payload = JobCreated(
+        job_id=TEMPLATE_ID,
+        run_id=step["run_id"],
+        step_id=step["step_id"],
+        tool_id=step["tool_id"],
+        attempt=0,
+        category=step["category"],
+        target_id=TEMPLATE_ID,
+        asset_id=TEMPLATE_ID,
+    )
+    subject = names.job_subject(TEMPLATE_ID)
+    template = envelope(
+        EVENT_CATALOG.job.created, payload, workspace_id=step["workspace_id"], subject=subject
+    )
+    return [
+        copy_envelope(
+            template,
+            names.job_subject(row["id"]),
             job_id=row["id"],
-            run_id=step["run_id"],
-            step_id=step["step_id"],
-            tool_id=step["tool_id"],
-            attempt=0,
-            category=step["category"],
             target_id=row["target_id"],
             asset_id=row["asset_id"],
-        ),
-        workspace_id=step["workspace_id"],
-        subject=names.job_subject(row["id"]),
-    )
+        )
+        for row in rows
+    ]

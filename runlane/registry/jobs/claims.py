@@ -11,6 +11,7 @@ import math
 from collections.abc import Collection, Mapping, Sequence
 from dataclasses import dataclass, field, replace
 from datetime import timedelta
+from functools import lru_cache
 from uuid import UUID
 
 from sqlalchemy import bindparam, select
@@ -24,7 +25,7 @@ from runlane.db import locks, query
 from runlane.db.connection import Connection, Record
 from runlane.db.crud import require_found
 from runlane.db.tables import dispatches
-from runlane.events import EVENT_CATALOG, Envelope, envelope
+from runlane.events import EVENT_CATALOG, TEMPLATE_ID, Envelope, copy_envelope, envelope
 from runlane.events.payloads.scanning import JobStarted
 from runlane.registry.definitions import connectors
 from runlane.registry.inventory.assets import list_known_names
@@ -344,20 +345,27 @@ async def _build_result(
 
 
 def _build_started_event(row: Record, worker_id: UUID) -> Envelope:
-    return envelope(
-        EVENT_CATALOG.job.started,
-        JobStarted(
-            job_id=row["id"],
-            run_id=row["run_id"],
-            step_id=row["step_id"],
-            tool_id=row["tool_id"],
-            attempt=row["attempt"],
-            worker_id=worker_id,
-        ),
-        workspace_id=row["workspace_id"],
-        subject=names.job_subject(row["id"]),
-        ordinal=row["attempt"],
+    job_id, attempt = row["id"], row["attempt"]
+    template = _build_started_template(
+        row["workspace_id"], row["run_id"], row["step_id"], row["tool_id"], attempt, worker_id
     )
+    return copy_envelope(template, names.job_subject(job_id), attempt, job_id=job_id)
+
+
+@lru_cache
+def _build_started_template(
+    workspace_id: UUID, run_id: UUID, step_id: str, tool_id: str, attempt: int, worker_id: UUID
+) -> Envelope:
+    payload = JobStarted(
+        job_id=TEMPLATE_ID,
+        run_id=run_id,
+        step_id=step_id,
+        tool_id=tool_id,
+        attempt=attempt,
+        worker_id=worker_id,
+    )
+    subject = names.job_subject(TEMPLATE_ID)
+    return envelope(EVENT_CATALOG.job.started, payload, workspace_id=workspace_id, subject=subject)
 
 
 async def attach_secrets(

@@ -6,6 +6,7 @@ its jobs failed or was skipped after an upstream failure. A target with a job th
 final event. The events carry the cause `run`, so that users are not notified once per target.
 """
 
+from functools import cache
 from typing import Final
 from uuid import UUID
 
@@ -17,7 +18,7 @@ from runlane.core import names
 from runlane.db import locks, query
 from runlane.db.connection import Connection, Record
 from runlane.db.tables import job_histories, pending_scan_events, projects
-from runlane.events import EVENT_CATALOG, Envelope, envelope
+from runlane.events import EVENT_CATALOG, TEMPLATE_ID, Envelope, copy_envelope, envelope
 from runlane.events.payloads.automation import ProjectRun
 from runlane.events.payloads.inventory import TargetScanPayload
 from runlane.registry.lifecycle.events import CAUSE_RUN, CAUSE_SCOPE
@@ -107,7 +108,7 @@ async def emit_scan_events(conn: Connection) -> bool:
         return False
     rows = await conn.fetch(_NEXT_TARGETS, run["run_id"], run["after_id"], TARGETS_PER_CHUNK)
     scanned = rows if run["is_start"] or not rows else await _count_jobs(conn, run["run_id"], rows)
-    await outbox.insert(conn, [_scan_event(run, row) for row in scanned])
+    await outbox.insert(conn, _build_scan_events(run, scanned))
     key = {"run_id": run["run_id"], "is_start": run["is_start"]}
     if len(rows) < TARGETS_PER_CHUNK:
         await query.execute(conn, delete(pending_scan_events).filter_by(**key))
@@ -130,16 +131,31 @@ async def _count_jobs(conn: Connection, run_id: UUID, targets: list[Record]) -> 
     return [row for row in rows if row["completed"] + row["failed"] and not row["cancelled"]]
 
 
-def _scan_event(run: Record, counts: Record) -> Envelope:
-    failures = [f"{counts[status]} {status}" for status in ("failed", "skipped") if counts.get(status)]
-    reason = f"{' and '.join(failures)} out of {counts['jobs']} jobs" if failures else None
-    ended = EVENT_CATALOG.target.scan.failed if reason else EVENT_CATALOG.target.scan.completed
-    return envelope(
-        EVENT_CATALOG.target.scan.started if run["is_start"] else ended,
-        TargetScanPayload(target_id=counts["target_id"], run_id=run["run_id"], reason=reason),
-        workspace_id=run["workspace_id"],
-        subject=names.target_subject(counts["target_id"]),
-        ordinal=str(run["run_id"]),
-        cause=CAUSE_RUN,
-        hops=run["hops"],
-    )
+def _build_scan_events(run: Record, targets: list[Record]) -> list[Envelope]:
+    leaves = EVENT_CATALOG.target.scan
+    run_id = str(run["run_id"])
+
+    @cache
+    def build_template(reason: str | None) -> Envelope:
+        ended = leaves.failed if reason else leaves.completed
+        return envelope(
+            leaves.started if run["is_start"] else ended,
+            TargetScanPayload(target_id=TEMPLATE_ID, run_id=run["run_id"], reason=reason),
+            workspace_id=run["workspace_id"],
+            subject=names.target_subject(TEMPLATE_ID),
+            cause=CAUSE_RUN,
+            hops=run["hops"],
+        )
+
+    events = []
+    for row in targets:
+        template, target_id = build_template(_describe_failures(row)), row["target_id"]
+        events.append(copy_envelope(template, names.target_subject(target_id), run_id, target_id=target_id))
+    return events
+
+
+def _describe_failures(counts: Record) -> str | None:
+    if not (counts.get("failed") or counts.get("skipped")):
+        return None
+    failures = [f"{counts[status]} {status}" for status in ("failed", "skipped") if counts[status]]
+    return f"{' and '.join(failures)} out of {counts['jobs']} jobs"

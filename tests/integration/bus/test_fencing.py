@@ -69,7 +69,7 @@ class ReplyDroppingProxy:
             while request := await reader.read(65_536):
                 upstream_writer.write(request)
                 reply = await upstream_reader.read(65_536)
-                if b"EVALSHA" in request and self.left and not reply.startswith(b"-"):
+                if (b"EVALSHA" in request or b"EXEC" in request) and self.left and not reply.startswith(b"-"):
                     self.left -= 1
                     return
                 writer.write(reply)
@@ -81,9 +81,16 @@ class ReplyDroppingProxy:
             writer.close()
 
 
+@pytest.mark.parametrize("min_transaction_events", [1, 100])
 async def test_lost_publish_reply_causes_no_duplicates(
-    pool: Pool, redis: Redis, settings: Settings, workspace_id: UUID
+    pool: Pool,
+    redis: Redis,
+    settings: Settings,
+    workspace_id: UUID,
+    monkeypatch: pytest.MonkeyPatch,
+    min_transaction_events: int,
 ) -> None:
+    monkeypatch.setattr("runlane.bus.stream.MIN_TRANSACTION_EVENTS", min_transaction_events)
     proxy = ReplyDroppingProxy(settings.redis_url, times=3)
 
     async with proxy.open() as url:

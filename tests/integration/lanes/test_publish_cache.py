@@ -24,7 +24,7 @@ from runlane.core import names
 from runlane.db.connection import Connection, Pool
 from runlane.db.errors import DRIVER_ERRORS
 from runlane.events import BusEvent, Envelope
-from runlane.events.wire import decode, to_fields
+from runlane.events.wire import decode
 from runlane.settings import Settings
 from tests.support.bus.event_bus import (
     CAP,
@@ -203,8 +203,7 @@ async def test_cached_events_do_not_replace_those_published_after_a_failover(
     async with bus.pool.acquire() as conn, conn.transaction():
         sequenced = await outbox.assign_sequences(conn, 3)
         assert sequenced is not None
-        batch = [(event.sequence, to_fields(event)) for event in sequenced.events]
-        await stream.StreamPublisher(redis, cap=CAP).publish(batch, kept + 1)
+        await stream.StreamPublisher(redis, cap=CAP).publish(sequenced.events, kept + 1)
         await outbox.mark_published(conn, kept + 3)
 
     await bus.consume(kept + 3)

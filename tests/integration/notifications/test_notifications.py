@@ -67,6 +67,28 @@ async def test_each_recipient_is_notified_once_despite_lane_restarts(
     assert created == 240
 
 
+async def test_minor_events_are_relevant_only_from_the_first_rule_on(pool: Pool, workspace_id: UUID) -> None:
+    other_id = await insert_workspace(pool, "other")
+    async with pool.acquire() as conn:
+        created_at = await conn.fetchval(
+            """INSERT INTO notification_rules (workspace_id, name, min_severity) VALUES ($1, 'all', 'info')
+               RETURNING created_at""",
+            workspace_id,
+        )
+        earlier = created_at - timedelta(seconds=1)
+        relevant = [
+            BusEvent(failed(workspace_id), 1, earlier),
+            BusEvent(failed(other_id), 2, created_at),
+            BusEvent(cancelled(workspace_id, uuid4()), 3, created_at),
+        ]
+        ignored = [
+            BusEvent(cancelled(workspace_id, uuid4()), 4, earlier),
+            BusEvent(cancelled(other_id, uuid4()), 5, created_at),
+        ]
+
+        assert await NotificationSink().select_relevant(conn, [*relevant, *ignored]) == relevant
+
+
 @pytest.mark.slow
 async def test_cancelling_a_large_run_creates_one_digest_per_recipient(
     pool: Pool, settings: Settings, workspace_id: UUID

@@ -2,12 +2,23 @@
 
 from dataclasses import replace
 from datetime import UTC, datetime
-from uuid import UUID
+from uuid import UUID, uuid5
 
 import pytest
 
+from runlane.core import names
 from runlane.core.errors import Defect, Invalid
-from runlane.events import EVENT_CATALOG, Actor, BusEvent, envelope
+from runlane.events import (
+    EVENT_CATALOG,
+    TEMPLATE_ID,
+    Actor,
+    BusEvent,
+    Envelope,
+    Redaction,
+    copy_envelope,
+    envelope,
+    use_redaction,
+)
 from runlane.events.payloads import base, scanning
 from runlane.events.wire import decode, parse_sequence, to_fields, validate
 
@@ -32,6 +43,47 @@ def test_event_id_depends_on_the_ordinal_but_not_the_payload() -> None:
 
     assert first.id == again.id
     assert first.id != other.id
+
+
+def test_event_id_is_a_name_based_uuid() -> None:
+    namespace = UUID("6f0c6a1e-5d0b-5c56-9d42-3f2a55b0a9d1")
+
+    for ordinal in (*range(50), "é"):
+        expected = uuid5(namespace, f"job.failed/{SUBJECT}/{ordinal}")
+        assert names.event_id("job.failed", SUBJECT, ordinal) == expected
+
+
+def created(job_id: UUID, asset_id: UUID | None, ordinal: int = 0) -> Envelope:
+    payload = scanning.JobCreated(
+        job_id=job_id, run_id=WORKSPACE, step_id="password=hunter2", tool_id="noop", attempt=0,
+        category="probe", target_id=None, asset_id=asset_id,
+    )  # fmt: skip
+    leaf, subject = EVENT_CATALOG.job.created, f"job/{job_id}"
+    return envelope(leaf, payload, workspace_id=WORKSPACE, subject=subject, ordinal=ordinal, cause="run")
+
+
+@pytest.mark.parametrize("mode", Redaction)
+@pytest.mark.parametrize("asset_id", [None, WORKSPACE])
+def test_copy_equals_the_event_built_directly(mode: Redaction, asset_id: UUID | None) -> None:
+    use_redaction(mode)
+    try:
+        template = created(TEMPLATE_ID, TEMPLATE_ID)
+        copy = copy_envelope(template, SUBJECT, 3, job_id=JOB, asset_id=asset_id)
+
+        assert copy == created(JOB, asset_id, 3)
+        assert template == created(TEMPLATE_ID, TEMPLATE_ID)
+        assert "hunter2" not in str(copy)
+    finally:
+        use_redaction(Redaction.PRECISE)
+
+
+def test_copy_rejects_an_unknown_field_and_an_invalid_subject() -> None:
+    template = created(TEMPLATE_ID, None)
+
+    with pytest.raises(Defect, match="worker_id"):
+        copy_envelope(template, SUBJECT, worker_id=JOB)
+    with pytest.raises(Defect, match="Invalid subject"):
+        copy_envelope(template, "job/a b")
 
 
 def test_data_is_plain_json() -> None:

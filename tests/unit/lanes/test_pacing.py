@@ -11,6 +11,7 @@ from lanes.relays.backpressure import (
     MAX_LEAD,
     MAX_PACE_TIME,
     MAX_PACED_LAG,
+    PACED_LIMIT,
     READ_LIMIT,
     HoldReason,
     Pacer,
@@ -71,7 +72,7 @@ def test_very_slow_lane_is_soon_left_behind(per_s: float) -> None:
         simulation.run(1)
 
     assert simulation.now <= 1.2 * MAX_PACED_LAG / (
-        READ_LIMIT / (MAX_PACE_TIME.total_seconds() + STEP_S) - per_s
+        PACED_LIMIT / (MAX_PACE_TIME.total_seconds() + STEP_S) - per_s
     )
     assert simulation.run(1) >= READ_LIMIT / STEP_S
 
