@@ -370,7 +370,7 @@ class StreamPublisher:
 
 def _pack(*arguments: str | int) -> bytes:
     """Encode a command in the Redis protocol."""
-    return hiredis.pack_command(arguments)  # type: ignore[arg-type]  # The stub allows only one argument.
+    return cast("bytes", hiredis.pack_command(cast("Any", arguments)))  # The stub allows only one argument.
 
 
 def _encode_appends(events: Sequence[BusEvent]) -> list[bytes]:
