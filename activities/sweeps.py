@@ -297,7 +297,10 @@ class SweepActivities:
         return _page_result(found, SweepCounts(len(found), len(found) - failed, failed))
 
     async def _remove_screenshots(self, cursor: str) -> SweepPartResult:
-        """Delete old screenshots that no row refers to. Recent ones may still be waiting to be merged."""
+        """Delete old screenshots from object storage that no database row refers to.
+
+        Recent ones are kept, because their rows may not have been written yet.
+        """
         objects = await self._screenshots.list_page(cursor, PAGE_SIZE)
         async with self._pool.acquire() as conn:
             cutoff = await retention.days_ago(conn, self._periods.results_days)

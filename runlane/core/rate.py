@@ -75,7 +75,7 @@ class RateAllocator:
         )
 
     def allocate(self, keys: Sequence[Hashable]) -> int | None:
-        """Grant a job a rate per second, and subtract it from each of the limits in `keys`.
+        """Grant a job its packets or requests per second, subtracting them from each limit in `keys`.
 
         Returns the rate, which is 0 if the job must wait and None if no limit applies.
         """

@@ -28,7 +28,7 @@ _FAILURE_SUFFIXES: Final = ("failed", "timed_out", "rejected")
 
 
 def outbound_body(event: BusEvent) -> dict[str, Scrubbed]:
-    """Build the outbound body of an event, redacting its data again. The result is deterministic."""
+    """Build the body that integrations receive for an event, with its data redacted. It is deterministic."""
     envelope = event.envelope
     data = scrub(envelope.data)
     kind, _, resource_id = envelope.subject.partition("/")

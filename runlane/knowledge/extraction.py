@@ -198,7 +198,7 @@ class _ProseReader:
         return bundle
 
     def _before(self, position: int) -> str:
-        """Return the last few words of the sentence up to a position."""
+        """Return the last few words before the offset `position`, within the same sentence."""
         start = max(at for at in self._breaks if at <= position)
         return self.node.text[max(start, position - _CONTEXT_LENGTH) : position]
 

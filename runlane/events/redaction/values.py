@@ -72,7 +72,10 @@ def _is_ordinary(value: str) -> bool:
 
 
 def find_value(text: str, start: int, is_secret: ValuePredicate) -> Span | None:
-    """Return the span of the value at `start`, without its quotes, or None unless `is_secret` accepts it."""
+    """Return the span of the value that begins at offset `start`, without its quotes.
+
+    Returns None if `is_secret` says that the value is not a secret.
+    """
     if is_secret is is_anything and text.startswith(("{", "[", "("), start):
         return start, _find_closing_bracket(text, start)
     head = _VALUE.match(text, start, start + MAX_INSPECTED_LENGTH)

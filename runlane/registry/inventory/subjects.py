@@ -135,7 +135,7 @@ async def fetch_job_addresses(conn: Connection, jobs: Sequence[MergeJob]) -> dic
 def filter_own_records(
     chunk: Iterable[tuple[MergeJob, RecordT]], assets: Mapping[UUID, PinnedAsset], tracker: MergeTracker
 ) -> Iterator[tuple[UUID, MergeJob, RecordT]]:
-    """Yield `(asset_id, job, record)` for each record about the host that its job scanned.
+    """Yield `(asset_id, job, record)` for each scan record whose host is the one that its job scanned.
 
     Records about other hosts are skipped and counted in `tracker`.
     """
