@@ -16,6 +16,8 @@ from dataclasses import replace
 from itertools import count
 from typing import Final
 
+import orjson
+
 from runlane.core.json_values import JsonValue
 from runlane.probes.job import BadInput, EgressDenied, ProbeJob, ProbeOutcome, ProbeResult, RunJob, parse_job
 from runlane.probes.resolver import DnsLookupError, DnsTimeout
@@ -78,7 +80,7 @@ class _Stream:
 
     def _accept(self, line: bytes, group: asyncio.TaskGroup) -> None:
         try:
-            message: JsonValue = json.loads(line)
+            message: JsonValue = _decode(line)
         except (ValueError, RecursionError):
             message = None
         fields = message if isinstance(message, dict) else {}
@@ -138,6 +140,22 @@ class _Stream:
             await self._output.write({"tick": number})
 
 
+def _decode(line: bytes) -> JsonValue:
+    value: JsonValue
+    try:
+        value = orjson.loads(line)
+    except orjson.JSONDecodeError:
+        value = json.loads(line)  # It accepts lone surrogates and NaN, so that their job can be rejected.
+    return value
+
+
+def _encode(message: Mapping[str, object]) -> bytes:
+    try:
+        return orjson.dumps(message)
+    except orjson.JSONEncodeError:  # Lone surrogates or huge integers.
+        return json.dumps(message, separators=(",", ":")).encode()
+
+
 def _classify_error(error: Exception) -> ProbeResult:
     while isinstance(error, ExceptionGroup):
         error = error.exceptions[0]
@@ -183,7 +201,7 @@ class _Output:
 
     def put(self, message: Mapping[str, object]) -> bool:
         """Queue an output line without waiting. Return False if it is too long and was dropped."""
-        line = json.dumps(message, separators=(",", ":")).encode() + b"\n"
+        line = _encode(message) + b"\n"
         if len(line) > self._max_line_bytes:
             sys.stderr.write(
                 f"Dropped an output line of {len(line)} bytes; the limit is {self._max_line_bytes}.\n"

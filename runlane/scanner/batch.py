@@ -4,7 +4,7 @@ import asyncio
 from abc import ABC, abstractmethod
 from collections.abc import Callable, Mapping
 from contextlib import AsyncExitStack
-from dataclasses import dataclass, field, replace
+from dataclasses import dataclass, field
 from typing import Final
 
 import structlog
@@ -142,7 +142,6 @@ class ProbeBatch(ToolBatch):
         self._argv = ProbeArgv(
             spec.tool.name, spec.options if spec.redacted_options is None else spec.redacted_options
         )
-        self._jobs = {job.job_id: job for job in spec.jobs}
         self._child: ChildProcess | None = None
         self._last_output_at = self._loop.time()
         self._is_silent = False
@@ -155,14 +154,6 @@ class ProbeBatch(ToolBatch):
     @property
     def is_alive(self) -> bool:
         return self._loop.time() - self._last_output_at < _LIVENESS_WINDOW_S
-
-    def take_finished(self) -> list[AttemptResult]:
-        return [self._with_argv(result) for result in self._tracker.take_finished()]
-
-    def _with_argv(self, result: AttemptResult) -> AttemptResult:
-        if result.outcome is Outcome.REJECTED:
-            return result  # No process was started.
-        return replace(result, argv=self._argv.build(self._jobs[result.job_id]))
 
     async def run(self) -> None:
         while not (self._tracker.is_done or self._is_stopped or self._launcher_losses >= MAX_LAUNCHER_LOSSES):
@@ -183,7 +174,8 @@ class ProbeBatch(ToolBatch):
 
     async def _start_child(self) -> ChildProcess:
         spec = self._child_spec()
-        child = self._launcher.take_idle(self._reuse_key, spec.timeout_s - _REUSE_WINDOW_S)
+        timeout_s = spec.timeout_s - _REUSE_WINDOW_S
+        child = await self._launcher.wait_for_idle(self._reuse_key, timeout_s) if self._is_reusable else None
         if child is None:
             return await self._launcher.launch_with_retries(spec)
         child.stdin.write(encode_mark(spec.attempt))
@@ -212,7 +204,7 @@ class ProbeBatch(ToolBatch):
         """
         self._child = child
         self._last_output_at = self._loop.time()
-        self._tracker.start_child(self._last_output_at)
+        self._tracker.start_child(self._last_output_at, self._argv.build)
         if self._is_stopped:
             return None
         # Do not await the write: a child that ignores stdin must not block us from reading its output.

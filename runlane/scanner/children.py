@@ -5,13 +5,14 @@ This module starts them, reads their output and kills them.
 
 import asyncio
 import json
+import math
 import os
 import socket
 import subprocess
 import tempfile
 from collections import deque
 from collections.abc import AsyncIterator, Callable, Hashable, Iterator, Mapping, Sequence
-from contextlib import contextmanager
+from contextlib import contextmanager, suppress
 from dataclasses import asdict, dataclass, field
 from io import FileIO
 from typing import Final, Self
@@ -38,6 +39,9 @@ IDLE_TIMEOUT_S: Final = 1.0
 """How long a child without work is kept for reuse."""
 
 MAX_IDLE_CHILDREN: Final = 32
+
+START_INTERVAL_S: Final = 0.1
+"""The longest time between two starts of interchangeable children while batches are waiting for one."""
 
 log = structlog.get_logger(__name__)
 
@@ -265,6 +269,16 @@ class ChildProcess:
         self._pipes.schedule_eof()
 
 
+@dataclass(slots=True)
+class _StartPacing:
+    """The time between the starts of interchangeable children."""
+
+    interval_s: float
+    last_start_at: float = -math.inf
+    first_in_line: asyncio.Lock = field(default_factory=asyncio.Lock)
+    released: asyncio.Event = field(default_factory=asyncio.Event)
+
+
 class Launcher:
     """A client of the launcher, the long-lived process that starts scan tools.
 
@@ -275,6 +289,7 @@ class Launcher:
         self._connection: _Connection | None = None
         self._starting = asyncio.Lock()
         self._idle: dict[ChildProcess, tuple[Hashable, asyncio.TimerHandle]] = {}
+        self._pacing: dict[Hashable, _StartPacing] = {}
 
     async def launch(self, spec: ChildSpec) -> ChildProcess:
         """Start a child process.
@@ -302,12 +317,39 @@ class Launcher:
             IDLE_TIMEOUT_S, lambda: self._remove_idle(child).close()
         )
         self._idle[child] = key, timer
+        if pacing := self._pacing.get(key):
+            pacing.interval_s = START_INTERVAL_S
+            pacing.released.set()
 
-    def take_idle(self, key: Hashable, timeout_s: float) -> ChildProcess | None:
-        """Remove and return an idle child process that `keep_idle` stored under `key`, or return None.
+    async def wait_for_idle(self, key: Hashable, timeout_s: float) -> ChildProcess | None:
+        """Take a child that `keep_idle` stored under `key`, or return None if the caller should start one.
 
-        A process with less than `timeout_s` left before its time limit is not returned.
+        Starts are spaced out, so that a burst of short batches shares a few children. The interval halves
+        with each start until a child is released, which delays a burst of long batches by less than twice
+        `START_INTERVAL_S`. A child with less than `timeout_s` left before its time limit is not returned.
         """
+        loop = asyncio.get_running_loop()
+        pacing = self._get_pacing(key, loop.time())
+        async with pacing.first_in_line:
+            while (child := self._take_idle(key, timeout_s)) is None:
+                if (delay_s := pacing.last_start_at + pacing.interval_s - loop.time()) <= 0:
+                    pacing.last_start_at, pacing.interval_s = loop.time(), pacing.interval_s / 2
+                    break
+                pacing.released.clear()
+                with suppress(TimeoutError):
+                    async with asyncio.timeout(delay_s):
+                        await pacing.released.wait()
+        return child
+
+    def _get_pacing(self, key: Hashable, now: float) -> _StartPacing:
+        self._pacing = {
+            other: pacing
+            for other, pacing in self._pacing.items()
+            if pacing.first_in_line.locked() or now < pacing.last_start_at + START_INTERVAL_S
+        }
+        return self._pacing.setdefault(key, _StartPacing(START_INTERVAL_S))
+
+    def _take_idle(self, key: Hashable, timeout_s: float) -> ChildProcess | None:
         deadline = asyncio.get_running_loop().time() + timeout_s
         for child, (child_key, _) in reversed(self._idle.items()):
             if child_key == key and child.deadline >= deadline and not child.has_ended:

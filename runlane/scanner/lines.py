@@ -96,15 +96,15 @@ def is_valid_coverage(coverage: object) -> bool:
 
 
 def _parse_message(message: object) -> ProbeLine:
-    match message:
-        case {"job": str(job_id), "record": dict(record)}:
+    # This runs for every line, and `isinstance` is several times faster than `match`.
+    if not isinstance(message, dict):
+        return InvalidLine()
+    if isinstance(job_id := message.get("job"), str):
+        if isinstance(record := message.get("record"), dict):
             return RecordLine(job_id, orjson.dumps(record))
-        case {"job": str(job_id), "done": dict(done)}:
+        if isinstance(done := message.get("done"), dict):
             return _parse_done(job_id, done)
-        case {"tick": int()}:
-            return TickLine()
-        case _:
-            return InvalidLine()
+    return TickLine() if isinstance(message.get("tick"), int) else InvalidLine()
 
 
 def _parse_done(job_id: str, done: Mapping[str, object]) -> DoneLine:
@@ -155,12 +155,12 @@ class ProbeArgv:
 
     def __init__(self, probe: str, options: Mapping[str, object]) -> None:
         self._module = f"runlane.probes.{probe}"
-        self._options = {name: _abbreviate(value) for name, value in options.items()}
+        self._options = orjson.dumps({name: _abbreviate(value) for name, value in options.items()})[1:-1]
 
     def build(self, job: ClaimedJob) -> tuple[str, ...]:
         for name in job.target.keys() & {"known_names", "known_urls"}:
             job = replace(job, target={**job.target, name: _abbreviate(job.target[name])})
-        return self._module, encode_jobs([job], self._options).decode().rstrip("\n")
+        return self._module, _encode_job(job, self._options)[:-1].decode()
 
 
 def _abbreviate(value: object) -> object:

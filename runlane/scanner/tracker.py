@@ -1,7 +1,7 @@
 """In-memory tracking of the records and outcomes of a batch's jobs. Performs no I/O."""
 
 from collections import deque
-from collections.abc import Sequence
+from collections.abc import Callable, Sequence
 from dataclasses import dataclass, field, replace
 from typing import Final
 
@@ -41,9 +41,13 @@ class _JobState:
             error,
             records=records,
             argv=self.argv,
-            reason=JobReason.INCOMPLETE if self.warnings else None,
+            reason=self.reason,
             rejected=self.rejected,
         )
+
+    @property
+    def reason(self) -> JobReason | None:
+        return JobReason.INCOMPLETE if self.unreadable or self.is_truncated else None
 
     @property
     def warnings(self) -> list[str]:
@@ -181,11 +185,12 @@ class ProbeTracker(BatchTracker):
         self._waiting: deque[str] = deque()
         self._running_since: dict[str, float] = {}
 
-    def start_child(self, now: float) -> None:
+    def start_child(
+        self, now: float, build_argv: Callable[[ClaimedJob], tuple[str, ...]] = lambda job: ()
+    ) -> None:
         """Assign the unfinished jobs to a new scanner process, discarding their earlier records."""
+        self._open = {job.job_id: _JobState(job, build_argv(job)) for job in self.open_jobs()}
         self._waiting = deque(self._open)
-        for job_id in self._waiting:
-            self.start(job_id, ())
         self._running_since.clear()
         self._start_next(now)
 
@@ -214,15 +219,18 @@ class ProbeTracker(BatchTracker):
         if line.outcome is None:
             result = entry.to_result(Outcome.TOOL_FAILED, "The tool cancelled the job unexpectedly.")
         else:
-            result = entry.to_result(line.outcome, line.error)
-            complete = line.complete and not entry.unreadable
-            result = replace(
-                result,
-                complete=complete,
+            result = AttemptResult(
+                line.job_id,
+                entry.job.attempt,
+                line.outcome,
+                line.error and line.error[:MAX_ERROR_CHARS],
+                complete=line.complete and not entry.unreadable,
                 reachable=line.reachable,
                 coverage=line.coverage,
-                reason=line.reason or result.reason,
-                rejected=sum_rejections(result.rejected, line.rejected),
+                records=tuple(entry.records),
+                argv=entry.argv,
+                reason=line.reason or entry.reason,
+                rejected=sum_rejections(entry.rejected, line.rejected),
             )
         self._add_result(result, now)
 

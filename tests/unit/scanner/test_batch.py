@@ -89,6 +89,27 @@ class TestProcessReuse:
 
         assert await run_in(launcher, "a", spec(2)) == {first}
 
+    async def test_burst_of_short_batches_shares_a_process(
+        self, launcher: Launcher, monkeypatch: pytest.MonkeyPatch
+    ) -> None:
+        monkeypatch.setattr(children, "START_INTERVAL_S", 600.0)
+
+        first, *others = await asyncio.gather(*(run_in(launcher, "burst", spec(2)) for _ in range(4)))
+
+        assert len(first) == 1
+        assert others == [first] * 3
+
+    async def test_burst_of_long_batches_runs_concurrently(self, launcher: Launcher) -> None:
+        specs = [replace(spec(1, {"hang_first": 1}), run_id="long") for _ in range(4)]
+        batches = [ProbeBatch(launcher, each, lambda: None) for each in specs]
+
+        async with asyncio.TaskGroup() as group:
+            for batch in batches:
+                group.create_task(batch.run())
+            await until(lambda: all(batch_pids(each) for each in specs))
+            for batch in batches:
+                batch.stop()
+
     @pytest.mark.parametrize(("run_id", "name"), [("b", "noop"), ("a", "webprobe")])
     async def test_other_run_or_tool_gets_a_new_process(
         self, launcher: Launcher, run_id: str, name: str
