@@ -122,7 +122,7 @@ class JobOutcomeBody(_Body):
     @property
     def staged(self) -> staging.JobOutcome:
         """This outcome with the worker's untrusted text sanitized, ready to be stored."""
-        coverage = sanitize_json(self.coverage)
+        coverage = sanitize_json(self.coverage) if self.coverage else {}
         return staging.JobOutcome(
             job_id=self.job_id,
             attempt=self.attempt,

@@ -5,7 +5,7 @@ from runlane.events.envelope import TEMPLATE_ID, Actor, Envelope, copy_envelope,
 from runlane.events.leaf import Leaf
 from runlane.events.payloads.base import EVENT_SCHEMA_VERSION
 from runlane.events.policy import SUBSCRIPTIONS, EventPolicy, Lane, Severity, is_subscribed
-from runlane.events.redaction.argv import scrub_argv
+from runlane.events.redaction.argv import scrub_argv, scrub_argvs
 from runlane.events.redaction.event_data import scrub_data
 from runlane.events.redaction.scrub import Redaction, scrub, scrub_text, use_redaction
 from runlane.events.wire import BusEvent
@@ -32,6 +32,7 @@ __all__ = [
     "require_publishable",
     "scrub",
     "scrub_argv",
+    "scrub_argvs",
     "scrub_data",
     "scrub_text",
     "use_redaction",

@@ -1,7 +1,7 @@
 """Redaction of command-line arguments."""
 
 import re
-from collections.abc import Sequence
+from collections.abc import Collection, Sequence
 from typing import Final
 
 import orjson
@@ -20,6 +20,17 @@ _URL_USER_INFO: Final = re.compile(r"(?<=://)[^/@\s]+(?=@)")
 _PIECE: Final = re.compile(r"[A-Za-z0-9+/=_-]+")
 _HINTS: Final = (*map(str.lower, CREDENTIAL_PREFIXES), "cert", "hook", "/bot", "@", "\\", " ")
 """Substrings besides names that call for a full check. A backslash escape can hide a name in JSON."""
+
+
+def scrub_argvs(argvs: Collection[Sequence[str]]) -> list[list[str]]:
+    """Apply `scrub_argv` to several argument lists. Faster for a batch's JSON arguments, which are alike."""
+    arguments = {argument for argv in argvs for argument in argv}
+    if not any(argument.startswith("-") for argument in arguments):
+        # No sign of a credential includes a quotation mark, so each quoted text needs only one check.
+        distinct = set('"'.join(arguments).split('"'))
+        if not _is_suspicious('"'.join(distinct)):
+            return [list(argv) for argv in argvs]
+    return [scrub_argv(argv) for argv in argvs]
 
 
 def scrub_argv(argv: Sequence[str]) -> list[str]:
@@ -58,4 +69,4 @@ def _is_suspicious(argument: str) -> bool:
     lowered = argument.lower()
     if has_name_hint(lowered) or any(hint in lowered for hint in _HINTS) or contains_known_key(argument):
         return True
-    return any(len(piece) >= TOKEN_LENGTH for piece in _PIECE.findall(argument))
+    return max(map(len, _PIECE.findall(argument)), default=0) >= TOKEN_LENGTH

@@ -13,7 +13,6 @@ from datetime import timedelta
 from typing import Final
 from uuid import UUID
 
-import orjson
 from sqlalchemy import delete, select, update
 from sqlalchemy.dialects.postgresql import insert
 
@@ -21,7 +20,7 @@ from runlane.core.errors import Invalid, Unavailable
 from runlane.db import query
 from runlane.db.connection import Connection
 from runlane.db.tables import uploads, workers
-from runlane.events import scrub_argv, scrub_text
+from runlane.events import scrub_argvs, scrub_text
 from runlane.registry.lifecycle.guards import IN_PROGRESS
 from runlane.registry.lifecycle.states import Outcome
 from runlane.tools.outcomes import JobReason, sum_rejections
@@ -119,9 +118,8 @@ WITH batch AS MATERIALIZED (
   UPDATE job_attempts a
   SET staged_at = clock_timestamp(), staged_outcome = m.outcome, staged_error = m.error,
       is_complete = m.complete, is_reachable = m.reachable, coverage = m.coverage,
-      argv = CASE WHEN m.argv IS NOT NULL THEN ARRAY(SELECT jsonb_array_elements_text(m.argv::jsonb)) END,
-      tool_version = m.version, result_id = (SELECT result_id FROM batch), staged_reason = m.reason,
-      staged_rejections = m.rejected
+      argv = m.argv::text[], tool_version = m.version, result_id = (SELECT result_id FROM batch),
+      staged_reason = m.reason, staged_rejections = m.rejected
   FROM unnest($5::uuid[], $6::int[], $7::text[], $8::text[], $9::bool[], $10::bool[], $11::jsonb[],
               $12::text[], $13::text[], $14::text[], $15::jsonb[])
     AS m (job_id, attempt, outcome, error, complete, reachable, coverage, argv, version, reason, rejected),
@@ -203,20 +201,21 @@ def _describe_body(submission: ResultSubmission) -> tuple[bytes | None, str | No
 
 def _encode_argvs(members: Sequence[JobOutcome]) -> list[str | None]:
     """Redact and encode each job's command line. One that several jobs share is processed only once."""
-    argvs = [tuple(member.argv or ()) for member in members]
-    texts = {argv: _encode_argv(argv) for argv in set(argvs)}
+    argvs = [tuple(member.argv or ())[:MAX_ARGUMENTS] for member in members]
+    distinct = list(set(argvs))
+    texts = dict(zip(distinct, map(_encode_argv, scrub_argvs(distinct)), strict=True))
     return [texts[argv] for argv in argvs]
 
 
 def _encode_argv(argv: Sequence[str]) -> str | None:
-    """Redact a command line and encode it as a JSON array, or return None if it is empty.
+    """Encode a command line as an array literal, or return None if it is empty.
 
-    JSON is used because PostgreSQL would treat a list of command lines as a two-dimensional array.
+    Text is used because PostgreSQL would treat a list of command lines as a two-dimensional array.
     """
     if not argv:
         return None
-    kept = [argument[:MAX_ARGUMENT_CHARS] for argument in scrub_argv(argv[:MAX_ARGUMENTS])]
-    return orjson.dumps(kept).decode()
+    escaped = [argument[:MAX_ARGUMENT_CHARS].replace("\\", "\\\\").replace('"', '\\"') for argument in argv]
+    return '{"' + '","'.join(escaped) + '"}'
 
 
 def scrub_rejections(counts: Mapping[str, int]) -> dict[str, int]:

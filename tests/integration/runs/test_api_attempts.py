@@ -95,7 +95,7 @@ async def test_each_job_of_a_batch_keeps_its_own_arguments(caller: Caller, pool:
     host = await enroll(pool, caller.workspace_id)
     run = await dispatched_run(pool, caller.workspace_id, RunShape(batches=1, jobs_each=3))
     response = await host.claim(run.dispatches[0], "key", 10)
-    lists = (["a", "b"], ["c", "d"], None)
+    lists = (["a", "b"], ['{"c":"\\"}', "", "NULL", " d,\n", "é\\"], None)
     members = [
         JobOutcome(job.job_id, 1, Outcome.FATAL, "x", complete=False, reachable=False, coverage={}, argv=argv)
         for job, argv in zip(response.jobs, lists, strict=True)

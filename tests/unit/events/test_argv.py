@@ -4,7 +4,7 @@ import re
 
 import pytest
 
-from runlane.events import scrub_argv
+from runlane.events import scrub_argv, scrub_argvs
 from runlane.events.redaction.literal import CREDENTIAL_WORDS
 from runlane.protocol import ClaimedJob
 from runlane.scanner.lines import ProbeArgv
@@ -34,6 +34,7 @@ TOKEN = "c2VjcmV0c2VjcmV0c2VjcmV0c2VjcmV0c2VjcmV0c2Vj"
 def test_credentials_are_masked_in_any_argument_position(argv: list[str], expected: list[str]) -> None:
     assert scrub_argv(argv) == expected
     assert scrub_argv(expected) == expected
+    assert scrub_argvs([["t", '{"a":"b"}'], argv]) == [["t", '{"a":"b"}'], expected]
 
 
 @pytest.mark.parametrize("word", CREDENTIAL_WORDS)

@@ -12,7 +12,7 @@ import pytest
 from hypothesis import assume, example, given
 from hypothesis import strategies as st
 
-from runlane.events import Redaction, scrub, scrub_argv, scrub_data, scrub_text, use_redaction
+from runlane.events import Redaction, scrub, scrub_argv, scrub_argvs, scrub_data, scrub_text, use_redaction
 from runlane.events.redaction.named_values import has_name_hint
 from runlane.events.redaction.scrub import is_credential_name, is_plain_record
 
@@ -176,6 +176,12 @@ def test_value_in_a_credential_position_is_masked(before: str, secret: str, fram
 
     assert secret not in masked
     assert secret not in _serialize(scrub([f"{before} {frame.format(secret)}"]))
+
+
+@given(st.lists(st.lists(st.lists(TEXTS | SECRETS, max_size=3).map('"'.join), max_size=2), max_size=2))
+@example([["7z", "-pabc"]])
+def test_argument_lists_are_masked_together_as_they_are_alone(argvs: list[list[str]]) -> None:
+    assert scrub_argvs(argvs) == [scrub_argv(argv) for argv in argvs]
 
 
 @given(st.text(" \n,.;()", max_size=5), SECRETS, st.text(" \n,.;()", max_size=5))
