@@ -6,12 +6,13 @@ FastAPI's parsing because this is a hot path.
 """
 
 from base64 import b64decode
-from collections.abc import AsyncIterator, Awaitable, Mapping
+from collections.abc import AsyncIterator, Awaitable, Mapping, Sequence
 from dataclasses import replace
 from typing import Final, TypeVar
 from uuid import UUID
 
 import orjson
+import structlog
 from fastapi import APIRouter, Request
 from fastapi.exceptions import RequestValidationError
 from fastapi.responses import Response, StreamingResponse
@@ -37,6 +38,7 @@ from runlane.core import names
 from runlane.core.errors import Conflict, Forbidden, Invalid, RunlaneError, TooLarge, Unavailable
 from runlane.db.connection import Connection
 from runlane.db.crud import not_found
+from runlane.db.errors import is_unavailable
 from runlane.protocol import ProtocolSkew, compare_protocols
 from runlane.registry.fleet import credentials
 from runlane.registry.fleet import service as fleet_service
@@ -52,6 +54,9 @@ HEARTBEAT_S: Final = 5.0
 router = APIRouter(prefix="/v1/worker", tags=["worker"], include_in_schema=False)
 
 BodyT = TypeVar("BodyT", bound=BaseModel)
+ResultT = TypeVar("ResultT")
+
+log = structlog.get_logger(__name__)
 
 
 @router.post("/join")
@@ -191,13 +196,21 @@ async def bulk_claims(request: Request) -> Response:
     requests = [
         _to_claim_request(worker, body) for body in (await _read_body(request, BulkClaimsBody)).requests
     ]
-    async with get_resources(request).system_pool.acquire() as conn, conn.transaction():
-        results = await claims.claim_unrestricted(conn, requests)
+    results = await _unless_failed(_claim_together(get_resources(request), requests)) or [None] * len(
+        requests
+    )
     responses = [
         _describe_claim(result) if result else await _unless_failed(_claim(request, worker, each))
         for each, result in zip(requests, results, strict=True)
     ]
     return _json({"responses": responses})
+
+
+async def _claim_together(
+    resources: Resources, requests: Sequence[claims.ClaimRequest]
+) -> list[claims.ClaimResult | None]:
+    async with resources.system_pool.acquire() as conn, conn.transaction():
+        return await claims.claim_unrestricted(conn, requests)
 
 
 def _to_claim_request(worker: Worker, body: ClaimBody) -> claims.ClaimRequest:
@@ -241,10 +254,16 @@ def _describe_claim(result: claims.ClaimResult) -> Mapping[str, object]:
     }
 
 
-async def _unless_failed(response: Awaitable[Mapping[str, object]]) -> Mapping[str, object] | None:
+async def _unless_failed(part: Awaitable[ResultT]) -> ResultT | None:
+    """Await one part of a bulk request, and return None if it fails. A database outage fails the request."""
     try:
-        return await response
+        return await part
     except RunlaneError:
+        return None
+    except Exception as error:
+        if is_unavailable(error):
+            raise
+        log.exception("bulk_request_part_failed")
         return None
 
 

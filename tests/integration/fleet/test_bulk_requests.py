@@ -1,15 +1,16 @@
 """Claims and results that a worker sends together."""
 
 import asyncio
+from collections.abc import Awaitable, Callable
 from unittest.mock import AsyncMock
 from uuid import UUID, uuid4
 
 import pytest
 
 from runlane.core import names
-from runlane.core.errors import Forbidden, Invalid
+from runlane.core.errors import Forbidden, Invalid, Unavailable
 from runlane.protocol import ClaimedBatch, StageResponse
-from runlane.registry.jobs import claims
+from runlane.registry.jobs import claims, staging
 from tests.support.scanner.worker_harness import WorkerHarness
 from tests.support.scanner.worker_host import dispatch, joined_host, package
 
@@ -90,6 +91,42 @@ async def test_invalid_result_does_not_affect_the_others_of_its_group(deployment
     assert [first, last] == [StageResponse((batch.jobs[0].job_id,), ()) for batch in batches[::2]]
     assert isinstance(invalid, Invalid)
     assert await deployment.pool.fetchval("SELECT count(*) FROM job_results") == 2
+
+
+def failing_for(
+    dispatch_id: str, function: Callable[..., Awaitable[object]]
+) -> Callable[..., Awaitable[object]]:
+    """Wrap a function so that it has a bug that affects one batch."""
+
+    async def call(conn: object, *arguments: object) -> object:
+        if dispatch_id in repr(arguments):
+            raise KeyError(dispatch_id)
+        return await function(conn, *arguments)
+
+    return call
+
+
+async def test_unexpected_error_does_not_affect_the_others_of_its_group(
+    deployment: WorkerHarness, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    ids = [await dispatch(deployment, await start_run(deployment, 1)) for _ in range(4)]
+    monkeypatch.setattr(claims, "_finish_claim", failing_for(ids[1], claims._finish_claim))
+    monkeypatch.setattr(staging, "stage_results", failing_for(ids[2], staging.stage_results))
+    async with joined_host(deployment) as host:
+        batches = await asyncio.gather(
+            *(host.api.claim(each, each, 1) for each in ids), return_exceptions=True
+        )
+        packages = [
+            package(host, each, batch, b"{}")
+            for each, batch in zip(ids, batches, strict=True)
+            if isinstance(batch, ClaimedBatch)
+        ]
+        responses = await asyncio.gather(
+            *(host.api.stage_results(each.fields, each.body) for each in packages), return_exceptions=True
+        )
+
+    assert [type(batch) for batch in batches] == [ClaimedBatch, Unavailable, ClaimedBatch, ClaimedBatch]
+    assert [type(response) for response in responses] == [StageResponse, Unavailable, StageResponse]
 
 
 async def test_grouped_claims_work_without_prepared_statements(deployment: WorkerHarness) -> None:
