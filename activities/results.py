@@ -35,7 +35,7 @@ from runlane.registry.inventory.subjects import lock_subjects
 from runlane.registry.jobs import finalization
 from runlane.registry.jobs.finalization import BatchEnding, FinalizedAttempt, OpenAttempt
 from runlane.registry.jobs.staging import scrub_rejections
-from runlane.registry.lifecycle.states import MAX_LOSSES, Outcome
+from runlane.registry.lifecycle.states import MAX_LOSSES, Outcome, decide_transition
 from runlane.registry.policies import concurrency, rate_limits
 from runlane.storage import Storage
 from runlane.tools import Category, ParsedRecords
@@ -48,6 +48,9 @@ RETRY_MERGE_S: Final = 1.0
 """Initial back-off after a failed merge. It doubles with each failure."""
 
 OUTSIDE_SUBJECT: Final = "The record is not about the job's target, host or service."
+
+_COMPLETE: Final = decide_transition(Outcome.COMPLETED, failures=0, free_attempts=0)
+_NOTHING_MERGED: Final = MergeSummary(0, 0, 0)
 
 _UNMERGEABLE: Final = (asyncpg.DataError, asyncpg.IntegrityConstraintViolationError, ValueError)
 """Errors caused by the contents of a result."""
@@ -124,7 +127,9 @@ class ResultActivities:
                 ended = [i for i, ending in finished.items() if (ending is BatchEnding.LOST) is is_lost]
                 closed = [i for i in ended if i not in retry | late]
                 if closed:
-                    late |= await finalization.close_dispatches(conn, closed, is_lost=is_lost)
+                    late |= await finalization.close_dispatches(
+                        conn, closed, is_lost=is_lost, finalized=decisions
+                    )
             await rate_limits.nudge_waiting_runs(conn, list(endings))
             if decisions:
                 await concurrency.nudge_waiters_if_closed(conn, list(endings))
@@ -260,7 +265,7 @@ class _Merge:
     ) -> list[FinalizedAttempt]:
         parsed = {attempt.job_id: self._get_output(attempt).parsed for attempt in attempts}
         if not attempts or category is Category.BENCH:
-            return [_decide_completed(a, parsed[a.job_id], MergeSummary(0, 0, 0)) for a in attempts]
+            return [_decide_completed(a, parsed[a.job_id], _NOTHING_MERGED) for a in attempts]
         decisions: list[FinalizedAttempt] = []
         async with self._conn.transaction():
             for source, members in _group_by_source(attempts).items():
@@ -321,9 +326,8 @@ def _to_merge_job(attempt: OpenAttempt, parsed: ParsedRecords) -> MergeJob:
 
 def _decide_completed(attempt: OpenAttempt, parsed: ParsedRecords, counts: MergeSummary) -> FinalizedAttempt:
     """Build the outcome of a completed job, with counts of its merged, duplicate and rejected records."""
-    reasons = sum_rejections(
-        {OUTSIDE_SUBJECT: counts.outside}, attempt.rejected, scrub_rejections(parsed.reasons)
-    )
+    outside = {OUTSIDE_SUBJECT: counts.outside} if counts.outside else None
+    reasons = sum_rejections(outside, attempt.rejected, scrub_rejections(parsed.reasons))
     merged, rejected = counts.new + counts.updated, sum(reasons.values())
     summary: dict[str, object] = {
         "read": merged + counts.duplicate + rejected,
@@ -337,5 +341,5 @@ def _decide_completed(attempt: OpenAttempt, parsed: ParsedRecords, counts: Merge
         summary["note"] = attempt.error
     is_unreachable = attempt.coverage and not attempt.is_reachable and not merged
     reason = attempt.reason or (JobReason.UNREACHABLE if is_unreachable else "")
-    decision = finalization.decide(attempt, Outcome.COMPLETED)
-    return replace(decision, transition=replace(decision.transition, reason=reason), summary=summary)
+    transition = replace(_COMPLETE, reason=reason) if reason else _COMPLETE
+    return FinalizedAttempt(attempt, Outcome.COMPLETED, transition, summary=summary)

@@ -31,7 +31,7 @@ from pydantic_settings import (
 )
 
 from runlane.core import names
-from runlane.core.config import DispatchLimits, StorageConfig, TemporalConfig
+from runlane.core.config import FINALIZE_JOBS, DispatchLimits, StorageConfig, TemporalConfig
 from runlane.core.errors import Invalid
 from runlane.core.setting_types import (
     BucketName,
@@ -544,6 +544,7 @@ class Settings(BaseSettings):
             budget=self.dispatch_max_per_workflow,
             open_shards=self.max_open_shards,
             min_batch_size=self.dispatch_min_batch_size,
+            finalize_jobs=FINALIZE_JOBS,
         )
 
     @property

@@ -37,12 +37,6 @@ MIN_WINDOW: Final = 16
 REFILL_DIVISOR: Final = 4
 """New batches start once 1/n of the limit on concurrent batches is free, which saves dispatch calls."""
 
-MAX_FINALIZE_JOBS: Final = 500
-"""The number of jobs at which no more batches are added to one result activity. Batches are never split.
-
-A result activity also takes no more batches than a step may have in flight.
-"""
-
 LOCKED_RECHECK_S: Final = 1.0
 """The delay before retrying due jobs that another transaction had locked."""
 
@@ -222,7 +216,7 @@ class Dispatcher:
     def _next_group(self) -> list[EndedBatch]:
         group: list[EndedBatch] = []
         jobs, max_batches = 0, max([MIN_WINDOW, *self._windows.values()])
-        while self._ended and len(group) < max_batches and jobs < MAX_FINALIZE_JOBS:
+        while self._ended and len(group) < max_batches and jobs < self._limits.finalize_jobs:
             group.append(self._ended.pop(0))
             jobs += self._sizes.pop(group[-1].dispatch_id, 1)
         return group

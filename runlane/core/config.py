@@ -50,6 +50,10 @@ class TemporalConfig:
         return self.tls or self.address.startswith(_TLS_SCHEME)
 
 
+FINALIZE_JOBS: Final = 1_600
+"""Sixteen full batches. Result activities grow that large only while batches end faster than they merge."""
+
+
 @dataclass
 class DispatchLimits:
     """Limits on the number and size of the job batches that one workflow dispatches."""
@@ -62,3 +66,8 @@ class DispatchLimits:
     """Concurrent shards per step."""
     min_batch_size: int = 1
     """The minimum jobs per batch, provided that enough are due."""
+    finalize_jobs: int = 500
+    """The number of jobs at which no more batches are added to one result activity. Batches are never split.
+
+    The default applies to workflows that were started without this field. New ones get `FINALIZE_JOBS`.
+    """

@@ -267,13 +267,14 @@ INVARIANTS: Final = (
     ),
     Invariant(
         "I9.workspace",
-        "A job never uses a worker or target of another workspace.",
+        "A job never uses an unknown worker, or a worker or target of another workspace.",
         """
         SELECT a.job_id AS offender FROM job_attempts a
         JOIN jobs j ON j.id = a.job_id
-        JOIN workers w ON w.id = a.worker_id
+        LEFT JOIN workers w ON w.id = a.worker_id
         LEFT JOIN targets t ON t.id = j.target_id
-        WHERE (w.scope = 'workspace' AND w.workspace_id <> j.workspace_id) OR t.workspace_id <> j.workspace_id
+        WHERE w.id IS NULL OR (w.scope = 'workspace' AND w.workspace_id <> j.workspace_id)
+          OR t.workspace_id <> j.workspace_id
         """,
     ),
     Invariant(

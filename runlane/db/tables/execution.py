@@ -111,7 +111,7 @@ job_attempts = table(
     required("attempt", sa.Integer),
     required("workspace_id", sa.Uuid),
     required("dispatch_id", sa.Uuid),
-    required("worker_id", sa.Uuid, sa.ForeignKey("workers.id")),
+    required("worker_id", sa.Uuid),
     required("incarnation", sa.Uuid),
     required("claim_key", sa.Text),  # Idempotency key of the claiming activity task.
     required("claimed_at", Timestamp, default=NOW),

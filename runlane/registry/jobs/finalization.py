@@ -13,11 +13,12 @@ Source: job registry specification, "Results".
 
 import hashlib
 import random
+from collections import Counter
 from collections.abc import Mapping, Sequence
 from dataclasses import dataclass, field
 from datetime import datetime
 from enum import StrEnum
-from typing import Final
+from typing import Final, NamedTuple
 from uuid import UUID
 
 from runlane.db import commands
@@ -70,8 +71,7 @@ class BatchEnding(StrEnum):
     RUNNING = "running"  # Still running: only staged results are finalized.
 
 
-@dataclass(frozen=True, slots=True)
-class OpenAttempt:
+class OpenAttempt(NamedTuple):
     """An in-progress job attempt and the outcome that its worker submitted, if any."""
 
     job_id: UUID
@@ -103,8 +103,8 @@ class OpenAttempt:
     result_id: UUID | None
     body_key: tuple[UUID, int]
     """The job id and attempt named in the result body. They differ when a retained result is merged again."""
-    reason: JobReason | None = None
-    rejected: Mapping[str, int] = field(default_factory=dict)
+    reason: JobReason | None
+    rejected: Mapping[str, int]
     """The number of records that were read but not reported, by reason."""
 
 
@@ -212,6 +212,11 @@ WHERE dispatch_id = ANY($1::uuid[]) AND completed_at IS NULL AND status = {PENDI
 
 _CLOSE = """
 UPDATE dispatches SET closed_at = clock_timestamp() WHERE id = ANY($1::uuid[]) AND closed_at IS NULL
+"""
+
+_WITH_OTHER_JOBS = """
+SELECT u.id FROM unnest($1::uuid[], $2::int[]) AS u (id, finalized)
+WHERE u.finalized IS DISTINCT FROM (SELECT d.size FROM dispatches d WHERE d.id = u.id)
 """
 
 _CLAIMED_LATE = f"""
@@ -344,16 +349,26 @@ async def count_merge_failure(conn: Connection, attempts: Sequence[OpenAttempt])
     await conn.execute(_COUNT_MERGE_FAILURE, [a.job_id for a in attempts], [a.attempt for a in attempts])
 
 
-async def close_dispatches(conn: Connection, dispatch_ids: Sequence[UUID], *, is_lost: bool) -> set[UUID]:
+async def close_dispatches(
+    conn: Connection,
+    dispatch_ids: Sequence[UUID],
+    *,
+    is_lost: bool,
+    finalized: Sequence[FinalizedAttempt] = (),
+) -> set[UUID]:
     """Mark dispatched batches as ended, and requeue their unclaimed jobs after a short delay.
 
     If `is_lost` is set, because a worker disappeared, each of those jobs will run in a batch of its own.
     Returns the ids of batches that must be finalized again, because a worker claimed some of their jobs after
-    the caller read the attempts.
+    the caller read the attempts. A batch whose jobs are all in `finalized` is not searched for others.
     """
-    await conn.execute(_RELEASE_UNCLAIMED, list(dispatch_ids), is_lost, UNCLAIMED_DELAY)
+    counts = Counter(decision.attempt.dispatch_id for decision in finalized)
+    with_others = await conn.fetch(_WITH_OTHER_JOBS, dispatch_ids, [counts[i] for i in dispatch_ids])
+    unfinished = [row["id"] for row in with_others]
+    if unfinished:
+        await conn.execute(_RELEASE_UNCLAIMED, unfinished, is_lost, UNCLAIMED_DELAY)
     await conn.execute(_CLOSE, list(dispatch_ids))
-    rows = await conn.fetch(_CLAIMED_LATE, list(dispatch_ids))
+    rows = await conn.fetch(_CLAIMED_LATE, unfinished) if unfinished else []
     return {row["dispatch_id"] for row in rows}
 
 

@@ -30,9 +30,9 @@ from tests.support.write_costs import record_write_costs
 pytestmark = pytest.mark.integration
 
 # Measured values plus a margin. `pytest -s` prints the current ones.
-MAX_STATEMENTS_PER_JOB = 2.2
+MAX_STATEMENTS_PER_JOB = 2.1
 MAX_ROWS_PER_JOB = 11.3
-MAX_WAL_BYTES_PER_JOB = 4_700
+MAX_WAL_BYTES_PER_JOB = 4_500
 
 JOBS = 400
 BATCH = 25
