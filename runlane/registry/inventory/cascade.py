@@ -20,6 +20,8 @@ from runlane.registry.inventory.triage import IS_OPEN
 _ASSETS: Final = """unnest($1::uuid[], $2::uuid[]) AS k (workspace_id, id)
 JOIN assets a ON a.workspace_id = k.workspace_id AND a.id = k.id"""
 
+_OF_ASSET: Final = f"o.workspace_id = a.workspace_id AND {of_asset_sql('o', 'a.id')}"
+
 _AFFECTED: Final = f"""
 SELECT a.workspace_id, a.id FROM {_ASSETS}
 WHERE a.gone_at IS NOT NULL OR EXISTS (
@@ -31,7 +33,7 @@ _CLOSE_PORTS, _CLOSE_SERVICES = (
     f"""
 UPDATE {table} o SET closed_at = a.gone_at
 FROM {_ASSETS}
-WHERE o.workspace_id = a.workspace_id AND o.asset_id = a.id AND o.closed_at IS NULL
+WHERE {_OF_ASSET} AND o.closed_at IS NULL
   AND o.last_seen < a.gone_at
 RETURNING o.workspace_id, o.id, o.asset_id, o.address, o.port, o.protocol, o.closed_at AS at, a.value
 """
@@ -50,7 +52,7 @@ _PARENT_CLOSED_AT: Final = """GREATEST(a.gone_at, (
 _CLOSE_URLS: Final = f"""
 UPDATE urls o SET gone_at = GREATEST(a.gone_at, {_SERVICE_CLOSED_AT})
 FROM {_ASSETS}
-WHERE o.workspace_id = a.workspace_id AND o.asset_id = a.id AND o.gone_at IS NULL
+WHERE {_OF_ASSET} AND o.gone_at IS NULL
   AND o.last_seen < GREATEST(a.gone_at, {_SERVICE_CLOSED_AT})
 """
 
@@ -58,7 +60,7 @@ WHERE o.workspace_id = a.workspace_id AND o.asset_id = a.id AND o.gone_at IS NUL
 _RESOLVE_FINDINGS: Final = f"""
 UPDATE vulnerabilities o SET status = 'resolved', resolved_at = {_PARENT_CLOSED_AT}, triage = NULL
 FROM {_ASSETS}
-WHERE o.workspace_id = a.workspace_id AND o.asset_id = a.id AND o.{IS_OPEN}
+WHERE {_OF_ASSET} AND o.{IS_OPEN}
   AND GREATEST(o.last_seen, (o.triage ->> 'at')::timestamptz) < {_PARENT_CLOSED_AT}
 RETURNING o.workspace_id, o.id, o.asset_id, o.check_id, o.severity, o.resolved_at AS at
 """

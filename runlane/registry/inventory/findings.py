@@ -23,6 +23,7 @@ from runlane.registry.inventory.observations import (
     inconclusive_urls,
     read_ahead,
 )
+from runlane.registry.inventory.planner_statistics import of_asset_sql
 from runlane.registry.inventory.subjects import ServiceIds, filter_own_records, find_services, pin_assets
 from runlane.registry.inventory.triage import IS_OPEN
 from runlane.registry.inventory.upserts import (
@@ -82,6 +83,7 @@ RETURNING v.workspace_id, v.id, v.asset_id, v.check_id, v.severity, v.fingerprin
 """
 
 # Only open findings resolve automatically. Accepted and false positive ones keep their status.
+# OFFSET 0 forces one lookup per job. A join could read the findings of all assets.
 _CLOSE: Final = f"""
 WITH missing AS (
   SELECT v.id, count(*)::int AS misses, max(job.observed_at) AS observed_at,
@@ -89,8 +91,11 @@ WITH missing AS (
   FROM json_to_recordset($1::text::json) AS job (
     workspace_id uuid, asset_id uuid, run_id uuid, tool_id text, observed_at timestamptz, port int, path text,
     checks text[], profile_key bytea, inconclusive text[], inconclusive_checks text[])
-  JOIN vulnerabilities v ON v.workspace_id = job.workspace_id AND v.asset_id = job.asset_id
-  WHERE v.{IS_OPEN} AND v.last_seen < job.observed_at AND NOT coalesce(v.url, '') ^@ ANY (job.inconclusive)
+  CROSS JOIN LATERAL (
+    SELECT * FROM vulnerabilities v
+    WHERE v.workspace_id = job.workspace_id AND {of_asset_sql("v", "job.asset_id")} AND v.{IS_OPEN}
+    OFFSET 0) v
+  WHERE v.last_seen < job.observed_at AND NOT coalesce(v.url, '') ^@ ANY (job.inconclusive)
     AND (v.profile_key = job.profile_key AND v.check_id <> ALL (job.inconclusive_checks)
          OR v.tool_id = job.tool_id AND v.check_id = ANY (job.checks) AND v.port IS NOT DISTINCT FROM job.port
             AND coalesce(substring(v.url FROM '://[^/]*(.*)'), '/') ^@ job.path)

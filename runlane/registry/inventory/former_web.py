@@ -20,6 +20,7 @@ from runlane.registry.inventory.observations import (
     columns,
     non_http_port,
 )
+from runlane.registry.inventory.planner_statistics import of_asset_sql
 from runlane.registry.inventory.subjects import PinnedAsset
 from runlane.registry.inventory.triage import IS_OPEN
 
@@ -56,7 +57,9 @@ WHERE o.workspace_id = s.workspace_id AND o.{closed_at} IS NULL AND o.last_seen 
 """
 
 
-_CLOSE_URLS: Final = _count_misses_sql("urls", "gone_at", "o.asset_id = s.asset_id AND o.service_id = s.id")
+_OF_ASSET: Final = of_asset_sql("o", "s.asset_id")
+
+_CLOSE_URLS: Final = _count_misses_sql("urls", "gone_at", f"{_OF_ASSET} AND o.service_id = s.id")
 
 _REMOVE_TECHNOLOGIES: Final = (
     _count_misses_sql("technologies", "gone_at", "o.service_id = s.id")
@@ -67,7 +70,7 @@ _RESOLVE_FINDINGS: Final = (
     _count_misses_sql(
         "vulnerabilities",
         "resolved_at",
-        f"o.asset_id = s.asset_id AND o.port = s.port AND o.url IS NOT NULL AND o.{IS_OPEN}",
+        f"{_OF_ASSET} AND o.port = s.port AND o.url IS NOT NULL AND o.{IS_OPEN}",
         """status = CASE WHEN o.missed + s.misses >= $6 THEN 'resolved' ELSE o.status END,
            triage = CASE WHEN o.missed + s.misses >= $6 THEN NULL ELSE o.triage END,""",
     )

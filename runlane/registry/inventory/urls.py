@@ -23,6 +23,7 @@ from runlane.registry.inventory.observations import (
     read_ahead,
     url_coverage,
 )
+from runlane.registry.inventory.planner_statistics import of_asset_sql
 from runlane.registry.inventory.subjects import ServiceIds, filter_own_records, find_services, pin_assets
 from runlane.registry.inventory.upserts import (
     assign_sql,
@@ -66,13 +67,17 @@ ON CONFLICT (run_id, url_id) DO UPDATE SET
 WHERE (excluded.observed_at, excluded.status IS NOT NULL) >= (o.observed_at, o.status IS NOT NULL)
 """
 
-_CLOSE: Final = """
+# OFFSET 0 forces one lookup per job. A join could read the URLs of all assets.
+_CLOSE: Final = f"""
 WITH missing AS (
   SELECT u.id, count(*)::int AS misses, max(job.observed_at) AS observed_at
   FROM unnest($1::uuid[], $2::uuid[], $3::text[], $4::timestamptz[], $5::text[])
     AS job (workspace_id, asset_id, scope, observed_at, inconclusive)
-  JOIN urls u ON u.workspace_id = job.workspace_id AND u.asset_id = job.asset_id
-  WHERE u.gone_at IS NULL AND u.last_seen < job.observed_at AND starts_with(u.url, job.scope)
+  CROSS JOIN LATERAL (
+    SELECT u.id, u.url, u.last_seen FROM urls u
+    WHERE u.workspace_id = job.workspace_id AND {of_asset_sql("u", "job.asset_id")} AND u.gone_at IS NULL
+    OFFSET 0) u
+  WHERE u.last_seen < job.observed_at AND starts_with(u.url, job.scope)
     AND NOT u.url ^@ ANY (SELECT jsonb_array_elements_text(job.inconclusive::jsonb))
   GROUP BY u.id
 )

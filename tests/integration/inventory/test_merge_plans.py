@@ -30,7 +30,14 @@ RECORDS: Mapping[Category, Callable[[int], object]] = {
     Category.VULNERABILITIES: lambda n: finding(url=f"{ORIGIN}{n}"),
 }
 
+COVERAGES: Mapping[Category, Callable[[str], Mapping[str, object]]] = {
+    Category.PORTS_SCANNER: lambda host: {"address": "127.7.0.3", "ports": "1-65535"},
+    Category.URL_DISCOVERY: lambda host: {"scope": f"http://{host}/"},
+    Category.VULNERABILITIES: lambda host: {"host": host, "checks": ["any"]},
+}
+
 ROWS_READ = "SELECT sum(seq_tup_read + idx_tup_fetch) FROM pg_stat_xact_user_tables"
+ENTRIES_READ = f"{ROWS_READ} WHERE relname IN ('urls', 'vulnerabilities')"
 
 
 async def count_rows_read(
@@ -66,23 +73,28 @@ async def test_plans_cached_for_tiny_tables_are_not_used_on_large_ones(
 
 
 async def test_one_large_asset_is_not_read_for_each_job_on_other_assets(pool: Pool) -> None:
-    harness, category = await MergeHarness.create(pool), Category.PORTS_SCANNER
-    coverage = {"address": "127.7.0.3", "ports": "1-65535"}
-    jobs = [
-        harness.job(category, RECORDS[category](0), asset_id=asset_id, coverage=coverage)
-        for asset_id in [await harness.add_asset(f"host-{n}.lab.test") for n in range(JOBS)]
-    ]
+    harness = await MergeHarness.create(pool)
+    assets = {host: await harness.add_asset(host) for host in (f"host-{n}.lab.test" for n in range(JOBS))}
+    rows_read, entries_read = {}, {}
     async with pool.acquire() as conn:
-        for large in (category, Category.VULNERABILITIES):
-            await count_rows_read(conn, harness, large, 0, GROWTH)
-        await conn.execute("ANALYZE assets, ports, asset_services, vulnerabilities, run_observations")
+        for category in COVERAGES:
+            await count_rows_read(conn, harness, category, 0, GROWTH)
+        await conn.execute("ANALYZE assets, ports, asset_services, urls, vulnerabilities, run_observations")
 
-        async with conn.transaction():
-            before = await conn.fetchval(ROWS_READ)
-            await merge(conn, category, jobs, discard_events)
-            rows_read = await conn.fetchval(ROWS_READ) - before
+        for category, cover in COVERAGES.items():
+            records = [RECORDS[category](0)] if category is Category.PORTS_SCANNER else []
+            jobs = [
+                harness.job(category, *records, asset_id=asset_id, coverage=cover(host))
+                for host, asset_id in assets.items()
+            ]
+            async with conn.transaction():
+                rows, entries = await conn.fetchval(ROWS_READ), await conn.fetchval(ENTRIES_READ)
+                await merge(conn, category, jobs, discard_events)
+                rows_read[category] = await conn.fetchval(ROWS_READ) - rows
+                entries_read[category] = await conn.fetchval(ENTRIES_READ) - entries
 
-    assert rows_read < JOBS * GROWTH / 2
+    assert max(rows_read.values()) < JOBS * GROWTH / 2, rows_read
+    assert max(entries_read.values()) < GROWTH, entries_read
 
 
 async def test_merge_does_not_wait_to_analyze_a_locked_table(pool: Pool) -> None:
