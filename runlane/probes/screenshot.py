@@ -21,7 +21,7 @@ from runlane.probes.responses import Inconclusive
 from runlane.probes.stream import serve_stream
 from runlane.probes.web import TIME_BUDGET, candidate_urls, web_result
 from runlane.tools import TOOLS
-from runlane.tools.adapters import chromium
+from runlane.tools.browser import ENVIRONMENT, EXECUTABLES, FLAGS, PATH_VARIABLE, can_use_sandbox
 from runlane.tools.outcomes import JobReason
 from runlane.tools.paths import PathExclusions
 from runlane.tools.records import MAX_PNG_BYTES
@@ -102,9 +102,9 @@ class SharedBrowser:
     async def _launch(self, driver: "Playwright") -> "Browser":
         browser = await driver.chromium.launch(
             executable_path=_find_browser(),
-            args=chromium.FLAGS,
-            chromium_sandbox=chromium.can_use_sandbox(),
-            env={**os.environ, **chromium.ENVIRONMENT},
+            args=FLAGS,
+            chromium_sandbox=can_use_sandbox(),
+            env={**os.environ, **ENVIRONMENT},
             timeout=0,
         )
         self._resources.push_async_callback(browser.close)
@@ -120,12 +120,12 @@ class SharedBrowser:
 
 
 def _find_browser() -> str:
-    if path := os.environ.get(chromium.PATH_VARIABLE):
+    if path := os.environ.get(PATH_VARIABLE):
         return path
-    for name in (chromium.PROGRAM.name, *chromium.PROGRAM.aliases):
+    for name in EXECUTABLES:
         if path := shutil.which(name):
             return path
-    raise FileNotFoundError(f"No browser is on PATH. Install {chromium.PROGRAM.name}.")
+    raise FileNotFoundError(f"No browser is on PATH. Install {EXECUTABLES[0]}.")
 
 
 async def _filter_request(session: "CDPSession", event: dict[str, Any], exclusions: PathExclusions) -> None:

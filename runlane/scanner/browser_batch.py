@@ -8,6 +8,7 @@ from runlane.scanner.children import ChildSpec
 from runlane.scanner.confinement import ResourceLimits
 from runlane.scanner.programs import ProgramHost, private_folder
 from runlane.tools.adapters import chromium
+from runlane.tools.browser import PATH_VARIABLE
 
 
 class BrowserBatch(ProbeBatch):
@@ -30,7 +31,7 @@ class BrowserBatch(ProbeBatch):
         browser = self._host.paths[chromium.PROGRAM.name]
         return replace(
             spec,
-            env={"HOME": self._folder, "TMPDIR": self._folder, chromium.PATH_VARIABLE: browser},
+            env={"HOME": self._folder, "TMPDIR": self._folder, PATH_VARIABLE: browser},
             cwd=self._folder,
             max_line_bytes=max_line_bytes,
             output_cap_bytes=max(spec.output_cap_bytes, len(self._spec.jobs) * max_line_bytes),
