@@ -23,7 +23,7 @@ import httpx2
 from runlane.integrations.transports.egress_policy import EgressPolicy, ForbiddenEndpoint, check_port
 from runlane.integrations.transports.transport import ATTEMPT_TIMEOUT_S, CONNECT_TIMEOUT_S, DeliveryRejected
 from runlane.tools.addresses import parse_address
-from runlane_sdk.tls import create_ssl_context
+from runlane_sdk.tls import create_ssl_context, ssl_context
 
 Resolve: TypeAlias = Callable[[str, int], Awaitable[Sequence[str]]]
 """A resolver that returns a host's addresses in the order to try them."""
@@ -51,7 +51,9 @@ def open_client(
     Raises:
         OSError: `ca_file` is unreadable or contains no certificate.
     """
-    context = httpx2.create_ssl_context(create_ssl_context() or True, trust_env=False)
+    # The shared context must not be changed.
+    trusted = create_ssl_context() if ca_file else ssl_context()
+    context = httpx2.create_ssl_context(trusted or True, trust_env=False)
     if ca_file:
         context.load_verify_locations(ca_file)
     return httpx2.AsyncClient(

@@ -5,16 +5,13 @@ import ssl
 from collections.abc import AsyncIterator, Callable, Mapping, Sequence
 from contextlib import asynccontextmanager
 from dataclasses import dataclass, field
-from functools import cache
 from typing import Any
-from unittest.mock import patch
 
 import orjson
 from httpx2 import AsyncClient
 
 from runlane.integrations.transports.egress_policy import EgressPolicy
 from runlane.integrations.transports.ssrf_guard import open_client
-from runlane_sdk.tls import create_ssl_context
 
 LOOPBACK = EgressPolicy(("127.0.0.0/8", "::1/128"))
 """An egress policy that allows the test receivers."""
@@ -105,10 +102,6 @@ async def receiver(respond: Respond, tls: ssl.SSLContext | None = None) -> Async
         await server.wait_closed()
 
 
-_shared_context = cache(create_ssl_context)
-"""Loading the system's CA certificates takes longer than most tests that send."""
-
-
 @asynccontextmanager
 async def sender(
     *addresses: str, policy: EgressPolicy = LOOPBACK, ca_file: str = ""
@@ -120,10 +113,7 @@ async def sender(
         lookups.append(host)
         return addresses or ("127.0.0.1",)
 
-    # `open_client` adds `ca_file` to the context, which therefore cannot be shared.
-    create = create_ssl_context if ca_file else _shared_context
-    with patch("runlane.integrations.transports.ssrf_guard.create_ssl_context", create):
-        client = open_client(policy, ca_file, resolve)
+    client = open_client(policy, ca_file, resolve)
     try:
         yield client, lookups
     finally:
