@@ -101,12 +101,13 @@ def create_app(settings: Settings) -> FastAPI:
     problems.install(app)
     app.add_middleware(RequestIdMiddleware)
     app.add_middleware(TelemetryMiddleware)
+    # Mounted first, so that console requests are not compared with every API route.
+    app.mount(names.CONSOLE_PATH, LazyApp("api.console.app:create_console"))
     app.router.routes.extend(route for router in _ROUTERS for route in router.routes)
     mcp = LazyApp("api.mcp.server:McpEndpoint", limit_bytes=settings.body_limit_bytes)
     app.router.routes.append(Route(names.MCP_PATH, mcp, methods=["POST"]))
     for path in ("/", names.CONSOLE_PATH):
         app.add_route(path, lambda _: RedirectResponse(f"{names.CONSOLE_PATH}/"), include_in_schema=False)
-    app.mount(names.CONSOLE_PATH, LazyApp("api.console.app:create_console"))
     openapi.install(app)
     return app
 

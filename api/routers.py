@@ -4,18 +4,35 @@ Their routes are complete and are added to the application as they are. FastAPI'
 build every route again for each level of nesting, and search each level twice for every request.
 """
 
+from functools import cached_property
+
 from fastapi import APIRouter, Depends
 from fastapi.routing import APIRoute
+from starlette.routing import Match
+from starlette.types import Scope
 
 from api.dependencies import reject_unknown_query
 from api.problems import problems
 from runlane.core.errors import Forbidden, Invalid, RateLimited, Unauthenticated, Unavailable
 
 
+class PrefilteredRoute(APIRoute):
+    """A route that quickly rejects the paths of other resources, because all routes are tried in order."""
+
+    @cached_property
+    def _literal_prefix(self) -> str:
+        return self.path.partition("{")[0]
+
+    def matches(self, scope: Scope) -> tuple[Match, Scope]:
+        # The request's path can begin with a root path.
+        return super().matches(scope) if self._literal_prefix in scope["path"] else (Match.NONE, {})
+
+
 def create_router(*tags: str) -> APIRouter:
     """Create a `/v1` router whose routes reject unknown query parameters and declare the common errors."""
     return APIRouter(
         prefix="/v1",
+        route_class=PrefilteredRoute,
         tags=list(tags),
         dependencies=[Depends(reject_unknown_query)],
         responses=problems(Unauthenticated, Forbidden, Invalid, RateLimited, Unavailable),
