@@ -2,9 +2,12 @@
 
 Only its coverage phase is used, which is deterministic: boundary values, wrong types and missing fields. Each
 case is applied to a request that works, so that it gets past the other fields' validation.
+
+Cases that many operations share are sent to only some of them. Set FUZZ_ALL=1 to send more.
 """
 
 import json
+import os
 from collections import Counter
 from collections.abc import Iterator, Mapping
 from copy import deepcopy
@@ -27,7 +30,8 @@ HOSTILE_TEXTS: Final = ("a\x00b", "\ud800", "%_\\'\"{0}\n\u202e")
 HOSTILE_NUMBERS: Final = (2**31, -(2**63) - 1, 10**400, 1e308)
 """Values that schemas often allow but PostgreSQL, encoders or date arithmetic do not."""
 
-MAX_VALID_REPEATS: Final = 8
+IS_EXHAUSTIVE: Final = bool(os.environ.get("FUZZ_ALL"))
+MAX_VALID_REPEATS: Final = 8 if IS_EXHAUSTIVE else 3
 
 WORKER_BODIES: Final[Mapping[str, type[BaseModel]]] = {
     "/v1/worker/heartbeat": worker.HeartbeatBody,
@@ -125,6 +129,7 @@ class RequestGenerator:
                 "phases": {"coverage": {"unexpected-methods": []}},
             }
         )
+        self._paths = document["paths"]
         self._schema = schemathesis.openapi.from_dict(deepcopy(document), config=config)
         self._seen: Counter[object] = Counter()
 
@@ -153,7 +158,8 @@ class RequestGenerator:
             dict(body) if isinstance(base.body, dict) else _get_body(base),
         )
         requests = [working, *(_apply(case, working) for case in cases if self._is_selected(case, method))]
-        requests += _add_hostile_values(working, [entry.name for entry in operation.query])
+        parameters = self._paths[path][method.lower()].get("parameters", ())
+        requests += _add_hostile_values(working, [entry for entry in parameters if self._is_target(entry)])
         yield from {(request.url, request.content): request for request in requests}.values()
 
     def _is_selected(self, case: Any, method: str) -> bool:
@@ -163,6 +169,16 @@ class RequestGenerator:
         self._seen[key] += 1
         is_valid = case.meta.generation.mode.is_positive
         return case.method == method and self._seen[key] <= (MAX_VALID_REPEATS if is_valid else 1)
+
+    def _is_target(self, parameter: Mapping[str, Any]) -> bool:
+        """Send hostile values only once to a shared parameter whose schema rejects them, such as an id."""
+        key = (parameter["in"], parameter["name"], repr(parameter["schema"]))
+        self._seen[key] += 1
+        is_restricted = all(
+            schema.get("format") == "uuid" or schema.get("type") in ("boolean", "null") or "maximum" in schema
+            for schema in parameter["schema"].get("anyOf", [parameter["schema"]])
+        )
+        return IS_EXHAUSTIVE or not is_restricted or self._seen[key] == 1
 
 
 def _get_body(case: Any) -> Any:
@@ -185,13 +201,15 @@ def _patch(target: dict[str, Any], before: dict[str, Any], after: dict[str, Any]
     return {name: value for name, value in target.items() if name in after or name not in before} | changed
 
 
-def _add_hostile_values(working: FuzzRequest, query_names: list[str]) -> Iterator[FuzzRequest]:
-    """Put hostile values into each path parameter, query parameter and body field."""
+def _add_hostile_values(working: FuzzRequest, parameters: list[dict[str, Any]]) -> Iterator[FuzzRequest]:
+    """Put hostile values into the given path and query parameters, and into each body field."""
     for value in (HOSTILE_TEXTS[0], HOSTILE_TEXTS[2], 2**63):
-        for name in query_names:
-            yield replace(working, query=working.query | {name: value})
-        for name in working.path_parameters:
-            yield replace(working, path_parameters=working.path_parameters | {name: value})
+        for parameter in parameters:
+            change = {parameter["name"]: value}
+            if parameter["in"] == "query":
+                yield replace(working, query=working.query | change)
+            elif parameter["in"] == "path":
+                yield replace(working, path_parameters=working.path_parameters | change)
     if isinstance(working.body, dict) and isinstance(working.case.body, dict):
         for name, value in (working.case.body | working.body).items():
             for variant in _vary(value):
