@@ -96,6 +96,14 @@ def _shared_trust_store() -> Iterator[None]:
 
 
 @pytest.fixture(scope="session", autouse=True)
+def _no_trio_detection() -> Iterator[None]:
+    """The in-process transport would otherwise search for the missing `sniffio` package on every request."""
+    with pytest.MonkeyPatch.context() as patch:
+        patch.setattr("httpx2._transports.asgi.is_running_trio", lambda: False)
+        yield
+
+
+@pytest.fixture(scope="session", autouse=True)
 def _fixed_build_id() -> Iterator[None]:
     """Temporal's default build id is a hash of all loaded modules, which takes seconds to compute."""
     with pytest.MonkeyPatch.context() as patch:
@@ -107,16 +115,16 @@ def _fixed_build_id() -> Iterator[None]:
 def _restored_logging() -> Iterator[None]:
     """Undo any logging configuration that a test applies."""
     root = logging.getLogger()
-    handlers, level = list(root.handlers), root.level
-    levels = {name: logging.getLogger(name).level for name in QUIET_LOGGERS}
+    handlers = list(root.handlers)
+    levels = {logger: logger.level for logger in (root, *map(logging.getLogger, QUIET_LOGGERS))}
     # The default renderer takes seconds to draw a traceback with its local variables.
     renderer = structlog.dev.ConsoleRenderer(colors=False, exception_formatter=structlog.dev.plain_traceback)
     structlog.configure(processors=[*structlog.get_config()["processors"][:-1], renderer])
     yield
     root.handlers[:] = handlers
-    root.setLevel(level)
-    for name, its_level in levels.items():
-        logging.getLogger(name).setLevel(its_level)
+    for logger, level in levels.items():
+        if logger.level != level:  # Setting a level visits every logger.
+            logger.setLevel(level)
     structlog.reset_defaults()
 
 

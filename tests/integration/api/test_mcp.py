@@ -6,14 +6,12 @@ import json
 from collections import Counter
 from collections.abc import AsyncIterator, Sequence
 from contextlib import asynccontextmanager
-from typing import Any, Literal
+from typing import TYPE_CHECKING, Any, Literal
 from uuid import UUID, uuid4
 
 import httpx2
 import pytest
 import pytest_asyncio
-from mcp import Client, MCPError
-from mcp.client.streamable_http import streamable_http_client
 
 from api.mcp.tools import TOOLS
 from runlane.core import names
@@ -23,6 +21,9 @@ from tests.support.api_harness import ApiHarness, Caller, open_api, served
 from tests.support.api_resources import create_resources
 from tests.support.waiting import WAIT_S
 from tests.support.work.work_queue_harness import QueueHarness, item
+
+if TYPE_CHECKING:  # The SDK is slow to import, and every test process collects this module.
+    from mcp import Client
 
 pytestmark = [pytest.mark.integration, pytest.mark.slow]
 
@@ -59,8 +60,11 @@ def queue(pool: Pool, caller: Caller) -> QueueHarness:
 
 
 @asynccontextmanager
-async def agent(key: str, *urls: str, mode: Literal["auto", "legacy"] = "auto") -> AsyncIterator[Client]:
+async def agent(key: str, *urls: str, mode: Literal["auto", "legacy"] = "auto") -> AsyncIterator["Client"]:
     """Connect an MCP client. The `legacy` mode uses the initialization handshake."""
+    from mcp import Client
+    from mcp.client.streamable_http import streamable_http_client
+
     headers = {"Authorization": f"Bearer {key}"}
     async with (
         httpx2.AsyncClient(transport=Replicas(urls), headers=headers, timeout=WAIT_S) as http,
@@ -69,7 +73,7 @@ async def agent(key: str, *urls: str, mode: Literal["auto", "legacy"] = "auto") 
         yield client
 
 
-async def call_tool(client: Client, tool: str, **arguments: object) -> Any:
+async def call_tool(client: "Client", tool: str, **arguments: object) -> Any:
     """Call a tool and return its result."""
     result = await client.call_tool(tool, arguments)
     assert not result.is_error, result.content
@@ -77,7 +81,7 @@ async def call_tool(client: Client, tool: str, **arguments: object) -> Any:
     return result.structured_content
 
 
-async def call_failing_tool(client: Client, tool: str, **arguments: object) -> dict[str, Any]:
+async def call_failing_tool(client: "Client", tool: str, **arguments: object) -> dict[str, Any]:
     """Call a tool that must fail and return its problem document."""
     result = await client.call_tool(tool, arguments)
     assert result.is_error, result.structured_content
@@ -198,6 +202,8 @@ async def test_errors_have_the_same_codes_as_rest_routes(
 
 
 async def test_unknown_tool_error_lists_the_tools(url: str, caller: Caller) -> None:
+    from mcp import MCPError
+
     async with agent(caller.key, url) as client:
         with pytest.raises(
             MCPError, match=r"tool\.unknown: .*'cancel_work_item'\. Use one of list_work_items, get_work_item"
@@ -218,12 +224,16 @@ async def test_tools_declare_schemas_and_read_only_hints(url: str, caller: Calle
 
 
 async def test_invalid_key_raises_a_client_error(url: str) -> None:
+    from mcp import MCPError
+
     with pytest.RaisesGroup(pytest.RaisesExc(MCPError, match=r"key\.invalid"), flatten_subgroups=True):
         async with agent("rl_nonsense", url):
             pass
 
 
 async def test_revoked_key_is_rejected_on_the_next_call(url: str, caller: Caller, pool: Pool) -> None:
+    from mcp import MCPError
+
     async with agent(caller.key, url) as client:
         await call_tool(client, "list_work_items")
         await pool.execute("UPDATE api_keys SET revoked_at = clock_timestamp()")

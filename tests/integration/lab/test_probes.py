@@ -1,12 +1,11 @@
 """The built-in probes, run as a pipeline against the lab and compared with its manifest."""
 
-import asyncio
 import json
 import os
-import sys
 from collections.abc import AsyncIterator, Mapping, Sequence
 from dataclasses import dataclass, field
 from typing import TypeVar
+from uuid import uuid4
 
 import pytest
 
@@ -21,6 +20,7 @@ from runlane.lab.manifest import (
     web_key,
 )
 from runlane.lab.server import Lab
+from runlane.scanner.children import ChildSpec, Launcher
 from runlane.tools import TOOLS, parse_records
 from runlane.tools.records import FindingRecord, HttpRecord, PortRecord, SubdomainRecord, UrlRecord
 
@@ -64,25 +64,19 @@ class Scan:
         )
 
 
-async def run_probe(tool: str, targets: Sequence[Json], options: Json) -> list[Result]:
+async def run_probe(launcher: Launcher, tool: str, targets: Sequence[Json], options: Json) -> list[Result]:
     """Run a probe process with one job per target and return the results in order."""
     lines = [
         json.dumps({"job": str(number), "target": target, "options": options})
         for number, target in enumerate(targets)
     ]
-    process = await asyncio.create_subprocess_exec(
-        sys.executable,
-        "-m",
-        f"runlane.probes.{tool}",
-        stdin=asyncio.subprocess.PIPE,
-        stdout=asyncio.subprocess.PIPE,
-        stderr=asyncio.subprocess.PIPE,
-        start_new_session=True,
-    )
-    output, errors = await process.communicate("\n".join(lines).encode() + b"\n")
-    assert process.returncode == 0, errors.decode()
+    async with await launcher.launch(ChildSpec(f"test/{uuid4()}", timeout_s=600, probe=tool)) as child:
+        child.stdin.write("\n".join(lines).encode() + b"\n")
+        child.stdin.close()
+        output = [line async for line in child.lines()]
+        assert (await child.wait()).code == 0, child.stderr_tail.decode()
     results = [Result() for _ in targets]
-    for message in map(json.loads, output.splitlines()):
+    for message in map(json.loads, output):
         if "record" in message:
             results[int(message["job"])].records.append(message["record"])
         elif "done" in message:
@@ -99,7 +93,8 @@ def parsed(tool: str, result: Result, kind: type[R]) -> list[R]:
 class Pipeline:
     """The discovery pipeline, in which each stage scans the previous stage's results."""
 
-    def __init__(self, lab: Lab) -> None:
+    def __init__(self, launcher: Launcher, lab: Lab) -> None:
+        self._launcher = launcher
         self._lab = lab
         self._options = {
             "resolver": lab.resolver,
@@ -140,7 +135,7 @@ class Pipeline:
         )
 
     async def _stage(self, tool: str, targets: Sequence[Json], kind: type[R]) -> list[tuple[Json, R]]:
-        results = await run_probe(tool, targets, self._options)
+        results = await run_probe(self._launcher, tool, targets, self._options)
         self._done[tool] = [result.done for result in results]
         return [
             (target, record)
@@ -150,15 +145,21 @@ class Pipeline:
 
 
 @pytest.fixture(scope="module")
-async def full() -> AsyncIterator[Scan]:
-    async with Lab.open(f"{NETWORK}.0/25") as lab:
-        yield await Pipeline(lab).scan()
+async def launcher() -> AsyncIterator[Launcher]:
+    async with Launcher() as running:
+        yield running
 
 
 @pytest.fixture(scope="module")
-async def small() -> AsyncIterator[Scan]:
+async def full(launcher: Launcher) -> AsyncIterator[Scan]:
+    async with Lab.open(f"{NETWORK}.0/25") as lab:
+        yield await Pipeline(launcher, lab).scan()
+
+
+@pytest.fixture(scope="module")
+async def small(launcher: Launcher) -> AsyncIterator[Scan]:
     async with Lab.open(f"{NETWORK}.128/26", "small") as lab:
-        yield await Pipeline(lab).scan()
+        yield await Pipeline(launcher, lab).scan()
 
 
 def test_scan_of_full_lab_matches_the_manifest(full: Scan) -> None:
@@ -221,10 +222,12 @@ def test_url_records_have_status_depth_and_source(full: Scan) -> None:
     assert found == {page.url: (page.status, page.depth, page.source) for page in full.manifest.urls}
 
 
-async def test_wildcard_zone_does_not_yield_the_word_list() -> None:
+async def test_wildcard_zone_does_not_yield_the_word_list(launcher: Launcher) -> None:
     async with Lab.open(f"{NETWORK}.192/26") as lab:
         options = {"resolver": lab.resolver, "allow": ["127.0.0.0/8"]}
-        [result] = await run_probe("dnsprobe", [{"host": "dev.lab.test", "kind": "domain"}], options)
+        [result] = await run_probe(
+            launcher, "dnsprobe", [{"host": "dev.lab.test", "kind": "domain"}], options
+        )
 
     assert [record.name for record in parsed("dnsprobe", result, SubdomainRecord)] == [
         "dev.lab.test",
@@ -232,12 +235,15 @@ async def test_wildcard_zone_does_not_yield_the_word_list() -> None:
     ]
 
 
-async def test_probes_send_no_requests_outside_the_allow_list() -> None:
+async def test_probes_send_no_requests_outside_the_allow_list(launcher: Launcher) -> None:
     async with Lab.open(f"{NETWORK}.192/26", "small") as lab:
         target = {"host": "www.lab.test", "kind": "host", "port": 18080, "url": "http://www.lab.test:18080/"}
         options = {"resolver": lab.resolver, "allow": []}
 
-        results = [await run_probe(tool, [target], options) for tool in ("webprobe", "webcrawl", "webcheck")]
+        results = [
+            await run_probe(launcher, tool, [target], options)
+            for tool in ("webprobe", "webcrawl", "webcheck")
+        ]
 
         assert lab.hits.total() == 0
         assert [result.records for [result] in results] == [[], [], []]

@@ -179,9 +179,8 @@ async def test_timeout_of_one_job_does_not_affect_others() -> None:
     assert outcomes["fast"]["outcome"] == "completed"
 
 
-@pytest.mark.parametrize(
-    "fields",
-    [
+async def test_invalid_jobs_are_fatal() -> None:
+    invalid: list[dict[str, object]] = [
         {},
         {"target": "x"},
         {"target": {"host": ""}},
@@ -194,14 +193,13 @@ async def test_timeout_of_one_job_does_not_affect_others() -> None:
         {"target": {"host": "x"}, "options": {"allow": ["127.0.0.0/99"]}},
         {"target": {"host": "x"}, "options": {"resolver": "localhost:53"}},
         {"target": {"host": "x"}, "options": {"resolver": "127.0.0.1"}},
-    ],
-)
-async def test_invalid_job_is_fatal(fields: dict[str, object]) -> None:
+    ]
     async with noop() as stream:
-        stream.send({"job": "a", **fields})
+        stream.send(*({"job": str(number), **fields} for number, fields in enumerate(invalid)))
         messages, _ = await stream.finish()
 
-    assert [message["done"]["outcome"] for message in messages] == ["fatal"]
+    outcomes = sorted((int(message["job"]), message["done"]["outcome"]) for message in messages)
+    assert outcomes == [(number, "fatal") for number in range(len(invalid))]
 
 
 async def test_invalid_lines_are_ignored() -> None:
