@@ -30,8 +30,10 @@ from runlane.cli.startup import check_values
 from runlane.core.errors import NotFound, Unauthenticated, Unavailable
 from runlane.core.processes import python_argv
 from runlane.db.connection import Connection, Pool, open_pool
+from runlane.embedded.fork_server import ForkServer
 from runlane.embedded.processes import ProcessSpec
 from runlane.embedded.services import check_listening
+from runlane.embedded.state import STOP_GRACE_S
 from runlane.embedded.supervisor import Stack
 from runlane.registry.fleet import service as fleet_service
 from runlane.registry.fleet.service import WorkerStatus
@@ -51,7 +53,7 @@ PROCESSES: Final[Mapping[str, tuple[str, ...]]] = {
 }
 """CLI arguments of each process, by name."""
 
-_PRELOADED_MODULES: Final = (
+PRELOADED_MODULES: Final = (
     "runlane.cli",
     "api.server",
     "lanes.runner",
@@ -81,6 +83,8 @@ class PlatformOptions:
     processes: tuple[str, ...] = tuple(PROCESSES)
     guarded: bool = False
     """Stop the servers even if this process is killed."""
+    fork_server: ForkServer | None = None
+    """A running server of `PRELOADED_MODULES`, which saves consecutive installations from importing them."""
 
 
 @dataclass(frozen=True, slots=True)
@@ -107,7 +111,12 @@ async def open_platform(options: PlatformOptions, env: Mapping[str, str]) -> Asy
     """
     check_values(Settings.load(), ())  # Before any server starts.
     async with Stack.open(
-        options.state_dir, env, guarded=options.guarded, preload=_PRELOADED_MODULES, report=note
+        options.state_dir,
+        env,
+        guarded=options.guarded,
+        preload=PRELOADED_MODULES,
+        fork_server=options.fork_server,
+        report=note,
     ) as stack:
         url = f"http://127.0.0.1:{stack.port('api')}"
         settings = _settings(stack.environment() | {"RUNLANE_API_URL": url})
@@ -209,7 +218,8 @@ def _spec(name: str, stack: Stack, seeded: _Seeded) -> ProcessSpec:
     profile = seeded.profile
     port = str(stack.port("api"))
     env = {"RUNLANE_API_URL": profile.api_url, "RUNLANE_API_PORT": port, "PYTHONUNBUFFERED": "1"}
-    if first_port := _settings(stack.environment()).metrics_port:
+    settings = _settings(stack.environment())
+    if first_port := settings.metrics_port:
         env["RUNLANE_METRICS_PORT"] = str(first_port + list(PROCESSES).index(name))
     ready: Callable[[], Awaitable[None]] | None = None
     if name == "api":
@@ -221,7 +231,10 @@ def _spec(name: str, stack: Stack, seeded: _Seeded) -> ProcessSpec:
         env |= dict.fromkeys(SERVER_ONLY_VARIABLES, "")
         env["RUNLANE_WORKER_ENROLLMENT_KEY"] = profile.enrollment_key
     argv = python_argv("runlane.cli", *PROCESSES[name])
-    return ProcessSpec(name=name, argv=argv, env=env, ready=ready)
+    drain_s = {"work": settings.work_drain_timeout_s, "scan": settings.worker_drain_timeout_s}.get(name, 0)
+    # A stopping scan worker releases its jobs through the API and reports its batches through the gateway.
+    stops_last = name in {"api", "gateway"}
+    return ProcessSpec(name, argv, env, ready, stop_grace_s=drain_s + STOP_GRACE_S, stops_last=stops_last)
 
 
 @dataclass(frozen=True, slots=True)

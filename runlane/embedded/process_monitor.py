@@ -21,7 +21,6 @@ FIRST_DELAY_S: Final = 0.1
 MAX_DELAY_S: Final = 5.0
 STABLE_S: Final = 10.0
 """Uptime after which the restart backoff is reset."""
-LEFTOVER_GRACE_S: Final = 15.0
 
 log = structlog.get_logger(__name__)
 
@@ -224,7 +223,7 @@ class ProcessMonitor:
         self._changed.clear()
 
 
-async def stop_leftover(state: StackState, name: str, grace_s: float = LEFTOVER_GRACE_S) -> bool:
+async def stop_leftover(state: StackState, name: str) -> bool:
     """Stop a process that an earlier supervisor left behind, and delete its record from the state file.
 
     Returns whether the process was still running.
@@ -232,7 +231,7 @@ async def stop_leftover(state: StackState, name: str, grace_s: float = LEFTOVER_
     record = state.processes.get(name)
     stopped = False
     if record is not None and record.is_alive():
-        await RunningProcess(record, None).stop(signal.Signals(record.stop_signal), grace_s)
+        await RunningProcess(name, record, None).stop(signal.Signals(record.stop_signal), record.stop_grace_s)
         stopped = True
         log.info("leftover_stopped", name=name, pid=record.pid)
     state.forget(name)

@@ -17,7 +17,7 @@ from runlane.core import errors
 from runlane.core.processes import kill_group, kill_process
 from runlane.embedded.errors import ProcessDied, StackError
 from runlane.embedded.fork_server import ForkedProcess, ForkServer
-from runlane.embedded.state import ProcessRecord
+from runlane.embedded.state import STOP_GRACE_S, ProcessRecord
 
 POLL_S: Final = 0.03
 MAX_PROBE_INTERVAL_S: Final = 0.25
@@ -41,8 +41,10 @@ class ProcessSpec:
     before_start: Callable[[], None] | None = None
     """Called before every start to clean up after a crash."""
     stop_signal: signal.Signals = signal.SIGTERM
-    stop_grace_s: float = 15.0
+    stop_grace_s: float = STOP_GRACE_S
     """Time between the stop signal and killing the process group."""
+    stops_last: bool = False
+    """Whether other Runlane processes need this one while they shut down."""
     prefix: tuple[str, ...] = ()
     """Wrapper command that execs `argv`, such as `unshare`."""
     user: int | None = None
@@ -53,7 +55,10 @@ class ProcessSpec:
 class RunningProcess:
     """A live process: started here, or adopted from an earlier supervisor."""
 
-    def __init__(self, record: ProcessRecord, child: subprocess.Popen[bytes] | ForkedProcess | None) -> None:
+    def __init__(
+        self, name: str, record: ProcessRecord, child: subprocess.Popen[bytes] | ForkedProcess | None
+    ) -> None:
+        self.name = name
         self.record = record
         self._child = child
 
@@ -87,7 +92,7 @@ class RunningProcess:
             try:
                 return await asyncio.wait_for(self.wait(), grace_s)
             except TimeoutError:
-                log.warning("process_killed", pid=self.pid, grace_s=grace_s)
+                log.warning("process_killed", name=self.name, pid=self.pid, grace_s=grace_s)
             kill_group(self.pid)
         return await self.wait()
 
@@ -129,11 +134,11 @@ def launch(spec: ProcessSpec, log_path: Path, fork_server: ForkServer | None = N
                 )
         except OSError as error:
             raise StackError(f"Cannot start {spec.name} ({argv[0]}): {error}") from error
-    record = ProcessRecord.from_pid(child.pid, spec.stop_signal)
+    record = ProcessRecord.from_pid(child.pid, spec.stop_signal, spec.stop_grace_s)
     if record is None:
         code = child.wait() if isinstance(child, subprocess.Popen) else child.poll()
         raise ProcessDied(f"{spec.name} exited immediately with code {code}.\n{format_log_tail(log_path)}")
-    return RunningProcess(record, child)
+    return RunningProcess(spec.name, record, child)
 
 
 def adopt(spec: ProcessSpec, record: ProcessRecord) -> RunningProcess | None:
@@ -147,7 +152,7 @@ def adopt(spec: ProcessSpec, record: ProcessRecord) -> RunningProcess | None:
         same = psutil.Process(record.pid).cmdline() == list(spec.argv)
     except psutil.Error:
         same = False
-    return RunningProcess(record, None) if same else None
+    return RunningProcess(spec.name, record, None) if same else None
 
 
 async def wait_ready(

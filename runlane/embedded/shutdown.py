@@ -2,7 +2,6 @@
 
 import asyncio
 import signal
-import sys
 from pathlib import Path
 from typing import Final
 
@@ -10,10 +9,18 @@ from runlane.core.processes import kill_process, python_argv
 from runlane.embedded.errors import StackBusy, StackError
 from runlane.embedded.process_monitor import stop_leftover
 from runlane.embedded.processes import POLL_S
-from runlane.embedded.state import ProcessRecord, StackState, hold_lock, lock_holder, prepare_folder
+from runlane.embedded.state import (
+    STOP_GRACE_S,
+    ProcessRecord,
+    StackState,
+    hold_lock,
+    lock_holder,
+    prepare_folder,
+)
 from runlane.embedded.urls import environment_file
 
 DOWN_TIMEOUT_S: Final = 90.0
+"""The time limit of `down`, not counting the time that workers may take to finish their work."""
 
 
 async def down(state_dir: Path) -> list[str]:
@@ -25,15 +32,16 @@ async def down(state_dir: Path) -> list[str]:
     if not (state_dir / "state.json").exists():
         return []
     folder = prepare_folder(state_dir)
-    running = [name for name, record in StackState.load(folder).processes.items() if record.is_alive()]
+    running = {name: each for name, each in StackState.load(folder).processes.items() if each.is_alive()}
+    timeout_s = DOWN_TIMEOUT_S + sum(max(0, each.stop_grace_s - STOP_GRACE_S) for each in running.values())
     try:
-        async with asyncio.timeout(DOWN_TIMEOUT_S):
+        async with asyncio.timeout(timeout_s):
             await _take_over(folder)
     except TimeoutError as error:
         raise StackError(
-            f"The process that supervises Runlane in {folder} did not exit within {DOWN_TIMEOUT_S:g} s."
+            f"The process that supervises Runlane in {folder} did not exit within {timeout_s:g} s."
         ) from error
-    return running
+    return list(running)
 
 
 async def _take_over(folder: Path) -> None:
@@ -63,9 +71,5 @@ async def start_watchdog(folder: Path) -> asyncio.subprocess.Process:
 
     Writing a line to the watchdog's stdin makes it exit without stopping anything.
     """
-    argv = python_argv(__name__, str(folder))
+    argv = python_argv("runlane.embedded.watchdog", str(folder))
     return await asyncio.create_subprocess_exec(*argv, stdin=asyncio.subprocess.PIPE, start_new_session=True)
-
-
-if __name__ == "__main__" and not sys.stdin.buffer.readline():  # EOF means that the supervisor died.
-    asyncio.run(down(Path(sys.argv[1])))

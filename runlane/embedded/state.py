@@ -31,6 +31,8 @@ PORT_RANGE: Final = range(21000, 32000)
 """Below the ephemeral range, so that outgoing connections cannot take a stopped server's port."""
 START_TOLERANCE_S: Final = 1.0
 """Process start times are derived from the boot time, which moves a little when the clock is corrected."""
+STOP_GRACE_S: Final = 15.0
+"""The default time between the stop signal and killing the process group."""
 SECRET_BYTES: Final = 20
 SECRET_NAMES: Final = (
     "postgres",
@@ -54,15 +56,18 @@ class ProcessRecord:
     started_at: float
     """Seconds since the epoch."""
     stop_signal: int = signal.SIGTERM
+    stop_grace_s: float = STOP_GRACE_S
 
     @classmethod
-    def from_pid(cls, pid: int, stop_signal: int = signal.SIGTERM) -> Self | None:
+    def from_pid(
+        cls, pid: int, stop_signal: int = signal.SIGTERM, stop_grace_s: float = STOP_GRACE_S
+    ) -> Self | None:
         """Return the record of a running process, or None if it has exited or is a zombie."""
         try:
             process = psutil.Process(pid)
             if process.status() == psutil.STATUS_ZOMBIE:
                 return None
-            return cls(pid, process.create_time(), int(stop_signal))
+            return cls(pid, process.create_time(), int(stop_signal), stop_grace_s)
         except psutil.NoSuchProcess:
             return None
 

@@ -57,6 +57,7 @@ class Stack:
         self._env = dict(env)
         self._state = state
         self._monitors: dict[str, ProcessMonitor] = {}
+        self._stopped_last: set[str] = set()
         self._is_detached = False
         self.fork_server: ForkServer | None = None
         self._services: dict[str, EmbeddedServer] = {}
@@ -74,6 +75,7 @@ class Stack:
         *,
         guarded: bool = False,
         preload: Sequence[str] = (),
+        fork_server: ForkServer | None = None,
         report: Report = lambda _: None,
     ) -> AsyncIterator[Self]:
         """Run the servers of the local installation in `state_dir` until the `async with` block ends.
@@ -81,8 +83,8 @@ class Stack:
         Servers that are configured in `env` (see `EXTERNAL_VARIABLES`) are not started. If this process is
         killed, the servers keep running and the next `open` takes them over, unless `guarded` is set, in
         which case they are stopped. On Linux, processes that run one of the `preload` modules are forked from
-        a server that has imported them all. `report` receives messages about the installation and origin of
-        the servers.
+        a server that has imported them all. A running `fork_server` is used instead and is left running.
+        `report` receives messages about the installation and origin of the servers.
 
         Raises:
             StackBusy: Another process is using the folder.
@@ -96,14 +98,16 @@ class Stack:
             stack = cls(folder, env, state, await select_binaries(folder, embedded, env, report))
             watchdog = await start_watchdog(folder) if guarded else None
             try:
-                if preload and sys.platform == "linux":
+                if fork_server is not None:
+                    stack.fork_server = fork_server
+                elif preload and sys.platform == "linux":
                     stack._start_fork_server(preload)
                 await stack._start_servers()
                 write_private(environment_file(folder), json.dumps(stack.environment(), indent=1).encode())
                 yield stack
             finally:
                 await stack._close()
-                if stack.fork_server is not None:
+                if stack.fork_server is not None and fork_server is None:
                     await stack.fork_server.aclose()
                 if watchdog is not None:
                     await watchdog.communicate(b"\n")
@@ -149,6 +153,8 @@ class Stack:
         """
         if spec.name in self._monitors:
             raise StackError(f"A process named {spec.name!r} is already part of this Runlane instance.")
+        if spec.stops_last:
+            self._stopped_last.add(spec.name)
         full_spec = self._with_environment(spec)
         monitor = self._monitors[spec.name] = self._create_monitor(spec.name, lambda: full_spec)
         try:
@@ -288,11 +294,12 @@ class Stack:
         if self._is_detached:
             await asyncio.gather(*(monitor.detach() for monitor in monitors))
             return
-        clients = [monitor for monitor in monitors if monitor.name not in self._services]
         servers = [monitor for monitor in monitors if monitor.name in self._services]
+        last = [monitor for monitor in monitors if monitor.name in self._stopped_last]
+        clients = [monitor for monitor in monitors if monitor not in (*last, *servers)]
         environment_file(self.folder).unlink(missing_ok=True)
         # Stop the servers only after all of their clients have exited.
-        for group in (clients, servers):
+        for group in (clients, last, servers):
             await asyncio.gather(*(monitor.stop() for monitor in group))
 
 

@@ -9,6 +9,8 @@ from dataclasses import replace
 from pathlib import Path
 
 import pytest
+import structlog
+from structlog.testing import capture_logs
 
 from runlane.core import errors
 from runlane.embedded.errors import ProcessDied, StackError
@@ -87,9 +89,11 @@ async def test_a_stopped_process_stays_stopped_and_is_forgotten(
         _ = monitor.pid
 
 
-async def test_a_process_that_ignores_the_stop_signal_is_killed_with_its_group(
-    state: StackState, tmp_path: Path
+@pytest.mark.parametrize("is_detached", [False, True])
+async def test_a_process_that_ignores_the_stop_signal_is_killed_after_its_grace_period(
+    state: StackState, tmp_path: Path, is_detached: bool, monkeypatch: pytest.MonkeyPatch
 ) -> None:
+    monkeypatch.setattr("runlane.embedded.processes.log", structlog.get_logger())  # It may be cached.
     log_path = tmp_path / "stubborn.log"
 
     async def ready() -> None:
@@ -101,9 +105,16 @@ async def test_a_process_that_ignores_the_stop_signal_is_killed_with_its_group(
     await monitor.start()
     record = state.processes["stubborn"]
 
-    await monitor.stop()
+    with capture_logs() as logs:
+        if is_detached:
+            await monitor.detach()
+            await stop_leftover(StackState.load(tmp_path / "state"), "stubborn")
+        else:
+            await monitor.stop()
 
     assert not record.is_alive()
+    killed = [(log["name"], log["grace_s"]) for log in logs if log["event"] == "process_killed"]
+    assert killed == [("stubborn", 0.2)]
 
 
 async def test_startup_failure_includes_log_tail(state: StackState, tmp_path: Path) -> None:

@@ -31,7 +31,7 @@ from runlane.embedded.state import LOOPBACK, ProcessRecord, StackState
 from runlane.embedded.supervisor import SERVERS, Stack
 from runlane.embedded.urls import StackUrls, running_environment
 from tests.support.servers.sources import CONDA_FORGE, require_conda_servers, stack_environment
-from tests.support.waiting import WAIT_S
+from tests.support.waiting import WAIT_S, until
 
 pytestmark = [pytest.mark.integration, pytest.mark.slow]
 
@@ -40,6 +40,14 @@ PRINTER = """
 import os, signal
 print(os.environ["RUNLANE_REDIS_URL"], os.environ["MARK"], flush=True)
 signal.pause()
+"""
+SLOW_TO_STOP = """
+import signal, sys, time
+signal.pthread_sigmask(signal.SIG_BLOCK, [signal.SIGTERM])
+print("ready", flush=True)
+signal.sigwait([signal.SIGTERM])
+time.sleep(float(sys.argv[1]))
+print(time.time())
 """
 ENDLESS = "DO $$ BEGIN LOOP PERFORM 1; END LOOP; END $$"
 SUPERVISOR = """
@@ -230,6 +238,20 @@ async def test_external_server_is_not_started(
         with pytest.raises(StackError, match="no postgres"):
             second.pid("postgres")
     assert all(item.state is ProcessState.READY for item in stack.status())
+
+
+async def test_process_that_stops_last_outlives_its_clients(
+    stack: Stack, clean_env: dict[str, str], tmp_path: Path
+) -> None:
+    argv = (sys.executable, "-c", SLOW_TO_STOP)
+    async with Stack.open(tmp_path, clean_env | stack.environment()) as second:
+        await second.start_process(ProcessSpec("client", (*argv, "0.2")))
+        await second.start_process(ProcessSpec("api", (*argv, "0"), stops_last=True))
+        logs = [second.log_path(name) for name in ("client", "api")]
+        await until(lambda: all(log.read_text() for log in logs))
+
+    client_stopped_at, api_stopped_at = (float(log.read_text().split()[1]) for log in logs)
+    assert client_stopped_at < api_stopped_at
 
 
 async def test_a_second_supervisor_of_the_same_folder_is_refused(
