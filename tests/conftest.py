@@ -37,10 +37,15 @@ hypothesis_settings.load_profile("runlane")
 
 TEMPLATE = "runlane_template"
 TEST_REDIS_DB = 9
-FIRST_E2E_GROUP = ("chaos.py", "kills.py", "managed_services.py", "rolling_upgrade.py")
-"""File name endings that account for half of the end-to-end running time.
+E2E_GROUPS = {
+    **dict.fromkeys(
+        ("test_bus_chaos", "test_chaos", "test_managed_services", "test_rolling_upgrade"), "load"
+    ),
+    **dict.fromkeys(("test_cli_local", "test_sdk_example", "test_wheel"), "commands"),
+}
+"""The groups of end-to-end modules. The remaining modules mostly wait for timeouts and form a third group.
 
-They include all tests that generate load, so that no two of those run at the same time.
+The groups take about equally long. Tests that saturate the CPU are in one group, so that they never overlap.
 """
 FAST_E2E_FILE = "tests/e2e/test_run_visibility.py"
 
@@ -58,12 +63,12 @@ def pytest_collection_modifyitems(items: list[pytest.Item]) -> None:
 
 
 class FileScheduling(LoadFileScheduling):  # type: ignore[misc]  # xdist has no type information.
-    """Distributes whole files, but runs at most two end-to-end installations at a time."""
+    """Distributes whole files, but runs at most three end-to-end installations at a time."""
 
     def _split_scope(self, nodeid: str) -> str:
         path = nodeid.partition("::")[0]
         if path.startswith("tests/e2e/") and path != FAST_E2E_FILE:
-            return "e2e-1" if path.endswith(FIRST_E2E_GROUP) else "e2e-2"
+            return f"e2e-{E2E_GROUPS.get(Path(path).stem, 'waiting')}"
         return path
 
 

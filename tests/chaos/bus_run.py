@@ -21,6 +21,7 @@ from runlane.bus.audit import AuditContext
 from runlane.cli.platform import Platform, PlatformOptions, open_platform
 from runlane.core.processes import python_argv
 from runlane.db.connection import Pool, open_pool
+from runlane.embedded.fork_server import ForkServer
 from runlane.embedded.processes import ProcessSpec
 from runlane.events import Lane
 from runlane.maintenance.invariants import check
@@ -268,9 +269,13 @@ class BusChaosRun:
 
 
 @asynccontextmanager
-async def open_bus_run(folder: Path, planned: BusPlan, env: dict[str, str]) -> AsyncIterator[BusChaosRun]:
+async def open_bus_run(
+    folder: Path, planned: BusPlan, env: dict[str, str], fork_server: ForkServer | None = None
+) -> AsyncIterator[BusChaosRun]:
     """Start the servers and processes for a run."""
-    options = PlatformOptions(folder, processes=("core", "results", "lanes"), guarded=True)
+    options = PlatformOptions(
+        folder, processes=("core", "results", "lanes"), guarded=True, fork_server=fork_server
+    )
     environment = {**env, "RUNLANE_LOG_LEVEL": "info", **planned.settings}
     async with open_webhook_log() as webhooks, open_platform(options, environment) as platform:
         pool = await open_pool(

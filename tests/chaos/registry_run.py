@@ -25,7 +25,7 @@ from tests.chaos.fault_injector import RECOVERY_LIMIT_S, FaultInjector
 from tests.chaos.load import ACTED, Load
 from tests.chaos.operators import RandomOperator
 from tests.chaos.plan import CONTAINER, MEAN_GAP_S, WATCHDOG, WEIGHTS, WITH_CONTAINERS, Injection, plan
-from tests.e2e.installation import DATABASE_ERRORS, Installation, remaining_problems, until
+from tests.e2e.installation import DATABASE_ERRORS, LARGER_BATCHES, Installation, remaining_problems, until
 from tests.e2e.leftovers import missing_objects
 
 log = structlog.get_logger(__name__)
@@ -66,13 +66,16 @@ class Plan:
     def settings(self, engine: Engine) -> dict[str, str]:
         """Return settings with short timeouts.
 
-        Even seeds stage all results in S3. Every second pair of seeds lets stopping workers drain.
+        Even seeds stage all results in S3. Every second pair of seeds lets stopping workers drain, and every
+        second group of four puts several jobs in each batch.
         """
         settings = dict(_SETTINGS)
         if self.seed % 2 == 0:
             settings["RUNLANE_MAX_INLINE_RESULT_BYTES"] = "0"
         if self.seed // 2 % 2:
             settings |= _DRAINING
+        if self.seed // 4 % 2 == 0:
+            settings |= LARGER_BATCHES
         if engine.containers is not None:
             settings |= engine.containers.settings
             settings["RUNLANE_WORKER_TOOLSETS"] += f",{TOOLSET}"

@@ -9,6 +9,7 @@ from dataclasses import dataclass, field
 from pathlib import Path
 from typing import Final
 
+from runlane.embedded.fork_server import ForkServer
 from tests.chaos.bounds import Timings, percentile
 from tests.chaos.cancels import CANCEL_CASES, CancelTimer
 from tests.chaos.endless_runs import make_targets
@@ -75,10 +76,14 @@ def _spread(values: Sequence[float]) -> str:
     return f"p50 {p50:.0f} ms, p95 {p95:.0f} ms, max {maximum:.0f} ms"
 
 
-async def measure_times(samples: int, *, under_load: bool = True) -> TimingReport:
+async def measure_times(
+    samples: int, *, under_load: bool = True, fork_server: ForkServer | None = None
+) -> TimingReport:
     machine = MachineLatency()
     with tempfile.TemporaryDirectory(prefix="runlane-times-", ignore_cleanup_errors=True) as folder:
-        async with open_installation(Path(folder) / "state", _SETTINGS, scenario="small") as installation:
+        async with open_installation(
+            Path(folder) / "state", _SETTINGS, scenario="small", fork_server=fork_server
+        ) as installation:
             watching = asyncio.create_task(machine.watch(Path(folder) / "written"))
             try:
                 load = _background_load(installation) if under_load else nullcontext()

@@ -14,6 +14,7 @@ import psutil
 from runlane.cli.platform import PROCESSES, Platform, PlatformOptions, open_platform
 from runlane.core.processes import python_argv
 from runlane.db.connection import Pool, open_pool
+from runlane.embedded.fork_server import ForkServer
 from runlane.embedded.processes import ProcessSpec
 from runlane.maintenance import invariants
 from runlane.work.model import NewItem
@@ -87,9 +88,11 @@ class WorkOutcome:
     problems: list[str] = field(default_factory=list)
 
 
-async def run_work_chaos(folder: Path, plan: WorkPlan) -> WorkOutcome:
+async def run_work_chaos(folder: Path, plan: WorkPlan, fork_server: ForkServer | None = None) -> WorkOutcome:
     application = {"RUNLANE_WORK_APPS": work_kinds.__name__, "RUNLANE_WORK_APP_DIR": str(ROOT)}
-    options = PlatformOptions(folder / "state", processes=("core", "lanes"), guarded=True)
+    options = PlatformOptions(
+        folder / "state", processes=("core", "lanes"), guarded=True, fork_server=fork_server
+    )
     async with (
         open_platform(options, {**os.environ, **SETTINGS, **application}) as platform,
         await open_pool(platform.settings.database_system_url, size=2, name="chaos") as pool,

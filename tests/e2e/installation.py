@@ -23,6 +23,7 @@ from runlane.cli.lab_scan import read_inventory, start_scan
 from runlane.cli.platform import Platform, PlatformOptions, open_platform
 from runlane.core import names
 from runlane.db.connection import Pool, open_pool
+from runlane.embedded.fork_server import ForkServer
 from runlane.embedded.state import StackState, prepare_folder
 from runlane.lab.manifest import compare
 from runlane.lab.network import parse_base
@@ -322,11 +323,16 @@ def _lab_base(offset: int) -> str:
 
 @asynccontextmanager
 async def open_installation(
-    folder: Path, settings: Mapping[str, str], *, scenario: str = "full", slow_ms: int = SLOW_MS
+    folder: Path,
+    settings: Mapping[str, str],
+    *,
+    scenario: str = "full",
+    slow_ms: int = SLOW_MS,
+    fork_server: ForkServer | None = None,
 ) -> AsyncIterator[Installation]:
     """Start the servers, processes and lab, with `settings` in every process's environment."""
     base = _lab_base(192)
-    options = PlatformOptions(folder, parse_base(base).networks, guarded=True)
+    options = PlatformOptions(folder, parse_base(base).networks, guarded=True, fork_server=fork_server)
     env = {
         **os.environ,
         "RUNLANE_LOG_LEVEL": "info",

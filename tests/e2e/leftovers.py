@@ -27,14 +27,20 @@ _REFERENCED_KEYS: Final[Mapping[str, str]] = {
 
 
 def orphan_processes(folder: Path, known: Collection[int], fork_server: ForkServer | None) -> list[str]:
-    """List this state directory's processes that do not descend from a known process."""
+    """List this state directory's processes that do not descend from a known process.
+
+    A forked process shows the environment of its fork server, which can have another state directory.
+    """
+    folders = [folder]
+    if fork_server is not None:
+        folders.append(Path(psutil.Process(fork_server.pid).environ()["RUNLANE_STATE_DIR"]))
     descriptions = []
     for process in psutil.process_iter():
         if fork_server is not None and process.pid == fork_server.pid:
             continue
         try:
             state_dir = process.environ().get("RUNLANE_STATE_DIR", "")
-            if Path(state_dir).is_relative_to(folder) and not _lineage(process) & set(known):
+            if any(map(Path(state_dir).is_relative_to, folders)) and not _lineage(process) & set(known):
                 descriptions.append(f"{process.pid} {process.cmdline()}")
         except psutil.Error:
             continue  # It has exited or belongs to another user.

@@ -5,6 +5,7 @@ from pathlib import Path
 
 import pytest
 
+from runlane.embedded.fork_server import ForkServer
 from tests.chaos.bus_run import BusPlan, open_bus_run
 
 pytestmark = [pytest.mark.e2e, pytest.mark.slow]
@@ -22,11 +23,11 @@ def test_plan_is_deterministic() -> None:
 
 
 async def test_only_committed_events_arrive_and_exactly_once(
-    tmp_path: Path,
+    tmp_path: Path, fork_server: ForkServer | None
 ) -> None:
     planned = BusPlan(SEED, EVENTS, INJECTIONS, gap_s=0.8, is_full=False)
 
-    async with open_bus_run(tmp_path / "state", planned, dict(os.environ)) as chaos:
+    async with open_bus_run(tmp_path / "state", planned, dict(os.environ), fork_server) as chaos:
         outcome = await chaos.run()
 
     assert outcome.problems == []

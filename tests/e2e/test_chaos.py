@@ -4,6 +4,7 @@ from pathlib import Path
 
 import pytest
 
+from runlane.embedded.fork_server import ForkServer
 from tests.chaos.bounds import NEVER_S
 from tests.chaos.containers import open_engine
 from tests.chaos.plan import plan
@@ -21,11 +22,13 @@ def test_plan_is_deterministic() -> None:
     assert plan(7, 50) == plan(7, 50) != plan(8, 50)
 
 
-async def test_invariants_hold_under_random_kills(tmp_path: Path) -> None:
+async def test_invariants_hold_under_random_kills(tmp_path: Path, fork_server: ForkServer | None) -> None:
     planned = Plan(SEED, INJECTIONS, gap_s=1.5)
 
     with open_engine() as engine:
-        async with open_installation(tmp_path / "state", planned.settings(engine)) as installation:
+        async with open_installation(
+            tmp_path / "state", planned.settings(engine), fork_server=fork_server
+        ) as installation:
             outcome = await RegistryChaosRun(installation, planned, engine).run()
 
     assert outcome.problems == []
@@ -35,8 +38,8 @@ async def test_invariants_hold_under_random_kills(tmp_path: Path) -> None:
     assert sum(outcome.injections.values()) >= INJECTIONS - 2  # Restarting processes are skipped.
 
 
-async def test_all_release_and_cancel_timings_are_measured() -> None:
-    measured = (await measure_times(samples=1, under_load=False)).times
+async def test_all_release_and_cancel_timings_are_measured(fork_server: ForkServer | None) -> None:
+    measured = (await measure_times(samples=1, under_load=False, fork_server=fork_server)).times
 
     assert len({times.name for times in measured}) == 7
     assert [problem for times in measured for problem in times.problems] == []

@@ -12,6 +12,7 @@ import pytest_asyncio
 
 from runlane.core import names
 from runlane.db.connection import Record
+from runlane.embedded.fork_server import ForkServer
 from tests.chaos.endless_runs import endless_run, make_targets
 from tests.e2e.installation import EXIT_TIMEOUT_S, RUN_LIMIT_S, Installation, open_installation, until
 
@@ -23,12 +24,16 @@ DETECTION_TIMEOUT_S = 45.0
 
 
 @pytest_asyncio.fixture(scope="module")
-async def installation(tmp_path_factory: pytest.TempPathFactory) -> AsyncIterator[Installation]:
+async def installation(
+    tmp_path_factory: pytest.TempPathFactory, fork_server: ForkServer | None
+) -> AsyncIterator[Installation]:
     settings = {
         "RUNLANE_WORKER_HEARTBEAT_TIMEOUT_S": str(HEARTBEAT_S),
         "RUNLANE_MAX_INLINE_RESULT_BYTES": "0",
     }
-    async with open_installation(tmp_path_factory.mktemp("lost"), settings, scenario="small") as opened:
+    async with open_installation(
+        tmp_path_factory.mktemp("lost"), settings, scenario="small", fork_server=fork_server
+    ) as opened:
         yield opened
 
 

@@ -8,6 +8,7 @@ from collections.abc import AsyncIterator
 import pytest
 import pytest_asyncio
 
+from runlane.embedded.fork_server import ForkServer
 from tests.e2e.installation import Installation, open_installation, until
 
 pytestmark = [pytest.mark.e2e, pytest.mark.slow]
@@ -22,10 +23,14 @@ LISTENERS = {"runlane-api-listener", "runlane-commands", "runlane-gateway"}
 
 
 @pytest_asyncio.fixture(scope="module")
-async def installation(tmp_path_factory: pytest.TempPathFactory) -> AsyncIterator[Installation]:
+async def installation(
+    tmp_path_factory: pytest.TempPathFactory, fork_server: ForkServer | None
+) -> AsyncIterator[Installation]:
     """Shared by all tests, so that they also cover repeated kills."""
     settings = {"RUNLANE_WORKER_HEARTBEAT_TIMEOUT_S": "5"}
-    async with open_installation(tmp_path_factory.mktemp("kills"), settings, scenario="small") as opened:
+    async with open_installation(
+        tmp_path_factory.mktemp("kills"), settings, scenario="small", fork_server=fork_server
+    ) as opened:
         yield opened
 
 

@@ -9,6 +9,7 @@ import pytest
 
 from runlane.cli.platform import PROCESSES, SERVER_ONLY_VARIABLES
 from runlane.core.processes import python_argv
+from runlane.embedded.fork_server import ForkServer
 from runlane.embedded.processes import ProcessSpec
 from tests.chaos import work_kinds
 from tests.e2e.installation import (
@@ -77,7 +78,7 @@ class Replicas:
 
 
 async def test_scan_survives_rolling_restarts_on_managed_services(
-    tmp_path: Path, monkeypatch: pytest.MonkeyPatch
+    tmp_path: Path, monkeypatch: pytest.MonkeyPatch, fork_server: ForkServer | None
 ) -> None:
     for program in ("nginx", "pgbouncer"):
         require_program(program)
@@ -95,7 +96,7 @@ async def test_scan_survives_rolling_restarts_on_managed_services(
             "RUNLANE_WORK_APPS": work_kinds.__name__,
             "RUNLANE_WORK_APP_DIR": str(ROOT),
         }
-        async with open_installation(tmp_path / "state", settings) as installation:
+        async with open_installation(tmp_path / "state", settings, fork_server=fork_server) as installation:
             stack, replicas, identity = installation.platform.stack, Replicas(installation), authority.issue()
             apis, gateways = (
                 [stack.port(FIRST[name]), stack.port(SECOND[name])] for name in ("api", "gateway")

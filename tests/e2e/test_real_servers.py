@@ -18,6 +18,7 @@ from uuid import UUID
 
 import pytest
 
+from runlane.embedded.fork_server import ForkServer
 from runlane.lab.network import has_ipv6_loopback
 from tests.e2e.installation import LARGER_BATCHES, Installation, open_installation
 from tests.support.servers.certificates import nginx_certificate
@@ -263,13 +264,13 @@ def read_connections(listener: socket.socket) -> Iterator[bytes]:
 
 
 @pytest.fixture(scope="module")
-async def scans(tmp_path_factory: pytest.TempPathFactory) -> Scans:
+async def scans(tmp_path_factory: pytest.TempPathFactory, fork_server: ForkServer | None) -> Scans:
     for program in ("nginx", "nsd", "sshd", "nmap"):
         require_program(program)
     snapshots = []
     with socket.create_server((ADDRESS["printer"], PRINTER)) as printer:
         async with open_installation(
-            tmp_path_factory.mktemp("real"), LARGER_BATCHES, scenario="small"
+            tmp_path_factory.mktemp("real"), LARGER_BATCHES, scenario="small", fork_server=fork_server
         ) as installation:
             for changed in (False, True, True, False):
                 folder = tmp_path_factory.mktemp("servers")

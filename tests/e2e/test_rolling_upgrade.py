@@ -10,6 +10,7 @@ from uuid import UUID
 import pytest
 
 from runlane.core.processes import python_argv
+from runlane.embedded.fork_server import ForkServer
 from runlane.embedded.processes import ProcessSpec
 from runlane.maintenance.invariants import check
 from tests.chaos.load import Load
@@ -72,7 +73,9 @@ async def wait_for_progress(installation: Installation) -> None:
     await until(is_done, STARTUP_TIMEOUT_S)
 
 
-async def test_rolling_restart_loses_no_runs_and_charges_no_attempts(tmp_path: Path) -> None:
+async def test_rolling_restart_loses_no_runs_and_charges_no_attempts(
+    tmp_path: Path, fork_server: ForkServer | None
+) -> None:
     gateways, apis, next_gateway, next_api = (
         reserve_port(tmp_path / "state", name) for name in ("gateways", "apis", "gateway-next", "api-next")
     )
@@ -81,7 +84,9 @@ async def test_rolling_restart_loses_no_runs_and_charges_no_attempts(tmp_path: P
         "RUNLANE_GATEWAY_PUBLIC_ADDRESS": f"127.0.0.1:{gateways}",
         "RUNLANE_WORKER_TOOLSETS": "probe=6",
     }
-    async with open_installation(tmp_path / "state", settings, scenario="small") as installation:
+    async with open_installation(
+        tmp_path / "state", settings, scenario="small", fork_server=fork_server
+    ) as installation:
         stack = installation.platform.stack
         async with (
             load_balancer(gateways, [stack.port("gateway"), next_gateway]),
