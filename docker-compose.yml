@@ -338,6 +338,8 @@ services:
       RUNLANE_WORK_MAX_PREFETCH: ${RUNLANE_WORK_MAX_PREFETCH:-256}
       RUNLANE_WORK_EXTRACTION_SLOTS: ${RUNLANE_WORK_EXTRACTION_SLOTS:-}
     secrets: [runlane_database_system_url]
+    # Lets a restarted worker recover the items of the crashed one at once.
+    volumes: ["queue-state:/var/lib/runlane"]
     # Handlers may call external services.
     networks: [servers, outside]
     # Longer than the drain timeout.
@@ -380,6 +382,7 @@ volumes:
   postgres-data: {}
   valkey-data: {}
   s3-data: {}
+  queue-state: {}
   scan-state: {}
 
 secrets:

@@ -2,6 +2,7 @@
 
 import asyncio
 import socket
+from contextlib import ExitStack
 from datetime import timedelta
 from functools import partial
 from typing import Final
@@ -23,6 +24,7 @@ from runlane.work.claims import PLANNER_SETTINGS
 from runlane.work.functions import WorkerFunctions
 from runlane.work.registry import register_kinds
 from runlane.work.runner.executor import ExecutorConfig, LaneWatcher, WorkerSlots, WorkExecutor
+from runlane.work.runner.liveness import LOCK_FOLDER, hold_lock, watch_for_dead_workers
 from runlane.work.runner.process import Program
 from runlane.work.runner.programs import built_in_program, load_application
 from runlane.worker import BUILD_ID, SHUTDOWN_GRACE, connect_database, connect_temporal, monitor_worker
@@ -80,7 +82,9 @@ async def run_queue_worker(settings: Settings, stop: asyncio.Event) -> None:
         name="runlane-work-functions",
         min_size=0,
     )
-    incarnation = f"{socket.gethostname()[:60]}.{uuid4().hex[:12]}"
+    host = socket.gethostname()[:60]
+    incarnation = f"{host}.{uuid4().hex[:12]}"
+    lock_folder, lock = settings.state_dir / LOCK_FOLDER / host, ExitStack()
     config = ExecutorConfig(
         incarnation,
         programs,
@@ -90,6 +94,7 @@ async def run_queue_worker(settings: Settings, stop: asyncio.Event) -> None:
         function_pool=function_pool,
         process_limits=settings.work_process_limits,
         max_prefetch=settings.work_max_prefetch,
+        lock_fd=lock.enter_context(hold_lock(lock_folder, incarnation)),
     )
     queue = names.work_queue(incarnation)
 
@@ -120,6 +125,8 @@ async def run_queue_worker(settings: Settings, stop: asyncio.Event) -> None:
                     asyncio.create_task(run_supervised(f"watch_{lane}", partial(watcher.run, lane)))
                     for lane in ClaimLane
                 ]
+                recover = partial(watch_for_dead_workers, pool, lock_folder)
+                watch_tasks.append(asyncio.create_task(run_supervised("dead_workers", recover)))
                 with monitor_worker(worker, pool):
                     await stop.wait()
                 for task in watch_tasks:
@@ -127,5 +134,6 @@ async def run_queue_worker(settings: Settings, stop: asyncio.Event) -> None:
                 await executor.drain(timedelta(seconds=settings.work_drain_timeout_s))
         log.info("worker_stopped", worker="work")
     finally:
+        lock.close()
         await function_pool.close()
         await pool.close()

@@ -233,7 +233,8 @@ class Settings(BaseSettings):
 
     # Secrets and local state
     state_dir: Path = Field(
-        Path(".runlane"), description="Directory for embedded server data and the worker credential."
+        Path(".runlane"),
+        description="Directory for embedded server data and for workers' credentials and locks.",
     )
     key_pepper: SecretStr = Field(
         SecretStr(""), description="Secret for hashing API keys and worker tokens. At least 32 characters."

@@ -8,7 +8,8 @@ until it has enough items. It reads only the head of each queue and skips rows t
 
 The same statement recovers leases whose grace period has passed. The item keeps its lease token, so a slow
 worker can still complete it. If `MAX_LOSSES` worker processes in a row let an item's lease expire, the item
-probably crashes them, so it is marked as failed (quarantined).
+probably crashes them, so it is marked as failed (quarantined). A prefetched attempt counts only if its start
+was recorded; see `runlane.work.leases.record_start`.
 
 Source: work queue specification, "Lease-Based Claiming".
 """
@@ -57,8 +58,8 @@ _IS_SUSPECT: Final = f"w.losses >= {MAX_LOSSES - 1}"
 
 _QUARANTINE_ERROR: Final = f"Quarantined because {MAX_LOSSES} workers in a row died while running this item."
 
-# Recovers up to $7 items whose leases expired more than $6 ago. Attempt numbers have no gaps, so the
-# consecutive losses are the latest attempts. RUNNING_WORK looks redundant, but without it the planner assumes
+# Recovers up to $7 items whose leases expired more than $6 ago. The consecutive losses are the latest
+# attempts that are known to have started. RUNNING_WORK looks redundant, but without it the planner assumes
 # on an idle queue that a third of all items have expired. Index: work_items_leases.
 # Locking returns an item's newest version, which may belong to a claim that committed after this statement's
 # snapshot. That claim's attempt is invisible and would stay open, so the subquery leaves the item for later.
@@ -69,26 +70,33 @@ lost AS MATERIALIZED (
     AND (SELECT true FROM work_attempts a
          WHERE a.workspace_id = w.workspace_id AND a.item_id = w.id AND a.attempt = w.attempt)
   ORDER BY lease_expires_at LIMIT $7::bigint FOR NO KEY UPDATE SKIP LOCKED
+), expired AS (
+  UPDATE work_attempts a
+  SET ended_at = clock_timestamp(), outcome = '{AttemptOutcome.EXPIRED}',
+      lease_until = greatest(l.lease_expires_at, a.claimed_at)
+  FROM lost l WHERE a.workspace_id = l.workspace_id AND a.item_id = l.id AND a.attempt = l.attempt
+    AND a.ended_at IS NULL
+  RETURNING a.item_id, a.may_be_unstarted
+), counted AS MATERIALIZED (
+  SELECT l.*, l.id NOT IN (SELECT item_id FROM expired WHERE may_be_unstarted) AS has_started FROM lost l
 ), classified AS MATERIALIZED (
-  SELECT l.*, l.losses + 1 >= {MAX_LOSSES} AND (
-    SELECT count(DISTINCT a.worker) FROM work_attempts a
-    WHERE a.workspace_id = l.workspace_id AND a.item_id = l.id AND a.attempt >= l.attempt - l.losses
+  SELECT l.*, l.has_started AND l.losses + 1 >= {MAX_LOSSES} AND (
+    SELECT count(DISTINCT latest.worker) FROM (
+      SELECT a.worker FROM work_attempts a
+      WHERE a.workspace_id = l.workspace_id AND a.item_id = l.id AND a.may_be_unstarted IS NOT TRUE
+      ORDER BY a.attempt DESC LIMIT l.losses + 1
+    ) AS latest
   ) >= {MAX_LOSSES} AS is_poison
-  FROM lost l
+  FROM counted l
 ), recovered AS (
   UPDATE work_items w
   SET status = CASE WHEN j.is_poison THEN '{WorkStatus.FAILED}' ELSE '{WorkStatus.RUNNABLE}' END,
       reason = CASE WHEN j.is_poison THEN '{QUARANTINED}' END,
       ended_at = CASE WHEN j.is_poison THEN clock_timestamp() END,
-      losses = w.losses + 1, lease_expires_at = NULL
+      losses = w.losses + j.has_started::int, lease_expires_at = NULL
   FROM classified j
   WHERE w.workspace_id = j.workspace_id AND w.id = j.id AND {row_allows_sql(WorkVerb.RELEASE)}
   RETURNING w.*
-), expired AS (
-  UPDATE work_attempts a
-  SET ended_at = clock_timestamp(), outcome = '{AttemptOutcome.EXPIRED}', lease_until = l.lease_expires_at
-  FROM lost l WHERE a.workspace_id = l.workspace_id AND a.item_id = l.id AND a.attempt = l.attempt
-    AND a.ended_at IS NULL
 ), errors AS (
   UPDATE work_item_details d SET last_error = '{_QUARANTINE_ERROR}'
   FROM classified j WHERE d.workspace_id = j.workspace_id AND d.item_id = j.id AND j.is_poison
@@ -178,8 +186,9 @@ WITH RECURSIVE {_RECOVER_EXPIRED}, {_SUSPECT}, queues AS (
   WHERE w.workspace_id = t.workspace_id AND w.id = t.id AND l.kind = w.kind
   RETURNING w.*, t.place
 ), noted AS (
-  INSERT INTO work_attempts (workspace_id, item_id, attempt, epoch, token, worker, lease_until)
-  SELECT workspace_id, id, attempt, epoch, lease_token, worker, lease_expires_at FROM claimed
+  INSERT INTO work_attempts
+    (workspace_id, item_id, attempt, epoch, token, worker, lease_until, may_be_unstarted)
+  SELECT workspace_id, id, attempt, epoch, lease_token, worker, lease_expires_at, $9::boolean FROM claimed
 )
 SELECT c.*, d.payload, d.provenance, d.progress
 FROM (SELECT * FROM claimed UNION ALL SELECT *, NULL FROM recovered) AS c
@@ -217,7 +226,7 @@ async def _recover_or_claim(
     limit = max(0, min(request.capacity[lane], MAX_CLAIM_SIZE))
     kinds, leases = list(request.leases), list(request.leases.values())
     values = (request.worker, limit, kinds, leases, 2 * limit + _EXTRA_CANDIDATES, GRACE, max_recovered)
-    return await conn.fetch(_CLAIM, *values, eligible_lanes(lane))
+    return await conn.fetch(_CLAIM, *values, eligible_lanes(lane), request.is_prefetch)
 
 
 def _recovery_event(row: Record) -> Envelope:

@@ -10,7 +10,7 @@ from runlane.db.connection import Connection
 from runlane.work import events
 from runlane.work.enqueue import NOTIFY_WORKERS
 from runlane.work.model import AttemptOutcome, ClaimRef, LeaseRenewal, encode_progress
-from runlane.work.states import WorkStatus, WorkVerb, row_allows_sql
+from runlane.work.states import GRACE, RUNNING_WORK, WorkStatus, WorkVerb, row_allows_sql
 
 LIMIT_LOCK_WAIT: Final = "SET LOCAL lock_timeout = '200ms'"
 """For transactions over several items, which must not hold some rows while they wait for another."""
@@ -65,6 +65,22 @@ JOIN work_items w ON w.workspace_id = r.workspace_id AND w.id = r.id
 WHERE w.lease_token = r.token AND {row_allows_sql(WorkVerb.COMPLETE)}
 """
 
+# Index: work_items_leases.
+_EXPIRE: Final = f"""
+WITH held AS MATERIALIZED (
+  SELECT w.workspace_id, w.id FROM work_items w WHERE {RUNNING_WORK} AND w.worker = $1
+  ORDER BY w.id FOR NO KEY UPDATE
+)
+UPDATE work_items w SET lease_expires_at = least(w.lease_expires_at, statement_timestamp() - $2::interval)
+FROM held h WHERE w.workspace_id = h.workspace_id AND w.id = h.id
+RETURNING w.id
+"""
+
+_RECORD_START: Final = """
+UPDATE work_attempts SET may_be_unstarted = false
+WHERE workspace_id = $1 AND item_id = $2 AND token = $3 AND ended_at IS NULL
+"""
+
 
 async def renew_leases(conn: Connection, renewals: Sequence[LeaseRenewal]) -> set[UUID]:
     """Extend the leases of work items and store their progress. Return the ids of the renewed items.
@@ -100,6 +116,22 @@ async def release_leases(conn: Connection, refs: Sequence[ClaimRef]) -> set[UUID
     if rows:
         await conn.execute(NOTIFY_WORKERS)
     return {row["id"] for row in rows}
+
+
+async def expire_leases(conn: Connection, worker: str) -> int:
+    """End a worker's leases and their grace period, so that the next claim recovers the items.
+
+    The worker and its handler processes must be known to be dead. Returns the number of items. Idempotent.
+    """
+    rows = await conn.fetch(_EXPIRE, worker, GRACE)
+    if rows:
+        await conn.execute(NOTIFY_WORKERS)
+    return len(rows)
+
+
+async def record_start(conn: Connection, ref: ClaimRef) -> None:
+    """Record that a prefetched item is about to start, so that losing its worker counts toward quarantine."""
+    await conn.execute(_RECORD_START, ref.workspace_id, ref.id, ref.token)
 
 
 def claim_arrays(refs: Sequence[ClaimRef]) -> tuple[list[UUID], list[UUID], list[UUID]]:

@@ -69,6 +69,7 @@ class WorkClaimRequest:
     worker: str
     capacity: Mapping[str, int]  # Free slots by lane. `general` slots accept any lane.
     leases: Mapping[str, timedelta]  # Lease duration by kind. Only these kinds are claimed.
+    is_prefetch: bool = False  # Whether `capacity` exceeds the free slots, so that some items have to wait.
 
 
 @dataclass(frozen=True, slots=True)

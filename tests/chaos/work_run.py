@@ -18,6 +18,7 @@ from runlane.embedded.fork_server import ForkServer
 from runlane.embedded.processes import ProcessSpec
 from runlane.maintenance import invariants
 from runlane.work.model import NewItem
+from runlane.work.runner.liveness import LOCK_FOLDER
 from runlane.work.states import GRACE, MAX_LOSSES
 from tests.chaos import work_kinds
 from tests.chaos.work_checks import LogEntry, check_work, read_execution_log
@@ -143,6 +144,10 @@ class _WorkChaosRun:
             await until(lambda: self._is_busy(pid), _LIMIT_S, _POLL_S)
             entry = self._log_entries(pid)[0]
             self._killed.append(await self._pool.fetchval(_WORKER_OF, entry.item_id, entry.attempt))
+            # Later kills look like the loss of a host, so that recovery by lease expiry is tested too.
+            if len(self._killed) > 1:
+                for lock in (self._stack.folder / LOCK_FOLDER).glob(f"*/{self._killed[-1]}.*"):
+                    lock.unlink()
         children = [child.pid for child in psutil.Process(pid).children(recursive=True)]
         self._stack.kill(name)
         self._outcome.kills[name] += 1

@@ -100,6 +100,7 @@ work_attempts = table(
     nullable("outcome", sa.Text),
     nullable("error", sa.Text),
     nullable("usage", JSONB),
+    nullable("may_be_unstarted", sa.Boolean),  # True if the item was prefetched and no start was recorded.
     sa.PrimaryKeyConstraint("workspace_id", "item_id", "attempt"),
     tenant_fk("item_id", "work_items", ondelete="CASCADE"),
 )

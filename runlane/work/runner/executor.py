@@ -28,7 +28,7 @@ from runlane.db.errors import DRIVER_ERRORS
 from runlane.work.claims import claim_items, time_until_due
 from runlane.work.functions import CallContext, WorkerFunctions
 from runlane.work.kinds import EXTRACTION_SLOTS, MAX_PREFETCH, AnyKind, AttemptLimits, ProcessLimits
-from runlane.work.leases import release_leases
+from runlane.work.leases import record_start, release_leases
 from runlane.work.model import (
     AttemptOutcome,
     AttemptReport,
@@ -131,6 +131,7 @@ class ExecutorConfig:
     stop_grace: timedelta = STOP_GRACE
     functions: WorkerFunctions = field(default_factory=WorkerFunctions)
     function_pool: Pool | None = None  # Keeps slow functions and writers from delaying lease renewals.
+    lock_fd: int | None = None  # Inherited by handler processes; see `runlane.work.runner.liveness`.
 
 
 class WorkExecutor:
@@ -145,7 +146,7 @@ class WorkExecutor:
         self._kinds: dict[str, AnyKind] = {}
         self._processes: dict[str, ProcessPool] = {}
         for program in config.programs:
-            processes = ProcessPool(program, config.process_limits, self.notifier.notify)
+            processes = ProcessPool(program, config.process_limits, self.notifier.notify, config.lock_fd)
             for kind in program.kinds:
                 self._kinds[kind.name], self._processes[kind.name] = kind, processes
         self._in_flight: set[InFlightItem] = set()  # Claimed, and the result is not yet written.
@@ -225,16 +226,17 @@ class WorkExecutor:
                 if not (capacity := self.capacity(lane)):
                     return 0
                 leases = {name: self._kinds[name].lease for name in self.kinds}
-                request = WorkClaimRequest(self.worker, {lane: capacity}, leases)
+                is_prefetch = capacity > self._free_slots(lane) or bool(self._waiting)
+                request = WorkClaimRequest(self.worker, {lane: capacity}, leases, is_prefetch)
                 async with self._pool.acquire() as conn, conn.transaction():
                     batch = await claim_items(conn, request)
-                self._track(batch)
+                self._track(batch, is_prefetch=is_prefetch)
                 return len(batch)
         finally:
             if self._is_draining:  # drain() is waiting for this claim to finish.
                 self.notifier.notify()
 
-    def _track(self, batch: Sequence[ClaimedItem]) -> None:
+    def _track(self, batch: Sequence[ClaimedItem], *, is_prefetch: bool) -> None:
         held = {item.claimed.id: item for item in self._in_flight if not item.is_stopped} if batch else {}
         items = []
         for claimed in batch:
@@ -245,7 +247,7 @@ class WorkExecutor:
                     continue
                 self._stop(previous)
             kind = self._kinds[claimed.kind]
-            items.append(InFlightItem(claimed, kind.lease, self._config.limits.for_kind(kind)))
+            items.append(InFlightItem(claimed, kind.lease, self._config.limits.for_kind(kind), is_prefetch))
         self._in_flight.update(items)
         self._waiting.add(items)
         self._fill_slots()
@@ -333,6 +335,8 @@ class WorkExecutor:
                 await self._release(first)
                 return
             try:
+                if first.needs_start_record:
+                    await self._record_start(first)
                 if first.is_stopped:
                     self._forget(first)
                     return
@@ -348,6 +352,13 @@ class WorkExecutor:
             for item in batch:
                 self._forget(item)
 
+    async def _record_start(self, item: InFlightItem) -> None:
+        try:
+            async with self._pool.acquire() as conn:
+                await record_start(conn, item.claimed.ref)
+        except DRIVER_ERRORS as error:  # The item runs anyway. At worst, one crash is not counted.
+            self._log.warning("work_start_not_recorded", **item.log_fields, error=type(error).__name__)
+
     def _take_followers(self, first: InFlightItem, child: HandlerProcess) -> list[InFlightItem]:
         """Remove and return the waiting work items to run after `first` in the same handler process.
 
@@ -357,7 +368,8 @@ class WorkExecutor:
 
         def can_follow(item: InFlightItem) -> bool:
             is_same_program = self._processes[item.claimed.kind] is self._processes[first.claimed.kind]
-            return is_same_program and item.claimed.lane == first.claimed.lane and not item.is_stopped
+            is_ready = not item.is_stopped and not item.needs_start_record
+            return is_same_program and item.claimed.lane == first.claimed.lane and is_ready
 
         share = min(len(self._waiting), self._prefetch.items) // self._config.slots.total
         until_recycled = self._config.process_limits.recycle_items - child.attempts - 1

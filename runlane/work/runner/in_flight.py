@@ -38,6 +38,7 @@ class InFlightItem:
     claimed: ClaimedItem
     lease: timedelta
     limits: AttemptLimits
+    is_prefetched: bool = False
     claimed_at: float = field(default_factory=time.monotonic)
     child: HandlerProcess | None = None  # The process that is running the item or will run it next.
     is_stopped: bool = False  # The item was cancelled, lost or timed out, and its handler was asked to stop.
@@ -55,6 +56,15 @@ class InFlightItem:
     def usage(self) -> dict[str, float]:
         """The usage counters, such as tokens, that have accrued since the item was last claimed."""
         return {name: total - self._earlier_usage.get(name, 0) for name, total in self.reported_usage.items()}
+
+    @property
+    def needs_start_record(self) -> bool:
+        """Whether the item's start must be written to the database first.
+
+        First attempts skip this write, which would cost more than prefetching saves. An item that crashes
+        workers may therefore crash one more before it is quarantined.
+        """
+        return self.is_prefetched and self.claimed.attempt > 1
 
     def usage_report(self) -> AttemptUsage:
         return AttemptUsage(self.claimed.ref, self.usage)

@@ -24,11 +24,14 @@ class ProcessPool:
     True and `on_available` is called.
     """
 
-    def __init__(self, program: Program, limits: ProcessLimits, on_available: Callable[[], None]) -> None:
+    def __init__(
+        self, program: Program, limits: ProcessLimits, on_available: Callable[[], None], lock_fd: int | None
+    ) -> None:
         self.is_available = True
         self._program = program
         self._limits = limits
         self._on_available = on_available
+        self._lock_fd = lock_fd
         self._members: set[HandlerProcess] = set()
         self._idle: dict[HandlerProcess, asyncio.TimerHandle] = {}
         self._tasks: set[asyncio.Task[None]] = set()
@@ -70,7 +73,7 @@ class ProcessPool:
 
     async def _start(self) -> HandlerProcess | None:
         try:
-            child = await HandlerProcess.start(self._program, self._limits)
+            child = await HandlerProcess.start(self._program, self._limits, self._lock_fd)
         except Unavailable as error:
             log.warning("work_child_not_started", reason=error.detail)
             return None

@@ -115,10 +115,13 @@ class HandlerProcess(asyncio.SubprocessProtocol):
         self._killing: asyncio.Task[str] | None = None
 
     @classmethod
-    async def start(cls, program: Program, limits: ProcessLimits) -> "HandlerProcess":
+    async def start(
+        cls, program: Program, limits: ProcessLimits, lock_fd: int | None = None
+    ) -> "HandlerProcess":
         """Start a process and wait until it has imported its handlers.
 
-        It does not inherit the `RUNLANE_*` variables, which contain addresses and secrets.
+        It does not inherit the `RUNLANE_*` variables, which contain addresses and secrets. It keeps
+        the descriptor `lock_fd` open until it exits.
 
         Raises:
             Unavailable: The process cannot be created, fails, or is not ready in time (`work.child`).
@@ -138,7 +141,7 @@ class HandlerProcess(asyncio.SubprocessProtocol):
         }
         env[names.HANDLER_MARKER_ENV] = child._marker
         try:
-            await child._spawn(program, config, env)
+            await child._spawn(program, config, env, lock_fd)
         except (OSError, RuntimeError) as error:  # Includes a lack of memory, processes or threads.
             raise Unavailable(f"Cannot create a handler process: {error}", code="work.child") from error
         try:
@@ -159,7 +162,9 @@ class HandlerProcess(asyncio.SubprocessProtocol):
             reason = f"its imports took more than {START_TIMEOUT_S:g} s."
         raise Unavailable(f"A handler process failed to start: {reason}", code="work.child")
 
-    async def _spawn(self, program: Program, config: Mapping[str, object], env: Mapping[str, str]) -> None:
+    async def _spawn(
+        self, program: Program, config: Mapping[str, object], env: Mapping[str, str], lock_fd: int | None
+    ) -> None:
         self._tickets = _Tickets()
         argument = json.dumps({**config, "tickets_fd": self._tickets.fileno()})
         try:
@@ -170,7 +175,7 @@ class HandlerProcess(asyncio.SubprocessProtocol):
                 stdin=asyncio.subprocess.PIPE,
                 stdout=asyncio.subprocess.PIPE,
                 stderr=asyncio.subprocess.PIPE,
-                pass_fds=[self._tickets.fileno()],
+                pass_fds=[fd for fd in (self._tickets.fileno(), lock_fd) if fd is not None],
                 cwd=program.directory,
                 start_new_session=True,
                 env=env,

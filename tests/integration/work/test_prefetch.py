@@ -10,6 +10,7 @@ from structlog.testing import capture_logs
 
 from runlane.work.kinds import ProcessLimits
 from runlane.work.runner import prefetch
+from runlane.work.states import MAX_LOSSES, QUARANTINED
 from tests.support.waiting import until
 from tests.support.work.work_runner_harness import RunnerHarness
 
@@ -90,6 +91,21 @@ async def test_items_of_a_lost_worker_run_elsewhere_without_using_a_retry(work_r
 
     assert [(await work_runner.queue.row(item))["failures"] for item in items] == [0] * len(items)
     assert [entry.split()[0] for entry in work_runner.log_entries("begin")] == ["1", "2", "2", "2", "2"]
+
+
+@pytest.mark.usefixtures("_never_recall")
+async def test_only_the_item_that_started_is_quarantined(work_runner: RunnerHarness) -> None:
+    started, *prefetched = await enqueue(work_runner, "block", "succeed", "succeed")
+    for deaths in range(1, MAX_LOSSES + 2):  # The start of the first attempt is not recorded.
+        async with work_runner.executor(worker=f"w{deaths}") as lost:
+            assert await lost.claim("general") == 3
+            await work_runner.wait_for_log("begin", deaths)
+        await work_runner.queue.expire_leases()
+
+    await work_runner.queue.claim()  # Recovers the items, but does not handle their kind.
+    assert await work_runner.queue.status(started, *prefetched) == ["failed", "runnable", "runnable"]
+    assert (await work_runner.queue.row(started))["reason"] == QUARANTINED
+    assert [(await work_runner.queue.row(item))["losses"] for item in prefetched] == [0, 0]
 
 
 async def test_items_behind_a_blocking_handler_move_to_another_slot(work_runner: RunnerHarness) -> None:

@@ -87,7 +87,7 @@ async def crowded(pool: Pool) -> UUID:
     return UUID(await pool.fetchval("SELECT id::text FROM workspaces WHERE name = 'test'"))
 
 
-CLAIM = ("w", 16, [KIND], [timedelta(seconds=300)], 40, timedelta(0), 10, ["extraction", "general"])
+CLAIM = ("w", 16, [KIND], [timedelta(seconds=300)], 40, timedelta(0), 10, ["extraction", "general"], False)
 
 
 async def test_claim_reads_only_the_head_of_each_queue(pool: Pool, crowded: UUID) -> None:

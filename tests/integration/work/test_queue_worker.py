@@ -59,6 +59,7 @@ async def worker_process(settings: Settings) -> AsyncIterator[asyncio.subprocess
     environment = {
         "RUNLANE_DATABASE_SYSTEM_URL": settings.database_system_url,
         "RUNLANE_TEMPORAL_ADDRESS": settings.temporal_address,
+        "RUNLANE_STATE_DIR": str(settings.state_dir),
         "RUNLANE_WORK_SLOTS": "3",
         "RUNLANE_WORK_EXTRACTION_SLOTS": "1",
         "RUNLANE_WORK_DRAIN_TIMEOUT_S": "0",
@@ -135,7 +136,7 @@ async def test_idle_lane_is_woken_only_by_its_own_due_items(
 
 
 @pytest.mark.slow
-async def test_items_of_a_killed_worker_are_completed_by_another(
+async def test_items_of_a_killed_worker_are_completed_by_another_before_their_leases_expire(
     work_runner: RunnerHarness, settings: Settings, core: Client
 ) -> None:
     item = await work_runner.enqueue("block")
@@ -150,7 +151,6 @@ async def test_items_of_a_killed_worker_are_completed_by_another(
     await until(lambda: not any(map(is_process_alive, pids)))
     await work_runner.queue.cancel(holds_gil)
     work_runner.gate.touch()
-    await work_runner.queue.expire_leases()
     async with queue_worker(settings):
         row = await work_runner.wait_for_status(item, "done")
     assert row["failures"] == 0

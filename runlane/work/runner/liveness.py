@@ -1,0 +1,89 @@
+"""Detection of dead queue workers on the same host, whose items need not wait for their leases to expire.
+
+Each worker locks a file that is named after it, and its handler processes inherit the lock. The kernel
+releases the lock when the last of them has exited, so a free lock proves that none of the worker's items is
+still running. A lost database connection would prove nothing, because handlers keep running during an outage.
+"""
+
+import asyncio
+import fcntl
+import os
+from collections.abc import Iterator
+from contextlib import contextmanager, suppress
+from pathlib import Path
+from typing import Final
+
+import structlog
+
+from runlane.db.connection import Pool
+from runlane.work.leases import expire_leases
+
+log = structlog.get_logger(__name__)
+
+LOCK_FOLDER: Final = "queue-workers"
+"""Inside the state directory. Each host has a subfolder, because file locks may not work between hosts."""
+CHECK_INTERVAL_S: Final = 0.5
+_SUFFIX: Final = ".lock"
+
+
+@contextmanager
+def hold_lock(folder: Path, worker: str) -> Iterator[int | None]:
+    """Lock a worker's file and yield its descriptor, or None if the folder is not usable.
+
+    The file stays after the block, so that the next worker recovers any items that this one left behind.
+    """
+    try:
+        descriptor = _create_locked(folder, worker)
+    except OSError as error:
+        log.warning(
+            "work_lock_unavailable",
+            error=str(error),
+            detail="If this worker dies, its items wait for their leases. Make RUNLANE_STATE_DIR writable.",
+        )
+        descriptor = None
+    try:
+        yield descriptor
+    finally:
+        if descriptor is not None:
+            os.close(descriptor)
+
+
+def _create_locked(folder: Path, worker: str) -> int:
+    for path in reversed([folder, *folder.parents[:2]]):
+        path.mkdir(mode=0o700, parents=True, exist_ok=True)
+    draft = folder / f"{worker}.new"  # Other workers must not see the file before it is locked.
+    descriptor = os.open(draft, os.O_RDWR | os.O_CREAT | os.O_EXCL, 0o600)
+    try:
+        fcntl.flock(descriptor, fcntl.LOCK_EX | fcntl.LOCK_NB)
+        draft.rename(folder / f"{worker}{_SUFFIX}")
+    except OSError:
+        os.close(descriptor)
+        raise
+    return descriptor
+
+
+async def recover_dead_workers(pool: Pool, folder: Path) -> None:
+    """Expire the leases of every worker whose file in `folder` is no longer locked, and delete the file."""
+    for path in _find_unlocked(folder):
+        worker = path.name.removesuffix(_SUFFIX)
+        async with pool.acquire() as conn, conn.transaction():
+            items = await expire_leases(conn, worker)
+        if items:
+            log.warning("dead_worker_recovered", worker=worker, items=items)
+        path.unlink(missing_ok=True)
+
+
+async def watch_for_dead_workers(pool: Pool, folder: Path) -> None:
+    """Run `recover_dead_workers` forever."""
+    while True:
+        await recover_dead_workers(pool, folder)
+        await asyncio.sleep(CHECK_INTERVAL_S)
+
+
+def _find_unlocked(folder: Path) -> list[Path]:
+    unlocked = []
+    for path in folder.glob(f"*{_SUFFIX}"):
+        with suppress(OSError), path.open("r+b") as file:  # It is locked, or another worker has deleted it.
+            fcntl.flock(file, fcntl.LOCK_EX | fcntl.LOCK_NB)
+            unlocked.append(path)
+    return unlocked

@@ -1,0 +1,62 @@
+"""Recovery of a dead worker's items before their leases expire."""
+
+from contextlib import ExitStack
+from pathlib import Path
+
+import pytest
+from structlog.testing import capture_logs
+
+from runlane.work.runner.liveness import hold_lock, recover_dead_workers
+from tests.support.work.work_queue_harness import claimed_ids, item
+from tests.support.work.work_runner_harness import RunnerHarness
+
+pytestmark = pytest.mark.integration
+
+
+async def test_only_items_of_the_dead_worker_are_recovered(
+    work_runner: RunnerHarness, tmp_path: Path
+) -> None:
+    queue, folder = work_runner.queue, tmp_path / "locks"
+    items = {}
+    for worker in ("dead", "alive", "remote"):
+        (items[worker],) = await queue.add(item())
+        await queue.claim(worker=worker)
+
+    with hold_lock(folder, "alive"):
+        with hold_lock(folder, "dead"):
+            pass
+        await recover_dead_workers(work_runner.pool, folder)
+
+    assert claimed_ids(await queue.claim(worker="next")) == [items["dead"]]
+    assert await queue.outcomes(items["dead"]) == ["expired", None]
+    assert (await queue.row(items["dead"]))["failures"] == 0
+    assert [path.name for path in folder.iterdir()] == ["alive.lock"]
+
+
+async def test_item_is_not_recovered_while_its_handler_outlives_the_worker(
+    work_runner: RunnerHarness, tmp_path: Path
+) -> None:
+    queue, folder = work_runner.queue, tmp_path / "locks"
+    item_id = await work_runner.enqueue("hang")
+
+    async def recover() -> list[str | None]:
+        await recover_dead_workers(work_runner.pool, folder)
+        await queue.claim()
+        return await queue.outcomes(item_id)
+
+    with ExitStack() as worker_lock:
+        lock_fd = worker_lock.enter_context(hold_lock(folder, "w1"))
+        async with work_runner.executor(lock_fd=lock_fd) as executor:
+            await executor.claim("general")
+            await work_runner.wait_for_log("begin")
+            worker_lock.close()
+            assert await recover() == [None]
+
+    assert await recover() == ["expired"]
+
+
+def test_unusable_state_directory_is_reported_but_not_fatal(tmp_path: Path) -> None:
+    (tmp_path / "file").touch()
+    with capture_logs() as lines, hold_lock(tmp_path / "file" / "locks", "w1") as lock_fd:
+        assert lock_fd is None
+    assert [line["event"] for line in lines] == ["work_lock_unavailable"]
