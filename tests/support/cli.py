@@ -5,6 +5,7 @@ import json
 import os
 import sys
 import threading
+from collections import deque
 from collections.abc import Mapping
 from contextlib import chdir
 from dataclasses import dataclass
@@ -21,6 +22,9 @@ from runlane.settings import Settings
 
 _PROCESS_STATE: Final = threading.Lock()
 """Commands run one at a time because they share the environment, working directory and standard streams."""
+
+_RECENT_CAPTURES: Final[deque[object]] = deque(maxlen=32)
+"""Python 3.11's `print` only borrows `sys.stdout`, and crashes if another thread frees it meanwhile."""
 
 # Typer would rebuild the whole command tree for every call.
 _get_command: Final = cache(typer.main.get_command)
@@ -59,6 +63,7 @@ def run_cli(*arguments: str, cwd: Path, env: Mapping[str, str] | None = None) ->
     """Run a command with empty standard input and with `env` added to the environment."""
     with _PROCESS_STATE, chdir(cwd), patch.dict(os.environ, env or {}):
         out, err = _ThreadCapture(sys.stdout), _ThreadCapture(sys.stderr)
+        _RECENT_CAPTURES.extend((out, err))
         code = 0
         with (
             patch.multiple(sys, argv=["runlane", *arguments], stdin=StringIO(), stdout=out, stderr=err),
