@@ -5,6 +5,7 @@ deliveries are sent again when their lease expires.
 """
 
 import asyncio
+import math
 import random
 from collections.abc import Callable, Mapping
 from dataclasses import dataclass
@@ -26,7 +27,8 @@ from runlane.core.crypto import Keyring
 from runlane.core.errors import RunlaneError
 from runlane.db.connection import Pool
 from runlane.events import scrub_text
-from runlane.integrations.deliveries import schedule_senders
+from runlane.integrations.deliveries import release_sender
+from runlane.integrations.due_watcher import DueWatcher
 from runlane.integrations.model import MAX_BREAKER_DELAY, DeliveryOutcome, IntegrationKind, classify_status
 from runlane.integrations.sender import (
     ClaimedDelivery,
@@ -91,15 +93,22 @@ class DeliveryActivities:
     """The activities that send messages to integrations such as webhooks. They have their own task queue."""
 
     def __init__(
-        self, pool: Pool, resources: SenderResources, concurrency: int = MAX_CONCURRENT_INTEGRATIONS
+        self,
+        pool: Pool,
+        resources: SenderResources,
+        concurrency: int = MAX_CONCURRENT_INTEGRATIONS,
+        watcher: DueWatcher | None = None,
     ) -> None:
         self._pool = pool
         self._resources = resources
+        self._watcher = watcher
         self._semaphore = FairSemaphore(concurrency)
 
     @activity.defn
     async def deliver(self, request: SendRequest) -> SendSummary:
         """Send an integration's due messages until none remain or time is up, then schedule the next call.
+
+        With a `watcher`, the activity waits briefly for more messages after it has sent some.
 
         Delivery is at least once: after a crash, a message whose outcome was not recorded is sent again with
         the same event id.
@@ -107,14 +116,27 @@ class DeliveryActivities:
         integration_id, result = UUID(request.integration_id), SendSummary()
         clock = asyncio.get_running_loop().time
         owner = activity.info().priority.fairness_key or request.integration_id
-        async with send_heartbeats(), translate_errors(), self._semaphore.acquire(owner):
-            ends_at = clock() + TIME_BUDGET_S
-            while clock() < ends_at and (batch := await self._claim(integration_id)):
-                await self._send(batch)
-                result.attempts += len(batch.deliveries)
+        ends_at, has_more = math.inf, True
+        async with send_heartbeats(), translate_errors():
+            while has_more:
+                async with self._semaphore.acquire(owner):
+                    ends_at = min(ends_at, clock() + TIME_BUDGET_S)
+                    attempts = await self._send_due(integration_id, ends_at)
+                result.attempts += attempts
+                has_more = attempts > 0 and clock() < ends_at and await self._wait_for_more(integration_id)
             async with self._pool.acquire() as conn, conn.transaction():
-                await schedule_senders(conn, [integration_id])
+                await release_sender(conn, integration_id)
         return result
+
+    async def _send_due(self, integration_id: UUID, ends_at: float) -> int:
+        clock, attempts = asyncio.get_running_loop().time, 0
+        while clock() < ends_at and (batch := await self._claim(integration_id)):
+            await self._send(batch)
+            attempts += len(batch.deliveries)
+        return attempts
+
+    async def _wait_for_more(self, integration_id: UUID) -> bool:
+        return self._watcher is not None and await self._watcher.wait(integration_id)
 
     async def _claim(self, integration_id: UUID) -> DeliveryBatch | None:
         async with self._pool.acquire() as conn, conn.transaction():

@@ -32,6 +32,7 @@ from runlane.core.crypto import Keyring
 from runlane.core.tasks import run_supervised, unless_stopped
 from runlane.db.connection import Pool, open_pool
 from runlane.db.errors import is_transient
+from runlane.integrations.due_watcher import MAX_WAITING, DueWatcher
 from runlane.integrations.transports.egress_policy import EgressPolicy
 from runlane.integrations.transports.registry import build_transports
 from runlane.integrations.transports.ssrf_guard import open_client
@@ -50,7 +51,7 @@ ConnectedT = TypeVar("ConnectedT")
 CORE_SLOTS = 32
 RESULT_SLOTS = 8
 SWEEP_SLOTS = 4
-DELIVERY_SLOTS = 300
+DELIVERY_SLOTS = 300 + MAX_WAITING
 """Integrations that are sending or waiting to send. This exceeds one workspace's integration quota."""
 SCHEDULE_CHECK_INTERVAL_S = 30.0
 BUILD_ID = version("runlane")
@@ -206,7 +207,7 @@ async def run_deliveries(settings: Settings, stop: asyncio.Event) -> None:
         worker = Worker(
             client,
             task_queue=names.DELIVERY_QUEUE,
-            activities=[DeliveryActivities(pool, outbound).deliver, ping],
+            activities=[DeliveryActivities(pool, outbound, watcher=DueWatcher(pool, stop)).deliver, ping],
             max_concurrent_activities=DELIVERY_SLOTS,
             graceful_shutdown_timeout=SHUTDOWN_GRACE,
             build_id=BUILD_ID,

@@ -5,8 +5,9 @@ The event consumer for integrations adds deliveries but never sends them. It fir
 rows, so that an integration cannot be disabled, and a digest cannot be sent, while events are being added.
 
 One Temporal workflow per integration sends the deliveries. `integrations.wakeup_at` is the time at which it
-next starts, and a start is requested only when that time moves earlier. The workflow clears the column while
-holding the row lock, so it sees every delivery for which it was started.
+next starts, and a start is requested only when that time moves earlier. While the workflow is sending, the
+column holds a past time, which suppresses further requests. Before it ends, it clears the column and
+schedules its next start while holding the row lock, so it cannot miss a delivery.
 """
 
 from collections.abc import Callable, Collection, Mapping, Sequence
@@ -208,17 +209,17 @@ async def skip_pending_deliveries(
     await query.execute(conn, statement)
 
 
-# An ordered integration waits for its first delivery. Test deliveries (sequence 0) ignore `held_until`.
-# Indexes: `deliveries_pending`, `deliveries_ordered`.
-_SCHEDULE_SENDERS: Final = f"""
-WITH held AS (
+# When each active integration in $1 can next send. An ordered integration waits for its first delivery. Test
+# deliveries (sequence 0) ignore `held_until`. Indexes: `deliveries_pending`, `deliveries_ordered`.
+_NEXT_DUE: Final = """
+held AS (
   SELECT id, workspace_id, is_ordered, paused_until, held_until, wakeup_at,
     (SELECT t.due_at FROM deliveries t
      WHERE t.integration_id = i.id AND t.state = 'pending' AND t.sequence = 0
      ORDER BY t.id LIMIT 1) AS test_at
   FROM integrations i
   WHERE id = ANY($1::uuid[]) AND status = 'active' AND deleted_at IS NULL
-  ORDER BY id FOR NO KEY UPDATE
+  ORDER BY id {lock}
 ), waiting AS (
   SELECT h.id, h.workspace_id, h.wakeup_at,
     greatest(least(greatest(first.due_at, h.held_until), h.test_at), h.paused_until) AS due_at
@@ -231,7 +232,16 @@ WITH held AS (
      WHERE NOT h.is_ordered AND d.integration_id = h.id AND d.state = 'pending'
      ORDER BY d.due_at LIMIT 1)
   ) AS first
-), called AS (
+)
+"""
+
+_FIND_IDLE: Final = f"""
+WITH {_NEXT_DUE.format(lock="")}
+SELECT id FROM held EXCEPT SELECT id FROM waiting WHERE due_at <= clock_timestamp()
+"""
+
+_SCHEDULE_SENDERS: Final = f"""
+WITH {_NEXT_DUE.format(lock="FOR NO KEY UPDATE")}, called AS (
   UPDATE integrations i SET wakeup_at = w.due_at FROM waiting w
   WHERE i.id = w.id AND (w.wakeup_at IS NULL OR w.wakeup_at > w.due_at)
   RETURNING i.workspace_id, i.id, w.due_at
@@ -259,6 +269,17 @@ async def schedule_senders(conn: Connection, integration_ids: Sequence[UUID]) ->
     Idempotent. Call it in the transaction that writes the deliveries.
     """
     await conn.execute(_SCHEDULE_SENDERS, list(integration_ids))
+
+
+async def release_sender(conn: Connection, integration_id: UUID) -> None:
+    """Record that an integration's sender has stopped claiming, and schedule its next start. Idempotent."""
+    await query.execute(conn, update(integrations).filter_by(id=integration_id).values(wakeup_at=None))
+    await schedule_senders(conn, [integration_id])
+
+
+async def find_idle(conn: Connection, integration_ids: Sequence[UUID]) -> list[UUID]:
+    """Return those of the integrations that are active but have nothing to send now."""
+    return await query.fetch_values(conn, _FIND_IDLE, list(integration_ids))
 
 
 async def find_overdue(conn: Connection, after: UUID, limit: int) -> list[UUID]:

@@ -135,7 +135,7 @@ class _IntegrationHealth(IntegrationIdentity):
 
 
 _BEGIN: Final = """
-UPDATE integrations SET wakeup_at = NULL WHERE id = $1
+UPDATE integrations SET wakeup_at = clock_timestamp() WHERE id = $1
 RETURNING workspace_id, kind, config, is_ordered, failures, clock_timestamp() AS now,
   is_probing OR failures >= $2 AS is_half_open,
   status = 'active' AND deleted_at IS NULL AND coalesce(paused_until < clock_timestamp(), true) AS is_open,
@@ -222,9 +222,11 @@ WHERE id = $1
 async def claim_deliveries(conn: Connection, integration_id: UUID, keyring: Keyring) -> DeliveryBatch | None:
     """Reserve an integration's due deliveries for sending. Return None if there is nothing to send now.
 
-    The caller must commit before sending them. An integration that needs ordering or is recovering from
-    failures gets one delivery at a time. During a `Retry-After` period, only test deliveries are reserved. If
-    the secrets cannot be decrypted, the batch carries that error, so that it appears in the delivery log.
+    The caller must commit before sending them, and call `release_sender` after its last claim.
+
+    An integration that needs ordering or is recovering from failures gets one delivery at a time. During a
+    `Retry-After` period, only test deliveries are reserved. If the secrets cannot be decrypted, the batch
+    carries that error, so that it appears in the delivery log.
     """
     endpoint = await conn.fetchrow(_BEGIN, integration_id, BREAKER_THRESHOLD)
     if endpoint is None or not endpoint["is_open"]:

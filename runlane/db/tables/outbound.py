@@ -40,7 +40,7 @@ integrations = table(
     required("is_probing", sa.Boolean, default="false"),  # Re-enabled, with no successful delivery since.
     nullable("paused_until", Timestamp),  # Back-off after failures; a success clears it.
     nullable("held_until", Timestamp),  # Retry-After or unable to send; a success keeps it.
-    nullable("wakeup_at", Timestamp),  # Due time of the queued deliver command, if any.
+    nullable("wakeup_at", Timestamp),  # Due time of the queued deliver command, or the sender's last claim.
     unique("workspace_id", "id"),
     index("integrations_name", "workspace_id, name", where="deleted_at IS NULL", unique=True),
 )

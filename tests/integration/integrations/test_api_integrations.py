@@ -329,9 +329,10 @@ async def test_test_delivery_is_attempted_once_and_emits_no_event(api: ApiHarnes
 @pytest.mark.each_redis
 @pytest.mark.slow
 async def test_event_is_delivered_end_to_end_and_listed_by_the_cli(
-    settings: Settings, pool: Pool, tmp_path: Path
+    settings: Settings, pool: Pool, tmp_path: Path, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     """The second event arrives after the workflow has ended, so it must start a new one."""
+    monkeypatch.setattr("runlane.integrations.due_watcher.IDLE_TIMEOUT_S", 0)
     inside = settings.model_copy(update={"outbound_allowed_networks": "127.0.0.0/8"})
     temporal = await Client.connect(settings.temporal_address)
     core = Worker(temporal, task_queue=names.CORE_QUEUE, workflows=[DeliverWorkflow], workflow_runner=RUNNER)

@@ -17,6 +17,8 @@ from runlane.db.connection import Pool
 from runlane.events import Severity
 from runlane.integrations import sender as integration_sender
 from runlane.integrations import service as integration_service
+from runlane.integrations.deliveries import release_sender
+from runlane.integrations.due_watcher import DueWatcher
 from runlane.integrations.model import BREAKER_THRESHOLD, DeliveryOutcome, IntegrationKind
 from runlane.integrations.secrets import decrypt_secrets
 from runlane.integrations.transports.transport import Endpoint, OutboundMessage, SendResult
@@ -25,6 +27,7 @@ from tests.support.bus.delivery_harness import UNREACHABLE_URL, DeliveryHarness,
 from tests.support.bus.receivers import Received, receiver, sender
 from tests.support.factories import insert_workspace
 from tests.support.registry.sweep_harness import SweepHarness
+from tests.support.waiting import until
 
 pytestmark = pytest.mark.integration
 
@@ -294,6 +297,50 @@ async def test_sender_is_scheduled_again_only_for_an_earlier_due_time(
            WHERE kind = 'deliver' ORDER BY id"""
     )
     assert [tuple(row) for row in commands] == [(f"deliver/{hook}", True), (f"deliver/{hook}", False)]
+
+
+@pytest.mark.parametrize("ending", ["stop", "disable"])
+async def test_waiting_sender_takes_new_deliveries_without_a_new_start(
+    delivery_harness: DeliveryHarness, pool: Pool, monkeypatch: pytest.MonkeyPatch, ending: str
+) -> None:
+    monkeypatch.setattr("runlane.integrations.due_watcher.IDLE_TIMEOUT_S", 3_600)
+    monkeypatch.setattr("activities.deliveries.TIME_BUDGET_S", 3_600)
+    stop = asyncio.Event()
+    watcher = DueWatcher(pool, stop)
+    activities = DeliveryActivities(pool, delivery_harness.activities._resources, watcher=watcher)
+    async with receiver(respond_with(200)) as server:
+        hook = await delivery_harness.add_webhook(server.url)
+        await delivery_harness.enqueue(cancelled(delivery_harness.workspace_id))
+        sending = asyncio.create_task(replace(delivery_harness, activities=activities).deliver(hook))
+        await until(lambda: hook in watcher._waiting)
+        await delivery_harness.enqueue(cancelled(delivery_harness.workspace_id))
+        await until(lambda: len(server.received) == 2)
+        if ending == "stop":
+            stop.set()
+        else:
+            async with pool.acquire() as conn, conn.transaction():
+                await integration_service.disable_integration(
+                    conn, delivery_harness.ref(hook), AuditContext()
+                )
+        assert await sending == 2
+
+    assert await pool.fetchval("SELECT count(*) FROM commands WHERE kind = 'deliver'") == 1
+    assert (await delivery_harness.get_integration(hook))["wakeup_at"] is None
+
+
+async def test_delivery_that_arrives_as_its_sender_ends_gets_a_new_start(
+    delivery_harness: DeliveryHarness, pool: Pool
+) -> None:
+    hook = await delivery_harness.add_webhook(UNREACHABLE_URL)
+    await delivery_harness.enqueue(cancelled(delivery_harness.workspace_id))
+    await delivery_harness.claim(hook)
+    await pool.execute("DELETE FROM commands")
+    await delivery_harness.enqueue(cancelled(delivery_harness.workspace_id))
+
+    async with pool.acquire() as conn, conn.transaction():
+        await release_sender(conn, hook)
+
+    assert await pool.fetchval("SELECT array_agg(due_at <= clock_timestamp()) FROM commands") == [True]
 
 
 async def test_sweep_reschedules_overdue_deliveries(
