@@ -59,7 +59,7 @@ WITH written AS (
     WITH ORDINALITY AS b (workspace_id, size, types, events, ordinal)
   ORDER BY b.ordinal
 )
-SELECT pg_notify($5, '')
+SELECT pg_notify($5, '') WHERE $5::text IS NOT NULL
 """
 
 _TRACEPARENTS: Final = """
@@ -82,12 +82,15 @@ class _NewBatch:
     length: int = 0
 
 
-async def insert(conn: Connection, envelopes: Sequence[Envelope]) -> None:
+async def insert(conn: Connection, envelopes: Sequence[Envelope], *, notify: bool = True) -> None:
     """Insert events into the outbox in order, and notify the relay that publishes them on commit.
 
     Call this after the transaction has taken its row locks. Large batches are split to avoid blocking the
     event loop or hitting the statement timeout. The outbox does not deduplicate event ids: guard the insert
     with a conditional update in the same transaction.
+
+    Without `notify`, the events are published with the next ones or at the relay's next poll, half a second
+    later at most. Use this just before urgent work, which would compete with the lanes for the CPU.
 
     Raises:
         UnknownEvent: An event type is not in the catalog.
@@ -100,7 +103,7 @@ async def insert(conn: Connection, envelopes: Sequence[Envelope]) -> None:
     texts = [_encode(e, trace) for e in envelopes]
     for start in range(0, len(envelopes), INSERT_CHUNK):
         chunk = slice(start, start + INSERT_CHUNK)
-        await _insert(conn, envelopes[chunk], texts[chunk])
+        await _insert(conn, envelopes[chunk], texts[chunk], notify=notify)
 
 
 async def publish_best_effort(conn: Connection, envelopes: Sequence[Envelope]) -> bool:
@@ -142,7 +145,9 @@ def _encode(envelope: Envelope, trace: dict[str, str]) -> str:
     return text
 
 
-async def _insert(conn: Connection, envelopes: Sequence[Envelope], texts: Sequence[str]) -> None:
+async def _insert(
+    conn: Connection, envelopes: Sequence[Envelope], texts: Sequence[str], *, notify: bool
+) -> None:
     batches: list[_NewBatch] = []
     batch = None
     for envelope, text in zip(envelopes, texts, strict=True):
@@ -160,7 +165,7 @@ async def _insert(conn: Connection, envelopes: Sequence[Envelope], texts: Sequen
         [len(b.events) for b in batches],
         [" ".join(b.types) for b in batches],
         [f"[{','.join(b.events)}]" for b in batches],
-        names.OUTBOX_CHANNEL,
+        names.OUTBOX_CHANNEL if notify else None,
     )
 
 

@@ -219,7 +219,8 @@ async def admit_chunk(conn: Connection, run_id: UUID, step_id: str) -> Admission
     if step["is_unprepared"]:
         await _prepare(conn, run_id, _PREPARE_BY_ID, [subject["target_id"] for subject in subjects])
     created = await _insert(conn, step, subjects) if subjects else []
-    await outbox.insert(conn, _build_created_events(step, created))
+    # The first claim wakes the relay. Waking it now would delay that claim.
+    await outbox.insert(conn, _build_created_events(step, created), notify=False)
     if step["has_exclusions"]:
         await exclusions.skip_excluded(conn, [row["id"] for row in created])
     is_done = len(subjects) < CHUNK_SIZE

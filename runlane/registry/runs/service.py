@@ -181,7 +181,7 @@ async def mark_running(conn: Connection, run_id: UUID) -> bool:
         .values(status=RunStatus.RUNNING, started_at=query.clock_timestamp(), nudged_at=None)
     )
     if run := await query.fetch_optional(conn, statement.returning(*_RUN_COLUMNS), _RunRow):
-        await outbox.insert(conn, [_run_event(EVENT_CATALOG.workflow.run.started, run)])
+        await outbox.insert(conn, [_run_event(EVENT_CATALOG.workflow.run.started, run)], notify=False)
         await run_events.emit_project_run_event(conn, run_id, RunVerb.START)
     return run is not None
 

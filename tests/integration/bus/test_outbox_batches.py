@@ -10,12 +10,15 @@ import pytest
 import pytest_asyncio
 
 from runlane.bus import outbox, queries
+from runlane.core import names
 from runlane.db.connection import Pool, open_connection
+from runlane.db.listener import listening
 from runlane.db.pagination import PageRequest
 from runlane.events import Envelope
 from runlane.notifications.feeds import BusFeed
 from tests.support.bus.event_bus import cancelled, created, produce
 from tests.support.databases import Database
+from tests.support.waiting import until
 
 pytestmark = pytest.mark.integration
 
@@ -127,3 +130,18 @@ async def test_reads_touch_few_rows_of_the_outbox(
             rows[name] = await conn.fetchval(_ROWS_READ) - before
 
     assert max(rows.values()) <= 10, rows
+
+
+async def test_insert_without_notify_stores_events_but_does_not_wake_the_relay(
+    pool: Pool, workspace_id: UUID
+) -> None:
+    await pool.execute("DELETE FROM outbox_batches")
+    received: list[str | None] = []
+    async with pool.acquire() as conn, listening(conn, names.OUTBOX_CHANNEL, received.append):
+        await outbox.insert(conn, [created(workspace_id)], notify=False)
+        await conn.execute(f"NOTIFY {names.OUTBOX_CHANNEL}, 'marker'")
+        await outbox.insert(conn, [created(workspace_id)])
+        await until(lambda: len(received) >= 2)
+
+    assert received == ["marker", ""]
+    assert await pool.fetchval("SELECT count(*) FROM outbox") == 2
