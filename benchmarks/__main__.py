@@ -9,6 +9,7 @@ import asyncio
 import os
 from collections.abc import Awaitable, Callable, Mapping
 from dataclasses import asdict, dataclass
+from functools import partial
 from typing import Final
 from uuid import UUID
 
@@ -115,8 +116,11 @@ async def _lists(session: Session, meanwhile: Awaitable[None] | None = None) -> 
     return [timing.bound() for timing in await lists.measure(session.platform, meanwhile)]
 
 
-async def _scaling(session: Session) -> list[Bound]:
-    curves = await scaling.measure(session.platform, session.pool, session.client, session.options.scale)
+async def _scaling(session: Session, *, only_run_size: bool = False) -> list[Bound]:
+    curves = await scaling.measure(
+        session.platform, session.pool, session.client, session.options.scale, only_run_size=only_run_size
+    )
+    announce(curves.describe_spread())
     session.details |= curves.as_document()
     return curves.bounds()
 
@@ -143,6 +147,7 @@ PARTS: Final[Mapping[str, Callable[[Session], Awaitable[list[Bound]]]]] = {
     "growth": _growth,
     "lists": _lists,
     "scaling": _scaling,
+    "run-size": partial(_scaling, only_run_size=True),
     "merges": _merges,
     "large": _large,
 }

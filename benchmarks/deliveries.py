@@ -18,6 +18,7 @@ import orjson
 from benchmarks.cost import wait_until_drained
 from benchmarks.installation import announce
 from benchmarks.report import Bound
+from benchmarks.waiting import wait_until
 from runlane.bus import outbox
 from runlane.bus.audit import AuditContext
 from runlane.cli.platform import Platform
@@ -46,6 +47,8 @@ ROUNDS: Final = 3
 LIMIT_S: Final = 120.0
 MAX_SLOWDOWN: Final = 0.2
 MAX_DELAY_MS: Final = 50.0
+
+_SENDERS_HAVE_ENDED: Final = "SELECT count(*) = 0 FROM integrations WHERE wakeup_at < clock_timestamp()"
 
 
 @dataclass(frozen=True, slots=True)
@@ -133,6 +136,7 @@ async def _round(
         async with pool.acquire() as conn, conn.transaction():
             await integration_service.delete_integration(conn, integration, AuditContext())
     receivers.round_ended.set()
+    await wait_until(lambda: pool.fetchval(_SENDERS_HAVE_ENDED))
     return [
         1000 * (at - sent[event_id]) for path in healthy for event_id, at in receivers.arrived[path].items()
     ]

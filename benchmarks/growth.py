@@ -76,17 +76,21 @@ SELECT $1, $2, 'a', 'run/' || $2::uuid, 'growth', n, 'queue', 2, $4, clock_times
 FROM generate_series(1, $3) n RETURNING id
 """
 
-_JOBS: Final = """
-INSERT INTO jobs (workspace_id, run_id, step_id, tool_id, toolset, category, target_id, subject_id, spec,
+NTH_ID: Final = "((SELECT left(uuidv7()::text, 24)) || lpad(to_hex(n), 12, '0'))::uuid"
+"""SQL for an id that rises with `n`, like a UUIDv7, which would cost a read of the random device per row."""
+
+_JOBS: Final = f"""
+INSERT INTO jobs (id, workspace_id, run_id, step_id, tool_id, toolset, category, target_id, subject_id, spec,
                   status, dispatch_id, attempt, worker_id, picked_at, completed_at)
-SELECT $1, r.ids[1 + n % cardinality(r.ids)], 'a', 'noop', 'probe', 'bench', t.id, gen_random_uuid(), '{}',
+SELECT {NTH_ID}, $1, ($2::uuid[])[1 + n * cardinality($2::uuid[]) / $3], 'a', 'noop', 'probe', 'bench', t.id,
+       {NTH_ID}, '{{}}',
        $4, CASE WHEN cardinality($5::uuid[]) > 0 THEN ($5::uuid[])[1 + n / $6] END,
        ($4 <> 'pending')::int, CASE WHEN $4 <> 'pending' THEN $7::uuid END,
        CASE WHEN $4 <> 'pending' THEN clock_timestamp() END,
        CASE WHEN $4 = 'completed' THEN clock_timestamp() END
-FROM (SELECT $2::uuid[] AS ids) r, targets t, generate_series(0, $3 - 1) n
+FROM targets t, generate_series(0, $3::int - 1) n
 WHERE t.workspace_id = $1 AND t.value = 'growth.lab.test'
-"""
+"""  # noqa: S608  # Interpolates only constants.
 
 _ATTEMPTS: Final = """
 INSERT INTO job_attempts (job_id, attempt, workspace_id, dispatch_id, worker_id, incarnation, claim_key,

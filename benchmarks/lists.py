@@ -32,9 +32,9 @@ SMALL: Final = 1_000
 LARGE: Final = 100_000
 MAX_RATIO: Final = 2.0
 PAGE_SIZE: Final = 50
-WARM_UP_ROUNDS: Final = 6
-"""PostgreSQL may switch a prepared statement to a generic plan after five executions."""
-ROUNDS: Final = 9
+WARM_UP_ROUNDS: Final = 5
+"""Besides the request that checks the page. PostgreSQL may switch to a generic plan after five executions."""
+ROUNDS: Final = 7
 
 LISTS: Final = {
     "/runs": "-created_at",
@@ -164,11 +164,12 @@ class _Console:
 
     async def time_ms(self, url: str) -> float:
         started = time.perf_counter()
-        response = await self.client.open(url)
-        elapsed_ms = 1000 * (time.perf_counter() - started)
-        if (rows := len(select(response, "tr[data-key], figure"))) != PAGE_SIZE:
+        await self.client.open(url)
+        return 1000 * (time.perf_counter() - started)
+
+    async def check_is_full(self, url: str) -> None:
+        if (rows := len(select(await self.client.open(url), "tr[data-key], figure"))) != PAGE_SIZE:
             raise RuntimeError(f"{url} shows {rows} rows instead of {PAGE_SIZE}.")
-        return elapsed_ms
 
 
 async def measure(platform: Platform, meanwhile: Awaitable[None] | None = None) -> list[Timing]:
@@ -180,6 +181,8 @@ async def measure(platform: Platform, meanwhile: Awaitable[None] | None = None) 
         for path, order in LISTS.items():
             pages = await small.find_pages(path, order), await large.find_pages(path, order)
             for label, small_url, large_url in zip(("first", "last"), *pages, strict=True):
+                await small.check_is_full(small_url)
+                await large.check_is_full(large_url)
                 rounds = [
                     (await small.time_ms(small_url), await large.time_ms(large_url))
                     for _ in range(WARM_UP_ROUNDS + ROUNDS)

@@ -2,12 +2,17 @@
 
 The installation has default settings, and its only scan workers are shared by all workspaces. The curves over
 workspaces and workers fix the batch size, which would otherwise shrink as slots are added.
+
+Run sizes are measured twice. By default, a small run is spread over the worker slots in small batches, and
+each batch has a fixed cost. That makes small runs dearer per job, which could hide growth in large ones. The
+second curve therefore gives all runs the same batch size.
 """
 
 import asyncio
 import time
 from collections import Counter
-from collections.abc import Sequence
+from collections.abc import AsyncIterator, Mapping, Sequence
+from contextlib import asynccontextmanager
 from dataclasses import asdict, dataclass
 from itertools import combinations, cycle, islice
 from typing import Final, Self
@@ -26,6 +31,7 @@ from runlane.cli.platform import SERVER_ONLY_VARIABLES, Platform
 from runlane.core.processes import python_argv
 from runlane.db.connection import Pool
 from runlane.embedded.processes import ProcessSpec
+from runlane.tools import TOOLS
 from runlane.workspaces import api_keys
 from runlane.workspaces.service import WorkspacePolicy, create_workspace, update_policy
 
@@ -33,7 +39,13 @@ RUN_SIZES: Final = (1_000, 10_000, 100_000)
 WORKSPACES: Final = (1, 10, 100, 1_000)
 WORKERS: Final = (1, 2, 4, 8)
 MAX_GROWTH: Final = 1.25
-"""The limit for the CPU per job of a run, relative to any smaller run."""
+"""The limit for the ratio of the CPU per job of two runs."""
+MIN_POINT_JOBS: Final = 10_000
+"""Smaller runs are repeated until they add up to this many jobs."""
+WARM_UP_JOBS: Final = 6_000
+"""Enough to reach the code and the query plans of large steps."""
+EQUAL_BATCH: Final = 100
+ONE_JOB_RUNS: Final = 20
 
 SMALL_RUN_JOBS: Final = 10
 MIN_SMALL_RUNS: Final = 48
@@ -46,6 +58,8 @@ WAIT_MS: Final = 500
 
 CURVES: Final = {
     "run_size": ("One run of no-op jobs", "Jobs in the run"),
+    "equal_batches": (f"One run of no-op jobs in batches of {EQUAL_BATCH}", "Jobs in the run"),
+    "one_job": ("The fixed cost of a run: one run of one job at a time", "Jobs in the run"),
     "workspaces": (
         f"Runs of one batch of {SMALL_RUN_JOBS} no-op jobs, {CONCURRENT_RUNS} at a time",
         "Workspaces",
@@ -86,9 +100,22 @@ class Scaling:
         return asdict(self)
 
     def bounds(self) -> list[Bound]:
-        costs = [point.cost.cpu_ms_per_job for point in self.points if point.curve == "run_size"]
-        growth = max(larger / smaller for smaller, larger in combinations(costs, 2))
-        return [Bound("CPU per job ÷ that of a smaller run, at worst", growth, MAX_GROWTH, False, "×")]
+        growth = max(larger / smaller for smaller, larger in combinations(self._costs("run_size"), 2))
+        ratios = {"CPU per job ÷ that of a smaller run, at worst": growth}
+        if costs := self._costs("equal_batches"):
+            ratios["highest ÷ lowest CPU per job, with equal batches"] = max(costs) / min(costs)
+        return [Bound(name, ratio, MAX_GROWTH, False, "×") for name, ratio in ratios.items()]
+
+    def describe_spread(self) -> str:
+        """State how much dearer the smallest run is with default batches. This has no bound."""
+        costs = self._costs("run_size")
+        return (
+            f"With default batches, a job of the smallest run costs {costs[0] / min(costs):.2f} times as "
+            "much CPU as one of the cheapest run."
+        )
+
+    def _costs(self, curve: str) -> list[float]:
+        return [point.cost.cpu_ms_per_job for point in self.points if point.curve == curve]
 
 
 class _Bench:
@@ -152,6 +179,13 @@ class _Bench:
         announce(f"{curve} {x:,}: {cost.line()}")
         return Point(curve, x, batches, cost)
 
+    async def measure_run_sizes(self, curve: str, batch: int, runs_by_size: Mapping[int, int]) -> list[Point]:
+        """Measure runs one at a time. `batch` is their minimum batch size."""
+        return [
+            await self.measure(curve, jobs, Load(batch, jobs), runs, concurrency=1)
+            for jobs, runs in runs_by_size.items()
+        ]
+
     def _cpu(self) -> dict[str, float]:
         """Return CPU seconds by process, with all scan workers under one name."""
         totals: Counter[str] = Counter()
@@ -160,8 +194,10 @@ class _Bench:
         return dict(totals)
 
 
-async def measure(platform: Platform, pool: Pool, client: Client, scale: float = 1.0) -> Scaling:
-    """Measure all curves. `scale` multiplies the numbers of jobs and workspaces, for a quick trial."""
+async def measure(
+    platform: Platform, pool: Pool, client: Client, scale: float = 1.0, *, only_run_size: bool = False
+) -> Scaling:
+    """Measure the curves. `scale` multiplies the numbers of jobs and workspaces, for a quick trial."""
 
     def scaled(number: int) -> int:
         return max(1, round(number * scale))
@@ -170,10 +206,14 @@ async def measure(platform: Platform, pool: Pool, client: Client, scale: float =
     await platform.stack.stop_process("scan")
     await bench.add_workers(1)
     await bench.add_tenants(1, scaled(RUN_SIZES[-1]))
-    await bench.measure("warm-up", 1, Load(25, scaled(RUN_SIZES[0])), runs=1, concurrency=1)
-    for jobs in map(scaled, RUN_SIZES):
-        runs = 3 if jobs == scaled(RUN_SIZES[0]) else 1  # A small run is too short to measure alone.
-        points.append(await bench.measure("run_size", jobs, Load(1, jobs), runs, concurrency=1))
+    await bench.measure("warm-up", 1, Load(1, scaled(WARM_UP_JOBS)), runs=1, concurrency=1)
+    points.append(await bench.measure("one_job", 1, Load(1, 1), ONE_JOB_RUNS, concurrency=1))
+    sizes = {scaled(jobs): max(1, MIN_POINT_JOBS // jobs) for jobs in RUN_SIZES}
+    points += await bench.measure_run_sizes("run_size", 1, sizes)
+    async with _max_batch(pool, EQUAL_BATCH):
+        points += await bench.measure_run_sizes("equal_batches", EQUAL_BATCH, sizes)
+    if only_run_size:
+        return Scaling(points)
     for count in sorted(set(map(scaled, WORKSPACES))):
         await bench.add_tenants(count, SMALL_RUN_JOBS)
         load, runs = Load(SMALL_RUN_JOBS, SMALL_RUN_JOBS), max(count, scaled(MIN_SMALL_RUNS))
@@ -187,14 +227,24 @@ async def measure(platform: Platform, pool: Pool, client: Client, scale: float =
     return Scaling(points)
 
 
+@asynccontextmanager
+async def _max_batch(pool: Pool, size: int) -> AsyncIterator[None]:
+    """Limit the no-op tool's batches to `size` jobs in steps of any size."""
+    statement = "UPDATE tools SET max_batch = $1, large_max_batch = $2 WHERE id = 'noop'"
+    await pool.execute(statement, size, size)
+    yield
+    await pool.execute(statement, TOOLS["noop"].max_batch, TOOLS["noop"].large_max_batch)
+
+
 def tables(document: Document) -> str:
     scaling = Scaling.from_document(document)
     parts = []
     for curve, (title, variable) in CURVES.items():
         header = (variable, "Jobs/s", "Jobs per batch", "CPU ms per job", "Cores in use", "Busiest, in cores")
-        rows = [_row(point) for point in scaling.points if point.curve == curve]
-        parts += [f"**{title}**", markdown_table(header, rows)]
-    return "\n\n".join([*parts, bounds_table(scaling.bounds()), describe_origin(document)])
+        if rows := [_row(point) for point in scaling.points if point.curve == curve]:
+            parts += [f"**{title}**", markdown_table(header, rows)]
+    parts += [bounds_table(scaling.bounds()), scaling.describe_spread(), describe_origin(document)]
+    return "\n\n".join(parts)
 
 
 def _row(point: Point) -> Sequence[str]:

@@ -10,6 +10,7 @@ from uuid import UUID
 import httpx2
 
 from benchmarks.cost import is_drained
+from benchmarks.growth import NTH_ID
 from benchmarks.installation import announce
 from benchmarks.work_kinds import NOOP
 from runlane.db.connection import Pool
@@ -63,11 +64,12 @@ UPDATE work_items SET status = 'done', ended_at = clock_timestamp(), lease_expir
 WHERE workspace_id = $1 AND id = $2
 """
 
-_FILL_ARCHIVE: Final = """
+_FILL_ARCHIVE: Final = f"""
 WITH inserted AS (
-  INSERT INTO work_items (workspace_id, kind, lane, status, priority, key, body_hash, source, attempt,
+  INSERT INTO work_items (id, workspace_id, kind, lane, status, priority, key, body_hash, source, attempt,
                           ended_at, archived_at)
-  SELECT $1, $2, 'general', 'done', 5, 'old/' || n, sha256(''), 'doc/' || n / 10, 1, now(), now()
+  SELECT {NTH_ID}, $1, $2, 'general', 'done', 5, 'old/' || 10000000 + n, sha256(''), 'doc/' || n / 10, 1,
+    now(), now()
   FROM generate_series($3::int, $4::int) AS n
   RETURNING workspace_id, id
 )
@@ -75,7 +77,7 @@ INSERT INTO work_item_archive (workspace_id, item_id, details, attempts)
 SELECT workspace_id, id, (SELECT to_jsonb(d) FROM work_item_details d LIMIT 1),
   (SELECT jsonb_build_array(a) FROM work_attempts a LIMIT 1)
 FROM inserted
-"""
+"""  # noqa: S608  # Interpolates only constants.
 
 
 @dataclass(frozen=True, slots=True)

@@ -63,3 +63,11 @@ def test_cost_of_small_runs_does_not_hide_growth(cpu_ms: tuple[int, ...], growth
     curve = Scaling([Point("run_size", 10**n, 1, cost(cpu_ms=ms)) for n, ms in enumerate(cpu_ms)])
 
     assert curve.bounds()[0].value == pytest.approx(growth)
+
+
+@pytest.mark.parametrize("cpu_ms", [(3, 2, 2), (2, 2, 3)])
+def test_runs_with_equal_batches_are_compared_in_both_directions(cpu_ms: tuple[int, ...]) -> None:
+    curves = ("run_size", "equal_batches")
+    points = [Point(name, 10**n, 1, cost(cpu_ms=ms)) for name in curves for n, ms in enumerate(cpu_ms)]
+
+    assert Scaling(points).bounds()[1].value == pytest.approx(1.5)
