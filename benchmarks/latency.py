@@ -9,6 +9,7 @@ from uuid import UUID
 
 import httpx2
 
+from benchmarks.cost import wait_until_drained
 from benchmarks.report import Bound
 from runlane.cli.platform import Platform
 from runlane.db.connection import Pool, Record
@@ -54,7 +55,10 @@ class Latency:
 async def measure(platform: Platform, pool: Pool, target_id: UUID, runs: int) -> Latency:
     """Time `runs` sequential one-job runs, then half as many job cancellations."""
     async with open_client(platform) as http:
-        timings = [await time_run(http, pool, target_id) for _ in range(runs)]
+        timings = []
+        for _ in range(runs):
+            await wait_until_drained(pool)  # The previous run's last events would compete for the CPU.
+            timings.append(await time_run(http, pool, target_id))
         cancels = [await _cancel(http, pool, target_id) for _ in range(runs // 2)]
     posts, rows = map(list, zip(*timings, strict=True))
     return Latency(runs, *percentiles(posts), *percentiles(rows), *percentiles(cancels))
