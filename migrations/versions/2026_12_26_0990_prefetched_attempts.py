@@ -3,7 +3,7 @@
 from migrations.sql import execute
 
 revision = "0990_prefetched_attempts"
-down_revision = "0970_work_counts"
+down_revision = "0980_attempt_worker_key"
 
 
 def upgrade() -> None:
