@@ -10,7 +10,7 @@ from importlib.resources import files
 from typing import Annotated, Any, Final, Literal, Self
 
 import orjson
-from pydantic import AfterValidator, Field, ValidationError, model_validator
+from pydantic import AfterValidator, Field, ValidationError, ValidationInfo, model_validator
 
 from runlane.core.documents import DocumentError, load_document
 from runlane.core.errors import Invalid
@@ -32,6 +32,8 @@ from runlane.knowledge.versions import (
 
 MAX_PACK_BYTES: Final = 128 * 1024
 MAX_TEXT_VALUE: Final = 500
+_BUILT_IN: Final = "built-in"
+"""The validation context of the built-in pack. Its patterns compile slowly, and only prose needs them."""
 
 VERSION_PATTERN: Final = (
     r"v?\d+(?:\.\d+)+"
@@ -74,17 +76,18 @@ def compile_pattern(pattern: str) -> re.Pattern[str]:
         raise ValueError(f"The pattern is not a valid regular expression: {error}") from error
 
 
-def _check_pattern(pattern: str) -> str:
+def _check_pattern(pattern: str, info: ValidationInfo) -> str:
     if len(pattern) > 500 or len(re.findall(r"\{[a-z]+\}", pattern)) > 3:
         raise ValueError(
             "A regular expression may have at most 500 characters and 3 placeholders such as {version}."
         )
-    compile_pattern(pattern)
+    if info.context != _BUILT_IN:
+        compile_pattern(pattern)
     return pattern
 
 
-def _check_value_group(pattern: str) -> str:
-    if "value" not in compile_pattern(pattern).groupindex:
+def _check_value_group(pattern: str, info: ValidationInfo) -> str:
+    if info.context != _BUILT_IN and "value" not in compile_pattern(pattern).groupindex:
         raise ValueError(
             "The regular expression needs a group named value that captures the text to extract: "
             "(?P<value>…)."
@@ -278,7 +281,7 @@ def load_pack(text: str | None = None) -> Pack:
                 document[key] = inherited | document[key]
             elif isinstance(inherited, list) and isinstance(document[key], list):
                 document[key] = inherited + document[key]
-        return Pack.model_validate_json(orjson.dumps(document))
+        return Pack.model_validate_json(orjson.dumps(document), context=_BUILT_IN if text is None else None)
     except DocumentError as error:
         raise Invalid(str(error), code="knowledge.pack") from error
     except ValidationError as error:

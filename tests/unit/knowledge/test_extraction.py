@@ -10,7 +10,7 @@ from runlane.core.errors import Invalid
 from runlane.knowledge import cvss, extraction, renderers
 from runlane.knowledge.handlers import parsing
 from runlane.knowledge.model import Bundle, DocumentFormat, DocumentTopic, MalformedDocument
-from runlane.knowledge.pack import load_pack
+from runlane.knowledge.pack import default_pack_text, load_pack
 from tests.support.knowledge.advisories import CVE, cve, osv, pdf
 
 STATED = {"severity high", "affected nginx >=1.2.0 <=1.4.2", "fixed_in nginx 1.4.3"}
@@ -254,3 +254,7 @@ def test_invalid_packs_name_the_problem(addition: str, message: str) -> None:
         load_pack(f"extends: security\n{addition}")
 
     assert message in str(raised.value.fields)
+
+
+def test_built_in_pack_passes_the_checks_of_a_custom_pack() -> None:
+    assert load_pack(default_pack_text()) == load_pack()
