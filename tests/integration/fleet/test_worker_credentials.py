@@ -56,7 +56,6 @@ async def test_rotation_does_not_interrupt_running_jobs(deployment: WorkerHarnes
         assert before is not None
 
         response = await request_rotation(deployment, before.worker_id)
-        again = await request_rotation(deployment, before.worker_id)
         await until(lambda: deployment.pool.fetchval("SELECT previous_expires_at IS NOT NULL FROM workers"))
         await deployment.pool.execute(END_OVERLAP)
 
@@ -66,7 +65,7 @@ async def test_rotation_does_not_interrupt_running_jobs(deployment: WorkerHarnes
     after = load_credential(folder)
     assert after is not None
     assert (after.worker_id, after.token == before.token) == (before.worker_id, False)
-    assert (response.status_code, again.json()) == (202, response.json())
+    assert response.status_code == 202
     assert await deployment.attempts(run_id) == {"completed": 3}
     with pytest.raises(Unauthenticated):
         async with joined_host(deployment, before.token):
@@ -79,6 +78,15 @@ async def test_rotation_does_not_interrupt_running_jobs(deployment: WorkerHarnes
         ("worker.command.executed", "worker.rotate", None, "quarterly"),
         ("worker.credential_rotated", None, "asked", None),
     ]
+
+
+async def test_repeated_request_returns_the_pending_rotation(deployment: WorkerHarness) -> None:
+    async with joined_host(deployment) as host:
+        first, again = [await request_rotation(deployment, host.joined.worker_id) for _ in range(2)]
+
+    assert (again.status_code, again.json()) == (202, first.json())
+    audit_events = "SELECT count(*) FROM outbox WHERE data ->> 'action' = 'worker.rotate'"
+    assert await deployment.pool.fetchval(audit_events) == 1
 
 
 async def test_replaced_token_cannot_join_or_rotate_and_expires_after_overlap(

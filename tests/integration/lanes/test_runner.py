@@ -9,7 +9,6 @@ import pytest
 import structlog.testing
 from redis.asyncio import Redis
 
-from lanes.consumer.base import IDLE_WAIT
 from lanes.runner import run_lanes, supervise
 from runlane.core.errors import Invalid
 from runlane.db.connection import Pool
@@ -32,15 +31,14 @@ async def test_process_audits_events_and_closes_its_connections_on_stop(
 
     await until(are_kept)
     stop.set()
-    async with asyncio.timeout(IDLE_WAIT.total_seconds() + 3):
+    async with asyncio.timeout(WAIT_S):
         await process
 
     assert await audited(pool) == [1, 2, 3]
-    assert not await pool.fetchval(
-        "SELECT count(*) FROM pg_stat_activity"
-        " WHERE datname = current_database() AND application_name IN ('runlane-relay', 'runlane-audit',"
-        " 'runlane-tasks')"
-    )
+    # A session is listed until its server process has exited.
+    are_closed = """SELECT count(*) = 0 FROM pg_stat_activity WHERE datname = current_database()
+                    AND application_name IN ('runlane-relay', 'runlane-audit', 'runlane-tasks')"""
+    await until(lambda: pool.fetchval(are_closed))
 
 
 async def test_pooled_tasks_recover_from_lost_connections(pool: Pool, settings: Settings) -> None:

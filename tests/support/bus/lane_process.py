@@ -71,7 +71,8 @@ async def lane_process(
 
 
 def _main(database_url: str, redis_url: str, kind: str, fault: str, sequence: str) -> None:
-    base.STALL_TIMEOUT = STALL_TIMEOUT  # type: ignore[misc]
+    if SinkFault(fault) is SinkFault.WAIT:  # A stall on a busy machine would be counted as another crash.
+        base.STALL_TIMEOUT = STALL_TIMEOUT  # type: ignore[misc]
     outages.INITIAL_RETRY_DELAY = timedelta(milliseconds=5)  # type: ignore[misc]
     base.IDLE_WAIT = timedelta(milliseconds=50)  # type: ignore[misc]
     base.STANDBY_INTERVAL = timedelta(milliseconds=20)  # type: ignore[misc]
