@@ -3,7 +3,7 @@
 import gc
 import logging
 import os
-from collections.abc import AsyncIterator, Iterator
+from collections.abc import AsyncIterator, Iterator, Mapping
 from contextlib import aclosing
 from functools import cache
 from pathlib import Path
@@ -17,6 +17,7 @@ import structlog
 from hypothesis import HealthCheck
 from hypothesis import settings as hypothesis_settings
 from redis.asyncio import Redis
+from redis.utils import get_lib_version
 from temporalio.client import Client
 from temporalio.service import RPCError, RPCStatusCode
 from xdist.scheduler import LoadFileScheduling
@@ -54,6 +55,8 @@ def pytest_configure() -> None:
     """Trade memory for less garbage collection, in this process and in the servers written in Go."""
     gc.set_threshold(50_000)
     os.environ.setdefault("GOGC", "400")
+    # Otherwise every Python subprocess reads the metadata of all development packages to look for plugins.
+    os.environ.setdefault("PYDANTIC_DISABLE_PLUGINS", "1")
 
 
 @pytest.hookimpl(trylast=True)
@@ -105,6 +108,14 @@ def _no_trio_detection() -> Iterator[None]:
     """The in-process transport would otherwise search for the missing `sniffio` package on every request."""
     with pytest.MonkeyPatch.context() as patch:
         patch.setattr("httpx2._transports.asgi.is_running_trio", lambda: False)
+        yield
+
+
+@pytest.fixture(scope="session", autouse=True)
+def _cached_redis_version() -> Iterator[None]:
+    """redis-py searches the installed packages for its own version whenever it opens a connection."""
+    with pytest.MonkeyPatch.context() as patch:
+        patch.setattr("redis.utils.get_lib_version", cache(get_lib_version))
         yield
 
 
@@ -174,16 +185,23 @@ async def database(
     assert not await database_recycler.release(check_invariants=not is_exempt)
 
 
+@pytest.fixture
+def planner() -> Mapping[str, str]:
+    """The planner settings of `pool`. Folders and modules can override them."""
+    return {}
+
+
 @pytest_asyncio.fixture
-async def pool(database: Database, database_recycler: DatabaseRecycler) -> Pool:
+async def pool(database: Database, database_recycler: DatabaseRecycler, planner: Mapping[str, str]) -> Pool:
     """A pool as runlane_system on the test's database."""
-    return await database_recycler.pool()
+    return await database_recycler.pool(planner)
 
 
 def pytest_generate_tests(metafunc: pytest.Metafunc) -> None:
     """Run tests marked `each_redis` on both the embedded server and the installed redis-server."""
     if "redis_server" in metafunc.fixturenames:
-        is_marked = metafunc.definition.get_closest_marker("each_redis") is not None
+        marks = {mark.name for mark in metafunc.definition.iter_markers()}
+        is_marked = "each_redis" in marks and "embedded_redis" not in marks
         servers = [EMBEDDED, pytest.param(INSTALLED, marks=pytest.mark.slow)] if is_marked else [EMBEDDED]
         metafunc.parametrize("redis_server", servers, indirect=True, scope="session")
 

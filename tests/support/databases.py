@@ -5,7 +5,7 @@ test has changed its schema, privileges or planner statistics, or has stored a l
 """
 
 import asyncio
-from collections.abc import AsyncIterator, Awaitable, Callable, Collection
+from collections.abc import AsyncIterator, Awaitable, Callable, Collection, Mapping
 from contextlib import AsyncExitStack, aclosing, asynccontextmanager
 from dataclasses import dataclass
 from io import BytesIO
@@ -29,8 +29,7 @@ _INVARIANTS: Final = [each for each in invariants.INVARIANTS if each.when is inv
 # Objects with an OID below 16384 are built in.
 _CATALOG_VERSION: Final = """
 SELECT count(*), sum(hashxid(xmin)) FROM (
-  SELECT xmin FROM pg_class
-  UNION ALL SELECT xmin FROM pg_attribute WHERE attrelid >= 16384
+  SELECT xmin FROM pg_attribute WHERE attrelid >= 16384
   UNION ALL SELECT xmin FROM pg_constraint
   UNION ALL SELECT xmin FROM pg_trigger
   UNION ALL SELECT xmin FROM pg_proc WHERE oid >= 16384
@@ -44,6 +43,8 @@ SELECT count(*), sum(hashxid(xmin)) FROM (
   UNION ALL SELECT xmin FROM pg_database WHERE datname = current_database()
 ) catalog_rows
 """
+_RELATIONS_VERSION: Final = "SELECT count(*), sum(hashxid(xmin)) FROM pg_class"
+"""Separate from the other catalogs, because a reset changes it."""
 _USED_TABLES: Final = """
 SELECT relname, reltuples,
   greatest(bytes, (SELECT max(pg_relation_size(indexrelid)) FROM pg_index WHERE indrelid = c.oid)) AS bytes
@@ -57,13 +58,10 @@ _TERMINATE_SESSIONS: Final = """
 SELECT count(pg_terminate_backend(pid)) = 0 FROM pg_stat_activity
 WHERE datname = current_database() AND pid <> pg_backend_pid() AND pid <> ALL($1)
 """
-_RESET_SESSION: Final = ";".join(
-    [
-        "CLOSE ALL; UNLISTEN *; DISCARD PLANS; DISCARD TEMP; DISCARD SEQUENCES; RESET ROLE; RESET ALL",
-        *(f"SET {name} = '{value}'" for name, value in SESSION_SETTINGS.items()),
-        "SELECT pg_advisory_unlock_all(), pg_stat_force_next_flush()",
-    ]
-)
+_RESET_SESSION: Final = """
+CLOSE ALL; UNLISTEN *; DISCARD PLANS; DISCARD TEMP; DISCARD SEQUENCES; RESET ROLE; RESET ALL;
+SELECT pg_advisory_unlock_all(), pg_stat_force_next_flush();
+"""
 _RESET_SEQUENCES: Final = """
 SELECT string_agg(format('SELECT setval(%L, %s, %L)', sequencename, coalesce(last_value, start_value),
                          last_value IS NOT NULL), ';')
@@ -135,8 +133,10 @@ class DatabaseRecycler:
         self._is_clean = False
         self._conn: asyncpg.Connection[asyncpg.Record] | None = None
         self._pool: Pool | None = None
+        self._planner: Mapping[str, str] = {}
         self._earlier_tasks: set[asyncio.Task[object]] = set()
         self._catalog_version: asyncpg.Record | None = None
+        self._relations_version: asyncpg.Record | None = None
         self._table_versions: dict[str, tuple[int, float, str | None]] = {}
         self._seed_rows: dict[str, bytes] = {}
         self._reset_sequences = ""
@@ -150,10 +150,14 @@ class DatabaseRecycler:
         self._earlier_tasks = asyncio.all_tasks()
         return Database.named(self._stack, self._name)
 
-    async def pool(self) -> Pool:
+    async def pool(self, planner: Mapping[str, str]) -> Pool:
         """Return a pool as runlane_system. Its sessions outlive the test, to keep their catalog caches."""
+        if planner != self._planner:
+            self._discard_pool()
+            self._planner = planner
         if self._pool is None:
-            self._pool = await open_pool(Database.named(self._stack, self._name).system, size=8, name="test")
+            url = Database.named(self._stack, self._name).system
+            self._pool = await open_pool(url, size=8, name="test", planner=planner)
         return self._pool
 
     async def release(self, *, check_invariants: bool = True) -> list[invariants.Violation]:
@@ -161,7 +165,10 @@ class DatabaseRecycler:
         kept_pids = await self._reset_pool()
         conn = await self._connection()
         await until(lambda: conn.fetchval(_TERMINATE_SESSIONS, kept_pids), poll_s=0.002)
-        if await conn.fetchrow(_CATALOG_VERSION) != self._catalog_version:
+        if (
+            await conn.fetchrow(_RELATIONS_VERSION) != self._relations_version
+            or await conn.fetchrow(_CATALOG_VERSION) != self._catalog_version
+        ):
             return await invariants.check(conn, None, at_rest=False) if check_invariants else []
         versions = await self._read_table_versions()
         changed = {name for name, _ in versions.items() ^ self._table_versions.items()}
@@ -191,12 +198,14 @@ class DatabaseRecycler:
         if asyncio.all_tasks() - self._earlier_tasks - {asyncio.current_task()}:
             self._discard_pool()  # A task that the test left running must not reach the next test's data.
             return []
+        settings = {**SESSION_SETTINGS, **self._planner}
+        reset = _RESET_SESSION + ";".join(f"SET {name} = '{value}'" for name, value in settings.items())
         pids = []
         try:
             async with AsyncExitStack() as held:
                 for _ in range(pool.get_size()):
                     conn = await held.enter_async_context(pool.acquire(timeout=WAIT_S))
-                    await conn.execute(_RESET_SESSION)
+                    await conn.execute(reset)
                     await register_codecs(conn)  # This also discards the prepared statements.
                     pids.append(conn.get_server_pid())
             if len(pids) == pool.get_size() >= pool.get_min_size():
@@ -228,6 +237,7 @@ class DatabaseRecycler:
             self._reset_sequences = await conn.fetchval(_RESET_SEQUENCES)
         self._table_versions = await self._read_table_versions()
         self._catalog_version = await conn.fetchrow(_CATALOG_VERSION)
+        self._relations_version = await conn.fetchrow(_RELATIONS_VERSION)
 
     async def _read_table_versions(self) -> dict[str, tuple[int, float, str | None]]:
         """Return the size, row estimate and (for seeded tables) row checksum of each table that is in use."""
@@ -263,7 +273,7 @@ class DatabaseRecycler:
             await conn.execute(_CLEAR_STATISTICS, list(tables))
             for table in self._seed_rows.keys() & tables:
                 await conn.copy_to_table(table, source=BytesIO(self._seed_rows[table]))
-            self._catalog_version = await conn.fetchrow(_CATALOG_VERSION)
+            self._relations_version = await conn.fetchrow(_RELATIONS_VERSION)
             if self._seed_rows.keys() & tables:
                 self._table_versions = await self._read_table_versions()
         await conn.execute(f"{self._reset_sequences}; SELECT pg_stat_force_next_flush()")

@@ -200,6 +200,7 @@ async def test_redrive_stops_after_repeated_crashes(
     assert await has_dead_letters(pool, 1)
 
 
+@pytest.mark.embedded_redis
 async def test_redrive_timeout_does_not_stop_the_lane(
     pool: Pool, redis: Redis, settings: Settings, workspace_id: UUID
 ) -> None:
@@ -227,6 +228,7 @@ async def test_redrive_timeout_does_not_stop_the_lane(
     assert row["redrive_error"].startswith("TimeoutError")
 
 
+@pytest.mark.embedded_redis
 async def test_outages_do_not_count_against_a_redrive(
     pool: Pool, redis: Redis, settings: Settings, workspace_id: UUID
 ) -> None:

@@ -60,6 +60,7 @@ async def audited_ids(pool: Pool) -> list[UUID]:
 
 @pytest.mark.parametrize("sink", [AuditSink(), UnorderedSink()], ids=["ordered", "unordered"])
 @pytest.mark.parametrize("number", ["4", "7", "1000000000000", "99999999999999999999"])
+@pytest.mark.embedded_redis
 async def test_forged_sequence_number_does_not_move_the_checkpoint(
     pool: Pool, redis: Redis, settings: Settings, workspace_id: UUID, sink: AuditSink, number: str
 ) -> None:
@@ -111,6 +112,7 @@ async def test_invalid_sequence_number_does_not_block_publishing(
         {b"subject": b"x" * 100_000},
     ],
 )
+@pytest.mark.embedded_redis
 async def test_unstorable_entry_does_not_block_the_lane(
     pool: Pool,
     redis: Redis,

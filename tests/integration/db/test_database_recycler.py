@@ -71,7 +71,7 @@ async def test_pool_is_like_new_in_the_next_test(database_recycler: DatabaseRecy
     states = []
     for _ in range(2):
         await database_recycler.acquire()
-        pool = await database_recycler.pool()
+        pool = await database_recycler.pool({})
         async with pool.acquire() as first, pool.acquire() as second:
             states += [await first.fetchrow(SESSION_STATE), await second.fetchrow(SESSION_STATE)]
             await first.execute(change)
@@ -83,7 +83,7 @@ async def test_pool_is_like_new_in_the_next_test(database_recycler: DatabaseRecy
 async def test_violation_is_reported_after_every_test(database_recycler: DatabaseRecycler) -> None:
     for _ in range(2):
         await database_recycler.acquire()
-        pool = await database_recycler.pool()
+        pool = await database_recycler.pool({})
         await insert_pending_run(pool, await insert_workspace(pool, "test"), 1)
         await pool.execute("UPDATE jobs SET failures = 1")
 

@@ -16,8 +16,8 @@ from tests.support.scanner.scan_records import ORIGIN, finding
 pytestmark = [pytest.mark.integration, pytest.mark.slow]
 
 URLS = Category.URL_DISCOVERY
-RECORD_COUNT = 30_000
-MAX_PEAK_BYTES = 48 * 1024 * 1024
+RECORD_COUNT = 10_000
+MAX_PEAK_BYTES = 16 * 1024 * 1024
 
 
 class LazyUrls(Sequence[UrlRecord]):

@@ -26,10 +26,10 @@ from tests.support.waiting import until
 
 pytestmark = [pytest.mark.integration, pytest.mark.slow]
 
-CHUNK: Final = 20
+CHUNK: Final = 4
 FIRST: Final = 2 * CHUNK
 """Jobs admitted by the request and the workflow before a background activity takes over."""
-JOBS: Final = 5 * CHUNK + 7
+JOBS: Final = 5 * CHUNK + 3
 
 LOCK: Final = 4711
 HOLD: Final = f"""

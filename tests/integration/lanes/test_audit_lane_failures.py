@@ -122,6 +122,7 @@ async def test_single_failing_event_is_attempted_five_times(
     assert len(await dead_letters(redis, workspace_id)) == 1
 
 
+@pytest.mark.embedded_redis
 async def test_event_that_times_out_is_dead_lettered(
     pool: Pool, redis: Redis, settings: Settings, workspace_id: UUID
 ) -> None:
@@ -144,6 +145,7 @@ async def test_event_that_times_out_is_dead_lettered(
 
 
 @pytest.mark.parametrize("is_ordered", [True, pytest.param(False, marks=pytest.mark.breaks_invariants)])
+@pytest.mark.embedded_redis
 async def test_event_that_always_stalls_is_dead_lettered(
     pool: Pool,
     redis: Redis,
@@ -231,6 +233,7 @@ async def test_duplicate_event_id_is_audited_once(
     assert await audited(pool) == [1, 3]
 
 
+@pytest.mark.embedded_redis
 async def test_outage_does_not_count_against_an_event(
     pool: Pool, redis: Redis, settings: Settings, workspace_id: UUID
 ) -> None:
@@ -271,6 +274,7 @@ async def test_failing_backfilled_event_is_dead_lettered(
         ({"sequence": None}, b"The event stream entry has no valid sequence number."),
     ],
 )
+@pytest.mark.embedded_redis
 async def test_undecodable_entry_is_stored_as_unroutable(
     pool: Pool,
     redis: Redis,

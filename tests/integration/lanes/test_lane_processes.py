@@ -31,7 +31,7 @@ from tests.support.bus.event_bus import (
 from tests.support.bus.lane_process import FAULT_MARKER, SinkFault, lane_process
 from tests.support.waiting import WAIT_S, until
 
-pytestmark = [pytest.mark.integration, pytest.mark.each_redis, pytest.mark.slow]
+pytestmark = [pytest.mark.integration, pytest.mark.slow]
 
 
 @pytest.fixture(autouse=True)

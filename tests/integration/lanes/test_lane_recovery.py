@@ -69,6 +69,7 @@ async def catch_up(pool: Pool, redis: Redis, settings: Settings, sink: Sink) -> 
 
 @pytest.mark.parametrize("is_flushed", [False, True])
 @pytest.mark.slow
+@pytest.mark.embedded_redis
 async def test_crash_between_commit_and_acknowledgement_causes_no_duplicates(
     pool: Pool,
     redis: Redis,

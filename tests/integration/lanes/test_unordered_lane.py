@@ -30,7 +30,7 @@ from tests.support.bus.event_bus import (
     running,
     wait_for_checkpoint,
 )
-from tests.support.waiting import until
+from tests.support.waiting import WAIT_S, until
 
 # The test sink writes the audit log out of order, which the real audit lane never does.
 pytestmark = [pytest.mark.integration, pytest.mark.each_redis, pytest.mark.breaks_invariants]
@@ -154,6 +154,7 @@ async def test_event_is_retried_after_redis_loses_its_pending_entry(
     assert sorted(await audited(pool)) == list(range(1, 31))
 
 
+@pytest.mark.embedded_redis
 async def test_event_that_times_out_does_not_block_others(
     pool: Pool, redis: Redis, settings: Settings, workspace_id: UUID
 ) -> None:
@@ -173,6 +174,7 @@ async def test_event_that_times_out_does_not_block_others(
     assert len(await entries(redis, f"{names.DLQ_PREFIX}{workspace_id}")) == 1
 
 
+@pytest.mark.embedded_redis
 async def test_outages_do_not_count_against_earlier_events_in_the_batch(
     pool: Pool, redis: Redis, settings: Settings, workspace_id: UUID
 ) -> None:
@@ -304,6 +306,7 @@ async def test_repeatedly_killed_lane_handles_each_event_once(
 
 
 @pytest.mark.slow
+@pytest.mark.embedded_redis
 async def test_retries_do_not_starve_new_events(
     pool: Pool, redis: Redis, settings: Settings, workspace_id: UUID, monkeypatch: pytest.MonkeyPatch
 ) -> None:
@@ -349,7 +352,7 @@ async def test_two_instances_cause_no_duplicates(
     ):
         for _ in range(10):
             await produce(pool, [cancelled(workspace_id) for _ in range(50)])
-            await asyncio.wait_for(other.restart(), 10)
+            await asyncio.wait_for(other.restart(), WAIT_S)
         await wait_for_checkpoint(pool, 500)
 
     assert sorted(await audited(pool)) == list(range(1, 501))

@@ -86,7 +86,8 @@ class WorkQueue(RuleBasedStateMachine):
         self.run(self.pool.execute(_EMPTY))
 
     def run(self, coroutine: Coroutine[Any, Any, T]) -> T:
-        return self.runner.run(coroutine)
+        # `Runner.run` would replace and restore the SIGINT handler, which takes longer than most statements.
+        return self.runner.get_loop().run_until_complete(coroutine)
 
     def owning_queue(self, item_id: UUID) -> QueueHarness:
         (owner,) = [h for h in self.queues if h.workspace_id == self.model.items[item_id].workspace_id]

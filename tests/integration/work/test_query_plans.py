@@ -1,6 +1,6 @@
 """Work queue statements use their intended indexes on large tables."""
 
-from collections.abc import AsyncIterator
+from collections.abc import AsyncIterator, Mapping
 from datetime import UTC, datetime, timedelta
 from uuid import UUID, uuid4
 
@@ -25,6 +25,12 @@ pytestmark = [pytest.mark.integration, pytest.mark.breaks_invariants, pytest.mar
 DONE = 20_000
 BACKLOG = 5_000
 WORKSPACES = 50
+
+
+@pytest.fixture
+def planner() -> Mapping[str, str]:
+    """The default settings, which do not force index scans."""
+    return {}
 
 
 async def plan(pool: Pool, sql: str, *args: object) -> str:

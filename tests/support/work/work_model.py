@@ -2,7 +2,7 @@
 
 from collections import Counter
 from collections.abc import Container, Iterable
-from dataclasses import dataclass, field
+from dataclasses import dataclass, field, replace
 from datetime import datetime
 from uuid import UUID
 
@@ -31,9 +31,6 @@ class ModelItem:
     is_stale: bool = False
     is_recoverable: bool = False
     is_archived: bool = False
-
-    def __post_init__(self) -> None:
-        self.status = "pending" if self.open_deps else "runnable"
 
     @property
     def is_suspect(self) -> bool:
@@ -69,12 +66,20 @@ class QueueModel:
     def snapshot(self) -> dict[UUID, tuple[object, ...]]:
         return {item.id: item.snapshot for item in self.items.values()}
 
+    def copy(self) -> "QueueModel":
+        items = {
+            item.id: replace(item, open_deps=set(item.open_deps), lost_by=list(item.lost_by))
+            for item in self.items.values()
+        }
+        return QueueModel(items, list(self.issued))
+
     def with_status(self, status: str) -> list[ModelItem]:
         return [item for item in self.items.values() if item.status == status]
 
     def add(self, item_id: UUID, workspace_id: UUID, item: NewItem, after: Iterable[UUID]) -> None:
         open_deps = {dep for dep in after if self.items[dep].status != "done"}
-        self.items[item_id] = ModelItem(item_id, workspace_id, item, open_deps)
+        status = "pending" if open_deps else "runnable"
+        self.items[item_id] = ModelItem(item_id, workspace_id, item, open_deps, status)
 
     def recover(self, among: Container[UUID]) -> None:
         """Recover the expired leases among the given items."""

@@ -6,7 +6,6 @@ lets Hypothesis shrink failures.
 
 import asyncio
 from collections.abc import Awaitable, Callable, Iterator, Sequence
-from copy import deepcopy
 from dataclasses import dataclass
 from itertools import permutations
 from typing import Any, Final, Generic, TypeVar
@@ -159,6 +158,6 @@ async def _begin(conn: Connection, operation: QueueOperation[Any]) -> Replay:
 def matching_models(model: QueueModel, results: Sequence[Replay]) -> Iterator[QueueModel]:
     """Yield the final model for each serial order whose results match the database's."""
     for order in permutations(results):
-        after = deepcopy(model)
+        after = model.copy()
         if all(agrees(after) for agrees in order):
             yield after
