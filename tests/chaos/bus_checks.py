@@ -6,6 +6,7 @@ The expected effects are recomputed from the outbox, which is itself checked aga
 from collections import Counter
 from collections.abc import AsyncIterator, Hashable, Iterable, Mapping, Sequence
 from dataclasses import dataclass, field
+from datetime import datetime
 from typing import Final, TypeAlias
 from uuid import UUID
 
@@ -15,9 +16,10 @@ from runlane.bus import outbox
 from runlane.bus.checkpoints import get_bus_status
 from runlane.db.connection import Connection, Record
 from runlane.events import BusEvent, Lane, is_subscribed
-from runlane.events.digests import get_severity
+from runlane.events.digests import get_severity, severities_from
 from runlane.integrations.model import is_deliverable, matches_filter
 from runlane.notifications.model import (
+    DEFAULT_MIN_SEVERITY,
     Audience,
     EventFacts,
     is_own_dead_letter,
@@ -134,18 +136,22 @@ async def _compute_effects(conn: Connection, tenants: Sequence[Tenant]) -> Expec
     start_seqs = {row["lane"]: row["start_seq"] for row in rows}
     rows = await conn.fetch("SELECT workspace_id, min(created_at) FROM integrations GROUP BY 1")
     subscribed_at = {row[0]: row[1] for row in rows}
+    rows = await conn.fetch("SELECT workspace_id, min(created_at) FROM notification_rules GROUP BY 1")
+    first_rule_at = {row[0]: row[1] for row in rows}
     async for event in _events(conn):
         envelope = event.envelope
+        is_major = get_severity(envelope.type, envelope.data) in severities_from(DEFAULT_MIN_SEVERITY)
+        is_relevant = {
+            Lane.INTEGRATIONS: _is_since(event, subscribed_at),
+            Lane.NOTIFICATIONS: is_major or _is_since(event, first_rule_at),
+        }
         effects.ids[envelope.id] += 1
         for sink in SINKS:
             is_consumed = is_subscribed(sink.lane, envelope.type) and sink.accepts(envelope.type)
-            if sink.lane is Lane.INTEGRATIONS:
-                start = subscribed_at.get(envelope.workspace_id)
-                is_consumed = is_consumed and start is not None and event.time >= start
-            if is_consumed and event.sequence > start_seqs[sink.lane]:
+            if is_consumed and is_relevant.get(sink.lane, True) and event.sequence > start_seqs[sink.lane]:
                 effects.inbox.setdefault(sink.lane, set()).add(envelope.id)
         effects.statistics.update(count_events([event]))
-        if event.sequence > start_seqs[Lane.NOTIFICATIONS]:
+        if is_relevant[Lane.NOTIFICATIONS] and event.sequence > start_seqs[Lane.NOTIFICATIONS]:
             effects.notified.update(_expected_notifications(event, audiences[envelope.workspace_id]))
         tenant = by_id.get(envelope.workspace_id)
         if (
@@ -155,6 +161,11 @@ async def _compute_effects(conn: Connection, tenants: Sequence[Tenant]) -> Expec
         ):
             effects.delivered[tenant.integration_id, envelope.type] += 1
     return effects
+
+
+def _is_since(event: BusEvent, starts: Mapping[UUID, datetime]) -> bool:
+    start = starts.get(event.envelope.workspace_id)
+    return start is not None and event.time >= start
 
 
 async def _events(conn: Connection) -> AsyncIterator[BusEvent]:
