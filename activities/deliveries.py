@@ -108,10 +108,9 @@ class DeliveryActivities:
     async def deliver(self, request: SendRequest) -> SendSummary:
         """Send an integration's due messages until none remain or time is up, then schedule the next call.
 
-        With a `watcher`, the activity waits briefly for more messages after it has sent some.
-
-        Delivery is at least once: after a crash, a message whose outcome was not recorded is sent again with
-        the same event id.
+        If this instance was created with a `watcher`, the activity waits briefly for further messages before
+        it returns. Delivery is at least once: after a crash, a message whose outcome was not recorded is sent
+        again with the same event id.
         """
         integration_id, result = UUID(request.integration_id), SendSummary()
         clock = asyncio.get_running_loop().time

@@ -17,7 +17,10 @@ JobPayloadT = TypeVar("JobPayloadT", bound=scanning.JobPayload)
 
 
 def build_job_events(decisions: Sequence[FinalizedAttempt], now: datetime) -> list[Envelope]:
-    """Build one `job.*` event per ended job attempt, in order. `now` is used to report a retry's `due_at`."""
+    """Build one `job.*` event per ended job attempt, in order.
+
+    If the job will be retried, the event's `due_at` is `now` plus the retry delay.
+    """
     return [_build_event(decision, now) for decision in decisions]
 
 

@@ -90,10 +90,11 @@ class ResultActivities:
 
     @activity.defn
     async def finalize_batches(self, request: FinalizeInput) -> FinalizeResult:
-        """Merge the results that workers submitted, record job outcomes and requeue jobs without a result.
+        """Merge workers' results into the inventory, record job outcomes and requeue jobs without a result.
 
-        Idempotent: only jobs still in progress at the expected attempt are changed. Server outages are
-        retried indefinitely and not counted. A job fails after three merges that fail on its data.
+        Idempotent: only jobs still in progress at the expected attempt are changed. A job fails once its
+        result has failed to merge three times. Failures caused by a server outage do not count toward that
+        limit.
         """
         async with send_heartbeats(), translate_errors():
             with MERGE_SECONDS.time():
@@ -178,15 +179,18 @@ async def _discard(storage: Storage, keys: list[str]) -> None:
 
 
 def _endings(batches: Sequence[EndedBatch]) -> dict[UUID, BatchEnding]:
-    """Map each batch's id to how the batch ended. For a batch listed twice, an ending overrides `RUNNING`."""
+    """Map each batch's id to how the batch ended.
+
+    If a batch is listed both as `RUNNING` and as ended, the ended entry is used.
+    """
     running_first = sorted(batches, key=lambda batch: batch.ending != BatchEnding.RUNNING)
     return {UUID(batch.dispatch_id): BatchEnding(batch.ending) for batch in running_first}
 
 
 def _find_staged_late(attempts: Sequence[OpenAttempt], locked: Sequence[OpenAttempt]) -> set[UUID]:
-    """Return the ids of the batches in which a job changed between being read and being locked.
+    """Return the ids of the batches in which a job got its result or was cancelled after it was read.
 
-    Such a job got a result or was cancelled, so it is in `attempts` but not in `locked`.
+    `attempts` are the job attempts as first read, and `locked` those that were unchanged when locked.
     """
     decided = {attempt.job_id for attempt in locked}
     return {a.dispatch_id for a in attempts if a.staged is None and a.job_id not in decided}
@@ -197,7 +201,10 @@ def _get_unstaged_outcome(attempt: OpenAttempt, endings: Mapping[UUID, BatchEndi
 
 
 class _Merge:
-    """One transaction that merges job results. If a merge fails, each job is retried in its own savepoint."""
+    """One transaction that merges job results into the inventory.
+
+    If merging several jobs together fails, each job is retried in its own savepoint.
+    """
 
     def __init__(
         self, conn: Connection, outputs: Mapping[UUID, AttemptOutput], corrupt: Mapping[UUID, str]

@@ -70,9 +70,10 @@ class LargeList:
 
 
 class LargeRecords(LazyRecords):
-    """The valid records of a large JSON list. To save memory, they are parsed on each iteration.
+    """The valid records of a large JSON list. To save memory, they are parsed again on each iteration.
 
-    The counts are a by-product of a complete iteration. Asking for them earlier costs an extra pass.
+    Records are counted during iteration, so calling `len` or `count` before a complete iteration costs an
+    extra pass.
     """
 
     def __init__(self, category: Category, values: LargeList) -> None:
@@ -117,9 +118,10 @@ class _LazyRejections(Mapping[str, int]):
 
 
 def parse_large(category: Category, values: LargeList) -> ParsedRecords:
-    """Parse the records of a large JSON list, usually into a view that parses them again on each iteration.
+    """Return the scan records of a large JSON list, or raise `ValueError` if it is not valid JSON.
 
-    Raises `ValueError` if the list is not valid JSON.
+    To save memory, the records are parsed only when iterated, except for the categories in
+    `_MERGED_WITHOUT_PAUSES`.
     """
     if category in _MERGED_WITHOUT_PAUSES:
         return parse_records(category, chain.from_iterable(values.chunks()))
@@ -140,7 +142,10 @@ NO_OUTPUT: Final = AttemptOutput(ParsedRecords((), {}), None)
 
 
 def take_within_budget(bodies: Sequence[StagedBody]) -> list[StagedBody]:
-    """Return the longest prefix of `bodies` that fits into `MAX_FINALIZE_BYTES`, but at least the first."""
+    """Return the leading results whose total size fits in `MAX_FINALIZE_BYTES`.
+
+    The first result is included even if it is larger than that.
+    """
     size = 0
     fits: list[StagedBody] = []
     for staged in bodies:
@@ -238,8 +243,8 @@ def _parse_values(attempt: OpenAttempt, values: list[object] | LargeList) -> Par
 def _build_excerpt(values: list[object]) -> str:
     """Return a job's first records as JSON text for its error log.
 
-    The text is redacted and shortened further before it is stored. Here it is cut only at a quotation mark,
-    so that no partial credential, which redaction would miss, remains.
+    Long text is cut at a quotation mark. Cutting inside a string could leave part of a credential, which the
+    redaction applied before storage would not recognize.
     """
     text = orjson.dumps(values[:_PARTIAL_RECORDS])
     if len(text) <= 4 * MAX_PARTIAL_CHARS:

@@ -232,8 +232,8 @@ class SweepActivities:
     async def _recover_orphans(self, cursor: str) -> SweepPartResult:
         """Recover batches of jobs whose scan worker or workflow is gone.
 
-        If the worker is gone, the batch's workflow is signaled. If no workflow is waiting for the batch, its
-        results are recorded here.
+        If the worker is gone, the batch's workflow is signaled to recover its jobs. If the workflow is gone,
+        this method records the batch's results itself.
         """
         async with self._pool.acquire() as conn, conn.transaction():
             nudged = 0 if cursor else await recovery.nudge_unowned(conn, PAGE_SIZE)
@@ -244,7 +244,7 @@ class SweepActivities:
         return _page_result(found, counts)
 
     async def _finalize(self, dispatch_ids: Sequence[UUID]) -> SweepCounts:
-        """Record the results of batches whose workflow is gone, then signal their runs to reload."""
+        """Record the results of job batches whose workflow is gone, and signal the change to their runs."""
         async with self._pool.acquire() as conn:
             run_ids = await recovery.find_dispatch_runs(conn, dispatch_ids)
         batches = [EndedBatch(str(dispatch_id), BatchEnding.RELEASED) for dispatch_id in dispatch_ids]

@@ -128,7 +128,10 @@ def _reference_errors(operation: dict[str, Any]) -> None:
 
 
 def _describe_scopes(path: str, operation: dict[str, Any]) -> None:
-    """Append the required scopes to an operation's description. Swagger UI shows them only for OAuth."""
+    """Append the required API key scopes to an operation's description.
+
+    Swagger UI would not show them otherwise, because it lists scopes only for OAuth.
+    """
     (requirement,) = operation["security"]
     # A handler with two paths declares only its workspace scope.
     if path.startswith(PLATFORM_ROOT) and requirement[SECURITY_SCHEME] != [Scope.PLATFORM_METRICS]:

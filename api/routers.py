@@ -1,7 +1,7 @@
 """Routers of the public API.
 
-Their routes are complete and are added to the application as they are. FastAPI's `include_router` would
-build every route again for each level of nesting, and search each level twice for every request.
+Each router sets its own prefix and dependencies, so that its routes can be added directly to the application.
+FastAPI's `include_router` is avoided because it slows down both startup and request routing.
 """
 
 from functools import cached_property
@@ -17,7 +17,10 @@ from runlane.core.errors import Forbidden, Invalid, RateLimited, Unauthenticated
 
 
 class PrefilteredRoute(APIRoute):
-    """A route that quickly rejects the paths of other resources, because all routes are tried in order."""
+    """A route that checks for its path's literal prefix before it matches the full pattern.
+
+    This speeds up routing, which tries every route in order.
+    """
 
     @cached_property
     def _literal_prefix(self) -> str:

@@ -52,7 +52,7 @@ class PublishCache:
 
     @contextmanager
     def publishing(self) -> Iterator[None]:
-        """Make callers of `wait_until_settled` wait until the `with` block ends.
+        """Make event consumers wait in `wait_until_settled` until the `with` block ends.
 
         The outbox relay publishes inside this block, so that consumers see a whole batch of events at once.
         """

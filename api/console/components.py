@@ -239,7 +239,7 @@ def id_link(collection: str, resource_id: object) -> Link | None:
 
 
 def run_tabs(run_id: object) -> list[Link]:
-    """Return the tabs for a run's pages, including list pages that are filtered by that run."""
+    """Return the navigation tabs of a run, such as Progress and Findings. Empty if `run_id` is None."""
     if run_id is None:
         return []
     return [

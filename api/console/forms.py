@@ -63,8 +63,10 @@ class Form:
     """A form that confirms a console action or collects its input.
 
     `text` tells the user what will happen. `submit` is called with the input as a validated instance of
-    `model`. It may return `Done`, a `View` or a `Response`; after any other result, `message` is shown. The
-    names of fields that hold credentials must start with `secret`.
+    `model`. It may return `Done`, a `View` or a `Response`; after any other result, `message` is shown.
+
+    If the session has expired, submitted values are kept in a URL while the user signs in. Fields whose names
+    start with `secret` are left out of that URL, so use this prefix for credentials.
     """
 
     text: str

@@ -102,7 +102,7 @@ def require_csrf_token(request: Request, submitted: str, cookie: str = SESSION_C
 
 
 def safe_return_path(path: str, default: str = "/") -> str:
-    """Return `path` if it is a console route, so that redirects never leave the console."""
+    """Return `path` if it is a console route, or else `default`, so that redirects stay in the console."""
     is_safe = len(path) <= MAX_RETURN_PATH_LENGTH and path.isprintable() and "\\" not in path
     return path if is_safe and find_route(path) else default
 

@@ -36,8 +36,9 @@ async def start_import(
 ) -> ImportStarted:
     """Import nmap XML, or JSON from nuclei, httpx, naabu or subfinder. The body is the file, up to 64 MiB.
 
-    An import scans nothing, starts no other runs, and never marks existing findings or services as gone. A
-    malformed file changes nothing. Unless `create_targets` is false, the key also needs `targets:write`.
+    An import only adds the file's records to the inventory. It triggers no scans and does not close findings
+    or services that the file omits. A malformed file changes nothing. Unless `create_targets` is false, the
+    API key also needs the scope `targets:write`.
     """
     workspace_id = require_workspace(principal, Scope.INVENTORY_WRITE)
     if query.create_targets:
@@ -60,5 +61,5 @@ async def start_import(
 async def get_import(
     access: ReadRuns, import_id: Annotated[UUID, Path(description="The ID of the import's run.")]
 ) -> ImportSummary:
-    """Get the status of an import, and how many of its records were merged or rejected."""
+    """Get the status of an import, and how many of its records were added to the inventory or rejected."""
     return ImportSummary.model_validate(await imports.get_import(access.conn, access.workspace_id, import_id))

@@ -37,7 +37,7 @@ class ImportStarted(ResponseModel):
 class ImportSummary(ResponseModel):
     """How many records of an imported scan file have been processed so far, by outcome.
 
-    `read` is the sum of `merged`, `duplicate` and `rejected`.
+    `read` is the sum of `merged` (added to the inventory), `duplicate` and `rejected`.
     """
 
     run_id: UUID

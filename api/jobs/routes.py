@@ -110,7 +110,7 @@ async def cancel_job(access: WriteJobs, job_id: JobId, body: ReasonRequest | Non
 
 @router.post("/jobs/{job_id}/priority", responses=problems(NotFound, Conflict))
 async def set_job_priority(access: WriteJobs, job_id: JobId, body: NewPriority) -> PriorityChanged:
-    """Set the priority of an unfinished job. A pending job is requeued."""
+    """Set the priority of an unfinished job. A pending job is queued again at the new priority."""
     audit = access.audit_context(body.reason)
     result = await priority.set_job_priority(access.conn, access.workspace_id, job_id, body.priority, audit)
     return PriorityChanged(run_id=result.run_id, priority=body.priority, jobs=result.jobs, moved=result.moved)
@@ -184,7 +184,10 @@ async def list_job_errors(access: ReadJobs, job_id: JobId) -> Items[JobError]:
 async def download_job_result(
     reader: JobReaderAccess, job_id: JobId, query: Annotated[ResultQuery, Query()]
 ) -> Response:
-    """Download a job attempt's raw result as NDJSON. It is deleted once it is merged into the inventory."""
+    """Download a job attempt's raw result as NDJSON.
+
+    Raw results are deleted once their records have been added to the inventory.
+    """
     async with reader.transaction() as conn:
         result = await get_stored_result(conn, reader.workspace_id, job_id, query.attempt)
     async with reader.resources.downloads:

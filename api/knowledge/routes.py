@@ -201,7 +201,11 @@ async def submit_patches(access: WriteKnowledge, body: PatchRequest) -> QueuedWo
 
 @router.post("/knowledge/refresh", status_code=202)
 async def refresh_knowledge(access: WriteKnowledge) -> QueuedWork:
-    """Flag the knowledge base's stale facts and download its URLs again now, instead of once a day."""
+    """Run the knowledge base's daily refresh now.
+
+    It downloads source URLs again, and flags facts as stale if no document has confirmed them for a long
+    time.
+    """
     item_id = await service.start_maintenance(await _lock(access), "refresh", access.audit_context(None))
     return QueuedWork(item_id=item_id)
 

@@ -189,8 +189,8 @@ async def get_service(access: Access, arguments: GetEntryArguments) -> ServiceDe
 async def list_exposures(access: Access, arguments: ListExposuresArguments) -> PageOf[Exposure]:
     """List scanned services whose version an advisory lists as affected, exploited and severe ones first.
 
-    Matches rest on version numbers, so a distribution may have backported the fix. Pass an exposure's subject
-    to search_knowledge for the details.
+    Only version numbers are compared, so a listed service may already have a backported fix. For details of
+    the vulnerability, pass a result's `subject`, such as a CVE ID, to search_knowledge.
     """
     page = await exposures.list_exposures(access.conn, access.workspace_id, arguments.filters, arguments.page)
     return PageOf[Exposure].model_validate(page)

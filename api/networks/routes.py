@@ -58,7 +58,10 @@ async def update_network(
 
 @router.delete("/networks/{network_id}", responses=problems(NotFound, Conflict))
 async def delete_network(access: WriteWorkers, network_id: NetworkId, reason: ReasonQuery = None) -> Network:
-    """Delete an internal network. This fails if a target, worker, active API key or rule refers to it."""
+    """Delete an internal network.
+
+    This fails if a target, worker, active API key, rate limit, exclusion or blackout window refers to it.
+    """
     row = await networks.delete_network(
         access.conn, access.workspace_id, network_id, access.audit_context(reason)
     )

@@ -116,7 +116,7 @@ async def get_run(access: ReadRuns, resources: AppResources, run_id: RunId) -> R
 
 @router.post("/runs/{run_id}/cancel", responses=problems(NotFound, Conflict))
 async def cancel_run(access: WriteRuns, run_id: RunId, body: ReasonRequest | None = None) -> RunCancelled:
-    """Cancel a run and its unfinished jobs, discarding results in flight. This cannot be undone.
+    """Cancel a run and its unfinished jobs, discarding those jobs' results. This cannot be undone.
 
     Jobs beyond the first 1,000 are cancelled by a background operation and cannot start in the meantime.
     """

@@ -40,11 +40,10 @@ class CloseReason(Enum):
 
 @dataclass(eq=False, slots=True)
 class FeedSubscriber:
-    """One client's queue of live events or notifications, which receives the items after position `start`.
+    """One client's queue of live events or notifications.
 
-    Positions are increasing numbers that order the items. `first` is the oldest position still stored when
-    the client subscribed. `start` is the newest position that this process had sent to subscribers by then,
-    or the client's own last position if that is higher.
+    Each item has an increasing sequence number (position), and the queue receives only items after position
+    `start`. `first` is the oldest position that was still in the database when the client subscribed.
     """
 
     feed_filter: FeedFilter
@@ -68,10 +67,7 @@ class FeedSubscriber:
             self.items.put_nowait(item)
 
     def close(self, reason: CloseReason) -> None:
-        """Close the subscription. Idempotent.
-
-        Unread items are discarded, and the client's next and last item is `reason`.
-        """
+        """Close the subscription, replacing any unread items in its queue with `reason`. Idempotent."""
         if not self.is_closed:
             self.is_closed = True
             while not self.items.empty():

@@ -47,10 +47,10 @@ class FeedStream:
     loop: asyncio.AbstractEventLoop = field(default_factory=asyncio.get_running_loop)
 
     async def events(self) -> AsyncGenerator[bytes, None]:
-        """Yield the stream as encoded server-sent events.
+        """Yield the events or notifications for this client, encoded as server-sent events.
 
-        The control events `ready` and `resync` also carry an id from which the client can resume. A database
-        outage ends the stream, but the client misses nothing if it reconnects with its last id.
+        A database outage ends the stream. The client misses nothing if it reconnects with the last id that it
+        received.
         """
         try:
             async with aclosing(self._events()) as events:

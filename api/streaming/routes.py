@@ -84,9 +84,10 @@ async def stream_notifications(
     query: FeedParams,
     last_event_id: LastEventId = None,
 ) -> StreamingResponse:
-    """Stream the caller's notifications. A summary of similar events is sent again each time it grows.
+    """Stream the caller's notifications.
 
-    A `resync` event means that the missed notifications cannot be replayed. List them instead.
+    A notification that summarizes similar events is sent again whenever an event is added to it. A `resync`
+    event means that the missed notifications cannot be replayed; fetch them with `GET /v1/notifications`.
     """
     workspace_id = require_workspace(principal, Scope.NOTIFICATIONS_READ)
     feed_filter = FeedFilter(workspace_id, principal.inbox, tuple(query.type), query.severity)

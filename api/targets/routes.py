@@ -50,7 +50,7 @@ async def list_targets(access: ReadTargets, query: Annotated[TargetQuery, Query(
 async def create_target(access: WriteTargets, body: NewTarget) -> Target:
     """Create a target. A non-public address must be in a range that the workspace allows.
 
-    In an internal network, the target must be a host name or an address inside that network.
+    If `network` names an internal network, the target must be a host name or an address inside that network.
     """
     row = await service.create_target(
         access.conn, access.workspace_id, body.value, body.network, access.actor

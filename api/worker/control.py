@@ -197,8 +197,8 @@ class ControlHub:
     async def _confirm(self) -> None:
         """Record in the database which scan workers are connected to this API process.
 
-        Workers that are connected to no API process are marked offline. After a database outage, that waits
-        until every API process has had time to record its workers.
+        Workers that no API process has recorded recently are marked offline. This is skipped for `SILENT_S`
+        after a database outage, so that the other API processes have time to record their workers.
         """
         now = asyncio.get_running_loop().time()
         async with self._pool.acquire() as conn:

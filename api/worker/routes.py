@@ -1,8 +1,8 @@
 """The private API for scan workers, versioned by `WORKER_PROTOCOL`.
 
-Workers are untrusted, so their input is sanitized or checked against the database. Every request after the
-first join carries a token and an incarnation (an id that changes whenever the worker restarts). Bodies bypass
-FastAPI's parsing because this is a hot path.
+Workers are untrusted, so their input is sanitized or checked against the database. Once a worker has
+registered, each of its requests carries a token and an incarnation (an id that changes whenever the worker
+restarts). For speed, the routes parse request bodies themselves instead of through FastAPI.
 """
 
 from base64 import b64decode
@@ -147,7 +147,7 @@ async def heartbeat(request: Request) -> Response:
 
 @router.post("/credential")
 async def credential(request: Request) -> Response:
-    """Issue a new authentication token to a scan worker. The old one is replaced once the new one is used."""
+    """Issue a new authentication token to a scan worker. The old one works until the new one is used."""
     worker, resources = _require_worker(request), get_resources(request)
     max_age_days = resources.settings.worker_credential_rotation_days
     async with resources.system_pool.acquire() as conn, conn.transaction():

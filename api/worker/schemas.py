@@ -1,8 +1,7 @@
 """Request bodies of the scan worker API.
 
-Unknown fields are rejected, because a worker must never be newer than the API.
-
-A field added in a protocol version needs a default for as long as the previous version is supported.
+Workers may be older than the API but never newer. Unknown fields are therefore rejected, and a field added in
+a new protocol version needs a default for as long as the previous version is supported.
 """
 
 from typing import Annotated, Literal, Self

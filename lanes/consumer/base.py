@@ -5,13 +5,13 @@ its position in the stream (checkpoint). The Redis stream entries are acknowledg
 fails, Redis delivers them again, and they are recognized as duplicates by the checkpoint or by the table of
 handled event ids (inbox).
 
-New events reach the handler as a batch. An event that is delivered again or reread from the outbox may have
-crashed a process, so it is first marked as in flight (see `runlane.bus.retries`). After a failure, events are
-handled one at a time.
+New events reach the handler as a batch. After a failure they are handled one at a time, to find the event
+that fails. Before an event is retried it is marked in Redis, so that a crash of the process also counts as a
+failed attempt (see `runlane.bus.retries`).
 
-A consumer with no unacknowledged entries takes its next events from `lanes.publish_cache` if it can, and
-moves its Redis consumer group past them after the commit. After a failure or crash the group has not moved,
-so the events are read from Redis as usual.
+To save Redis reads, a consumer with no unacknowledged entries takes its next events from the in-memory
+`lanes.publish_cache` if they are there. It moves its Redis consumer group past them only after the commit, so
+after a failure or crash Redis still delivers them.
 """
 
 import asyncio
@@ -67,7 +67,10 @@ _HANDLER_SECONDS: Final = Histogram("bridge_handler_seconds", "Duration of handl
 
 @dataclass(frozen=True, slots=True)
 class SinkCall:
-    """The events of one call to an event consumer's handler, and the last sequence number of their batch."""
+    """The events passed in one call to an event consumer's handler, kept in case the call fails.
+
+    After a failure, the events up to sequence number `last` are retried one at a time.
+    """
 
     events: Sequence[BusEvent] = ()
     last: int = 0
@@ -280,11 +283,11 @@ class LaneConsumer(ABC):
     async def _handle_in_order(
         self, position: LanePosition, batch: list[LaneMessage], *, is_new: bool
     ) -> HandledBatch:
-        """Pass consecutive events to the handler and advance the checkpoint.
+        """Pass consecutive events to the handler and save the consumer's new position (checkpoint).
 
-        An error from the handler propagates and rolls back the transaction. `is_new` means that none of the
-        events was delivered before. If the first one has failed before, the events are handled one at a time
-        to find the one that fails.
+        `is_new` means that none of the events was delivered before. If the first event has failed before,
+        only that event is handled, so that a further failure can be attributed to it. An error from the
+        handler propagates and rolls back the transaction.
         """
         batch = await self._limit_batch(batch)
         done = HandledBatch(batch)

@@ -56,10 +56,10 @@ class OrderedConsumer(LaneConsumer):
         return await self._reader.read_new(BATCH_SIZE), True
 
     async def _fill_gap(self, position: LanePosition, until: int, *, is_new: bool) -> HandledBatch:
-        """Recover events up to sequence number `until` that are missing before the entries just read.
+        """Recover the events, up to sequence number `until`, that are missing before the entries just read.
 
-        If those entries were new, the missing events may be among the unacknowledged entries, so the next
-        iteration rereads those. Otherwise the events are read from the outbox.
+        If those entries were delivered for the first time (`is_new`), the missing events may still be
+        unacknowledged in Redis, so the next iteration looks there. Otherwise they are read from the outbox.
         """
         if is_new:
             self._pending_cursor = "0"

@@ -8,10 +8,13 @@ from runlane.events import BusEvent, Lane
 
 
 class Sink(Protocol):
-    """The handler to which a lane (event consumer) passes its events. Source: Event bridge, Lanes.
+    """The handler to which a lane (event consumer) passes its events.
 
     Events are redelivered after a failure or crash, so side effects must be idempotent or part of the
-    consumer's transaction. A sink never commits, and never modifies an event, which lanes may share.
+    consumer's transaction. A handler must not commit that transaction. It must not modify an event either,
+    because other consumers may receive the same object.
+
+    Source: Event bridge, Lanes.
     """
 
     lane: Lane
@@ -32,10 +35,10 @@ class Sink(Protocol):
         return len(events)
 
     async def select_relevant(self, conn: Connection, events: Sequence[BusEvent]) -> Sequence[BusEvent]:
-        """Return those of the events that can have an effect on this handler.
+        """Return the events that can have an effect on this handler. Only unordered consumers call this.
 
-        This is called only by consumers that do not need strict ordering. They do not record the other events
-        as handled, which saves a row each, so an event that is left out once must always be left out.
+        Omitted events are not recorded as handled, which saves a database row each. They may therefore be
+        offered again, and must then be omitted again.
         """
         return events
 

@@ -84,10 +84,11 @@ class UnorderedConsumer(LaneConsumer):
     ) -> HandledBatch:
         """Handle a batch of redelivered and new events, and save this consumer's progress.
 
-        New events are handled only as far as their sequence numbers have no gap. `retries` has the sequence
-        numbers of the events to handle individually. An event before the checkpoint may still be unhandled,
-        because a Redis crash can lose unacknowledged entries, so the table of handled event ids decides
-        whether it is a duplicate.
+        New events are handled up to the first gap in their sequence numbers. Events whose sequence numbers
+        are in `retries` are handled one at a time.
+
+        Duplicates are recognized by event id and not by the saved position, because a Redis crash can move
+        that position past an unhandled event.
         """
         await self._dead_letters.write_unroutable(
             [message for message in messages if message.sequence == NO_SEQUENCE]

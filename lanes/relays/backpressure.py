@@ -1,8 +1,10 @@
 """Backpressure that holds events in the outbox while the consumers (lanes) catch up.
 
 Events leave the outbox round-robin by workspace, but the Redis stream is first in, first out. Keeping the
-stream's backlog short therefore stops one busy workspace from delaying the others. Every wait has a time
-limit. A consumer that falls so far behind that Redis has trimmed its events reads them from the outbox.
+stream's backlog short therefore stops one busy workspace from delaying the others.
+
+Publishing waits for a slow consumer only for a limited time. If Redis then trims events that the consumer has
+not read, it reads them from the outbox.
 """
 
 from datetime import timedelta
@@ -103,8 +105,8 @@ class Pacer:
     def _get_paced_limit(self, last: int, bus: BusSnapshot, now: float) -> int:
         """Return how many events to publish: few or none if an active consumer has too many unread events.
 
-        Events that already have a sequence number are never delayed, because their order can no longer
-        change.
+        Holding events back lets those of other workspaces overtake them. Events that already have a sequence
+        number cannot be overtaken, so they are not held back.
         """
         is_near = bus.slowest_active is None or last < bus.slowest_active + self._pace_lead
         since = now if self._paced_since is None else self._paced_since

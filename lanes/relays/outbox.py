@@ -329,11 +329,11 @@ class OutboxRelay:
 
 
 def _validate(events: Sequence[BusEvent]) -> bool:
-    """Log invalid events, and return whether all are valid and in the catalog.
+    """Log invalid events, and return whether all events are valid and of a known type.
 
-    Invalid events are published anyway, because skipping one would leave a gap. Consumers store the entries
-    that they cannot decode as dead letters. To save time, only the first of the events with the same type and
-    attributes is checked against the CloudEvents specification.
+    The caller publishes invalid events anyway, because skipping one would leave a gap in the sequence
+    numbers. To save time, events with the same type and attributes are checked against the CloudEvents
+    specification only once.
     """
     is_valid = True
     checked: set[tuple[object, ...]] = set()

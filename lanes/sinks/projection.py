@@ -1,4 +1,4 @@
-"""The event consumer that updates daily statistics and marks the affected summaries as stale."""
+"""The event consumer that updates daily statistics and flags targets' summaries for recomputation."""
 
 from collections.abc import Sequence
 

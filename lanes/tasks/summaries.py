@@ -32,18 +32,19 @@ async def run_summaries(pool: Pool, stop: asyncio.Event) -> None:
 
 
 async def apply_run_changes(pool: Pool) -> int:
-    """Record each target's latest run in its summary, for the next chunk of targets whose runs changed.
+    """Update the latest run shown in target summaries, for one chunk of targets whose runs have changed.
 
-    Returns the size of the chunk, or 0 if another process is updating summaries.
+    Returns the number of targets in the chunk, or 0 if another process is updating summaries.
     """
     async with pool.acquire() as conn, conn.transaction():
         return await summaries.apply_queued_runs(conn) if await try_lock(conn, SUMMARIES) else 0
 
 
 async def refresh_stale(pool: Pool) -> int:
-    """Recompute one page of outdated target summaries, and save the daily statistics that are due.
+    """Recompute one page of outdated target summaries (asset and finding counts).
 
-    Returns the number of recomputed summaries, or 0 if another process is updating summaries.
+    This also saves today's inventory totals for workspaces that do not have them yet. Returns the number of
+    recomputed summaries, or 0 if another process is updating summaries.
     """
     async with pool.acquire() as conn, conn.transaction():
         if not await try_lock(conn, SUMMARIES):

@@ -1,9 +1,11 @@
-"""The background task that starts the runs requested by event triggers.
+"""The background task that starts runs in response to events, for scan definitions that have a trigger.
 
-Each request is a row in the commands table and has its own transaction. It is postponed if the workspace has
-too many unfinished runs, dropped with an event if the run can never start, and retried with back-off after an
-unexpected error. Starting a run takes many queries, so this task is separate from the relay that sends the
-other commands to Temporal.
+Each request for a run is a row in the `commands` table, processed in its own transaction. A request is
+postponed while its workspace has too many unfinished runs, and retried with back-off after an unexpected
+error. If the run can never start, the request is dropped and an event reports this.
+
+Starting a run takes many queries, so this task is separate from the relay that sends the table's other rows
+to Temporal.
 """
 
 import asyncio
@@ -34,7 +36,7 @@ async def run_triggers(pool: Pool, stop: asyncio.Event) -> None:
 
 
 async def start_triggered(pool: Pool) -> int:
-    """Start runs for one batch of due event triggers, and return the batch's size."""
+    """Process one batch of due requests to start a run in response to events, and return their number."""
     async with pool.acquire() as conn:
         await triggers.create_trigger_commands(conn)
         for processed in range(BATCH_SIZE):

@@ -169,9 +169,9 @@ class StepIdentity:
 class AuditEntry:
     """An operator action on one resource (`subject`), to be written to the audit log.
 
-    `workspace_id` is None for a platform-wide change. The event's id is derived from the action, the subject
-    and `ordinal`, so repeats of an action need different ordinals. If `ordinal` is None, a random one is
-    used.
+    `workspace_id` is None for a platform-wide change. `ordinal` tells repeats of an action on the same
+    resource apart: it is part of the event's id, so entries that do not differ in it count as duplicates.
+    Pass None to get a random value.
     """
 
     action: AuditAction

@@ -1,4 +1,4 @@
-"""The append-only audit log, which has one row per persisted event, and its archive format."""
+"""The append-only audit log, which has one row per audited event, and its archive format."""
 
 import gzip
 import hashlib
@@ -103,7 +103,8 @@ ON CONFLICT (event_id) DO NOTHING
 async def append(conn: Connection, events: Sequence[BusEvent]) -> None:
     """Append events to the audit log, ignoring those that are already in it.
 
-    The data is redacted again, because another program may have written the stream entry.
+    Credentials in the events' data are redacted here too, because a program other than Runlane may have
+    written the events to the Redis stream.
     """
     envelopes = [event.envelope for event in events]
     await conn.execute(

@@ -40,11 +40,11 @@ _LAST_SEQUENCE: Final = select(bus_state.c.last_seq)
 async def set_paused(conn: Connection, lane: str, audit: AuditContext, *, paused: bool) -> bool:
     """Pause an event consumer (lane) after its current batch, or resume it.
 
-    The change is written to the audit log of every workspace.
+    Returns False if the consumer was already in that state. A change is written to the audit log of every
+    workspace.
 
-    Publishing continues during a pause. On resuming, the consumer reads the events that Redis has trimmed
-    from the outbox, so a pause must not outlast the outbox retention. Returns False if the consumer was
-    already in that state.
+    A resumed consumer catches up on the events published during the pause, except those that have since
+    expired from the outbox.
 
     Raises:
         NotFound: `lane.not_found`.

@@ -83,14 +83,13 @@ class _NewBatch:
 
 
 async def insert(conn: Connection, envelopes: Sequence[Envelope], *, notify: bool = True) -> None:
-    """Insert events into the outbox in order, and notify the relay that publishes them on commit.
+    """Insert events into the outbox in order, to be published after the transaction commits.
 
-    Call this after the transaction has taken its row locks. Large batches are split to avoid blocking the
-    event loop or hitting the statement timeout. The outbox does not deduplicate event ids: guard the insert
-    with a conditional update in the same transaction.
+    Call this after the transaction has taken its row locks; `Watermark` explains why. The outbox does not
+    deduplicate event ids, so a caller that may be retried must insert only if its own update changed a row.
 
-    Without `notify`, the events are published with the next ones or at the relay's next poll, half a second
-    later at most. Use this just before urgent work, which would compete with the lanes for the CPU.
+    `notify` wakes the outbox relay on commit. Pass False to keep event handling from competing with urgent
+    work for the CPU. The relay then finds the events at its next poll, within half a second.
 
     Raises:
         UnknownEvent: An event type is not in the catalog.
@@ -184,7 +183,7 @@ class BusSnapshot:
 
 @dataclass(frozen=True, slots=True)
 class LagLimits:
-    """How far, in events, a consumer may lag before publishing stops slowing down for it.
+    """The lag, in events, beyond which the outbox relay no longer waits for a slow consumer.
 
     `live` applies to consumers with a recent heartbeat, and `active` to those that recently made progress.
     """
@@ -215,10 +214,11 @@ class Watermark:
     transaction keeps old row versions alive.
 
     Row ids do not commit in order. The watermark therefore rises to an id only after every transaction that
-    could commit a lower id has ended, and a later search has left no such row without a number.
+    could commit a lower id has ended, and all rows up to that id have then been numbered.
 
-    This assumes that a producer has a transaction id before it draws an outbox id, which holds if it has
-    locked or written a row. Otherwise there is a brief race, so the relay resets the watermark periodically.
+    PostgreSQL lists a transaction as running only once it has locked or written a row. If the outbox insert
+    is its first write, the watermark can in rare cases pass that row, so the relay resets the watermark
+    periodically.
     """
 
     last_id: int = 0
@@ -368,9 +368,11 @@ async def assign_sequences(
 ) -> SequencedBatch | None:
     """Assign sequence numbers to up to `limit` events, round-robin by workspace and in id order within each.
 
-    Events that share a row are numbered together, so one large row may exceed `limit`. Run this in its own
-    transaction: the numbers become final on commit, and a rollback leaves no gap. Returns None if another
-    relay is assigning numbers.
+    Events stored in the same outbox row are numbered together, so the result may exceed `limit`. Only rows
+    with an id above `after_id` are considered, and the round-robin continues after `after_workspace`. Returns
+    None if another relay is assigning numbers.
+
+    Run this in its own transaction: the numbers become final on commit, and a rollback leaves no gap.
     """
     if not await try_lock(conn, RELAY_ITERATION):
         return None

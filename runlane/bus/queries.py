@@ -23,11 +23,11 @@ _SUBJECT: Final = "($3::text IS NULL OR subject = $3)"
 
 
 def _build_list_query(workspace: str) -> str:
-    """Build the SQL that lists events from the outbox and the audit log. `workspace` is an SQL condition.
+    """Build the SQL that lists one page of events, newest first, from the outbox and the audit log.
 
-    Each table is read backward from the cursor on its own index, for at most one page. The conditions on
-    `type` and `batch_last_seq` have unusual forms on purpose. With the obvious forms, the planner estimates
-    that only 0.5% of the rows match, and sorts the whole outbox instead of using the index.
+    `workspace` is an SQL condition that selects the workspaces. Do not simplify the conditions on `type` and
+    `batch_last_seq`: with the obvious forms, the planner underestimates the matching rows and sorts the whole
+    outbox instead of using its index.
     """
     return f"""
 SELECT * FROM (

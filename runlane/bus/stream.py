@@ -267,8 +267,9 @@ async def check_server(redis: Redis) -> None:
 class StreamPublisher:
     """Appends events to the Redis stream and trims it.
 
-    Concurrent publishers are safe, because a Lua script accepts each sequence number only once. Large batches
-    are first tried in an optimistic transaction (WATCH), which takes a third of the script's CPU time.
+    Concurrent publishers are safe, because each sequence number is accepted only once. A Lua script enforces
+    this. Large batches first try an optimistic transaction (WATCH) instead, which needs a third of the CPU
+    time.
     """
 
     def __init__(self, redis: Redis, *, cap: int) -> None:
@@ -376,7 +377,8 @@ def _pack(*arguments: str | int) -> bytes:
 def _encode_appends(events: Sequence[BusEvent]) -> list[bytes]:
     """Encode an XADD command for each event, up to the first gap in their sequence numbers.
 
-    The result equals packing `to_fields(event)`, but the fields that events share are encoded only once.
+    Each command contains the fields of `to_fields(event)`. For speed, the fields that several events share
+    are encoded only once.
     """
     commands = []
     prefixes: dict[tuple[object, ...], bytes] = {}
@@ -393,7 +395,10 @@ def _encode_appends(events: Sequence[BusEvent]) -> list[bytes]:
 
 
 def _encode_append_prefix(event: BusEvent) -> bytes:
-    """Encode the start of an XADD command, which announces `_OWN_FIELDS` but does not contain them."""
+    """Encode the start of an event's XADD command, with only the fields that other events can share.
+
+    The encoded argument count already includes `_OWN_FIELDS`, which the caller must append.
+    """
     shared = [pair for pair in to_fields(event).items() if pair[0] not in _OWN_FIELDS]
     arguments = ("XADD", names.EVENT_STREAM, "*", *chain.from_iterable(shared))
     count = len(arguments) + 2 * len(_OWN_FIELDS)
@@ -422,7 +427,7 @@ async def _watch_stream(connection: AbstractConnection) -> tuple[str, int | None
 
 
 async def _execute_atomically(connection: AbstractConnection, commands: Sequence[bytes]) -> list[Any]:
-    """Run encoded commands in a transaction. Return their replies, or none if Redis discarded it."""
+    """Run encoded commands in MULTI/EXEC. Return their replies, or an empty list if Redis aborted it."""
     try:
         replies = await _execute(connection, [_pack("MULTI"), *commands, _pack("EXEC")])
     except ExecAbortError:
@@ -492,8 +497,8 @@ class LaneReader:
     async def can_skip(self, after: str, last: str) -> bool:
         """Return whether the consumer group can safely be moved from stream id `after` to stream id `last`.
 
-        The group must be positioned at `after` with no unacknowledged entries, and the entry `last` must
-        still exist. If it is gone, a failover may have given its sequence number to another event.
+        The group must be positioned at `after` with no unacknowledged entries. The entry `last` must also
+        still exist, because after a failover the stream may hold different events than the caller saw.
         """
         return bool(await self._skip_entries(keys=[names.EVENT_STREAM], args=[self._lane, after, last]))
 

@@ -134,7 +134,7 @@ async def open_platform(options: PlatformOptions, env: Mapping[str, str]) -> Asy
 
 @dataclass(frozen=True, slots=True)
 class _Seeded:
-    """The API credentials that a local installation's processes start with, and when a worker last joined."""
+    """The API URL and key of a local installation, and the time when a scan worker last registered."""
 
     profile: ClientProfile
     last_join: datetime | None
@@ -276,8 +276,8 @@ class ApiProbe:
 class WorkerProbe:
     """A readiness probe that waits for a newly started scan worker to register with the API.
 
-    A worker that was killed together with the API is still recorded as `online`, so its status alone is not
-    enough. It must also have registered after `last_join`, which is updated on every successful check.
+    The status `online` is not enough, because a killed worker may still have it. The worker must also have
+    registered later than `last_join`, the previous worker's registration time.
     """
 
     def __init__(self, api: ApiProbe, last_join: datetime | None) -> None:

@@ -215,7 +215,7 @@ async def _allow(state_dir: Path, workspace_id: UUID, networks: Sequence[str]) -
 
 
 def _refused_addresses(report: Json) -> list[str]:
-    """Return every word of the error messages of jobs that were refused a forbidden address.
+    """Return the words of a report's error messages about addresses that the workspace may not scan.
 
     The caller picks out the words that are IP addresses. These messages are the only record of what a host
     name resolved to on the worker.

@@ -146,7 +146,7 @@ def run_workflow_url(ui_url: str, namespace: str, run_id: UUID) -> str:
 
 
 def run_workflow_id(run_id: UUID) -> str:
-    """Return a run's workflow id. Restarts reuse it, so Temporal rejects duplicate executions."""
+    """Return a run's Temporal workflow id. It never changes, so a run cannot have two open executions."""
     return f"{RUN_PREFIX}{run_id}"
 
 

@@ -47,7 +47,7 @@ def kill_group(pid: int, signum: signal.Signals = signal.SIGKILL) -> bool:
 def adopt_orphans() -> None:
     """Make this process the Linux "subreaper" that inherits its orphaned descendants.
 
-    A descendant then cannot escape from being killed by forking twice.
+    A descendant that daemonizes itself then stays in this process's tree, where it can be found and killed.
     """
     if _IS_LINUX:
         ctypes.CDLL(None).prctl(_PR_SET_CHILD_SUBREAPER, 1, 0, 0, 0)

@@ -35,9 +35,9 @@ def find_secret_names(value: object) -> frozenset[str]:
 
 
 def resolve_references(value: object, secrets: Mapping[str, str]) -> object:
-    """Return a copy with each reference replaced by its secret. Unknown references are left in place.
+    """Return a copy of a JSON value with each `{secret_ref: name}` replaced by the secret of that name.
 
-    The recursion is bounded because options come from parsed JSON.
+    References to names that are not in `secrets` are left in place.
     """
     if isinstance(value, Mapping):
         if is_reference(value):

@@ -1,6 +1,6 @@
 """Validated string types for settings. The empty string always means "not set".
 
-Messages state a remedy and do not repeat the value, which may contain a password.
+Validation errors say how to fix the value but do not quote it, because it may contain a password.
 """
 
 import ipaddress

@@ -1,7 +1,8 @@
 """Distributed tracing. Unless it is enabled, these functions do nothing and import nothing.
 
-The trace context travels in Temporal headers, in start commands and in the `traceparent` attribute of events.
-Span names and attributes must hold only IDs and values from fixed sets, never URLs, targets or messages.
+The trace context travels in Temporal headers, in queued requests to start a workflow and in the `traceparent`
+attribute of events. Span names and attributes must hold only IDs and values from fixed sets, never URLs, scan
+targets or messages, which may be sensitive.
 """
 
 from collections.abc import Iterator, Mapping

@@ -30,10 +30,10 @@ class StrictModel(BaseModel):
 
 
 def field_errors(error: ValidationError, prefix: str = "", *, show_values: bool = True) -> dict[str, str]:
-    """Return one message per dotted path for the first `MAX_ERRORS` errors.
+    """Map each invalid field's dotted path to a message, for the first `MAX_ERRORS` validation errors.
 
-    Messages quote short offending values, except those of unknown keys. Pass `show_values=False` if the input
-    is expected to contain secrets.
+    A message quotes the invalid value if it is short and the field is a known one. Pass `show_values=False`
+    if the input may contain secrets.
     """
     fields: dict[str, str] = {}
     for item in error.errors(include_url=False, include_context=False)[:MAX_ERRORS]:

@@ -2,15 +2,14 @@
 """The outbox of commands: requests to Temporal to start or signal a workflow or to update a schedule.
 
 A command is written in the transaction that causes it, and a background task (the relay) sends it later.
-Sending it twice is harmless: a start finds the running workflow, a signal only causes a read, and a schedule
-is copied from its current row.
+Sending it twice is harmless, because every kind of command is idempotent.
 
-A "nudge" is a signal that tells a workflow to reload its state from the database. It sets a flag on the
-workflow's row, and only the statement that turns the flag on writes a command, so repeated nudges produce one
-signal. The workflow clears the flag when it reloads.
+A "nudge" is a signal that tells a workflow to reload its state from the database. Repeated nudges produce one
+signal: the first sets a flag on the workflow's row and queues the command, and later ones queue nothing until
+the workflow reloads and clears the flag.
 
-A nudge locks the row until commit, even if the flag was already set. Otherwise the workflow could clear the
-flag and read before the change is committed, see nothing, and never be signaled again.
+A nudge locks that row until commit, even if the flag was already set. Otherwise the workflow could clear the
+flag and reload before the change is committed, and would never be told about the change.
 """
 
 from collections.abc import Mapping, Sequence
@@ -262,8 +261,9 @@ SELECT workflow_id FROM run_shards WHERE run_id = ANY($1::uuid[]) AND closed_at 
 async def nudge(conn: Connection, workflow_ids: Sequence[str]) -> int:
     """Signal workflows to reload their state from the database. Return how many had no signal pending.
 
-    Call it in the transaction that makes the change. It locks runs and then shards, each in id order, so a
-    workflow's next read waits for the commit.
+    Call this in the transaction that changes that state. It locks the workflows' rows, so that a reload waits
+    for the commit. To avoid deadlocks, rows of runs are locked before those of their child workflows, each in
+    id order.
     """
     return int(await conn.fetchval(_NUDGE, list(workflow_ids), _parse_run_ids(workflow_ids)))
 

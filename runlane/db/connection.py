@@ -116,12 +116,19 @@ async def is_behind_pooler(conn: "Connection") -> bool:
 
 
 def encode_json(value: object) -> str:
-    """Encode a jsonb parameter. External values must first be cleaned of content that PostgreSQL rejects."""
+    """Encode a value as JSON text for a jsonb parameter.
+
+    The caller must first remove content that PostgreSQL rejects, such as NUL characters, from untrusted
+    values.
+    """
     return orjson.dumps(value, option=orjson.OPT_NON_STR_KEYS).decode()
 
 
 async def register_codecs(connection: "Connection") -> None:
-    """Configure a connection to convert JSON to Python objects, and declare the types in `ARRAY_TYPES`."""
+    """Configure a connection to convert between JSON and Python objects.
+
+    This also declares the `ARRAY_TYPES` to asyncpg, which saves it a slow catalog query for each.
+    """
     codec: dict[str, Any] = {"encoder": encode_json, "decoder": orjson.loads, "schema": "pg_catalog"}
     await connection.set_type_codec("jsonb", **codec)
     await connection.set_type_codec("json", **codec)
@@ -172,7 +179,9 @@ async def open_pool(
 
 @asynccontextmanager
 async def workspace_transaction(pool: "Pool", workspace_id: UUID) -> AsyncIterator["Connection"]:
-    """Open a transaction in which row-level security shows the API role only one workspace.
+    """Open a transaction that can see only one workspace's rows.
+
+    Row-level security enforces this, provided that the pool connects as the API's database role.
 
     Raises:
         Unavailable: The database is down or overloaded, or no connection became free in time.

@@ -1,6 +1,7 @@
 """Checks shared by the create, update and delete operations of all resources.
 
-`resource` is the prefix of the error code, such as `config_profile`. Messages spell it with spaces.
+The `resource` argument names a resource type, such as `config_profile`. It is used in error messages and as
+the prefix of error codes, such as `config_profile.not_found`.
 """
 
 from dataclasses import dataclass

@@ -43,10 +43,10 @@ def is_transient(error: BaseException) -> bool:
 
 
 def is_unavailable(error: BaseException) -> bool:
-    """Return whether an error should be reported as an outage (HTTP 503).
+    """Return whether a database error should be reported as an outage (HTTP 503).
 
-    Narrower than `is_transient`, which background tasks use to keep retrying. It excludes cancelled
-    statements, which would take as long again, and misuse of the driver, which is a bug.
+    Unlike `is_transient`, this excludes statement timeouts and cancellations, since a retry would be just as
+    slow, and misuse of the driver, which is a bug.
     """
     if isinstance(error, asyncpg.InterfaceError):
         # asyncpg has no error class for a lost connection, and its pool takes such a connection back at once.

@@ -25,9 +25,9 @@ def lane_consumer(lane: str) -> str:
 def run_dispatch(run_id: UUID) -> str:
     """Return the name of the advisory lock that guards the dispatching of a run's jobs.
 
-    Each dispatch holds it in shared mode. A new workflow execution holds it exclusively while it takes over
-    the run, and so waits for dispatches that an earlier execution left running. Locking the run's row instead
-    would also block result merges, which refer to that row.
+    Transactions that dispatch jobs hold it in shared mode. A new workflow execution takes it exclusively when
+    it takes over the run, and so waits for the previous execution's transactions to end. A lock on the run's
+    row would also block the writing of scan results, which have a foreign key to it.
     """
     return f"dispatch/{run_id}"
 

@@ -102,7 +102,7 @@ def _invalid_cursor() -> Invalid:
 
 
 def _read_value(value: object, column: SortKey) -> object:
-    """Parse a cursor value as the column's type. Cursors are unsigned, so the value is untrusted."""
+    """Validate an untrusted value from a pagination cursor, and convert it to the type of the column."""
     kind = column.type.python_type
     if kind is UUID:
         return UUID(str(value))

@@ -70,10 +70,11 @@ def was_disk_full() -> bool:
 
 
 class Watchdog:
-    """Watches the connections of one pool.
+    """Detects and replaces the unusable connections of one pool.
 
-    `connect` opens an unpooled connection with the same role and name. `expire_pool` makes the pool replace
-    all its connections, because whatever broke one has probably broken the others.
+    `connect` opens a separate connection, with the pool's role and application name, on which to query the
+    server. `expire_pool` makes the pool replace all its connections, because whatever broke one has probably
+    broken the others.
     """
 
     def __init__(

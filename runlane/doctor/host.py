@@ -23,7 +23,7 @@ MIN_FREE_BYTES: Final = 1 << 30
 
 
 def check_installation(settings: Settings) -> list[CheckResult]:
-    """Check Runlane's packages, unknown environment variables and the embedded servers."""
+    """Check for conflicting Python packages, unknown environment variables and usable server executables."""
     servers = [_check_embedded_server(name, settings.state_dir) for name in EXTERNAL_VARIABLES]
     return [_check_packages(), _check_variables(), *servers]
 

@@ -51,7 +51,7 @@ _PROBE_METHOD: Final = "/temporal.api.workflowservice.v1.WorkflowService/GetSyst
 
 
 async def check_temporal(settings: Settings) -> list[CheckResult]:
-    """Check the namespace's capabilities, search attributes, partitions and fairness."""
+    """Check Temporal's version, capabilities, search attributes, task queue partitions and fairness."""
     if not settings.temporal_address:
         return [
             CheckResult(

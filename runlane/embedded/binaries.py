@@ -45,7 +45,7 @@ class Source(StrEnum):
 
 @dataclass(frozen=True, slots=True)
 class Product:
-    """An implementation of a server, such as Valkey or Redis, which cannot read another one's data files."""
+    """An implementation of a server, such as Valkey or Redis, and how to check its version."""
 
     name: str
     server: str
@@ -79,7 +79,10 @@ class Binary:
 
 
 def from_variable(server: str, env: Mapping[str, str]) -> Binary | None:
-    """Return the server executable named by its variable in `PATH_VARIABLES`, or None if that is unset."""
+    """Return the server executable whose path is set in an environment variable, or None if that is unset.
+
+    `PATH_VARIABLES` has the variable's name for each server.
+    """
     variable = PATH_VARIABLES[server]
     if not (value := env.get(variable)):
         return None

@@ -1,11 +1,13 @@
 """A fork server that imports Runlane once for all processes of a local installation.
 
 Importing takes most of a process's start-up time, and forked processes share the memory of the imported code.
-`multiprocessing`'s fork server does not fit, because these processes must be able to outlive the supervisor.
+`multiprocessing`'s fork server does not fit, because the forked processes must be able to outlive the
+supervisor (the process that starts and monitors them).
 
-For each process the supervisor passes a socket and a log file over the server's stdin. On that socket
-the new process reads its arguments and environment and answers with its PID, and the server later writes its
-exit code. The server never reads a request, so no process inherits the credentials of another.
+To request a process, the supervisor sends the file descriptors of a socket and a log file over the server's
+stdin. The forked child reads its arguments and environment from that socket and replies with its PID. When
+the child exits, the server writes the exit code to the socket. The server itself never reads an environment,
+so no child inherits the credentials of another.
 """
 
 import asyncio

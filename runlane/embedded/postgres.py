@@ -112,7 +112,8 @@ class PostgresServer(EmbeddedServer):
     def _clean_up_after_crash(self) -> None:
         """Kill orphaned PostgreSQL backends and remove a stale lock file, either of which prevents a start.
 
-        A server started manually on this cluster is recognized by its working directory and left alone.
+        Nothing is done if the server that owns the lock file is still running in this data directory, for
+        example because it was started manually.
         """
         lock_file = self.data / "postmaster.pid"
         try:

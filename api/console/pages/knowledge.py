@@ -64,7 +64,7 @@ _EXPOSURE_COLUMNS: Final = (
 
 
 async def load_exposures(context: Context, **filters: object) -> Table:
-    """Build a table of the ten most urgent exposures (services with a vulnerable version) for `filters`."""
+    """Build a table of the ten most urgent exposures (vulnerable services) that match `filters`."""
     found = await rest.list_exposures(context.access, validate(ExposureQuery, {**filters, "limit": 10}))
     more = Link("All exposures", with_query("/exposures", **filters))
     return Table(found.items, _EXPOSURE_COLUMNS, title="Exposures", more=more)

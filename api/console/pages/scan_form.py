@@ -22,7 +22,7 @@ from runlane.workspaces.api_keys import Scope
 
 
 class ScanOptions(RequestModel):
-    """The fields of the console's scan form that are not passed on unchanged to the request for a run."""
+    """The fields of the console's scan form that must be converted before a run can be requested."""
 
     hosts: list[Annotated[Printable, pydantic.Field(max_length=1000)]] = pydantic.Field([], max_length=200)
     network: NetworkRef = None

@@ -84,7 +84,10 @@ def add(
     timeout: Annotated[float, typer.Option(min=0, help="Seconds to wait.")] = DEFAULT_TIMEOUT_S,
     as_json: JsonFlag = False,
 ) -> None:
-    """Add advisories as CVE, OSV or KEV JSON, Markdown, HTML, PDF or text. Exits with 10 if one fails."""
+    """Add security advisories to the knowledge base.
+
+    Accepts JSON (CVE, OSV or KEV), Markdown, HTML, PDF and text. Exits with code 10 if a document fails.
+    """
     options = without_none(publisher=publisher, rank=rank, mode=mode)
     with open_client() as client:
         results = add_sources(client, locations, options, timeout if wait else None)
@@ -417,7 +420,11 @@ def unbind(kind: NameType, name: str, reason: Reason = None, as_json: JsonFlag =
 
 @app.command("refresh")
 def refresh(wait: Wait = True, as_json: JsonFlag = False) -> None:
-    """Flag stale facts and download URLs last fetched over 12 hours ago. This also runs daily."""
+    """Run the knowledge base's daily refresh now.
+
+    It downloads URLs last fetched over 12 hours ago, and flags facts as stale if no document has confirmed
+    them for a long time.
+    """
     _run(f"{PATH}/refresh", None, "Refreshed the knowledge base.", wait=wait, as_json=as_json)
 
 

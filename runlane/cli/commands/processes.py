@@ -138,8 +138,8 @@ async def migrate_database(
 ) -> None:
     """Apply migrations, register built-in tools and create buckets. Idempotent.
 
-    If the schema is outdated, `apply_migrations` is called with the database URL of the role that owns the
-    schema. If it is not given, the migrations run in this process.
+    `apply_migrations` replaces the default of running the migrations in this process. It is called with the
+    schema owner's database URL, and only if the schema is outdated.
     """
     from runlane.cli.startup import require_database
     from runlane.db.connection import open_pool

@@ -31,7 +31,7 @@ def put(
     reason: Reason = None,
     as_json: JsonFlag = False,
 ) -> None:
-    """Create or replace a secret. A trailing newline is removed."""
+    """Create or replace a secret. A trailing newline is removed from the value."""
     body: Json = {"value": _read(name, file), "reason": reason}
     with open_client() as client:
         result = client.put(f"{PATH}/{name}", body)

@@ -219,7 +219,10 @@ def cancel(
 
 @app.command("counts")
 def counts(as_json: JsonFlag = False) -> None:
-    """Count work items by kind, status and lane. The DUE column counts those that can run now."""
+    """Count work items by kind, status and lane (general or extraction).
+
+    The DUE column counts the items that can run now.
+    """
     print_all(f"{PATH}/counts", COUNTS, as_json=as_json)
 
 
