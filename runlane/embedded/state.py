@@ -156,9 +156,9 @@ def is_port_free(port: int) -> bool:
 
 
 def prepare_folder(folder: Path) -> Path:
-    """Create the state folder and return its absolute path.
+    """Create the state folder of a local installation and return its absolute path.
 
-    As root, the mode is 0711 so that the unprivileged database user can traverse it.
+    When run as root, the folder gets mode 0711, so that PostgreSQL's unprivileged user can reach its data.
     """
     folder = folder.absolute()
     folder.mkdir(parents=True, exist_ok=True)

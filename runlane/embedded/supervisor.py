@@ -80,11 +80,14 @@ class Stack:
     ) -> AsyncIterator[Self]:
         """Run the servers of the local installation in `state_dir` until the `async with` block ends.
 
-        Servers that are configured in `env` (see `EXTERNAL_VARIABLES`) are not started. If this process is
-        killed, the servers keep running and the next `open` takes them over, unless `guarded` is set, in
-        which case they are stopped. On Linux, processes that run one of the `preload` modules are forked from
-        a server that has imported them all. A running `fork_server` is used instead and is left running.
-        `report` receives messages about the installation and origin of the servers.
+        Args:
+            env: Environment variables. A server that they configure as external is not started.
+            guarded: Stop the servers if this process is killed. Otherwise they keep running, and the next
+                `open` takes them over.
+            preload: Modules to import once in a fork server (Linux only). Processes that run one of them are
+                forked from it, so they start faster.
+            fork_server: An existing fork server to use instead of starting one. It is left running.
+            report: Receives messages about which server executables are installed and used.
 
         Raises:
             StackBusy: Another process is using the folder.
@@ -123,7 +126,7 @@ class Stack:
         return server.admin_url if isinstance(server, PostgresServer) else None
 
     def environment(self) -> dict[str, str]:
-        """Return the RUNLANE_* variables for connecting to this installation, with those passed to `open`."""
+        """Return this installation's RUNLANE_* connection variables, including any passed to `open`."""
         defaults = {
             "RUNLANE_STATE_DIR": str(self.folder),
             "RUNLANE_KEY_PEPPER": self._state.secret("key_pepper"),

@@ -60,7 +60,8 @@ def collect_leaves(root: object) -> Mapping[str, Leaf[Payload]]:
     """Validate a catalog tree and return its event types by name.
 
     Raises:
-        UnknownEvent: An event type is inconsistent, or the audited types differ from `AUDIT_ACTIONS`.
+        UnknownEvent: An event type's name is invalid or differs from its path in the tree, or `AUDIT_ACTIONS`
+            does not list exactly the types that are stored in the audit log.
     """
     leaves: dict[str, Leaf[Payload]] = {}
     for path, leaf in _walk(root, ()):

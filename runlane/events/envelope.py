@@ -59,7 +59,8 @@ def envelope(
 
     Args:
         ordinal: Distinguishes repeated events on one subject, such as the attempts of a job.
-        cause: The bulk action behind this event, such as `run`, so that it is notified only in a summary.
+        cause: The bulk action that caused this event, such as cancelling a run. Users are notified of such
+            events only in a summary.
         hops: The length of the chain of event-triggered runs that led to this event.
 
     Raises:
@@ -94,10 +95,11 @@ def envelope(
 
 
 def copy_envelope(template: Envelope, subject: str, ordinal: int | str = 0, **ids: UUID | None) -> Envelope:
-    """Build an event that differs from `template` only in its subject, its ordinal and some ids in its data.
+    """Copy the event `template` with a new subject and event id, replacing the data fields named in `ids`.
 
-    This takes a quarter of the time of `envelope`, because ids need neither validation nor redaction. The
-    copy shares the template's attributes and nested data.
+    The event id is derived from the type, `subject` and `ordinal`. This is about four times as fast as
+    `envelope`, because it skips payload validation and redaction. The copy shares the template's attributes
+    and nested data.
 
     Raises:
         Defect: The subject is invalid, or the template's data has no field named like one of `ids`.

@@ -1,8 +1,8 @@
-"""Signatures that bind Temporal task tokens and names to one worker process.
+"""Signatures that bind Temporal task tokens to one scan worker process.
 
-Temporal's task tokens are unsigned, so anyone who knows a task's IDs could forge one. The gateway prepends an
-HMAC that is stable across replicas and restarts. It is deterministic because a pushed cancellation must carry
-the same token as the original task.
+Temporal's task tokens are unsigned, so anyone who knows a task's IDs could forge one. The gateway therefore
+prepends an HMAC. A token always gets the same HMAC, on any replica and after a restart, because the worker
+matches a cancellation to its task by comparing their signed tokens.
 """
 
 import hashlib
@@ -25,7 +25,7 @@ def derive_signing_key(pepper: bytes) -> bytes:
 class TaskTokenSigner:
     """Signs Temporal task tokens so that only one worker process can use them.
 
-    An empty token or name stays empty when signed.
+    An empty token is left empty.
     """
 
     key: bytes = field(repr=False)

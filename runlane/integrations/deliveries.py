@@ -163,9 +163,9 @@ async def get_subscription_starts(conn: Connection, workspace_ids: Collection[UU
 async def enqueue_deliveries(conn: Connection, events: Sequence[OutboundEvent]) -> None:
     """Queue a delivery to each integration that matches each event, and schedule the sending workflows.
 
-    Many similar events are combined into one delivery (a digest), which has the id of its first event and the
-    content of its most severe one. It leaves out events that already have a delivery, for example from a
-    backfill.
+    Many similar events are combined into one summary delivery (a digest), which has the id of its first event
+    and the content of its most severe one. An event that already has a delivery to the integration is not
+    added to a digest.
     """
     workspace_ids = list({event.workspace_id for event in events})
     subscribers = await query.fetch_all(conn, _LOCK_INTEGRATIONS, _Subscriber, workspace_ids)
@@ -272,7 +272,7 @@ async def schedule_senders(conn: Connection, integration_ids: Sequence[UUID]) ->
 
 
 async def release_sender(conn: Connection, integration_id: UUID) -> None:
-    """Record that an integration's sender has stopped claiming, and schedule its next start. Idempotent."""
+    """Record that an integration's workflow has stopped sending, and schedule its next start. Idempotent."""
     await query.execute(conn, update(integrations).filter_by(id=integration_id).values(wakeup_at=None))
     await schedule_senders(conn, [integration_id])
 

@@ -1,7 +1,8 @@
 """Waiting for an integration's next delivery inside the activity that sent the previous one.
 
-Starting a workflow and an activity costs several times as much as sending a message, so a sender waits
-briefly for more before it ends. While any are waiting, one periodic query serves all senders of the process.
+Starting a workflow and an activity costs several times as much as sending a message, so the activity (the
+"sender") waits briefly for more deliveries before it ends. One periodic query checks for due deliveries on
+behalf of all waiting senders in the process.
 """
 
 import asyncio
@@ -19,7 +20,7 @@ MAX_WAITING: Final = 100
 
 
 class DueWatcher:
-    """Wakes waiting senders when their integrations have due deliveries. Setting `stop` ends all waits."""
+    """Wakes activities that are waiting for an integration's next delivery. Setting `stop` ends all waits."""
 
     def __init__(self, pool: Pool, stop: asyncio.Event) -> None:
         self._pool = pool
@@ -28,7 +29,7 @@ class DueWatcher:
         self._poller: asyncio.Task[None] | None = None
 
     async def wait(self, integration_id: UUID) -> bool:
-        """Wait up to `IDLE_TIMEOUT_S`, and return whether the sender should try to claim again."""
+        """Wait up to `IDLE_TIMEOUT_S` for a delivery to become due, and return whether to check for one."""
         if len(self._waiting) >= MAX_WAITING or integration_id in self._waiting:
             return False
         waiter = self._waiting[integration_id] = asyncio.get_running_loop().create_future()
@@ -50,7 +51,7 @@ class DueWatcher:
             await asyncio.sleep(POLL_INTERVAL_S)
 
     async def _find_idle(self, integration_ids: list[UUID]) -> set[UUID] | None:
-        """Return None if all senders should end."""
+        """Return the integrations that have nothing to send, or None on shutdown or a database error."""
         if self._stop.is_set():
             return None
         try:

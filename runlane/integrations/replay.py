@@ -216,8 +216,8 @@ async def replay_deliveries(
 ) -> ReplayResult:
     """Queue an integration's deliveries since a given time to be sent again, oldest first.
 
-    They can be limited to those in one state. Events with a pending delivery are skipped, so an immediate
-    second call continues after the first.
+    If `state` is given, only deliveries in that state are resent. One call queues at most `MAX_REPLAY_SIZE`.
+    Events that have a pending delivery are skipped, so calling again immediately queues the next ones.
     """
     await _lock_active(conn, ref)
     # A lower bound for the UUIDv7 ids, which are generated slightly before `created_at`.
@@ -234,9 +234,10 @@ async def replay_deliveries(
 async def backfill(
     conn: Connection, ref: IntegrationRef, filters: BackfillFilter, audit: AuditContext
 ) -> ReplayResult:
-    """Deliver events from before the integration was created, one by one and oldest first.
+    """Queue a separate delivery for each event from before the integration was created, oldest first.
 
-    Events that already have a delivery are skipped, so a second call continues after the first.
+    One call queues at most `filters.limit`. Events that already have a delivery are skipped, so calling again
+    queues the next ones.
 
     Raises:
         Invalid: `integration.events` if the event filter is invalid; `integration.time` if the time range is

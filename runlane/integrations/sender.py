@@ -108,7 +108,7 @@ class DeliveryAttempt:
 
     @property
     def refusals(self) -> int:
-        """The number of attempts that the endpoint has refused, including this one."""
+        """The number of attempts so far, including this one, that the endpoint rejected as a client error."""
         return self.delivery.refusals + (self.outcome is DeliveryOutcome.REFUSED)
 
     @property
@@ -222,11 +222,12 @@ WHERE id = $1
 async def claim_deliveries(conn: Connection, integration_id: UUID, keyring: Keyring) -> DeliveryBatch | None:
     """Reserve an integration's due deliveries for sending. Return None if there is nothing to send now.
 
-    The caller must commit before sending them, and call `release_sender` after its last claim.
+    The caller must commit before sending them, and call `release_sender` when it stops sending.
 
-    An integration that needs ordering or is recovering from failures gets one delivery at a time. During a
-    `Retry-After` period, only test deliveries are reserved. If the secrets cannot be decrypted, the batch
-    carries that error, so that it appears in the delivery log.
+    Only one delivery is reserved if the integration requires ordered delivery or is recovering from failures.
+    While the endpoint's `Retry-After` delay lasts, only test messages are reserved. A failure to decrypt the
+    integration's secrets is returned in `secrets_error`, so that the caller can record it in the delivery
+    log.
     """
     endpoint = await conn.fetchrow(_BEGIN, integration_id, BREAKER_THRESHOLD)
     if endpoint is None or not endpoint["is_open"]:

@@ -100,7 +100,7 @@ async def update_document(session: Session, doc_id: UUID, **values: object) -> N
 
 
 async def resubmit(session: Session, source_id: UUID, **values: object) -> None:
-    """Mark a knowledge source (file or URL) as submitted now, so that its status ignores earlier failures."""
+    """Reset the submission time of a knowledge base file or URL, so that its status omits older failures."""
     await session.update(sources, sources.c.id == source_id, submitted_at=query.clock_timestamp(), **values)
 
 

@@ -93,9 +93,11 @@ def find_products(text: str, pack: Pack) -> set[str]:
 
 
 def _nearest(scopes: Iterable[set[str]], default: str = "") -> str:
-    """Return the one name in the first non-empty set of candidate names, which are given nearest first.
+    """Return the name that is mentioned nearest to an extracted value, or "" if that is ambiguous.
 
-    Returns an empty string if that set has several names, and `default` if all sets are empty.
+    `scopes` has the names found in ever wider surroundings, such as the sentence and then the paragraph. The
+    first non-empty set decides, and is ambiguous if it has several names. If all are empty, `default` is
+    returned.
     """
     found = next(filter(None, scopes), {default})
     return next(iter(found)) if len(found) == 1 else ""
@@ -133,12 +135,11 @@ class _ProseReader:
         return before.rpartition("\n\n")[2] + match[0] + after.partition("\n\n")[0]
 
     def attribute(self, match: re.Match[str], predicate: str, *, is_list: bool = False) -> Candidate:
-        """Build a statement from a value found in text, about the nearest advisory ID and product name.
+        """Build a statement from a value found in text, choosing the advisory and product that it is about.
 
-        The subject or product is left empty if it is ambiguous. In prose, an ID in the value's own sentence
-        takes precedence. Next comes an ID in the section's heading, because IDs elsewhere in the section are
-        usually cross-references. If the text is a list of advisories (`is_list`), an ID is never taken from
-        another paragraph.
+        The nearest advisory ID and product name are used, and either is left empty if it is ambiguous. In
+        prose, the ID is looked for in the value's sentence, then the headings, the paragraph and the whole
+        section. If the text is a list of advisories (`is_list`), it is never taken from another paragraph.
         """
         node, pack = self.node, self.pack
         sentence, paragraph, headings = self.sentence(match), self.paragraph(match), node.headings[:0:-1]
@@ -203,9 +204,9 @@ class _ProseReader:
         return self.node.text[max(start, position - _CONTEXT_LENGTH) : position]
 
     def _check_start(self, match: re.Match[str], pattern: str) -> str | None:
-        """Return a warning if the words just before a version number may change its meaning, or else None.
+        """Return a warning if the words just before a matched version may change its meaning, or else None.
 
-        These are words that the extraction pattern did not match.
+        For example, they may name an unknown product, or begin a version range that `pattern` did not match.
         """
         if match.start("value") > match.start() and "{words}" not in pattern:
             return None
@@ -223,8 +224,8 @@ class _ProseReader:
     def _unread_rest(self, match: re.Match[str], explained: set[int]) -> str:
         """Return the text after a matched version that changes its meaning, such as ` until 1.4` after `1.2`.
 
-        The result is empty if there is no such text. `explained` has the character positions of all values
-        that patterns have matched.
+        The result is empty if there is no such text. A following version is ignored if its offset is in
+        `explained`, the set of character offsets that extraction patterns have already matched.
         """
         end = match.end("value")
         rest = self.node.text[end : min(at for at in self._breaks if at >= end)]
@@ -272,8 +273,8 @@ def validate(bundle: Bundle, node: Node | None, pack: Pack) -> Bundle:
     """Validate and normalize extracted statements. Each invalid one is dropped and adds a warning.
 
     Raises:
-        MalformedDocument: There are too many candidates, or the modification time is in the future, which
-            would block all later versions.
+        MalformedDocument: There are too many statements, or the document's modification time is in the
+            future, which would make all later versions of it look outdated.
     """
     modified_at = bundle.metadata and bundle.metadata.modified_at
     if modified_at and modified_at > datetime.now(UTC) + MAX_CLOCK_SKEW:

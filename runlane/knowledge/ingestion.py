@@ -22,10 +22,10 @@ from runlane.work import kinds, payloads
 
 
 async def receive(session: Session, received: ops.Received) -> None:
-    """Store a received document and queue its processing.
+    """Store a document that was uploaded or downloaded to the knowledge base, and queue its processing.
 
-    If the same content has already been ingested, it is not processed again, and only its confirmation time
-    is updated.
+    If the same content has already been processed, it is only marked as seen again, which keeps its facts
+    from becoming stale.
     """
     stub = received.stub
     if received.content is None:
@@ -48,8 +48,8 @@ async def receive(session: Session, received: ops.Received) -> None:
 async def _find_in_effect(session: Session, doc: Document) -> Document | None:
     """Return an already processed document that makes processing `doc` unnecessary, or None.
 
-    It must have the same content and options. A copy from another file or URL does not count if `doc` has an
-    older version in effect, because `doc` must then be processed to replace that version.
+    It must have the same content, publisher and rank, and have been processed at least as far as `doc` would
+    be. It may come from another file or URL only if `doc` has no earlier version to replace.
     """
     source = await get_source(session, doc.source_id)
     has_own = await query.exists(

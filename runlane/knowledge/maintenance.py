@@ -87,7 +87,10 @@ async def request_reprocessing(session: Session) -> UUID:
 
 
 async def reprocess(session: Session, payload: payloads.ReprocessJob) -> None:
-    """Queue the next page of documents for reprocessing. Their old statements stay until that succeeds."""
+    """Queue the next page of knowledge base documents to be processed again.
+
+    The statements extracted from a document earlier stay in effect until its reprocessing succeeds.
+    """
     job = await session.get_artifact(ArtifactType.REPROCESS_JOB, payload.reprocess_job_id)
     if job.status is ArtifactStatus.COMMITTED:
         return

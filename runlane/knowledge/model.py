@@ -173,7 +173,7 @@ class Bundle:
 
 @dataclass(frozen=True, slots=True)
 class Question:
-    """A multiple-choice question for the language model. Examples are pairs of a prompt and its answer."""
+    """A multiple-choice question for the language model. `examples` has sample prompts and their answers."""
 
     instruction: str
     prompt: str

@@ -1,6 +1,7 @@
 """Packs: YAML documents that define which subjects, products and kinds of facts a workspace extracts.
 
-A workspace can supply its own pack, so its regular expressions are only ever run in handler processes.
+A workspace can supply its own pack, so a pack's regular expressions are untrusted. They run only in the work
+queue's handler processes, which have no credentials.
 """
 
 import re

@@ -16,8 +16,8 @@ from runlane.knowledge.pack import load_pack
 def triage(document: LoadedDocument) -> Triage:
     """Detect a document's format and decide how far to process it (its ingestion mode).
 
-    The mode is the one that the user requested, or else the default for the format. If only the language
-    model can extract facts from the document, extraction also requires enough remaining tokens.
+    The mode is the one that the user requested, or else the default for the format. If extracting any facts
+    would take more language model tokens than are left today, the document is only made searchable.
     """
     environment, pack = document.environment, load_pack(document.environment.pack)
     kind = renderers.detect_format(document.content, document.uri)
@@ -59,12 +59,13 @@ def triage(document: LoadedDocument) -> Triage:
 
 
 def plan(revision: LoadedRevision) -> Plan:
-    """Select the document sections that have something to extract.
+    """Select the sections of a document from which facts can be extracted.
 
     The language model is used only if the token budget covers all sections that need it.
 
     Raises:
-        MalformedDocument: Too many sections were selected, or an unrelated text would replace an advisory.
+        MalformedDocument: Too many sections were selected, or the document would replace an earlier version
+            but mentions no advisory, which suggests that it is an error page.
     """
     environment, pack = revision.environment, load_pack(revision.environment.pack)
     topic = extraction.find_topic(list(revision.nodes.values()), pack)

@@ -85,10 +85,9 @@ def apply_policy(predicate: Predicate, claims: Sequence[Claim]) -> Decision:
 def build_questions(subject: str, predicate: Predicate, claims: Sequence[Claim]) -> list[Question]:
     """Build questions that ask the language model to choose among conflicting values.
 
-    The values are presented in two opposite orders, because models favor certain positions.
-
-    The result is empty for the policies `parallel` and `highest`, where a wrong choice could hide a
-    vulnerable service.
+    There are two questions, with the values in opposite orders, because models favor certain positions. There
+    are none if the fact's conflict policy is `parallel` (keep all values) or `highest`, because a wrong
+    choice could then hide a vulnerable service.
     """
     if predicate.policy not in ("rank", "newest", "review"):
         return []

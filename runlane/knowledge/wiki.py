@@ -37,12 +37,12 @@ async def request_reconciliation(session: Session) -> None:
 
 
 async def reconcile(session: Session, payload: payloads.WikiGrant) -> None:
-    """Add a revision to each wiki article whose text has changed.
+    """Regenerate one page of outdated wiki articles, and store a new revision of each whose text changed.
 
-    Subjects with facts that await recomputation are left for a later call.
+    An article whose facts are waiting to be recomputed is left for a later call.
 
     Raises:
-        Forbidden: The payload's authorization is unknown or revoked (`knowledge.grant`).
+        Forbidden: `payload.grant_id` is not the ID issued when the wiki was last enabled (`knowledge.grant`).
     """
     if parse_ref(payload.grant_id, "grant") != session.settings.wiki_grant_id:
         detail = f"Wiki grant {payload.grant_id} is unknown or revoked. Enable the wiki to issue a new one."

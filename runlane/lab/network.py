@@ -74,7 +74,7 @@ def parse_base(text: str) -> BaseNetwork:
 def bind_failure(error: OSError, endpoint: str, addresses: list[str]) -> Unavailable:
     """Build the error, with a remedy, for an address of the test network that could not be bound.
 
-    `addresses` lists all of the test network's addresses.
+    `addresses` lists all addresses of the test network, for the hint on how to add them on macOS.
     """
     match error.errno:
         case errno.EADDRNOTAVAIL:

@@ -61,10 +61,9 @@ class Lab:
 
 
 def _check_port_free(address: str, port: int) -> None:
-    """Raise `OSError` if another program listens on the port, because scans would report it.
+    """Raise `OSError` if another program listens on this address and port, or on the port of all addresses.
 
-    A program that listens on all addresses would also respond on the test network's addresses. It is detected
-    by trying to bind the port, without connecting to it.
+    Scans of the test network would report such a program as an unexpected service.
     """
     with socket.socket(socket.AF_INET6 if ":" in address else socket.AF_INET) as trial:
         trial.setsockopt(socket.SOL_SOCKET, socket.SO_REUSEADDR, 1)  # Ignore connections in TIME_WAIT.

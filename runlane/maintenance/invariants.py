@@ -453,8 +453,9 @@ async def check(
 ) -> list[Violation]:
     """Check the data consistency rules without changing anything, and return the violations.
 
-    `at_rest` adds the invariants of an idle system. If `redis` is also given, the streams are checked too,
-    and the dead-letter streams must contain exactly `dead_letters` entries.
+    `at_rest` adds the rules that hold only when the system is idle. If `redis` is given as well, the Redis
+    event streams are checked too, and exactly `dead_letters` failed events are expected in the dead-letter
+    streams.
     """
     violations: list[Violation] = []
     for invariant in INVARIANTS:

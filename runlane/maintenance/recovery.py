@@ -98,9 +98,11 @@ async def find_failed_merges(conn: Connection, after: UUID, limit: int) -> list[
 async def rerun_failed_merges(conn: Connection, job_ids: Sequence[UUID]) -> list[UUID]:
     """Retry jobs whose results could not be added to the inventory, by copying them into new pending jobs.
 
-    The copies inherit the failure counts. Returns the ids of the original jobs. A copy is added to the
-    original step if that is unfinished. Otherwise one new run is created for all copies from that step.
-    Cancelled runs and steps are skipped. Idempotent, because the originals are marked as no longer retryable.
+    A copy inherits its job's failure count and joins the same step. If that step has finished, its copies go
+    into one new run instead. Jobs of cancelled runs and steps are skipped. Idempotent, because the original
+    jobs are marked as no longer retryable.
+
+    Returns the ids of the original jobs.
     """
     # Lock runs before jobs, in the same order as a manual rerun.
     run_ids = select(jobs.c.run_id).where(query.any_of(jobs.c.id, job_ids))
@@ -338,10 +340,10 @@ ORDER BY random() LIMIT {MAX_STALLED_RUNS}
 
 
 async def repeat_nudges(conn: Connection, limit: int) -> int:
-    """Repeat the signal to reload their state for workflows that have not acted on it.
+    """Signal again the workflows that were told to reload their state but have not done so in time.
 
-    A signal can be lost along with its workflow. One that is still queued is not duplicated. `limit` applies
-    separately to run workflows and to their child workflows (shards). Returns the number of signals queued.
+    A workflow whose earlier signal is still queued is skipped. At most `limit` run workflows and `limit` of
+    their child workflows (shards) are signaled. Returns the number of signals queued.
     """
     return int(await conn.fetchval(_REPEAT_NUDGES, limit))
 
@@ -393,8 +395,8 @@ async def find_stalled(conn: Connection) -> list[UUID]:
 async def nudge_runs(conn: Connection, run_ids: Sequence[UUID]) -> list[UUID]:
     """Signal the workflows of these runs to reload their state from the database.
 
-    Returns a list with one run id per newly queued signal. Only its length is meaningful, not which ids it
-    has.
+    Returns a list whose length is the number of newly queued signals. The ids in it are placeholders, not
+    necessarily those of the signaled runs.
     """
     nudged = await commands.nudge(conn, [names.run_workflow_id(run_id) for run_id in run_ids])
     return list(run_ids[:nudged])

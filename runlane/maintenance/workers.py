@@ -87,7 +87,8 @@ _NOTIFY_WORKERS: Final = f"SELECT pg_notify('{names.CONTROL_CHANNEL}', n) FROM u
 async def find_not_polling(conn: Connection, after: UUID, limit: int, poll_s: float) -> list[UUID]:
     """Find scan workers that appear to have stopped polling Temporal for jobs.
 
-    These have left jobs unclaimed for `poll_s` seconds, or are already flagged. Index: `dispatches_queued`.
+    They have left jobs unclaimed for `poll_s` seconds, or were marked as `not_polling` by an earlier check.
+    Index: `dispatches_queued`.
     """
     return await query.fetch_values(conn, _FIND_NOT_POLLING, after, limit, poll_s)
 
@@ -95,8 +96,9 @@ async def find_not_polling(conn: Connection, after: UUID, limit: int, poll_s: fl
 async def handle_not_polling(conn: Connection, worker_ids: Sequence[UUID], poll_s: float) -> list[UUID]:
     """Tell scan workers to restart their polling, or mark them as offline if that has not helped.
 
-    A worker is marked as offline `poll_s` seconds after it was first told. The message can be lost, so it is
-    repeated on every call. Returns the workers that were told for the first time or marked as offline.
+    A worker is marked as offline if it is still not polling `poll_s` seconds after it was first told. The
+    restart message can be lost, so every call sends it again. Returns the ids of the workers that were told
+    for the first time or marked as offline.
     """
     flagged = await query.fetch_values(conn, _FLAG_NOT_POLLING, list(worker_ids), poll_s)
     offline = await handle_lost_workers(

@@ -39,8 +39,7 @@ class FeedItem:
 class FeedRange:
     """The sequence numbers (positions) `first` to `last` of the events or notifications still stored.
 
-    `newest` is the highest position ever assigned, so it exceeds `last` if that entry was pruned. A
-    subscriber can be ahead of `newest` only after the database was restored from a backup.
+    `newest` is the highest position ever assigned. It exceeds `last` if the newest entry has been deleted.
     """
 
     first: int

@@ -209,7 +209,7 @@ async def mark_notifications(
 ) -> int:
     """Mark notifications (all if `ids` is None) as read or unread, and return how many changed.
 
-    `up_to` excludes newer notifications, which the recipient has not seen yet.
+    If `up_to` is given, notifications newer than the one with that id are left unchanged.
     """
     statement = (
         update(notifications)
@@ -230,9 +230,10 @@ async def choose_batch_size(conn: Connection, events: Sequence[BusEvent]) -> int
 
 
 async def select_notifiable(conn: Connection, events: Sequence[BusEvent]) -> list[BusEvent]:
-    """Leave out the events that are too minor for the default rule and older than all other rules.
+    """Return the events that a notification rule could apply to.
 
-    An event that is left out once is always left out, because later rules are newer still.
+    These are the events that are severe enough for the built-in default rule, and those that occurred after
+    their workspace's oldest custom rule was created.
     """
     since = await get_oldest_rule_times(conn, {event.envelope.workspace_id for event in events})
     default_severities = severities_from(DEFAULT_MIN_SEVERITY)

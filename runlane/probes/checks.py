@@ -164,8 +164,9 @@ def find_exposed_env(response: WebResponse) -> str | None:
 def find_listing(response: WebResponse) -> str | None:
     """Return evidence if the response is a listing of the requested directory, or else None.
 
-    The title is not enough, because articles can also be titled "Index of". A listing names its own path, or
-    the end of it behind a reverse proxy, and links mostly to its entries and parents.
+    A title such as "Index of /files" is not enough, because an article could have it too. The path in the
+    title must match the end of the requested path, and most links must lead to the directory's entries or
+    parents.
     """
     if response.status != 200 or not response.url.path.endswith("/"):
         return None

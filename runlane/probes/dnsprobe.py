@@ -179,9 +179,10 @@ class _ZoneScan:
                 await self._report(name, {} if answer and await self._is_wildcard(name, answer) else answer)
 
     async def _guess_names(self, words: Sequence[str]) -> list[str]:
-        """Return those of the guessed subdomains that exist.
+        """Look up each word as a subdomain, and return the names that exist.
 
-        If the zone has a wildcard record, one name that matches the wildcard is included too.
+        Names that resolve only through a wildcard record are left out, except for one that represents the
+        wildcard.
         """
         await self._get_wildcard(self._zone)  # Sample first, because the guesses may use up the time.
         answers = await self._resolve(f"{word}.{self._zone}" for word in words)

@@ -78,7 +78,7 @@ def read_page(text: str) -> HtmlPage:
 
 
 def decode_entities(value: str) -> str:
-    """Decode the character references in an attribute value or XML text of up to `MAX_VALUE_LENGTH`."""
+    """Decode the character references, such as `&amp;`, in an HTML attribute value or XML text."""
     return _ENTITY.sub(lambda match: html.unescape(match[0]), value)
 
 

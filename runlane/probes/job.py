@@ -137,7 +137,7 @@ class ProbeOptions:
         return PathExclusions(globs, allows_unsafe=self.values.get("unsafe_links") is True)
 
     def headers(self) -> dict[str, str]:
-        """Return the custom headers for requests to the job's own service."""
+        """Return the custom HTTP headers to send to the service that the job scans."""
         try:
             return read_headers(self.values.get("headers"))
         except MalformedHeaders as error:

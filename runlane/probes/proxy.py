@@ -27,10 +27,10 @@ _SUCCEEDED, _NOT_ALLOWED, _UNREACHABLE, _REFUSED = 0, 2, 4, 5
 
 
 class EgressProxy:
-    """A SOCKS5 proxy that connects only to the hosts in a job's `Scope`, except on excluded or printer ports.
+    """A SOCKS5 proxy that connects only to the hosts and ports that a scan job may contact.
 
-    `dns_server` is reachable too, for programs that send DNS through a proxy. Leaving the context closes all
-    tunnels.
+    It also allows connections to `dns_server`, for programs that send DNS queries through the proxy. Leaving
+    the `async with` block closes all connections.
     """
 
     def __init__(

@@ -142,7 +142,8 @@ class WebClient:
     ) -> WebResponse:
         """Send a GET request and return as much of the response as arrives.
 
-        A throttled request is repeated once after a pause, unless it has extra `headers` such as a login.
+        If the server responds that it is throttling requests, the request may be repeated once after a pause.
+        Requests with extra `headers`, such as login attempts, are never repeated.
 
         Raises:
             NoHttpResponse: The request failed, or the job has run out of time.

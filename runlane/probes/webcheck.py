@@ -182,10 +182,11 @@ class _Checker:
         return response
 
     async def _request(self, url: Url, headers: Mapping[str, str]) -> WebResponse:
-        """Request a URL, retrying once if the server closes the connection but does serve other paths.
+        """Request a URL, retrying once if the server closes the connection without responding.
 
-        If it closes the connection again, an empty placeholder response is returned, because the server is
-        deliberately refusing this URL.
+        The retry happens only if the server responds on other paths and the request is not a login attempt.
+        If the retry is closed too, the server is taken to refuse this URL, and an empty placeholder response
+        is returned.
         """
         try:
             return await self._client.get(url, _MAX_BODY_BYTES, headers)

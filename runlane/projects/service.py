@@ -98,7 +98,7 @@ async def create_project(
 async def update_project(
     conn: Connection, workspace_id: UUID, project_id: UUID, changes: ProjectUpdate, audit: AuditContext
 ) -> ProjectWithRules:
-    """Rename a project or replace its rules. New rules restart the evaluation from the first asset.
+    """Rename a project or replace its rules. After a rule change, all assets are checked against the rules.
 
     Raises:
         Stale: The project has changed since `changes.version`.

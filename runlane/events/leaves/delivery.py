@@ -1,7 +1,8 @@
 """Event types for notifications, integrations and dead letters.
 
-Delivery failures are never sent to integrations, which prevents feedback loops. `integration.sync.failed` is
-safe, because only the delivery of a finding can cause it.
+Events that report a failed delivery are not sent to integrations, because sending them could fail too and
+loop. The exception is `integration.sync.failed`. It cannot loop, because it only reports a failure to deliver
+a finding.
 """
 
 from typing import Final

@@ -130,7 +130,7 @@ class JobCancelled(JobPayload):
 
 
 class JobResetStuck(JobPayload):
-    """A job was automatically rerun as the job `retry_job_id`, because its result could not be merged."""
+    """A job was rerun automatically as `retry_job_id`, because adding its result to the inventory failed."""
 
     retry_job_id: UUID
 

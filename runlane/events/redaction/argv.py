@@ -23,7 +23,7 @@ _HINTS: Final = (*map(str.lower, CREDENTIAL_PREFIXES), "cert", "hook", "/bot", "
 
 
 def scrub_argvs(argvs: Collection[Sequence[str]]) -> list[list[str]]:
-    """Apply `scrub_argv` to several argument lists. Faster for a batch's JSON arguments, which are alike."""
+    """Mask credentials in several argument lists, like `scrub_argv` but faster if the lists are similar."""
     arguments = {argument for argv in argvs for argument in argv}
     if not any(argument.startswith("-") for argument in arguments):
         # No sign of a credential includes a quotation mark, so each quoted text needs only one check.

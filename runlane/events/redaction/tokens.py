@@ -140,7 +140,7 @@ def is_name_at(text: str, start: int) -> bool:
 
 
 def mask_words(text: str, is_token: TokenPredicate) -> str:
-    """Mask each word that is a long token or has a credential prefix. Idempotent."""
+    """Mask each long word that `is_token` accepts, and keys that start with `sk-` or `AKIA`. Idempotent."""
     if "sk-" not in text and "AKIA" not in text and (len(text) < TOKEN_LENGTH or not _HAS_TOKEN.match(text)):
         return text
     return _WORD.sub(lambda match: _mask_word(match, is_token), text)

@@ -117,7 +117,7 @@ def _split_url(url: str) -> SplitResult:
 
 
 def _parse_server(url: str) -> tuple[str, int] | None:
-    """Return `(host, port)` from the URL of one of Runlane's servers, or None if it has no single pair."""
+    """Return `(host, port)` from a server URL, or None if either is unknown or the URL has several hosts."""
     parts = urlsplit(url if "//" in url else f"//{url}")
     try:
         port = parts.port or SCHEMES.get(parts.scheme)

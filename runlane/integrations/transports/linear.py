@@ -191,9 +191,10 @@ class LinearTracker:
         return parse_response(model, parse_response(_Reply, response.body).data)
 
     def _id(self, marker: str) -> str:
-        """Derive a deterministic id, in UUIDv4 format, for a Linear issue or comment from its `marker`.
+        """Derive the id of a Linear issue or comment from `marker`, which identifies its finding or event.
 
-        The team id is hashed in too, because Linear's ids must be unique across all teams.
+        The id is a hash in UUIDv4 format. It covers the team id too, because Linear's ids must be unique
+        across all teams.
         """
         digest = sha256(f"{self._config.team_id}/{marker}".encode()).digest()
         return str(UUID(bytes=digest[:16], version=4))

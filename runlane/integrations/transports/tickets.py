@@ -173,9 +173,10 @@ class TicketTransport(BaseTransport[ConfigT, SecretsT]):
     async def send(
         self, client: AsyncClient, endpoint: Endpoint, message: OutboundMessage, at: datetime
     ) -> SendResult:
-        """Update the finding's ticket. A retry completes the steps that an earlier attempt left undone.
+        """Create, close or reopen the ticket of the finding that the message is about.
 
-        A test delivery only searches, which verifies the URL, credentials and project.
+        A retry completes the steps that an earlier attempt left undone. A test message only searches for a
+        ticket, which verifies the tracker's URL, credentials and project.
         """
         if message.type not in {DETECTED, REOPENED, RESOLVED, TEST_EVENT}:
             return SendResult(_OK, excerpt="This event type does not affect tickets.")

@@ -162,9 +162,8 @@ async def process_firing(conn: Connection, firing: DueFiring) -> FiringResult:
 async def fire_now(conn: Connection, workspace_id: UUID, schedule_id: UUID, audit: AuditContext) -> FiringRow:
     """Trigger a schedule manually, even if it is paused, or raise `schedule.not_found`.
 
-    If an earlier run is still open, the schedule's overlap policy applies as it would at a scheduled time. A
-    run that has to wait gets a workflow that starts it later. Not idempotent: each call adds an entry to the
-    schedule's history.
+    If an earlier run of the schedule is unfinished, the schedule's overlap policy decides what happens, as it
+    does at a scheduled time. Not idempotent: each call adds an entry to the schedule's history.
     """
     schedule = await get_schedule(conn, workspace_id, schedule_id, lock=True)
     due_at = schedule.as_of
@@ -203,9 +202,10 @@ async def find_overdue(conn: Connection, after: UUID, limit: int) -> list[UUID]:
 
 
 async def record_missed(conn: Connection, schedule_ids: Sequence[UUID]) -> list[UUID]:
-    """Record the overdue times of these schedules as missed, and copy the schedules to Temporal again.
+    """Record as missed the times at which these schedules were due and that are now too late to run.
 
-    Returns `schedule_ids` unchanged. Idempotent.
+    Each schedule that missed a time is also queued to be copied to Temporal again, in case Temporal's copy is
+    lost or wrong. Returns `schedule_ids` unchanged. Idempotent.
     """
     events, to_sync = [], []
     for record in await conn.fetch(_LOCK_OVERDUE, schedule_ids):
@@ -273,8 +273,8 @@ async def catch_up(conn: Connection, schedule_id: UUID, *, is_paused_in_temporal
 async def request_resync(conn: Connection, schedule_ids: Sequence[UUID]) -> None:
     """Queue requests to copy these schedules from the database to Temporal again.
 
-    This also restarts their workflows that are waiting for an earlier run to end. A schedule that is deleted
-    or missing in the database is deleted in Temporal.
+    A schedule that is deleted or missing in the database is deleted in Temporal. If a scheduled run is
+    waiting for an earlier run to end, the workflow that does the waiting is started again too.
     """
     await conn.execute(_REQUEST_SYNC, schedule_ids)
     buffered = select(schedule_firings).where(

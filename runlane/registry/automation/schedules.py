@@ -60,7 +60,7 @@ class ScheduleChanges:
 class ScheduleRow:
     """A schedule, as read from the database at the time `as_of`.
 
-    `expected_at` is the earliest time at which it is due that is not yet in its history.
+    `expected_at` is the earliest scheduled time for which no outcome has been recorded yet.
     """
 
     id: UUID

@@ -105,7 +105,7 @@ async def queue_discovery_triggers(
 
 
 async def queue_run_triggers(conn: Connection, run_id: UUID, event: str) -> None:
-    """Queue the end of a run as a trigger for each scan definition that is set to start on it.
+    """Queue `event`, which reports that a run ended, for each scan definition that the event triggers.
 
     One entry is queued for each target of the run.
     """

@@ -80,7 +80,8 @@ async def is_rotation_due(conn: Connection, worker_id: UUID, max_age_days: int) 
 async def issue_token(conn: Connection, worker: Worker, pepper: bytes, max_age_days: int) -> str:
     """Issue a new token to a scan worker.
 
-    It replaces the current one on first use, and only the last one issued is valid.
+    The new token replaces the worker's current token when it is first used. Issuing another one before then
+    invalidates it.
 
     Raises:
         Unauthenticated: `worker.token`, if the presented token has been replaced.

@@ -47,9 +47,11 @@ class WorkerPoll:
 
 
 async def record_polls(conn: Connection, polls: Collection[WorkerPoll]) -> None:
-    """Record that workers are polling these task queues, and clear their `not_polling` flags for them.
+    """Record that scan workers are polling these task queues.
 
-    Call this outside a transaction: worker rows are locked one at a time, so gateways cannot deadlock.
+    A worker's `not_polling` flag is cleared once it has polled every queue that it was flagged for. Call this
+    outside a transaction, so that only one worker's row is locked at a time and concurrent calls cannot
+    deadlock.
     """
     if not polls:
         return
@@ -63,7 +65,7 @@ async def record_polls(conn: Connection, polls: Collection[WorkerPoll]) -> None:
 async def record_gateway_health(conn: Connection, replica: str, healthy_s: float) -> None:
     """Record that a gateway (the workers' proxy to Temporal) has tracked polls for `healthy_s` seconds.
 
-    The period restarts after a failure.
+    `healthy_s` counts from the gateway's start or from its last failure.
     """
     now = query.clock_timestamp()
     values = {"healthy_since": now - timedelta(seconds=healthy_s), "seen_at": now}

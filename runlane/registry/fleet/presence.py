@@ -184,10 +184,10 @@ async def open_stream(conn: Connection, worker_id: UUID, incarnation: UUID, repl
 
 
 async def touch_streams(conn: Connection, replica: str, streams: Sequence[tuple[UUID, UUID]]) -> set[UUID]:
-    """Record that these workers' control streams (message connections) to the API `replica` are still open.
+    """Record that these scan workers' streaming connections to the API process `replica` are still open.
 
-    `streams` holds `(worker id, process id)` pairs, where the process id is the worker's `incarnation`.
-    Returns the ids of the workers that may stay connected.
+    `streams` holds `(worker id, incarnation)` pairs, where the incarnation identifies one start of the worker
+    process. Returns the ids of the workers that may stay connected.
     """
     worker_ids, incarnations = [worker for worker, _ in streams], [incarnation for _, incarnation in streams]
     rows = await conn.fetch(_TOUCH_STREAMS, replica, worker_ids, incarnations)

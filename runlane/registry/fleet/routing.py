@@ -211,9 +211,10 @@ async def load_routes(conn: Connection, workspace_id: UUID, toolset: str, *, all
 async def recall_stranded_jobs(
     conn: Connection, run_id: UUID, step_id: str, workflow_id: str, routes: Routes, queues: Collection[str]
 ) -> None:
-    """Take a workflow's pending jobs off queues without an online worker, to be dispatched elsewhere.
+    """Take a workflow's pending jobs off task queues that have no online worker, to be dispatched again.
 
-    The workflow is signaled, finds the batches empty and stops waiting for them.
+    The jobs are removed from their batches. The workflow is then signaled, so that it stops waiting for the
+    activities of those batches.
     """
     dead = set(queues) - routes.live_queues
     if not dead or not routes.is_served:

@@ -210,12 +210,12 @@ async def find_dispatch(conn: Connection, dispatch_id: UUID) -> DispatchContext 
 async def enroll(
     conn: Connection, scope: WorkerScope, process: WorkerProcess, pepper: bytes
 ) -> tuple[Worker, str]:
-    """Create a worker and return `(worker, token)`. Only a digest of the token is stored.
+    """Register a new scan worker and return `(worker, token)`. Only a digest of the token is stored.
 
     Not idempotent: a retry creates a second worker, and periodic maintenance takes the unused one offline.
 
     Raises:
-        NotFound: `network.not_found`, if the network was deleted after the key was validated.
+        NotFound: `network.not_found`, if the worker's internal network has just been deleted.
     """
     network = (
         None
@@ -306,8 +306,9 @@ async def record_heartbeat(
 async def leave(conn: Connection, worker: Worker) -> None:
     """Record that a scan worker's process is exiting, and mark the worker as offline.
 
-    The workflows whose jobs it was running are not signaled. Its activity results are about to reach them,
-    and a signal that arrived first would make them treat the jobs that it returned as lost.
+    The workflows whose jobs it was running are deliberately not signaled. The worker is about to hand those
+    jobs back in its activity results, and a signal that arrived first would make the workflows treat the jobs
+    as lost.
     """
     statement = (
         update(workers)

@@ -156,10 +156,9 @@ async def ensure_primary_assets(
 ) -> list[Envelope]:
     """Create the first assets (host names or IP addresses) of new targets, before anything is scanned.
 
-    A step that scans assets then has work immediately. A domain or IP address target gets one "primary" asset
-    of the same name, and a CIDR range gets one ordinary asset per address. New assets take the run's creation
-    time, so that the run's steps include them. Existing assets are unchanged. This works under row-level
-    security.
+    A domain or IP address target gets one asset of the same name, marked `is_primary`. A CIDR range gets one
+    asset per address. Existing assets are unchanged. New assets are backdated to the run's creation, because
+    a step scans only the assets that existed when it started.
 
     Returns:
         One event per new asset, for the caller's outbox. Empty if `run_id` is None.
@@ -197,10 +196,9 @@ async def add_mentioned_names(conn: Connection, jobs: Sequence[MergeJob], tracke
 
 
 async def confirm_assets(conn: Connection, jobs: Sequence[MergeJob], tracker: MergeTracker) -> None:
-    """Mark assets as seen if one of their services responded to these jobs.
+    """Clear the stale mark of each asset on which one of these jobs found a responding service.
 
-    This clears their stale mark. The asset for the target's own name is also restored if it was marked as
-    gone.
+    If the asset was marked as gone, it is restored only if it is the target's own domain or IP address.
     """
     rows = [(job.workspace_id, job.asset_id, job.run_id, job.observed_at) for job in jobs if job.records]
     for row in await conn.fetch(_CONFIRM, *columns(rows)) if rows else ():

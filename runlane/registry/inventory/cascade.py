@@ -1,9 +1,10 @@
 # ruff: noqa: S608  # SQL interpolates only constants; values are bound parameters.
 """Marking as closed the services, URLs, findings and technologies of an asset or service that is gone.
 
-The rules look at whether the parent is closed now, not at whether it has just closed, so they also apply to
-an old scan result that is merged late. An entry seen after its parent closed stays open. Reopening a parent
-does not reopen its entries: a scan must see each of them again.
+These entries are closed whenever their asset or service is currently closed, not only at the moment it
+closes. This also covers entries that an old scan result adds late. An entry that was seen after its asset or
+service closed stays open. Reopening an asset or service does not reopen its entries: a scan must see each
+again.
 """
 
 from collections.abc import Iterable

@@ -120,7 +120,7 @@ def asset_reappeared(row: AssetChange, run_id: UUID) -> Envelope:
 
 
 def asset_stale(row: AssetChange, counts: Counter[str]) -> Envelope:
-    """Build the `asset.stale` event. `counts` maps a table name to the asset's newly stale rows in it."""
+    """Build the `asset.stale` event. `counts` has the number of the asset's newly stale rows, by table."""
     payload = AssetStale(
         asset_id=row.id,
         target_id=row.target_id,
@@ -159,8 +159,8 @@ def port_closed(row: PortChange) -> Envelope:
 def service_seen(row: Record, host: str, observed: Observation[RecordT]) -> list[Envelope]:
     """Build the discovery and certificate expiry events, if any, for a service that a scan has seen.
 
-    `row` is the result of the service's upsert, with `is_new`, `is_back` (reopened) and
-    `CERTIFICATE_COLUMNS`.
+    `row` is returned by the service's upsert. Its flags `is_new`, `is_back` (the service reopened) and
+    `is_expired` (its certificate was first seen expired) determine the events.
     """
     if not (row["is_new"] or row["is_back"] or row["is_expired"]):
         return []

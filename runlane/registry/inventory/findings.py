@@ -51,8 +51,9 @@ _MATCH_COLUMNS: Final = "matches, evidence, matched_at, reproduction"
 def _matches_sql(matches: str) -> str:
     """Build a query that deduplicates and summarizes the places where one finding was detected (matches).
 
-    `matches` is a SQL expression for a JSON array. The query returns the values of `_MATCH_COLUMNS`: at most
-    `MAX_MATCHES` distinct matches, their combined evidence, and the location and reproduction of the first.
+    `matches` is a SQL expression for a JSON array. The query returns four columns: up to `MAX_MATCHES`
+    distinct matches, their combined evidence, and the `matched_at` and `reproduction` fields of the first
+    one.
     """
     return f"""
 SELECT coalesce(jsonb_agg(m), '[]'), string_agg(DISTINCT m ->> 'evidence', E'\\n'),

@@ -44,10 +44,11 @@ RETURNING o.id, o.asset_id, o.port
 
 
 def _count_misses_sql(table: str, closed_at: str, condition: str, assignments: str = "") -> str:
-    """Build an UPDATE that counts missed scans for the open rows of `table`, and closes them at a limit.
+    """Build an UPDATE that counts a missed scan for rows of `table` whose service no longer speaks HTTP.
 
-    `condition` joins a row (alias `o`) to a service that no longer speaks HTTP (alias `s`). The limit is the
-    query parameter `$6`, and `closed_at` names the column that stores the closing time.
+    `condition` joins a row (alias `o`) to its service (alias `s`). When a row reaches the miss limit, it is
+    closed by setting the column `closed_at`. The statement takes the parameters of `_SERVICES`, then that
+    limit.
     """
     return f"""
 UPDATE {table} o SET {assignments}

@@ -230,10 +230,10 @@ LIMIT 1
 
 
 def _state_sql(run: str, until: str, other_run: str) -> str:
-    """Build a subquery that selects what `run` observed about the inventory entry `e.entry_id`.
+    """Build a subquery for the state of an asset, service or finding (`e.entry_id`) as of the run `run`.
 
-    If `run` did not check the entry, it selects the latest observation up to the time `until` that
-    `other_run` did not make. All three arguments are SQL expressions.
+    It selects that run's own observation. If there is none, it selects the latest observation up to the time
+    `until` by any run except `other_run`. All three arguments are SQL expressions.
     """
     return f"""
   SELECT * FROM (

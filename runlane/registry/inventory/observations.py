@@ -103,7 +103,7 @@ class MergeJob:
 
 @dataclass(frozen=True, slots=True)
 class MergeSummary:
-    """The number of records that one job reported, and how the inventory merge classified them.
+    """The number of scan records that one job reported, in total and by their effect on the inventory.
 
     `records` is the sum of the other four fields.
     """
@@ -240,8 +240,8 @@ def chunks(
 ) -> Iterator[list[tuple[MergeJob, RecordT]]]:
     """Yield the scan records of all jobs in chunks. Raises `Defect` for a record of an unexpected type.
 
-    While lazily parsed records are read, empty chunks are yielded regularly, so that a long series of
-    malformed records cannot keep the caller from running.
+    Some chunks are empty. They return control to the caller regularly, even while a long series of malformed
+    records is being parsed and skipped.
     """
     chunk: list[tuple[MergeJob, RecordT]] = []
     for job in jobs:
@@ -379,10 +379,10 @@ class CheckCoverage:
     """Checks of the profile that gave no answer."""
 
     def profile_key(self, tool_id: str) -> bytes | None:
-        """Return a hash of the tool, location and settings of a vulnerability scan.
+        """Return a hash of the tool, port, path and set of checks (`profile`) of a vulnerability scan.
 
-        The result is None if the settings are unknown. A scan counts as having rechecked the findings of an
-        earlier scan with the same hash.
+        A scan counts as having rechecked the findings of an earlier scan with the same hash. The result is
+        None if the tool reported no `profile`.
         """
         return digest(tool_id, self.port or "", self.path, self.profile) if self.profile else None
 

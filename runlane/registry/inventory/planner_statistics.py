@@ -1,8 +1,8 @@
 """Planner statistics for inventory tables that grow faster than autovacuum can follow.
 
 PostgreSQL caches the plans of prepared statements and of foreign key checks until a table is analyzed. A plan
-made for a nearly empty table may read all of it for every inserted row. Autovacuum cannot help during a
-merge, because it does not see uncommitted rows.
+made for a nearly empty table may read all of it for every inserted row. Autovacuum cannot help while one
+transaction inserts many scan results, because it does not see uncommitted rows.
 """
 
 from typing import Final
@@ -28,10 +28,10 @@ WHERE pg_relation_size(name) / current_setting('block_size')::int
 
 
 async def analyze_outgrown_tables(conn: Connection) -> None:
-    """Analyze the tables that have outgrown their statistics, including this transaction's rows.
+    """Run ANALYZE on the inventory tables that have grown severalfold since they were last analyzed.
 
-    Never waits: a table is skipped while autovacuum or another merge holds the lock for analyzing it.
-    That lock lasts until the transaction ends and blocks neither reads nor writes.
+    The new statistics include this transaction's uncommitted rows. A table that another session is vacuuming
+    or analyzing is skipped, so this never waits.
     """
     if rows := await conn.fetch(_OUTGROWN, _TABLES, MIN_PAGES, MAX_GROWTH):
         await conn.execute(f"ANALYZE (SKIP_LOCKED) {', '.join(row['name'] for row in rows)}")
@@ -40,7 +40,8 @@ async def analyze_outgrown_tables(conn: Connection) -> None:
 def of_asset_sql(row: str, asset_id: str) -> str:
     """Build a SQL condition that `row` belongs to an asset, in a form that makes PostgreSQL use an index.
 
-    If one host had most of the rows when the table was analyzed, the planner expects that of every host and
-    reads the whole table for each job. The redundant range lowers its estimate regardless of statistics.
+    If one asset had most of the rows when the table was analyzed, the planner expects that of every asset and
+    chooses a sequential scan. The condition adds a redundant BETWEEN, which lowers the planner's row
+    estimate.
     """
     return f"{row}.asset_id = {asset_id} AND {row}.asset_id BETWEEN {asset_id} AND {asset_id}"

@@ -102,9 +102,12 @@ WHERE excluded.observed_at >= o.observed_at
 def _close_sql(table: str, *, is_covered: str = "true", max_misses: str = "NULL") -> str:
     """Build SQL that counts a missed scan for each open port in `table` that was scanned but not found.
 
-    A row is closed, and returned, once its misses reach the parameter `$9`. `is_covered` is an extra
-    condition on the row (alias `o`), and `max_misses` caps the count. A scan without addresses means that the
-    host name did not resolve, which counts as a miss only if a DNS scan also found no address.
+    The statement takes eight arrays that describe the scans, then the number of misses at which a port is
+    closed. It returns the closed rows. `is_covered` is an extra SQL condition on the row (alias `o`), and
+    `max_misses` is a SQL expression that caps its count.
+
+    A scan whose host name did not resolve counts as a miss only if the asset's DNS records have no address
+    either.
     """
     return f"""
 WITH scanned AS MATERIALIZED (
@@ -173,12 +176,13 @@ _Seen: TypeAlias = tuple[_ScannedHost, MergeJob, PortRecord]
 
 
 async def merge_ports(conn: Connection, jobs: Sequence[MergeJob], tracker: MergeTracker) -> None:
-    """Merge open ports. Each port of an asset is one service, regardless of how many addresses it has.
+    """Add the open ports that these jobs found to the inventory, and close those that stay missing.
 
-    Records are accepted for the asset's current addresses and for the address assigned to the job, since DNS
-    may have changed in between. Others are skipped, so that an untrusted worker cannot direct later jobs to a
-    third party. If no address is known, the tool resolved the name itself: its ports are accepted, but the
-    services store no address. The same applies to imported ports on other addresses.
+    A port becomes one service of its asset, even if it is open on several of the asset's addresses.
+
+    A record is skipped unless its address is one of the asset's or the one that the job was told to scan, so
+    that an untrusted worker cannot direct later jobs to a third party. If no address is known, or the records
+    were imported from a file, any address is accepted, but an unknown one is not stored on the service.
     """
     hosts = await _load_hosts(conn, jobs)
     async for chunk in read_ahead(chunks(jobs, PortRecord)):

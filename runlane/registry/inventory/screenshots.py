@@ -31,7 +31,7 @@ RETURNING o.job_id, old.id IS NULL AS is_new
 
 
 async def merge_screenshots(conn: Connection, jobs: Sequence[MergeJob], tracker: MergeTracker) -> None:
-    """Store one screenshot per job: its first that shows a known service of the asset that it scanned."""
+    """Add to the inventory each job's first screenshot that shows a known service of the scanned asset."""
     assets = await pin_assets(conn, jobs)
     services = await find_services(conn, jobs)
     accepted: dict[UUID, tuple[MergeJob, AssetScreenshotCaptured, tuple[object, ...]]] = {}

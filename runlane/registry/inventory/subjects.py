@@ -1,8 +1,9 @@
 """Locking and lookup of a job's subject, which is the target or asset that it scanned.
 
-A merge first takes advisory locks on its jobs' targets in a fixed order, so merges cannot deadlock. The lock
-covers the whole target because a merge can change its other assets: it may add hosts, or mark the services of
-a vanished host as closed. The subject's row is locked only against deletion, with `FOR KEY SHARE`.
+A transaction that adds scan results to the inventory first takes advisory locks on its jobs' targets, in a
+fixed order to prevent deadlocks. The whole target is locked because the result for one asset can change
+others, for example by revealing new hosts. The subject's row is locked only against deletion, with `FOR KEY
+SHARE`.
 """
 
 from collections.abc import Iterable, Iterator, Mapping, Sequence
@@ -99,7 +100,8 @@ class HasSubject(Protocol):
 async def lock_subjects(conn: Connection, groups: Mapping[Category, Sequence[HasSubject]]) -> None:
     """Lock the targets of the given jobs until the transaction ends. The locks are reentrant.
 
-    A transaction with several merges must call this once for all of them first, to keep a global lock order.
+    A transaction that adds several groups of results to the inventory must first call this once with all of
+    their jobs, so that the locks are taken in a fixed order and cannot deadlock.
     """
     ids = {job.target_id for jobs in groups.values() for job in jobs if job.target_id is not None}
     await locks.lock_inventory(conn, ids)

@@ -19,7 +19,8 @@ CERTIFICATE_COLUMNS: Final = """s.tls ->> 'subject_cn' AS certificate, s.tls ->>
 def assign_sql(row: str, names: Iterable[str], when: str | None = None) -> str:
     """Build `ON CONFLICT DO UPDATE` assignments that overwrite the columns `names` only if `when` is true.
 
-    `row` is the alias of the existing row. By default, it is overwritten unless its `last_seen` is later.
+    `row` is the alias of the existing row. The default for `when` is that the new row's `last_seen` is at
+    least as recent as the existing row's.
     """
     when = when or f"excluded.last_seen >= {row}.last_seen"
     return ",\n".join(
@@ -30,8 +31,8 @@ def assign_sql(row: str, names: Iterable[str], when: str | None = None) -> str:
 def presence_sql(row: str, closed_at: str) -> str:
     """Build `ON CONFLICT DO UPDATE` assignments that record that a scan saw the existing row (alias `row`).
 
-    They extend `first_seen` and `last_seen`. Unless the scan is out of date, they also reset the count of
-    missed scans and reopen the row by clearing the column named by `closed_at`.
+    They widen the range from `first_seen` to `last_seen`. Unless a more recent scan has seen or closed the
+    row, they also reset its count of missed scans and reopen it by clearing the column named by `closed_at`.
     """
     return f"""first_seen = LEAST({row}.first_seen, excluded.first_seen),
     last_seen = GREATEST({row}.last_seen, excluded.last_seen),

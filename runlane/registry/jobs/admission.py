@@ -8,8 +8,9 @@ A step scans the inventory as it was when the step started (`scope_as_of`). Its 
 cursor on the step tracks progress, and the unique key of `jobs` makes a repeated chunk harmless. Each chunk
 locks the run `FOR SHARE`, so a cancelled run gets no more jobs.
 
-Before a target gets jobs, its initial assets are created. A small run does this when it is created; a large
-one continues chunk by chunk, which keeps requests and transactions short.
+Before a new target gets jobs, it is given its first assets: its own host name or IP addresses. For a small
+run, this happens when the run is created. For a large run, it continues here in chunks, to keep transactions
+short.
 """
 
 from collections.abc import Mapping, Sequence
@@ -232,7 +233,8 @@ async def admit_chunk(conn: Connection, run_id: UUID, step_id: str) -> Admission
 def _needs_own_worker(spec: Mapping[str, str | None], allowed: tuple[str, ...]) -> bool:
     """Return whether a job's address is internal, so that only the workspace's own workers can reach it.
 
-    Only known addresses are checked. A shared worker rejects a name that later resolves to an internal one.
+    Host names are not resolved here. If one later resolves to an internal address, a worker that is shared
+    between workspaces refuses to scan it.
     """
     address = spec["address"] or (None if spec["kind"] == TargetKind.DOMAIN else spec["host"])
     return bool(allowed and address) and is_internal_only(str(address), allowed)

@@ -182,9 +182,11 @@ _DISPATCH_WORKSPACE = select(dispatches.c.workspace_id).where(dispatches.c.id ==
 async def claim_jobs(conn: Connection, request: ClaimRequest) -> ClaimResult:
     """Assign up to `request.slots` jobs (at most 100) of a dispatched batch to the requesting worker.
 
-    The batch's remaining jobs are dispatched again without using up a retry, after a short delay if none was
-    claimed. Runs in the caller's transaction, where row locks prevent duplicate claims and enforce
-    concurrency limits. Uses the index `jobs_dispatched`.
+    Jobs of the batch that are not claimed go back to be dispatched again, which does not use up a retry. If
+    no job was claimed, they first wait for a short delay.
+
+    Runs in the caller's transaction, where row locks prevent duplicate claims and enforce concurrency limits.
+    Uses the index `jobs_dispatched`.
 
     Raises:
         Forbidden: `worker.queue` if the worker does not serve the batch's task queue.
@@ -213,13 +215,13 @@ async def claim_jobs(conn: Connection, request: ClaimRequest) -> ClaimResult:
 
 
 async def claim_unrestricted(conn: Connection, requests: Sequence[ClaimRequest]) -> list[ClaimResult | None]:
-    """Handle several job requests from one scan worker together, in three database round trips in total.
+    """Claim jobs for several requests from one scan worker at once, in three database round trips.
 
-    This runs in the caller's transaction. Requests that would lock the rows of a job limit or rate limit, or
-    that need secrets, are not handled, because one of them could deadlock or roll back the others.
+    Runs in the caller's transaction. Requests that are subject to a concurrency or rate limit, or whose jobs
+    need secrets, are skipped, because they could deadlock or roll back the other claims.
 
     Returns:
-        One entry per request. None means that it has to go through `claim_jobs`.
+        One entry per request. None means that the request was skipped and must be passed to `claim_jobs`.
     """
     first: dict[UUID, ClaimRequest] = {}
     for request in requests:
@@ -374,7 +376,7 @@ async def attach_secrets(
     """Return the claimed jobs together with the values of the secrets that their tool options refer to.
 
     Call this in the transaction that claimed the jobs. If a secret has been deleted since the run started,
-    the jobs get the outcome `fatal` and none is returned.
+    the jobs fail permanently and the result contains no jobs.
 
     Raises:
         NotFound: `dispatch.not_found`, if the run has just been deleted.

@@ -1,10 +1,9 @@
 # ruff: noqa: S608  # SQL interpolates only constants; values are bound parameters.
 """Job dispatch: grouping a run's due jobs into batches, each with a row in `dispatches`.
 
-`jobs.dispatch_id` prevents a job from being dispatched twice. Jobs are selected `WHERE dispatch_id IS NULL
-... FOR UPDATE SKIP LOCKED`, so a workflow, its shards and a retry never select the same job. Jobs held back
-by a missing worker, a limit or fair sharing are filtered in the same statement, so they never block the jobs
-behind them.
+A job is selected only `WHERE dispatch_id IS NULL ... FOR UPDATE SKIP LOCKED`, so concurrent or retried calls
+never dispatch it twice. The same statement leaves out jobs that cannot start yet, because no suitable worker
+is online or a limit has been reached, so they never block the jobs behind them.
 """
 
 from collections.abc import AsyncIterator, Iterable, Sequence
@@ -273,7 +272,7 @@ class BatchSelector:
         return usage.capacity
 
     async def _apply_rate_limits(self) -> RateCapacity:
-        """Filter out jobs whose rate limit is exhausted, and return the remaining rate capacity."""
+        """Exclude jobs whose start-rate limit is used up, and return how many starts each limit has left."""
         workspace_id, tool_id = self._call.workspace_id, self._step["tool_id"]
         step = (self._call.run_id, self._step_id)
         rates = await rate_limits.get_capacity(self._conn, workspace_id, tool_id, step, count_unclaimed=True)
@@ -330,7 +329,7 @@ class BatchSelector:
     async def _select_suspect(self) -> list[list[Record]]:
         """Select one job that is suspected of crashing workers, to run alone.
 
-        Selects nothing if this workspace already has such a job dispatched for the toolset.
+        Selects nothing if the workspace has already dispatched such a job for the same group of tools.
         """
         await locks.lock(self._conn, f"suspects/{self._call.workspace_id}/{self._toolset}")
         if await self._is_suspect_dispatched():

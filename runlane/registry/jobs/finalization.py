@@ -110,7 +110,7 @@ class OpenAttempt(NamedTuple):
 
 @dataclass(frozen=True, slots=True)
 class StagedBody:
-    """Scan records that a worker submitted and that await merging, held in the database or object storage."""
+    """A worker's scan records, held in the database or object storage until added to the inventory."""
 
     result_id: UUID
     body: bytes | None
@@ -358,9 +358,13 @@ async def close_dispatches(
 ) -> set[UUID]:
     """Mark dispatched batches as ended, and requeue their unclaimed jobs after a short delay.
 
-    If `is_lost` is set, because a worker disappeared, each of those jobs will run in a batch of its own.
-    Returns the ids of batches that must be finalized again, because a worker claimed some of their jobs after
-    the caller read the attempts. A batch whose jobs are all in `finalized` is not searched for others.
+    Set `is_lost` if a worker disappeared. Each requeued job then runs in a batch of its own. `finalized`
+    lists the attempts whose outcomes the caller has just recorded, which saves queries for batches that have
+    no other jobs.
+
+    Returns:
+        The ids of batches that still have jobs in progress, because a worker claimed them in the meantime.
+            The caller must record the outcomes of those jobs too.
     """
     counts = Counter(decision.attempt.dispatch_id for decision in finalized)
     with_others = await conn.fetch(_WITH_OTHER_JOBS, dispatch_ids, [counts[i] for i in dispatch_ids])
@@ -375,10 +379,10 @@ async def close_dispatches(
 async def discard_results(
     conn: Connection, result_ids: Sequence[UUID], dispatch_ids: Sequence[UUID]
 ) -> list[str]:
-    """Delete the submitted results `result_ids`, and those left by cancelled attempts of these batches.
+    """Delete the job results `result_ids`, and those of cancelled attempts in the batches `dispatch_ids`.
 
-    Results that an in-progress attempt or a later merge needs are kept. Returns the keys of the objects that
-    the caller should delete from the bucket after committing.
+    A result is kept if an in-progress attempt needs it, or if it may still be added to the inventory. Returns
+    the object storage keys that the caller should delete after committing.
     """
     rows = await conn.fetch(_DISCARD, list(result_ids), list(dispatch_ids))
     return [row["object_key"] for row in rows if row["object_key"]]
@@ -439,7 +443,7 @@ _SLOW_BATCHES: Final = (
 
 
 async def nudge_slow_batches(conn: Connection, limit: int) -> int:
-    """Signal workflows to merge the results that their long-running batches have submitted so far.
+    """Signal workflows to add to the inventory the results that their long-running batches have so far.
 
     Returns the number of new signals. Uses the indexes `dispatches_open` and `job_attempts_dispatch`.
     """
@@ -448,5 +452,8 @@ async def nudge_slow_batches(conn: Connection, limit: int) -> int:
 
 
 async def list_slow_batches(conn: Connection, run_id: UUID, workflow_id: str) -> list[UUID]:
-    """Return a workflow's slow batches that have results waiting to be merged. Index: `dispatches_open`."""
+    """Return a workflow's long-running job batches that have results not yet added to the inventory.
+
+    Index: `dispatches_open`.
+    """
     return [row["id"] for row in await conn.fetch(_SLOW_BATCHES, run_id, workflow_id)]
