@@ -193,11 +193,11 @@ def parse_workspace_id(key: str) -> UUID | None:
 
 
 class Storage:
-    """A client for one kind of stored object, such as job results. `bucket` is that kind's default bucket.
+    """An S3 client for one kind of stored object, such as job results.
 
-    If a prefix is configured, the objects are stored under `<prefix>/<default bucket>/`. The keys that
-    callers use never include that prefix. Methods raise `Unavailable` if the server is unreachable or rejects
-    the request.
+    `bucket` is that kind's default bucket name, which `config.buckets` can map to another. If `config.prefix`
+    is set, `<prefix>/<bucket>/` is prepended to every key, invisibly to callers. Methods raise `Unavailable`
+    if the server is unreachable or rejects the request.
     """
 
     def __init__(

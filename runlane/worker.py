@@ -74,10 +74,10 @@ async def connect_temporal(settings: Settings) -> Client:
 
 
 async def connect_database(settings: Settings, name: str, planner: Mapping[str, str] | None = None) -> Pool:
-    """Open a connection pool for the `runlane_system` role, retrying indefinitely.
+    """Open a connection pool for the `runlane_system` database role, retrying indefinitely.
 
-    `planner` has session settings. If it is given, the pool connects directly instead of through a pooler
-    such as PgBouncer.
+    `planner` holds PostgreSQL query planner settings to apply to each connection. A pooler such as PgBouncer
+    would not keep them, so if they are given, the pool connects to PostgreSQL directly.
     """
     url = settings.session_database_url if planner else settings.database_system_url
     return await _retry_forever(

@@ -1,8 +1,7 @@
 """The workflow that sends pending messages (deliveries) to one integration, such as a webhook or Slack.
 
-It is started or signaled through the command outbox (`runlane.db.commands`). A delivery that is due later has
-its own outbox entry, so the workflow never sleeps and its history stays short. It continues as new only
-between activities.
+It is started or signaled through the command outbox (`runlane.db.commands`), and ends when nothing is due. A
+message that is due later has its own outbox entry, which starts the workflow again, so it never sleeps.
 """
 
 from dataclasses import dataclass

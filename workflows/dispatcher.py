@@ -259,7 +259,7 @@ class Dispatcher:
             self.changed = True
 
     async def stop(self) -> None:
-        """Cancel all batches, and wait up to `CANCEL_WAIT` until they have stopped and this is recorded.
+        """Cancel all batches, and wait up to `CANCEL_WAIT` for them to stop and for their end to be recorded.
 
         Their jobs are already cancelled in the database, so any results that they submitted are discarded.
         """

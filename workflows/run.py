@@ -246,10 +246,10 @@ class RunWorkflow:
         self._is_closed = RunStatus(self._status) in RUNS.terminal
 
     async def _open_shards(self, work: NextBatchesResult) -> None:
-        """Hand large steps over to child workflows (shards) when this workflow may start no more batches.
+        """Hand large steps over to child workflows (shards) once this workflow has reached its batch limit.
 
-        A step is handed over only after all its jobs exist. A shard ends when no job is due, so one that
-        started earlier would be restarted repeatedly.
+        A step is handed over only after all its jobs have been created. Before that, its shards would keep
+        running out of jobs, ending and being restarted.
         """
         if self._dispatcher.budget_left > 0:
             return

@@ -1,7 +1,7 @@
 """A child workflow (shard) that sends part of a large step's jobs to workers, on behalf of its run.
 
-A slow job delays only its own shard. Jobs waiting to be retried are left for a later shard, so shards need no
-timers.
+A shard ends once its batches have ended and it can start no more. It does not wait for jobs whose retry is
+due later; those are left for a later shard.
 """
 
 import asyncio

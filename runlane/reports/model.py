@@ -64,12 +64,13 @@ async def build_report(
 ) -> Report:
     """Report what a run observed, or else the current inventory of a target or of the workspace.
 
-    In a run's report, the attributes that have a stored history show the values that the run saw. Other
-    attributes, such as evidence and triage status, show their current values.
+    A run's report shows values as the run saw them where their history is stored. Fields without a history,
+    such as a finding's evidence and triage status, show their current values.
 
     Raises:
         NotFound: `run.not_found`, `target.not_found`.
-        Invalid: `report.scope` if both IDs are given; `report.too_large` instead of truncating.
+        Invalid: `report.scope` if both IDs are given; `report.too_large` if the report exceeds its size
+            limit.
     """
     if run_id is not None and target_id is not None:
         raise Invalid("A report covers either a run or a target. Specify only one.", code="report.scope")

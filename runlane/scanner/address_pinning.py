@@ -28,8 +28,8 @@ class EarlyOutcome:
 async def pin_address(job: ClaimedJob, adapter: Adapter, options: ToolOptions) -> ToolJob | EarlyOutcome:
     """Resolve a job's host and return the job with one IP address that it is allowed to scan.
 
-    Returns an `EarlyOutcome` instead if the tool should not start, for example because the address is
-    forbidden. A host that does not resolve completes with an empty result. Only a DNS timeout is retried.
+    If the tool should not start, this returns the job's outcome instead: skipped if the address is forbidden,
+    completed without records if the host does not resolve, or a retryable failure if DNS timed out.
     """
     if adapter.public_domains_only and job.target.get("kind") in (TargetKind.IP, TargetKind.CIDR):
         return EarlyOutcome(Outcome.COMPLETED, "The target is not a domain, so it has no subdomains.")

@@ -127,8 +127,8 @@ class ProbeBatch(ToolBatch):
     """A batch of jobs that one process of a built-in scanner (probe) runs.
 
     If the process crashes, its running jobs fail and a new process gets the rest. A process that completed
-    all its jobs is offered to the next batch of the same tool and run, because forking costs more than most
-    batches. It never sees the targets or secrets of another run.
+    all its jobs is reused for the next batch of the same tool, because forking takes longer than most
+    batches. Reuse is limited to one scan run, so that a process never sees another run's targets or secrets.
     """
 
     _tracker: ProbeTracker

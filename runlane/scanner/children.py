@@ -66,8 +66,9 @@ class _StderrBuffer(asyncio.Protocol):
 def _open_pipe(descriptor: int, mode: str) -> FileIO:
     """Wrap a pipe's file descriptor for an asyncio transport, in such a way that it is closed exactly once.
 
-    uvloop closes both the descriptor and the file. In between, another thread can get the same descriptor
-    number, and would lose its file or socket. asyncio's own loop closes only the file.
+    asyncio's own loop closes only the file object, but uvloop also closes the descriptor itself. Under uvloop
+    the file object must therefore leave the descriptor alone: a second close could hit an unrelated file that
+    another thread has just opened under the same number.
     """
     return FileIO(descriptor, mode, closefd=isinstance(asyncio.get_running_loop(), asyncio.BaseEventLoop))
 
@@ -271,7 +272,7 @@ class ChildProcess:
 
 @dataclass(slots=True)
 class _StartPacing:
-    """The time between the starts of interchangeable children."""
+    """The state with which `Launcher.wait_for_idle` spaces out the starts of processes for one reuse key."""
 
     interval_s: float
     last_start_at: float = -math.inf
@@ -322,11 +323,12 @@ class Launcher:
             pacing.released.set()
 
     async def wait_for_idle(self, key: Hashable, timeout_s: float) -> ChildProcess | None:
-        """Take a child that `keep_idle` stored under `key`, or return None if the caller should start one.
+        """Take an idle child process kept under `key`, or return None if the caller should start a new one.
 
-        Starts are spaced out, so that a burst of short batches shares a few children. The interval halves
-        with each start until a child is released, which delays a burst of long batches by less than twice
-        `START_INTERVAL_S`. A child with less than `timeout_s` left before its time limit is not returned.
+        If a process was started for `key` only just now, this waits briefly for one to become idle, so that a
+        burst of short batches shares a few processes. The wait halves with each new start, so a burst of long
+        batches is delayed by less than twice `START_INTERVAL_S`. Only a process that has at least `timeout_s`
+        left before its time limit is returned.
         """
         loop = asyncio.get_running_loop()
         pacing = self._get_pacing(key, loop.time())

@@ -1,9 +1,9 @@
-"""HTTP client for the worker API.
+"""The HTTP client with which a scan worker calls the API.
 
 Calls raise `Refused` or a subclass for permanent errors and `Unavailable` for transient ones. Every call is
 safe to retry: claims carry an idempotency key and results identify their attempt.
 
-This client uses aiohttp, which needs a fraction of httpx's CPU time for the two requests of each batch.
+It uses aiohttp, which needs far less CPU time per request than httpx.
 """
 
 import asyncio

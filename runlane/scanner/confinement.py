@@ -78,7 +78,7 @@ def apply_limits(limits: ResourceLimits) -> None:
 
 
 def replace_environment(environment: Mapping[str, str], mark: str) -> None:
-    """Replace all environment variables of this process, and set `RUNLANE_ATTEMPT` to `mark`."""
+    """Replace this process's environment, and label it as a scan tool with `RUNLANE_ATTEMPT=<mark>`."""
     os.environ.clear()
     os.environ.update(environment)
     set_mark(mark)

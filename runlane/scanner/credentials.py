@@ -1,7 +1,7 @@
-"""Storage and rotation of the worker's token.
+"""Storage and rotation of the token with which a scan worker authenticates.
 
-A new token is saved before its first use, and only that use invalidates the old one. The saved token is
-therefore valid whenever the worker crashes.
+A new token is saved before its first use, and only that use invalidates the old one. The token on disk is
+therefore always valid, even if the worker crashes during a rotation.
 """
 
 import asyncio

@@ -92,7 +92,9 @@ def _build_request(settings: ScanSettings, incarnation: str) -> JoinRequest:
 
 @contextmanager
 def lock_state_folder(folder: Path) -> Iterator[None]:
-    """Lock the state folder, because two workers sharing a credential would replace each other.
+    """Lock the folder that holds this scan worker's credential, so that no second worker can use it.
+
+    Two workers with the same credential would keep displacing each other at the API.
 
     Raises:
         Conflict: Another worker holds the lock.

@@ -200,10 +200,11 @@ class _RunningWorker:
                 await asyncio.wait([self.task])
 
     async def shut_down(self, timeout_s: float) -> None:
-        """Shut down gracefully, but wait at most `timeout_s`, because a stuck connection can block that.
+        """Shut the Temporal worker down gracefully, waiting at most `timeout_s` for a stuck connection.
 
-        The shutdown then continues in the background. If it were cancelled, the SDK would keep the worker
-        registered, and its client would send heartbeats and poll for commands until the process exits.
+        After the timeout, the shutdown is left to continue in the background. Cancelling it would leave the
+        worker registered in the Temporal SDK, which would keep sending heartbeats for it until the process
+        exits.
         """
         shutdown = asyncio.create_task(self.worker.shutdown())
         try:

@@ -261,9 +261,11 @@ class SharedProcessBatch(ProgramBatch):
                 self._on_finished()
 
     def _group_jobs(self) -> list[list[ToolJob]]:
-        """Group the jobs that can share one process: those with the same exclusions and host addresses.
+        """Divide the jobs into groups that can share one process, which requires the same scan exclusions.
 
-        Rate-limited jobs run alone, because a program could spend a combined rate on a single target.
+        A rate-limited job runs alone, because a program could spend a combined rate on a single target. If
+        the program uses the proxy, a job also runs alone if an earlier job has another IP address for the
+        same host.
         """
         groups: dict[tuple[str, ...], list[ToolJob]] = {}
         addresses: dict[str, str | None] = {}

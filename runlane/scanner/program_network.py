@@ -72,7 +72,8 @@ async def open_network(
 def _add_unscanned(job: ToolJob, outcome: ToolOutcome) -> ToolOutcome:
     """Add to a job's outcome the IP addresses of its host that were not scanned.
 
-    Services on those addresses are then not marked as closed.
+    This keeps the inventory from marking services on those addresses as closed because the job did not see
+    them.
     """
     note = f"Only {job.address} was scanned, not {', '.join(job.other_addresses[:_MAX_LISTED])}."
     return replace(

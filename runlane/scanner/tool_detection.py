@@ -44,9 +44,10 @@ class DetectedTools:
 
 
 async def detect_tools(slots: Mapping[str, int], launcher: Launcher, work_dir: Path) -> DetectedTools:
-    """Find and test the programs of each toolset (group of tools) in `slots`.
+    """Find and test the programs of each toolset (group of tools) that is a key of `slots`.
 
-    `work_dir` must be the folder that jobs use, because a confined program (a snap) may lack access to it.
+    The tests run in `work_dir`. Pass the folder that jobs use, so that they detect a sandboxed program, such
+    as a snap, that cannot access it.
     """
     detected = DetectedTools()
     for toolset, count in slots.items():

@@ -41,7 +41,8 @@ def resolve_tool(
 ) -> AvailableTool | UnavailableTool:
     """Decide how this host runs the tool of a claimed batch, or report why it cannot.
 
-    The tool description that the API sent is validated again here.
+    For a containerized tool, this validates the manifest that the API sent and checks that this host allows
+    its image.
     """
     if claimed.connector is not None:
         return _resolve_connector(containers, claimed)

@@ -172,8 +172,8 @@ class BatchTracker:
 class ProbeTracker(BatchTracker):
     """Tracks a batch's jobs, and infers which of them a built-in scanner's process is running.
 
-    The process runs its jobs in order, `parallelism` at a time. Only running jobs can time out or be failed
-    by a crash. Times are seconds on a monotonic clock.
+    The process runs its jobs in order, `parallelism` at a time. A timeout or crash affects only the jobs that
+    are running, not those still waiting. The `now` arguments are seconds on a monotonic clock.
     """
 
     def __init__(

@@ -1,9 +1,9 @@
 # ruff: noqa: S608  # SQL interpolates only constants; values are bound parameters.
-"""Precomputed inventory counts per target, and their totals per workspace.
+"""Precomputed summaries of each target (inventory counts and latest run), and their totals per workspace.
 
 Events only mark a summary as stale; a background task recounts it from the inventory. The result therefore
-does not depend on the order or repetition of events. A run can have 100,000 targets, so the event consumer
-only queues the run, and the task applies it to the summaries in chunks.
+does not depend on the order or repetition of events. Recording a run as the latest of each of its targets
+also happens in the background, in chunks, because a run can have 100,000 targets.
 """
 
 from collections.abc import Collection
@@ -88,7 +88,8 @@ ON CONFLICT (workspace_id, run_id) DO UPDATE SET after_id = excluded.after_id
 async def mark_stale(conn: Connection, affected: AffectedResources) -> None:
     """Mark the inventory summaries of the affected targets as needing a recount. Idempotent.
 
-    An affected asset marks its target. Affected runs are queued for `apply_queued_runs`.
+    For an affected asset, its target's summary is marked. Affected runs are queued, so that
+    `apply_queued_runs` records them in their targets' summaries.
     """
     if affected.targets or affected.assets:
         await conn.execute(_MARK_STALE, *_unzip(affected.targets), *_unzip(affected.assets))

@@ -11,9 +11,9 @@ from runlane.telemetry.trace_export import export_traces
 
 @asynccontextmanager
 async def open_telemetry(process: str, host: str, port: int) -> AsyncIterator[None]:
-    """Export traces if they are configured, and serve metrics and probes unless `port` is 0.
+    """Export traces if they are configured, and serve metrics and health probes unless `port` is 0.
 
-    Enter the block before creating any Temporal client.
+    Enter this context before creating any Temporal client, or that client's metrics are not recorded.
 
     Raises:
         Invalid: An `OTEL_*` variable is invalid.

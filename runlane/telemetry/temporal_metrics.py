@@ -69,11 +69,10 @@ _POLL_COUNTS: Final = {"temporal_long_request": 1, "temporal_long_request_failur
 
 @asynccontextmanager
 async def export_temporal_metrics() -> AsyncIterator[None]:
-    """Record the metrics of all Temporal clients that are created during the block.
+    """Record the metrics of all Temporal clients that are created during the `async with` block.
 
-    The process's readiness check also depends on these metrics, because they show whether a worker is still
-    asking Temporal for activities (polling). Whenever they count a successful poll of a task queue, or show
-    that the worker is too busy to poll, that queue's health check (`names.polling_check`) is renewed.
+    The metrics also drive the readiness check of each task queue (`names.polling_check`). That check passes
+    as long as they show that the worker polls the queue successfully or has no free activity slot.
     """
     buffer = MetricBuffer(BUFFER_SIZE, MetricBufferDurationFormat.SECONDS)
     Runtime.set_default(Runtime(telemetry=TelemetryConfig(metrics=buffer)), error_if_already_set=False)

@@ -73,10 +73,9 @@ class MalformedRecord(ValueError):
 
 
 def digest(*parts: str | int) -> bytes:
-    """Hash the values that identify a record to a 32-byte key that is short enough to index.
+    """Hash the values that identify a scan record to a 32-byte key that is short enough to index.
 
-    PostgreSQL's B-tree entries are limited to 2.7 kB, and scanned hosts control the length of URLs. The
-    values are separated by NUL, which sanitized text never contains.
+    The values themselves, such as URLs, could exceed PostgreSQL's limit of 2.7 kB per B-tree entry.
     """
     return hashlib.sha256("\x00".join(map(str, parts)).encode()).digest()
 

@@ -39,9 +39,10 @@ def line_spans(body: bytes) -> Iterator[tuple[int, int]]:
 
 
 def chunk_spans(body: bytes, start: int, end: int) -> Iterator[tuple[int, int]]:
-    """Yield the start and end offset of each chunk of records in a JSON array, given without its brackets.
+    """Split a JSON array of records into chunks of `RECORDS_PER_CHUNK`, yielding each one's start and end.
 
-    Uses constant memory. It only finds boundaries, so the caller must still validate each chunk.
+    `body[start:end]` is the array without its brackets, and the results are offsets into `body`. This only
+    finds boundaries, in constant memory, so the caller must still validate each chunk.
 
     Raises:
         ValueError: A comma is missing between two chunks.

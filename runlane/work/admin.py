@@ -168,9 +168,9 @@ async def _get_status(conn: Connection, workspace_id: UUID, item_id: UUID) -> Wo
 
 
 def _selector_args(workspace_id: UUID, selector: ItemSelector) -> tuple[object, ...]:
-    """Convert a work item filter to the query arguments $1 to $7.
+    """Return the query arguments $1 to $7: the workspace id, the filter's five fields and `CHUNK_SIZE`.
 
-    An empty filter raises `Invalid`, because it would match every item.
+    An empty filter raises `Invalid`, because it would match every work item.
     """
     if selector == ItemSelector():
         detail = "The filter is empty. Select work items by id, kind, lane or source."

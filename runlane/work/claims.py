@@ -6,10 +6,11 @@ items goes first, then the oldest item, so no workspace waits behind another's b
 lane (class of items), priority and workspace. One statement visits the queues from the highest priority down
 until it has enough items. It reads only the head of each queue and skips rows that other workers have locked.
 
-The same statement recovers leases whose grace period has passed. The item keeps its lease token, so a slow
-worker can still complete it. If `MAX_LOSSES` worker processes in a row let an item's lease expire, the item
-probably crashes them, so it is marked as failed (quarantined). A prefetched attempt counts only if its start
-was recorded; see `runlane.work.leases.record_start`.
+The same statement makes an item runnable again once its lease has been expired for longer than `GRACE`. A
+slow worker can still complete the item until it is claimed again. If `MAX_LOSSES` worker processes in a row
+let an item's lease expire, the item probably crashes them, so it is marked as failed (quarantined). An item
+that was claimed in advance may never have started, so its expiry counts only if
+`runlane.work.leases.record_start` was called.
 
 Source: work queue specification, "Lease-Based Claiming".
 """
@@ -220,8 +221,8 @@ async def _recover_or_claim(
 ) -> list[Record]:
     """Run the claim query once for one class of work items (lane).
 
-    If up to `max_recovered` expired leases are found, the query recovers and returns those items and claims
-    nothing. Otherwise it returns the newly claimed items.
+    If any leases have expired, the query recovers up to `max_recovered` of those items, returns them and
+    claims nothing. Otherwise, or if `max_recovered` is 0, it returns the newly claimed items.
     """
     limit = max(0, min(request.capacity[lane], MAX_CLAIM_SIZE))
     kinds, leases = list(request.leases), list(request.leases.values())

@@ -119,9 +119,10 @@ async def release_leases(conn: Connection, refs: Sequence[ClaimRef]) -> set[UUID
 
 
 async def expire_leases(conn: Connection, worker: str) -> int:
-    """End a worker's leases and their grace period, so that the next claim recovers the items.
+    """Expire a dead worker's leases at once, so that the next claim query makes its work items runnable.
 
-    The worker and its handler processes must be known to be dead. Returns the number of items. Idempotent.
+    The caller must be sure that the worker and its handler processes have exited. Returns the number of
+    items. Idempotent.
     """
     rows = await conn.fetch(_EXPIRE, worker, GRACE)
     if rows:
@@ -130,7 +131,10 @@ async def expire_leases(conn: Connection, worker: str) -> int:
 
 
 async def record_start(conn: Connection, ref: ClaimRef) -> None:
-    """Record that a prefetched item is about to start, so that losing its worker counts toward quarantine."""
+    """Record that a work item that was claimed in advance (prefetched) is about to start.
+
+    Only then does a crash of its worker count against the item, which fails after too many such crashes.
+    """
     await conn.execute(_RECORD_START, ref.workspace_id, ref.id, ref.token)
 
 

@@ -198,7 +198,7 @@ class ReportResult:
 
 @dataclass(frozen=True, slots=True)
 class ItemSelector:
-    """Conditions that select work items. None matches any value."""
+    """Conditions that select work items. A field that is None matches every item."""
 
     ids: tuple[UUID, ...] | None = None
     status: WorkStatus | None = None

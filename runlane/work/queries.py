@@ -276,5 +276,8 @@ ORDER BY kind
 
 
 async def find_unclaimed_kinds(conn: Connection, due_for: timedelta) -> list[str]:
-    """Return the kinds of work item that no worker seems to handle: some are long overdue, none running."""
+    """Return the kinds of work item that no worker seems to handle.
+
+    These kinds have an item that has been due for longer than `due_for`, and no running item.
+    """
     return await query.fetch_values(conn, _UNCLAIMED_KINDS, due_for)

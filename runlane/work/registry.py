@@ -62,9 +62,10 @@ def require_kind(kinds: Mapping[str, AnyKind], name: str) -> AnyKind:
 
 
 def validate_payload(kind: AnyKind, payload: object) -> str:
-    """Return a payload as JSON with sorted keys, so that equal payloads have equal text.
+    """Validate a work item's payload and return it as canonical JSON, with sorted keys.
 
-    An application's payload is checked against its JSON Schema. Its Python validators run with the handler.
+    For a kind that a user's application defines, only its JSON Schema is checked here. The application's own
+    Python validators run later, in the handler process.
 
     Raises:
         Invalid: `work.payload`, with the errors in `fields`.

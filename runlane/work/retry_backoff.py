@@ -12,9 +12,11 @@ MAX_DELAY: Final = timedelta(seconds=120)
 
 
 def retry_delay(failures: int, seed: str, min_delay: timedelta = timedelta(0)) -> timedelta:
-    """Return the delay after the n-th transient failure: 10 s, doubling up to 120 s, minus up to 20% jitter.
+    """Return the delay before retrying a work item that has failed `failures` times.
 
-    The jitter is determined by `seed`. Seeding with the item id spreads out items that failed together.
+    It is 10 s, doubling up to 120 s, minus up to 20% jitter, and at least `min_delay`, which is capped at
+    `MAX_REQUESTED_DELAY`. `seed` determines the jitter; include the item id to spread out items that failed
+    together.
     """
     jitter = random.Random(seed).uniform(0.8, 1.0)  # noqa: S311  # Not used for security.
     return max(

@@ -129,7 +129,7 @@ class ApiKeyRow:
 
 @dataclass(frozen=True, slots=True)
 class Principal:
-    """The authenticated caller of a request, an API key or a member, with its permissions."""
+    """The authenticated caller of a request, with its permissions. It is an API key or a workspace member."""
 
     id: UUID
     workspace_id: UUID | None
@@ -196,13 +196,14 @@ def check_pepper(pepper: str) -> bytes:
 
 
 async def create_key(conn: Connection, key: NewKey, pepper: bytes, actor: Actor | None = None) -> CreatedKey:
-    """Create a key in the caller's transaction. Not idempotent.
+    """Create an API key in the caller's transaction. Not idempotent.
 
     Raises:
-        Invalid: `key.name` if the name is reserved; `key.unknown_scope`; `key.network` if a network key has
-            other scopes.
+        Invalid: `key.name` if the name is reserved; `key.unknown_scope`; `key.network` if a key for an
+            internal network has no workspace or has scopes other than `worker:join`.
         NotFound: `network.not_found`.
-        Conflict: `key.too_many_recipients` if too many key names receive notifications.
+        Conflict: `key.too_many_recipients` if the workspace would have too many differently named keys that
+            receive notifications.
     """
     scopes = check_scopes(key.scopes, "key")
     if key.name.startswith(reserved := names.member_subject("")):  # It would share a member's inbox.

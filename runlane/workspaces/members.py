@@ -333,10 +333,8 @@ async def record_sign_in(conn: Connection, member: MemberRow, max_scopes: Collec
 async def bind_identity(conn: Connection, issuer: str, account: str, email: str) -> dict[str, MemberRow]:
     """Link a single sign-on account to the memberships and invitations of its verified email address.
 
-    Returns them by workspace name. Needs the `runlane_system` database role.
-
-    The memberships are bound to the provider's `account`, so that a later owner of the address does not
-    inherit them.
+    Returns them by workspace name. Those already linked to another account of the same `issuer` are left out,
+    so that a later owner of the address does not inherit them. Needs the `runlane_system` database role.
 
     Raises:
         Invalid: The email address is malformed (`member.email`).

@@ -104,7 +104,7 @@ class RestClient:
         return self.request("PUT", path, json=body, idempotent=True)
 
     def patch(self, path: str, body: Json) -> Json:
-        """Update a resource with If-Match, so that a concurrent change fails the request."""
+        """Read a resource's version, then update it with If-Match, which fails if it changed in between."""
         version = self.get(path)["version"]
         return self.request("PATCH", path, json=body, headers={"If-Match": f'"{version}"'})
 

@@ -1,10 +1,9 @@
 # ruff: noqa: S608  # SQL interpolates only constants; values are bound parameters.
 """Interruption of running jobs when a blackout window (a period without scanning) begins.
 
-This applies to windows with the `cancel` policy. The attempt ends as `released`, the worker kills the
-process, and the job is due again when the window ends. The attempt counts against none of the retry limits,
-so a nightly window cannot exhaust a job's retries. Results already submitted are kept. Other jobs of the
-batch continue, unless one process runs them all: then they are interrupted too and are due immediately.
+This applies to windows with the `cancel` policy. The worker kills the job's process, and the job is requeued
+for the end of the window without using up a retry. Results already submitted are kept. Other jobs in the same
+process are interrupted too, but may restart immediately.
 
 Lock order: windows, then runs, then jobs by id.
 """
@@ -90,11 +89,12 @@ async def find_workspaces(conn: Connection) -> list[UUID]:
 
 
 async def preempt_jobs(conn: Connection, workspace_id: UUID) -> int:
-    """Interrupt and requeue one chunk of the running jobs that a blackout window forbids.
+    """Interrupt and requeue up to `CHUNK_SIZE` running jobs that a blackout (no-scan) window forbids.
 
-    Jobs that share a process with them are requeued too. Returns the number of jobs, which is below
-    `CHUNK_SIZE` if none is left. Safe to retry and to run concurrently. Uses the indexes
-    `job_histories_open_by_workspace`, `dispatches_open` and `jobs_dispatched`.
+    Other jobs in the same processes are requeued too. Returns the total number of jobs requeued; call again
+    while it is at least `CHUNK_SIZE`. Safe to retry and to run concurrently.
+
+    Indexes: `job_histories_open_by_workspace`, `dispatches_open`, `jobs_dispatched`.
     """
     released = 0
     for window in await list_open_windows(conn, workspace_id, lock=True):

@@ -1,9 +1,9 @@
 # ruff: noqa: S608  # SQL interpolates only constants; values are bound parameters.
-"""Durable storage (staging) of the results that workers submit, until they are merged into the inventory.
+"""Storage (staging) of the results that scan workers submit, until they are added to the asset inventory.
 
-Each submission is a row of `job_results`. Small bodies are stored inline; large ones are first uploaded to
-a reserved key in the bucket. The upload URL signs the size, and the merge verifies the hash. An upload counts
-against the worker's quota until it is staged or expires, so a host cannot fill the bucket.
+Each submission is a row of `job_results`. A small result is stored in that row. For a large one, the worker
+first reserves a key in the bucket and uploads the result there. Each worker may have only a limited number
+and size of uploads that it has not submitted yet, so it cannot fill the bucket.
 """
 
 import hashlib
@@ -145,12 +145,14 @@ WHERE a.dispatch_id = $1 AND a.worker_id = $2 AND a.incarnation = $3 AND a.stage
 
 
 async def stage_results(conn: Connection, submission: ResultSubmission) -> StagingResult:
-    """Store a worker's results until they are merged, ignoring attempts that it no longer owns.
+    """Store the job results that a worker submitted, so that they can be added to the inventory later.
 
-    Idempotent. One statement makes all changes, so no transaction is needed.
+    Results of job attempts that the worker no longer owns are ignored. Idempotent. One statement makes all
+    changes, so no transaction is needed.
 
     Raises:
-        Invalid: `result.category`. Nothing is stored.
+        Invalid: `result.category` if the results are of another tool category than the jobs. Nothing is
+            stored.
     """
     members = submission.members
     owner = (submission.dispatch_id, submission.worker_id, submission.incarnation)
@@ -238,7 +240,7 @@ WHERE NOT EXISTS (SELECT FROM job_results r WHERE r.object_key = k)
 
 
 async def find_unreferenced_keys(conn: Connection, keys: Sequence[str]) -> list[str]:
-    """Return the object keys that no unmerged job result or screenshot refers to."""
+    """Return those of the bucket's `keys` that no stored job result or screenshot refers to."""
     return [row["k"] for row in await conn.fetch(_UNREFERENCED, keys)]
 
 
@@ -249,7 +251,8 @@ async def reserve_upload(conn: Connection, request: UploadRequest, new_key: str,
     reservation and returns the original key.
 
     Raises:
-        Unavailable: `upload.too_many`, if the worker has too many unstaged uploads.
+        Unavailable: `upload.too_many`, if the worker has too many uploads that it has not submitted as
+            results.
     """
     lock = select(workers.c.id).filter_by(id=request.worker_id).with_for_update(key_share=True)
     await query.execute(conn, lock)
@@ -296,10 +299,10 @@ async def find_expired_uploads(conn: Connection, after: UUID, limit: int) -> lis
 
 
 async def delete_expired_uploads(conn: Connection, upload_ids: Sequence[UUID]) -> list[str]:
-    """Delete expired upload reservations, and return the keys of their objects that nothing refers to.
+    """Delete expired reservations for uploading job results, and return the object keys that are now unused.
 
-    These include results that were uploaded again after they had been merged. The caller deletes the objects
-    from the bucket after committing. If it crashes first, a periodic maintenance task deletes them.
+    The caller deletes those objects from the bucket after committing. If it crashes first, a periodic
+    maintenance task deletes them.
     """
     statement = delete(uploads).where(query.any_of(uploads.c.id, upload_ids), _IS_EXPIRED)
     return await find_unreferenced_keys(

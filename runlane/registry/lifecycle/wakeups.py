@@ -39,5 +39,5 @@ async def nudge_firings_after_run(conn: Connection, run_id: UUID) -> None:
 
 
 async def nudge_firings(conn: Connection, schedule_id: UUID) -> None:
-    """Tell a schedule's workflows that are waiting for an earlier run that the schedule has changed."""
+    """Signal that a schedule has changed to its workflows that are waiting for an earlier run to end."""
     await conn.execute(_NUDGE_BY_SCHEDULE, schedule_id)

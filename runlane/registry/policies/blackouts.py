@@ -1,8 +1,8 @@
 # ruff: noqa: S608  # SQL interpolates only constants; values are bound parameters.
 """Blackout windows: periods in which a workspace, target, group, tag or internal network is not scanned.
 
-Dispatch and claiming move the `due_at` of covered jobs to the end of the window, so their workflow can sleep
-until then. Running jobs finish or are preempted; see `runlane.registry.jobs.preemption`.
+When a job that a window covers is about to be dispatched or claimed, it is postponed to the end of the window
+instead. Jobs that are already running finish or are interrupted; see `runlane.registry.jobs.preemption`.
 """
 
 from collections.abc import Sequence
@@ -223,9 +223,9 @@ async def list_open_windows(
 
 
 async def defer_step_jobs(conn: Connection, workspace_id: UUID, run_id: UUID, step_id: str) -> Sequence[str]:
-    """Postpone a step's jobs that fall under a current no-scan period, and return the reasons.
+    """Postpone a step's jobs that fall under a current no-scan period (blackout window) until it ends.
 
-    Index: `jobs_live`.
+    Returns a message for users about each window that is holding back jobs of the step. Index: `jobs_live`.
     """
     reasons = []
     for window in await list_open_windows(conn, workspace_id, lock=True):

@@ -174,10 +174,11 @@ async def lock_claim_capacity(conn: Connection, workspace_id: UUID, toolset: str
 
 
 async def lock_dispatch_capacity(conn: Connection, waiter: LimitWaiter) -> JobCapacity:
-    """Lock the applicable job limits and return how many more jobs a workflow may dispatch.
+    """Lock the applicable job limits and return how many more jobs the workflow `waiter` may dispatch.
 
-    Workflows that have waited longer or have a higher priority are woken and go first. A waiter that does
-    not respond is dropped, because its workflow may have ended.
+    Capacity goes first to waiting workflows that have a higher priority, or the same priority and a longer
+    wait, and those are signaled. A workflow that does not respond to the signal in time is removed from the
+    waiting list, because it may have ended.
     """
     locked = await conn.fetch(_LOCK, waiter.workspace_id, waiter.toolset)
     if not locked:
@@ -210,10 +211,10 @@ async def nudge_first_waiters(conn: Connection) -> int:
 
 
 async def nudge_waiters_if_closed(conn: Connection, dispatch_ids: Sequence[UUID]) -> int:
-    """Pass job limit capacity on to waiting workflows if any of these batches belongs to a finished step.
+    """Wake the first workflow waiting on each job limit, if any of these batches belongs to a finished step.
 
-    A finished step dispatches no more jobs, so the first workflow waiting on each limit is signaled. Returns
-    the number of signals.
+    A finished step starts no more jobs, so other workflows can use the capacity that its batches have freed.
+    Returns the number of signals queued.
     """
     rows = await conn.fetch(_FIRST_WAITERS_IF_CLOSED, list(dispatch_ids))
     return await commands.nudge_nowait(conn, [row["workflow_id"] for row in rows]) if rows else 0

@@ -84,9 +84,10 @@ async def get_shared_usage(conn: Connection, key: ShareKey, *, exclude: Collecti
 
 
 async def lock_shared_usage(conn: Connection, key: ShareKey, dispatch_id: UUID) -> SharedUsage:
-    """Return a workspace's usage of the shared scan workers, under a lock that serializes their claims.
+    """Return a workspace's usage of the scan workers that all workspaces share, for deciding on a claim.
 
-    The batch that is being claimed, `dispatch_id`, is not counted.
+    The batch being claimed, `dispatch_id`, is not counted. Takes a lock so that shared workers claim batches
+    of this group of tools one at a time.
     """
     await locks.lock(conn, names.shared_scan_queue(key.toolset))
     return await get_shared_usage(conn, key, exclude=[dispatch_id])

@@ -375,9 +375,9 @@ class RateCapacity:
     reservation: RateReservation | None = None
 
     def get_keys(self, job: Mapping[str, object] | Record) -> list[Hashable]:
-        """Return the ids of a job's target, network and workspace, which are the keys of its rate limits.
+        """Return the ids of a job's target, network and workspace, under which `rates` holds its rate limits.
 
-        If the platform has a per-target limit, this also starts tracking it for the job's target.
+        If the target has no entry in `rates` yet, the platform's per-target limit, if any, is added for it.
         """
         target_id = job["target_id"]
         if self.per_target is not None and target_id is not None:
@@ -420,10 +420,11 @@ async def get_capacity(
     *,
     count_unclaimed: bool,
 ) -> RateCapacity:
-    """Return the capacity that is left for a tool's jobs under a workspace's rate limits.
+    """Return the packets or requests per second that a workspace's rate limits still allow a tool's jobs.
 
-    If `step` is given, the result is for that step's jobs. With `count_unclaimed`, capacity is also set aside
-    for jobs that are dispatched but not yet claimed.
+    If `step` is given, the result allows for the minimum rate that its jobs need, and excludes limits that
+    are reserved for a step ahead of it. With `count_unclaimed`, jobs that are queued for workers but have not
+    started also count as using capacity.
     """
     capacity = RateCapacity(workspace_id, is_paced=tool_id in RATE_LIMITED_TOOLS)
     if step is not None:
@@ -499,9 +500,10 @@ async def allocate_shares(
 async def record_shares(
     conn: Connection, shares: Mapping[UUID, int | None], claimed: Sequence[tuple[UUID, int]]
 ) -> Mapping[UUID, int]:
-    """Store and return the scan rates granted to newly claimed jobs, given as `(job id, attempt)`.
+    """Store the scan rates in `shares` for the jobs that a worker has claimed, and return them by job id.
 
-    A retry returns the same rates.
+    `claimed` holds `(job id, attempt)` pairs. If the claim is repeated, the rates stored the first time are
+    returned.
     """
     ids, attempts = [job_id for job_id, _ in claimed], [attempt for _, attempt in claimed]
     granted = {job_id: share for job_id in ids if (share := shares.get(job_id)) is not None}

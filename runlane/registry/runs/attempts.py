@@ -55,9 +55,9 @@ class JobErrorRow:
 
 @dataclass(frozen=True, slots=True)
 class StoredResult:
-    """A job result that awaits merging, as NDJSON in the database or the bucket.
+    """The raw output that a worker submitted for a job, stored as NDJSON in the database or the bucket.
 
-    It may cover several jobs.
+    It may also contain lines of other jobs in the same batch; `line_prefix` identifies this job's.
     """
 
     attempt: int
@@ -109,10 +109,12 @@ async def list_errors(conn: Connection, workspace_id: UUID, job_id: UUID) -> lis
 async def get_stored_result(
     conn: Connection, workspace_id: UUID, job_id: UUID, attempt: int | None = None
 ) -> StoredResult:
-    """Return the unmerged result of a job attempt, by default of the latest attempt that has one.
+    """Return the raw result that a worker submitted for a job attempt, by default the latest that has one.
+
+    A result is deleted once it has been added to the inventory.
 
     Raises:
-        NotFound: `job.not_found`; `result.gone` if nothing was staged or the result was merged and deleted.
+        NotFound: `job.not_found`; `result.gone` if no result was submitted or it has been deleted.
     """
     await read_job(conn, workspace_id, job_id)
     body_job_id = func.coalesce(job_attempts.c.body_job_id, job_attempts.c.job_id).label("body_job_id")

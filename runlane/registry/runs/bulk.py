@@ -1,8 +1,9 @@
 # SQL interpolates only constants; values are bound parameters.
 """Bulk operations, which cancel all jobs that match a filter, one chunk per transaction.
 
-Jobs created after the operation's `as_of` are ignored. A cancelled job no longer matches, so no cursor is
-needed and any process can continue after a crash. Concurrent processes each lock a different operation.
+Jobs created after the operation began (`as_of`) are left alone. A cancelled job no longer matches the filter,
+so no cursor is needed and any process can continue after a crash. Concurrent processes each lock a different
+operation.
 """
 
 from dataclasses import asdict, dataclass
@@ -159,7 +160,7 @@ async def list_operations(conn: Connection, workspace_id: UUID, page: PageReques
 async def _process_chunk(conn: Connection, operation: OperationRow) -> OperationRow:
     """Cancel the next chunk of a bulk operation's jobs, and return the operation with its new progress.
 
-    The jobs are first read without locks, because their runs must be locked and signaled before them.
+    The jobs are first read without locks to find their runs, because the lock order is runs before jobs.
     """
     rows = await _find_jobs(conn, operation)
     is_done = len(rows) < cancel.CHUNK_SIZE

@@ -128,7 +128,9 @@ RETURNING jobs_total, jobs_failed
 async def cancel_run(
     conn: Connection, workspace_id: UUID, run_id: UUID, audit: AuditContext = _NO_ACTOR
 ) -> CancelResult:
-    """Cancel a run and its unfinished jobs, whose submitted results are then never merged. Idempotent.
+    """Cancel a run and its unfinished jobs. Idempotent.
+
+    Results that workers have already submitted for those jobs are not added to the inventory.
 
     Raises:
         NotFound: `run.not_found`.
@@ -225,9 +227,10 @@ async def cancel_job(
 async def cancel_jobs(
     conn: Connection, workspace_id: UUID, job_ids: list[UUID], audit: AuditContext, cause: str | None = None
 ) -> int:
-    """Cancel the pending or running jobs among `job_ids`, notify their workers and return their number.
+    """Cancel the pending or running jobs among `job_ids`, notify their workers and return the job count.
 
-    The caller must call `commands.nudge_runs` first, because runs are locked before jobs.
+    The caller must first call `commands.nudge_runs`, which locks the runs, because the lock order is runs
+    before jobs.
     """
     rows = await conn.fetch(_cancel_sql("FOR UPDATE"), audit.clean_reason, cause, workspace_id, job_ids)
     await _record_cancellations(conn, rows, audit, cause)
@@ -260,8 +263,7 @@ async def _cancel_first_chunk(
 ) -> tuple[list[Record], int]:
     """Cancel the first chunk of a run's or step's jobs, and create a bulk operation to cancel the rest.
 
-    Returns the rows of the jobs cancelled now, and the total number of jobs including the rest. The total
-    cannot grow while the run is locked.
+    Returns the rows of the jobs cancelled now, and the total number of jobs including the rest.
     """
     action, cause = (AuditAction.STEP_CANCEL, CAUSE_STEP) if step_id else (AuditAction.RUN_CANCEL, CAUSE_RUN)
     chunk = await conn.fetch(_FIRST_CHUNK, run.id, step_id, CHUNK_SIZE)

@@ -1,9 +1,10 @@
 # ruff: noqa: S608  # SQL interpolates only constants; values are bound parameters.
-"""The `project.run.*` and `target.scan.*` events derived from a run.
+"""The `project.run.*` and `target.scan.*` events, which report a run's start and end per project and target.
 
-Target events are emitted in chunks after the run starts and after it ends. A target's scan fails if any of
-its jobs failed or was skipped after an upstream failure. A target with a job that a user cancelled gets no
-final event. The events carry the cause `run`, so that users are not notified once per target.
+Target events are emitted in chunks in the background. A target's scan counts as failed if any of its jobs
+failed or was skipped because an earlier step failed. If a user cancelled one of its jobs, the target gets no
+end event. Target events have their `cause` set to `run`, which keeps users from being notified once per
+target.
 """
 
 from functools import cache
@@ -67,7 +68,10 @@ _RUN_PROJECT: Final = (
 async def emit_project_run_event(
     conn: Connection, run_id: UUID, verb: RunVerb, reason: str | None = None
 ) -> None:
-    """Emit the start or end of a run if it belongs to a project. A cancelled run is reported as failed."""
+    """Emit the `project.run.*` event for a run's start or end, if the run belongs to a project.
+
+    A cancelled run is reported as failed.
+    """
     leaves = EVENT_CATALOG.project.run
     for project_id, name, workspace_id, hops in await query.fetch_records(conn, _RUN_PROJECT, run_id=run_id):
         event = envelope(

@@ -126,10 +126,7 @@ async def list_exclusions(conn: Connection, workspace_id: UUID | None) -> list[E
 
 
 async def _end_covered_jobs(conn: Connection, exclusion_id: UUID, audit: AuditContext) -> dict[UUID, int]:
-    """Skip or cancel the jobs that a new scan exclusion forbids, and return their number by workspace.
-
-    Runs are locked before jobs.
-    """
+    """Skip or cancel the jobs that a new scan exclusion forbids, and return their number by workspace."""
     rows = await conn.fetch(_COVERED_JOBS, exclusion_id)
     if not rows:
         return {}

@@ -4,9 +4,9 @@
 This module loads the data, and `lifecycle.pending_reason` has the rules. Jobs in the same situation are
 grouped, so a run with 100,000 pending jobs yields a few rows.
 
-The queries use the `runlane_system` database role, because platform-wide pauses and shared workers belong to
-no workspace. Every statement therefore filters by workspace, and only counts are returned about other
-tenants.
+The queries must read platform-wide pauses and shared workers, so they use the `runlane_system` database role,
+which bypasses row-level security. Each statement must therefore filter by workspace itself, and may reveal
+only counts about other workspaces.
 """
 
 from collections.abc import Mapping, Sequence

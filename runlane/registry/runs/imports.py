@@ -81,7 +81,7 @@ class StartedImport:
 class ImportSummary:
     """The status of a scan file import, and the counts of the records processed so far.
 
-    `read` is the sum of `merged`, `duplicate` and `rejected`.
+    Each record that was `read` counts as `merged` (written to the inventory), `duplicate` or `rejected`.
     """
 
     run_id: UUID
@@ -232,9 +232,10 @@ def _at_address(entry: ScanEntry) -> ScanEntry:
 def _plan_jobs(
     request: ScanImport, entries: Sequence[ScanEntry], target_ids: Mapping[str, UUID]
 ) -> list[_Job]:
-    """Group an imported file's entries into jobs: one per tool category for each host or target.
+    """Group an imported file's records into jobs: one per host and category, such as ports or findings.
 
-    An additional first job holds only the counts of rejected records.
+    Subdomain records are grouped by target instead of by host. The first job in the result has no records; it
+    carries the counts of the rejected ones.
     """
     rejected = request.file.rejected
     reason = (

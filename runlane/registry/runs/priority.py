@@ -23,7 +23,7 @@ from runlane.registry.runs.lookups import is_step, lock_run, lock_step, read_job
 
 @dataclass(frozen=True, slots=True)
 class PriorityChange:
-    """The result of a priority change: the number of `jobs` affected, of which `moved` were pending."""
+    """The result of a priority change: `jobs` counts the changed jobs, `moved` those that were pending."""
 
     run_id: UUID
     jobs: int

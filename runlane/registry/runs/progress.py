@@ -59,8 +59,8 @@ class TimeEstimate:
 def estimate_step(step: StepSnapshot, as_of: datetime, blocked_by: str | None = None) -> TimeEstimate:
     """Estimate a step's remaining time from the rate at which its jobs have finished recently.
 
-    If few finished recently, the average rate since the step started is used, unless `blocked_by` gives a
-    reason why the step is stalled. The estimate is then unknown.
+    If too few finished recently, the estimate uses the average rate since the step started. If in that case
+    `blocked_by` gives a reason why the step is stalled, the remaining time is reported as unknown instead.
     """
     if step.status in STEPS.terminal:
         return TimeEstimate(left_s=0.0)

@@ -1,5 +1,5 @@
 # ruff: noqa: S608  # SQL interpolates only constants; values are bound parameters.
-"""Read-only queries for runs, jobs and workers. Each filters by workspace in addition to row security."""
+"""Read-only queries for a workspace's runs, jobs and scan workers."""
 
 from collections.abc import Sequence
 from dataclasses import asdict, dataclass, field

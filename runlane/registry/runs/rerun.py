@@ -1,10 +1,10 @@
 # ruff: noqa: S608  # SQL interpolates only constants; values are bound parameters.
-"""Reruns of jobs and runs, and repeated merges of stored results.
+"""Reruns of jobs and runs, and retries of a failed merge (adding a job's result to the inventory).
 
 A finished job is never reopened; a rerun creates a copy of it. The copy belongs to the same run if the job's
 step is still running, and otherwise to a new run. When a whole run is rerun, its first steps scan the same
-things as before, and later steps use the current inventory. To repeat a failed merge, the copy is created
-with the stored result already attached, so nothing is scanned.
+things as before, and later steps use the current inventory. To retry a merge, the copy is created with the
+stored result already attached, so nothing is scanned.
 
 Source: job registry specification, "When something goes wrong".
 """
@@ -119,9 +119,10 @@ async def rerun_job(
 ) -> RerunResult:
     """Run a finished job again, as a copy with a fresh retry budget.
 
-    If an earlier copy is still unfinished in the same step, that copy is returned instead. If the copy needs
-    a new run, `follow` adds the dependent steps to that run, and `merge_only` skips the checks that matter
-    only for scanning.
+    If the job's step is still running, the copy joins it, unless an earlier copy is unfinished there, which
+    is then returned instead. Otherwise the copy gets a new run, to which `follow` adds the steps that depend
+    on the job's step. Set `merge_only` if the copy will reuse a stored result instead of scanning; the checks
+    that only a scan needs are then skipped.
 
     Raises:
         NotFound: `job.not_found`.
@@ -261,7 +262,7 @@ WHERE r.id = $1 AND NOT EXISTS (
 
 
 async def remerge_job(conn: Connection, workspace_id: UUID, job_id: UUID, audit: AuditContext) -> RerunResult:
-    """Merge the stored result of a job whose merge failed, as a new job and without scanning again.
+    """Retry adding a job's stored result to the inventory (merging it), as a new job that scans nothing.
 
     Raises:
         NotFound: `job.not_found`.

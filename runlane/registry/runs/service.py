@@ -139,9 +139,10 @@ FOR SHARE OF h FOR NO KEY UPDATE OF s
 async def adopt_run(conn: Connection, run_id: UUID, owner: RunOwner) -> RunState:
     """Make a workflow execution the owner of a run, start the run if it is new, and return its state.
 
-    The batches of an earlier execution are closed: their pending jobs are requeued, and batches with jobs in
-    progress are returned in `orphans`. Only `owner` can dispatch jobs afterwards, which fences off
-    transactions that the earlier execution left running. Safe to repeat until the first dispatch.
+    From then on only `owner` can dispatch the run's jobs, even if an earlier execution still has a
+    transaction under way. Jobs that an earlier execution dispatched but no worker claimed are requeued, and
+    its batches with jobs in progress are returned in `orphans`. Safe to repeat until `owner` first dispatches
+    jobs.
 
     Raises:
         NotFound: `run.not_found`.

@@ -173,9 +173,10 @@ async def start_run(conn: Connection, request: StartRun) -> StartedRun:
 async def write_run(conn: Connection, request: StartRun, *, merge_only: bool = False) -> UUID:
     """Store a new run without starting its steps, and return its id.
 
-    The options of its steps' config profiles are copied into it. Raises the same errors as `start_run`. A
-    `merge_only` run only merges stored results and scans nothing, so its secrets, its rate limits and the
-    limit on unfinished runs are not checked.
+    If a step names a config profile (a saved set of tool options), those options are copied into the run.
+    Raises the same errors as `start_run`. Set `merge_only` for a run that scans nothing and only adds stored
+    results to the inventory; profiles, secrets, rate limits and the limit on unfinished runs are then
+    ignored.
     """
     if not merge_only:
         await check_open_run_limit(conn, request.workspace_id)

@@ -1,8 +1,8 @@
-"""Internal networks: address ranges that only workers bound to the network can scan.
+"""Internal networks: address ranges that only the scan workers assigned to the network can scan.
 
 Two networks may have the same CIDRs, because different sites reuse private ranges. Code that adds a reference
-to a network first pins it (FOR KEY SHARE), so it cannot be deleted until that transaction ends. Functions
-that take a network's id or name raise `network.not_found`.
+to a network first locks it (FOR KEY SHARE), so it cannot be deleted until that transaction ends. Functions
+that take a network's id or name raise `network.not_found` if it does not exist.
 """
 
 from collections.abc import Sequence

@@ -28,10 +28,10 @@ class TargetSelection:
 
 @dataclass(frozen=True, slots=True)
 class TargetSource:
-    """A SQL query that selects the `target_id` of each target of a run.
+    """A SQL subquery that selects the `target_id` of each chosen target, with its parameter values.
 
-    Its parameter `$1` is the workspace id, and `values` holds the parameters from `$3` on. `cte` is an
-    optional common table expression that the query depends on.
+    The enclosing statement must pass the workspace id as `$1`, a value of its own as `$2`, and `values` from
+    `$3` on. If `cte` is set, it must also define that query as the common table expression `dequeued`.
     """
 
     query: str

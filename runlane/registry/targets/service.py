@@ -304,10 +304,10 @@ FOR UPDATE NOWAIT
 async def move_target(
     conn: Connection, workspace_id: UUID, target_id: UUID, network: str | None, audit: AuditContext
 ) -> TargetRow:
-    """Move a target into the network with this name or id, or out of its network for None. Idempotent.
+    """Move a target into the internal network with this name or id, or out of any if None. Idempotent.
 
-    Pending jobs are dispatched again, to the workers of the new network. The inventory stays with the target;
-    later scans close the records that they no longer see.
+    Its pending jobs are dispatched again, to the workers of the new network. Its assets, services and
+    findings are kept; later scans update them as usual.
 
     Raises:
         NotFound: `target.not_found`, `network.not_found`.

@@ -69,9 +69,9 @@ def short_digest(digest: str) -> str:
 
 
 class ContainerSlots:
-    """A semaphore that limits concurrent containers.
+    """A semaphore that limits the number of concurrent containers.
 
-    Each holds a slot from before its creation until after its removal.
+    A container holds a slot from before its creation until after its removal.
     """
 
     def __init__(self, max_concurrent: int) -> None:

@@ -1,7 +1,8 @@
 """Execution of one job attempt in its own container.
 
-A background task owns each container, so it is removed even if the caller is cancelled. It holds its slot
-until then. A missing image rejects the job without using up a retry; jobs never wait for a pull.
+A background task owns each container, so the container is removed even if the caller is cancelled. Until then
+it counts against the worker's limit of concurrent containers. A job never waits for an image to be pulled: if
+the image is missing, the worker rejects the job, which does not use up a retry.
 """
 
 import asyncio

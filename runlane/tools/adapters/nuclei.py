@@ -102,9 +102,10 @@ def scan(job: ToolJob, options: ToolOptions, context: ToolContext) -> tuple[Comm
 
 
 def _skips_tcp(options: ToolOptions) -> bool:
-    """Return whether to skip TCP templates, which is necessary if any port or network is excluded.
+    """Return whether to skip nuclei's TCP templates, which is necessary if any port or network is excluded.
 
-    These templates choose their own ports, and nuclei opens their TLS connections without the proxy.
+    These templates could reach an excluded address: they choose their own ports, and their TLS connections
+    bypass the proxy that enforces exclusions.
     """
     denied = parse_denied(options.deny)
     return bool(denied.ports or denied.networks)

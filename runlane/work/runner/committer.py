@@ -50,8 +50,8 @@ class Committer:
     def is_needed(self, message: SuccessMessage) -> bool:
         """Return whether a handler's result must be committed in its own transaction instead of in a batch.
 
-        That is the case if it requests database writes, events, or work items of a kind that this worker
-        lacks.
+        That is the case if the handler requested database writes or events, or enqueued work items of a kind
+        that this worker does not run.
         """
         has_other_kinds = any(spec.kind not in self.kinds for spec in message.follow_ups)
         return bool(message.writes or message.events or has_other_kinds)

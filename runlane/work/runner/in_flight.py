@@ -59,10 +59,10 @@ class InFlightItem:
 
     @property
     def needs_start_record(self) -> bool:
-        """Whether the item's start must be written to the database first.
+        """Whether the worker must record in the database that this item is starting, before it runs the item.
 
-        First attempts skip this write, which would cost more than prefetching saves. An item that crashes
-        workers may therefore crash one more before it is quarantined.
+        For an item that was claimed in advance (prefetched), a worker crash counts against the item only if
+        its start was recorded. First attempts skip the write for speed, so one crash may go uncounted.
         """
         return self.is_prefetched and self.claimed.attempt > 1
 
@@ -86,8 +86,8 @@ class InFlightItem:
     def adopt_claim(self, claimed: ClaimedItem) -> bool:
         """Let a running handler continue when this worker claims its item again after the lease expired.
 
-        Returns False if it cannot continue, because it is being stopped, has been recorded as failed, or
-        another worker claimed the item in between.
+        Returns False if the handler cannot continue: it is being stopped, its attempt has been recorded as
+        failed, or another worker claimed the item in between.
         """
         if self.is_stopped or claimed.attempt != self.claimed.attempt + 1:
             return False

@@ -87,9 +87,9 @@ class LeaseRenewer:
     async def extend(self, item: InFlightItem, duration: timedelta) -> bool:
         """Extend one work item's lease, and return whether its handler should keep working.
 
-        The result is False only if the item's result is certain to be rejected, and not merely because the
-        database is unreachable. A handler may return early on False, and if that result were accepted,
-        unfinished work would count as done.
+        Returns False only if this worker is certain that the item's result will be rejected. An unreachable
+        database is not enough: the handler might stop early, and its unfinished work could then be accepted
+        as done.
         """
         try:
             async with self._lock:

@@ -118,10 +118,11 @@ class HandlerProcess(asyncio.SubprocessProtocol):
     async def start(
         cls, program: Program, limits: ProcessLimits, lock_fd: int | None = None
     ) -> "HandlerProcess":
-        """Start a process and wait until it has imported its handlers.
+        """Start a handler process and wait until it has imported its handlers.
 
-        It does not inherit the `RUNLANE_*` variables, which contain addresses and secrets. It keeps
-        the descriptor `lock_fd` open until it exits.
+        It inherits no `RUNLANE_*` variable except `RUNLANE_CA_FILE`, because they contain addresses and
+        secrets. It does inherit `lock_fd`, the worker's lock file, so that other workers do not take this one
+        for dead while the process lives.
 
         Raises:
             Unavailable: The process cannot be created, fails, or is not ready in time (`work.child`).
@@ -189,10 +190,10 @@ class HandlerProcess(asyncio.SubprocessProtocol):
         return self._killing is not None
 
     def submit(self, batch: Sequence[Submission], on_recalled: Callable[[int], None]) -> None:
-        """Send a batch of different work items to the process, which runs them one after another.
+        """Send a batch of work items to the handler process, which runs them one after another.
 
-        The previous batch must have ended. If attempts at the end of the batch are withdrawn before they
-        start, `on_recalled` is called with their number.
+        The previous batch must have ended, and no item may appear twice. If the last items of the batch are
+        taken back before they start (see `recall`), `on_recalled` is called with their number.
         """
         self._batch, self._on_recalled = deque(batch), on_recalled
         self._output.begin_batch([each.tags for each in batch])

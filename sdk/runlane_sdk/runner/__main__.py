@@ -1,8 +1,8 @@
 """The watchdog that forks a handler process, and kills it and its descendants if the queue worker exits.
 
-It also does so when the worker closes its pipe. The watchdog is a separate process because a handler can hold
-the GIL indefinitely. It forks before importing anything large. Only on Linux can it find descendants whose
-parents have exited; elsewhere the worker can only kill the process group.
+It detects the exit when the worker's pipe to its stdin closes. The watchdog is a separate process, not a
+thread, because a handler can hold the GIL indefinitely. Only on Linux can it find descendants whose parents
+have exited; elsewhere the worker can only kill the process group.
 """
 
 import ctypes
