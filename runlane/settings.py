@@ -587,7 +587,7 @@ class Settings(BaseSettings):
 
     @property
     def sweep_config(self) -> SweepConfig:
-        """The maintenance settings: retention periods, worker poll timeout and work item priority aging."""
+        """The settings for periodic maintenance, such as how long data is kept before it is deleted."""
         return SweepConfig(
             self.retention,
             self.worker_poll_timeout_s,

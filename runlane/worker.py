@@ -74,10 +74,10 @@ async def connect_temporal(settings: Settings) -> Client:
 
 
 async def connect_database(settings: Settings, name: str, planner: Mapping[str, str] | None = None) -> Pool:
-    """Open a connection pool for the `runlane_system` database role, retrying indefinitely.
+    """Open a connection pool for the privileged `runlane_system` database role, retrying until it succeeds.
 
-    `planner` holds PostgreSQL query planner settings to apply to each connection. A pooler such as PgBouncer
-    would not keep them, so if they are given, the pool connects to PostgreSQL directly.
+    `planner` holds PostgreSQL query planner settings to apply to each connection. If it is given, the pool
+    connects to PostgreSQL directly, because a pooler such as PgBouncer would lose session settings.
     """
     url = settings.session_database_url if planner else settings.database_system_url
     return await _retry_forever(
@@ -122,9 +122,10 @@ async def run_core(settings: Settings, stop: asyncio.Event) -> None:
 
 
 async def maintain_schedules(settings: Settings) -> None:
-    """Create or update the Temporal schedules for periodic maintenance, then keep restoring lost schedules.
+    """Set up the Temporal schedules for maintenance, then keep repairing them and users' scan schedules.
 
-    This runs in the worker process instead of on a schedule, because Temporal could lose that schedule too.
+    This is a loop in the worker process instead of a scheduled workflow, so that it still runs if Temporal
+    loses its schedules.
     """
     client = await connect_temporal(settings)
     await _retry_forever("temporal", lambda: ensure_schedules(client))

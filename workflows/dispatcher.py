@@ -51,9 +51,10 @@ class RunningBatch:
 
 @dataclass
 class RunIdentity:
-    """The scan run that a workflow starts batches for.
+    """The ids of the scan run whose jobs a workflow sends to workers.
 
-    `owner` is the Temporal run id of the scan run's top-level workflow.
+    `run_id` is Runlane's id of the scan run. `owner` is Temporal's id of the top-level workflow execution
+    that controls it.
     """
 
     run_id: str
@@ -64,7 +65,8 @@ class RunIdentity:
 class Dispatcher:
     """The part of a workflow that starts batches of jobs as activities and records their results.
 
-    Setting the attribute `changed` makes `wait` return.
+    The workflow calls `dispatch` and `wait` in a loop. It sets `changed` to end the wait early, for example
+    when a signal arrives.
     """
 
     def __init__(self, run: RunIdentity, limits: DispatchLimits) -> None:
@@ -93,9 +95,9 @@ class Dispatcher:
         return not self._running and not self._ended and not self._finalizing
 
     async def dispatch(self, step_ids: Sequence[str]) -> NextBatchesResult:
-        """Start as many batches of these steps' jobs as this workflow's limits allow.
+        """Start as many batches of these steps' jobs as this workflow's limits allow, each as an activity.
 
-        Returns the new batches and the work that is still waiting in each step.
+        Returns the new batches and, for each step, whether more jobs are waiting and when the next is due.
         """
         self.changed = False
         self._ended_since_dispatch = 0
@@ -175,7 +177,10 @@ class Dispatcher:
             self.changed = True
 
     def abandon(self, dispatch_ids: Sequence[str], ending: BatchEnding) -> None:
-        """Cancel these batches' activities and record their jobs' outcomes without waiting for workers."""
+        """Cancel the activities of these job batches, without waiting for their workers to respond.
+
+        The batches are queued to be recorded in the database as having ended in the way that `ending` gives.
+        """
         for dispatch_id in dispatch_ids:
             running = self._running.pop(dispatch_id, None)
             if running is not None:
@@ -183,7 +188,7 @@ class Dispatcher:
             self._ended.append(EndedBatch(dispatch_id, ending))
 
     def finalize_partial(self, dispatch_ids: Sequence[str]) -> None:
-        """Merge into the inventory the results that still-running batches of jobs have submitted so far."""
+        """Queue these still-running job batches to have their results so far added to the inventory."""
         running = [dispatch_id for dispatch_id in dispatch_ids if dispatch_id in self._running]
         self._ended += [EndedBatch(dispatch_id, BatchEnding.RUNNING) for dispatch_id in running]
 
@@ -246,7 +251,10 @@ class Dispatcher:
         self.changed = True
 
     async def wait(self, work: Sequence[StepBacklog]) -> None:
-        """Wait until the attribute `changed` is set, or until a waiting job of the steps in `work` is due."""
+        """Wait until there may be more to do, such as after a batch ends or a job becomes due.
+
+        `work` says when each step's next job is due. Other code ends the wait by setting `self.changed`.
+        """
         delays = [item.next_due_s for item in work if item.next_due_s is not None]
         if self.is_idle and self.budget_left > 0 and any(item.has_more for item in work):
             delays.append(LOCKED_RECHECK_S)
@@ -282,9 +290,9 @@ def _cancel_and_detach(running: RunningBatch) -> None:
 
 
 def _classify_ending(handle: workflow.ActivityHandle[RawValue]) -> BatchEnding:
-    """Classify how a batch activity ended.
+    """Classify how the activity for a batch of jobs ended, such as normally or with its worker lost.
 
-    This affects only jobs for which the worker submitted no outcome.
+    The result decides what happens to those jobs for which the worker submitted no outcome.
     """
     if handle.cancelled():
         return BatchEnding.CANCELLED

@@ -246,10 +246,11 @@ class RunWorkflow:
         self._is_closed = RunStatus(self._status) in RUNS.terminal
 
     async def _open_shards(self, work: NextBatchesResult) -> None:
-        """Hand large steps over to child workflows (shards) once this workflow has reached its batch limit.
+        """Start child workflows (shards) to send the remaining jobs of large steps to workers.
 
-        A step is handed over only after all its jobs have been created. Before that, its shards would keep
-        running out of jobs, ending and being restarted.
+        This happens once this workflow has started its maximum number of batches, which keeps its history
+        small. A step is handed over only after all its jobs have been created; otherwise its child workflows
+        would keep running out of jobs, ending and being restarted.
         """
         if self._dispatcher.budget_left > 0:
             return

@@ -47,7 +47,10 @@ class StepShard:
 
     @workflow.run
     async def run(self, request: ShardInput) -> ShardResult:
-        """Start batches until this workflow's limit is reached or no job is due, then wait for them."""
+        """Send a step's jobs to workers in batches, and wait for those batches to end.
+
+        No more batches are started once this workflow has started its maximum number or no job is due.
+        """
         self._finalizer = asyncio.create_task(self._dispatcher.finalize_forever())
         while not await self._iterate():
             pass
@@ -62,7 +65,10 @@ class StepShard:
         self._dispatcher.changed = True
 
     async def _iterate(self) -> bool:
-        """Dispatch batches once and wait for a change. Return whether this child workflow is finished."""
+        """Start the job batches that are due, then wait for a batch to end or a signal to arrive.
+
+        Returns True, without waiting, if this child workflow has nothing more to do.
+        """
         if self._nudged:
             await self._resync()
         work = await self._dispatcher.dispatch([self._request.step_id])

@@ -74,9 +74,10 @@ async def start_deliveries(client: Client, workflow_id: str, workspace_id: str) 
 
 
 async def request_poll(client: Client, lane: str, queue: str) -> None:
-    """Make the queue worker that serves the task queue `queue` claim work items of one class (`lane`).
+    """Ask Temporal to run the activity in which a queue worker claims work items of one class (`lane`).
 
-    This signals the workflow for that class, and starts the workflow if necessary.
+    `queue` is that worker's own Temporal task queue. The request is a signal to the class's workflow, which
+    is started if necessary.
     """
     await client.start_workflow(
         WorkLane.run,

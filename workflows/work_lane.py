@@ -38,10 +38,11 @@ NO_RETRY: Final = RetryPolicy(maximum_attempts=1)
 
 @dataclass
 class WorkLaneInput:
-    """The input of the workflow that tells queue workers to claim the items of one lane (capacity class).
+    """The input of the workflow that tells queue workers to claim work items of one class (`lane`).
 
-    It holds the task queues of the workers that asked to claim, and the maximum number of `poll` activities
-    that one execution may start.
+    `queues` holds the Temporal task queues of the workers that have asked for items. The workflow runs a
+    `poll` activity on each, in which the worker claims them. One execution starts at most `max_polls` of
+    these.
     """
 
     lane: str

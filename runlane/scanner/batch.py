@@ -127,8 +127,9 @@ class ProbeBatch(ToolBatch):
     """A batch of jobs that one process of a built-in scanner (probe) runs.
 
     If the process crashes, its running jobs fail and a new process gets the rest. A process that completed
-    all its jobs is reused for the next batch of the same tool, because forking takes longer than most
-    batches. Reuse is limited to one scan run, so that a process never sees another run's targets or secrets.
+    all its jobs is reused for the next batch of the same tool, because starting a process takes longer than
+    running most batches. Reuse is limited to one scan run, so that a process never sees another run's targets
+    or secrets.
     """
 
     _tracker: ProbeTracker

@@ -89,7 +89,11 @@ class _ChildPipes:
 
     @classmethod
     async def open(cls) -> tuple["_ChildPipes", tuple[int, int, int]]:
-        """Create the pipes. Also returns the child's descriptors, which the caller must close."""
+        """Create the stdin, stdout and stderr pipes for a child process.
+
+        Returns this process's ends of the pipes, and the file descriptors of the child's ends, which the
+        caller must close.
+        """
         loop = asyncio.get_running_loop()
         (child_stdin, stdin), (stdout, child_stdout), (stderr, child_stderr) = (os.pipe() for _ in range(3))
         reader = asyncio.StreamReader()
@@ -170,10 +174,10 @@ class ExitInfo:
 def call_periodically(
     callback: Callable[[bool], None], interval_s: float = CHECK_INTERVAL_S
 ) -> Iterator[None]:
-    """Call `callback(was_paused)` at a fixed interval for the duration of the block.
+    """Call `callback(was_paused)` every `interval_s` seconds until the `with` block ends.
 
-    `was_paused` is true if the call is a whole interval late. The worker itself was then stalled, and a child
-    that seems silent may have output waiting to be read.
+    `was_paused` is true if the call is more than one interval late, which means that this process was
+    stalled. A callback that watches a child process should then not take the lack of output for a hang.
     """
     loop = asyncio.get_running_loop()
     timer: asyncio.TimerHandle
@@ -272,7 +276,11 @@ class ChildProcess:
 
 @dataclass(slots=True)
 class _StartPacing:
-    """The state with which `Launcher.wait_for_idle` spaces out the starts of processes for one reuse key."""
+    """The timing of the latest process start for one kind of reusable child process.
+
+    `Launcher.wait_for_idle` uses it to decide how long to wait for an idle process before allowing another
+    start.
+    """
 
     interval_s: float
     last_start_at: float = -math.inf
@@ -325,10 +333,11 @@ class Launcher:
     async def wait_for_idle(self, key: Hashable, timeout_s: float) -> ChildProcess | None:
         """Take an idle child process kept under `key`, or return None if the caller should start a new one.
 
-        If a process was started for `key` only just now, this waits briefly for one to become idle, so that a
-        burst of short batches shares a few processes. The wait halves with each new start, so a burst of long
-        batches is delayed by less than twice `START_INTERVAL_S`. Only a process that has at least `timeout_s`
-        left before its time limit is returned.
+        Only a process that has at least `timeout_s` left before its time limit is returned.
+
+        If a process for `key` has only just been started, this waits briefly for one to become idle, so that
+        a burst of short job batches shares a few processes. The wait halves with each new start, so the total
+        delay stays below twice `START_INTERVAL_S`.
         """
         loop = asyncio.get_running_loop()
         pacing = self._get_pacing(key, loop.time())

@@ -44,7 +44,7 @@ class ResourceLimits:
 
 
 def enter_own_session(launcher_pid: int, name: str) -> None:
-    """Start a new session and process group, and have the kernel kill this process if its parent dies."""
+    """Call `setsid`, and on Linux set this process's name and have it killed if its parent dies."""
     os.setsid()
     if _IS_LINUX:
         _LIBC.prctl(_PR_SET_PDEATHSIG, signal.SIGKILL, 0, 0, 0)

@@ -44,7 +44,10 @@ class ControlChannel:
     """Restarts polling for the given toolsets."""
 
     async def follow_stream(self) -> None:
-        """Handle the API's control messages. The open stream also shows that this worker is online."""
+        """Receive and handle the API's control messages, such as job cancellations, reconnecting as needed.
+
+        The API also takes the open connection as a sign that this worker is online.
+        """
         backoff = new_backoff(_MAX_RECONNECT_DELAY)
         while True:
             try:

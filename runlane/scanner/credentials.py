@@ -74,9 +74,10 @@ class TokenRotator:
     _lock: asyncio.Lock = field(default_factory=asyncio.Lock)
 
     async def rotate(self) -> None:
-        """Request, save and switch to a new token. After a transient error the next heartbeat retries.
+        """Request a new authentication token for this worker, save it and switch to it.
 
-        Calls are serialized because only the most recently issued token is valid.
+        A transient error is only logged, because the next heartbeat calls this again. Calls are serialized,
+        because only the most recently issued token is valid.
 
         Raises:
             Refused: The worker was replaced or revoked.

@@ -147,10 +147,10 @@ def encode_mark(mark: str) -> bytes:
 
 
 class ProbeArgv:
-    """A builder of the command line that is shown to users for a job of a built-in scanner.
+    """Builds the description of a built-in scanner's job that users see in place of a command line.
 
-    It consists of the scanner's module and the job's input line. Piping that line to `python -m <module>`
-    repeats the job.
+    It consists of the scanner's Python module and the job's JSON input line, with long values abbreviated.
+    Users can repeat the job by piping such a line to `python -m <module>`.
     """
 
     def __init__(self, probe: str, options: Mapping[str, object]) -> None:

@@ -116,10 +116,7 @@ class QueuePoller:
     _renewals: dict[str, asyncio.Event] = field(default_factory=lambda: defaultdict(asyncio.Event))
 
     def renew(self, toolsets: Sequence[str]) -> None:
-        """Restart polling on a new connection for these groups of tools.
-
-        Running batches are allowed to finish.
-        """
+        """Reconnect to the Temporal task queues of these groups of tools. Running batches may finish."""
         for toolset in toolsets:
             self._renewals[toolset].set()
 

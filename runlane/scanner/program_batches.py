@@ -214,9 +214,9 @@ class PerJobBatch(ProgramBatch):
 class SharedProcessBatch(ProgramBatch):
     """A batch whose jobs all run in one process of an external program.
 
-    Each output record is matched to its jobs by a key, such as the scanned address. A failed process does not
-    reveal which job caused the failure. Its jobs are therefore split in half and retried until the batch
-    deadline, so that one bad job does not fail the others.
+    Each output record is matched to its jobs by a key, such as the scanned address. If the process fails, it
+    is unknown which job caused that. The jobs are therefore split into two halves that are retried
+    separately, repeatedly until the batch's deadline, so that one bad job does not fail the others.
     """
 
     def __init__(
@@ -261,11 +261,12 @@ class SharedProcessBatch(ProgramBatch):
                 self._on_finished()
 
     def _group_jobs(self) -> list[list[ToolJob]]:
-        """Divide the jobs into groups that can share one process, which requires the same scan exclusions.
+        """Divide the batch's jobs into groups that can each run in one process of the scan program.
 
-        A rate-limited job runs alone, because a program could spend a combined rate on a single target. If
-        the program uses the proxy, a job also runs alone if an earlier job has another IP address for the
-        same host.
+        The jobs of a group have the same scan exclusions. A rate-limited job runs alone, because the program
+        could spend a group's combined rate on a single target. If the program connects through the worker's
+        proxy, which maps each host name to one IP address, a job that needs a second address for a name also
+        runs alone.
         """
         groups: dict[tuple[str, ...], list[ToolJob]] = {}
         addresses: dict[str, str | None] = {}
@@ -302,8 +303,8 @@ class SharedProcessBatch(ProgramBatch):
     ) -> list[list[ToolJob]]:
         """Run a group of jobs in one process, and return the groups of jobs that must be run again.
 
-        These are the two halves of the group if the program failed and there is time to retry, the whole
-        group if the launcher crashed, and otherwise none.
+        If the program failed and there is time to retry, these are the two halves of the group, to isolate
+        the job at fault. If the helper process that starts programs crashed, it is the whole group.
         """
         async with open_network(self._adapter, jobs, options) as network:
             result = await self._run_child(jobs, options, network, deadline)
@@ -357,9 +358,10 @@ class SharedProcessBatch(ProgramBatch):
                 self._execution = None
 
     def _handle_line(self, by_key: Mapping[str, Sequence[str]], line: bytes) -> None:
-        """Parse an output line and add its record to the jobs that `by_key` lists for the record's key.
+        """Parse a line of the scan program's output, and add its record to the jobs that it belongs to.
 
-        A record that matches no job is counted as rejected for the first unfinished job.
+        `by_key` maps a record's key, such as an address or URL, to job ids. A record with an unknown key is
+        discarded. So that users see this, it is reported as a rejected record of the first unfinished job.
         """
         if not line.strip():
             return

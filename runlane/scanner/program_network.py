@@ -28,7 +28,7 @@ class ProgramNetwork:
         )
 
     def annotate(self, job: ToolJob, outcome: ToolOutcome, *, has_records: bool) -> ToolOutcome:
-        """Return a job's outcome, extended with its host's unscanned addresses and any failed connections."""
+        """Return a job's outcome, adding its host's unscanned addresses and any connection problems."""
         if outcome.failure is not None:
             return outcome
         if job.other_addresses and "address" in outcome.coverage:

@@ -44,10 +44,11 @@ class DetectedTools:
 
 
 async def detect_tools(slots: Mapping[str, int], launcher: Launcher, work_dir: Path) -> DetectedTools:
-    """Find and test the programs of each toolset (group of tools) that is a key of `slots`.
+    """Find and test the scan programs that this host has, for each group of tools (toolset) in `slots`.
 
-    The tests run in `work_dir`. Pass the folder that jobs use, so that they detect a sandboxed program, such
-    as a snap, that cannot access it.
+    A toolset with a missing or broken program is reported as disabled. Pass the folder that jobs use as
+    `work_dir`: the tests run there, so they fail for a sandboxed program, such as a snap, that cannot access
+    it.
     """
     detected = DetectedTools()
     for toolset, count in slots.items():

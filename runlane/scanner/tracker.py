@@ -124,7 +124,10 @@ class BatchTracker:
             entry.first_parse_error = entry.first_parse_error or reason
 
     def reject(self, job_id: str, reason: str) -> None:
-        """Count a rejected output record for an unfinished job, without marking its result as incomplete."""
+        """Count an output record of an unfinished job as discarded for `reason`.
+
+        Unlike `mark_unreadable`, this does not mark the job's result as incomplete.
+        """
         add_rejection(self._open[job_id].rejected, reason)
 
     def has_records(self, job_id: str) -> bool:
@@ -208,7 +211,10 @@ class ProbeTracker(BatchTracker):
         return False
 
     def on_invalid_line(self) -> None:
-        """Mark all running jobs as incomplete after an unparsable line, which may belong to any of them."""
+        """Mark the results of all running jobs as incomplete after a line of output could not be parsed.
+
+        The line may have belonged to any of them.
+        """
         for job_id in self._running_since:
             self.mark_unreadable(job_id, "A line of the tool's output is not in the expected format.")
 

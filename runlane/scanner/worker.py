@@ -137,7 +137,10 @@ async def _container_cleanup(containers: ContainerHost | None, incarnation: str)
 
 
 def _candidate_toolsets(settings: ScanSettings, mode: _ContainerMode | None) -> dict[str, int]:
-    """Return the configured groups of tools, without `container` unless containers are enabled."""
+    """Return how many batches of each group of tools this worker is configured to run at once.
+
+    The group `container` is left out unless the worker is allowed to run containers.
+    """
     excluded = Toolset.CONTAINER if mode is None else None
     return {toolset: slots for toolset, slots in settings.toolsets.items() if toolset != excluded}
 

@@ -126,9 +126,10 @@ async def read_today(conn: Connection, workspace_id: UUID, metrics: Sequence[str
 
 
 async def take_snapshots(conn: Connection, limit: int) -> int:
-    """Save today's inventory counts for up to `limit` workspaces that lack them, and return how many.
+    """Save today's inventory counts for up to `limit` workspaces that do not have them yet.
 
-    Workspaces created today are skipped, because they had no inventory when the day began.
+    Returns the number of workspaces handled. The counts stand for the start of the day (UTC), so a workspace
+    gets none on the day that it is created.
     """
     events = [
         envelope(

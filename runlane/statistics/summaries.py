@@ -86,10 +86,10 @@ ON CONFLICT (workspace_id, run_id) DO UPDATE SET after_id = excluded.after_id
 
 
 async def mark_stale(conn: Connection, affected: AffectedResources) -> None:
-    """Mark the inventory summaries of the affected targets as needing a recount. Idempotent.
+    """Schedule updates of the precomputed per-target summaries for changed resources. Idempotent.
 
-    For an affected asset, its target's summary is marked. Affected runs are queued, so that
-    `apply_queued_runs` records them in their targets' summaries.
+    The summary of each affected target, and of the target of each affected asset, is marked as needing a
+    recount. Each affected run is queued for `apply_queued_runs`, which records it as its targets' latest run.
     """
     if affected.targets or affected.assets:
         await conn.execute(_MARK_STALE, *_unzip(affected.targets), *_unzip(affected.assets))
@@ -155,11 +155,10 @@ WHERE s.workspace_id = e.workspace_id AND s.run_id = e.run_id
 
 
 async def apply_queued_runs(conn: Connection) -> int:
-    """Record queued runs as the latest run in their targets' summaries, for one chunk of targets.
+    """Update the "latest run" in one chunk of target summaries, for the runs queued by `queue_runs`.
 
-    Returns the number of targets in the chunk.
-
-    The longest-waiting runs go first. Safe to retry after a rollback. Index: `pending_summary_runs_due`.
+    Returns the number of targets in the chunk. The longest-waiting runs go first. Safe to retry after a
+    rollback. Index: `pending_summary_runs_due`.
     """
     targets, finished, unfinished = [], [], []
     for workspace_id, run_id, target_ids in await conn.fetch(_CLAIM_RUNS, RUNS_PER_CHUNK, TARGETS_PER_RUN):
@@ -225,9 +224,10 @@ WHERE s.workspace_id = c.workspace_id AND s.target_id = c.target_id
 
 
 async def refresh_stale(conn: Connection, limit: int) -> int:
-    """Recount up to `limit` stale summaries, oldest first, and return how many were updated.
+    """Recount the assets and findings of up to `limit` targets whose summary is marked as out of date.
 
-    Callers must be serialized, or an old count could overwrite a newer one. Index: `target_summaries_stale`.
+    Takes the oldest first, and returns how many were updated. Calls must not overlap, or an old count could
+    overwrite a newer one. Index: `target_summaries_stale`.
     """
     stale = await conn.fetch(_STALE, limit)
     return await query.execute(conn, _RECOUNT, *zip(*stale, strict=True)) if stale else 0

@@ -1,7 +1,7 @@
-"""The readiness of this process.
+"""The checks behind this process's readiness probe.
 
-Components register checks while they run. A background loop instead reports each successful iteration, so it
-counts as stalled whether it is failing, blocked or dead.
+A component registers a check for as long as it runs. A background loop instead reports each successful
+iteration. If these reports stop, because the loop is failing, blocked or dead, the process is not ready.
 """
 
 import asyncio

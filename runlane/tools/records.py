@@ -208,7 +208,7 @@ class Fields:
 
 @dataclass(frozen=True, slots=True)
 class SubdomainRecord:
-    """A scan record of a host name and its DNS records. It is identified by `name` within its target."""
+    """A scan record of a host name and its DNS records. Within a scan target, `name` is the unique key."""
 
     name: str
     records: Mapping[str, tuple[str, ...]]
@@ -459,9 +459,9 @@ SEVERITIES: Final = frozenset(severity.value for severity in RecordSeverity)
 class FindingRecord:
     """One match of a vulnerability check on a host, on a service or at a URL.
 
-    Records with the same `key` belong to one finding. The key is a hash of the check, host, port, path and
-    `discriminator`, which separates different findings of one check at one place. It leaves out the URL's
-    query string, where scanners put random payloads.
+    Matches with the same `key` count as one finding. The key is a hash of the check, host, port, URL path and
+    `discriminator`, a label that tells apart several findings of one check at one place. The key ignores the
+    URL's query string, because scanners put random payloads there.
     """
 
     key: bytes

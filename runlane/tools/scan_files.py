@@ -78,7 +78,10 @@ class ScanFile:
 
     @property
     def rejected(self) -> dict[str, int]:
-        """The number of rejected records by reason. Each reason names the line where it first applied."""
+        """The number of the file's records that could not be used, by error message.
+
+        Each message starts with the line number of its first occurrence.
+        """
         counts: dict[str, int] = {}
         for reason, count in self._rejected.most_common():
             where = "Line" if count == 1 else "First on line"
@@ -241,9 +244,10 @@ def _name_or_none(text: str | None) -> str | None:
 
 
 def _separate_pages(entries: Sequence[ScanEntry]) -> Iterator[ScanEntry]:
-    """Yield one HTTP record per web service, and convert its other responses to crawled-URL records.
+    """Keep one imported HTTP response per web service, and convert the others to discovered-URL records.
 
-    The response with the shortest URL represents the service.
+    The inventory holds one response per service (scheme, host and port), so the one with the shortest URL is
+    kept.
     """
     shortest: dict[str, str] = {}
     responses = [(str(entry.record["url"]), entry.record, entry) for entry in entries if entry.record]

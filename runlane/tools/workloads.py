@@ -54,6 +54,6 @@ def job_timeout_s(tool_id: str, config: Mapping[str, object]) -> float:
 def runs_sequentially(tool_id: str) -> bool:
     """Return whether a tool runs a batch's jobs one after another when they have a rate limit.
 
-    Such jobs are dispatched one per batch, because a large batch would time out.
+    The caller then puts only one job in each batch, because a larger batch would time out.
     """
     return tool_id in TOOLS and TOOLS[tool_id].process_mode is ProcessMode.PER_BATCH

@@ -138,10 +138,11 @@ async def retry_item(conn: Connection, workspace_id: UUID, item_id: UUID, audit:
 async def retry_items(
     conn: Connection, workspace_id: UUID, selector: ItemSelector, audit: AuditContext
 ) -> list[UUID]:
-    """Make up to `CHUNK_SIZE` failed items runnable and return their ids. Repeat until none is returned.
+    """Requeue up to `CHUNK_SIZE` failed work items that match `selector`, and return their ids.
 
-    Clears each item's lease, error and failure count, and restores it from the archive if necessary. The
-    record of its failure is kept.
+    Call this repeatedly until the result is empty. Each item's lease, last error and failure count are
+    cleared, and it is restored from the archive if necessary. Its entry in the history of permanent failures
+    (dead letters) is kept.
 
     Raises:
         Invalid: `filter.empty` if the filter has no condition.
@@ -168,9 +169,10 @@ async def _get_status(conn: Connection, workspace_id: UUID, item_id: UUID) -> Wo
 
 
 def _selector_args(workspace_id: UUID, selector: ItemSelector) -> tuple[object, ...]:
-    """Return the query arguments $1 to $7: the workspace id, the filter's five fields and `CHUNK_SIZE`.
+    """Return the query arguments for selecting one chunk of work items to cancel or retry.
 
-    An empty filter raises `Invalid`, because it would match every work item.
+    They are the workspace id, the selector's ids, status, kind, lane and source, and `CHUNK_SIZE`. An empty
+    selector raises `Invalid`, because it would match every work item.
     """
     if selector == ItemSelector():
         detail = "The filter is empty. Select work items by id, kind, lane or source."

@@ -199,11 +199,11 @@ ORDER BY c.priority DESC, c.place, c.run_after, c.id
 
 
 async def claim_items(conn: Connection, request: WorkClaimRequest) -> list[ClaimedItem]:
-    """Recover expired leases, then claim items up to the worker's capacity, in the order they should start.
+    """Lease due work items to a worker, up to its capacity, and return them in the order they should start.
 
-    Capacity that is reserved for one class of items (lane) is filled first, and then `general` capacity,
-    which accepts any item. Not idempotent: if the result is lost, the items become claimable again when their
-    leases expire.
+    Items whose leases have expired are recovered first. Worker capacity that is reserved for one class of
+    items (lane) is filled before the `general` capacity, which accepts any item. Not idempotent: if the
+    result is lost, the items become claimable again when their leases expire.
     """
     claimed: list[ClaimedItem] = []
     for lane in sorted(request.capacity, key=lambda name: name == ClaimLane.GENERAL):
@@ -219,10 +219,11 @@ async def claim_items(conn: Connection, request: WorkClaimRequest) -> list[Claim
 async def _recover_or_claim(
     conn: Connection, request: WorkClaimRequest, lane: str, max_recovered: int
 ) -> list[Record]:
-    """Run the claim query once for one class of work items (lane).
+    """Either recover work items with expired leases or claim new ones, for one class of items (`lane`).
 
-    If any leases have expired, the query recovers up to `max_recovered` of those items, returns them and
-    claims nothing. Otherwise, or if `max_recovered` is 0, it returns the newly claimed items.
+    If any leases have expired, up to `max_recovered` of those items are requeued or failed, and their rows
+    are returned. Otherwise, or if `max_recovered` is 0, items are leased to the worker and their rows are
+    returned.
     """
     limit = max(0, min(request.capacity[lane], MAX_CLAIM_SIZE))
     kinds, leases = list(request.leases), list(request.leases.values())

@@ -216,9 +216,9 @@ LEFT JOIN work_attempts a ON a.workspace_id = w.workspace_id AND a.item_id = w.i
 async def explain_rejections(
     conn: Connection, refs: Sequence[ClaimRef]
 ) -> dict[ClaimRef, RejectionReason | None]:
-    """Explain, for each work item, why a worker's report of success or failure was not accepted.
+    """Explain, for each work item, why a worker's report of success or failure changed nothing.
 
-    The reason is None if the item had already been completed under the same claim.
+    The reason is None for a harmless repeat: the item is already done under the same lease token.
     """
     if not refs:
         return {}

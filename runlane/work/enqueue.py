@@ -107,10 +107,10 @@ def _hash_item(items: Sequence[NewItem], index: int) -> bytes:
 
 
 def _dependency_identity(items: Sequence[NewItem], index: int, dep: UUID | int) -> str:
-    """Return a string that identifies a work item's dependency and is the same if the request is repeated.
+    """Return a stable name for a work item's dependency, used to compare requests with one idempotency key.
 
-    For an existing item this is its id. For an item in the same batch it is its idempotency key or, if it has
-    none, its position relative to the item at `index`.
+    For an existing item this is its id. For an item in the same batch, which has no id yet, it is its
+    idempotency key or else its position relative to the item at `index`.
     """
     return f"#{items[dep].key or dep - index}" if isinstance(dep, int) else str(dep)
 

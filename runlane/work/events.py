@@ -76,7 +76,10 @@ def item_cancelled(row: Record, audit: AuditContext, cause: str | None) -> Envel
 
 
 def operator_acted(rows: Sequence[Record], action: AuditAction, audit: AuditContext) -> Envelope:
-    """Build the audit event for an operator's action on work items. It names one item or counts several."""
+    """Build the audit event for an operator's cancellation or retry of work items.
+
+    For a single item, the event identifies it. For several, the event gives only their number.
+    """
     first = rows[0]
     subject, value = names.work_item_subject(first["id"]), first["kind"]
     if len(rows) > 1:

@@ -40,9 +40,10 @@ class AttemptLimits:
 
 @dataclass(frozen=True, slots=True)
 class ProcessLimits:
-    """The memory limit of a handler process, and the conditions under which it is replaced or stopped.
+    """The memory limit of a process that runs work item handlers, and the thresholds for retiring it.
 
-    Those conditions are its memory growth, the number of items it has run and how long it has been idle.
+    A process is replaced once its memory has grown by `recycle_memory_mb` or it has run `recycle_items`
+    items. It is stopped after `idle_s` seconds without work.
     """
 
     memory_limit_mb: int = 2048

@@ -99,7 +99,7 @@ async def renew_leases(conn: Connection, renewals: Sequence[LeaseRenewal]) -> se
 
 
 async def find_lost_claims(conn: Connection, refs: Sequence[ClaimRef]) -> set[ClaimRef]:
-    """Return those claims on work items that are no longer valid, whose results would be rejected."""
+    """Return those of `refs` whose worker no longer owns the work item, so its result would be rejected."""
     if not refs:
         return set()
     rows = await conn.fetch(_FIND_VALID_CLAIMS, *claim_arrays(refs))
@@ -131,9 +131,10 @@ async def expire_leases(conn: Connection, worker: str) -> int:
 
 
 async def record_start(conn: Connection, ref: ClaimRef) -> None:
-    """Record that a work item that was claimed in advance (prefetched) is about to start.
+    """Record that a worker is about to start a work item that it claimed in advance (prefetched).
 
-    Only then does a crash of its worker count against the item, which fails after too many such crashes.
+    An item fails permanently if too many workers crash while holding it. For a prefetched item, only crashes
+    after this call are counted, because an item that never started cannot have caused one.
     """
     await conn.execute(_RECORD_START, ref.workspace_id, ref.id, ref.token)
 

@@ -74,7 +74,7 @@ class WorkClaimRequest:
 
 @dataclass(frozen=True, slots=True)
 class ClaimRef:
-    """A worker's claim on a work item, identified by a lease token that any later claim invalidates."""
+    """A worker's lease on a work item. `token` stops being valid when the item is claimed again."""
 
     workspace_id: UUID
     id: UUID
@@ -130,10 +130,10 @@ class AttemptSuccess:
 
 @dataclass(frozen=True, slots=True)
 class AttemptFailure:
-    """A worker's report that an attempt failed.
+    """A worker's report that an attempt at a work item failed.
 
-    A transient failure is retried after `delay` while attempts are left. `reason` is stored for a permanent
-    failure.
+    A transient failure is retried after `delay`, until `max_attempts` is reached. For a permanent failure,
+    `reason` is the short code that is stored with it.
     """
 
     ref: ClaimRef

@@ -37,7 +37,10 @@ class Source(Payload):
 
 
 class ModeUpgrade(Payload):
-    """The payload that asks to process a document further: to make it searchable or extract facts from it."""
+    """A work item's payload for processing a knowledge base document further.
+
+    The mode `retrieval` makes the document searchable, and `graph` extracts facts from it.
+    """
 
     source_id: Ref
     mode: Literal["retrieval", "graph"]
@@ -52,47 +55,47 @@ class Document(Payload):
 
 
 class Revision(Payload):
-    """The payload that refers to a document revision that has been split into sections."""
+    """A work item's payload that identifies a version of a knowledge base document, split into sections."""
 
     doc_revision_id: Ref
 
 
 class PlannedNode(Payload):
-    """The payload that refers to a document section from which to extract statements."""
+    """A work item's payload that identifies a document section from which to extract factual statements."""
 
     plan_id: Ref
     doc_node_id: Ref
 
 
 class ArtifactBundle(Payload):
-    """The payload that refers to extracted statements or metadata to validate and commit together."""
+    """A work item's payload that identifies data extracted from a document, to be validated and stored."""
 
     bundle_id: Ref
 
 
 class ResolutionPatches(Payload):
-    """The payload that refers to an analyst's corrections to the knowledge base, to be applied together."""
+    """A work item's payload that lists an analyst's corrections to the knowledge base, to apply together."""
 
     patch_ids: Refs
 
 
 class OutboxEvents(Payload):
-    """The payload that lists events about new documents, whose facts must be checked for conflicts."""
+    """A work item's payload that lists events about new documents, whose facts are checked for conflicts."""
 
     event_ids: Refs
 
 
 class ClaimSet(Payload):
-    """The payload that lists the conflicting statements (claims) that documents make about one fact."""
+    """A work item's payload that lists documents' conflicting statements (claims) about one fact."""
 
     slot_id: Ref
     claim_ids: Refs
 
 
 class ResolvedSlot(Payload):
-    """The payload that refers to a decision between conflicting statements (claims) about one fact.
+    """A work item's payload for applying a decision between conflicting statements about one fact.
 
-    The decision is applied only if the fact still has exactly these claims.
+    The decision is applied only if the fact's statements are still exactly those in `claim_ids`.
     """
 
     slot_id: Ref
@@ -101,7 +104,7 @@ class ResolvedSlot(Payload):
 
 
 class StaleSlots(Payload):
-    """The payload that lists the knowledge base facts (slots) whose values must be recomputed."""
+    """A work item's payload that lists the knowledge base facts (slots) whose values must be recomputed."""
 
     slot_ids: Refs
 
@@ -122,7 +125,7 @@ class ReprocessJob(Payload):
 class WikiGrant(Payload):
     """The payload of a work item that updates the knowledge base's wiki articles.
 
-    It holds an authorization to do so, which disabling the wiki revokes.
+    `grant_id` identifies the stored permission for the update, which is revoked if the wiki is disabled.
     """
 
     grant_id: Ref

@@ -40,9 +40,10 @@ _STATUS_ORDERS: Final[Orders] = {"created_at": (work_items.c.status, work_items.
 
 @dataclass(frozen=True, slots=True)
 class ItemFilter:
-    """Filters for listing work items: `selector`, plus the idempotency key and a range of enqueue times.
+    """Filters for listing work items. A field that is None matches every item.
 
-    A field that is None matches every item.
+    `selector` filters by id, status, kind and so on, `key` by idempotency key, and `since` and `until` by
+    enqueue time.
     """
 
     selector: ItemSelector = field(default_factory=ItemSelector)
@@ -148,7 +149,7 @@ WHERE w.workspace_id = $1 AND w.id = $2
 
 
 def _lookup(table: Table, value: ColumnElement[str]) -> ScalarSelect[str]:
-    """Build a subquery that reads `value` from the row of `table` that belongs to the current work item.
+    """Build a correlated subquery that reads `value` from `table` for each `work_items` row of a query.
 
     Unlike a join, it runs only for the items that the query returns.
     """

@@ -80,7 +80,7 @@ class AgingPolicy:
 
 
 def allows_sql(verb: WorkVerb, alias: str = "work_items") -> str:
-    """Return a SQL condition that matches the statuses that allow the transition `verb`."""
+    """Build a SQL condition that a work item's status allows the state transition `verb`, such as cancel."""
     statuses = ", ".join(f"'{status}'" for status in WORK_ITEMS.source_statuses(verb))
     return f"{alias}.status IN ({statuses})"
 

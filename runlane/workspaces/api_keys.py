@@ -95,7 +95,8 @@ _ACTIVE_KEY_BY_ID: Final = _ACTIVE_KEYS.where(api_keys.c.id == bindparam("key_id
 class NewKey:
     """An API key to create. `workspace_id` is None for a key that applies to the whole platform.
 
-    A key with a `network_id` can only enroll workers, which are then bound to that network.
+    A key with a `network_id` can only be used to register scan workers, which then scan only that internal
+    network.
     """
 
     name: str

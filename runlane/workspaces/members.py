@@ -223,7 +223,10 @@ async def find_member(conn: Connection, workspace_id: UUID, subject: str) -> Mem
 
 
 async def save_member(conn: Connection, workspace_id: UUID, subject: str, group: str) -> MemberRow:
-    """Add a member, or move one to `group`, without checking permissions. Used by the operator's CLI.
+    """Add a member to a workspace, or move an existing one, with the permission group named `group`.
+
+    `subject` is the member's email address or user name. This does not check the caller's permissions,
+    because it serves the operator's CLI.
 
     Raises:
         Invalid: `subject` is not a valid member name (`member.subject`).
@@ -333,8 +336,9 @@ async def record_sign_in(conn: Connection, member: MemberRow, max_scopes: Collec
 async def bind_identity(conn: Connection, issuer: str, account: str, email: str) -> dict[str, MemberRow]:
     """Link a single sign-on account to the memberships and invitations of its verified email address.
 
-    Returns them by workspace name. Those already linked to another account of the same `issuer` are left out,
-    so that a later owner of the address does not inherit them. Needs the `runlane_system` database role.
+    Returns the linked memberships by workspace name. One that is already linked to another account of the
+    same identity provider (`issuer`) is left out, so that a later owner of the address does not inherit it.
+    Needs the `runlane_system` database role, because it spans workspaces.
 
     Raises:
         Invalid: The email address is malformed (`member.email`).

@@ -74,8 +74,9 @@ async def create_link(
 ) -> str:
     """Return a URL under `base_url` that signs the member in once, within `lifetime`.
 
-    The link and its session stop working if the member has scopes beyond `max_scopes`. Without this limit,
-    whoever created the link could use it themselves and gain permissions that the member is given later.
+    `max_scopes` caps the permissions that the link can give: the link and its session stop working if the
+    member gets any others. Without the cap, the link's creator could use it themselves to gain permissions
+    that the member is given later.
     """
     token = await _issue_token(conn, sign_in_links, member, lifetime, pepper, max_scopes)
     return f"{base_url}{names.CONSOLE_PATH}/sign-in?token={token}"

@@ -29,7 +29,8 @@ _UNSUCCESSFUL: Final = ("failed", "cancelled")
 class EnqueueOptions(TypedDict, total=False):
     """Optional settings of a work item to enqueue.
 
-    `after` lists its dependencies. The other fields are described in `FollowUpOptions`.
+    `after` lists the items that must be done first. `key` (an idempotency key), `source`, `priority` and
+    `delay` are described in `FollowUpOptions`.
     """
 
     after: Sequence["ItemHandle[Any] | FollowUp | UUID"]
@@ -41,7 +42,10 @@ class EnqueueOptions(TypedDict, total=False):
 
 
 class Queue(Protocol):
-    """The `Client` methods that a task needs to enqueue a call and fetch its result."""
+    """The interface through which a `@task` function is enqueued and its result is fetched.
+
+    `Client` implements it, as does the in-process queue for tests.
+    """
 
     def enqueue(
         self, kind: WorkHandler[Any], payload: Payload, **options: Unpack[EnqueueOptions]

@@ -81,7 +81,7 @@ class Codec(Generic[ArgsT]):
 
 
 class Function(Generic[ArgsT, ResultT]):
-    """The name and signature of a function that the queue worker runs for handlers.
+    """The name and types of a function that a handler can ask its queue worker's process to run.
 
     See `HandlerContext.call`.
     """
@@ -93,7 +93,10 @@ class Function(Generic[ArgsT, ResultT]):
 
 
 class Writer(Generic[ArgsT]):
-    """The name and argument type of a database write. See `HandlerContext.commit`."""
+    """The name and argument type of a database write that a handler can ask its queue worker to make.
+
+    See `HandlerContext.commit`.
+    """
 
     def __init__(self, name: str, args: type[ArgsT]) -> None:
         self.name = name

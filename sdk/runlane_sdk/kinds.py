@@ -118,8 +118,8 @@ class WorkKind(Generic[PayloadT_co]):
     def dump(self, payload: Payload) -> dict[str, Any]:
         """Convert a payload's explicitly set fields to JSON values.
 
-        Defaults are omitted, so that changing one does not make a repeated idempotency key look like a
-        different request.
+        Fields left at their default are omitted. Otherwise, after a default changed in the code, repeating a
+        request with the same idempotency key would be rejected as a different request.
         """
         if type(payload) is not self.payload:
             detail = f"{self.name} takes a {self.payload.__name__}, not a {type(payload).__name__}."

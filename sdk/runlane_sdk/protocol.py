@@ -209,8 +209,9 @@ class SuccessMessage(_ResultMessage):
     def ends_batch(self) -> bool:
         """Whether the handler process skips the remaining work items of its batch after this result.
 
-        It does so if it must be replaced, or if the handler requested new items, writes or events, which the
-        worker may have to commit first.
+        It does so if the process has asked to be replaced by a fresh one. It also does so if the handler
+        requested new items, database writes or events, which the worker may have to commit before the next
+        item runs.
         """
         return bool(self.retire or self.follow_ups or self.writes or self.events)
 

@@ -30,10 +30,10 @@ _NUDGE_BY_SCHEDULE: Final = _nudge_sql("$1")
 
 
 async def nudge_firings_after_run(conn: Connection, run_id: UUID) -> None:
-    """Signal the workflows of scheduled scans that were waiting for this run, which has just ended.
+    """Wake the workflows of scheduled scans that were waiting for this run, which has just ended.
 
-    No signal can be missed, because ending a run and starting to wait for it both lock the run's row. Uses
-    the index `schedule_firings_waiting`.
+    A workflow that is just starting to wait cannot miss the signal, because that and ending the run both lock
+    the run's row. Uses the index `schedule_firings_waiting`.
     """
     await conn.execute(_NUDGE_AFTER_RUN, run_id)
 

@@ -87,7 +87,7 @@ class OpenWindow:
 
     @property
     def scope(self) -> tuple[UUID | None, UUID | None, str | None, UUID | None]:
-        """The target, group, tag and network that this no-scan period covers, as `covers_sql` takes them."""
+        """The `(target id, group id, tag, network id)` that this no-scan period is limited to, if any."""
         return self.target_id, self.group_id, self.tag, self.network_id
 
     @property
@@ -205,10 +205,10 @@ async def list_windows(conn: Connection, workspace_id: UUID) -> list[BlackoutRow
 async def list_open_windows(
     conn: Connection, workspace_id: UUID, *, lock: bool = False
 ) -> Sequence[OpenWindow]:
-    """Return the blackout windows that are in effect now, starting with the one that ends last.
+    """Return the no-scan periods (blackout windows) in effect now, starting with the one that ends last.
 
-    Pass `lock` when postponing jobs, and do so before locking any run, because deleting a window locks the
-    window first and then the runs.
+    `lock` locks the windows' rows. Pass it when postponing jobs because of a window, and before locking any
+    run: deleting a window locks the window and then the runs, so the other order could deadlock.
     """
     rows = await query.fetch_records(conn, _LOCK if lock else _LIST, workspace=workspace_id)
     if not rows:
@@ -254,7 +254,7 @@ def _to_period(row: Record) -> WeeklyPeriod | OneOffPeriod:
 async def _announce_change(
     conn: Connection, workspace_id: UUID, window_id: UUID, audit: AuditContext, action: AuditAction
 ) -> None:
-    """Audit a change to a no-scan period, and signal the workspace's unfinished runs to reload."""
+    """Audit a change to a no-scan period, and signal the workflows of unfinished runs to apply it."""
     open_runs = select(job_histories.c.id).filter_by(workspace_id=workspace_id, closed_at=None).order_by("id")
     if run_ids := await query.fetch_values(conn, open_runs):
         await commands.nudge_runs(conn, run_ids)

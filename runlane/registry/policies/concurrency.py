@@ -1,10 +1,10 @@
 # ruff: noqa: S608  # SQL interpolates only constants; values are bound parameters.
 """Job limits: caps on concurrent jobs and on job starts per minute, for a workspace or a group of tools.
 
-Dispatch and claiming lock a limit's row until their transaction ends, so capacity is never granted twice.
-Each claimed job gets a row in `limit_claims`. The row counts as a concurrent job while its attempt is in
-progress, and as a job start for one minute, so capacity needs no explicit release. Jobs to which no limit
-applies take no locks and get no row.
+A transaction that queues jobs for workers, or assigns them to a worker, first locks the rows of the
+applicable limits, so capacity is never granted twice. Each assigned job gets a row in `limit_claims`. That
+row counts as a concurrent job while the attempt is in progress, and as a job start for one minute, so
+capacity never has to be given back. Jobs to which no limit applies take no locks and get no row.
 """
 
 from collections.abc import Sequence
@@ -174,11 +174,12 @@ async def lock_claim_capacity(conn: Connection, workspace_id: UUID, toolset: str
 
 
 async def lock_dispatch_capacity(conn: Connection, waiter: LimitWaiter) -> JobCapacity:
-    """Lock the applicable job limits and return how many more jobs the workflow `waiter` may dispatch.
+    """Lock the limits on job concurrency and start rate, and return how many more jobs `waiter` may queue.
 
-    Capacity goes first to waiting workflows that have a higher priority, or the same priority and a longer
-    wait, and those are signaled. A workflow that does not respond to the signal in time is removed from the
-    waiting list, because it may have ended.
+    `waiter` is a run's workflow. Other workflows that are waiting for these limits come first if they have a
+    higher priority, or the same priority and a longer wait; they are signaled if there is capacity for them.
+    One that does not respond to the signal in time is removed from the waiting list, because it may have
+    ended.
     """
     locked = await conn.fetch(_LOCK, waiter.workspace_id, waiter.toolset)
     if not locked:
@@ -202,9 +203,9 @@ async def lock_dispatch_capacity(conn: Connection, waiter: LimitWaiter) -> JobCa
 
 
 async def nudge_first_waiters(conn: Connection) -> int:
-    """Wake the first workflow in each job limit's waiting list, and return the number of signals queued.
+    """Wake the next workflow that is waiting for each limit on job concurrency or start rate.
 
-    Call this when a run no longer needs the capacity that it was using.
+    Call this when a run stops using its share of such a limit. Returns the number of signals queued.
     """
     rows = await conn.fetch(_FIRST_WAITERS)
     return await commands.nudge_nowait(conn, [row["workflow_id"] for row in rows]) if rows else 0
@@ -233,7 +234,10 @@ async def remove_waiter(conn: Connection, waiter: LimitWaiter, capacity: JobCapa
 async def count_claims(
     conn: Connection, capacity: JobCapacity, workspace_id: UUID, claimed: Sequence[tuple[UUID, int]]
 ) -> None:
-    """Count newly claimed jobs, given as `(job id, attempt)`, against the job limits in `capacity`."""
+    """Count jobs that a worker has just claimed against the concurrency and start limits in `capacity`.
+
+    `claimed` holds `(job id, attempt)` pairs.
+    """
     if capacity.limit_ids and claimed:
         ids, attempts = [job_id for job_id, _ in claimed], [attempt for _, attempt in claimed]
         await conn.execute(_COUNT_CLAIMS, list(capacity.limit_ids), workspace_id, ids, attempts)

@@ -86,7 +86,7 @@ async def skip_excluded(conn: Connection, job_ids: Sequence[UUID]) -> int:
 
 
 async def skip_dispatched(conn: Connection, dispatch_id: UUID) -> int:
-    """Skip a batch's pending jobs that match a scan exclusion, and return their count.
+    """Mark a batch's pending jobs as skipped if they would scan something excluded, and return their count.
 
     Jobs that another transaction has locked are left alone. Uses the index `jobs_dispatched`.
     """
@@ -96,9 +96,10 @@ async def skip_dispatched(conn: Connection, dispatch_id: UUID) -> int:
 async def get_deny_lists(
     conn: Connection, workspace_id: UUID, target_ids: Sequence[UUID], network_id: UUID | None
 ) -> Mapping[UUID | None, list[str]]:
-    """Return, by target id, the scan exclusions to pass to tools in their `deny` option.
+    """Return, by target id, the hosts, networks and ports that tools must not scan (their `deny` option).
 
-    The targets must all be in the network `network_id`. The list under the key None applies to every target.
+    The list under the key None applies to every target. All the targets must be in the internal network
+    `network_id`, or in no internal network if it is None.
     """
     deny_lists: dict[UUID | None, list[str]] = {}
     for row in await conn.fetch(_DENIED, workspace_id, target_ids, network_id):

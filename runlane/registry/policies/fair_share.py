@@ -84,10 +84,10 @@ async def get_shared_usage(conn: Connection, key: ShareKey, *, exclude: Collecti
 
 
 async def lock_shared_usage(conn: Connection, key: ShareKey, dispatch_id: UUID) -> SharedUsage:
-    """Return a workspace's usage of the scan workers that all workspaces share, for deciding on a claim.
+    """Return a workspace's usage of the scan workers that all workspaces share, under a lock.
 
-    The batch being claimed, `dispatch_id`, is not counted. Takes a lock so that shared workers claim batches
-    of this group of tools one at a time.
+    Call this to decide whether a shared worker may take the batch `dispatch_id`, which is not counted in the
+    usage. The lock serializes these decisions for the group of tools in `key`.
     """
     await locks.lock(conn, names.shared_scan_queue(key.toolset))
     return await get_shared_usage(conn, key, exclude=[dispatch_id])

@@ -1,9 +1,9 @@
 # SQL interpolates only constants; values are bound parameters.
 """Pauses of scanning for a run, a group of tools, a workspace or the whole platform.
 
-Running jobs finish. Paused jobs are not dispatched, and those already dispatched are requeued, without using
-up a retry, when a worker tries to claim them. Creating or ending a pause signals the workflows of the
-affected runs, so that they stop or resume dispatching at once.
+Running jobs finish, but no more are sent to workers. If a worker tries to claim a paused job that was sent
+earlier, the job is requeued without using up a retry. Creating or ending a pause signals the workflows of the
+affected runs, so that it takes effect at once.
 """
 
 from dataclasses import asdict, dataclass

@@ -422,9 +422,9 @@ async def get_capacity(
 ) -> RateCapacity:
     """Return the packets or requests per second that a workspace's rate limits still allow a tool's jobs.
 
-    If `step` is given, the result allows for the minimum rate that its jobs need, and excludes limits that
-    are reserved for a step ahead of it. With `count_unclaimed`, jobs that are queued for workers but have not
-    started also count as using capacity.
+    If `step`, a `(run id, step id)`, is given, the result also holds the lowest rate at which that step's
+    jobs can finish in time, and treats limits that are reserved for a step ahead of it as used up. With
+    `count_unclaimed`, jobs that are queued for workers but have not started also count as using capacity.
     """
     capacity = RateCapacity(workspace_id, is_paced=tool_id in RATE_LIMITED_TOOLS)
     if step is not None:
@@ -462,12 +462,12 @@ async def get_capacity(
 async def allocate_shares(
     conn: Connection, workspace_id: UUID, dispatch_id: UUID, max_jobs: int
 ) -> Mapping[UUID, int | None]:
-    """Choose the jobs of a batch that the rate limits allow to start, and give each a rate.
+    """Choose the jobs of a batch that the scan rate limits allow to start, and give each a rate.
 
-    Returns the rate per second by job id, or None for a job without a limit. Jobs for which no capacity is
-    left are dispatched again later. Jobs that have a limit but whose tool cannot be throttled are skipped.
-
-    This locks the workspace's rate limits; call `record_shares` in the same transaction.
+    Returns packets or requests per second by job id, or None for a job without a limit. A job for which no
+    capacity is left is removed from the batch, to join a later one. A job that has a limit but whose tool
+    cannot be throttled is marked as skipped. This locks the workspace's rate limits but does not store the
+    rates; call `record_shares` in the same transaction.
     """
     await locks.lock(conn, f"rates/{workspace_id}")
     await conn.execute(_PRUNE, workspace_id)
@@ -500,10 +500,10 @@ async def allocate_shares(
 async def record_shares(
     conn: Connection, shares: Mapping[UUID, int | None], claimed: Sequence[tuple[UUID, int]]
 ) -> Mapping[UUID, int]:
-    """Store the scan rates in `shares` for the jobs that a worker has claimed, and return them by job id.
+    """Store the scan rate granted to each job that a worker has claimed, and return the rates by job id.
 
-    `claimed` holds `(job id, attempt)` pairs. If the claim is repeated, the rates stored the first time are
-    returned.
+    `shares` is the result of `allocate_shares`, and `claimed` holds `(job id, attempt)` pairs. If the worker
+    repeats its request, the rates stored the first time are returned.
     """
     ids, attempts = [job_id for job_id, _ in claimed], [attempt for _, attempt in claimed]
     granted = {job_id: share for job_id in ids if (share := shares.get(job_id)) is not None}
@@ -514,9 +514,10 @@ async def record_shares(
 
 
 async def _record_bypasses(conn: Connection, written: Sequence[Record]) -> None:
-    """Record that a step's jobs got rate limit capacity while other steps were waiting for it.
+    """Record that a step's jobs got rate limit capacity ahead of other steps that were waiting for it.
 
-    A step that is passed over too often gets a reservation. The step that got capacity stops waiting.
+    The count prevents starvation: capacity is reserved for a step that is overtaken too often. The step that
+    got capacity is removed from the waiting list.
     """
     if not written:
         return

@@ -55,9 +55,9 @@ class JobErrorRow:
 
 @dataclass(frozen=True, slots=True)
 class StoredResult:
-    """The raw output that a worker submitted for a job, stored as NDJSON in the database or the bucket.
+    """The raw output that a worker submitted for a job, stored as NDJSON in the database or object storage.
 
-    It may also contain lines of other jobs in the same batch; `line_prefix` identifies this job's.
+    It may also contain lines of other jobs in the same batch. This job's lines start with `line_prefix`.
     """
 
     attempt: int

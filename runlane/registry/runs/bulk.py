@@ -158,9 +158,9 @@ async def list_operations(conn: Connection, workspace_id: UUID, page: PageReques
 
 
 async def _process_chunk(conn: Connection, operation: OperationRow) -> OperationRow:
-    """Cancel the next chunk of a bulk operation's jobs, and return the operation with its new progress.
+    """Cancel the next chunk of a bulk cancellation's jobs, and return the operation with its new progress.
 
-    The jobs are first read without locks to find their runs, because the lock order is runs before jobs.
+    The jobs are first read without locks to find their runs, because runs must be locked before jobs.
     """
     rows = await _find_jobs(conn, operation)
     is_done = len(rows) < cancel.CHUNK_SIZE

@@ -3,8 +3,8 @@
 
 Target events are emitted in chunks in the background. A target's scan counts as failed if any of its jobs
 failed or was skipped because an earlier step failed. If a user cancelled one of its jobs, the target gets no
-end event. Target events have their `cause` set to `run`, which keeps users from being notified once per
-target.
+end event. Target events are marked as part of a run (`cause` is `run`), so that users do not get a separate
+notification for every target.
 """
 
 from functools import cache
@@ -123,9 +123,10 @@ async def emit_scan_events(conn: Connection) -> bool:
 
 
 async def _count_jobs(conn: Connection, run_id: UUID, targets: list[Record]) -> list[Record]:
-    """Return how many of a run's jobs completed and failed for each of the sorted `targets`.
+    """Return how many of a run's jobs completed and failed for each of `targets`, which are sorted by id.
 
-    A target is left out if it has a cancelled job, or has no completed or failed job.
+    Only targets that should get an event for the end of their scan are returned: those with a completed or
+    failed job and no cancelled one.
     """
     ids = [target["target_id"] for target in targets]
     counts = {

@@ -81,10 +81,10 @@ class BacklogEntry:
 
 
 async def list_backlog(conn: Connection, workspace_id: UUID) -> Sequence[BacklogEntry]:
-    """Return the oldest pending job for each group of tools and priority, to show if any is starved.
+    """Return a workspace's oldest pending job for each combination of tool group (toolset) and priority.
 
-    The cost depends on the number of open steps and batches, not on the number of pending jobs. Indexes:
-    `job_histories_open_by_workspace`, `jobs_dispatchable`, `dispatches_open`, `jobs_dispatched`.
+    The cost depends on the number of unfinished steps and batches, not on the number of pending jobs.
+    Indexes: `job_histories_open_by_workspace`, `jobs_dispatchable`, `dispatches_open`, `jobs_dispatched`.
     """
     rows = await conn.fetch(_BACKLOG, workspace_id)
     return [BacklogEntry(**{**row, "priority": list(Priority)[row["priority"]]}) for row in rows]
@@ -334,9 +334,10 @@ def _parse_pause(raw: Mapping[str, str]) -> ActivePause:
 
 
 def _count_workers(row: Record) -> tuple[WorkerAvailability, bool]:
-    """Count the workers that offer a pending job's tool, by whether they can run it and, if not, why.
+    """Summarize which workers could run a pending job, to explain why it is waiting.
 
-    Returns the counts, and a flag that is true if the only usable workers are those shared by all workspaces.
+    The first result holds the capacity of the usable workers, and counts the others by reason, such as being
+    offline. The second is true if the only usable workers are those that all workspaces share.
     """
     network_id = row["network_id"]
     own = shared = draining = offline = not_polling = elsewhere = forbidden = barred = 0

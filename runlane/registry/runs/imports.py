@@ -234,8 +234,8 @@ def _plan_jobs(
 ) -> list[_Job]:
     """Group an imported file's records into jobs: one per host and category, such as ports or findings.
 
-    Subdomain records are grouped by target instead of by host. The first job in the result has no records; it
-    carries the counts of the rejected ones.
+    Subdomain records are grouped by target instead of by host. The result starts with an extra job that has
+    no records and only reports how many of the file's records were rejected, and why.
     """
     rejected = request.file.rejected
     reason = (

@@ -154,8 +154,8 @@ async def get_run_outcome(
     """Report what a run did not scan: its failed, cancelled, skipped and inconclusive jobs.
 
     The jobs are grouped by step and reason. Each group has a count of all its jobs and lists the first
-    `max_subjects` hosts or services. Jobs replaced by a rerun are ignored. Hosts that the run discovered
-    after its port scan had started are reported as skipped jobs.
+    `max_subjects` hosts or services. Jobs replaced by a rerun are ignored. Hosts that the run discovered too
+    late for its port scan have no job, but are reported as skipped too.
 
     Raises:
         NotFound: `run.not_found`.

@@ -23,7 +23,10 @@ from runlane.registry.runs.lookups import is_step, lock_run, lock_step, read_job
 
 @dataclass(frozen=True, slots=True)
 class PriorityChange:
-    """The result of a priority change: `jobs` counts the changed jobs, `moved` those that were pending."""
+    """The result of changing the priority of a run, step or job.
+
+    `jobs` counts the jobs whose priority changed. `moved` counts those of them that had not started yet.
+    """
 
     run_id: UUID
     jobs: int
@@ -56,7 +59,7 @@ async def set_run_priority(
 ) -> PriorityChange:
     """Set the priority of a run and its unfinished jobs.
 
-    Unfinished steps that had a priority of their own use the run's again.
+    This also clears any priority that was set on an unfinished step, so that the step inherits the run's.
 
     Raises:
         NotFound: `run.not_found`.

@@ -59,8 +59,9 @@ class TimeEstimate:
 def estimate_step(step: StepSnapshot, as_of: datetime, blocked_by: str | None = None) -> TimeEstimate:
     """Estimate a step's remaining time from the rate at which its jobs have finished recently.
 
-    If too few finished recently, the estimate uses the average rate since the step started. If in that case
-    `blocked_by` gives a reason why the step is stalled, the remaining time is reported as unknown instead.
+    If too few jobs finished recently, the average rate since the step started is used instead, unless the
+    step is known to be stalled. `blocked_by` gives the reason for such a stall, and the time is then reported
+    as unknown.
     """
     if step.status in STEPS.terminal:
         return TimeEstimate(left_s=0.0)

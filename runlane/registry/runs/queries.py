@@ -287,7 +287,10 @@ async def get_run_summary(conn: Connection, workspace_id: UUID, run_id: UUID) ->
 
 
 async def get_run(conn: Connection, workspace_id: UUID, run_id: UUID, cache: JobCountCache) -> RunDetails:
-    """Return a run with its steps, job counts and first targets, or raise `run.not_found`."""
+    """Return a run with its steps, job counts and up to `MAX_LISTED_TARGETS` of its targets.
+
+    Raises `run.not_found` if there is no such run.
+    """
     run = await get_run_summary(conn, workspace_id, run_id)
     counts = await cache.count_jobs(conn, workspace_id, run_id)
     in_run = (run_targets.c.workspace_id == workspace_id, run_targets.c.run_id == run_id)

@@ -100,7 +100,7 @@ RETURNING id, retry_of
 
 
 async def copy_jobs(conn: Connection, job_ids: Sequence[UUID], options: CopyOptions) -> dict[UUID, UUID]:
-    """Copy jobs of one step for a rerun, and map each original's id to its copy's.
+    """Create new copies of jobs of one step in order to run them again, and return the new ids by old id.
 
     A job is omitted if it was deleted or has already been copied for this rerun.
     """
@@ -117,12 +117,16 @@ async def rerun_job(
     follow: bool = False,
     merge_only: bool = False,
 ) -> RerunResult:
-    """Run a finished job again, as a copy with a fresh retry budget.
+    """Run a finished job again, as a new copy whose retry count starts at zero.
 
-    If the job's step is still running, the copy joins it, unless an earlier copy is unfinished there, which
-    is then returned instead. Otherwise the copy gets a new run, to which `follow` adds the steps that depend
-    on the job's step. Set `merge_only` if the copy will reuse a stored result instead of scanning; the checks
-    that only a scan needs are then skipped.
+    If the job's step is still running, the copy is added to that step. If the step already has an unfinished
+    copy, that one is returned instead.
+
+    If the step has ended, a new run is created for the copy. With `follow`, that run also repeats the steps
+    that depend on the job's step.
+
+    Set `merge_only` if the copy will only add a stored result to the inventory instead of scanning; the
+    checks that only a scan needs are then skipped.
 
     Raises:
         NotFound: `job.not_found`.

@@ -43,7 +43,7 @@ from runlane.registry.runs.lookups import STEP_NEEDS, is_step
 
 @dataclass(frozen=True, slots=True)
 class RunState:
-    """A run's state for its workflow: its steps, and the job batches that lost their worker or are slow."""
+    """The stored state of a scan run, as loaded by its workflow: status, steps and batches to act on."""
 
     run_id: UUID
     workspace_id: UUID
@@ -139,10 +139,9 @@ FOR SHARE OF h FOR NO KEY UPDATE OF s
 async def adopt_run(conn: Connection, run_id: UUID, owner: RunOwner) -> RunState:
     """Make a workflow execution the owner of a run, start the run if it is new, and return its state.
 
-    From then on only `owner` can dispatch the run's jobs, even if an earlier execution still has a
-    transaction under way. Jobs that an earlier execution dispatched but no worker claimed are requeued, and
-    its batches with jobs in progress are returned in `orphans`. Safe to repeat until `owner` first dispatches
-    jobs.
+    From then on only `owner` can send the run's jobs to workers. If an earlier execution owned the run, the
+    jobs that it sent but no worker claimed are requeued, and its batches that still have jobs in progress are
+    listed in the result's `orphans`. Safe to repeat until `owner` first sends jobs.
 
     Raises:
         NotFound: `run.not_found`.
@@ -188,11 +187,10 @@ async def mark_running(conn: Connection, run_id: UUID) -> bool:
 
 
 async def resync_run(conn: Connection, run_id: UUID, workflow_id: str) -> RunState:
-    """Return a run's current state to its workflow, and mark the signal that prompted this as handled.
+    """Return a run's current state to a workflow that was signaled to reload it, and mark the signal handled.
 
-    `orphans` in the result lists the job batches that the workflow should stop waiting for: those whose
-    worker is gone, and those without unfinished jobs. They would otherwise count against its limit of
-    concurrent batches.
+    The result's `orphans` lists the job batches that the workflow should stop waiting for, so that it can
+    start others: those whose worker is gone, and those without unfinished jobs.
     """
     await conn.execute(_CLEAR_NUDGE, workflow_id, run_id)
     orphans = await query.fetch_values(conn, _ABANDONED_DISPATCHES, run_id, workflow_id)

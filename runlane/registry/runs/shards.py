@@ -17,10 +17,10 @@ _CLOSE: Final = (
 
 
 async def open_shards(conn: Connection, run_id: UUID, step_id: str, count: int) -> list[int]:
-    """Record that a step needs `count` shards (child workflows that dispatch its jobs).
+    """Record that a large step needs `count` child workflows (shards) to send its jobs to workers.
 
-    Returns the sequence numbers of the step's unfinished shards, or an empty list if the run has ended. The
-    caller starts the workflows that are not running yet. Idempotent.
+    Returns the sequence numbers of the step's unfinished child workflows, or an empty list if the run has
+    ended. This only writes rows; the caller starts the workflows that are not running yet. Idempotent.
     """
     runs, shards = job_histories.c, run_shards.c
     open_run = select(runs.workspace_id).where(runs.id == run_id, runs.closed_at.is_(None))

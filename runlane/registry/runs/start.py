@@ -174,9 +174,10 @@ async def write_run(conn: Connection, request: StartRun, *, merge_only: bool = F
     """Store a new run without starting its steps, and return its id.
 
     If a step names a config profile (a saved set of tool options), those options are copied into the run.
-    Raises the same errors as `start_run`. Set `merge_only` for a run that scans nothing and only adds stored
-    results to the inventory; profiles, secrets, rate limits and the limit on unfinished runs are then
-    ignored.
+    Raises the same errors as `start_run`.
+
+    Set `merge_only` for a run that scans nothing and only adds stored results to the inventory. Profiles are
+    then not copied, and secrets, rate limits and the limit on unfinished runs are not checked.
     """
     if not merge_only:
         await check_open_run_limit(conn, request.workspace_id)
@@ -209,9 +210,10 @@ async def write_run(conn: Connection, request: StartRun, *, merge_only: bool = F
 async def open_root_steps(
     conn: Connection, run_id: UUID, definition: Definition, scopes: Mapping[str, datetime | None]
 ) -> int:
-    """Start a run's steps that have no dependencies, and return the number of jobs created so far.
+    """Start a run's steps that have no dependencies, and return the number of jobs that this call created.
 
-    If `scopes` gives a time for a step, that step scans only the inventory that existed then.
+    The run's workflow creates any remaining jobs later. `scopes` may map a step id to a time; that step then
+    scans only the hosts and services that were known at that time.
     """
     jobs = 0
     for step in definition.steps:

@@ -30,8 +30,9 @@ class TargetSelection:
 class TargetSource:
     """A SQL subquery that selects the `target_id` of each chosen target, with its parameter values.
 
-    The enclosing statement must pass the workspace id as `$1`, a value of its own as `$2`, and `values` from
-    `$3` on. If `cte` is set, it must also define that query as the common table expression `dequeued`.
+    In `query`, `$1` is the workspace id and `values` are `$3` onwards. `$2` is left free for the enclosing
+    statement, for example for the id of the run that the targets are added to. If `cte` is set, the enclosing
+    statement must begin with `WITH dequeued AS (<cte>)`, because `query` reads from it.
     """
 
     query: str

@@ -222,10 +222,10 @@ async def import_targets(
 async def create_imported_targets(
     conn: Connection, workspace_id: UUID, network_id: UUID | None, hosts: Collection[str], actor: Actor | None
 ) -> int:
-    """Create targets tagged `imported` for the normalized hosts of a scan file, and return their number.
+    """Create targets tagged `imported` for the normalized hosts of a scan file, and return how many are new.
 
-    The new targets do not trigger any runs. Any address is accepted, because workers check the allowed
-    networks before they scan.
+    Unlike other new targets, these start no automatic scans. Their addresses are not checked against the
+    workspace's allowed networks here; workers check that before they scan.
     """
     kinds = [TargetKind.DOMAIN if parse_address(host) is None else TargetKind.IP for host in hosts]
     rows = await conn.fetch(_UPSERT, workspace_id, kinds, list(hosts), ["imported"] * len(hosts), network_id)
@@ -306,8 +306,8 @@ async def move_target(
 ) -> TargetRow:
     """Move a target into the internal network with this name or id, or out of any if None. Idempotent.
 
-    Its pending jobs are dispatched again, to the workers of the new network. Its assets, services and
-    findings are kept; later scans update them as usual.
+    The target's pending jobs are requeued for the workers of the new network. The hosts, services and
+    findings already recorded for it are kept.
 
     Raises:
         NotFound: `target.not_found`, `network.not_found`.
@@ -391,7 +391,8 @@ async def delete_target(
 async def _lock_nowait(conn: Connection, target_id: UUID, statement: str, *args: object) -> list[Record]:
     """Run a query with a NOWAIT lock and return its rows, or raise `target.busy` if a row is locked.
 
-    Waiting could deadlock with a merge of scan results, which locks jobs before targets.
+    Waiting could deadlock with a transaction that is adding scan results to the inventory, because it locks
+    jobs before targets.
     """
     try:
         return await conn.fetch(statement, *args)
@@ -403,7 +404,7 @@ async def _lock_nowait(conn: Connection, target_id: UUID, statement: str, *args:
 async def _emit_created(
     conn: Connection, workspace_id: UUID, network_id: UUID | None, rows: Sequence[Record], actor: Actor | None
 ) -> None:
-    """Emit `target.created` for new targets and queue the triggers that react to it."""
+    """Emit `target.created` for new targets, and queue any automatic scans that are set up for that event."""
     await outbox.insert(conn, _created_events(workspace_id, network_id, rows, actor))
     event = EVENT_CATALOG.target.created.name
     await trigger_queue.queue_target_triggers(conn, workspace_id, event, [row["id"] for row in rows])

@@ -43,9 +43,11 @@ def load_owner_id(state_dir: Path) -> str:
 
 
 async def prepare_engine(engine: "ContainerEngine", settings: ContainerSettings, owner_id: str) -> None:
-    """Check the network for scan tool containers, and remove containers left by this worker's last process.
+    """Prepare the container engine for running scan tools, when a worker starts.
 
-    Call this while holding the state folder's lock and before starting any container.
+    This checks that the configured container network is isolated from the host, and removes the containers
+    that this worker left behind before it restarted. Call it before starting any container, and while holding
+    the lock on the worker's state folder, so that those containers cannot belong to a live worker.
 
     Raises:
         Invalid: The connector network uses the host driver.

@@ -51,10 +51,7 @@ class ContainerRunner:
         return nullcontext(_WORK_DIR)
 
     def create_execution(self, job: ClaimedJob, timeout_s: float) -> "ContainerExecution":
-        """Prepare to run a job in a container.
-
-        `timeout_s` is ignored, because this runner has its own timeout.
-        """
+        """Prepare to run a job in a container, with this runner's timeout. `timeout_s` is ignored."""
         job_labels = {
             names.CONTAINER_RUN: self.run_id,
             names.CONTAINER_JOB: job.job_id,

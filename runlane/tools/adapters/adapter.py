@@ -136,7 +136,7 @@ class Program:
 class PerJob:
     """A way of running a tool in which each job runs one or more programs (stages) in sequence.
 
-    The job's result consists of the records of its last stage.
+    Each stage receives the output records of the one before. The records of the last are the job's result.
     """
 
     stages: tuple[Stage, ...]

@@ -146,7 +146,8 @@ class _NucleiReader:
     def conclude(self, result: ProcessResult) -> ToolOutcome:
         """Return the job's outcome after nuclei has exited.
 
-        Templates and URLs whose requests failed do not count as checked.
+        The outcome lists the templates and URLs whose requests failed as inconclusive, so that their earlier
+        findings are not taken to be fixed.
         """
         if "no templates provided" in result.stderr:
             return ToolOutcome(

@@ -194,7 +194,9 @@ class ToolOptions:
 
 
 def read_options(schema: Schema, raw: Mapping[str, object]) -> ToolOptions:
-    """Validate the options of claimed jobs, in which secret references have already been resolved.
+    """Validate a scan tool's options on the worker, and return them as `ToolOptions`.
+
+    References to secrets must already have been replaced by their values.
 
     Raises:
         BadOption: An option is unknown or invalid, or names a DNS server that may not be contacted.

@@ -198,8 +198,9 @@ def _name(fields: Fields, zone: str) -> str:
 def _read_records(fields: Fields, name: str) -> _Records:
     """Return, by record type, the DNS records of `name` and the addresses that its CNAME chain leads to.
 
-    They are read from dnsx's `all` field if possible, because only that field says which name each record
-    belongs to. The other fields also include records from the authority and additional sections.
+    `fields` is one dnsx result. Its `all` field is used if present, because it says which name each record
+    belongs to. The per-type fields, such as `a`, are only a fallback, because they mix in records of other
+    names.
     """
     lines = (text.split(None, 4) for text in text_list(fields, "all"))
     rows = [(row[0].lower().removesuffix("."), row[3], row[4]) for row in lines if len(row) == 5]

@@ -23,7 +23,7 @@ MAX_COVERAGE_BYTES: Final = 16_384
 
 
 def job_line(job: ToolJob, options: Mapping[str, object], platform: ToolOptions) -> bytes:
-    """Encode the job as the single line that a container reads from standard input."""
+    """Encode a job's target and options as the JSON line that its container reads from standard input."""
     target: dict[str, object] = {
         "host": job.host,
         "address": job.address,

@@ -59,9 +59,10 @@ class Committer:
     async def commit(
         self, item: InFlightItem, message: SuccessMessage, statements: Collection[str] = ()
     ) -> ReportResult:
-        """Complete an item and run its handler's writes exactly once, waiting for the database if it is down.
+        """Mark a work item as done and make its handler's database writes, in one transaction.
 
-        `statements` lists the SQL that the handler may run, as declared by its process at startup.
+        The writes happen exactly once. If the database is down, this waits for it. `statements` is the
+        allow-list of SQL that the handler may request, which its process declared at startup.
 
         Raises:
             Exception: A requested write or new work item failed. The transaction was rolled back.

@@ -152,9 +152,10 @@ class BatchCompleter:
 
 
 async def _write_reports(conn: Connection, reports: Sequence[AttemptReport]) -> list[str]:
-    """Write attempt reports that all have the same type, and return an outcome or rejection reason for each.
+    """Store reports of work item attempts, and return for each its outcome or why it was rejected.
 
-    Usage counters are stored even for rejected reports.
+    The reports must all be of one class, such as `AttemptSuccess`. Their usage counters, such as tokens, are
+    stored even if the report is rejected.
     """
     await conn.execute(LIMIT_LOCK_WAIT)
     if isinstance(reports[0], AttemptUsage):

@@ -79,8 +79,8 @@ MIN_CHECK_INTERVAL: Final = timedelta(milliseconds=50)  # Coalesces bursts of no
 class WorkerSlots:
     """The number of work items that a worker can run at once.
 
-    Of the `total` slots, `extraction` are reserved for items in the `extraction` class (lane). Such items may
-    also use the unreserved slots.
+    Of the `total` slots, `extraction` are reserved for items that extract facts from documents, which other
+    work would otherwise starve. Such items may also use the unreserved slots.
 
     Raises:
         Invalid: No slot is left for other lanes (`work.slots`).
@@ -96,18 +96,19 @@ class WorkerSlots:
 
     @classmethod
     def with_defaults(cls, total: int, extraction: int | None) -> "WorkerSlots":
-        """Build a worker's concurrency settings.
+        """Build the slot counts of a worker that runs `total` work items at once.
 
-        If `extraction` (its reserved slots) is None, use the default. The default is `EXTRACTION_SLOTS`,
-        lowered if necessary to leave one slot for other kinds of work.
+        `extraction` of the slots are reserved for extracting facts from documents. If it is None,
+        `EXTRACTION_SLOTS` are reserved, or fewer if that would leave no slot for other work.
         """
         return cls(total, min(EXTRACTION_SLOTS, total - 1) if extraction is None else extraction)
 
     def capacity(self, lane: str, extracting: int, others: int) -> int:
-        """Return how many more work items may be claimed for `lane`, which is `extraction` or `general`.
+        """Return how many more work items the worker may claim for one of its two groups of slots.
 
-        `extracting` is the number of running extraction items, and `others` the number of other running
-        items.
+        `lane` is `extraction` for the slots that are reserved for extracting facts from documents, or
+        `general` for the rest. `extracting` is the number of running extraction items, and `others` the
+        number of other running items.
         """
         reserved = max(0, self.extraction - extracting)
         free = max(0, self.total - extracting - others)
@@ -116,10 +117,10 @@ class WorkerSlots:
 
 @dataclass(frozen=True, slots=True)
 class ExecutorConfig:
-    """The settings of the executor that runs work items. `worker` is the name of this process.
+    """The settings of the executor that runs work items. `worker` is the name of this worker process.
 
-    Each of `programs` is a set of handler modules. If several handle the same kind of item, the last one is
-    used.
+    Each of `programs` is a set of handler modules. If two of them handle the same kind of item, the later one
+    is used.
     """
 
     worker: str

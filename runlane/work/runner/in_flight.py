@@ -59,10 +59,11 @@ class InFlightItem:
 
     @property
     def needs_start_record(self) -> bool:
-        """Whether the worker must record in the database that this item is starting, before it runs the item.
+        """Whether the worker must record in the database that this work item is starting, before running it.
 
-        For an item that was claimed in advance (prefetched), a worker crash counts against the item only if
-        its start was recorded. First attempts skip the write for speed, so one crash may go uncounted.
+        That record lets a worker crash be blamed on an item that was claimed in advance (prefetched), so that
+        an item that keeps crashing workers eventually fails. For speed, it is not written for a first
+        attempt.
         """
         return self.is_prefetched and self.claimed.attempt > 1
 
@@ -84,10 +85,10 @@ class InFlightItem:
         return self.log_fields | {"outcome": outcome, "seconds": round(self.seconds, 3)}
 
     def adopt_claim(self, claimed: ClaimedItem) -> bool:
-        """Let a running handler continue when this worker claims its item again after the lease expired.
+        """Switch a running work item to the new lease that this worker got after the old one expired.
 
-        Returns False if the handler cannot continue: it is being stopped, its attempt has been recorded as
-        failed, or another worker claimed the item in between.
+        This lets the handler continue instead of starting over. Returns False if it cannot continue: it is
+        being stopped, its attempt has been recorded as failed, or another worker claimed the item in between.
         """
         if self.is_stopped or claimed.attempt != self.claimed.attempt + 1:
             return False
@@ -158,7 +159,7 @@ def unwritable_result(item: InFlightItem, error: Exception) -> AttemptFailure:
 def failure_result(item: InFlightItem, failure: FailureMessage) -> AttemptReport:
     """Build the report for an error that a work item's handler raised.
 
-    If the handler had been told to stop, the error is not a failure and only its usage is reported.
+    If the worker had told the handler to stop, no failure is reported, only the attempt's usage counters.
     """
     if item.is_stopped:
         return item.usage_report()

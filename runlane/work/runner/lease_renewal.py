@@ -27,10 +27,10 @@ PROGRESS_DELAY_S: Final = 1.0  # Progress reports within this time share one ren
 
 
 class LeaseRenewer:
-    """A background task that renews leases and calls `on_lost` for items whose results would be rejected.
+    """A background task that keeps renewing the leases of a worker's work items.
 
-    An expired lease alone does not cause that call, because a late result is still accepted as long as nobody
-    has claimed the item again.
+    It calls `on_lost` for an item that the worker no longer owns, such as a cancelled one. An expired lease
+    alone is not a loss: a late result is still accepted as long as nobody has claimed the item again.
     """
 
     def __init__(
@@ -87,9 +87,8 @@ class LeaseRenewer:
     async def extend(self, item: InFlightItem, duration: timedelta) -> bool:
         """Extend one work item's lease, and return whether its handler should keep working.
 
-        Returns False only if this worker is certain that the item's result will be rejected. An unreachable
-        database is not enough: the handler might stop early, and its unfinished work could then be accepted
-        as done.
+        Returns False only if the item's result is certain to be rejected. An unreachable database does not
+        count: a handler that stopped early because of it could have its unfinished work accepted as done.
         """
         try:
             async with self._lock:
@@ -101,9 +100,9 @@ class LeaseRenewer:
     async def _renew(
         self, items: Sequence[InFlightItem], min_lease: timedelta = timedelta(0)
     ) -> set[ClaimRef]:
-        """Renew the leases of work items, and return the claims that are no longer valid.
+        """Renew the leases of work items and store their progress. Return the leases that have been lost.
 
-        The caller must hold `self._lock`, so that progress reports are stored in order.
+        The caller must hold `self._lock`, so that an older progress report cannot overwrite a newer one.
         """
         unwritten = {item: item.progress for item in items}
         renewals = [item.next_renewal(min_lease) for item in items]

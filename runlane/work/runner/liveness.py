@@ -28,9 +28,10 @@ _SUFFIX: Final = ".lock"
 
 @contextmanager
 def hold_lock(folder: Path, worker: str) -> Iterator[int | None]:
-    """Lock a worker's file and yield its descriptor, or None if the folder is not usable.
+    """Lock a file named after this worker, to show other workers on the host that it is alive.
 
-    The file stays after the block, so that the next worker recovers any items that this one left behind.
+    Yields the file's descriptor, or None if `folder` is not usable. The file is not deleted afterwards: a
+    worker that later finds it unlocked requeues any work items that this one left behind.
     """
     try:
         descriptor = _create_locked(folder, worker)

@@ -18,10 +18,10 @@ _RESTART_DELAYS: Final = (timedelta(milliseconds=100), timedelta(seconds=5))
 
 
 class ProcessPool:
-    """A pool of reusable handler processes. It does not limit how many are in use; the caller does.
+    """A pool of reusable processes that run work item handlers. The caller limits how many are in use.
 
-    If a process fails to start, `is_available` becomes False. When one starts successfully again, it becomes
-    True and `on_available` is called.
+    `is_available` is False while processes fail to start. `on_available` is called when one starts
+    successfully again.
     """
 
     def __init__(

@@ -43,9 +43,9 @@ _STDIN, _STDOUT, _STDERR = 0, 1, 2
 
 @dataclass(frozen=True, slots=True, eq=False)
 class Program:
-    """A Python interpreter and the handler modules that it imports.
+    """A set of work item handler modules, and the Python interpreter that runs them.
 
-    `directory` is None for built-in handlers.
+    `directory` is the folder of the user's application, or None for Runlane's built-in handlers.
     """
 
     python: str | None
@@ -118,11 +118,11 @@ class HandlerProcess(asyncio.SubprocessProtocol):
     async def start(
         cls, program: Program, limits: ProcessLimits, lock_fd: int | None = None
     ) -> "HandlerProcess":
-        """Start a handler process and wait until it has imported its handlers.
+        """Start a process for running work item handlers, and wait until it has imported them.
 
-        It inherits no `RUNLANE_*` variable except `RUNLANE_CA_FILE`, because they contain addresses and
-        secrets. It does inherit `lock_fd`, the worker's lock file, so that other workers do not take this one
-        for dead while the process lives.
+        The process inherits no `RUNLANE_*` variable except `RUNLANE_CA_FILE`, because they contain addresses
+        and secrets. It does inherit `lock_fd`, the file lock that shows that this worker is alive, so that
+        other workers do not take over its items while a handler may still be running.
 
         Raises:
             Unavailable: The process cannot be created, fails, or is not ready in time (`work.child`).

@@ -92,7 +92,7 @@ class Channel:
             return False
 
     def mark_next_attempt(self) -> None:
-        """Write a marker that tells the queue worker that further output belongs to the next work item."""
+        """Write a marker that makes the worker log this process's further output under the next item."""
         with suppress(OSError):
             os.write(self._output_fd, NEXT_ATTEMPT_MARK + b"\n")
 

@@ -15,10 +15,10 @@ set_handler: Final[Callable[[int, Callable[[int, FrameType | None], object]], ob
 
 
 def ignore_stop_signals() -> None:
-    """Ignore stop signals in a handler process, so that it can finish its work while the worker shuts down.
+    """Ignore shutdown signals in a process that runs work item handlers, so that it can finish its work.
 
-    Service managers send these signals to every process of a service. A no-op signal handler is used instead
-    of SIG_IGN, which programs started by a work item's handler would inherit.
+    Service managers send these signals to every process of a service, not only to the queue worker. This
+    installs a callback that does nothing, because subprocesses would inherit SIG_IGN.
     """
     for signum in _STOP_SIGNALS:
         set_handler(signum, _ignore_signal)
