@@ -1,5 +1,6 @@
 """Generator of the reference page for the built-in work kinds."""
 
+import inspect
 from datetime import timedelta
 from typing import cast
 
@@ -41,7 +42,7 @@ def _format_duration(duration: timedelta) -> str:
 def _render_payload(kind: WorkKind[Payload]) -> str:
     properties = cast("dict[str, dict[str, object]]", kind.payload.model_json_schema()["properties"])
     fields = [f"- `{name}`: {_describe_type(schema)}" for name, schema in properties.items()]
-    return f"`{kind.name}`. {kind.payload.__doc__}\n\n" + ("\n".join(fields) or "No fields.")
+    return f"`{kind.name}`. {inspect.getdoc(kind.payload)}\n\n" + ("\n".join(fields) or "No fields.")
 
 
 def _describe_type(schema: dict[str, object]) -> str:
