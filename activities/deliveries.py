@@ -106,11 +106,13 @@ class DeliveryActivities:
 
     @activity.defn
     async def deliver(self, request: SendRequest) -> SendSummary:
-        """Send an integration's due messages until none remain or time is up, then schedule the next call.
+        """Send the messages that are due for an integration, until none remain or the time limit is reached.
 
-        If this instance was created with a `watcher`, the activity waits briefly for further messages before
-        it returns. Delivery is at least once: after a crash, a message whose outcome was not recorded is sent
-        again with the same event id.
+        If this instance has a `watcher`, the activity waits briefly for new messages once none remain. Before
+        returning, it schedules the next workflow for any messages that are still unsent.
+
+        A message is sent at least once: if a crash keeps its outcome from being recorded, it is sent again
+        with the same event id.
         """
         integration_id, result = UUID(request.integration_id), SendSummary()
         clock = asyncio.get_running_loop().time

@@ -17,7 +17,10 @@ MAX_TEXT_CHARS = 4_000
 
 @asynccontextmanager
 async def translate_errors() -> AsyncIterator[None]:
-    """Re-raise errors as `ApplicationError` with a stable code. Database outages are retryable."""
+    """Convert Runlane and database errors in the block to Temporal's `ApplicationError`.
+
+    The error code becomes its `type`. Database errors are marked as retryable.
+    """
     try:
         yield
     except RunlaneError as error:
@@ -27,10 +30,11 @@ async def translate_errors() -> AsyncIterator[None]:
 
 
 class SafeFailureConverter(DefaultFailureConverter):
-    """A converter that redacts outgoing failures and tolerates malformed incoming ones.
+    """A Temporal failure converter that redacts credentials and tolerates malformed failures.
 
-    Messages can quote credentials, and workflow histories are widely readable. Failures also come from
-    untrusted scan hosts: undecodable details would fail every workflow task, so the run could never end.
+    Outgoing error messages are redacted because they are stored in workflow histories, which many people can
+    read. Incoming failures may come from untrusted scan workers. If decoding one raised an error, the
+    workflow task would fail on every retry and the workflow could never finish.
     """
 
     def to_failure(

@@ -7,10 +7,11 @@ from contextlib import asynccontextmanager
 
 
 class FairSemaphore:
-    """A semaphore under which no owner can take more than about half of the available permits.
+    """A semaphore that keeps one owner, such as a workspace, from taking all the permits.
 
-    The first owner can take half of the permits, and the next one half of the rest. An owner that holds no
-    permit can always take a free one. Waiters are served by fewest permits held, then in arrival order.
+    An owner gets another permit only while it holds fewer than are free. The first owner can thus take half
+    of the permits, and the next one half of the rest. The waiting owner with the fewest permits is served
+    first, and ties go by arrival.
     """
 
     def __init__(self, permits: int) -> None:

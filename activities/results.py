@@ -1,7 +1,8 @@
-"""The activity that merges the results of scan workers into the inventory and records each job's outcome.
+"""The activity that saves scan workers' results to the asset inventory and records each job's outcome.
 
-It runs on the `job-result` queue in a separate process, so parsing never delays a workflow task. Each
-workflow runs one such activity at a time; batches that end meanwhile are handled together by the next one.
+It runs in a separate process, on the `job-result` task queue, so that parsing results never delays a workflow
+task. A workflow runs one such activity at a time, for all the batches of jobs that have ended since the
+previous one started.
 """
 
 from collections import defaultdict
@@ -66,14 +67,18 @@ class EndedBatch:
 
 @dataclass
 class FinalizeInput:
-    """The batches whose results and outcomes are to be recorded in one transaction."""
+    """The batches of scan jobs whose results and outcomes are to be recorded in one transaction."""
 
     batches: list[EndedBatch] = field(default_factory=list)
 
 
 @dataclass
 class FinalizeResult:
-    """The number of jobs whose outcome was recorded, and the batches to process again after `delay_s`."""
+    """The result of recording the outcomes of batches of scan jobs.
+
+    `jobs` is the number of outcomes recorded. `retry` lists the batches that could not be fully processed,
+    which the workflow must submit again after `delay_s` seconds.
+    """
 
     retry: list[EndedBatch] = field(default_factory=list)
     delay_s: float = 0.0
@@ -90,11 +95,12 @@ class ResultActivities:
 
     @activity.defn
     async def finalize_batches(self, request: FinalizeInput) -> FinalizeResult:
-        """Merge workers' results into the inventory, record job outcomes and requeue jobs without a result.
+        """Save the results of batches of scan jobs to the asset inventory, and record each job's outcome.
 
-        Idempotent: only jobs still in progress at the expected attempt are changed. A job fails once its
-        result has failed to merge three times. Failures caused by a server outage do not count toward that
-        limit.
+        Jobs that ended without a result are requeued. A job fails if saving its result fails three times, not
+        counting server outages.
+
+        Idempotent: only jobs still in progress at the expected attempt are changed.
         """
         async with send_heartbeats(), translate_errors():
             with MERGE_SECONDS.time():
@@ -179,18 +185,20 @@ async def _discard(storage: Storage, keys: list[str]) -> None:
 
 
 def _endings(batches: Sequence[EndedBatch]) -> dict[UUID, BatchEnding]:
-    """Map each batch's id to how the batch ended.
+    """Map the id of each batch of jobs to the way its Temporal activity ended, or to `RUNNING`.
 
-    If a batch is listed both as `RUNNING` and as ended, the ended entry is used.
+    If a batch is listed both as running and as ended, the ended entry is used.
     """
     running_first = sorted(batches, key=lambda batch: batch.ending != BatchEnding.RUNNING)
     return {UUID(batch.dispatch_id): BatchEnding(batch.ending) for batch in running_first}
 
 
 def _find_staged_late(attempts: Sequence[OpenAttempt], locked: Sequence[OpenAttempt]) -> set[UUID]:
-    """Return the ids of the batches in which a job got its result or was cancelled after it was read.
+    """Return the ids of the job batches that changed between reading their attempts and locking them.
 
-    `attempts` are the job attempts as first read, and `locked` those that were unchanged when locked.
+    `attempts` are the job attempts as first read, and `locked` those that were still unchanged when locked. A
+    batch counts as changed if an attempt that had no result is missing from `locked`: the job has since
+    received a result or been cancelled.
     """
     decided = {attempt.job_id for attempt in locked}
     return {a.dispatch_id for a in attempts if a.staged is None and a.job_id not in decided}

@@ -1,6 +1,6 @@
 """The activities of a scan run's workflow, each of which is a short database transaction.
 
-All are safe to retry: state changes are conditional, and `next_batches` has an idempotency key.
+All are safe to retry: updates first check the current state, and `next_batches` takes an idempotency key.
 """
 
 import asyncio
@@ -50,9 +50,10 @@ class AdoptInput:
 
 @dataclass
 class RunView:
-    """A run's state, as its workflow sees it.
+    """The state of a scan run, as loaded from the database for its workflow.
 
-    `orphans` has the ids of the job batches whose worker is gone, and `slow` those of long-running batches.
+    `orphans` and `slow` hold ids of batches of jobs: those that the workflow must recover, for example
+    because their scan worker is gone, and those that have been running for a long time.
     """
 
     run_id: str
@@ -79,7 +80,7 @@ class SkipStepsInput:
 
 @dataclass
 class CloseRunInput:
-    """A run to mark as finished. `verb` is the state transition to apply, as a `RunVerb` value."""
+    """A request to mark a run as finished. `verb` is the `RunVerb` that determines its final status."""
 
     run_id: str
     verb: str
@@ -103,7 +104,7 @@ class BatchView:
 
 @dataclass
 class NextBatchesResult:
-    """The newly dispatched batches of jobs, and the work that is still waiting in each requested step."""
+    """The batches of jobs that a workflow should start now, and the jobs still waiting in each step."""
 
     is_closed: bool
     batches: list[BatchView] = field(default_factory=list)
@@ -157,16 +158,21 @@ class RunActivities:
 
     @activity.defn
     async def load_run(self, request: AdoptInput) -> RunView:
-        """Make the calling workflow the run's owner, start the run if it is new, and return its state."""
+        """Return a run's state to its workflow, and mark the run as started if it is new.
+
+        The calling workflow execution takes over the run: from then on, earlier executions cannot start its
+        jobs.
+        """
         owner = run_service.RunOwner(request.workflow_run_id, request.started_at)
         async with self._transaction() as conn:
             return _run_view(await run_service.adopt_run(conn, UUID(request.run_id), owner))
 
     @activity.defn
     async def resync_run(self, ref: RunRef) -> RunView:
-        """Return a run's current state to its workflow, which has been signaled that the run changed.
+        """Reload a run's state for its workflow, after a signal has told the workflow that the run changed.
 
-        This also marks the signal as handled, so that the next change sends a new one.
+        This also clears the database flag that suppresses repeated signals, so that the next change sends a
+        new one.
         """
         async with self._transaction() as conn:
             return _run_view(await run_service.resync_run(conn, UUID(ref.run_id), ref.workflow_id))
@@ -184,7 +190,10 @@ class RunActivities:
 
     @activity.defn
     async def admit_rest(self, ref: StepRef) -> AdmissionResult:
-        """Create the step's jobs, one chunk per transaction, until done or `ADMIT_TIME_SLICE_S` elapses."""
+        """Create a step's remaining jobs, until all exist or `ADMIT_TIME_SLICE_S` seconds have passed.
+
+        Each chunk of jobs is created in its own transaction.
+        """
         clock = asyncio.get_running_loop().time
         until = clock() + ADMIT_TIME_SLICE_S
         jobs, is_done = 0, False
@@ -256,7 +265,10 @@ class RunActivities:
 
     @activity.defn
     async def open_shards(self, request: OpenShardsInput) -> list[int]:
-        """Record that a step needs `count` child workflows (shards), and return their sequence numbers."""
+        """Record that `count` child workflows (shards) are to share the jobs of a large step.
+
+        Returns the numbers that identify the step's unfinished shards. The caller starts their workflows.
+        """
         async with self._transaction() as conn:
             return await shards.open_shards(conn, UUID(request.run_id), request.step_id, request.count)
 

@@ -13,7 +13,7 @@ from runlane.registry.automation import firings
 
 @dataclass
 class DecideFiringInput:
-    """One time at which a schedule is due, and the Temporal workflow that was started for that time."""
+    """One occurrence of a scan schedule: when it was due, and the workflow that Temporal started for it."""
 
     schedule_id: str
     due_at: datetime

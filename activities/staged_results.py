@@ -1,8 +1,7 @@
-"""Parsing of the results that scan workers have submitted and that await merging.
+"""Parsing of the raw results that scan workers have submitted, so that they can be added to the inventory.
 
-Scan hosts are untrusted, so a malformed or oversized result affects only its own jobs and cannot stop the
-merge. Parsed records take ten times the memory of their text, so the records of large results are parsed
-chunk by chunk while they are merged.
+Workers are untrusted, so a malformed or oversized result must affect only the jobs that it belongs to. Large
+results are parsed one chunk at a time, because parsed records take ten times the memory of their text.
 """
 
 import asyncio
@@ -120,8 +119,8 @@ class _LazyRejections(Mapping[str, int]):
 def parse_large(category: Category, values: LargeList) -> ParsedRecords:
     """Return the scan records of a large JSON list, or raise `ValueError` if it is not valid JSON.
 
-    To save memory, the records are parsed only when iterated, except for the categories in
-    `_MERGED_WITHOUT_PAUSES`.
+    To save memory, the records are parsed only when iterated. Benchmark and screenshot records are parsed at
+    once instead, because parsing them later would block the event loop.
     """
     if category in _MERGED_WITHOUT_PAUSES:
         return parse_records(category, chain.from_iterable(values.chunks()))
@@ -132,7 +131,11 @@ def parse_large(category: Category, values: LargeList) -> ParsedRecords:
 
 @dataclass(frozen=True, slots=True)
 class AttemptOutput:
-    """The output of a job attempt: its records, if it completed, and an excerpt for the job's error log."""
+    """The parsed output of a job attempt.
+
+    `parsed` holds its scan records if it completed. `partial` is an excerpt of its output for the job's error
+    log.
+    """
 
     parsed: ParsedRecords
     partial: str | None
@@ -142,7 +145,7 @@ NO_OUTPUT: Final = AttemptOutput(ParsedRecords((), {}), None)
 
 
 def take_within_budget(bodies: Sequence[StagedBody]) -> list[StagedBody]:
-    """Return the leading results whose total size fits in `MAX_FINALIZE_BYTES`.
+    """Return as many job results, from the start of `bodies`, as fit in `MAX_FINALIZE_BYTES`.
 
     The first result is included even if it is larger than that.
     """

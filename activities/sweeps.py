@@ -126,9 +126,10 @@ class SweepActivities:
 
     @activity.defn
     async def sweep(self, request: SweepPartInput) -> SweepPartResult:
-        """Run one iteration of a maintenance task.
+        """Run a maintenance task from `request.cursor` for a limited time, and return where to continue.
 
-        Idempotent and safe to run concurrently, because every change rechecks its condition on the row.
+        Idempotent and safe to run concurrently, because each update or deletion checks again that its row
+        still needs it.
         """
         async with send_heartbeats(), translate_errors():
             return await self._parts[SweepPart(request.part)](request.cursor)
@@ -197,9 +198,10 @@ class SweepActivities:
         return result
 
     async def _restart_lost_workflows(self, cursor: str) -> SweepPartResult:
-        """Restart the Temporal workflow of each unfinished run that has none. It continues the existing jobs.
+        """Start a new Temporal workflow for each unfinished run that has none, keeping the run's jobs.
 
-        Temporal's workflow list lags, so each run that is missing from it is checked individually.
+        Temporal's list of running workflows can be out of date, so a workflow that is missing from it is
+        looked up by id before it counts as lost.
         """
         async with self._pool.acquire() as conn:
             found = await recovery.find_open_runs(conn, _parse_cursor(cursor), PAGE_SIZE)
@@ -260,7 +262,7 @@ class SweepActivities:
         return SweepPartResult(len(found), len(nudged), failed)
 
     async def _remove_results(self, cursor: str) -> SweepPartResult:
-        """Delete unused job results: first the database rows, then their objects in object storage.
+        """Delete old, unneeded raw job results, first from the database and then from object storage.
 
         If the process crashes in between, a later maintenance task deletes the remaining objects.
         """

@@ -20,7 +20,7 @@ RECHECK_INTERVAL_S: Final = 1.0  # Delayed items become due without a notificati
 
 @dataclass
 class WorkPollInput:
-    """The class of work items (`general` or `extraction`) that a queue worker should claim."""
+    """A request for a queue worker to claim work items. `lane` is their class: `general` or `extraction`."""
 
     lane: str
 
@@ -52,10 +52,10 @@ class WorkActivities:
 
     @activity.defn
     async def poll(self, request: WorkPollInput) -> WorkPollResult:
-        """Claim work items of one class (`lane`) until none is left or the time limit is reached.
+        """Claim and start work items of one class (`request.lane`) until none is left or time is up.
 
-        The items' handlers keep running after this activity returns. Safe to repeat: a new call stops any
-        earlier call for the same lane, whose workflow may no longer be waiting for it.
+        The items keep running after this activity returns. Safe to retry: a new call stops any earlier call
+        for the same class that is still running in this process.
         """
         async with send_heartbeats(), translate_errors():
             token = self._polls[request.lane] = object()

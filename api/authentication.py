@@ -39,7 +39,7 @@ Caller: TypeAlias = Principal | Worker
 
 
 class AuthenticationMiddleware:
-    """Middleware that authenticates a request, applies rate limits and stores the caller in its state.
+    """Middleware that authenticates and rate-limits each request, and stores the caller in `request.state`.
 
     It raises `Unauthenticated` or `RateLimited`.
     """
@@ -118,11 +118,10 @@ async def _authenticate_worker(conn: Connection, credential: str, path: str, pep
 
 
 async def _audit_session_cookie(request: Request, resources: Resources) -> None:
-    """Write an audit entry if a request that failed authentication carried a valid console session cookie.
+    """Record in the audit log that a web console session cookie was sent to the REST API, which rejects it.
 
-    The REST API does not accept cookies. Invalid ones are ignored, so that anonymous callers cannot write to
-    the audit log. Entries are rate-limited per member, so that another site cannot fill the log through a
-    member's browser.
+    Only a valid cookie is recorded, so that anonymous callers cannot write to the log. Entries are
+    rate-limited per user, so that a malicious site cannot fill the log through that user's browser.
     """
     if (session := await load_session(request)) is None:
         return

@@ -108,7 +108,10 @@ async def _authenticated(
 
 
 def caller_with(scope: Scope) -> params.Security:
-    """Return a dependency that provides the caller and documents `scope` as required in OpenAPI."""
+    """Return a FastAPI dependency that provides the authenticated caller.
+
+    `scope` is listed in OpenAPI as the required permission, but is not checked here.
+    """
     return params.Security(_authenticated, scopes=[scope.value])
 
 

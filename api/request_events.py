@@ -51,8 +51,9 @@ def emits(
 ) -> Callable[[Callable[P, Awaitable[ResponseT]]], Callable[P, Awaitable[ResponseT]]]:
     """Return a decorator that makes a route publish an event of type `leaf` when it succeeds.
 
-    The event's subject is `subject(response.id)`. `changes` and `metadata` build its fields from the request
-    body and the response. No event is published if `when(response)` is false.
+    `subject` builds the event's subject from the `id` in the response. `changes` and `metadata` each take the
+    request body and the response, and return the event's field of the same name. No event is published if
+    `when(response)` is false.
 
     Raises:
         Defect: At import, if the route has no `access` parameter or its response lacks `id` or `version`.

@@ -37,9 +37,9 @@ class CachedEvents:
 
 
 class PublishCache:
-    """A size-limited cache of the latest published events, which are adjacent entries of the Redis stream.
+    """A size-limited, in-memory copy of the newest consecutive events on the Redis stream.
 
-    Consumers share the events and must not modify them.
+    All event consumers in the process receive the same event objects, and must not modify them.
     """
 
     def __init__(self) -> None:

@@ -63,9 +63,6 @@ TASK_POOL_SIZE: Final = 9
 async def run_lanes(settings: Settings, stop: asyncio.Event) -> None:
     """Run the event consumers, relays and background tasks until `stop` is set, restarting any that fail.
 
-    The relays, the event consumers and the outage monitor have dedicated connections. The other tasks share a
-    pool, which connects on demand.
-
     Raises:
         ExceptionGroup: Contains `Refused` if a task cannot run on these servers. `stop` is then set.
     """
@@ -100,6 +97,10 @@ async def run_lanes(settings: Settings, stop: asyncio.Event) -> None:
 
 
 async def supervise(name: str, task: BackgroundTask, stop: asyncio.Event) -> None:
-    """Run a background task until `stop` is set, restarting it after any error except `Refused`."""
+    """Run a background task until `stop` is set, restarting it after errors.
+
+    A `Refused` error, such as for an unsupported Redis server, is raised instead, because a restart cannot
+    fix it.
+    """
     run = partial(task, stop)
     await run_supervised(name, run, stop, backoff=new_backoff(), is_transient=is_transient, fatal=(Refused,))

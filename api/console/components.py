@@ -90,8 +90,8 @@ class Block:
 class Table(Block):
     """A table on a console page.
 
-    `key` names the attribute that identifies a row. Live updates use it to match rows, and the actions listed
-    in `bulk` receive its values for the checked rows as `ids`.
+    `key` names the attribute that holds each row's id. `bulk` lists the actions that apply to several rows at
+    once. They receive the ids of the checked rows in the form field `ids`.
     """
 
     rows: Sequence[Any]
@@ -109,9 +109,10 @@ class Table(Block):
 
 @dataclass(frozen=True)
 class Filters(Block):
-    """The filter controls of a list page, one for each of the chosen query parameters.
+    """The filter controls of a list page: one for each query parameter in `names`.
 
-    Active filters that have no control are shown as removable chips.
+    A filter that is set in the URL but has no control is shown as a label that the user can click to remove
+    it.
     """
 
     model: type[BaseModel]

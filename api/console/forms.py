@@ -29,7 +29,7 @@ _INPUT_TYPES: Final = {"boolean": "checkbox", "integer": "number", "date-time": 
 
 @dataclass(frozen=True)
 class Field:
-    """A form control. Attributes that are not set are derived from the model's field of the same name."""
+    """A form control. Unset attributes come from the field of the same name in the form's pydantic model."""
 
     name: str
     label: str = ""

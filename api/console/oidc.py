@@ -28,7 +28,10 @@ log = structlog.get_logger(__name__)
 
 
 async def build_authorization_url(settings: Settings, state: str, nonce: str, verifier: str) -> str:
-    """Return the URL of the OpenID Connect provider's sign-in page. Raises the errors of `verify_code`."""
+    """Return the URL of the OpenID Connect provider's sign-in page.
+
+    Raises `Unavailable` (`sign_in.provider`) if the provider's metadata cannot be fetched.
+    """
     async with _connect(settings) as client:
         return str(
             (await client.create_authorization_url(state=state, nonce=nonce, code_verifier=verifier))["url"]

@@ -34,7 +34,10 @@ NAVIGATION: Final = {
 
 @dataclass(slots=True)
 class Context:
-    """The request of a signed-in console user. `access` holds its permissions and database transaction."""
+    """The context in which a console page or action handles a signed-in user's request.
+
+    `access` holds the user's permissions and the request's database transaction.
+    """
 
     request: Request
     session: Session

@@ -92,7 +92,7 @@ def require_same_origin(request: Request) -> None:
 
 
 def require_csrf_token(request: Request, submitted: str, cookie: str = SESSION_COOKIE) -> None:
-    """Raise `console.csrf` unless the submitted token belongs to the browser's cookie."""
+    """Raise `Forbidden` (`console.csrf`) unless the submitted CSRF token was derived from this cookie."""
     value = get_cookie(request, cookie)
     if not value or not hmac.compare_digest(submitted.encode(), csrf_token(request, value).encode()):
         raise Forbidden(

@@ -28,9 +28,10 @@ _OIDC_LIFETIME: Final = timedelta(minutes=10)
 
 
 async def sign_in(request: Request) -> Response:
-    """Show the sign-in form (GET), or sign in with a one-time link (POST).
+    """Show the sign-in form (GET), or sign in with the token of a one-time sign-in link (POST).
 
-    A GET request never uses up the link, because chat programs open links to build previews.
+    Opening the link only shows the form. Otherwise a chat program that fetched it for a preview would use up
+    the token.
     """
     security.require_secure_transport(request)
     resources = get_resources(request)

@@ -64,10 +64,10 @@ async def list_lanes(access: PlatformAdmin) -> BusStatus:
 
 @router.post("/platform/lanes/{lane}/pause", responses=problems(NotFound))
 async def pause_lane(access: PlatformAdmin, lane: LaneName, body: ReasonRequest | None = None) -> LaneChanged:
-    """Pause a lane (event consumer) after its current batch. Requires a platform-wide API key.
+    """Pause a lane (event consumer) once it has handled its current batch of events. Idempotent.
 
-    Other lanes keep running. Events are kept for 7 days, so a lane that is paused for longer misses some. The
-    request is idempotent and is audited in every workspace.
+    Other lanes keep running. Events are kept for 7 days, so a lane that is paused for longer misses some.
+    Requires a platform-wide API key. The pause is recorded in every workspace's audit log.
     """
     changed = await checkpoints.set_paused(
         access.conn, lane, access.audit_context(get_reason(body)), paused=True
@@ -81,7 +81,7 @@ async def resume_lane(
 ) -> LaneChanged:
     """Resume a paused lane (event consumer) where it stopped.
 
-    Requires a platform key and is audited in every workspace.
+    Requires a platform-wide API key. The change is recorded in every workspace's audit log.
     """
     changed = await checkpoints.set_paused(
         access.conn, lane, access.audit_context(get_reason(body)), paused=False
@@ -110,9 +110,9 @@ async def get_dead_letter(access: ReadEvents, letter_id: DeadLetterId) -> DeadLe
 
 @router.post("/dead-letters/redrive", status_code=202)
 async def redrive_dead_letters(access: WriteEvents, body: DeadLetterSelection) -> DeadLetterCount:
-    """Retry failed events (dead letters) in the consumer that failed to handle them.
+    """Retry failed events (dead letters), each in the consumer that failed to handle it.
 
-    The outcome is recorded on each dead letter.
+    The retries run in the background. Fetch a dead letter later to see whether its retry succeeded.
     """
     audit = access.audit_context(body.reason)
     count = await dead_letters.redrive(access.conn, access.workspace_id, body.filters, audit)

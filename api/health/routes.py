@@ -40,10 +40,11 @@ async def check_liveness() -> Health:
 
 @router.get("/readyz", responses={503: {"model": Readiness}}, response_model_exclude_defaults=True)
 async def check_readiness(resources: AppResources, response: Response) -> Readiness:
-    """Return 200 if the database is migrated and writable through both of the API's connection pools.
+    """Return 200 if the database is migrated and writable, and 503 otherwise.
 
-    Temporal is not checked, because runs are accepted while it is down. A full disk and stalled background
-    processes are warnings, because taking this replica out of service would not help.
+    Temporal is not checked, because the API can accept runs while it is down. A full database disk or a
+    stalled background process is reported only as a warning, because taking this API replica out of service
+    would not fix it.
     """
     readiness = await _get_readiness(resources)
     if readiness.problems:

@@ -69,7 +69,11 @@ async def create_integration(
 async def get_integration(
     access: ReadIntegrations, integration_id: IntegrationId, response: Response
 ) -> Integration:
-    """Get an integration. URL paths are masked unless the key has `integrations:write`."""
+    """Get an integration, such as a webhook.
+
+    The paths of its URLs may contain credentials, so they are masked unless the API key has the scope
+    `integrations:write`.
+    """
     row = await service.get_integration(access.conn, _ref(access, integration_id))
     return with_etag(response, _mask_for_readers(access, row))
 
@@ -125,7 +129,7 @@ async def enable_integration(
 ) -> Integration:
     """Enable an integration. Idempotent.
 
-    Messages are sent to it one at a time until one succeeds.
+    In case it is still failing, only one message at a time is sent to it until a delivery succeeds.
     """
     ref, audit = _ref(access, integration_id), access.audit_context(get_reason(body))
     return Integration.model_validate(await service.enable_integration(access.conn, ref, audit))
@@ -166,9 +170,10 @@ async def replay_deliveries(
 async def backfill_integration(
     access: WriteIntegrations, integration_id: IntegrationId, body: BackfillRequest
 ) -> ReplayedDeliveries:
-    """Send an integration the stored events from before it was created, oldest first.
+    """Send past events to an integration that was created after they occurred, oldest first.
 
-    Events that were already queued for it are skipped, so a second call continues after the first.
+    One request queues a limited number of events. Repeat it for more: events that were already queued are
+    skipped.
     """
     filters = replay.BackfillFilter(body.since, body.until, body.events)
     ref, audit = _ref(access, integration_id), access.audit_context(body.reason)
@@ -186,7 +191,10 @@ async def list_deliveries(
 
 @router.get("/deliveries/{delivery_id}", responses=problems(NotFound))
 async def get_delivery(access: ReadIntegrations, delivery_id: DeliveryId) -> DeliveryDetail:
-    """Get a delivery and its attempts. Response excerpts require `integrations:write`."""
+    """Get a message to an integration (a delivery) and the attempts to send it.
+
+    Excerpts of the receiver's responses are included only if the API key has the scope `integrations:write`.
+    """
     delivery = await replay.get_delivery(access.conn, access.workspace_id, delivery_id)
     attempts = await replay.list_attempts(access.conn, access.workspace_id, delivery_id)
     if not access.principal.has(Scope.INTEGRATIONS_WRITE):
@@ -200,7 +208,7 @@ async def replay_delivery(
 ) -> Delivery:
     """Send a past message to its integration again, with the same event ID.
 
-    Repeating the request has no effect until the new delivery has finished.
+    While that new message is still waiting to be sent, repeating the request does not queue another.
     """
     audit = access.audit_context(get_reason(body))
     row = await replay.replay_delivery(access.conn, access.workspace_id, delivery_id, audit)

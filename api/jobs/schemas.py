@@ -22,7 +22,11 @@ class PendingCheck(ResponseModel):
 
 
 class PendingExplanation(ResponseModel):
-    """The reason why a job is pending (the first check that blocks it), and the results of all checks."""
+    """The reason why a job has not started.
+
+    `checks` has the result of checking each condition for starting it, and `reason` is the first that is not
+    met.
+    """
 
     reason: PendingReason
     text: str

@@ -125,7 +125,7 @@ async def list_sources(access: ReadKnowledge, query: Annotated[SourceQuery, Quer
 
 @router.get("/knowledge/sources/{source_id}", responses=problems(NotFound))
 async def get_source(access: ReadKnowledge, source_id: SourceId) -> SourceRow:
-    """Get a knowledge source (file or URL) with the result of its latest submission."""
+    """Get a file or URL in the knowledge base, with the outcome of its latest processing."""
     return await queries.get_source(access.conn, access.workspace_id, source_id)
 
 

@@ -111,7 +111,10 @@ class ExposureQuery(PageQuery):
 
 
 class Exposure(ResponseModel):
-    """A service whose version an advisory lists as affected. The fix may have been backported."""
+    """A scanned service whose software version a security advisory lists as vulnerable.
+
+    Only version numbers are compared, so the service may already have a backported fix.
+    """
 
     id: UUID
     target_id: UUID

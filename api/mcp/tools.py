@@ -161,7 +161,8 @@ async def retry_work_item(access: Access, arguments: RetryItemArguments) -> Retr
 async def list_findings(access: Access, arguments: ListFindingsArguments) -> PageOf[Finding]:
     """List the vulnerabilities that scans found. Sort by "-severity" to get the most severe first.
 
-    Long texts end with an ellipsis and `matches` is empty; get_finding returns both in full.
+    To keep the list short, long texts are cut off and each finding's `matches` is left empty. Call
+    get_finding for the complete finding.
     """
     page = await inventory.list_findings(access.conn, access.workspace_id, arguments.filters, arguments.page)
     items = [_truncate_entry(asdict(row)) | {"matches": []} for row in page.items]

@@ -49,7 +49,10 @@ async def update_network(
     response: Response,
     if_match: IfMatch = None,
 ) -> Network:
-    """Rename a network or replace its CIDRs for future jobs. Send its `ETag` in `If-Match`."""
+    """Rename an internal network or replace its CIDRs. Send its `ETag` in `If-Match`.
+
+    New CIDRs do not affect jobs that are already running.
+    """
     changes = networks.NetworkUpdate(parse_if_match(if_match), body.name, body.cidrs)
     audit = access.audit_context(None)
     row = await networks.update_network(access.conn, access.workspace_id, network_id, changes, audit)

@@ -29,7 +29,10 @@ async def list_projects(access: ReadTargets, query: Paging) -> PageOf[Project]:
 
 @router.post("/projects", status_code=201, responses=problems(NotFound, Conflict))
 async def create_project(access: WriteTargets, body: NewProject, response: Response) -> ProjectDetail:
-    """Create a project. Existing and future assets that match any rule are added in the background."""
+    """Create a project: a set of assets that is defined by rules.
+
+    Existing and future assets that match any of its rules are added to it in the background.
+    """
     rules = _to_rules(body.rules)
     row = await service.create_project(
         access.conn, access.workspace_id, body.name, rules, access.audit_context(None)

@@ -17,7 +17,10 @@ from workflows.starters import RunToStart
 
 @dataclass(frozen=True, slots=True)
 class RerunResponder:
-    """A FastAPI dependency that builds the response of a rerun route and starts any new run's workflow."""
+    """A FastAPI dependency for the routes that rerun a job or a run.
+
+    It builds their response and, if the rerun created a new run, starts that run's Temporal workflow.
+    """
 
     response: Response
     background: BackgroundTasks

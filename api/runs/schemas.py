@@ -91,9 +91,9 @@ class GapSubject(ResponseModel):
 
 
 class CoverageGap(ResponseModel):
-    """A part of a run that was not scanned: the jobs of one step that gave no result for the same reason.
+    """A gap in a run's coverage: the jobs of one step that produced no result, all for the same reason.
 
-    They may have failed, or been cancelled, skipped or inconclusive.
+    These jobs failed, were cancelled or skipped, or were inconclusive.
     """
 
     step_id: str

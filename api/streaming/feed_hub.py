@@ -42,8 +42,8 @@ class CloseReason(Enum):
 class FeedSubscriber:
     """One client's queue of live events or notifications.
 
-    Each item has an increasing sequence number (position), and the queue receives only items after position
-    `start`. `first` is the oldest position that was still in the database when the client subscribed.
+    The queue receives only items with a sequence number above `start`. `first` is the lowest sequence number
+    that was still in the database when the client subscribed, so earlier items cannot be replayed to it.
     """
 
     feed_filter: FeedFilter
@@ -93,7 +93,7 @@ class FeedHub:
         return self._position
 
     def check_capacity(self, feed_filter: FeedFilter) -> None:
-        """Check that the subscriber limits of the workspace and of this process allow one more.
+        """Check that one more client may subscribe without exceeding the limit per workspace or per process.
 
         Raises:
             Conflict: `stream.too_many`, if the workspace is at its limit.
@@ -114,10 +114,10 @@ class FeedHub:
     async def subscribe(
         self, feed_filter: FeedFilter, resume: int | None = None
     ) -> AsyncIterator[FeedSubscriber]:
-        """Subscribe to the new events or notifications that match a filter and come after position `resume`.
+        """Subscribe to new events or notifications that match a filter, for the duration of the block.
 
-        If there are too many subscribers, the returned subscription is already closed. Database errors
-        propagate.
+        Items with a sequence number up to `resume` are left out. If there are too many subscribers, the
+        returned subscription is already closed.
         """
         subscriber = await self._create_subscriber(feed_filter, resume or 0)
         try:

@@ -122,9 +122,11 @@ JobId = Annotated[UUID, Path(description="The job id.")]
     responses=_EVENT_STREAM | problems(NotFound, Conflict, Unavailable),
 )
 async def tail_job(reader: JobReaderAccess, job_id: JobId) -> StreamingResponse:
-    """Stream a running job's output as `state` and `line` events, followed by `end`.
+    """Stream a job's live output as server-sent events.
 
-    Lines are numbered within their attempt. A gap means that the job wrote faster than the client read.
+    A `state` event reports the job's status, a `line` event carries one line of output, and `end` comes last.
+    Line numbers restart with each attempt of the job. A gap in them means that lines were dropped because the
+    client read too slowly.
     """
     stream = TailStream(reader, job_id)
     await stream.fetch_job()

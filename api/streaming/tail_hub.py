@@ -70,7 +70,7 @@ class TailHub:
         self._is_closing = False
 
     def check_capacity(self, workspace_id: UUID) -> None:
-        """Check that the subscriber limits of the workspace and of this process allow one more.
+        """Check that one more client may subscribe without exceeding the limit per workspace or per process.
 
         Raises:
             Conflict: `tail.too_many`, if the workspace is at its limit.

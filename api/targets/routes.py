@@ -87,7 +87,10 @@ async def get_target(access: ReadTargets, target_id: TargetId) -> Target:
 
 @router.delete("/targets/{target_id}", responses=problems(NotFound, Conflict))
 async def delete_target(access: WriteTargets, target_id: TargetId) -> Target:
-    """Delete a target that is not being scanned. Its inventory disappears from lists and reports."""
+    """Delete a target, and remove its scan results from lists and reports.
+
+    This fails while the target is being scanned.
+    """
     row = await service.delete_target(access.conn, access.workspace_id, target_id, access.actor)
     return Target.model_validate(row)
 

@@ -138,7 +138,10 @@ class WorkItemChanged(ResponseModel):
 
 
 class WorkItemsChanged(ResponseModel):
-    """The number of items changed, at most 1,000. Repeat the request until it is zero."""
+    """The number of work items that a bulk request retried or cancelled.
+
+    One request changes at most 1,000 items, so repeat it until this number is zero.
+    """
 
     items: int
 

@@ -104,7 +104,10 @@ class ControlHub:
         ]
 
     def begin_shutdown(self) -> None:
-        """Close all streams without taking their workers offline, so that they can reconnect."""
+        """Close the control streams to all scan workers because this API process is stopping.
+
+        The workers are not marked as offline, since they can reconnect to another API process.
+        """
         self._is_closing = True
         for stream in self._list_streams():
             stream.close()
@@ -121,9 +124,10 @@ class ControlHub:
             await asyncio.wait(tasks)
 
     def is_first_rejection(self, incarnation: UUID) -> bool:
-        """Record that a worker process was rejected, and return whether this is its first rejection.
+        """Record that the API turned away a scan worker process, and return whether this is the first time.
 
-        `incarnation` identifies the process. Callers publish an event only for the first rejection.
+        `incarnation` is the id of that process. This lets callers publish only one event for a process that
+        keeps retrying.
         """
         is_first = incarnation not in self._rejected
         self._rejected[incarnation] = None
@@ -195,10 +199,11 @@ class ControlHub:
             await asyncio.sleep(PING_S)
 
     async def _confirm(self) -> None:
-        """Record in the database which scan workers are connected to this API process.
+        """Record which scan workers are connected to this API process, and mark lost workers as offline.
 
-        Workers that no API process has recorded recently are marked offline. This is skipped for `SILENT_S`
-        after a database outage, so that the other API processes have time to record their workers.
+        A worker is lost if no API process has recorded it for `SILENT_S` seconds. After a database outage,
+        none is marked offline for that long, so that the other API processes have time to record their
+        workers again.
         """
         now = asyncio.get_running_loop().time()
         async with self._pool.acquire() as conn:

@@ -133,7 +133,7 @@ def _build_join_response(request: Request, worker: Worker, token: str | None) ->
 
 @router.post("/heartbeat")
 async def heartbeat(request: Request) -> Response:
-    """Record a heartbeat. Return the jobs that the worker must cancel and whether to rotate its token."""
+    """Record a scan worker's heartbeat, and tell it which jobs to cancel and whether to renew its token."""
     worker, resources = _require_worker(request), get_resources(request)
     body = await _read_body(request, HeartbeatBody)
     running = [(job.job_id, job.attempt) for job in body.running]
@@ -255,7 +255,10 @@ def _describe_claim(result: claims.ClaimResult) -> Mapping[str, object]:
 
 
 async def _unless_failed(part: Awaitable[ResultT]) -> ResultT | None:
-    """Await one part of a bulk request, and return None if it fails. A database outage fails the request."""
+    """Await the processing of one job batch in a bulk request, and return None if it fails.
+
+    A database outage is raised instead, which fails the whole request.
+    """
     try:
         return await part
     except RunlaneError:
@@ -402,7 +405,7 @@ async def tail(request: Request) -> Response:
 
 @router.post("/leave")
 async def leave(request: Request) -> Response:
-    """Record that the worker process is shutting down, after it has released its unfinished jobs."""
+    """Record that the calling scan worker is shutting down, and mark it as offline."""
     worker = _require_worker(request)
     async with get_resources(request).system_pool.acquire() as conn, conn.transaction():
         await fleet_service.leave(conn, worker)

@@ -120,7 +120,7 @@ class JobOutcomeBody(_Body):
 
     @property
     def staged(self) -> staging.JobOutcome:
-        """This outcome with the worker's untrusted text sanitized, ready to be stored."""
+        """Convert this job outcome to the form that is stored, sanitizing the worker's untrusted text."""
         coverage = sanitize_json(self.coverage) if self.coverage else {}
         return staging.JobOutcome(
             job_id=self.job_id,
@@ -153,7 +153,10 @@ class TailBody(_Body):
 
 
 class ResultsBody(_Body):
-    """The outcomes of a batch of jobs. Any scan records are inline (`body`) or uploaded (`object`)."""
+    """A scan worker's report of how the jobs of one batch ended.
+
+    The scan records, if any, are either in `body` or in an uploaded file that `object` refers to.
+    """
 
     dispatch_id: UUID
     incarnation: UUID = Field(description="The incarnation that claimed the jobs, which may have ended.")

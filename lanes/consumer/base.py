@@ -67,9 +67,10 @@ _HANDLER_SECONDS: Final = Histogram("bridge_handler_seconds", "Duration of handl
 
 @dataclass(frozen=True, slots=True)
 class SinkCall:
-    """The events passed in one call to an event consumer's handler, kept in case the call fails.
+    """The events passed in the latest call to an event consumer's handler.
 
-    After a failure, the events up to sequence number `last` are retried one at a time.
+    They are kept so that, if the call fails, the events up to sequence number `last` can be retried one at a
+    time.
     """
 
     events: Sequence[BusEvent] = ()
@@ -214,9 +215,9 @@ class LaneConsumer(ABC):
         return HandledBatch(cached=cached)
 
     async def _skip(self, cached: CachedEvents) -> None:
-        """Move the Redis consumer group past events that were already handled from the in-memory cache.
+        """Move the Redis consumer group past events that were handled from the in-memory cache instead.
 
-        If that fails, Redis delivers the events and this consumer discards them as duplicates.
+        If it cannot be moved, Redis delivers these events too, and this consumer discards them as duplicates.
         """
         if await self._reader.skip(cached.entry_ids[0], cached.entry_ids[1:]):
             handled = len(self._sink_call.events)
@@ -224,11 +225,11 @@ class LaneConsumer(ABC):
             self._is_idle = self._cache.read(cached.events[-1].sequence + 1, 1) is None
 
     async def _recreate_group(self) -> None:
-        """Recreate a lost Redis consumer group at the start of the event stream.
+        """Recreate this consumer's Redis consumer group after Redis has lost it.
 
-        The list of unacknowledged entries was lost with the group, so this consumer first rewinds to its
-        checkpoint. Events that it has already handled are filtered out by id, and events that are missing
-        from the stream are read from the outbox.
+        Redis no longer knows which events were unacknowledged, so the consumer rereads everything after its
+        last saved position. It skips the events whose ids it has recorded as handled, and reads from the
+        outbox those that are no longer in the stream.
         """
         async with self._conn.transaction():
             if await checkpoints.lock_lane(self._conn, self._lane) is None:
@@ -239,8 +240,8 @@ class LaneConsumer(ABC):
     async def _classify(self, entries: Sequence[StreamEntry]) -> list[LaneMessage]:
         """Classify each stream entry as an event to handle, an event to skip or an undecodable entry.
 
-        An entry with a sequence number that was never assigned counts as undecodable, so that it cannot move
-        the checkpoint.
+        An entry whose sequence number is higher than any that the outbox has assigned counts as undecodable.
+        Accepting it would advance the consumer's saved position past real events.
         """
         messages = [classify_entry(entry, self._accepts) for entry in entries]
         if any(message.sequence > self._max_sequence for message in messages):
@@ -285,9 +286,9 @@ class LaneConsumer(ABC):
     ) -> HandledBatch:
         """Pass consecutive events to the handler and save the consumer's new position (checkpoint).
 
-        `is_new` means that none of the events was delivered before. If the first event has failed before,
-        only that event is handled, so that a further failure can be attributed to it. An error from the
-        handler propagates and rolls back the transaction.
+        `is_new` means that this consumer is reading these events for the first time. While a failed batch is
+        being retried, only the first event is handled per call, to find out which one fails. An error from
+        the handler propagates and rolls back the transaction.
         """
         batch = await self._limit_batch(batch)
         done = HandledBatch(batch)

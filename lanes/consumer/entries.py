@@ -24,7 +24,7 @@ class LaneMessage:
 
     @property
     def outcome(self) -> str:
-        """The counter, such as `acked` or `skipped`, to increment once the message is acknowledged."""
+        """The statistics counter, such as `acked` or `skipped`, under which this message counts."""
         if self.error:
             return "unknown"
         return "acked" if self.event else "skipped"

@@ -56,10 +56,11 @@ class OrderedConsumer(LaneConsumer):
         return await self._reader.read_new(BATCH_SIZE), True
 
     async def _fill_gap(self, position: LanePosition, until: int, *, is_new: bool) -> HandledBatch:
-        """Recover the events, up to sequence number `until`, that are missing before the entries just read.
+        """Recover the events up to sequence number `until` that a read from the Redis stream skipped.
 
-        If those entries were delivered for the first time (`is_new`), the missing events may still be
-        unacknowledged in Redis, so the next iteration looks there. Otherwise they are read from the outbox.
+        If that read asked only for new entries (`is_new`), the skipped events may be among Redis's
+        unacknowledged entries, so the next iteration is made to read those. Otherwise the events are read
+        from the outbox.
         """
         if is_new:
             self._pending_cursor = "0"

@@ -41,10 +41,10 @@ class Redriver:
         self._next_poll_at = 0.0
 
     async def poll(self) -> None:
-        """Process one batch of requests to retry or delete failed events (dead letters), if a poll is due.
+        """Carry out one batch of requests to retry or delete failed events (dead letters).
 
-        Only temporary server errors are raised. Others are logged, so that one bad event cannot block the
-        consumer.
+        Does nothing until the next poll is due. Temporary PostgreSQL and Redis errors are raised. Other
+        errors are only logged, so that one bad event cannot block the consumer.
         """
         now = asyncio.get_running_loop().time()
         if now < self._next_poll_at:

@@ -35,10 +35,10 @@ class Sink(Protocol):
         return len(events)
 
     async def select_relevant(self, conn: Connection, events: Sequence[BusEvent]) -> Sequence[BusEvent]:
-        """Return the events that can have an effect on this handler. Only unordered consumers call this.
+        """Filter out the events that this handler would ignore, to save recording their ids as handled.
 
-        Omitted events are not recorded as handled, which saves a database row each. They may therefore be
-        offered again, and must then be omitted again.
+        Because their ids are not recorded, the same events may be passed in again, and must then be filtered
+        out again. Consumers that handle events in strict order do not call this.
         """
         return events
 

@@ -84,11 +84,11 @@ class UnorderedConsumer(LaneConsumer):
     ) -> HandledBatch:
         """Handle a batch of redelivered and new events, and save this consumer's progress.
 
-        New events are handled up to the first gap in their sequence numbers. Events whose sequence numbers
-        are in `retries` are handled one at a time.
+        New events are handled up to the first gap in their sequence numbers. `retries` has the sequence
+        numbers of the events that must be handled one at a time.
 
-        Duplicates are recognized by event id and not by the saved position, because a Redis crash can move
-        that position past an unhandled event.
+        Duplicates are recognized by event id. The consumer's saved position is not reliable for this, because
+        after a Redis crash it can be ahead of an unhandled event.
         """
         await self._dead_letters.write_unroutable(
             [message for message in messages if message.sequence == NO_SEQUENCE]

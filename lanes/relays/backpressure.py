@@ -1,10 +1,10 @@
-"""Backpressure that holds events in the outbox while the consumers (lanes) catch up.
+"""Backpressure that delays publishing events from the outbox to Redis while the consumers catch up.
 
-Events leave the outbox round-robin by workspace, but the Redis stream is first in, first out. Keeping the
-stream's backlog short therefore stops one busy workspace from delaying the others.
+The outbox publishes the events of different workspaces in turn, but the Redis stream is first in, first out.
+Leaving a backlog in the outbox therefore stops one busy workspace from delaying the others.
 
 Publishing waits for a slow consumer only for a limited time. If Redis then trims events that the consumer has
-not read, it reads them from the outbox.
+not read, the consumer reads them from the outbox.
 """
 
 from datetime import timedelta
@@ -103,10 +103,10 @@ class Pacer:
         return READ_LIMIT
 
     def _get_paced_limit(self, last: int, bus: BusSnapshot, now: float) -> int:
-        """Return how many events to publish: few or none if an active consumer has too many unread events.
+        """Return how many events may be published now: few or none if a working consumer is far behind.
 
-        Holding events back lets those of other workspaces overtake them. Events that already have a sequence
-        number cannot be overtaken, so they are not held back.
+        This keeps one workspace's backlog in the outbox, where other workspaces' events can still go ahead of
+        it. Events that already have a sequence number are not delayed, because their order is fixed.
         """
         is_near = bus.slowest_active is None or last < bus.slowest_active + self._pace_lead
         since = now if self._paced_since is None else self._paced_since

@@ -220,7 +220,8 @@ class OutboxRelay:
     ) -> list[BusEvent] | None:
         """Return the next events to publish, assigning sequence numbers to new events if necessary.
 
-        Returns None if another relay has taken over or assigned numbers, so that `position` is out of date.
+        Returns None if another relay process has become the leader or has numbered events meanwhile.
+        `position` is then out of date.
         """
         if bus.last_seq > position.last:
             return await outbox.read(self._conn, position.last + 1, bus.last_seq, limit)
@@ -240,7 +241,11 @@ class OutboxRelay:
         return sequenced.events[:limit]
 
     async def _publish(self, position: _Position, events: list[BusEvent]) -> _Position | None:
-        """Append events to the Redis stream. Return the new position, or None if the stream rejected one."""
+        """Append events to the Redis stream, and return the position at which publishing continues.
+
+        Returns None if Redis did not accept all of the events, for example because their sequence numbers do
+        not continue the stream.
+        """
         for start in range(0, len(events), self._chunk_size):
             chunk = events[start : start + self._chunk_size]
             is_valid = _validate(chunk)
@@ -309,9 +314,10 @@ class OutboxRelay:
             log.info("outbox_partitions_ensured", created=created)
 
     async def _prune(self) -> bool:
-        """Delete one batch each of expired records of handled event ids and of expired dead letters.
+        """Delete some expired bookkeeping rows of the event consumers, and return whether more may remain.
 
-        Returns whether more may remain.
+        This deletes one batch of the event ids kept to detect duplicates, and one batch of failed events
+        (dead letters).
         """
         inbox_rows = await checkpoints.prune_inbox(self._conn, PRUNE_BATCH_SIZE)
         letters = await dead_letters.prune(self._conn, PRUNE_BATCH_SIZE)

@@ -17,7 +17,7 @@ class ProjectionSink(Sink):
         return event_type in PROJECTED_EVENTS
 
     async def handle(self, conn: Connection, events: Sequence[BusEvent]) -> None:
-        """Add the events to the daily statistics, and mark the affected target summaries as stale.
+        """Add events to the daily statistics, and flag the affected targets' summaries for recomputation.
 
         Not idempotent: the consumer must filter out duplicate events first.
         """

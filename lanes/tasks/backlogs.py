@@ -35,7 +35,10 @@ async def run_blackouts(pool: Pool, stop: asyncio.Event) -> None:
 
 
 async def interrupt_all(pool: Pool) -> int:
-    """Requeue running jobs that a no-scan period (blackout window) interrupts, and return their number."""
+    """Requeue the running jobs that must stop because a no-scan period (blackout window) has begun.
+
+    Returns the number of jobs requeued.
+    """
     async with pool.acquire() as conn:
         workspaces = await preemption.find_workspaces(conn)
     released = 0
@@ -72,16 +75,16 @@ async def advance_operations(pool: Pool, stop: asyncio.Event) -> int:
 
 
 async def evaluate_projects(pool: Pool) -> bool:
-    """Update one project's membership for the next chunk of assets, according to its rules.
+    """Check the next chunk of assets against one project's rules, and update which of them belong to it.
 
-    Returns False if no project needs to be checked.
+    Returns False if no project has assets left to check.
     """
     async with pool.acquire() as conn, conn.transaction():
         return await membership.evaluate_next_chunk(conn)
 
 
 async def emit_scan_events(pool: Pool) -> bool:
-    """Emit the next chunk of events that report the end of a run for each of its targets.
+    """Emit the next chunk of the events that are due when a run ends, one for each target of the run.
 
     Returns False if no such events are waiting.
     """

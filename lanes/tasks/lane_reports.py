@@ -55,7 +55,10 @@ async def write_reports(pool: Pool, redis: Redis, counters_by_lane: dict[str, La
 
 
 async def _delete_idle_consumers(redis: Redis, lanes: list[str]) -> None:
-    """Delete unused Redis consumers, left behind by earlier versions or by manual inspection."""
+    """Delete idle consumers from these lanes' Redis consumer groups.
+
+    Such consumers are left behind by earlier Runlane versions and by operators who read the stream manually.
+    """
     for lane in lanes:
         with suppress(RedisError, OSError):
             if deleted := await stream.delete_idle_consumers(redis, lane, CLEANUP_INTERVAL):

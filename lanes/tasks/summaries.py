@@ -32,7 +32,7 @@ async def run_summaries(pool: Pool, stop: asyncio.Event) -> None:
 
 
 async def apply_run_changes(pool: Pool) -> int:
-    """Update the latest run shown in target summaries, for one chunk of targets whose runs have changed.
+    """Update the "latest run" in the summaries of one chunk of targets, after their runs have changed.
 
     Returns the number of targets in the chunk, or 0 if another process is updating summaries.
     """

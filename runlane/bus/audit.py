@@ -169,9 +169,9 @@ class StepIdentity:
 class AuditEntry:
     """An operator action on one resource (`subject`), to be written to the audit log.
 
-    `workspace_id` is None for a platform-wide change. `ordinal` tells repeats of an action on the same
-    resource apart: it is part of the event's id, so entries that do not differ in it count as duplicates.
-    Pass None to get a random value.
+    `workspace_id` is None for a platform-wide change. Entries with the same action, subject and `ordinal` get
+    the same event id and are logged only once. To log each repeat of an action, give it a different
+    `ordinal`, or None for a random one.
     """
 
     action: AuditAction
@@ -187,7 +187,11 @@ class AuditEntry:
 
 @dataclass(frozen=True, slots=True)
 class RequestAuditEntry:
-    """An audited API request that changed a resource. `ordinal` is the resource's new version."""
+    """An API request that changed a resource (`subject`), to be written to the audit log.
+
+    `leaf` is the event type. `ordinal` is the resource's new version, which gives each change its own event
+    id.
+    """
 
     leaf: Leaf[Any]
     workspace_id: UUID
@@ -214,7 +218,7 @@ async def record_audit(
 def build_audit_event(audit: AuditContext, entry: AuditEntry | RequestAuditEntry) -> Envelope:
     """Build the event for an audit entry without writing it, so that it can be inserted with other events.
 
-    The entry must belong to a workspace. An entry with a `run_id` always gets the type `operator.acted`.
+    Raises `Defect` if the entry is platform-wide, because an event must belong to one workspace.
     """
     workspace_id, subject, reason = entry.workspace_id, entry.subject, audit.clean_reason
     if workspace_id is None:

@@ -240,10 +240,11 @@ class CheckpointUpdate:
 
 @dataclass(frozen=True, slots=True)
 class LanePosition:
-    """An event consumer's progress: it has handled events up to `last_seq` and read them up to `read_seq`.
+    """An event consumer's progress through the event stream, as sequence numbers.
 
-    A redelivered event with a sequence number up to `inbox_start_seq` is always a duplicate. A later one is a
-    duplicate only if its id is in the table of handled events (inbox).
+    It has handled all events up to `last_seq` and read those up to `read_seq`. If Redis redelivers an event
+    up to `inbox_start_seq`, it is known to be a duplicate. For a later event, the consumer must look up its
+    id in the table of handled events (inbox).
     """
 
     last_seq: int
@@ -267,7 +268,7 @@ async def ensure(conn: Connection, lane: str, *, from_oldest: bool) -> None:
 async def set_stall_timeout(conn: Connection, limit: timedelta) -> None:
     """Make PostgreSQL end this session if it is idle in a transaction for longer than `limit`.
 
-    This releases the event consumer's lock, so that another instance can take over.
+    If an event consumer hangs, this releases its lock, so that another instance can take over.
     """
     timeout_ms = str(int(limit.total_seconds() * 1000))
     await conn.execute("SELECT set_config('idle_in_transaction_session_timeout', $1, false)", timeout_ms)
@@ -288,9 +289,9 @@ async def get_last_sequence(conn: Connection) -> int:
 
 
 async def rewind(conn: Connection, lane: str) -> None:
-    """Make an event consumer reread everything after the last event that it is known to have handled.
+    """Move an event consumer's read position back to the point up to which it has handled every event.
 
-    Events that it had already handled are filtered out as duplicates.
+    The consumer then reads the later events again, and skips those that it has already handled.
     """
     statement = update(lane_checkpoints).values(read_seq=lane_checkpoints.c.last_seq)
     await query.execute(conn, statement.where(lane_checkpoints.c.lane == lane))
@@ -302,9 +303,10 @@ async def add_to_inbox(conn: Connection, lane: str, event_ids: Sequence[UUID]) -
 
 
 async def advance(conn: Connection, lane: str, progress: CheckpointUpdate, *, read_seq: int) -> None:
-    """Save an event consumer's progress, add to its count of lost events and update its heartbeat.
+    """Save an event consumer's position, and record that the consumer is alive.
 
-    The saved position never moves backward.
+    The sequence number up to which it has handled events never decreases. `progress.lost` is added to its
+    total of events that were deleted before it could read them.
     """
     await conn.execute(_ADVANCE, lane, progress.last_seq, progress.entry_id, progress.lost, read_seq)
 

@@ -248,9 +248,9 @@ async def finish_redrive(conn: Connection, row: DeadLetterRow, error: str | None
 
 
 async def delete_purged(conn: Connection, lane: str) -> list[PurgedDeadLetter]:
-    """Delete one batch of a consumer's dead letters that are marked for deletion.
+    """Delete and return one batch of a consumer's failed events (dead letters) that are marked for deletion.
 
-    The caller deletes their Redis copies.
+    The caller must delete their copies in Redis.
     """
     return await query.fetch_all(conn, _DELETE_PURGED, PurgedDeadLetter, lane=lane)
 
@@ -307,10 +307,10 @@ async def redrive(
 async def purge(
     conn: Connection, workspace_id: UUID | None, filters: DeadLetterFilter, audit: AuditContext
 ) -> int:
-    """Mark one batch of dead letters for deletion and return their number.
+    """Mark one batch of failed events (dead letters) for deletion, and return their number.
 
-    A `workspace_id` of None selects the stream entries that had no workspace or known event type. They belong
-    to no workspace's audit log, so their deletion is written to the process log.
+    A `workspace_id` of None selects the stream entries that had no workspace or known event type. No audit
+    log covers those, so their deletion is only written to the process log.
 
     Raises:
         Invalid: `filter.empty` if the filter has no condition.

@@ -33,7 +33,7 @@ async def acquire(conn: Connection, relay_id: UUID) -> bool:
 
 
 async def fence(conn: Connection, relay_id: UUID) -> bool:
-    """Prevent other relays from taking the leader lease until this transaction ends.
+    """Keep the lease that lets this relay publish events from being taken over until the transaction ends.
 
     Returns False if this relay has already lost the lease.
     """

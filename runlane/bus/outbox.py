@@ -85,11 +85,12 @@ class _NewBatch:
 async def insert(conn: Connection, envelopes: Sequence[Envelope], *, notify: bool = True) -> None:
     """Insert events into the outbox in order, to be published after the transaction commits.
 
-    Call this after the transaction has taken its row locks; `Watermark` explains why. The outbox does not
-    deduplicate event ids, so a caller that may be retried must insert only if its own update changed a row.
+    Call this after the transaction has locked or written another row, or publishing may be delayed (see
+    `Watermark`). The outbox does not deduplicate events, so a caller that may be retried must insert them
+    only if it actually changed something.
 
-    `notify` wakes the outbox relay on commit. Pass False to keep event handling from competing with urgent
-    work for the CPU. The relay then finds the events at its next poll, within half a second.
+    `notify` wakes the task that publishes the outbox. Without it, the events are published within half a
+    second, which leaves the CPU to more urgent work until then.
 
     Raises:
         UnknownEvent: An event type is not in the catalog.
@@ -170,7 +171,10 @@ async def _insert(
 
 @dataclass(frozen=True, slots=True)
 class BusSnapshot:
-    """The progress of the outbox and the event consumers, which determines how much may be published."""
+    """A snapshot of how far events have been numbered, published to Redis and consumed.
+
+    The task that publishes the outbox uses it to decide how many events to publish next.
+    """
 
     last_seq: int  # Highest sequence number assigned.
     slowest: int | None  # Lowest checkpoint of the live lanes within the lag limit.
@@ -183,9 +187,10 @@ class BusSnapshot:
 
 @dataclass(frozen=True, slots=True)
 class LagLimits:
-    """The lag, in events, beyond which the outbox relay no longer waits for a slow consumer.
+    """How many events a consumer may fall behind before publishing no longer slows down for it.
 
-    `live` applies to consumers with a recent heartbeat, and `active` to those that recently made progress.
+    `live` is the limit for consumers with a recent heartbeat, and `active` for those that recently made
+    progress.
     """
 
     live: int
@@ -228,10 +233,9 @@ class Watermark:
     _writers_ended: bool = False
 
     def observe_snapshot(self, bus: BusSnapshot) -> None:
-        """Update the watermark from the latest state of the outbox.
+        """Raise the watermark (the outbox row id up to which all events are numbered) if `bus` allows it.
 
-        This picks the next row id to raise the watermark to, and checks whether all transactions that could
-        commit a lower id have ended.
+        It can rise to an id only once all transactions that could still commit a lower id have ended.
         """
         if self._required_xmin is None and self._sequenced_id > self.last_id:
             self._candidate_id, self._required_xmin = self._sequenced_id, bus.next_transaction
@@ -240,7 +244,7 @@ class Watermark:
             self._advance()
 
     def observe_batch(self, sequenced: SequencedBatch) -> None:
-        """Record which outbox rows have just received sequence numbers, and raise the watermark if possible.
+        """Record which outbox rows have just received sequence numbers, so that later searches can skip them.
 
         The numbers must have been assigned after the latest call to `observe_snapshot`.
         """
@@ -366,11 +370,11 @@ async def read_snapshot(
 async def assign_sequences(
     conn: Connection, limit: int, after_id: int = 0, after_workspace: UUID = MIN_WORKSPACE_ID
 ) -> SequencedBatch | None:
-    """Assign sequence numbers to up to `limit` events, round-robin by workspace and in id order within each.
+    """Assign sequence numbers to about `limit` new outbox events, taking the workspaces in turn.
 
-    Events stored in the same outbox row are numbered together, so the result may exceed `limit`. Only rows
-    with an id above `after_id` are considered, and the round-robin continues after `after_workspace`. Returns
-    None if another relay is assigning numbers.
+    Each workspace's events are numbered in row id order. An outbox row can hold several events and is never
+    split, so `limit` may be exceeded. Only rows with an id above `after_id` are searched, starting with the
+    workspace that follows `after_workspace`. Returns None if another process is assigning numbers.
 
     Run this in its own transaction: the numbers become final on commit, and a rollback leaves no gap.
     """

@@ -63,9 +63,9 @@ class FailureTracker:
         self._has_in_flight = False
 
     async def mark_in_flight(self, sequence: int) -> int:
-        """Mark an event as being handled, so that a crash counts against it.
+        """Mark an event as being handled, and return how often handling it has failed so far.
 
-        Return how often it has failed.
+        If the process crashes before the mark is removed, the crash counts as another failure of this event.
         """
         self._has_in_flight = True
 

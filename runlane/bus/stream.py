@@ -267,9 +267,8 @@ async def check_server(redis: Redis) -> None:
 class StreamPublisher:
     """Appends events to the Redis stream and trims it.
 
-    Concurrent publishers are safe, because each sequence number is accepted only once. A Lua script enforces
-    this. Large batches first try an optimistic transaction (WATCH) instead, which needs a third of the CPU
-    time.
+    Concurrent publishers are safe, because each sequence number is accepted only once. This is enforced by a
+    Lua script or, for large batches, by a WATCH transaction, which needs a third of the CPU time.
     """
 
     def __init__(self, redis: Redis, *, cap: int) -> None:
@@ -278,12 +277,10 @@ class StreamPublisher:
         self._script = redis.register_script(_PUBLISH)
 
     async def publish(self, events: Sequence[BusEvent], base: int | None = None) -> PublishResult:
-        """Append events to the Redis stream.
+        """Append events to the Redis stream, as long as their sequence numbers continue it without a gap.
 
-        Appending stops at the first event whose number is not one higher than the stream's newest.
-
-        An empty stream accepts entries only if `base` gives its first sequence number. Retrying after a lost
-        reply is safe: nothing is appended, and the result reports where the stream ends.
+        If the stream is empty, `base` must be the first event's sequence number. Retrying after a lost reply
+        is safe: nothing is appended twice, and the result reports where the stream ends.
         """
         try:
             if len(events) >= MIN_TRANSACTION_EVENTS and (result := await self._try_transaction(events)):
@@ -335,9 +332,9 @@ class StreamPublisher:
         return int(await self._redis.xtrim(names.EVENT_STREAM, maxlen=max(keep, 1), approximate=False))
 
     async def delete_stream(self, last: int) -> None:
-        """Delete the stream if its newest sequence number is still `last`.
+        """Delete the Redis event stream, unless its newest sequence number is no longer `last`.
 
-        Consumers then recreate their Redis consumer groups.
+        This also deletes its consumer groups, which the event consumers then recreate.
         """
         newest = await self.get_newest()
         if newest is not None and newest.sequence == last:
@@ -395,9 +392,10 @@ def _encode_appends(events: Sequence[BusEvent]) -> list[bytes]:
 
 
 def _encode_append_prefix(event: BusEvent) -> bytes:
-    """Encode the start of an event's XADD command, with only the fields that other events can share.
+    """Encode the start of an event's XADD command, so that it can be reused for similar events.
 
-    The encoded argument count already includes `_OWN_FIELDS`, which the caller must append.
+    The caller must append the fields that differ per event (`_OWN_FIELDS`). The command's argument count
+    already includes them.
     """
     shared = [pair for pair in to_fields(event).items() if pair[0] not in _OWN_FIELDS]
     arguments = ("XADD", names.EVENT_STREAM, "*", *chain.from_iterable(shared))
@@ -473,9 +471,9 @@ class LaneReader:
         return await self._read(after, count)
 
     async def wait(self, max_wait: timedelta) -> None:
-        """Block until the stream has grown since the previous call, or until the timeout.
+        """Wait until the Redis event stream has grown since the previous call, or for at most `max_wait`.
 
-        This does not use the consumer group and consumes no entries, so the caller does not need a lock.
+        This consumes no entries, so it is safe to call without holding the event consumer's lock.
         """
         block_ms = int(max_wait.total_seconds() * 1000)
         await self._redis.xread({names.EVENT_STREAM: self._last_seen_id}, count=1, block=block_ms)

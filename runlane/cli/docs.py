@@ -35,7 +35,10 @@ def openapi_document() -> str:
 
 
 def write_docs(root: Path, *, is_check: bool) -> list[Path]:
-    """Rewrite outdated files and return their paths. With `is_check`, only report them."""
+    """Regenerate the outdated generated files, such as the OpenAPI document, and return their paths.
+
+    With `is_check`, the paths are returned but nothing is written.
+    """
     changed: list[Path] = []
     for relative_path, text in generated_documents().items():
         path = root / relative_path

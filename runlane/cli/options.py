@@ -72,7 +72,7 @@ def new_run(definition: str, options: list[str] | None) -> Json:
 def selection(
     client: ApiClient, targets: list[str] | None, groups: list[str] | None, tags: list[str] | None
 ) -> Json:
-    """Build the target selection fields of a request.
+    """Convert the --target, --group and --tag options to the request fields that select targets.
 
     Raises:
         CommandError: The selection is empty, or a target does not exist.

@@ -96,7 +96,11 @@ def print_result(result: object, message: str, *, as_json: bool) -> None:
 
 
 def print_created(created: object, value: object, message: str, *, as_json: bool) -> None:
-    """Print a new resource: all of it as JSON, or else `value` on stdout and `message` on stderr."""
+    """Print a newly created resource.
+
+    With `as_json`, print all of `created`. Otherwise print `value`, such as its ID, to stdout and `message`
+    to stderr.
+    """
     if as_json:
         print_json(created)
     else:
@@ -208,7 +212,10 @@ class Listing:
 
 
 def print_list(listing: Listing, query: Query | None = None, *, extra_rows: Sequence[Json] = ()) -> None:
-    """Print up to `limit` rows, with a note if more exist. JSON output is `{"items": […]}`."""
+    """Fetch a list from the API and print up to `listing.limit` rows, with a note if there are more.
+
+    JSON output has the form `{"items": […]}`.
+    """
     params: dict[str, str | int | list[str]] = dict(query or {})
     if listing.sort:
         params["sort"] = listing.sort

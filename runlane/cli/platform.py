@@ -134,7 +134,11 @@ async def open_platform(options: PlatformOptions, env: Mapping[str, str]) -> Asy
 
 @dataclass(frozen=True, slots=True)
 class _Seeded:
-    """The API URL and key of a local installation, and the time when a scan worker last registered."""
+    """What a local installation needs in order to start its processes, once its database is set up.
+
+    `profile` has the API's URL and key. `last_join` lets the readiness check tell the new scan worker from
+    the previous one.
+    """
 
     profile: ClientProfile
     last_join: datetime | None

@@ -68,9 +68,10 @@ def run_scan(request: ScanRequest, state_dir: Path, *, as_json: bool) -> ExitCod
 
 
 def exit_code(report: Json, failing_severities: Sequence[str]) -> ExitCode:
-    """Return the exit code for a scan's report.
+    """Return the exit code of `runlane scan` for a run's report.
 
-    A cancelled or failed scan takes precedence over findings with one of the `failing_severities`.
+    If the scan was cancelled or failed, the code says so. Otherwise it is `CHECK_FAILED` if a finding has one
+    of the `failing_severities`, and `OK` if none has.
     """
     if get_field(report, "run", Json)["status"] == RunStatus.CANCELLED:
         return ExitCode.RUN_CANCELLED
@@ -200,7 +201,7 @@ def _running_profile(state_dir: Path) -> ClientProfile | None:
 async def _allow(state_dir: Path, workspace_id: UUID, networks: Sequence[str]) -> None:
     """Add networks to those that a workspace may scan.
 
-    This writes to the database directly, because the API does not allow it.
+    This writes to the database directly, because the API has no route for this change.
     """
     from runlane.db.connection import open_pool
     from runlane.workspaces.service import allow_networks
@@ -215,10 +216,10 @@ async def _allow(state_dir: Path, workspace_id: UUID, networks: Sequence[str]) -
 
 
 def _refused_addresses(report: Json) -> list[str]:
-    """Return the words of a report's error messages about addresses that the workspace may not scan.
+    """Return candidates for the IP addresses that a run refused to scan because they are not allowed.
 
-    The caller picks out the words that are IP addresses. These messages are the only record of what a host
-    name resolved to on the worker.
+    The report names these addresses only in its error messages, so this returns every word of those messages.
+    The caller picks out the words that are addresses.
     """
     return [
         word.rstrip(".")

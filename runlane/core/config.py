@@ -56,7 +56,7 @@ FINALIZE_JOBS: Final = 1_600
 
 @dataclass
 class DispatchLimits:
-    """Limits on the number and size of the job batches that one workflow dispatches."""
+    """Limits on the number and size of the batches of jobs that one workflow sends to scan workers."""
 
     window: int = 64
     """The most concurrent batches per step. Beyond 16, a step gets only as many as there are worker slots."""

@@ -151,7 +151,7 @@ def run_workflow_id(run_id: UUID) -> str:
 
 
 def shard_workflow_id(run_id: UUID, step_id: str, number: int) -> str:
-    """Return the id of a child workflow (shard) that dispatches part of a large step."""
+    """Return the id of a child workflow (shard) that runs some of the jobs of a large step."""
     return f"{RUN_PREFIX}{run_id}/{step_id}/{number}"
 
 
@@ -197,7 +197,7 @@ def shared_scan_queue(toolset: str) -> str:
 
 
 def queue_label(queue: str) -> str:
-    """Return a task queue's name without workspace, network or process, for use as a metric label."""
+    """Shorten a task queue's name to a metric label, dropping any workspace, network or process id in it."""
     if queue.startswith(SCAN_QUEUE_PREFIX):
         return SCAN_QUEUE_PREFIX + queue.rpartition(".")[2]
     if queue.startswith(work_queue("")):

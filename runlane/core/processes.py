@@ -23,8 +23,8 @@ def python_argv(
 ) -> tuple[str, ...]:
     """Build the command line that runs a module with `python`, by default this interpreter.
 
-    `-P` keeps the working directory off `sys.path`, where an application's own `api/` or `json.py` would
-    shadow the installed module.
+    It passes `-P` to keep the working directory off `sys.path`, so that files there, such as a user's `api/`
+    or `json.py`, cannot shadow installed modules.
     """
     return (python or sys.executable, "-P", *(["-u"] if unbuffered else []), "-m", module, *arguments)
 

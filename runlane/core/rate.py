@@ -1,7 +1,7 @@
 """Division of a scan rate limit (packets or requests per second) among concurrent jobs.
 
-A limit is split into a few large shares. Many small shares would give the same total throughput but make jobs
-run into their timeouts.
+Only a few jobs run at once, each with a large share of the limit. Running many jobs with small shares would
+give the same throughput, but each would be slow enough to time out.
 """
 
 from collections.abc import Hashable, Mapping, Sequence
@@ -55,7 +55,10 @@ class RateBudget:
 
 
 class RateAllocator:
-    """An allocator that divides several rate limits among jobs that each need `min_share` per second."""
+    """Divides scan rate limits (packets or requests per second) among jobs.
+
+    `rates` holds the limits by key, such as a target's id. `min_share` is the lowest rate that a job needs.
+    """
 
     def __init__(self, rates: Mapping[Hashable, RateBudget], min_share: int = 1) -> None:
         self._rates = rates

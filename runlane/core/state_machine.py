@@ -21,7 +21,7 @@ class StateMachine(Generic[StatusT, VerbT]):
     transitions: Mapping[tuple[StatusT, VerbT], StatusT]
 
     def advance(self, status: StatusT, verb: VerbT) -> StatusT:
-        """Return the status that follows `verb`.
+        """Return the new status after the action `verb` is applied in `status`.
 
         Raises:
             ImpossibleTransition: The verb is not allowed in this status.

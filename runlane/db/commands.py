@@ -114,9 +114,9 @@ WHERE commands.id = u.id
 
 
 async def enqueue_start(conn: Connection, workspace_id: UUID, run_id: UUID, *, delay_s: float = 0.0) -> int:
-    """Queue a request to start or restart a run's workflow, and return the request's id.
+    """Queue a request to start or restart a run's Temporal workflow, and return the request's id.
 
-    The current trace context is stored with it.
+    The current trace context is stored with the request, so that the workflow continues the caller's trace.
     """
     values: dict[str, object] = {"due_at": query.clock_timestamp() + timedelta(seconds=delay_s)}
     if traceparent := tracing.current_traceparent():
@@ -132,9 +132,9 @@ async def enqueue_schedule_sync(conn: Connection, workspace_id: UUID, schedule_i
 async def enqueue_firing(
     conn: Connection, workspace_id: UUID, workflow_id: str, payload: Mapping[str, object]
 ) -> int:
-    """Queue the start of a workflow that delays a scheduled run until an earlier run ends.
+    """Queue a request to start the workflow of a scheduled scan that must wait for an earlier run to end.
 
-    Returns the id of the queued command.
+    Returns the request's id.
     """
     return await _enqueue(conn, workspace_id, CommandKind.FIRE, workflow_id, payload=dict(payload))
 
@@ -259,21 +259,26 @@ SELECT workflow_id FROM run_shards WHERE run_id = ANY($1::uuid[]) AND closed_at 
 
 
 async def nudge(conn: Connection, workflow_ids: Sequence[str]) -> int:
-    """Signal workflows to reload their state from the database. Return how many had no signal pending.
+    """Queue signals that tell workflows to reload their state from the database.
 
-    Call this in the transaction that changes that state. It locks the workflows' rows, so that a reload waits
-    for the commit. To avoid deadlocks, rows of runs are locked before those of their child workflows, each in
-    id order.
+    A workflow that already has such a signal pending gets no second one. Returns the number of signals
+    queued.
+
+    Call this in the transaction that changes the state. It locks each workflow's database row, so that the
+    reload waits for the commit. To avoid deadlocks, the rows of runs are locked before those of their child
+    workflows, each in id order.
     """
     return int(await conn.fetchval(_NUDGE, list(workflow_ids), _parse_run_ids(workflow_ids)))
 
 
 async def nudge_nowait(conn: Connection, workflow_ids: Sequence[str]) -> int:
-    """Signal workflows to reload their state, like `nudge`, but without waiting for row locks.
+    """Queue signals that tell workflows to reload their state, without waiting for locks on their rows.
 
-    Use this after locking jobs, when waiting could deadlock. Returns the number of signals queued. A workflow
-    whose row is locked is signaled even if it has a signal pending, because that signal may be handled before
-    this transaction commits.
+    Use this instead of `nudge` if the transaction has locked jobs, because waiting could then deadlock.
+    Returns the number of signals queued.
+
+    If another transaction has locked a workflow's row, a signal is queued even if one is already pending,
+    because the workflow may handle the pending one before this transaction commits.
     """
     return int(await conn.fetchval(_NUDGE_NOWAIT, list(workflow_ids), _parse_run_ids(workflow_ids)))
 
@@ -283,9 +288,10 @@ def _parse_run_ids(workflow_ids: Sequence[str]) -> list[UUID]:
 
 
 async def nudge_blocked(conn: Connection, workspace_id: UUID | None) -> None:
-    """Signal the runs that are waiting for a worker, limit or other condition to reload their state.
+    """Signal the workflows of blocked runs to check again whether their jobs can start.
 
-    If `workspace_id` is None, this applies to all workspaces.
+    A run is blocked while it waits for something such as a scan worker or free capacity under a limit. A
+    `workspace_id` of None means all workspaces.
     """
     runs = job_histories.c
     blocked = select(runs.id).where(runs.closed_at.is_(None), runs.blocked_reason.is_not(None))
@@ -296,8 +302,8 @@ async def nudge_blocked(conn: Connection, workspace_id: UUID | None) -> None:
 
 
 async def nudge_runs(conn: Connection, run_ids: Sequence[UUID]) -> int:
-    """Signal the workflows of these runs, and their child workflows, to reload their state.
+    """Queue signals that tell these runs' workflows and child workflows to reload their state.
 
-    Returns the number of workflows that had no signal pending.
+    Returns the number of signals queued. A workflow that already has one pending gets no second one.
     """
     return await nudge(conn, await query.fetch_values(conn, _SELECT_WORKFLOW_IDS, list(run_ids)))

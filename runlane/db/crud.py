@@ -29,7 +29,9 @@ def require_found(row: RowT | None, resource: str, key: object, hint: str = "") 
 
 
 def check_version(resource: str, *, current: int, expected: int) -> None:
-    """Reject an update that is based on another version. The caller must hold the row's lock.
+    """Reject an update if the row's `current` version is not the one that the client `expected`.
+
+    The caller must hold the row's lock, so that the version cannot change after the check.
 
     Raises:
         Stale: The versions differ.
@@ -45,7 +47,7 @@ def check_version(resource: str, *, current: int, expected: int) -> None:
 class Quota:
     """The maximum number of rows that a table may hold per workspace.
 
-    Platform-wide rows, whose workspace is None, are counted as one more workspace.
+    Rows that belong to no workspace share one quota of the same size.
     """
 
     resource: str
@@ -78,9 +80,10 @@ class Quota:
     async def reserve_name(
         self, conn: Connection, workspace_id: UUID, name: str, *conditions: Condition
     ) -> None:
-        """Check that none of the workspace's rows that meet `conditions` has this name.
+        """Check that no row of this table in the workspace has this name.
 
-        A lock on this resource type in the workspace keeps the name free until the transaction ends.
+        Only rows that meet `conditions` count. An advisory lock keeps the name free until the transaction
+        ends.
 
         Raises:
             Conflict: `<resource>.duplicate`.

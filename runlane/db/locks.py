@@ -23,11 +23,11 @@ def lane_consumer(lane: str) -> str:
 
 
 def run_dispatch(run_id: UUID) -> str:
-    """Return the name of the advisory lock that guards the dispatching of a run's jobs.
+    """Return the name of the advisory lock that keeps two workflow executions from starting one run's jobs.
 
-    Transactions that dispatch jobs hold it in shared mode. A new workflow execution takes it exclusively when
-    it takes over the run, and so waits for the previous execution's transactions to end. A lock on the run's
-    row would also block the writing of scan results, which have a foreign key to it.
+    Transactions that hand out the run's jobs hold it in shared mode. A new execution takes it exclusively
+    when it takes over the run, and so waits for those transactions to end. The run's row is not locked
+    instead, because that would block inserts of scan results, which have a foreign key to it.
     """
     return f"dispatch/{run_id}"
 

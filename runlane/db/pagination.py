@@ -49,7 +49,10 @@ Orders: TypeAlias = Mapping[str, tuple[SortKey, ...]]
 async def fetch_page(
     conn: Connection, statement: Statement, orders: Orders, request: PageRequest, row_type: type[RowT]
 ) -> Page[RowT]:
-    """Fetch one page of a query. The default order is the first of `orders`, descending.
+    """Fetch one page of a query's rows, using keyset pagination.
+
+    `orders` maps each allowed sort name to its columns. If the request names none, the first is used,
+    descending.
 
     Raises:
         Invalid: `sort.unknown`, or `cursor.invalid` if the cursor does not belong to this order.

@@ -160,7 +160,11 @@ async def explain(conn: Connection, statement: Query, /, *args: object, **params
 
 
 def columns(table: FromClause, row_type: type, /, **computed: ColumnElement[Any]) -> list[ColumnElement[Any]]:
-    """Return one column per field of `row_type`: the expression in `computed`, or else the table's column."""
+    """Return the columns to SELECT in order to fill the dataclass `row_type`.
+
+    Each field comes from the expression of that name in `computed`, or else from the table's column of that
+    name.
+    """
     stored = [table.c[name] for name in _converters(row_type) if name not in computed]
     return [*stored, *(expression.label(name) for name, expression in computed.items())]
 

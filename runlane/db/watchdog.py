@@ -72,9 +72,9 @@ def was_disk_full() -> bool:
 class Watchdog:
     """Detects and replaces the unusable connections of one pool.
 
-    `connect` opens a separate connection, with the pool's role and application name, on which to query the
-    server. `expire_pool` makes the pool replace all its connections, because whatever broke one has probably
-    broken the others.
+    `connect` opens a connection outside the pool, used to ask the server whether a statement is still
+    running. It must use the same database role and application name as the pool. `expire_pool` makes the pool
+    replace all its connections, because whatever broke one has probably broken the others.
     """
 
     def __init__(
@@ -142,7 +142,10 @@ class WatchedConnection(_Connection):
     _transport: asyncio.WriteTransport
 
     def disable_statement_cache(self) -> None:
-        """Use only unnamed statements, because a pooler may run each transaction in another session."""
+        """Stop caching prepared statements, which do not work behind a pooler such as PgBouncer.
+
+        A pooler may run each transaction in a different server session, where they do not exist.
+        """
         self._stmt_cache_enabled = False
 
     def is_sending(self) -> bool:

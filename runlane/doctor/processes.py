@@ -109,7 +109,10 @@ def _evaluate_worker(worker: str, silent_queues: list[str]) -> CheckResult:
 
 
 async def check_scan_workers(settings: Settings) -> list[CheckResult]:
-    """Check that a scan worker is online. Having none is fine if only the work queue is used."""
+    """Check that a scan worker is online.
+
+    An installation that runs only work items, and no scans, does not need one.
+    """
     if not settings.database_system_url:
         return []
     try:

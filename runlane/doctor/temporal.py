@@ -213,9 +213,10 @@ def _evaluate_sweeps(states: list[SweepState], failed: list[str]) -> CheckResult
 
 
 async def check_gateway(settings: Settings) -> list[CheckResult]:
-    """Check that the Temporal address given to scan workers leads to Runlane's proxy (the gateway).
+    """Check that the Temporal address given to scan workers requires authentication.
 
-    It must not lead directly to Temporal.
+    It must be the address of Runlane's proxy (the gateway). Temporal's own would give the workers
+    unrestricted access.
     """
     address = settings.gateway_address
     code = await _call_without_token(address)

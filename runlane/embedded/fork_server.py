@@ -86,7 +86,8 @@ class ForkServer:
     async def can_run(self, argv: Sequence[str], env: Mapping[str, str]) -> bool:
         """Return whether this fork server can start the command with this environment.
 
-        The command must run one of the preloaded modules. If it does, this waits for the imports to finish.
+        It can only start Python modules that it imports in advance. For those, this call waits until the
+        imports have finished.
         """
         if not any(tuple(argv[: len(_PYTHON) + 1]) == python_argv(module) for module in self._modules):
             return False

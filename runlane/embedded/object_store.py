@@ -45,7 +45,11 @@ _SEAWEEDFS_OPTIONS: Final = (
 
 
 class ObjectStore(EmbeddedServer):
-    """An S3 server. Its keys are passed in the environment, which other users cannot read."""
+    """The S3 server of a local installation.
+
+    Its access keys are passed in environment variables, because other users could read them on a command
+    line.
+    """
 
     name = "s3"
 

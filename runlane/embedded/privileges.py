@@ -25,7 +25,7 @@ class RunAs:
     """Wrapper command that execs the program."""
 
     def chown(self, path: Path) -> None:
-        """Recursively give a path to the user who runs the program, unless they already own it."""
+        """Make this user the owner of `path` and everything below it, unless the user already owns `path`."""
         owner = os.geteuid() if self.user is None else self.user
         if path.stat().st_uid == owner:
             return
@@ -34,10 +34,10 @@ class RunAs:
 
 
 def unprivileged_identity(program: Path, folder: Path) -> RunAs:
-    """Choose a non-root identity that can run `program` in `folder`.
+    """Choose a non-root user as which to run `program` in `folder`.
 
-    An ordinary user stays unchanged. Root switches to `nobody` if that user can reach the program and the
-    folder, and otherwise maps itself to `nobody` in a user namespace.
+    If this process is not root, that is the current user. Otherwise it is `nobody`. If `nobody` cannot access
+    the program or the folder, the program runs in a user namespace in which root appears as `nobody`.
 
     Raises:
         StackError: Running as root, and neither method works.

@@ -70,8 +70,8 @@ class RunningProcess:
     def exit_code(self) -> int | None:
         """Return the exit code, or None while the process is running.
 
-        The code is -n if signal n killed it, and -1 if it is unknown because an earlier supervisor started
-        it.
+        The code is -n if signal n killed the process. It is -1 if the real code is unknown because the
+        process is not a child of this one.
         """
         if self._child is not None:
             return self._child.poll()

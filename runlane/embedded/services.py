@@ -51,7 +51,10 @@ class EmbeddedServer(ABC):
 
 
 async def check_listening(port: int) -> None:
-    """Raise `Unavailable` unless the port accepts connections. Fails faster than a full client."""
+    """Raise `Unavailable` unless the local port accepts TCP connections.
+
+    This reports a closed port sooner than the server's own client library would.
+    """
     try:
         async with asyncio.timeout(PROBE_TIMEOUT_S):
             _, writer = await asyncio.open_connection(LOOPBACK, port)

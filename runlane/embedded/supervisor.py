@@ -148,8 +148,8 @@ class Stack:
     async def start_process(self, spec: ProcessSpec) -> int:
         """Start and supervise a Runlane process, and return its PID once it is ready.
 
-        Variables in `spec.env` take precedence over the installation's, which take precedence over the
-        caller's.
+        Its environment combines, from lowest to highest precedence: the variables passed to `open`, the
+        installation's connection variables and `spec.env`.
 
         Raises:
             StackError: The name is in use, or the process exited or timed out. Includes the end of its log.

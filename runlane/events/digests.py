@@ -21,10 +21,11 @@ SEVERITY_ORDER: Final = tuple(Severity)
 
 
 def count_individual(events: int, recent: int, *, is_bulk: bool, is_digest_open: bool = False) -> int:
-    """Return how many new events to send as separate messages instead of in a summary (digest).
+    """Return how many new events to send as separate messages instead of in one summary (digest).
 
     `events` is the number of new events, and `recent` the number of similar ones sent recently. The result is
-    0 if a digest is already collecting events, or if they come from a bulk action such as cancelling a run.
+    0 if a digest is already collecting such events (`is_digest_open`), or if the events come from a bulk
+    action such as cancelling a run (`is_bulk`).
     """
     if is_digest_open or is_bulk:
         return 0

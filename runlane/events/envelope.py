@@ -35,7 +35,10 @@ class Envelope:
 
 @dataclass(frozen=True, slots=True)
 class Actor:
-    """The originator of an event, with a `type` such as `api_key` and the request's W3C trace context."""
+    """The user, API key or other party that caused an event.
+
+    `type` is its kind, such as `api_key`, and `traceparent` is the W3C trace context of its request.
+    """
 
     id: str
     type: str
@@ -95,11 +98,11 @@ def envelope(
 
 
 def copy_envelope(template: Envelope, subject: str, ordinal: int | str = 0, **ids: UUID | None) -> Envelope:
-    """Copy the event `template` with a new subject and event id, replacing the data fields named in `ids`.
+    """Build an event by copying `template` with a new subject, which is faster than building it anew.
 
-    The event id is derived from the type, `subject` and `ordinal`. This is about four times as fast as
-    `envelope`, because it skips payload validation and redaction. The copy shares the template's attributes
-    and nested data.
+    Each keyword in `ids` replaces the data field of that name. The new event id is derived from the event
+    type, `subject` and `ordinal`. The payload is not validated or redacted again, and the copy shares the
+    template's attributes and nested data.
 
     Raises:
         Defect: The subject is invalid, or the template's data has no field named like one of `ids`.

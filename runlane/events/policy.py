@@ -26,7 +26,7 @@ class EventPolicy:
 
 
 class Lane(StrEnum):
-    """A consumer of the event stream, with its own Redis consumer group. Each must have a handler (sink)."""
+    """The names of the event consumers (lanes). Each has its own Redis consumer group and event handler."""
 
     AUDIT = "audit"
     PROJECTION = "projection"

@@ -22,7 +22,7 @@ from runlane.workspaces.api_keys import Scope
 
 
 class ScanOptions(RequestModel):
-    """The fields of the console's scan form that must be converted before a run can be requested."""
+    """The fields of the console's scan form that differ from those of the API's request to start a run."""
 
     hosts: list[Annotated[Printable, pydantic.Field(max_length=1000)]] = pydantic.Field([], max_length=200)
     network: NetworkRef = None

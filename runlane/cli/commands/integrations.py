@@ -133,7 +133,10 @@ def delete(integration: Integration, reason: Reason = None, as_json: JsonFlag = 
 
 @app.command("enable")
 def enable(integration: Integration, reason: Reason = None, as_json: JsonFlag = False) -> None:
-    """Enable an integration. Messages are sent to it one at a time until one succeeds."""
+    """Enable an integration.
+
+    In case it is still failing, only one message at a time is sent to it until a delivery succeeds.
+    """
     result = _perform(integration, "enable", {"reason": reason})
     print_result(result, f"Enabled integration {result['name']}.", as_json=as_json)
 

@@ -190,7 +190,7 @@ def _print_source(name: str, source: Json) -> None:
 
 
 def _wait_until_idle(client: ApiClient, timeout_s: float) -> Json:
-    """Wait until the workspace has no queued knowledge work, and return its status."""
+    """Wait until the knowledge base has no unfinished work items, and return its status from the API."""
     started_at = reported_at = time.monotonic()
     while queued := (status := client.get(PATH))["queued_items"]:
         if time.monotonic() - started_at > timeout_s:
@@ -342,7 +342,7 @@ def upgrade(
     wait: Wait = True,
     as_json: JsonFlag = False,
 ) -> None:
-    """Make a document searchable or extract facts from it, if its original --mode skipped those steps."""
+    """Make a document searchable or extract facts from it, if it was added with a --mode that skips this."""
     _run(f"{_source_path(source)}/upgrade", {"mode": mode}, f"Upgraded {source}.", wait=wait, as_json=as_json)
 
 

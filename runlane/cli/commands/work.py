@@ -200,7 +200,10 @@ def cancel(
     yes: Annotated[bool, typer.Option("--yes", help="Skip the confirmation prompt.")] = False,
     as_json: JsonFlag = False,
 ) -> None:
-    """Cancel unfinished items by ID or filter. Permanently cancels at most 1,000, oldest first."""
+    """Cancel unfinished work items by ID or filter. This cannot be undone.
+
+    One call cancels at most 1,000 items, oldest first.
+    """
     filters = without_none(kind=kind, lane=lane, source=source, status=status)
     _require_selection(items, filters)
     with open_client() as client:

@@ -8,7 +8,11 @@ from runlane.events.payloads.base import Count, Payload, Text
 
 
 class ActionPayload(Payload):
-    """An operator's action on a resource. `value` is the new setting; `jobs` counts the affected jobs."""
+    """An operator's action on a resource, such as a change to its configuration.
+
+    `value` is the new setting, if the action has one, and `jobs` is the number of scan jobs that the action
+    affected.
+    """
 
     action: Text
     resource_id: UUID
@@ -139,7 +143,10 @@ class ApiKeyRotated(Payload):
 
 
 class OperatorActed(Payload):
-    """An operator performed an `action` such as `run.cancel`. `value` is the new setting or resource."""
+    """An operator performed an `action` such as `run.cancel`.
+
+    `value` holds a detail of the action, if it has one, such as the new priority of a job.
+    """
 
     action: Text
     run_id: UUID | None

@@ -20,7 +20,11 @@ class ProjectAssets(ProjectPayload):
 
 
 class ProjectTriggerMatched(ProjectPayload):
-    """An event matched the trigger of a project's scan. `cause` is that event's type."""
+    """Assets were added to a project, which matched a trigger that starts a scan automatically.
+
+    `definition_id` is the scan definition that has the trigger, and `cause` is the type of the matching
+    event.
+    """
 
     cause: Text
     definition_id: UUID
@@ -60,7 +64,7 @@ class StepPayload(Payload):
 
 
 class TriggerStopped(Payload):
-    """An event trigger matched but did not start its run.
+    """Events matched a trigger that starts a scan automatically, but the scan was not started.
 
     `reason` is an error code, or `hop_limit` if too many runs have triggered each other in a chain. `cause`
     is the type of one of the matching events, and `run_id` is a run that emitted one of them.

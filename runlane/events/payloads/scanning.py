@@ -45,7 +45,11 @@ class ScheduleSkipped(SchedulePayload):
 
 
 class ScheduleMissed(SchedulePayload):
-    """A schedule missed its start time `fires` times between `first_due_at` and `last_due_at`."""
+    """A schedule did not start its runs at one or more times when they were due.
+
+    `fires` is the number of missed times, of which `first_due_at` is the earliest and `last_due_at` the
+    latest.
+    """
 
     fires: Count
     first_due_at: Text
@@ -77,7 +81,10 @@ class JobStarted(JobPayload):
 
 
 class JobCompleted(JobPayload):
-    """A job's result was merged into the inventory. `new` counts the records that were added."""
+    """A job completed, and its scan results were saved to the inventory.
+
+    `new` is the number of its records that were not in the inventory before.
+    """
 
     records: Count
     quarantined: Count
@@ -108,9 +115,9 @@ class JobRetried(JobPayload):
 
 
 class JobReleased(JobPayload):
-    """A job returned to `pending` without using up a retry.
+    """A job's attempt was interrupted, and the job returned to `pending` without using up a retry.
 
-    `free_attempts` is how often that has happened.
+    `free_attempts` is how often that has happened to this job.
     """
 
     outcome: Text
@@ -124,7 +131,10 @@ class JobSkipped(JobPayload):
 
 
 class JobCancelled(JobPayload):
-    """A job was cancelled by an operator or because its run ended. A late result is discarded."""
+    """A job was cancelled by an operator or because its run ended.
+
+    If its worker still submits a result, that result is discarded.
+    """
 
     reason: Text | None
 
@@ -173,7 +183,7 @@ class WorkerNetworkDisconnected(WorkerPayload):
 
 
 class WorkerTimedOut(WorkerPayload):
-    """A scan worker disconnected, went silent or stopped polling, and its jobs were released."""
+    """A scan worker disconnected, went silent or stopped polling for jobs, so its jobs were taken from it."""
 
     reason: Literal["disconnected", "silent", "not_polling"]
 

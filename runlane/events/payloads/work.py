@@ -14,13 +14,20 @@ class WorkItemPayload(Payload):
 
 
 class WorkItemDone(WorkItemPayload):
-    """A work item completed. `is_late` means that it finished after its lease had expired or was released."""
+    """A work item completed.
+
+    `is_late` means that its worker no longer held the item's lease when it finished, for example because the
+    lease had expired.
+    """
 
     is_late: bool
 
 
 class WorkItemFailed(WorkItemPayload):
-    """A work item failed permanently, for a `reason` such as `timeout`. `epoch` counts manual retries."""
+    """A work item failed permanently, for a `reason` such as `timeout`.
+
+    `epoch` is the number of times that the item has been retried manually.
+    """
 
     reason: Text
     error: ErrorText
@@ -41,7 +48,10 @@ class WorkItemRetried(WorkItemPayload):
 
 
 class WorkItemReleased(WorkItemPayload):
-    """A work item can be claimed again, because its lease expired or was released. This uses up no retry."""
+    """A running work item returned to the queue without using up a retry.
+
+    Either its worker gave it back or the worker's lease on it expired.
+    """
 
     outcome: Text
 

@@ -85,7 +85,7 @@ def _classify(flag: str) -> NameKind | None:
 
 
 def _find_offset(command: str, flag: str, value: str) -> int | None:
-    """Return where the credential starts in a flag's value, or None if the value has none."""
+    """Return the offset of the credential in a command-line flag's value, or None if there is none."""
     if not value or (value.startswith("-") and not is_random(value)) or _PROSE.fullmatch(value):
         return None
     if flag in _PASSWORD_FLAGS and _PASSWORD_FLAGS[flag].search(command):
