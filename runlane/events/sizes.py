@@ -26,10 +26,10 @@ def is_too_large(text: str) -> bool:
 
 
 def truncate_payload(payload: RequestT) -> RequestT:
-    """Shrink an oversized payload by replacing its largest values with their sizes.
+    """Shrink an event's record of an API request, if necessary, to fit the size limit for event data.
 
-    Ties are broken by name, so the result is deterministic. If it is still too large, only the number of
-    fields is kept.
+    The largest values in its `changes` and `metadata` fields are replaced by their sizes. If that is not
+    enough, each of those two fields is replaced by its number of entries.
     """
     data = scrub_data(payload.model_dump(mode="json"))
     excess = _size(data) + _RESERVED_BYTES - MAX_DATA_BYTES

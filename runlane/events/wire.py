@@ -35,7 +35,7 @@ _STANDARD_FIELDS: Final = frozenset(
 
 @dataclass(frozen=True, slots=True)
 class BusEvent:
-    """An event with its gapless sequence number, which starts at 1, and the time when it occurred."""
+    """A published event, with its time and its number in the event stream (from 1, without gaps)."""
 
     envelope: Envelope
     sequence: int

@@ -179,9 +179,10 @@ def _command_poll(raw: bytes, caller: GatewayCaller) -> bytes:
 
 
 def _command(raw: bytes, caller: GatewayCaller) -> bytes:
-    """Sign the task tokens in a command that Temporal sends to a worker, such as an activity cancellation.
+    """Rewrite a command from Temporal to a scan worker, such as a cancellation, by signing its task tokens.
 
-    The worker knows its tasks only by their signed tokens, so it could not match unsigned ones.
+    The gateway signed the token of each task that it gave the worker, so the worker would not recognize the
+    unsigned token in a command.
     """
     task = _parse(PollNexusTaskQueueResponse, raw)
     task.task_token = caller.signer.sign(_NEXUS, task.task_token)
@@ -262,7 +263,10 @@ def _shutdown(raw: bytes, caller: GatewayCaller) -> bytes:
 
 
 def _restrict_heartbeat(heartbeat: WorkerHeartbeat, caller: GatewayCaller) -> WorkerHeartbeat:
-    """Set the authenticated identity in a worker's heartbeat, and check that it may use the task queue."""
+    """Rewrite a scan worker's heartbeat to Temporal so that it cannot impersonate another worker.
+
+    Raises PERMISSION_DENIED if the heartbeat names a task queue that the worker may not use.
+    """
     heartbeat.worker_identity = caller.identity
     heartbeat.worker_instance_key = caller.signer.scope_name("instance", heartbeat.worker_instance_key)
     heartbeat.task_queue = caller.queue_name(heartbeat.task_queue)

@@ -46,7 +46,7 @@ class GatewayCaller:
     def control_queue(self, requested: TaskQueue) -> TaskQueue:
         """Return the queue, private to this worker process, on which it receives commands from Temporal.
 
-        Raises PERMISSION_DENIED if `requested` is not a queue of the worker commands kind.
+        Raises PERMISSION_DENIED unless the kind of `requested` is `TASK_QUEUE_KIND_WORKER_COMMANDS`.
         """
         if requested.kind != TaskQueueKind.TASK_QUEUE_KIND_WORKER_COMMANDS:
             raise permission_denied(

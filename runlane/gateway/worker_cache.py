@@ -45,7 +45,7 @@ _READ_TIMEOUT_S: Final = 5.0
 
 @dataclass(eq=False, slots=True)
 class OpenPoll:
-    """A worker's long poll in progress. It waits first for the worker to be online, then for a task."""
+    """A scan worker's long poll for a Temporal task, which the gateway holds while the worker is offline."""
 
     incarnation: UUID
     upstream_call: asyncio.Task[bytes] | None = None
@@ -87,9 +87,10 @@ class _CacheEntry:
     reload_lock: asyncio.Lock = field(default_factory=asyncio.Lock)
 
     def update(self, state: WorkerState | None, began_s: float) -> None:
-        """Store a worker's database state, and abort any of its polls that are no longer allowed.
+        """Cache a scan worker's database state, and abort its polls if it may no longer take tasks.
 
-        `began_s` is the time at which the state was read. An older read never replaces a newer one.
+        `began_s` is the time at which the database read began. The call is ignored if a later read is already
+        cached.
         """
         if began_s < self.read_at_s:
             return  # A newer read has already finished.

@@ -44,7 +44,7 @@ DISABLED_REASON: Final = "The integration was disabled."
 
 @dataclass(frozen=True, slots=True)
 class OutboundEvent:
-    """An event prepared for delivery. `is_bulk` marks one of many events caused by a single action."""
+    """An event to send to integrations. `is_bulk` is true if one user action caused many such events."""
 
     workspace_id: UUID
     event_id: UUID
@@ -156,7 +156,10 @@ DO UPDATE SET
 
 
 async def get_subscription_starts(conn: Connection, workspace_ids: Collection[UUID]) -> dict[UUID, datetime]:
-    """Return the creation time of the oldest integration of each workspace that has one."""
+    """Return, by workspace, the time before which events need not be delivered to any integration.
+
+    This is the creation time of the workspace's oldest integration. Workspaces without one are omitted.
+    """
     return {row[0]: row[1] for row in await conn.fetch(_SUBSCRIPTION_STARTS, list(workspace_ids))}
 
 
@@ -288,9 +291,9 @@ async def find_overdue(conn: Connection, after: UUID, limit: int) -> list[UUID]:
 
 
 async def reschedule_senders(conn: Connection, integration_ids: Sequence[UUID]) -> list[UUID]:
-    """Schedule the delivery workflows of integrations with overdue deliveries again. Idempotent.
+    """Schedule again the workflows that send these integrations' deliveries, after they became overdue.
 
-    Returns `integration_ids` unchanged.
+    Idempotent. Returns `integration_ids` unchanged.
     """
     clear = update(integrations).where(
         query.any_of(integrations.c.id, integration_ids),
@@ -302,9 +305,10 @@ async def reschedule_senders(conn: Connection, integration_ids: Sequence[UUID]) 
 
 
 async def _assign_digest_windows(conn: Connection, events: Sequence[OutboundEvent]) -> dict[UUID, datetime]:
-    """Choose the events to combine into summary deliveries (digests).
+    """Choose the events to send in a summary message (digest) because too many similar ones are arriving.
 
-    Returns the start of the digest's time window for each such event, by event id.
+    Events with the same workspace, type and run are counted in fixed-length time windows. Returns the start
+    of the window for each chosen event, by event id.
     """
     groups: dict[tuple[UUID, str, UUID | None], list[OutboundEvent]] = {}
     for event in events:

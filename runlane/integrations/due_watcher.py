@@ -29,7 +29,10 @@ class DueWatcher:
         self._poller: asyncio.Task[None] | None = None
 
     async def wait(self, integration_id: UUID) -> bool:
-        """Wait up to `IDLE_TIMEOUT_S` for a delivery to become due, and return whether to check for one."""
+        """Wait up to `IDLE_TIMEOUT_S` for an integration to have a message due for delivery.
+
+        Returns True if it may have one now, and False if the caller should stop waiting.
+        """
         if len(self._waiting) >= MAX_WAITING or integration_id in self._waiting:
             return False
         waiter = self._waiting[integration_id] = asyncio.get_running_loop().create_future()

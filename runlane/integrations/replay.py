@@ -89,9 +89,10 @@ class DeliveryAttemptRow:
 
 @dataclass(frozen=True, slots=True)
 class BackfillFilter:
-    """The past events to deliver.
+    """The selection of past events to send to an integration that was created after they occurred.
 
-    `until` defaults to the integration's creation. `types` narrows the integration's own event filter.
+    `until` defaults to the integration's creation time. If `types` is given, an event must match both it and
+    the integration's own event filter.
     """
 
     since: datetime
@@ -175,7 +176,10 @@ ON CONFLICT (integration_id, event_id, replay) DO NOTHING
 
 
 async def list_deliveries(conn: Connection, ref: IntegrationRef, page: PageRequest) -> Page[DeliveryRow]:
-    """List the deliveries of an integration, even a deleted one. Index: `deliveries_list`."""
+    """List the deliveries of an integration, even if the integration was deleted.
+
+    Index: `deliveries_list`.
+    """
     if not await query.exists(conn, integrations, is_integration(ref)):
         raise not_found("integration", ref.integration_id, NOT_FOUND_HINT)
     statement = select(*_DELIVERY_COLUMNS).filter_by(**asdict(ref))

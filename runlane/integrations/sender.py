@@ -77,9 +77,9 @@ class ClaimedDelivery:
 
 @dataclass(frozen=True, slots=True)
 class DeliveryBatch:
-    """Deliveries to send to one integration concurrently, claimed at database time `at`.
+    """Messages reserved for sending to one integration concurrently. `at` is the time of the reservation.
 
-    If `secrets_error` is set, the secrets could not be decrypted and nothing can be sent.
+    If `secrets_error` is set, the integration's credentials could not be decrypted and nothing can be sent.
     """
 
     ref: IntegrationRef
@@ -259,9 +259,10 @@ async def claim_deliveries(conn: Connection, integration_id: UUID, keyring: Keyr
 async def finalize_attempts(
     conn: Connection, ref: IntegrationRef, attempts: Sequence[DeliveryAttempt]
 ) -> None:
-    """Record the outcomes of attempts and update the integration's health. Idempotent.
+    """Record the outcomes of attempts to send to an integration, and update its circuit breaker.
 
-    A delivery that was skipped in the meantime stays skipped, but its attempt is still logged.
+    Idempotent. If a delivery was marked as skipped while it was being sent, the attempt is logged but the
+    delivery stays skipped.
     """
     health = await query.fetch_optional(conn, _LOCK_INTEGRATION, _IntegrationHealth, ref.integration_id)
     if health is None or not attempts:

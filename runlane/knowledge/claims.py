@@ -77,12 +77,12 @@ async def activate(
 ) -> None:
     """Make a document the current version of its advisory, replacing the previous version's statements.
 
-    `bundles` holds the statements (claims) extracted from each section of the document, keyed by the
-    section's node id. A document that is older than the current version, or comes from a less authoritative
-    source, is skipped.
+    `bundles` has the statements extracted from each section of the document, by section id. The document is
+    skipped if it is older than the current version or comes from a less authoritative source.
 
     Raises:
-        MalformedDocument: It has too many claims, or would replace a version range with an unparsable one.
+        MalformedDocument: The document has too many statements, or would replace a range of affected
+            versions with one that cannot be parsed.
     """
     source = await get_source(session, doc.source_id)
     same_record = (docs.c.lineage == doc.lineage, docs.c.is_current, docs.c.id != doc.id)
@@ -215,9 +215,10 @@ async def _write_claims(
 
 
 async def ensure_slots(session: Session, keys: Iterable[SlotKey]) -> dict[SlotKey, UUID]:
-    """Create any missing rows (slots) for these facts, and return the row IDs by key.
+    """Return the row ID of each fact that `keys` identifies, creating the missing rows.
 
-    All of the facts are marked as needing recomputation, which the caller must queue.
+    A fact is one property of a subject, such as the severity of a CVE. Each is marked as out of date, and the
+    caller must queue the recomputation of its value.
     """
     rows = await session.conn.fetch(_ENSURE_SLOTS, session.workspace_id, *zip(*set(keys), strict=True))
     return {(row["subject"], row["predicate"], row["product"]): row["id"] for row in rows}

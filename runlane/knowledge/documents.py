@@ -78,10 +78,9 @@ async def get_source_document(session: Session, source_ref: object, doc_ref: obj
 
 
 async def find_displaced_sources(session: Session, source_id: UUID) -> list[Source]:
-    """Return the other sources whose latest document is ignored in favor of this source's document.
+    """Return the other files and URLs whose latest document is ignored in favor of that of `source_id`.
 
-    A source is a file or URL. Its document is ignored if another source has the same content, or a preferred
-    version of the same advisory.
+    A document is ignored if the one in use has the same content or is another version of the same advisory.
     """
     own = docs.alias()
     displaced = select(docs.c.id).where(
@@ -100,7 +99,10 @@ async def update_document(session: Session, doc_id: UUID, **values: object) -> N
 
 
 async def resubmit(session: Session, source_id: UUID, **values: object) -> None:
-    """Reset the submission time of a knowledge base file or URL, so that its status omits older failures."""
+    """Record that a file or URL was submitted to the knowledge base again, and set the columns in `values`.
+
+    Its reported status then ignores the failures of earlier submissions.
+    """
     await session.update(sources, sources.c.id == source_id, submitted_at=query.clock_timestamp(), **values)
 
 

@@ -50,7 +50,7 @@ class ExposureSource(TypedDict):
 
 @dataclass(frozen=True, slots=True)
 class Assessment:
-    """What the knowledge base says about one version of a product, for one advisory."""
+    """Whether an advisory affects one version of a product, how severely, and which version fixes it."""
 
     subject: str
     product: str
@@ -309,12 +309,11 @@ async def _find_exposed(
 async def match(
     session: Session, *, subjects: Collection[str] | None = None, target_ids: Sequence[UUID] | None = None
 ) -> int:
-    """Match service versions against advisories, and open, update or close the matches (exposures).
+    """Compare the software versions of services with advisories, and record which services are vulnerable.
 
-    `subjects` limits this to some advisory IDs, and `target_ids` to some targets. An advisory whose facts are
-    waiting to be recomputed is skipped, because it is matched after the recomputation.
-
-    Returns the number of events emitted.
+    `subjects` limits this to some advisory IDs, and `target_ids` to some scan targets. An advisory whose
+    facts are waiting to be recomputed is skipped, because the recomputation calls this function again.
+    Returns the number of `exposure.opened`, `exposure.changed` and `exposure.closed` events emitted.
     """
     of_subjects = [] if subjects is None else [query.any_of(slots.c.subject, subjects)]
     unsettled = select(slots.c.subject).where(session.owns(slots), slots.c.is_pending, *of_subjects)

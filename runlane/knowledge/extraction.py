@@ -93,11 +93,11 @@ def find_products(text: str, pack: Pack) -> set[str]:
 
 
 def _nearest(scopes: Iterable[set[str]], default: str = "") -> str:
-    """Return the name that is mentioned nearest to an extracted value, or "" if that is ambiguous.
+    """Return the advisory ID or product name mentioned nearest to a value in a text, or "" if ambiguous.
 
-    `scopes` has the names found in ever wider surroundings, such as the sentence and then the paragraph. The
-    first non-empty set decides, and is ambiguous if it has several names. If all are empty, `default` is
-    returned.
+    `scopes` has the names found in ever wider surroundings of the value, such as its sentence and then its
+    paragraph. The first non-empty set is used, and is ambiguous if it has several names. If all are empty,
+    `default` is returned.
     """
     found = next(filter(None, scopes), {default})
     return next(iter(found)) if len(found) == 1 else ""
@@ -137,9 +137,9 @@ class _ProseReader:
     def attribute(self, match: re.Match[str], predicate: str, *, is_list: bool = False) -> Candidate:
         """Build a statement from a value found in text, choosing the advisory and product that it is about.
 
-        The nearest advisory ID and product name are used, and either is left empty if it is ambiguous. In
-        prose, the ID is looked for in the value's sentence, then the headings, the paragraph and the whole
-        section. If the text is a list of advisories (`is_list`), it is never taken from another paragraph.
+        The advisory ID and product name mentioned nearest to the value are used. Either is left empty if
+        several are equally near. Set `is_list` if the text lists several advisories, so that the ID is not
+        taken from another paragraph.
         """
         node, pack = self.node, self.pack
         sentence, paragraph, headings = self.sentence(match), self.paragraph(match), node.headings[:0:-1]
@@ -204,9 +204,10 @@ class _ProseReader:
         return self.node.text[max(start, position - _CONTEXT_LENGTH) : position]
 
     def _check_start(self, match: re.Match[str], pattern: str) -> str | None:
-        """Return a warning if the words just before a matched version may change its meaning, or else None.
+        """Return a warning if the words just before a version found in text may change its meaning, or None.
 
-        For example, they may name an unknown product, or begin a version range that `pattern` did not match.
+        For example, they may name an unknown product, or be the start of a version range of which the regular
+        expression `pattern` matched only the end.
         """
         if match.start("value") > match.start() and "{words}" not in pattern:
             return None
@@ -224,8 +225,8 @@ class _ProseReader:
     def _unread_rest(self, match: re.Match[str], explained: set[int]) -> str:
         """Return the text after a matched version that changes its meaning, such as ` until 1.4` after `1.2`.
 
-        The result is empty if there is no such text. A following version is ignored if its offset is in
-        `explained`, the set of character offsets that extraction patterns have already matched.
+        The result is empty if there is no such text. `explained` has the character offsets that were already
+        extracted as values; a following version at one of those offsets does not count.
         """
         end = match.end("value")
         rest = self.node.text[end : min(at for at in self._breaks if at >= end)]
@@ -260,9 +261,10 @@ def extract(node: Node, kind: DocumentFormat, pack: Pack, topic: DocumentTopic) 
 
 
 def find_questions(node: Node, pack: Pack, topic: DocumentTopic, found: Bundle) -> list[OpenQuestion]:
-    """Return questions for the language model about values in the text that no pattern has classified.
+    """Build questions that ask the language model what the unclassified values in a document section mean.
 
-    The description in a JSON advisory is examined only if the advisory lists no affected versions.
+    `found` has the statements that regular expressions or a JSON parser already extracted from the section.
+    For a JSON advisory, only its description is examined, and only if `found` says nothing about any product.
     """
     if node.data and (not node.headings or any(each.product for each in found.candidates)):
         return []

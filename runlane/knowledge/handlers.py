@@ -88,9 +88,9 @@ async def triage_source(context: HandlerContext[payloads.Source]) -> None:
 
 @handler(kinds.INGEST_METADATA)
 async def ingest_metadata(context: HandlerContext[payloads.Source]) -> None:
-    """Read a document's title, advisory ID, modification time and whether it was withdrawn.
+    """Read a document's title, advisory ID, modification time and whether the advisory was withdrawn.
 
-    They are stored for a later work item to validate.
+    The values are stored, and a later work item validates them.
     """
     from runlane.knowledge import renderers
 
@@ -165,9 +165,9 @@ async def validate_artifacts(context: HandlerContext[payloads.ArtifactBundle]) -
 
 @handler(kinds.COMMIT_ARTIFACTS)
 async def commit_artifacts(context: HandlerContext[payloads.ArtifactBundle]) -> None:
-    """Store what was extracted from one part of a document, after it has been validated.
+    """Save the validated metadata or statements that were extracted from one part of a document.
 
-    The document's statements take effect when its last part is stored.
+    The statements start to count toward the knowledge base's facts once all parts of the document are saved.
     """
     context.commit(ops.COMMIT_BUNDLE, context.item.payload)
 

@@ -48,8 +48,8 @@ async def receive(session: Session, received: ops.Received) -> None:
 async def _find_in_effect(session: Session, doc: Document) -> Document | None:
     """Return an already processed document that makes processing `doc` unnecessary, or None.
 
-    It must have the same content, publisher and rank, and have been processed at least as far as `doc` would
-    be. It may come from another file or URL only if `doc` has no earlier version to replace.
+    It must have the same content, publisher and authority (`rank`), and have gone through all the stages that
+    `doc` would. A copy from another file or URL does not count if `doc` has an earlier version to replace.
     """
     source = await get_source(session, doc.source_id)
     has_own = await query.exists(

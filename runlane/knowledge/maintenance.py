@@ -34,10 +34,11 @@ SLOTS_PER_SWEEP: Final = 5_000
 
 
 async def sweep_freshness(session: Session, payload: payloads.WholeWorkspace) -> None:
-    """Update the staleness scores of one page of knowledge base facts.
+    """Update, for one page of knowledge base facts, the score of how long ago a document confirmed them.
 
-    Stale facts are flagged, never removed. Facts whose last recomputation failed or was cancelled are queued
-    again. After the last page, URL sources are downloaded again and expired data is deleted.
+    Recomputation is queued for facts that became stale or fresh, or whose last recomputation did not finish.
+    After the last page, documents from URLs are downloaded again, and old unused documents and intermediate
+    results are deleted. Stale facts are never deleted.
     """
     after = parse_ref(payload.after or UUID(int=0), "slot")
     statement = select(slots.c.id, or_(slots.c.is_pending, slots.c.input_hash.is_(None)))

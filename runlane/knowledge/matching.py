@@ -30,9 +30,9 @@ class Fingerprint:
     technologies: Mapping[str, str] | None = None
 
     def mentions(self) -> Iterator[tuple[str, str]]:
-        """Yield the product names and versions that a scanned service reveals.
+        """Yield the `(product name, version)` pairs that a scanned service reveals.
 
-        Those from HTTP headers come first, because they are the most recent.
+        Those from its HTTP responses come first, because they are more recent than those from the port scan.
         """
         yield from _PRODUCT_TOKEN.findall(self.server or "")
         yield from (self.technologies or {}).items()
@@ -45,10 +45,10 @@ class Fingerprint:
 
 
 def identify(fingerprint: Fingerprint, pack: Pack, aliases: Mapping[str, str]) -> dict[str, str]:
-    """Return the versions of the known products that a service runs, by product name.
+    """Return the version of each software product that a scanned service runs, by product name.
 
-    A product counts as known if `pack` defines it, and is included only if its exact upstream version is
-    found.
+    A product is included only if the workspace's extraction rules (`pack`) list it and the service reveals
+    its full version number.
     """
     found: dict[str, str] = {}
     for name, text in fingerprint.mentions():
@@ -72,9 +72,9 @@ def contains(range_text: str, version: str, scheme: Scheme) -> bool:
 
 
 def nearest_fix(version: str, fixes: Sequence[str], ranges: Sequence[str], scheme: Scheme) -> str | None:
-    """Return the lowest fixed version above `version`, or None if there is none.
+    """Return the lowest of `fixes` (versions that fix a vulnerability) above `version`, or None.
 
-    Versions that are outside all of the affected `ranges` are preferred.
+    A fix that is itself in one of the vulnerable `ranges` is returned only if there is no other.
     """
     options = []
     for fix in fixes:

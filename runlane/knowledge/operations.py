@@ -70,8 +70,8 @@ class LoadedRevision:
 class Plan:
     """The sections of a document from which to extract facts.
 
-    The plan becomes obsolete when the document is submitted again, which changes its `generation`, or when
-    the extraction rules change, which changes `pack_digest`.
+    `generation` counts the document's submissions, and `pack_digest` is a hash of the extraction rules. The
+    plan is obsolete once either has changed.
     """
 
     doc_id: UUID

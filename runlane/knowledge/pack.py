@@ -1,4 +1,4 @@
-"""Packs: YAML documents that define which subjects, products and kinds of facts a workspace extracts.
+"""Extraction rules ("packs"): YAML that lists the advisory IDs, products and facts to find in documents.
 
 A workspace can supply its own pack, so a pack's regular expressions are untrusted. They run only in the work
 queue's handler processes, which have no credentials.
@@ -208,10 +208,11 @@ class Pack(StrictModel):
         return self.products[product].scheme if product in self.products else "server"
 
     def normalize_value(self, name: str, product: str, value: str) -> str:
-        """Return the canonical form of a value for the named kind of fact (predicate).
+        """Return the canonical form of `value` for the kind of fact called `name`, such as a severity.
 
         Raises:
-            ValueError: The predicate is unknown, or the product or value does not fit it.
+            ValueError: The kind of fact is unknown, the value is invalid for it, or `product` is missing
+                where one is required or given where none applies.
         """
         if (predicate := self.predicates.get(name)) is None:
             raise ValueError(

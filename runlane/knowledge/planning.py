@@ -14,10 +14,11 @@ from runlane.knowledge.pack import load_pack
 
 
 def triage(document: LoadedDocument) -> Triage:
-    """Detect a document's format and decide how far to process it (its ingestion mode).
+    """Detect a document's format, and decide whether to skip it, make it searchable or also extract facts.
 
-    The mode is the one that the user requested, or else the default for the format. If extracting any facts
-    would take more language model tokens than are left today, the document is only made searchable.
+    The user's choice applies if there is one, and otherwise the default for the format. A document is only
+    made searchable if its facts can be extracted only by the language model and today's token budget is too
+    small for that.
     """
     environment, pack = document.environment, load_pack(document.environment.pack)
     kind = renderers.detect_format(document.content, document.uri)

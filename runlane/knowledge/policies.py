@@ -35,8 +35,8 @@ def distinct_values(claims: Sequence[Claim]) -> list[str]:
 def decide_uncontested(predicate: Predicate, claims: Sequence[Claim], pin: str | None) -> Decision | None:
     """Determine a fact's value if that needs no conflict resolution, and otherwise return None.
 
-    No resolution is needed if an analyst has overridden the value (`pin`), or if the statements about the
-    fact (`claims`) agree or there are none. With the policy `union`, values never conflict.
+    None is needed if an analyst has overridden the value (`pin`), if the documents' statements (`claims`) do
+    not disagree, or if this kind of fact keeps all stated values (the policy `union`).
     """
     if pin is not None:
         return Decision(SlotState.PINNED, [pin], "Pinned by an analyst.")

@@ -275,7 +275,8 @@ def _has_slot(condition: query.Condition) -> query.Condition:
 def _any_slot(condition: query.Condition) -> ColumnElement[bool]:
     """Build a SQL column that tells whether any fact about a subject, such as a CVE, meets the condition.
 
-    This avoids EXISTS, which PostgreSQL would answer in a select list by hashing the facts of all subjects.
+    It uses `bool_or` because PostgreSQL would evaluate EXISTS in a select list by reading the facts of all
+    subjects.
     """
     return select(func.bool_or(condition)).where(_OWN_SLOTS).scalar_subquery()
 

@@ -231,7 +231,11 @@ class _Statements:
         self.bundle.unreadable_ranges.append((self.subject, product))
 
     def add_ranges(self, at: Json) -> None:
-        """Record each product's affected version range, and the fixed versions outside that range."""
+        """Add statements for each product's vulnerable version range and for the versions that fix it.
+
+        A supposed fix that lies inside the vulnerable range is left out. `at` is the JSON value to cite for
+        the range.
+        """
         for product, ranges in self.ranges.items():
             merged = VersionRange.union(self.pack.scheme(product), ranges)
             if merged.intervals:

@@ -30,9 +30,9 @@ MAX_LISTED_FAILURES: Final = 20
 
 @dataclass(frozen=True, slots=True)
 class NewSource:
-    """A document to ingest. If `content` is None, it is downloaded from `uri`.
+    """A document to add to the knowledge base. If `content` is None, it is downloaded from `uri`.
 
-    If the URI was added before, a `publisher`, `rank` or `mode` of None keeps the stored value.
+    If the URI was added before, each optional setting that is None keeps its earlier value.
     """
 
     uri: str
@@ -150,7 +150,8 @@ async def start_maintenance(
 async def configure(session: Session, changes: Mapping[str, Any], audit: AuditContext) -> None:
     """Change the knowledge base's settings, and queue any reprocessing that the change requires.
 
-    The settings are `pack`, `trust_model`, `daily_tokens` and `wiki`.
+    The keys of `changes` are `pack` (the extraction rules), `trust_model` (whether to use the language
+    model's answers without review), `daily_tokens` (its budget) and `wiki` (whether to generate articles).
 
     Raises:
         Invalid: The extraction rules in `pack` are not valid (`knowledge.pack`).

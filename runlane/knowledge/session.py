@@ -121,7 +121,11 @@ class Session:
 
     @property
     def claim_counts(self) -> Condition:
-        """A SQL condition that is true for the statements (claims) that count toward a fact's value."""
+        """A SQL condition for the extracted statements (claims) that are used to compute the values of facts.
+
+        It excludes replaced and retracted statements, and unreviewed ones from the language model unless the
+        workspace trusts the model.
+        """
         status = knowledge_claims.c.status
         is_counted = (
             status != ClaimStatus.RETRACTED if self.settings.trust_model else status == ClaimStatus.ACTIVE
@@ -173,9 +177,9 @@ class Session:
     async def stage(
         self, kind: ArtifactType, body: object, key: str | None = None, **references: UUID | None
     ) -> UUID | None:
-        """Store an intermediate result of document processing (an artifact), and return its ID.
+        """Store an intermediate result of document processing, and return its ID.
 
-        Returns None if one with the same key already exists.
+        Returns None, and stores nothing, if a result with this `key` already exists.
         """
         statement = insert(knowledge_artifacts).values(
             workspace_id=self.workspace_id, type=kind, key=key or str(uuid4()), body=_dump(body), **references

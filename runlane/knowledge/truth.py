@@ -231,7 +231,11 @@ ON CONFLICT (workspace_id, subject) DO UPDATE SET title = excluded.title, needs_
 
 
 async def _propagate(session: Session, changed: Sequence[Slot]) -> None:
-    """Update what is derived from these facts: staleness, summaries, vulnerable services and articles."""
+    """Update the data that depends on these changed facts.
+
+    That is their staleness scores, their advisories' summaries and the list of vulnerable services. An update
+    of the wiki articles is queued.
+    """
     if subjects := sorted({slot.subject for slot in changed}):
         await update_staleness(session, [slot.id for slot in changed])
         await session.conn.execute(_UPDATE_SUBJECTS, session.workspace_id, subjects, list(SourceRank))

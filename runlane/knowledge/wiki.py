@@ -42,7 +42,8 @@ async def reconcile(session: Session, payload: payloads.WikiGrant) -> None:
     An article whose facts are waiting to be recomputed is left for a later call.
 
     Raises:
-        Forbidden: `payload.grant_id` is not the ID issued when the wiki was last enabled (`knowledge.grant`).
+        Forbidden: `knowledge.grant`, if `payload.grant_id` is not the current one. A new ID is issued each
+            time the wiki is enabled, and revoked when it is disabled.
     """
     if parse_ref(payload.grant_id, "grant") != session.settings.wiki_grant_id:
         detail = f"Wiki grant {payload.grant_id} is unknown or revoked. Enable the wiki to issue a new one."

@@ -48,9 +48,10 @@ class LabResponse:
 def render_response(
     web: WebConfig, origin: Origin, target: str, login: tuple[str, str] | None = None
 ) -> LabResponse:
-    """Render the response to a GET of `target`, which is a path with an optional query.
+    """Render a test web server's response to a GET of `target`, which is a path with an optional query.
 
-    The lookup order is path with query, path alone, the site's catch-all page, then 404.
+    The page is looked up with the query, then without it. If neither exists, the site's catch-all page is
+    served, or else a 404. `login` is the request's user name and password.
     """
     site = web.site_for(origin.host)
     is_locked = site.login is not None and login != site.login

@@ -152,7 +152,7 @@ def _web_service(origin: Origin, servers: Mapping[Origin, WebConfig]) -> Expecte
 
 
 def _crawl(origin: Origin, web: WebConfig) -> Iterator[ExpectedUrl]:
-    """Yield the URLs that a breadth-first crawl of a test site must find, with their depths and sources."""
+    """Yield each URL that a crawl of a test site must find, with its link depth and how it is discovered."""
     site = web.site_for(origin.host)
     seeds = [("/", 0, START)]
     seeds += [(path, 1, LinkSource.ROBOTS.value) for path in site.disallow]

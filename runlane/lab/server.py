@@ -46,11 +46,12 @@ class Lab:
     ) -> AsyncIterator["Lab"]:
         """Run a test network for the duration of an `async with` block.
 
-        Test networks on different loopback ranges can run concurrently. `slow_ms` delays every connection to
-        a service, but not DNS. Scanners wait about a second for a banner, so a longer delay hides banners.
+        `base` is its loopback CIDR range; networks on different ranges can run concurrently. `slow_ms` delays
+        every connection except DNS. Keep it below about a second, or scanners stop waiting for a service's
+        greeting.
 
         Raises:
-            Invalid: The scenario is unknown or the base network is not a loopback network.
+            Invalid: The scenario is unknown or `base` is not a loopback range.
             Unavailable: An address or port cannot be bound.
         """
         async with AsyncExitStack() as stack:
@@ -61,7 +62,7 @@ class Lab:
 
 
 def _check_port_free(address: str, port: int) -> None:
-    """Raise `OSError` if another program listens on this address and port, or on the port of all addresses.
+    """Raise `OSError` if another program listens on this port, at this address or the wildcard address.
 
     Scans of the test network would report such a program as an unexpected service.
     """

@@ -76,9 +76,9 @@ async def is_writable(conn: Connection) -> bool:
 
 
 async def probe_disk(conn: Connection) -> None:
-    """Write and discard about 1 MB, or raise `asyncpg.DiskFullError`. SQL cannot report free space.
+    """Check that the database has free disk space by writing about 1 MB to a temporary table.
 
-    The role needs the TEMPORARY privilege.
+    Raises `asyncpg.DiskFullError` if it has none. The role needs the TEMPORARY privilege.
     """
     await conn.execute(
         "CREATE TEMP TABLE probe ON COMMIT DROP AS SELECT repeat('x', 1000) FROM generate_series(1, 1000)"

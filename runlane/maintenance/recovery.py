@@ -96,13 +96,11 @@ async def find_failed_merges(conn: Connection, after: UUID, limit: int) -> list[
 
 
 async def rerun_failed_merges(conn: Connection, job_ids: Sequence[UUID]) -> list[UUID]:
-    """Retry jobs whose results could not be added to the inventory, by copying them into new pending jobs.
+    """Retry jobs whose results could not be added to the inventory, and return the ids of those jobs.
 
-    A copy inherits its job's failure count and joins the same step. If that step has finished, its copies go
-    into one new run instead. Jobs of cancelled runs and steps are skipped. Idempotent, because the original
-    jobs are marked as no longer retryable.
-
-    Returns the ids of the original jobs.
+    Each job is copied to a new pending job in the same step, with the same failure count. If the step has
+    finished, a new run is created for the copies. Jobs of cancelled runs and steps are skipped. Idempotent,
+    because the original jobs are marked as no longer retryable.
     """
     # Lock runs before jobs, in the same order as a manual rerun.
     run_ids = select(jobs.c.run_id).where(query.any_of(jobs.c.id, job_ids))
@@ -206,10 +204,10 @@ async def find_far_future_runs(conn: Connection, after: UUID, limit: int) -> lis
 
 
 async def reschedule_jobs(conn: Connection, run_ids: Sequence[UUID]) -> list[UUID]:
-    """Make jobs that are due implausibly far in the future due now, and return the ids of their runs.
+    """Repair jobs that a clock jump made due far in the future, and return the ids of their runs.
 
-    This repairs the effect of a clock jump. Jobs that are waiting for the end of a no-scan period (blackout
-    window) are left alone. If a rescheduled job does fall under such a period, its run postpones it again.
+    The jobs become due now. Jobs that are waiting for the end of a no-scan period (blackout window) are left
+    alone.
     """
     workspaces = select(job_histories.c.workspace_id).where(query.any_of(job_histories.c.id, run_ids))
     window_ends = [
@@ -342,8 +340,8 @@ ORDER BY random() LIMIT {MAX_STALLED_RUNS}
 async def repeat_nudges(conn: Connection, limit: int) -> int:
     """Signal again the workflows that were told to reload their state but have not done so in time.
 
-    A workflow whose earlier signal is still queued is skipped. At most `limit` run workflows and `limit` of
-    their child workflows (shards) are signaled. Returns the number of signals queued.
+    A workflow is skipped if its earlier signal has not been sent yet. `limit` applies separately to the
+    workflows of runs and to their child workflows. Returns the number of signals queued.
     """
     return int(await conn.fetchval(_REPEAT_NUDGES, limit))
 
@@ -385,7 +383,9 @@ async def find_dispatch_runs(conn: Connection, dispatch_ids: Sequence[UUID]) -> 
 
 
 async def find_stalled(conn: Connection) -> list[UUID]:
-    """Find a sample of recent runs that are still unfinished although all of their jobs have finished.
+    """Return the ids of some recent scan runs that are unfinished although they have no unfinished jobs.
+
+    The runs are chosen at random, up to `MAX_STALLED_RUNS`.
 
     Indexes: `job_histories_open`, `jobs_live`.
     """
@@ -393,10 +393,9 @@ async def find_stalled(conn: Connection) -> list[UUID]:
 
 
 async def nudge_runs(conn: Connection, run_ids: Sequence[UUID]) -> list[UUID]:
-    """Signal the workflows of these runs to reload their state from the database.
+    """Signal the workflows of these scan runs to reload their state from the database.
 
-    Returns a list whose length is the number of newly queued signals. The ids in it are placeholders, not
-    necessarily those of the signaled runs.
+    Only the length of the returned list is meaningful: it is the number of newly queued signals.
     """
     nudged = await commands.nudge(conn, [names.run_workflow_id(run_id) for run_id in run_ids])
     return list(run_ids[:nudged])

@@ -85,17 +85,20 @@ async def prune_default_partition(conn: Connection, limit: int) -> int:
 
 
 async def find_old_audit_events(conn: Connection, limit: int, days: int) -> list[AuditEventRow]:
-    """Return the oldest audit events in id order, stopping at the first that is younger than `days`."""
+    """Return up to `limit` audit events that are older than `days` days, oldest first.
+
+    The list ends before the first newer event in id order, so that it can be deleted as one range of ids.
+    """
     rows = await conn.fetch(_OLDEST_AUDIT_EVENTS, limit, days)
     old_count = next((index for index, row in enumerate(rows) if not row["is_old"]), len(rows))
     return [query.to_row(row, AuditEventRow) for row in rows[:old_count]]
 
 
 async def delete_audit_events(conn: Connection, archive: AuditArchive, count: int) -> None:
-    """Delete archived audit events and record the archive's location.
+    """Delete the `count` audit events that were copied to `archive`, and record where that file is stored.
 
     Raises:
-        asyncpg.PostgresError: The rows do not match the archive, or are too recent.
+        asyncpg.PostgresError: The rows do not match the archive, or are too recent to delete.
     """
     arguments = archive.first_id, archive.last_id, count, archive.key, archive.sha256
     await conn.execute("SELECT runlane_drop_archived_audit($1, $2, $3, $4, $5)", *arguments)
@@ -117,9 +120,10 @@ async def find_old_jobs(conn: Connection, after: UUID, limit: int, days: int) ->
 
 
 async def prune_jobs(conn: Connection, job_ids: Sequence[UUID], days: int) -> list[UUID]:
-    """Delete old jobs with their attempts and error logs, and return their ids.
+    """Delete those of the jobs that finished over `days` days ago, and return their ids.
 
-    A finished run with no jobs left is hidden from lists.
+    Their attempts and error logs are deleted too. A finished run that loses its last job is marked with
+    `jobs_pruned_at`, which hides it from lists of runs.
     """
     old = delete(jobs).where(query.any_of(jobs.c.id, job_ids), jobs.c.completed_at < _cutoff(days))
     rows = await query.fetch_records(conn, old.returning(jobs.c.id, jobs.c.run_id))
@@ -216,9 +220,10 @@ async def delete_results(conn: Connection, result_ids: Sequence[UUID], days: int
 
 
 async def emit_objects_cleaned(conn: Connection, workspaces: Mapping[str, UUID]) -> None:
-    """Emit a `job.result.cleaned` event for each deleted object. `workspaces` maps its key to its workspace.
+    """Emit a `job.result.cleaned` event for each job result that was deleted from object storage.
 
-    Event ids are derived from the keys, so a repeated call produces the same ids.
+    `workspaces` maps each deleted object's key to its workspace id. Event ids are derived from the keys, so a
+    repeated call produces the same ids.
     """
     await outbox.insert(conn, [_cleaned_event(owner, key, None) for key, owner in workspaces.items()])
 

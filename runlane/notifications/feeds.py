@@ -37,9 +37,9 @@ class FeedItem:
 
 @dataclass(frozen=True, slots=True)
 class FeedRange:
-    """The sequence numbers (positions) `first` to `last` of the events or notifications still stored.
+    """The sequence numbers `first` to `last` of the events or notifications that are still stored.
 
-    `newest` is the highest position ever assigned. It exceeds `last` if the newest entry has been deleted.
+    `newest` is the highest number ever assigned. It exceeds `last` if that entry has been deleted.
     """
 
     first: int
@@ -73,7 +73,10 @@ class Feed(Protocol):
         """The server-sent event name under which this feed's entries are streamed."""
 
     async def get_range(self, conn: Connection) -> FeedRange:
-        """Return the range of positions still stored. The connection must be able to see all workspaces."""
+        """Return the range of sequence numbers of the events or notifications that are still stored.
+
+        The numbers are shared by all workspaces, so `conn` must not be limited to one by row-level security.
+        """
 
     async def read(
         self, conn: Connection, first: int, last: int, subscriber: FeedFilter | None = None

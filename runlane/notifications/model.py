@@ -127,9 +127,9 @@ def is_known_pattern(pattern: str) -> bool:
 
 
 def is_own_dead_letter(event: BusEvent) -> bool:
-    """Return whether an event reports that the notification consumer itself failed to handle an event.
+    """Return whether an event reports that creating the notifications for another event failed.
 
-    Such events are not notified, because that could fail again and loop.
+    Users are not notified of such an event, because that could fail too and cause an endless loop.
     """
     envelope = event.envelope
     return envelope.type.startswith("dead_letter.") and envelope.data.get("lane") == Lane.NOTIFICATIONS

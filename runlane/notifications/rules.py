@@ -60,7 +60,7 @@ class NewMute:
 
 @dataclass(frozen=True, slots=True)
 class RuleRow(RoutingRule):
-    """A notification rule with its stored metadata, which is None for the built-in default rule."""
+    """A notification rule with its id, author and timestamps. These are None for the built-in rule."""
 
     id: UUID | None = None
     created_by: str | None = None

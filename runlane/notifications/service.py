@@ -230,10 +230,10 @@ async def choose_batch_size(conn: Connection, events: Sequence[BusEvent]) -> int
 
 
 async def select_notifiable(conn: Connection, events: Sequence[BusEvent]) -> list[BusEvent]:
-    """Return the events that a notification rule could apply to.
+    """Filter out the events that cannot cause a notification under any rule.
 
-    These are the events that are severe enough for the built-in default rule, and those that occurred after
-    their workspace's oldest custom rule was created.
+    An event is kept if it is severe enough for the built-in default rule, or if its workspace already had a
+    custom rule when it occurred.
     """
     since = await get_oldest_rule_times(conn, {event.envelope.workspace_id for event in events})
     default_severities = severities_from(DEFAULT_MIN_SEVERITY)

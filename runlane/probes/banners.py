@@ -64,7 +64,8 @@ def decode_banner(data: bytes) -> str:
 def identify(banner: str) -> dict[str, object]:
     """Identify the software that sent a greeting (banner), as `service`, `product`, `version` and `cpe`.
 
-    The result is empty if the greeting is not recognized. CPE names use the 2.2 URI form, as nmap's do.
+    `cpe` is a list of Common Platform Enumeration names, such as `cpe:/a:openbsd:openssh`. The result is
+    empty if the greeting is not recognized.
     """
     for service, pattern, product, cpe in _SIGNATURES:
         if match := re.match(pattern, banner, re.DOTALL | re.ASCII):

@@ -31,7 +31,7 @@ class Check:
         return {**self.describe(evidence), "url": str(url), "host": url.host, "port": url.port}
 
     def describe(self, evidence: str) -> dict[str, object]:
-        """Build the fields of a finding for this check, except those that say where it was found."""
+        """Build the scan record for a vulnerability that this check found. The caller adds its location."""
         return {
             "check": self.id,
             "name": self.name,

@@ -17,9 +17,10 @@ MAX_ALIASES: Final = 16
 
 
 async def run_job(job: ProbeJob, emit: Emit) -> ProbeResult:
-    """Run the DNS checks on one name. An IP address gives an empty result.
+    """Check one DNS name for a dangling CNAME and an unrestricted zone transfer.
 
-    The result's `coverage` lists only the checks that gave a definite answer.
+    An IP address gives an empty result. A check that gave no definite answer is left out of the result's list
+    of completed checks (`coverage`).
     """
     host = target_host(job.target)
     if parse_address(host) is not None:

@@ -181,8 +181,8 @@ class _ZoneScan:
     async def _guess_names(self, words: Sequence[str]) -> list[str]:
         """Look up each word as a subdomain, and return the names that exist.
 
-        Names that resolve only through a wildcard record are left out, except for one that represents the
-        wildcard.
+        Names that resolve only through a wildcard DNS record are left out. One such name is added, so that
+        the host behind the wildcard is still scanned.
         """
         await self._get_wildcard(self._zone)  # Sample first, because the guesses may use up the time.
         answers = await self._resolve(f"{word}.{self._zone}" for word in words)

@@ -85,9 +85,9 @@ class ProbeTarget:
 
 @dataclass(frozen=True, slots=True)
 class ProbeOptions:
-    """A job's options. Those that Runlane sets are typed fields; tool-specific ones are in `values`.
+    """A scan job's options: common ones as typed fields, and those specific to the tool in `values`.
 
-    The accessor methods raise `BadInput` for invalid values.
+    The methods that read an option from `values` raise `BadInput` if it is invalid.
     """
 
     timeout_s: float

@@ -45,7 +45,7 @@ _STARTTLS: Final = {
 async def run_job(job: ProbeJob, emit: Emit) -> ProbeResult:
     """Run the security checks on one port of one host.
 
-    The result's `coverage` lists only the checks that gave a definite answer.
+    A check that gave no definite answer is left out of the result's list of completed checks (`coverage`).
     """
     host, port = target_host(job.target), job.target.port
     if port is None:

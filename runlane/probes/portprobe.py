@@ -96,7 +96,10 @@ def _select_ports(job: ProbeJob) -> list[int]:
 
 
 async def _inspect(sock: socket.socket, host: str) -> dict[str, object]:
-    """Identify the service on a connected port, and return its banner, TLS and software record fields."""
+    """Identify the service on a connected port from its greeting or, if it sends none, a TLS handshake.
+
+    Returns the fields to add to the port's scan record.
+    """
     banner = await read_banner(sock)
     if banner is None:
         client = TlsClient(sock, host)

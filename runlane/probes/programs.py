@@ -77,7 +77,10 @@ def _run_empty_job() -> None:
 
 
 def serve(tool: str, on_mark: Callable[[str], None]) -> int:
-    """Run a built-in scanner on standard input and output until input ends, and return the exit code."""
+    """Run a built-in scanner on standard input and output until input ends, and return the exit code.
+
+    `on_mark` is called with the value of each input line `{"mark": ...}`, which starts a batch of jobs.
+    """
     if tool == BROWSER_PROBE:
         return screenshot.serve()
     return serve_stream(TOOLS[tool], PROBES[tool], on_mark=on_mark)

@@ -54,7 +54,10 @@ def read_session(connection: ssl.SSLObject) -> TlsSession:
 
 
 def describe_session(session: TlsSession, now: datetime) -> dict[str, object]:
-    """Build the certificate object of an HTTP or port record. Fields that cannot be decoded are null."""
+    """Describe a TLS session's version, cipher and certificate as a JSON object for a scan result.
+
+    Certificate fields that cannot be decoded are null or missing.
+    """
     fields: dict[str, object] = {"version": session.version, "cipher": session.cipher}
     if session.certificate_der is None:
         return fields

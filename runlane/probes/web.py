@@ -93,10 +93,10 @@ def candidate_urls(target: ProbeTarget) -> list[Url]:
 def web_result(
     coverage: Mapping[str, object], problem: Inconclusive | None, *, reachable: bool
 ) -> ProbeResult:
-    """Build the outcome of a finished web scan job.
+    """Build the outcome of a finished web scan job. `coverage` reports what was scanned.
 
-    `coverage` reports what was scanned. If `problem` describes an inconclusive request, the outcome is marked
-    as incomplete.
+    `problem` is the reason, if any, why some responses could not be trusted, such as a firewall block. It
+    marks the outcome as incomplete.
     """
     if problem is None:
         return ProbeResult(reachable=reachable, coverage=coverage)
@@ -166,7 +166,8 @@ class WebClient:
     async def find_ban(self, response: WebResponse) -> Inconclusive | None:
         """Check whether an error response means that the site has blocked the scanner altogether.
 
-        Returns a `BLOCKED` reason if other paths are refused too, and otherwise None.
+        If the site refuses other paths too, returns an `Inconclusive` with the reason `BLOCKED`. Otherwise
+        returns None.
         """
         if not response.is_refusal or await self.serves_other_paths(response.url):
             return None

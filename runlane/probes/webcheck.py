@@ -1,7 +1,8 @@
 """Read-only vulnerability checks for a web service, chosen for a low false positive rate.
 
-The root is checked first, then the directories of earlier findings, then those that a crawl reveals.
-Default credentials are tried only if the step sets `default_logins`, because login attempts are intrusive.
+The site's root is checked first, then the directories where earlier scans found vulnerabilities, then those
+that a crawl reveals. Default credentials are tried only with the option `default_logins`, because login
+attempts are intrusive.
 """
 
 import base64

@@ -231,7 +231,7 @@ def find_links(response: WebResponse) -> list[Link]:
 
 
 def find_names(responses: Sequence[WebResponse], domain: str | None) -> list[str]:
-    """Return the other host names under `domain` that appear in URLs in these HTTP responses."""
+    """Return the subdomains of `domain` that these HTTP responses link to, except the site's own host."""
     if domain is None:
         return []
     names = {

@@ -53,9 +53,9 @@ class AffectedAsset:
 
 @dataclass(frozen=True, slots=True)
 class _AssetOrigin:
-    """The run that changed an asset.
+    """An asset and the scan run that changed it, if any.
 
-    `hops` is the length of the chain of automatically triggered runs that led to that run.
+    `hops` counts the runs that triggered one another to lead to that run. It is used to stop endless chains.
     """
 
     asset_id: UUID
@@ -261,9 +261,9 @@ async def evaluate_next_chunk(conn: Connection) -> bool:
 async def _sync_membership(
     conn: Connection, workspace_id: UUID, project_names: Mapping[UUID, str], assets: Sequence[_AssetOrigin]
 ) -> None:
-    """Add assets to projects or remove them as the rules require, and emit events for the changes.
+    """Add assets to projects or remove them as the projects' rules require, and emit events for the changes.
 
-    Scans that a project triggers for new assets are queued too.
+    If a scan is configured to start when an asset joins the project, it is queued too.
     """
     origins = {asset.asset_id: asset for asset in assets}
     changes = await conn.fetch(SYNC_MEMBERSHIP, workspace_id, list(origins), list(project_names))

@@ -140,10 +140,10 @@ def _fold(name: str) -> str:
 
 
 def _is_credential(words: list[str], flat: list[str]) -> bool:
-    """Return whether a name denotes a credential.
+    """Return whether a field name, given as a list of words, is the name of a credential.
 
-    The name is given as two lists of words. `words` is split at separators and at case changes. `flat` is
-    split only at separators, so that a name such as `PassWord` is still recognized.
+    `words` is the name split at separators and case changes. `flat` is the same name split only at
+    separators, so that `PassWord` is still recognized as `password`.
     """
     last = words[-1] if words else ""
     describes = last in _DESCRIPTIVE

@@ -23,7 +23,7 @@ _UNPRINTABLE: Final = re.compile("[\x00-\x1f\x7f-\x9f\ud800-\udfff]")
 
 
 class RedactionStage(StrEnum):
-    """The place where an event's data is redacted, such as in its producer. Used as a metric label."""
+    """The point at which data is redacted: before entering the outbox, the audit log or a log line."""
 
     EVENT = "event"  # before an event enters the outbox
     AUDIT = "audit"  # before it enters the audit log; finds nothing unless another program wrote the event

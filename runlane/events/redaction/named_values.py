@@ -150,10 +150,11 @@ def _starts_line(before: str) -> bool:
 
 
 def _find_paired(text: str, end: int, kind: NameKind, before: str) -> Span | None:
-    """Return the span of the secret that belongs to the credential name ending at offset `end`, or None.
+    """Return the span of the secret that follows a credential name, such as `password`, or None.
 
-    This recognizes `("password", "…")`, `<password>…</password>`, `set_password("…")` and a separate `value`
-    field. `before` is the text that precedes the name.
+    The name ends at offset `end` of `text`, and `before` is the text that precedes it. The recognized forms
+    are `("password", "…")`, `<password>…</password>`, `set_password("…")`, and a name followed by a field
+    called `value`.
     """
     is_secret = ASSIGNED[kind]
     if link := _VALUE_FIELD.match(text, end):

@@ -208,7 +208,8 @@ class _Scrubber:
     def visit(self, value: object, hash_depth: int) -> Scrubbed:
         """Return a redacted copy of a value.
 
-        While `hash_depth` is positive, hexadecimal strings are taken to be hashes and are not masked.
+        `hash_depth` is positive inside a field whose name says that it holds a hash. Hexadecimal strings are
+        not masked there. It decreases by one with each nested mapping.
         """
         if isinstance(value, _BUILT_IN_CONTAINERS):
             return self._container(value, hash_depth)

@@ -95,7 +95,11 @@ def is_hexadecimal(text: str) -> bool:
 
 
 def looks_random(word: str, is_hash: bool) -> bool:
-    """Return whether a long word is a credential rather than a number, a hash or a readable identifier."""
+    """Return whether a long word looks like a credential rather than a number, hash or readable name.
+
+    Set `is_hash` if the context says that the word is a hash. Otherwise a hexadecimal word counts as a
+    credential, unless it has only decimal digits.
+    """
     if _HEX.fullmatch(word):
         return not (is_hash or word.isdecimal())
     if _SRI.fullmatch(word):
@@ -126,7 +130,7 @@ def _is_readable(part: str) -> bool:
 
 
 def _has_random_parts(parts: list[str]) -> bool:
-    """Return whether a split identifier looks random: one long part does, or most of its text does."""
+    """Return whether an identifier is mostly random characters, or any one of its `parts` has many."""
     return _is_mostly_random(parts) or any(count_random_chars([part]) > MAX_RANDOM_CHARS for part in parts)
 
 

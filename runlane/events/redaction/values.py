@@ -99,7 +99,7 @@ def _find_closing_bracket(text: str, start: int) -> int:
 
 
 def mask_spans(text: str, anchor: re.Pattern[str], find: Callable[[re.Match[str]], Span | None]) -> str:
-    """Mask secrets in `text`. For each match of `anchor`, `find` returns the span to mask, or None."""
+    """Mask secrets in `text`, calling `find` on each match of `anchor` to get the span to mask, if any."""
     parts: list[str] = []
     copied_to = position = 0
     while match := anchor.search(text, position):

@@ -52,7 +52,7 @@ _NETWORK_ERRORS: Final = (
 
 @dataclass(frozen=True, slots=True)
 class OutboundRequest:
-    """An HTTP request. The `sensitive` strings are masked in errors, logs and excerpts."""
+    """An HTTP request. The strings in `sensitive` are masked in errors and in stored response text."""
 
     method: str
     url: str = field(repr=False)
@@ -108,11 +108,13 @@ async def attempt_timeout() -> AsyncIterator[asyncio.Timeout]:
 async def send_request(
     client: httpx2.AsyncClient, request: OutboundRequest, *, status_timeout: asyncio.Timeout | None = None
 ) -> OutboundResponse:
-    """Send one request, without redirects or retries, and read the response up to its size limit.
+    """Send one HTTP request, without redirects or retries, and read the response up to its size limit.
 
-    If only the response's status matters, pass the timeout of the whole attempt as `status_timeout`. It is
-    cancelled once the status has arrived, so that a slow body cannot turn a success into a failure. In that
-    case, and for any error status, a slow or broken body is truncated instead of raising an error.
+    If only the response's status matters, pass the caller's active timeout as `status_timeout`. That timeout
+    is disabled once the status arrives, so that a slow body cannot turn a success into a failure.
+
+    A slow or broken body is returned truncated, instead of raising an error, if `status_timeout` is given or
+    the status is not 2xx.
 
     Raises:
         EndpointUnreachable: There was no response. The message includes neither path nor headers.

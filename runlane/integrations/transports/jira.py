@@ -135,7 +135,7 @@ class JiraTracker:
 
 
 def _build_document(lines: list[str], heading: str = "") -> dict[str, object]:
-    """Build Jira rich text (Atlassian Document Format) with a code block. No text is read as markup."""
+    """Build Jira rich text (Atlassian Document Format): an optional heading, then `lines` as a code block."""
     code = {"type": "codeBlock", "content": [{"type": "text", "text": "\n".join(lines)}]}
     intro = [{"type": "paragraph", "content": [{"type": "text", "text": heading}]}] if heading else []
     return {"type": "doc", "version": 1, "content": [*intro, code]}

@@ -191,10 +191,10 @@ class LinearTracker:
         return parse_response(model, parse_response(_Reply, response.body).data)
 
     def _id(self, marker: str) -> str:
-        """Derive the id of a Linear issue or comment from `marker`, which identifies its finding or event.
+        """Derive a stable id for a Linear issue or comment, so that a retry cannot create a duplicate.
 
-        The id is a hash in UUIDv4 format. It covers the team id too, because Linear's ids must be unique
-        across all teams.
+        `marker` identifies the finding (for an issue) or the event (for a comment). It is hashed together
+        with the team id, because ids must be unique across teams, and formatted as a UUIDv4.
         """
         digest = sha256(f"{self._config.team_id}/{marker}".encode()).digest()
         return str(UUID(bytes=digest[:16], version=4))

@@ -54,7 +54,7 @@ ModelT = TypeVar("ModelT", bound=BaseModel)
 
 @dataclass(frozen=True, slots=True)
 class TicketContent:
-    """The details of an event about a finding, formatted for a ticket as single lines of plain text."""
+    """The plain text to put in an issue tracker's ticket for one event about a security finding."""
 
     marker: str
     """Identifies the finding across events. It contains only letters, digits and hyphens."""

@@ -34,10 +34,10 @@ class DeliveryRejected(Refused):
 
 
 class EndpointGone(Refused):
-    """The endpoint reported that it no longer exists, so the integration must be disabled.
+    """An error for an integration whose endpoint says that it no longer exists, so it must be disabled.
 
-    `excerpt` is the start of the response body. It is not part of the error message, because reading it
-    requires more permissions.
+    `excerpt` is the start of the response body. It is kept out of the error message because some users who
+    can see the message may not see response bodies.
     """
 
     default_code = "integration.gone"
@@ -100,8 +100,10 @@ class Transport(Protocol):
     async def send(
         self, client: AsyncClient, endpoint: Endpoint, message: OutboundMessage, at: datetime
     ) -> SendResult:
-        """Make one attempt, timestamped `at`. Retries have the same `message.event_id`.
+        """Make one attempt to send a message to an integration's endpoint. `at` is the time of the attempt.
 
         Raises:
-            EndpointUnreachable, DeliveryRejected, EndpointGone: See those classes.
+            EndpointUnreachable: There was no usable response.
+            DeliveryRejected: The message cannot be delivered, for example to a forbidden address.
+            EndpointGone: The endpoint reported that it no longer exists.
         """

@@ -132,10 +132,10 @@ SELECT pg_notify('{names.COMMANDS_CHANNEL}', '') FROM written
 
 
 async def process_firing(conn: Connection, firing: DueFiring) -> FiringResult:
-    """Record that a schedule was due, and start a run unless an overlap with an earlier run prevents it.
+    """Record that a schedule was due, and start its scan run unless it is paused or an earlier run blocks it.
 
     Repeating the call has no effect if that scheduled time already started a run or was skipped. If it was
-    recorded as waiting or missed, it is evaluated again.
+    missed, or is waiting for an earlier run to end, it is evaluated again.
     """
     key = {"schedule_id": firing.schedule_id, "due_at": firing.due_at}
     # FOR UPDATE would deadlock: a transaction that updates a run twice rechecks its key to the schedule.
@@ -237,7 +237,7 @@ async def _insert_missed(conn: Connection, schedule: ScheduleRow, times: list[da
 
 
 def list_late_firings(schedule: ScheduleRow) -> list[datetime]:
-    """Return the recent times at which a schedule was due but was not triggered, and may still run late."""
+    """Return the recent times at which a schedule was due but did not fire, if not too late to catch up."""
     if schedule.expected_at is None or schedule.expected_at > schedule.as_of:
         return []
     timing = schedule.timing
@@ -273,8 +273,8 @@ async def catch_up(conn: Connection, schedule_id: UUID, *, is_paused_in_temporal
 async def request_resync(conn: Connection, schedule_ids: Sequence[UUID]) -> None:
     """Queue requests to copy these schedules from the database to Temporal again.
 
-    A schedule that is deleted or missing in the database is deleted in Temporal. If a scheduled run is
-    waiting for an earlier run to end, the workflow that does the waiting is started again too.
+    A schedule that is deleted or missing in the database is deleted in Temporal. If a schedule is due but
+    waiting for its previous run to end, a start of the waiting workflow is queued too, in case it was lost.
     """
     await conn.execute(_REQUEST_SYNC, schedule_ids)
     buffered = select(schedule_firings).where(
@@ -288,9 +288,10 @@ async def request_resync(conn: Connection, schedule_ids: Sequence[UUID]) -> None
 async def _fire(
     conn: Connection, schedule: ScheduleRow, due_at: datetime, requested_by: str | None = None
 ) -> FiringRow:
-    """Trigger a schedule for the time `due_at` without Temporal, and return the new history row.
+    """Trigger a schedule directly, rather than through Temporal, and return the record of the outcome.
 
-    If the run must wait for an earlier one to end, the start of a workflow that waits for it is queued.
+    `due_at` is the scheduled time. If the scan must wait for the schedule's previous run to end, a workflow
+    is queued that waits and then starts it.
     """
     workflow_id = f"{names.firing_workflow_id(schedule.id)}-{due_at.isoformat()}"
     firing = DueFiring(schedule.id, due_at, workflow_id, requested_by)

@@ -38,7 +38,7 @@ ORDERS: Final[Orders] = {"created_at": (schedules.c.id,), "name": (schedules.c.n
 
 @dataclass(frozen=True, slots=True)
 class NewSchedule:
-    """A request for a schedule. `run` holds the run settings and `spec` the timing, as parsed by the API."""
+    """A request to create a schedule. `run` has the settings of its scans, and `spec` their timing."""
 
     workspace_id: UUID
     name: str
@@ -129,8 +129,9 @@ async def update_schedule(
 ) -> ScheduleRow:
     """Update a schedule without affecting the runs that it has already started.
 
-    Scheduled times that are waiting for an earlier run to end are evaluated again. New timing applies from
-    now on, and overdue times of the old timing are not reported as missed.
+    If a start is waiting for the schedule's previous run to end, the new settings apply to it. A change of
+    timing applies from now on; starts that were overdue under the old timing are dropped without being
+    reported as missed.
 
     Raises:
         NotFound: `schedule.not_found`.

@@ -113,10 +113,10 @@ async def create_trigger_commands(conn: Connection) -> None:
 
 
 async def start_triggered_run(conn: Connection, payload: Mapping[str, Any]) -> UUID | None:
-    """Remove a group of trigger events from the queue, start a run for them and return its id.
+    """Start one scan run for a group of queued events that trigger it, and return the run's id.
 
-    `payload` identifies the group. Returns None if no events remain, or if the chain of runs that trigger
-    each other is too long.
+    `payload` identifies the group, whose events are removed from the queue. Returns None if the scan
+    definition or the events no longer exist, or if too many runs in a row have triggered one another.
 
     Raises:
         Conflict: `run.too_many_open`. Retry later.
@@ -147,9 +147,9 @@ async def start_triggered_run(conn: Connection, payload: Mapping[str, Any]) -> U
 
 
 async def discard_triggers(conn: Connection, payload: Mapping[str, Any], error: Refused) -> None:
-    """Delete the queued trigger events of a run that can never start because of `error`.
+    """Delete the queued events that were to trigger a scan run, after `error` showed that it cannot start.
 
-    Emits `workflow.trigger.stopped`, unless the error is only that no target matched.
+    Emits `workflow.trigger.stopped`, unless the error is only that there was no target to scan.
     """
     await _discard(conn, _parse_key(payload), None if error.code == NO_TARGET else error.code)
 

@@ -117,12 +117,13 @@ async def save_connector(conn: Connection, request: NewConnector, audit: AuditCo
 async def set_connector_enabled(
     conn: Connection, workspace_id: UUID | None, slug: str, audit: AuditContext, *, enabled: bool
 ) -> ConnectorRow:
-    """Enable or disable a containerized scan tool, and signal the runs that use it.
+    """Enable or disable a containerized scan tool (connector). Idempotent.
 
-    Running jobs finish. Idempotent.
+    The unfinished runs that use the tool are signaled to notice the change. Jobs that are already running are
+    not stopped.
 
     Raises:
-        NotFound: `connector.not_found`, also if a workspace names a platform connector.
+        NotFound: `connector.not_found`, also if a workspace tries to change a tool that all workspaces share.
     """
     row = require_found(await _lock_connector(conn, workspace_id, slug), "connector", slug, _HINT)
     if row.enabled == enabled:

@@ -27,9 +27,10 @@ TRIGGER_EVENT_SQL: Final = "coalesce(o.entry ->> 'event', o.entry #>> '{}')"
 
 
 def filter_matches_sql(key: str, value: str) -> str:
-    """Build a SQL condition for whether a trigger's filter named `key` accepts the expression `value`.
+    """Build a SQL condition for whether an event passes one filter of a scan's event trigger.
 
-    The query must provide the trigger's JSON as `o.entry`. A trigger without that filter accepts any value.
+    It is true if the trigger's JSON, which the query must provide as `o.entry`, has no list named `key`, or
+    if that list contains the SQL expression `value`.
     """
     return f"(NOT o.entry ? '{key}' OR o.entry -> '{key}' ? {value})"
 
@@ -82,7 +83,10 @@ class DiscoverySource:
 async def queue_target_triggers(
     conn: Connection, workspace_id: UUID, event: str, target_ids: Sequence[UUID], *, hops: int = 0
 ) -> None:
-    """Queue an event about these targets for each workflow definition that it triggers."""
+    """Queue an event about these targets, so that the saved scan definitions that it triggers start runs.
+
+    `hops` is the number of runs that triggered one another to lead to this event.
+    """
     if target_ids:
         nulls = [None] * len(target_ids)
         columns = ([event] * len(target_ids), list(target_ids), nulls, nulls, nulls)
@@ -92,7 +96,7 @@ async def queue_target_triggers(
 async def queue_discovery_triggers(
     conn: Connection, source: DiscoverySource, envelopes: Sequence[Envelope]
 ) -> None:
-    """Queue the events caused by a run's results for each workflow definition that they trigger."""
+    """Queue events about a run's discoveries, so that the saved scan definitions they trigger start runs."""
     found = [event for event in envelopes if event.type in EVENTS]
     if not found:
         return

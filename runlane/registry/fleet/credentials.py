@@ -78,10 +78,10 @@ async def is_rotation_due(conn: Connection, worker_id: UUID, max_age_days: int) 
 
 
 async def issue_token(conn: Connection, worker: Worker, pepper: bytes, max_age_days: int) -> str:
-    """Issue a new token to a scan worker.
+    """Issue a new authentication token to a scan worker.
 
-    The new token replaces the worker's current token when it is first used. Issuing another one before then
-    invalidates it.
+    The worker's current token stays current until the new one is first used. If this is called again before
+    then, only the latest new token is valid.
 
     Raises:
         Unauthenticated: `worker.token`, if the presented token has been replaced.

@@ -47,10 +47,10 @@ class WorkerPoll:
 
 
 async def record_polls(conn: Connection, polls: Collection[WorkerPoll]) -> None:
-    """Record that scan workers are polling these task queues.
+    """Record that scan workers are polling these Temporal task queues.
 
-    A worker's `not_polling` flag is cleared once it has polled every queue that it was flagged for. Call this
-    outside a transaction, so that only one worker's row is locked at a time and concurrent calls cannot
+    A worker that was flagged as `not_polling` some queues loses the flag once it has polled all of them. Call
+    this outside a transaction, so that only one worker's row is locked at a time and concurrent calls cannot
     deadlock.
     """
     if not polls:
@@ -63,9 +63,9 @@ async def record_polls(conn: Connection, polls: Collection[WorkerPoll]) -> None:
 
 
 async def record_gateway_health(conn: Connection, replica: str, healthy_s: float) -> None:
-    """Record that a gateway (the workers' proxy to Temporal) has tracked polls for `healthy_s` seconds.
+    """Record that a gateway (the workers' proxy to Temporal) has run without failure for `healthy_s` seconds.
 
-    `healthy_s` counts from the gateway's start or from its last failure.
+    A worker is flagged for not polling only if some gateway was healthy and so would have seen its polls.
     """
     now = query.clock_timestamp()
     values = {"healthy_since": now - timedelta(seconds=healthy_s), "seen_at": now}

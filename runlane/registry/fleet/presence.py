@@ -111,7 +111,10 @@ _DISCONNECT: Final = (
 
 
 async def record_losses(conn: Connection, worker_ids: Sequence[UUID]) -> None:
-    """Record that these workers just disconnected or died. A loss that is detected twice counts once."""
+    """Record that these scan workers just disconnected or died, to help detect jobs that crash workers.
+
+    A loss that is detected twice counts once.
+    """
     if worker_ids:
         await conn.execute(_RECORD_LOSSES, sorted(set(worker_ids)))
 
@@ -139,7 +142,8 @@ def _build_timeout_events(row: Record, reason: LossReason) -> list[Envelope]:
 async def count_lost_incarnations(conn: Connection, job_ids: Sequence[UUID]) -> Mapping[UUID, int]:
     """Count, per job, the worker processes that died while running it, including in the current attempt.
 
-    Deaths during a server outage are not counted.
+    Deaths during a PostgreSQL or Temporal outage are not counted, because the job probably did not cause
+    them.
     """
     if not job_ids:
         return {}
@@ -148,7 +152,10 @@ async def count_lost_incarnations(conn: Connection, job_ids: Sequence[UUID]) -> 
 
 
 async def begin_outage(conn: Connection, server: str, since_s: float) -> None:
-    """Record that a server became unavailable `since_s` seconds ago, unless that is already recorded."""
+    """Record that PostgreSQL or Temporal (`server`) became unavailable `since_s` seconds ago.
+
+    Nothing is added if an ongoing outage of that server is already recorded.
+    """
     await query.execute(
         conn, delete(outages).where(outages.c.ended_at < _NOW - timedelta(days=_RETENTION_DAYS))
     )
@@ -164,9 +171,10 @@ async def end_outages(conn: Connection, server: str) -> None:
 
 
 async def open_stream(conn: Connection, worker_id: UUID, incarnation: UUID, replica: str) -> bool:
-    """Record that a worker has opened its control stream (message connection) to the API `replica`.
+    """Record that a scan worker has opened its connection for receiving commands from the API `replica`.
 
-    Returns False if the worker was revoked or deleted, or `incarnation` is no longer its current process.
+    `incarnation` identifies one start of the worker process. Returns False if that process has been replaced,
+    or the worker was revoked or deleted.
     """
     is_back = status_in(workers, WorkerStatus.OFFLINE) & (func.cardinality(workers.c.not_polling) == 0)
     statement = (
@@ -203,10 +211,11 @@ async def close_stream(conn: Connection, worker_id: UUID, incarnation: UUID, rep
 
 
 async def disconnect_if_gone(conn: Connection, worker_id: UUID, incarnation: UUID) -> bool:
-    """Take a worker offline and requeue its jobs. Return False if it reconnected or is already offline.
+    """Mark a scan worker as offline and requeue its jobs, if its connection to the API is still broken.
 
-    Source: job registry specification, "When something goes wrong", which requires that a disconnected
-    worker's jobs are released immediately.
+    Returns False if it has reconnected, has restarted (with a new `incarnation`) or is already offline.
+
+    Source: job registry specification, "When something goes wrong".
     """
     statement = _DISCONNECT.filter_by(id=worker_id, incarnation=incarnation, stream_seen_at=None)
     return bool(await handle_lost_workers(conn, await query.fetch_records(conn, statement), "disconnected"))

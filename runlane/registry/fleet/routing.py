@@ -70,7 +70,7 @@ WHERE j.worker_id = ANY($1::uuid[]) AND j.{LIVE_JOB} AND j.dispatch_id IS NOT NU
 
 
 async def nudge_blocked_workflows(conn: Connection, worker_ids: Sequence[UUID]) -> int:
-    """Signal the workflows that were waiting for a scan worker like these, which have just come online.
+    """Signal the workflows of blocked scan runs that these newly online workers may be able to serve.
 
     Returns the number of signals queued.
     """
@@ -143,9 +143,11 @@ WHERE zone_id <> ALL($3::uuid[])
 
 @dataclass(frozen=True, slots=True)
 class Routes:
-    """The task queues that can receive a workspace's jobs for one toolset (group of tools).
+    """The task queues that can receive a workspace's jobs for one group of tools (toolset).
 
-    `slots` maps `(worker scope, network id)` to the total slots of the online workers of that kind.
+    `slots` has the number of jobs that the online workers can run at once. Its key is `("shared", None)` for
+    the workers that all workspaces share, and `("workspace", internal network id or None)` for the
+    workspace's own.
     """
 
     workspace_id: UUID
@@ -159,9 +161,10 @@ class Routes:
 
     @property
     def live_zones(self) -> list[UUID]:
-        """The ids of the groups of jobs (zones) that an online worker can run.
+        """The ids of the job groups ("zones") for which a suitable scan worker is online.
 
-        Jobs are in the same zone if they need the same workers, such as those of one internal network.
+        A zone is an internal network's id, `WORKSPACE_ONLY` for jobs that need the workspace's own workers,
+        or `NO_NETWORK` for jobs that shared workers may run too.
         """
         live = {network or NO_NETWORK for (_, network), slots in self.slots.items() if slots}
         return sorted(live | {WORKSPACE_ONLY} if self.slots.get(("workspace", None)) else live)
@@ -178,10 +181,11 @@ class Routes:
         }
 
     def get_route(self, zone: UUID) -> tuple[str, int]:
-        """Return the task queue for the jobs of a routing zone, and the total slots of its online workers.
+        """Return the task queue for a group of jobs, and how many jobs its online workers can run at once.
 
-        A zone is a group of jobs that need the same workers. The workspace's own workers are preferred to
-        shared ones.
+        `zone` says which workers the jobs need: an internal network's id, `WORKSPACE_ONLY`, or `NO_NETWORK`
+        if shared workers may run them too. Shared workers are chosen only if none of the workspace's own is
+        online.
         """
         network_id = None if zone in (NO_NETWORK, WORKSPACE_ONLY) else zone
         own = self.slots.get(("workspace", network_id), 0)
@@ -191,10 +195,10 @@ class Routes:
         return names.scan_queue(self.workspace_id, self.toolset, network_id), own
 
     def describe_unserved(self, zone: UUID, network: str | None) -> str:
-        """Return a message that says which kind of worker a group of jobs needs but does not have.
+        """Return a message that tells the user which kind of scan worker must come online to run some jobs.
 
-        `zone` identifies the group by the workers that it needs. `network` names its internal network, if
-        any.
+        `zone` says which workers the jobs need (see `get_route`). `network` is the name of their internal
+        network, if any.
         """
         workspace_only = zone == WORKSPACE_ONLY and NO_NETWORK in self.live_zones
         return describe_no_worker(self.toolset, network, workspace_only=workspace_only)
@@ -211,10 +215,10 @@ async def load_routes(conn: Connection, workspace_id: UUID, toolset: str, *, all
 async def recall_stranded_jobs(
     conn: Connection, run_id: UUID, step_id: str, workflow_id: str, routes: Routes, queues: Collection[str]
 ) -> None:
-    """Take a workflow's pending jobs off task queues that have no online worker, to be dispatched again.
+    """Take a step's pending jobs off those `queues` that no online worker polls, so they can be rerouted.
 
-    The jobs are removed from their batches. The workflow is then signaled, so that it stops waiting for the
-    activities of those batches.
+    The jobs are removed from their batches, and the workflow is signaled to stop waiting for those batches'
+    activities. Does nothing if no worker with the step's tool is online at all.
     """
     dead = set(queues) - routes.live_queues
     if not dead or not routes.is_served:

@@ -202,7 +202,7 @@ async def authenticate(conn: Connection, token: str, pepper: bytes) -> Worker:
 
 
 async def find_dispatch(conn: Connection, dispatch_id: UUID) -> DispatchContext | None:
-    """Return a batch of jobs that was sent to workers, or None if it is unknown or its run was deleted."""
+    """Return the workspace and task queue of a job batch, or None if it is unknown or its run was deleted."""
     row = await conn.fetchrow(_FIND_DISPATCH, dispatch_id)
     return None if row is None else DispatchContext(*row)
 
@@ -278,9 +278,9 @@ async def rejoin(conn: Connection, worker: Worker, process: WorkerProcess) -> Wo
 
 
 async def publish_rejection(conn: Connection, worker: Worker, incarnation: UUID, reason: str) -> None:
-    """Publish the `worker.rejected` event, at most once per worker process.
+    """Publish `worker.rejected` to report that the API refused a scan worker, once per worker process.
 
-    A failure to publish is not raised, so that the caller can still report the rejection itself.
+    A failure to publish is not raised, so that the caller can still send the worker its error response.
     """
     payload = WorkerRejected(worker_id=worker.worker_id, reason=reason)
     await publish_best_effort(
@@ -306,9 +306,9 @@ async def record_heartbeat(
 async def leave(conn: Connection, worker: Worker) -> None:
     """Record that a scan worker's process is exiting, and mark the worker as offline.
 
-    The workflows whose jobs it was running are deliberately not signaled. The worker is about to hand those
-    jobs back in its activity results, and a signal that arrived first would make the workflows treat the jobs
-    as lost.
+    Workflows whose task queue now has no worker are signaled. Others are not, even if this worker is running
+    their jobs: it is about to return those jobs in its activity results, and an earlier signal would make
+    them count as lost.
     """
     statement = (
         update(workers)
@@ -335,7 +335,11 @@ async def _publish_joined(conn: Connection, worker: Worker) -> None:
 def build_worker_events(
     worker: Worker, leaf: Leaf[PayloadT], payload: PayloadT, ordinal: str
 ) -> list[Envelope]:
-    """Build a list with one event about a worker. The list is empty for a worker shared by all workspaces."""
+    """Build a list with one event of type `leaf` about a scan worker.
+
+    The list is empty if all workspaces share the worker, because every event must belong to one workspace.
+    `ordinal` makes the event's id differ from those of similar events about the worker.
+    """
     if worker.workspace_id is None:
         return []
     subject = names.worker_subject(worker.worker_id)
@@ -437,10 +441,10 @@ async def delete_worker(
 async def drain_worker(
     conn: Connection, workspace_id: UUID | None, worker_id: UUID, audit: AuditContext
 ) -> bool:
-    """Stop a worker from claiming new jobs, even after a restart. Return False if already drained.
+    """Stop a scan worker from taking new jobs, even after a restart. Return False if already stopped.
 
-    The worker stays connected, but the gateway does not forward its polls to Temporal. Raises `NotFound` for
-    an unknown worker and `Conflict` for a revoked one.
+    The worker stays connected, but receives no more tasks from Temporal. Raises `NotFound` for an unknown
+    worker and `Conflict` for a revoked one.
     """
     return await _set_drained(conn, workspace_id, worker_id, audit, drained=True)
 

@@ -154,14 +154,14 @@ _Key: TypeAlias = tuple[UUID, str]
 async def ensure_primary_assets(
     conn: Connection, workspace_id: UUID, target_ids: Sequence[UUID], *, run_id: UUID | None = None
 ) -> list[Envelope]:
-    """Create the first assets (host names or IP addresses) of new targets, before anything is scanned.
+    """Add the host name or IP addresses of each target to the inventory as assets, if they are missing.
 
-    A domain or IP address target gets one asset of the same name, marked `is_primary`. A CIDR range gets one
-    asset per address. Existing assets are unchanged. New assets are backdated to the run's creation, because
-    a step scans only the assets that existed when it started.
+    A domain or IP address gets one asset of the same name, and a CIDR range gets one per address. New assets
+    are dated to the creation of the run `run_id`, because its steps ignore assets that appear after they
+    start.
 
     Returns:
-        One event per new asset, for the caller's outbox. Empty if `run_id` is None.
+        One event per new asset, for the caller to publish. Empty if `run_id` is None.
     """
     rows = await conn.fetch(_ENSURE, workspace_id, list(target_ids), run_id)
     if run_id is None:
@@ -172,10 +172,10 @@ async def ensure_primary_assets(
 async def list_known_names(
     conn: Connection, workspace_id: UUID, target_ids: Sequence[UUID]
 ) -> dict[UUID, list[str]]:
-    """Return, by target ID, the known host names of each domain target that a scan should resolve again.
+    """Return, by target ID, the known host names of each domain, so that a scan can check they still resolve.
 
-    Each target has at most `MAX_KNOWN_NAMES`. The least recently seen come first, so that successive scans
-    rotate through a larger inventory. Names marked as gone come last, but are included in case they reappear.
+    At most `MAX_KNOWN_NAMES` are returned per target. The least recently seen come first, so that successive
+    scans eventually check them all. Names that no longer existed at the last check come last.
     """
     rows = await conn.fetch(_KNOWN_NAMES, workspace_id, target_ids, MAX_KNOWN_NAMES)
     return {row["id"]: row["names"] for row in rows}
@@ -184,7 +184,8 @@ async def list_known_names(
 async def add_mentioned_names(conn: Connection, jobs: Sequence[MergeJob], tracker: MergeTracker) -> None:
     """Create assets for new host names found in certificates and links (`tracker.mentions`).
 
-    Existing assets are not changed, because being mentioned does not show that a name exists.
+    An existing asset is not marked as seen again, because a mention does not prove that the name still
+    exists.
     """
     rows = [
         (job.workspace_id, job.target_id, job.run_id, name, job.observed_at)
@@ -196,9 +197,10 @@ async def add_mentioned_names(conn: Connection, jobs: Sequence[MergeJob], tracke
 
 
 async def confirm_assets(conn: Connection, jobs: Sequence[MergeJob], tracker: MergeTracker) -> None:
-    """Clear the stale mark of each asset on which one of these jobs found a responding service.
+    """Mark an asset as current again if it was stale and one of these jobs found a responding service on it.
 
-    If the asset was marked as gone, it is restored only if it is the target's own domain or IP address.
+    An asset that was marked as gone is restored too, but only if it is the very domain or IP address that the
+    user added as a target.
     """
     rows = [(job.workspace_id, job.asset_id, job.run_id, job.observed_at) for job in jobs if job.records]
     for row in await conn.fetch(_CONFIRM, *columns(rows)) if rows else ():

@@ -85,8 +85,8 @@ async def cascade_closures(
 ) -> None:
     """Close the services, URLs, findings and technologies of vanished assets and closed services.
 
-    Each item of `assets` is `(workspace_id, asset_id, run_id)`; the resulting events name that run. The
-    caller must hold the locks of the assets' targets.
+    `assets` lists the assets to examine as `(workspace_id, asset_id, run_id)`. The run is reported as having
+    resolved the asset's findings. The caller must have locked the assets' targets with `lock_subjects`.
     """
     runs = {(workspace_id, asset_id): run_id for workspace_id, asset_id, run_id in assets}
     affected = await conn.fetch(_AFFECTED, *columns(list(runs))) if runs else []

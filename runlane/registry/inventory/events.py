@@ -120,7 +120,10 @@ def asset_reappeared(row: AssetChange, run_id: UUID) -> Envelope:
 
 
 def asset_stale(row: AssetChange, counts: Counter[str]) -> Envelope:
-    """Build the `asset.stale` event. `counts` has the number of the asset's newly stale rows, by table."""
+    """Build the `asset.stale` event, which reports that no scan has seen an asset or parts of it recently.
+
+    `counts` has the number of rows just marked as stale, by table name.
+    """
     payload = AssetStale(
         asset_id=row.id,
         target_id=row.target_id,

@@ -49,11 +49,11 @@ _MATCH_COLUMNS: Final = "matches, evidence, matched_at, reproduction"
 
 
 def _matches_sql(matches: str) -> str:
-    """Build a query that deduplicates and summarizes the places where one finding was detected (matches).
+    """Build a query that combines the detections of one vulnerability, such as at several URLs.
 
-    `matches` is a SQL expression for a JSON array. The query returns four columns: up to `MAX_MATCHES`
-    distinct matches, their combined evidence, and the `matched_at` and `reproduction` fields of the first
-    one.
+    `matches` is a SQL expression for a JSON array of detections. The query returns four columns: up to
+    `MAX_MATCHES` distinct detections, their combined evidence, and the first one's location (`matched_at`)
+    and `reproduction` instructions.
     """
     return f"""
 SELECT coalesce(jsonb_agg(m), '[]'), string_agg(DISTINCT m ->> 'evidence', E'\\n'),
@@ -118,9 +118,9 @@ _Seen: TypeAlias = tuple[bytes, MergeJob, FindingRecord]
 
 
 async def merge_findings(conn: Connection, jobs: Sequence[MergeJob], tracker: MergeTracker) -> None:
-    """Merge findings into the inventory, skipping those about a host that their job did not scan.
+    """Add the vulnerabilities that these jobs found to the inventory, and resolve those that stay missing.
 
-    Credentials in the evidence are always redacted here, whether or not the scan tool masked them.
+    A finding about a host that its job did not scan is skipped. Credentials in the evidence are redacted.
     """
     assets = await pin_assets(conn, jobs)
     services = await find_services(conn, jobs)

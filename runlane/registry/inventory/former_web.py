@@ -46,9 +46,9 @@ RETURNING o.id, o.asset_id, o.port
 def _count_misses_sql(table: str, closed_at: str, condition: str, assignments: str = "") -> str:
     """Build an UPDATE that counts a missed scan for rows of `table` whose service no longer speaks HTTP.
 
-    `condition` joins a row (alias `o`) to its service (alias `s`). When a row reaches the miss limit, it is
-    closed by setting the column `closed_at`. The statement takes the parameters of `_SERVICES`, then that
-    limit.
+    `condition` joins a row (alias `o`) to its service (alias `s`). Parameters `$1` to `$5` are arrays of the
+    scans' workspace IDs, asset IDs, ports, run IDs and times. `$6` is the number of misses at which a row is
+    closed, by setting the column that `closed_at` names.
     """
     return f"""
 UPDATE {table} o SET {assignments}

@@ -170,9 +170,9 @@ async def _record_with_assets(
 
 
 async def record_absences(conn: Connection, jobs: Sequence[MergeJob]) -> None:
-    """Record the known assets, services and findings that these jobs were the first to find missing.
+    """Record in the scan history the assets, services and findings that these jobs first found missing.
 
-    Call this after the jobs' results have been merged into the inventory.
+    Call this after the jobs' results have been written to the inventory tables.
     """
     await conn.execute(_RECORD_ABSENCES, *columns([_row(job, job.target_id, job.asset_id) for job in jobs]))
 
@@ -266,10 +266,10 @@ LIMIT $6
 async def diff_run(
     conn: Connection, workspace_id: UUID, run_id: UUID, base_run_id: UUID | None = None
 ) -> RunDiff:
-    """Return the assets, services and findings that a run found to be new, changed or gone.
+    """Return the assets, services and findings that a scan run found to be new, changed or gone.
 
-    Each entry that the run checked is compared with its previous observation; later scans have no effect.
-    With `base_run_id`, the state at the older of the two runs is compared with the state at the newer one.
+    By default, each one that the run checked is compared with what the last scan before it saw. With
+    `base_run_id`, the state at the older of the two runs is compared with the state at the newer one.
 
     Raises:
         NotFound: `run.not_found`.

@@ -41,19 +41,24 @@ MERGERS: Final[Mapping[Category, _Merger]] = {
 async def merge(
     conn: Connection, category: str, jobs: Sequence[MergeJob], publish: PublishEvents
 ) -> dict[UUID, MergeSummary]:
-    """Merge the scan results of one tool category into the inventory, and return record counts by job ID.
+    """Update the inventory of assets, services and findings from the results of finished scan jobs.
 
-    The jobs may belong to any runs and workspaces, and their order does not matter: the latest `observed_at`
-    wins, `last_seen` only increases and `first_seen` only decreases. An entry that two consecutive scans find
-    absent is closed, together with the entries that belong to it. Events are passed to `publish` in chunks.
+    All jobs must be of one tool `category`, such as port scanning, but may belong to any runs and workspaces.
+    Their order does not matter, because the most recent observation wins. An inventory entry that two
+    consecutive scans find absent is closed, together with the entries that belong to it. Events are passed to
+    `publish` in chunks.
 
-    The caller owns the transaction and must have locked the jobs' rows and checked their attempt numbers, so
-    that no result is merged twice. Call `lock_subjects` first if a transaction has several merges. One lock
-    per target is held until the transaction ends, so pass at most a few hundred jobs.
+    The caller owns the transaction. It must have locked the jobs' rows and checked their attempt numbers, so
+    that no result is applied twice. To call this several times in one transaction, first pass all the jobs to
+    `lock_subjects`, which prevents deadlocks. Each job's target stays locked until the transaction ends, so
+    pass at most a few hundred jobs.
+
+    Returns:
+        By job ID, the counts of the job's scan records by their effect on the inventory.
 
     Raises:
         ValueError: The category is unknown.
-        Defect: A record belongs to another category.
+        Defect: A scan record belongs to another category.
     """
     kind = Category(category)
 

@@ -145,7 +145,7 @@ class MergeTracker:
     _deferred: list[asyncio.Task[None]] = field(default_factory=list)
 
     def count_accepted(self, job: MergeJob, key: Hashable) -> None:
-        """Count a scan record as accepted, or as a duplicate if its job already reported this `key`."""
+        """Count a valid scan record as a duplicate if its job has already reported one with this `key`."""
         hashed = hash((job.job_id, key))
         if hashed in self._keys:
             self._duplicate[job.job_id] += 1
@@ -172,7 +172,7 @@ class MergeTracker:
         self._outside[job.job_id] += count
 
     def defer(self, build_events: Callable[[], None]) -> None:
-        """Schedule `build_events` to run the next time the merge waits for PostgreSQL.
+        """Run `build_events` in a background task, so that it overlaps with the next wait for PostgreSQL.
 
         If it raises an exception, `flush` re-raises it.
         """
@@ -202,9 +202,10 @@ class MergeTracker:
 def deduplicate(
     seen: Iterable[tuple[KeyT, MergeJob, RecordT]], rank: Callable[[RecordT], tuple[object, ...]]
 ) -> dict[KeyT, Observation[RecordT]]:
-    """Keep only the newest record for each key, because an upsert may affect each row only once.
+    """Keep only the newest scan record for each key, because an upsert may affect each row only once.
 
-    The result is independent of input order. Among records with equal times, the highest `rank` wins.
+    Among records with equal times, the one for which `rank` returns the highest value is kept, so the result
+    does not depend on input order.
     """
     unique: dict[KeyT, Observation[RecordT]] = {}
     for key, job, record in seen:
@@ -291,7 +292,7 @@ def can_prove_absence(job: MergeJob) -> bool:
 
 @dataclass(frozen=True, slots=True)
 class PortCoverage:
-    """The ports scanned at each of `addresses`, and those of them that gave no conclusive answer."""
+    """The ports that a job scanned at each of `addresses`. `inconclusive` ports gave no definite answer."""
 
     addresses: tuple[str, ...]
     protocol: str
@@ -379,10 +380,10 @@ class CheckCoverage:
     """Checks of the profile that gave no answer."""
 
     def profile_key(self, tool_id: str) -> bytes | None:
-        """Return a hash of the tool, port, path and set of checks (`profile`) of a vulnerability scan.
+        """Return a hash that is equal for vulnerability scans with the same tool, port, path and checks.
 
-        A scan counts as having rechecked the findings of an earlier scan with the same hash. The result is
-        None if the tool reported no `profile`.
+        A finding that a scan does not report counts as rechecked if it came from a scan with the same hash.
+        Returns None if the tool did not identify its set of checks (`profile`).
         """
         return digest(tool_id, self.port or "", self.path, self.profile) if self.profile else None
 

@@ -102,12 +102,12 @@ WHERE excluded.observed_at >= o.observed_at
 def _close_sql(table: str, *, is_covered: str = "true", max_misses: str = "NULL") -> str:
     """Build SQL that counts a missed scan for each open port in `table` that was scanned but not found.
 
-    The statement takes eight arrays that describe the scans, then the number of misses at which a port is
-    closed. It returns the closed rows. `is_covered` is an extra SQL condition on the row (alias `o`), and
-    `max_misses` is a SQL expression that caps its count.
+    Parameters `$1` to `$8` are arrays with one element per scan, named in the `unnest` below. `$9` is the
+    number of misses at which a port is closed. The statement returns the closed rows.
 
-    A scan whose host name did not resolve counts as a miss only if the asset's DNS records have no address
-    either.
+    `is_covered` is an extra SQL condition on the port's row (alias `o`), and `max_misses` is a SQL expression
+    that caps its number of misses. A scan that could not resolve the host name counts only if the asset's
+    stored DNS records confirm that it has no address.
     """
     return f"""
 WITH scanned AS MATERIALIZED (
@@ -178,11 +178,11 @@ _Seen: TypeAlias = tuple[_ScannedHost, MergeJob, PortRecord]
 async def merge_ports(conn: Connection, jobs: Sequence[MergeJob], tracker: MergeTracker) -> None:
     """Add the open ports that these jobs found to the inventory, and close those that stay missing.
 
-    A port becomes one service of its asset, even if it is open on several of the asset's addresses.
+    A port becomes one service of its asset, even if it is open on several of the asset's IP addresses.
 
-    A record is skipped unless its address is one of the asset's or the one that the job was told to scan, so
-    that an untrusted worker cannot direct later jobs to a third party. If no address is known, or the records
-    were imported from a file, any address is accepted, but an unknown one is not stored on the service.
+    Workers are untrusted, so a port is skipped if its address is neither the asset's nor the one that the job
+    was told to scan. This check is omitted for imported files and when no address is known. An unverified
+    address is never stored on the service, where it would direct later scans to a third party.
     """
     hosts = await _load_hosts(conn, jobs)
     async for chunk in read_ahead(chunks(jobs, PortRecord)):

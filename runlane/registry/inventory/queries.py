@@ -318,7 +318,10 @@ def _references(child: FromClause, column: str, parent: FromClause) -> query.Con
 
 
 def _conditions(table: FromClause, workspace_id: UUID, filters: InventoryFilter) -> list[query.Condition]:
-    """Build the workspace and filter conditions of an inventory query that includes the `assets` table."""
+    """Build the WHERE conditions that limit an inventory `table` to one workspace and to `filters`.
+
+    The query must include the `assets` table. Rows of deleted targets are excluded.
+    """
     deleted = select(targets.c.id).where(
         _references(assets, "target_id", targets), targets.c.deleted_at.is_not(None)
     )
@@ -354,9 +357,10 @@ def _is_seen_by(table: FromClause, workspace_id: UUID, run_id: UUID) -> query.Co
 
 
 def _service_conditions(table: FromClause, filters: InventoryFilter) -> list[query.Condition]:
-    """Build the conditions for port, product and other service filters.
+    """Build the WHERE conditions for the filters on a service's port, product, title and technology.
 
-    They apply to a service itself, to the service of a URL or finding, or to any open service of an asset.
+    If `table` holds URLs or findings, their service must match. If it holds assets, any one of the asset's
+    services must.
     """
     services = asset_services.c
     direct: list[query.Condition] = []

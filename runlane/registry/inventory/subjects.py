@@ -127,8 +127,8 @@ def _asset(row: Record) -> PinnedAsset:
 async def fetch_job_addresses(conn: Connection, jobs: Sequence[MergeJob]) -> dict[UUID, str | None]:
     """Return, by job ID, the IP address that each job was told to scan.
 
-    This may differ from the address that the host name resolves to now. Jobs of a file import map to None,
-    and other jobs without an address are left out.
+    The value is None for a job whose results were imported from a file. Any other job that was given no
+    address is omitted.
     """
     rows = await _fetch(conn, _JOB_ADDRESSES, [(job.workspace_id, job.job_id) for job in jobs])
     return {row["id"]: row["address"] and normalize_host(row["address"]) for row in rows}

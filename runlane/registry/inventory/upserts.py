@@ -44,8 +44,8 @@ def presence_sql(row: str, closed_at: str) -> str:
 def entry_presence_sql(row: str, closed_at: str) -> str:
     """Build the `ON CONFLICT DO UPDATE` assignments that record that a scan saw an inventory row again.
 
-    They are those of `presence_sql`, and two more: `run_id` keeps the run that saw the row first, and a newer
-    scan clears `stale_at`.
+    They update the first and last seen times and may reopen the row, as in `presence_sql`. They also keep the
+    earliest run that saw the row in `run_id`, and clear `stale_at` if this scan is the most recent.
     """
     return f"""{presence_sql(row, closed_at)},
     run_id = CASE WHEN excluded.first_seen < {row}.first_seen THEN excluded.run_id ELSE {row}.run_id END,

@@ -93,7 +93,10 @@ _Seen: TypeAlias = tuple[_Url, MergeJob, UrlRecord]
 
 
 async def merge_urls(conn: Connection, jobs: Sequence[MergeJob], tracker: MergeTracker) -> None:
-    """Merge crawled URLs into the inventory, skipping those that are not on the job's asset."""
+    """Add the URLs that these crawl jobs found to the inventory, and close those that stay missing.
+
+    A URL on a host that its job did not scan is skipped.
+    """
     assets = await pin_assets(conn, jobs)
     services = await find_services(conn, jobs)
     interrupted: set[UUID] = set()

@@ -132,9 +132,10 @@ _Seen: TypeAlias = tuple[_Service, MergeJob, HttpRecord]
 
 
 async def merge_web(conn: Connection, jobs: Sequence[MergeJob], tracker: MergeTracker) -> None:
-    """Merge HTTP responses into the inventory, skipping those from a host that their job did not scan.
+    """Update the inventory's services and their technologies from the HTTP responses that these jobs got.
 
-    A record is counted as new if it is the first response stored for its service.
+    A response from a host that its job did not scan is skipped. In `tracker`, a response counts as new if it
+    is the first one stored for its service.
     """
     assets = await pin_assets(conn, jobs)
     conclusive_ports: dict[UUID, array[int]] = defaultdict(lambda: array("H"))
@@ -159,7 +160,10 @@ async def merge_web(conn: Connection, jobs: Sequence[MergeJob], tracker: MergeTr
 
 
 def _is_conclusive(record: HttpRecord) -> bool:
-    """Return whether the response shows all of the service's technologies. An error page does not."""
+    """Return whether an HTTP response is a real page, rather than a server error or a block of the scanner.
+
+    Only a real page can show that the service no longer uses a technology, such as WordPress.
+    """
     return record.status < 500 and record.status not in INCONCLUSIVE_STATUSES
 
 

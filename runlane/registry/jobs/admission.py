@@ -44,7 +44,9 @@ MAX_ADDRESSES: Final = 16
 
 
 def is_unprepared_sql(run: str) -> str:
-    """Build a SQL condition for whether a run has new targets whose first assets have not been created yet.
+    """Build a SQL condition for whether a run has targets that still need to be added to the inventory.
+
+    `run` is a SQL expression for the run's id.
 
     Index: `run_targets_new`.
     """

@@ -180,13 +180,11 @@ _DISPATCH_WORKSPACE = select(dispatches.c.workspace_id).where(dispatches.c.id ==
 
 
 async def claim_jobs(conn: Connection, request: ClaimRequest) -> ClaimResult:
-    """Assign up to `request.slots` jobs (at most 100) of a dispatched batch to the requesting worker.
+    """Assign up to `request.slots` jobs (at most 100) of one batch to the scan worker that asks for them.
 
-    Jobs of the batch that are not claimed go back to be dispatched again, which does not use up a retry. If
-    no job was claimed, they first wait for a short delay.
-
-    Runs in the caller's transaction, where row locks prevent duplicate claims and enforce concurrency limits.
-    Uses the index `jobs_dispatched`.
+    The batch's other jobs return to the queue without using up a retry, after a short delay if the worker got
+    none. Runs in the caller's transaction, where row locks prevent duplicate assignments and enforce
+    concurrency limits. Uses the index `jobs_dispatched`.
 
     Raises:
         Forbidden: `worker.queue` if the worker does not serve the batch's task queue.
@@ -215,10 +213,10 @@ async def claim_jobs(conn: Connection, request: ClaimRequest) -> ClaimResult:
 
 
 async def claim_unrestricted(conn: Connection, requests: Sequence[ClaimRequest]) -> list[ClaimResult | None]:
-    """Claim jobs for several requests from one scan worker at once, in three database round trips.
+    """Assign jobs to one scan worker for several of its requests at once, in three database round trips.
 
-    Runs in the caller's transaction. Requests that are subject to a concurrency or rate limit, or whose jobs
-    need secrets, are skipped, because they could deadlock or roll back the other claims.
+    Runs in the caller's transaction. A request is skipped if a concurrency or rate limit applies to it or its
+    jobs need secrets, because it could then deadlock or fail and roll back the other requests.
 
     Returns:
         One entry per request. None means that the request was skipped and must be passed to `claim_jobs`.
@@ -265,9 +263,10 @@ async def _finish_claim(
     rows: Sequence[Record],
     shares: Mapping[UUID, int | None] | None = None,
 ) -> ClaimResult:
-    """Build the response for the claimed jobs `rows`, and requeue the rest of their batch.
+    """Build the response that gives a worker the jobs in `rows`, and requeue the rest of their batch.
 
-    If `rows` is empty, the response has the jobs that an earlier request with the same key claimed, if any.
+    If `rows` is empty, the request may be a retry, so any jobs already assigned under its `claim_key` are
+    returned again.
     """
     dispatch_id, claimant = request.dispatch_id, (request.worker_id, request.incarnation)
     if not rows:
@@ -373,14 +372,15 @@ def _build_started_template(
 async def attach_secrets(
     conn: Connection, keyring: Keyring, request: ClaimRequest, result: ClaimResult
 ) -> ClaimResult:
-    """Return the claimed jobs together with the values of the secrets that their tool options refer to.
+    """Add to a worker's newly assigned jobs the values of the secrets that their tool options refer to.
 
-    Call this in the transaction that claimed the jobs. If a secret has been deleted since the run started,
+    Call this in the transaction that assigned the jobs. If a secret has been deleted since the run started,
     the jobs fail permanently and the result contains no jobs.
 
     Raises:
         NotFound: `dispatch.not_found`, if the run has just been deleted.
-        Unavailable: `secret.no_key`. The claim is rolled back and the jobs stay pending at no retry cost.
+        Unavailable: `secret.no_key`, if the decryption key is missing. After the rollback, the jobs are
+            pending again and have not used up a retry.
         Defect: `secret.broken` if a stored secret is corrupt.
     """
     secret_names = find_secret_names(result.options)

@@ -191,9 +191,9 @@ async def has_live_jobs(conn: Connection, run_id: UUID, step_id: str) -> bool:
 async def _without_sorting(conn: Connection) -> AsyncIterator[None]:
     """Turn off PostgreSQL's `enable_sort` within the block, so that jobs are read in index order.
 
-    A query can then stop reading `jobs_dispatchable` at its LIMIT. Otherwise the planner, which has no
-    statistics for a new run, would expect few jobs and read and sort all of them in each call. After an
-    error, the rollback resets the setting.
+    A query can then stop at its LIMIT. Otherwise the planner, which has no statistics for a new run, would
+    read and sort all of the run's jobs each time. If the block raises, the transaction's rollback restores
+    the setting.
     """
     await conn.execute("SET LOCAL enable_sort = off")
     yield
@@ -218,7 +218,10 @@ class BatchSelector:
 
     @property
     def worker_slots(self) -> int:
-        """The total slots of the online workers that have the step's tool. It is set by `select`."""
+        """The number of jobs that the online workers with the step's tool can run at once.
+
+        Valid only after `select` has been called.
+        """
         return sum(self._routes.slots.values())
 
     async def select(self, capacity: int) -> list[RoutedBatch]:
@@ -272,7 +275,10 @@ class BatchSelector:
         return usage.capacity
 
     async def _apply_rate_limits(self) -> RateCapacity:
-        """Exclude jobs whose start-rate limit is used up, and return how many starts each limit has left."""
+        """Leave out of the selection the jobs whose limit on starts per minute has been reached.
+
+        Returns the number of starts that each such limit still allows.
+        """
         workspace_id, tool_id = self._call.workspace_id, self._step["tool_id"]
         step = (self._call.run_id, self._step_id)
         rates = await rate_limits.get_capacity(self._conn, workspace_id, tool_id, step, count_unclaimed=True)
@@ -327,9 +333,10 @@ class BatchSelector:
         return batches
 
     async def _select_suspect(self) -> list[list[Record]]:
-        """Select one job that is suspected of crashing workers, to run alone.
+        """Select one job that is suspected of crashing workers, so that it runs in a batch of its own.
 
-        Selects nothing if the workspace has already dispatched such a job for the same group of tools.
+        Selects nothing while another suspect job of the same workspace and group of tools is queued or
+        running.
         """
         await locks.lock(self._conn, f"suspects/{self._call.workspace_id}/{self._toolset}")
         if await self._is_suspect_dispatched():
@@ -369,9 +376,10 @@ class BatchSelector:
 
     @property
     def _filter_args(self) -> tuple[object, ...]:
-        """The query parameters of the `_ELIGIBLE` condition, which selects the jobs that may be dispatched.
+        """The values of `$1` to `$5` in `_ELIGIBLE`, the SQL condition for jobs that may be sent to workers.
 
-        Jobs that no online worker can run are filtered out, unless no worker is online at all.
+        They are the run id, the step id, whether to ignore `$4` because no worker is online, the ids of the
+        job groups (zones) that online workers can run, and the ids whose rate limit is used up.
         """
         return self._call.run_id, self._step_id, not self._routes.is_served, self._zones, self._exhausted
 
@@ -476,8 +484,9 @@ WHERE h.id = free.id AND h.blocked_reason IS DISTINCT FROM $2
 async def next_batches(conn: Connection, call: DispatchRequest) -> DispatchResult:
     """Group the due jobs of the requested steps into batches, by priority and then age, and store them.
 
-    Idempotent: a repeated request returns the same batches. Runs in the caller's transaction, during which no
-    other workflow execution can take over the run. Uses the partial index `jobs_dispatchable`.
+    Idempotent: a repeated request returns the same batches. Runs in the caller's transaction, and takes a
+    lock that stops a restarted workflow from taking over the run meanwhile. Uses the index
+    `jobs_dispatchable`.
     """
     await locks.lock_shared(conn, locks.run_dispatch(call.run_id))
     repeated = await conn.fetch(_REPEATED, call.workflow_run_id, call.call_number)

@@ -62,7 +62,7 @@ _INTERRUPTED_ERROR: Final = f"{MAX_FREE_ATTEMPTS} attempts were interrupted. Che
 
 
 class BatchEnding(StrEnum):
-    """How a batch activity ended, which determines the outcome of jobs for which no result was submitted."""
+    """How the activity that ran a batch of jobs ended. This decides the outcome of jobs without a result."""
 
     ENDED = "ended"  # It returned, so the worker has lost any job without a result.
     LOST = "lost"  # Heartbeat timeout or broken control stream.
@@ -288,9 +288,9 @@ def unstaged_outcome(ending: BatchEnding) -> Outcome:
 
 
 async def write_decisions(conn: Connection, decisions: Sequence[FinalizedAttempt]) -> None:
-    """Write attempt outcomes to jobs, attempts and error logs.
+    """Store the outcomes of job attempts: update the jobs and their attempts, and log any errors.
 
-    Jobs whose status or attempt changed are skipped.
+    A job is skipped if its status or attempt number has changed since the outcome was decided.
     """
     if not decisions:
         return
@@ -356,15 +356,15 @@ async def close_dispatches(
     is_lost: bool,
     finalized: Sequence[FinalizedAttempt] = (),
 ) -> set[UUID]:
-    """Mark dispatched batches as ended, and requeue their unclaimed jobs after a short delay.
+    """Mark batches of jobs as ended, and requeue after a short delay the jobs that no worker took.
 
-    Set `is_lost` if a worker disappeared. Each requeued job then runs in a batch of its own. `finalized`
-    lists the attempts whose outcomes the caller has just recorded, which saves queries for batches that have
-    no other jobs.
+    Set `is_lost` if the batches ended because a worker disappeared. Each requeued job then runs in a batch of
+    its own. `finalized` is an optimization: it lists the job attempts whose outcomes the caller has just
+    recorded, so that a batch with no other jobs needs no requeuing.
 
     Returns:
-        The ids of batches that still have jobs in progress, because a worker claimed them in the meantime.
-            The caller must record the outcomes of those jobs too.
+        The ids of batches that still have jobs in progress, because a worker took them in the meantime. The
+        caller must record the outcomes of those jobs too.
     """
     counts = Counter(decision.attempt.dispatch_id for decision in finalized)
     with_others = await conn.fetch(_WITH_OTHER_JOBS, dispatch_ids, [counts[i] for i in dispatch_ids])
@@ -379,10 +379,10 @@ async def close_dispatches(
 async def discard_results(
     conn: Connection, result_ids: Sequence[UUID], dispatch_ids: Sequence[UUID]
 ) -> list[str]:
-    """Delete the job results `result_ids`, and those of cancelled attempts in the batches `dispatch_ids`.
+    """Delete the raw job results `result_ids`, and any others submitted for the batches `dispatch_ids`.
 
-    A result is kept if an in-progress attempt needs it, or if it may still be added to the inventory. Returns
-    the object storage keys that the caller should delete after committing.
+    A result is kept if a job attempt in progress refers to it, or if adding it to the inventory failed and
+    may be retried. Returns the object storage keys that the caller should delete after committing.
     """
     rows = await conn.fetch(_DISCARD, list(result_ids), list(dispatch_ids))
     return [row["object_key"] for row in rows if row["object_key"]]
@@ -443,7 +443,7 @@ _SLOW_BATCHES: Final = (
 
 
 async def nudge_slow_batches(conn: Connection, limit: int) -> int:
-    """Signal workflows to add to the inventory the results that their long-running batches have so far.
+    """Signal workflows with long-running job batches to add the results received so far to the inventory.
 
     Returns the number of new signals. Uses the indexes `dispatches_open` and `job_attempts_dispatch`.
     """

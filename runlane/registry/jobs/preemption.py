@@ -91,8 +91,9 @@ async def find_workspaces(conn: Connection) -> list[UUID]:
 async def preempt_jobs(conn: Connection, workspace_id: UUID) -> int:
     """Interrupt and requeue up to `CHUNK_SIZE` running jobs that a blackout (no-scan) window forbids.
 
-    Other jobs in the same processes are requeued too. Returns the total number of jobs requeued; call again
-    while it is at least `CHUNK_SIZE`. Safe to retry and to run concurrently.
+    Interrupting a job kills its process, so any other jobs in that process are requeued too. Returns the
+    total number of jobs requeued. If it is at least `CHUNK_SIZE`, more may remain, so call again. Safe to
+    retry and to run concurrently.
 
     Indexes: `job_histories_open_by_workspace`, `dispatches_open`, `jobs_dispatched`.
     """

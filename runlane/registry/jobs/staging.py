@@ -81,9 +81,10 @@ class JobOutcome:
 
 @dataclass(frozen=True, slots=True)
 class ResultSubmission:
-    """A worker's outcomes and records for jobs of one batch.
+    """A scan worker's report of the outcomes and scan records of some jobs in one batch.
 
-    The body is NDJSON with one line per job that has records: `{"job", "attempt", "records": [...]}`.
+    The records are in `body`, or in object storage at `object_ref`. They are NDJSON with one line per job
+    that has records: `{"job", "attempt", "records": [...]}`.
     """
 
     worker_id: UUID

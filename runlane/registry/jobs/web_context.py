@@ -30,9 +30,11 @@ WHERE j.workspace_id = $1 AND j.id = ANY ($2::uuid[])
 async def get_web_context(
     conn: Connection, workspace_id: UUID, tool_id: str, job_ids: Sequence[UUID]
 ) -> dict[UUID, dict[str, object]]:
-    """Return, by job id, what the inventory knows about each job's host that a built-in web scanner needs.
+    """Return, by job id, the inventory details that a built-in web scanner needs about the job's service.
 
-    The fields are `domain`, `was_web` and `known_urls`. The result is empty if `tool_id` is another tool.
+    They are `domain` (the target's domain), `was_web` (whether the port is known to speak HTTP) and
+    `known_urls` (the URLs of its open findings), each only where it applies. The result is empty if `tool_id`
+    is not a built-in web scanner.
     """
     if tool_id not in _WEB_TOOLS:
         return {}

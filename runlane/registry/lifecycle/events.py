@@ -18,7 +18,7 @@ CAUSE_SCOPE: Final = "scope"  # a new exclusion
 def job_created_event(
     job_id: UUID, run_id: UUID, template: Record | Mapping[str, Any], cause: str | None = None
 ) -> Envelope:
-    """Build the `job.created` event for a new job whose step, tool and target are those of `template`."""
+    """Build the `job.created` event for a new job. Its step, tool and target are read from `template`."""
     payload = JobCreated(
         job_id=job_id,
         run_id=run_id,

@@ -68,7 +68,7 @@ def record_attempt(category: str, outcome: Outcome, duration: timedelta | None) 
 
 
 async def registry_metrics(conn: Connection) -> list[GaugeMetricFamily]:
-    """Return gauges of the unfinished runs and jobs and the connected workers. Finished rows are not read."""
+    """Return Prometheus gauges that count the unfinished runs and jobs and the connected scan workers."""
     runs = GaugeMetricFamily("runlane_open_runs", "Unfinished runs.", labels=["state"])
     oldest = GaugeMetricFamily("runlane_oldest_run_seconds", "Age of the oldest open run.", labels=["state"])
     by_state = {state: (count, age_s) for state, count, age_s in await conn.fetch(_OPEN_RUNS)}
