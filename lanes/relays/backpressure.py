@@ -87,12 +87,11 @@ class Pacer:
 
         After `MAX_BRAKE_TIME` of waiting for a slow consumer, a full batch is allowed anyway.
         """
-        capacity = (
-            READ_LIMIT if bus.slowest is None else min(READ_LIMIT, bus.slowest + self._brake_lead - last)
-        )
-        if capacity == READ_LIMIT or not (bus.has_more or bus.last_seq > last):
+        full = min(READ_LIMIT, self._brake_lead)
+        capacity = READ_LIMIT if bus.slowest is None else min(full, bus.slowest + self._brake_lead - last)
+        if capacity >= full or not (bus.has_more or bus.last_seq > last):
             self._braked_since = None
-            return READ_LIMIT
+            return max(capacity, full)
         if self._braked_since is None:
             self._braked_since = now
             log.warning("relay_braking", last=last, slowest=bus.slowest)

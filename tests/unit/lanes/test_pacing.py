@@ -36,10 +36,11 @@ class Simulation:
     behind: float = 0
     now: float = 0.0
     last: int = 0
+    cap: int = CAP
 
     def __post_init__(self) -> None:
         HELD_SECONDS.clear()
-        self.pacer = Pacer(CAP)
+        self.pacer = Pacer(self.cap)
         self.last = int(self.behind)
         self.lane = 0.0
 
@@ -120,8 +121,9 @@ def test_sustained_backpressure_is_logged_once_a_minute() -> None:
     assert held_seconds(HoldReason.BRAKE) == 0
 
 
-def test_nothing_is_logged_while_lanes_keep_up() -> None:
-    simulation = Simulation(per_s=READ_LIMIT / STEP_S)
+@pytest.mark.parametrize("cap", [CAP, READ_LIMIT, 100])
+def test_nothing_is_logged_while_lanes_keep_up(cap: int) -> None:
+    simulation = Simulation(per_s=READ_LIMIT / STEP_S, cap=cap)
 
     with structlog.testing.capture_logs() as logs:
         simulation.run(600)
