@@ -52,10 +52,11 @@ class WorkActivities:
 
     @activity.defn
     async def poll(self, request: WorkPollInput) -> WorkPollResult:
-        """Claim and start work items of one class (`request.lane`) until none is left or time is up.
+        """Claim and start work items until none is left or time is up.
 
-        The items keep running after this activity returns. Safe to retry: a new call stops any earlier call
-        for the same class that is still running in this process.
+        `request.lane` selects the items: `extraction` (those that extract facts from documents) or `general`.
+        They keep running after this activity returns. Safe to retry: a new call stops any earlier call with
+        the same `lane` that is still running in this process.
         """
         async with send_heartbeats(), translate_errors():
             token = self._polls[request.lane] = object()

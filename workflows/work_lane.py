@@ -38,7 +38,7 @@ NO_RETRY: Final = RetryPolicy(maximum_attempts=1)
 
 @dataclass
 class WorkLaneInput:
-    """The input of the workflow that tells queue workers to claim work items of one class (`lane`).
+    """The input of the workflow that tells queue workers to claim `extraction` or `general` items.
 
     `queues` holds the Temporal task queues of the workers that have asked for items. The workflow runs a
     `poll` activity on each, in which the worker claims them. One execution starts at most `max_polls` of

@@ -156,7 +156,7 @@ def shard_workflow_id(run_id: UUID, step_id: str, number: int) -> str:
 
 
 def work_lane_workflow_id(lane: str) -> str:
-    """Return the id of the workflow that tells queue workers to claim one class (`lane`) of work items."""
+    """Return the id of the workflow that tells queue workers to claim `extraction` or `general` items."""
     return f"work/{lane}"
 
 

@@ -172,7 +172,7 @@ async def _pin(session: Session, patch: PinPatch) -> set[UUID]:
         raise not_found(
             "pin",
             " ".join(key).strip(),
-            "This fact has no manually set (pinned) value to remove. Check the fact's name and the product.",
+            "This fact has no manually set (pinned) value. Check the subject, predicate and product.",
         )
     try:
         value = patch.value and session.pack.normalize_value(patch.predicate, product, patch.value)

@@ -165,8 +165,8 @@ class _ZoneScan:
     async def _report_copy(self, copy: ZoneTransfer) -> None:
         """Report the host names that a DNS zone transfer returned.
 
-        Names delegated to other servers, and previously known names that the transfer lacks, are looked up
-        separately.
+        Names delegated to other servers are looked up separately. If the transfer is complete, so are
+        previously known names that it lacks.
         """
         delegations = copy.delegations()
         delegated = {name for name in (*copy.names, *self._known) if is_below_any(name, delegations)}

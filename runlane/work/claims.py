@@ -219,7 +219,7 @@ async def claim_items(conn: Connection, request: WorkClaimRequest) -> list[Claim
 async def _recover_or_claim(
     conn: Connection, request: WorkClaimRequest, lane: str, max_recovered: int
 ) -> list[Record]:
-    """Either recover work items with expired leases or claim new ones, for one class of items (`lane`).
+    """Either recover work items with expired leases or claim new ones: `extraction` or `general` ones.
 
     If any leases have expired, up to `max_recovered` of those items are requeued or failed, and their rows
     are returned. Otherwise, or if `max_recovered` is 0, items are leased to the worker and their rows are

@@ -196,7 +196,7 @@ class WorkExecutor:
         return len(self._slots)
 
     def capacity(self, lane: str) -> int:
-        """Return how many more work items of one class (lane) this worker may claim now."""
+        """Return how many more `extraction` or `general` work items (`lane`) this worker may claim now."""
         if self._is_draining or (self._kinds and not self.kinds):
             return 0
         if lane == ClaimLane.EXTRACTION:
@@ -212,7 +212,7 @@ class WorkExecutor:
         return self._config.slots.capacity(lane, extracting, len(self._slots) - extracting)
 
     async def claim(self, lane: str) -> int:
-        """Claim and start as many work items of one class (`lane`) as capacity allows. Return their number.
+        """Claim and start as many `extraction` or `general` work items as fit, and return their number.
 
         Claimed items run even if the caller is cancelled.
 
@@ -549,7 +549,7 @@ class LaneWatcher:
     is_polling: Callable[[str], bool]
 
     async def run(self, lane: str) -> None:
-        """Trigger claims for one class of work items (`lane`) whenever some are due, forever."""
+        """Trigger claims for `extraction` or `general` work items (`lane`) whenever some are due, forever."""
         notifier = self.executor.notifier
         with notifier.subscribe() as wakeup:
             while True:
@@ -562,7 +562,7 @@ class LaneWatcher:
                     await asyncio.sleep(MIN_CHECK_INTERVAL.total_seconds())
 
     async def _check(self, lane: str) -> timedelta | None:
-        """Trigger a claim if work items of one class (`lane`) are due and this worker has capacity for them.
+        """Trigger a claim if `extraction` or `general` work items (`lane`) are due and there is capacity.
 
         Returns how long to wait before checking again, or None if a claim was triggered.
         """
