@@ -17,8 +17,9 @@ from benchmarks.report import Bound
 from runlane.events import scrub
 from runlane.events.redaction.literal import CREDENTIAL_WORDS
 
-ROUNDS: Final = 7
-CALLS: Final = 400
+ROUNDS: Final = 57
+CALLS: Final = 50
+"""Rounds are short, so that a change in the machine's speed affects both rules alike."""
 
 LIMIT: Final = 1.5
 
