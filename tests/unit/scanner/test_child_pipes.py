@@ -5,11 +5,11 @@ import os
 from collections.abc import Callable
 from io import FileIO
 
-import psutil
 import pytest
 import uvloop
 
 from runlane.scanner import children
+from tests.support.descriptors import open_descriptors
 
 
 @pytest.mark.parametrize("new_loop", [asyncio.SelectorEventLoop, uvloop.new_event_loop])
@@ -25,19 +25,19 @@ def test_pipes_are_closed_exactly_once(
             except OSError as error:  # uvloop would hide it.
                 errors.append(error)
 
-    async def count_leaks() -> int:
-        before = psutil.Process().num_fds()
+    async def find_leaks() -> set[tuple[int, str]]:
+        before = open_descriptors()
         pipes, child_ends = await children._ChildPipes.open()
         pipes.close()
         for descriptor in child_ends:
             os.close(descriptor)
         await pipes.stderr.closed.wait()
         await pipes.stdin.wait_closed()
-        return psutil.Process().num_fds() - before
+        return open_descriptors() - before
 
     monkeypatch.setattr(children, "FileIO", RecordingFile)
     with asyncio.Runner(loop_factory=new_loop) as runner:
-        runner.run(count_leaks())  # libuv opens descriptors of its own on first use.
-        assert runner.run(count_leaks()) <= 0
+        runner.run(find_leaks())  # libuv opens descriptors of its own on first use.
+        assert runner.run(find_leaks()) == set()
 
     assert errors == []

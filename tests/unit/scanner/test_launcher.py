@@ -16,6 +16,7 @@ import uvloop
 from runlane.core.errors import Unavailable
 from runlane.scanner.children import ChildProcess, ChildSpec, ExitInfo, Launcher
 from runlane.scanner.confinement import ResourceLimits, marked_processes, read_mark
+from tests.support.descriptors import open_descriptors
 from tests.support.waiting import until
 
 pytestmark = pytest.mark.slow
@@ -58,10 +59,6 @@ def read_environment(pid: int) -> bytes:
     return Path(f"/proc/{pid}/environ").read_bytes()
 
 
-def open_descriptors() -> int:
-    return len(list(Path("/proc/self/fd").iterdir()))
-
-
 def is_gone(pid: int) -> bool:
     try:
         state = Path(f"/proc/{pid}/stat").read_text().rpartition(")")[2].split()[0]
@@ -102,7 +99,7 @@ async def test_immediate_close_leaks_no_descriptors() -> None:
     async with Launcher():
         pass
 
-    assert open_descriptors() == before
+    assert open_descriptors() - before == set()
 
 
 async def test_a_batch_of_jobs_runs_in_a_forked_probe(launcher: Launcher) -> None:
