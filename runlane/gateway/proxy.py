@@ -129,7 +129,7 @@ class Gateway(grpc.GenericRpcHandler):
             rule = ALLOWED_METHODS.get(method)
             if rule is None:
                 raise permission_denied(
-                    "Scan workers may not call this Temporal API method through the gateway."
+                    f"Scan workers may not call the Temporal method {method[:200]!r} through the gateway."
                 )
             caller = self._identify_caller(state, rule, incarnation)
             rewritten = rule.inbound(request, caller)
@@ -169,8 +169,8 @@ class Gateway(grpc.GenericRpcHandler):
     async def _poll(self, call: _Call, poll: OpenPoll) -> bytes:
         """Forward a scan worker's task queue poll to Temporal as soon as the worker may receive tasks.
 
-        That is, when it is online and has not been told to stop taking jobs. If that changes, the poll is
-        aborted.
+        A worker may receive tasks while it is online and has not been told to stop taking jobs. The poll is
+        aborted if the worker later goes offline or is told to stop.
         """
         loop = asyncio.get_running_loop()
         ends_at_s = loop.time() + call.timeout_s
@@ -206,7 +206,9 @@ class Gateway(grpc.GenericRpcHandler):
             if task is not None and task.cancelling():
                 raise
             # gRPC reports a server-side cancellation as CancelledError too.
-            raise unavailable("Temporal cancelled the call.") from None
+            raise unavailable(
+                "The Temporal server cancelled the call that the gateway forwarded. Try again."
+            ) from None
 
     def _metadata(self, metadata: dict[str, Any]) -> tuple[tuple[str, str], ...]:
         """Build the gRPC metadata to forward to Temporal, which never includes the worker's token."""

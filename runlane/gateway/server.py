@@ -106,7 +106,10 @@ async def _serve(gateway: Gateway, workers: WorkerCache, settings: Settings, sto
     try:
         server.add_insecure_port(address)
     except RuntimeError as error:
-        raise Unavailable(f"The gateway cannot listen on {address}: {error}") from error
+        raise Unavailable(
+            f"The gateway cannot listen on {address}. Free the port, or change RUNLANE_GATEWAY_HOST or "
+            f"RUNLANE_GATEWAY_PORT. Cause: {error}"
+        ) from error
     await server.start()
     log.info("gateway_started", address=address)
     try:

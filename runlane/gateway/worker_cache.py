@@ -136,7 +136,10 @@ class WorkerCache:
             await self._reload_after_mismatch(worker_id, entry)
         state = entry.state if entry is not None else None
         if not _token_matches(state, token_digest) or state is None or entry is None:
-            raise unauthenticated("The worker token is not valid.")
+            raise unauthenticated(
+                "The worker token is missing or invalid. Enroll the host again: start the worker with "
+                "RUNLANE_WORKER_ENROLLMENT_KEY set."
+            )
         if not entry.rate_limiter.try_acquire(_now_s()):
             raise resource_exhausted(
                 "The worker has exceeded the gateway's call rate limit. Try again shortly."
@@ -201,7 +204,7 @@ class WorkerCache:
                 if _now_s() - entry.tried_at_s > _CACHE_TTL_S:
                     await self._refresh(worker_id, entry)
         if _now_s() - entry.read_at_s > _MAX_STALE_S:
-            raise unavailable("The gateway cannot reach the database.")
+            raise unavailable("The gateway cannot reach the database to authenticate the worker. Try again.")
         return entry
 
     async def _reload_after_mismatch(self, worker_id: UUID, entry: _CacheEntry) -> None:
@@ -222,7 +225,9 @@ class WorkerCache:
         try:
             state = (await self._read([worker_id])).get(worker_id)
         except DRIVER_ERRORS as error:
-            raise unavailable("The gateway cannot reach the database.") from error
+            raise unavailable(
+                "The gateway cannot reach the database to authenticate the worker. Try again."
+            ) from error
         if state is None:
             return None  # Caching unknown IDs would let callers grow the cache without bound.
         return self._entries.setdefault(
@@ -279,7 +284,7 @@ def check_incarnation(state: WorkerState | None, incarnation: UUID) -> GatewayEr
         return unauthenticated("The worker was revoked.")
     if state.worker.incarnation != incarnation:
         return unauthenticated(
-            f"Worker process {incarnation} is no longer registered. The worker must join again."
+            f"Worker process {incarnation} is no longer registered. Restart the worker to register it again."
         )
     return None
 

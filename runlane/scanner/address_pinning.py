@@ -73,7 +73,7 @@ def apply_job_options(options: ToolOptions, job: ClaimedJob) -> ToolOptions:
         deny = (*options.deny, *read_denied(job.target.get("deny")))
         return replace(options, deny=deny, rate_per_s=get_job_rate(job))
     except ValueError as error:
-        raise BadInput(f"target.deny: {error}") from error
+        raise BadInput(f"The job's list of scan exclusions (`target.deny`) is invalid: {error}") from error
 
 
 def get_job_rate(job: ClaimedJob) -> int | None:

@@ -157,10 +157,14 @@ class WorkerApi:
             async with self._bucket.put(url, data=io.BytesIO(body), allow_redirects=False) as response:
                 pass
         except _TRANSPORT_ERRORS as error:
-            raise Unavailable(f"The object store is unreachable: {_describe(error)}") from error
+            raise Unavailable(
+                f"Cannot upload a job result, because the object store is unreachable: {_describe(error)}"
+            ) from error
         if not _is_success(response):
             # Always retryable: the next attempt requests a new URL, which also fixes an expired signature.
-            raise Unavailable(f"The object store returned HTTP {response.status}.")
+            raise Unavailable(
+                f"Uploading a job result to the object store failed with HTTP {response.status}."
+            )
         return protocol.StagedObject(slot.key, len(body), sha256)
 
     async def tail(self, job_id: str, attempt: int, first: int, lines: Sequence[str]) -> None:
@@ -198,7 +202,7 @@ class WorkerApi:
                         yield _parse_object(line)
         except _TRANSPORT_ERRORS as error:
             raise Unavailable(
-                f"The control stream failed, so the worker is disconnected from the API: {_describe(error)}"
+                f"The stream on which this worker receives commands from the API failed: {_describe(error)}"
             ) from error
 
     async def _post(self, path: str, body: Mapping[str, object]) -> Response:
@@ -283,7 +287,7 @@ async def _read_body(response: aiohttp.ClientResponse) -> bytes:
     async for chunk in response.content.iter_any():
         body += chunk
         if len(body) > _MAX_RESPONSE_BYTES:
-            raise Unavailable(f"The API response has more than {_MAX_RESPONSE_BYTES} bytes.")
+            raise Unavailable(f"The API response exceeds the worker's limit of {_MAX_RESPONSE_BYTES} bytes.")
     return bytes(body)
 
 
@@ -291,9 +295,11 @@ def _parse_object(text: bytes) -> Mapping[str, object]:
     try:
         value: object = orjson.loads(text)
     except orjson.JSONDecodeError as error:
-        raise Unavailable("The API response is not valid JSON.") from error
+        raise Unavailable(
+            "The API response is not valid JSON. Check that RUNLANE_API_URL points to the Runlane API."
+        ) from error
     if not isinstance(value, dict):
-        raise Defect("The API response is not a JSON object.")
+        raise Defect(f"Expected a JSON object from the API, but got a value of type {type(value).__name__}.")
     return value
 
 

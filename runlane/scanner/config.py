@@ -75,7 +75,9 @@ def parse_digests(text: str) -> frozenset[str]:
         try:
             lines = Path(text[1:]).read_text(encoding="utf-8").splitlines()
         except OSError as error:
-            raise Invalid(f"Cannot read the list of allowed images: {error}") from error
+            raise Invalid(
+                f"Cannot read the file of image digests that RUNLANE_CONTAINER_ALLOWED_IMAGES names: {error}"
+            ) from error
         text = " ".join(line.split("#")[0] for line in lines)
     digests = text.replace(",", " ").split()
     for digest in digests:

@@ -115,14 +115,14 @@ async def _read_version(program: Program, path: str, launcher: Launcher) -> str:
             await child.wait()
     except TimeoutError as error:
         raise Unavailable(
-            "The scan tool did not report its version in time. Check that it runs on this host."
+            f"{program.name} did not print its version within {VERSION_TIMEOUT_S:g} s. "
+            "Check that it runs on this host."
         ) from error
     output = b"\n".join([*lines, child.stderr_tail]).decode(errors="replace")
     match = re.search(program.version_pattern, output)
     if match is None:
         raise Unavailable(
-            "The scan tool's version is not recognized in its output: "
-            f"{output.strip()[:_MAX_REASON_CHARS]!r}."
+            f"Expected {program.name} to print its version, but got: {output.strip()[:_MAX_REASON_CHARS]!r}."
         )
     return _NOT_PRINTABLE.sub("", match[1])[:_MAX_VERSION_CHARS]
 
@@ -151,4 +151,6 @@ async def _run_self_test(program: Program, path: str, launcher: Launcher, work_d
     if info.wall_exceeded and not fatal:
         raise TimeoutError
     output = fatal[0][:_MAX_REASON_CHARS] if fatal else stderr[-_MAX_REASON_CHARS:]
-    raise Unavailable(f"The tool's self-test exited with code {info.code} and no result. Output: {output!r}.")
+    raise Unavailable(
+        f"A test run of {program.name} exited with code {info.code} and no result. Output: {output!r}."
+    )

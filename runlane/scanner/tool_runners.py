@@ -74,7 +74,10 @@ def _resolve_connector(
     containers: ContainerHost | None, claimed: ClaimedBatch
 ) -> AvailableTool | UnavailableTool:
     if containers is None:
-        return UnavailableTool("Container mode is disabled on this host.")
+        return UnavailableTool(
+            "This worker cannot run tools in containers. It needs a container engine and "
+            "RUNLANE_CONTAINER_ALLOWED_IMAGES."
+        )
     try:
         manifest = read_manifest(claimed.connector)
     except Invalid as error:
@@ -89,7 +92,10 @@ def _resolve_connector(
     adapter = manifest.adapter()
     mode = adapter.execution
     if not isinstance(mode, PerJob):
-        raise Defect("A connector (a containerized scan tool) must run one container per job.")
+        raise Defect(
+            f"Internal error: the containerized tool '{manifest.slug}' is set up to run several jobs in one "
+            "container, which is not supported."
+        )
 
     def create_batch(spec: BatchSpec, on_finished: Callable[[], None]) -> ToolBatch:
         runner = ContainerRunner(containers, manifest, spec.timeout_s, claimed.run_id)

@@ -170,10 +170,15 @@ def parse_cron(expression: str) -> Calendar:
     text = expression.strip().lower()
     fields = _SHORTHANDS.get(text, text).split()
     if len(fields) != 5:
-        raise ValueError(f"Expected five fields (minute, hour, day, month, weekday), but got {len(fields)}.")
+        raise ValueError(
+            f"A cron expression needs five fields (minute, hour, day, month, weekday), but got {len(fields)}."
+        )
     minute, hour, day, month, weekday = fields
     if day != "*" and weekday != "*":
-        raise ValueError("Restrict either the day of month or the day of week, not both.")
+        raise ValueError(
+            f"The cron expression restricts both the day of month ({day[:20]!r}) and the day of week "
+            f"({weekday[:20]!r}). Set one of them to *."
+        )
     return Calendar(
         minutes=_parse_field("minute", minute, 0, 59),
         hours=_parse_field("hour", hour, 0, 23),
@@ -216,7 +221,7 @@ def _parse_value(name: str, text: str, minimum: int, words: tuple[str, ...]) -> 
         return int(text)
     if text in words:
         return words.index(text) + minimum
-    raise ValueError(f"Invalid {name} {text[:20]!r}. Use a number.")
+    raise ValueError(f"Invalid {name} {text[:20]!r} in the cron expression. Use a number.")
 
 
 def _next_match(calendar: Calendar, zone: ZoneInfo, after: datetime) -> datetime | None:

@@ -69,10 +69,11 @@ def _check_filter(values: list[str], info: ValidationInfo) -> list[str]:
     supported = EVENTS.get(event or "", ())
     if event and info.field_name not in supported:
         raise ValueError(
-            f"Event {event!r} does not have this filter; its filters are: {', '.join(supported) or 'none'}"
+            f"Event {event!r} cannot be filtered by {info.field_name!r}. "
+            f"Supported filters: {', '.join(supported) or 'none'}"
         )
     if info.field_name == "severity" and not set(values) <= set(RecordSeverity):
-        raise ValueError(f"Use one or more of these severities: {', '.join(RecordSeverity)}")
+        raise ValueError(f"Unknown severity. Use one or more of: {', '.join(RecordSeverity)}")
     return values
 
 
@@ -104,7 +105,9 @@ class Trigger(StrictModel):
     @classmethod
     def _check_event(cls, event: str) -> str:
         if event != REQUEST and event not in EVENTS:
-            raise ValueError(f"Use one of these events to trigger the scan: {', '.join((REQUEST, *EVENTS))}")
+            raise ValueError(
+                f"Event {event[:64]!r} cannot trigger a scan. Use one of: {', '.join((REQUEST, *EVENTS))}"
+            )
         return event
 
     @property

@@ -5,9 +5,9 @@ There are three classes of workers: a workspace's own, those in each of its inte
 shared by all workspaces. Each class has one task queue per toolset (group of tools). Shared workers run in
 the platform's network, so they never receive jobs marked `workspace_workers_only`.
 
-If no suitable worker is online, a run's workflow sleeps until one is. If a queue loses its last worker, the
-workflows with batches on it are woken to dispatch those jobs again. They stop waiting for a batch's activity
-only after its jobs have been removed from the batch.
+If no suitable worker is online, a run's workflow sleeps until one is. If a queue loses its last worker, each
+workflow that has a batch of jobs on that queue is signaled to send the jobs to another queue. The jobs are
+first removed from their batch; only then does the workflow stop waiting for the batch's activity.
 """
 
 from collections.abc import Collection, Mapping, Sequence
@@ -145,8 +145,8 @@ WHERE zone_id <> ALL($3::uuid[])
 class Routes:
     """The task queues that can receive a workspace's jobs for one group of tools (toolset).
 
-    `slots` has the number of jobs that the online workers can run at once. Its key is `("shared", None)` for
-    the workers that all workspaces share, and `("workspace", internal network id or None)` for the
+    `slots` has the number of job batches that the online workers can run at once. Its key is `("shared",
+    None)` for the workers that all workspaces share, and `("workspace", internal network id or None)` for the
     workspace's own.
     """
 
@@ -161,10 +161,10 @@ class Routes:
 
     @property
     def live_zones(self) -> list[UUID]:
-        """The ids of the job groups ("zones") for which a suitable scan worker is online.
+        """The ids of the zones for which a suitable scan worker is online.
 
-        A zone is an internal network's id, `WORKSPACE_ONLY` for jobs that need the workspace's own workers,
-        or `NO_NETWORK` for jobs that shared workers may run too.
+        A zone says which workers a job needs. It is an internal network's id, `WORKSPACE_ONLY` for the
+        workspace's own workers, or `NO_NETWORK` if shared workers may run the job too.
         """
         live = {network or NO_NETWORK for (_, network), slots in self.slots.items() if slots}
         return sorted(live | {WORKSPACE_ONLY} if self.slots.get(("workspace", None)) else live)
@@ -181,7 +181,7 @@ class Routes:
         }
 
     def get_route(self, zone: UUID) -> tuple[str, int]:
-        """Return the task queue for a group of jobs, and how many jobs its online workers can run at once.
+        """Return the task queue for a group of jobs, and how many batches its workers can run at once.
 
         `zone` says which workers the jobs need: an internal network's id, `WORKSPACE_ONLY`, or `NO_NETWORK`
         if shared workers may run them too. Shared workers are chosen only if none of the workspace's own is

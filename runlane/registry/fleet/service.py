@@ -87,7 +87,7 @@ class Worker:
     token_generation: TokenGeneration = TokenGeneration.CURRENT
 
     def require_incarnation(self) -> UUID:
-        """Return the id of the worker's current process, or raise `Conflict` if the worker has left."""
+        """Return the id of the worker's current process, or raise `Conflict` if the worker has shut down."""
         if self.incarnation is None:
             raise stale_incarnation()
         return self.incarnation
@@ -306,9 +306,9 @@ async def record_heartbeat(
 async def leave(conn: Connection, worker: Worker) -> None:
     """Record that a scan worker's process is exiting, and mark the worker as offline.
 
-    Workflows whose task queue now has no worker are signaled. Others are not, even if this worker is running
-    their jobs: it is about to return those jobs in its activity results, and an earlier signal would make
-    them count as lost.
+    Only the workflows whose task queue now has no worker are signaled. Other workflows with jobs on this
+    worker get those jobs back in the worker's activity results. Signaling them before that would make them
+    treat the jobs as lost.
     """
     statement = (
         update(workers)
@@ -335,10 +335,10 @@ async def _publish_joined(conn: Connection, worker: Worker) -> None:
 def build_worker_events(
     worker: Worker, leaf: Leaf[PayloadT], payload: PayloadT, ordinal: str
 ) -> list[Envelope]:
-    """Build a list with one event of type `leaf` about a scan worker.
+    """Build an event about a scan worker, and return it in a list.
 
+    `leaf` is the event's type. `ordinal` makes its id differ from those of similar events about the worker.
     The list is empty if all workspaces share the worker, because every event must belong to one workspace.
-    `ordinal` makes the event's id differ from those of similar events about the worker.
     """
     if worker.workspace_id is None:
         return []
@@ -351,8 +351,8 @@ def build_offline_events(
 ) -> list[Envelope]:
     """Build the events for a worker that went offline.
 
-    These are an event of type `leaf` and, if the worker serves an internal network,
-    `worker.network.disconnected`.
+    `leaf` is the type of the first event. If the worker serves an internal network, a
+    `worker.network.disconnected` event follows.
     """
     events = build_worker_events(worker, leaf, payload, ordinal)
     if worker.network_id is not None:
@@ -365,7 +365,9 @@ def build_offline_events(
 
 def stale_incarnation() -> Conflict:
     return Conflict(
-        "This worker process is no longer registered. Join again.", code="worker.stale_incarnation"
+        "This worker process is no longer registered, because it has shut down or was replaced by another "
+        "process. Restart the worker to register it again.",
+        code="worker.stale_incarnation",
     )
 
 

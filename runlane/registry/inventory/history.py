@@ -40,8 +40,8 @@ class EntryKind(StrEnum):
 class ChangeType(StrEnum):
     """The way in which an asset, service or finding changed between scans.
 
-    An entry is reported as `gone` by the first scan that misses it, although the inventory closes it only
-    after the second.
+    `gone` is reported as soon as one scan no longer finds the asset, service or finding. The inventory itself
+    marks it as closed only after a second such scan.
     """
 
     NEW = "new"
@@ -281,7 +281,10 @@ async def diff_run(
         (since, base_run_id), (until, run_id) = sorted([(since, base_run_id), (until, run_id)])
     rows = await conn.fetch(_DIFF, workspace_id, run_id, until, base_run_id, since, MAX_CHANGES + 1)
     if len(rows) > MAX_CHANGES:
-        detail = f"Run '{run_id}' has more than {MAX_CHANGES} changes. Filter the lists by run instead."
+        detail = (
+            f"Run '{run_id}' has more than {MAX_CHANGES} changes, which is too many to compare. "
+            f"List what it found instead, for example with `runlane finding list --run {run_id}`."
+        )
         raise Invalid(detail, code="diff.too_large")
     changes = sorted(map(_to_change, rows), key=lambda each: list(ChangeType).index(each.change))
     return RunDiff(run_id, base_run_id or await conn.fetchval(_PREVIOUS_RUN, workspace_id, run_id), changes)

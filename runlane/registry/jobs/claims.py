@@ -1,5 +1,5 @@
 # ruff: noqa: S608  # SQL interpolates only constants; values are bound parameters.
-"""Job claiming: a worker takes as many jobs of a dispatched batch as it has free slots for.
+"""Job claiming: a scan worker that has received a batch from Temporal takes ownership of its jobs.
 
 One statement locks the eligible jobs in dispatch order, marks them in progress and records their attempts.
 Eligibility is part of that statement, so an ineligible job never blocks the jobs behind it.
@@ -215,8 +215,8 @@ async def claim_jobs(conn: Connection, request: ClaimRequest) -> ClaimResult:
 async def claim_unrestricted(conn: Connection, requests: Sequence[ClaimRequest]) -> list[ClaimResult | None]:
     """Assign jobs to one scan worker for several of its requests at once, in three database round trips.
 
-    Runs in the caller's transaction. A request is skipped if a concurrency or rate limit applies to it or its
-    jobs need secrets, because it could then deadlock or fail and roll back the other requests.
+    Runs in the caller's transaction. A request is skipped if a concurrency or rate limit applies to it, or if
+    its jobs need secrets. Such a request could deadlock or fail, which would roll back the other requests.
 
     Returns:
         One entry per request. None means that the request was skipped and must be passed to `claim_jobs`.
@@ -286,7 +286,8 @@ def require_queue(dispatch_id: UUID, task_queue: str, served_queues: Collection[
     """Raise `Forbidden` unless a batch's task queue is among those that the worker serves."""
     if task_queue not in served_queues:
         raise Forbidden(
-            f"Job batch '{dispatch_id}' is on a task queue that this worker does not serve.",
+            f"This worker cannot claim job batch '{dispatch_id}', because the batch is on a task queue that "
+            "is not assigned to the worker.",
             code="worker.queue",
         )
 

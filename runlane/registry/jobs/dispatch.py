@@ -218,7 +218,7 @@ class BatchSelector:
 
     @property
     def worker_slots(self) -> int:
-        """The number of jobs that the online workers with the step's tool can run at once.
+        """The number of job batches that the online workers with the step's tool can run at once.
 
         Valid only after `select` has been called.
         """
@@ -275,9 +275,9 @@ class BatchSelector:
         return usage.capacity
 
     async def _apply_rate_limits(self) -> RateCapacity:
-        """Leave out of the selection the jobs whose limit on starts per minute has been reached.
+        """Exclude from the selection the jobs whose limit on packets or requests per second is used up.
 
-        Returns the number of starts that each such limit still allows.
+        Returns the capacity that the workspace's rate limits have left.
         """
         workspace_id, tool_id = self._call.workspace_id, self._step["tool_id"]
         step = (self._call.run_id, self._step_id)
@@ -378,8 +378,9 @@ class BatchSelector:
     def _filter_args(self) -> tuple[object, ...]:
         """The values of `$1` to `$5` in `_ELIGIBLE`, the SQL condition for jobs that may be sent to workers.
 
-        They are the run id, the step id, whether to ignore `$4` because no worker is online, the ids of the
-        job groups (zones) that online workers can run, and the ids whose rate limit is used up.
+        `$1` and `$2` are the run id and step id. `$3` is true if no worker is online, in which case `$4` is
+        ignored. `$4` lists the networks (zones) that the online workers serve. `$5` lists the targets and
+        networks whose rate limit is used up.
         """
         return self._call.run_id, self._step_id, not self._routes.is_served, self._zones, self._exhausted
 

@@ -51,7 +51,7 @@ class SharedUsage:
 
     @property
     def max_slots(self) -> int:
-        """The most batches that the workspace may run at once on shared workers while others wait."""
+        """The cap on this workspace's concurrent batches on shared workers while other workspaces wait."""
         return max(1, floor(self.slots * self.share))
 
     @property

@@ -85,7 +85,7 @@ class OperationRow:
 
 @dataclass(frozen=True, slots=True)
 class CancelResult:
-    """The number of unfinished jobs that a cancellation affects, which is 0 for a repeated request."""
+    """The result of a cancellation. `jobs` counts the jobs that it cancels, and is 0 if it is repeated."""
 
     run_id: UUID
     jobs: int

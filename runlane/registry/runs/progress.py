@@ -48,7 +48,10 @@ class StepSnapshot:
 
 @dataclass(frozen=True, slots=True)
 class TimeEstimate:
-    """The estimated seconds until a step or run finishes (`left_s`), or the reason why that is `unknown`."""
+    """The estimated time until a step or run finishes.
+
+    `left_s` is in seconds. If there is no estimate, `unknown` holds the reason.
+    """
 
     left_s: float | None = None
     per_minute: float | None = None
@@ -59,9 +62,8 @@ class TimeEstimate:
 def estimate_step(step: StepSnapshot, as_of: datetime, blocked_by: str | None = None) -> TimeEstimate:
     """Estimate a step's remaining time from the rate at which its jobs have finished recently.
 
-    If too few jobs finished recently, the average rate since the step started is used instead, unless the
-    step is known to be stalled. `blocked_by` gives the reason for such a stall, and the time is then reported
-    as unknown.
+    If too few jobs finished recently, the average rate since the step started is used instead. But if the
+    caller passes `blocked_by`, the reason why the step is stalled, the time is then reported as unknown.
     """
     if step.status in STEPS.terminal:
         return TimeEstimate(left_s=0.0)

@@ -43,7 +43,7 @@ from runlane.registry.runs.lookups import STEP_NEEDS, is_step
 
 @dataclass(frozen=True, slots=True)
 class RunState:
-    """The stored state of a scan run, as loaded by its workflow: status, steps and batches to act on."""
+    """The database state of a scan run that its workflow needs: the status, steps and job batches."""
 
     run_id: UUID
     workspace_id: UUID

@@ -270,7 +270,10 @@ async def _write_targets(conn: Connection, run_id: UUID, request: StartRun) -> N
         detail = f"The run has more than {MAX_TARGETS} targets. Split it into several runs."
         raise Invalid(detail, code="run.too_large", fields={"targets": detail})
     if (addresses := await conn.fetchval(_COUNT_ADDRESSES, run_id)) > MAX_ADDRESSES:
-        detail = f"The networks have {addresses} addresses. Split them into runs of at most {MAX_ADDRESSES}."
+        detail = (
+            f"The run's CIDR targets contain {addresses} addresses. "
+            f"Split them into runs of at most {MAX_ADDRESSES} addresses."
+        )
         raise Invalid(detail, code="run.too_large", fields={"targets": detail})
     await admission.prepare_targets(conn, run_id)
 

@@ -55,7 +55,7 @@ class NetworkRow:
 
 @dataclass(frozen=True, slots=True)
 class AddressSpace:
-    """The address ranges allowed for targets: an internal network's, or else the workspace's."""
+    """The CIDRs that an internal network allows for targets, or that the workspace allows outside one."""
 
     network_id: UUID | None
     cidrs: Sequence[str]

@@ -88,7 +88,10 @@ class ImportRequest:
 
 @dataclass(frozen=True, slots=True)
 class ImportResult:
-    """The outcome of a target import. `known` counts existing targets, `tagged` those that gained tags."""
+    """The outcome of importing a file of targets.
+
+    `known` counts the file's targets that already existed, and `tagged` the targets that gained tags.
+    """
 
     added: int
     known: int
@@ -137,7 +140,10 @@ async def create_target(
 async def find_target(
     conn: Connection, workspace_id: UUID, value: str, network: str | None = None
 ) -> TargetRow | None:
-    """Return the target that `value` normalizes to, if any. Rejects the same values as `create_target`."""
+    """Return the target with this domain or address, or None.
+
+    `value` is validated and normalized as in `create_target`.
+    """
     space = await get_address_space(conn, workspace_id, network)
     parsed = parse_target(value, space.cidrs, is_bound=space.is_bound)
     matches = (targets.c.value == parsed.value, targets.c.network_id == space.network_id)

@@ -158,7 +158,10 @@ class ContainerEngine:
             async with asyncio.timeout(_PULL_TIMEOUT_S):
                 await pulled
         except TimeoutError as error:
-            raise Unavailable(f"Pulling {repository} timed out after {_PULL_TIMEOUT_S:g} s.") from error
+            raise Unavailable(
+                f"Pulling the container image {repository} timed out after {_PULL_TIMEOUT_S:g} s. "
+                "Check that this host can reach the image registry."
+            ) from error
 
     async def network_driver(self, name: str) -> str | None:
         """Return a network's driver, such as `bridge`, or None if the network does not exist."""

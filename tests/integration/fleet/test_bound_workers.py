@@ -162,7 +162,7 @@ async def test_claims_across_networks_are_forbidden(
                 continue
             dispatch_id = await dispatch(deployment, run_id, queue)
             async with joined_host(deployment, secret) as host:
-                with pytest.raises(Forbidden, match="task queue that this worker does not serve"):
+                with pytest.raises(Forbidden, match="task queue that is not assigned to the worker"):
                     await host.api.claim(dispatch_id, str(uuid4()), 1)
                 refusals += 1
 

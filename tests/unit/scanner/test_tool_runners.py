@@ -59,7 +59,10 @@ async def test_allowed_connector_resolves_with_its_version() -> None:
 
 async def test_disallowed_connector_is_rejected() -> None:
     assert reason(host(), claim()) == f"Image {short_digest(DIGEST)} of echo is not allowed on this host."
-    assert reason(None, claim()) == "Container mode is disabled on this host."
+    assert reason(None, claim()) == (
+        "This worker cannot run tools in containers. It needs a container engine and "
+        "RUNLANE_CONTAINER_ALLOWED_IMAGES."
+    )
 
 
 async def test_host_revalidates_manifest() -> None:
