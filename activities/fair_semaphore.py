@@ -9,9 +9,9 @@ from contextlib import asynccontextmanager
 class FairSemaphore:
     """A semaphore that keeps one owner, such as a workspace, from taking all the permits.
 
-    An owner gets another permit only while it holds fewer than are free. The first owner can thus take half
-    of the permits, and the next one half of the rest. The waiting owner with the fewest permits is served
-    first, and ties go by arrival.
+    An owner gets another permit only if the number that it holds is below the number of free permits. The
+    first owner can thus take half of the permits, and the next one half of the rest. The waiting owner with
+    the fewest permits is served first, and ties go by arrival.
     """
 
     def __init__(self, permits: int) -> None:

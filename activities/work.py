@@ -55,8 +55,8 @@ class WorkActivities:
         """Claim and start work items until none is left or time is up.
 
         `request.lane` selects the items: `extraction` (those that extract facts from documents) or `general`.
-        They keep running after this activity returns. Safe to retry: a new call stops any earlier call with
-        the same `lane` that is still running in this process.
+        The items keep running after this activity returns. Safe to retry: a new call stops any earlier call
+        with the same `lane` that is still running in this process.
         """
         async with send_heartbeats(), translate_errors():
             token = self._polls[request.lane] = object()

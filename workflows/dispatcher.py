@@ -179,7 +179,7 @@ class Dispatcher:
     def abandon(self, dispatch_ids: Sequence[str], ending: BatchEnding) -> None:
         """Cancel the activities of these job batches, without waiting for their workers to respond.
 
-        The batches are queued to be recorded in the database as having ended in the way that `ending` gives.
+        A background task later records in the database that the batches ended, with `ending` as the cause.
         """
         for dispatch_id in dispatch_ids:
             running = self._running.pop(dispatch_id, None)

@@ -76,8 +76,8 @@ async def start_deliveries(client: Client, workflow_id: str, workspace_id: str) 
 async def request_poll(client: Client, lane: str, queue: str) -> None:
     """Ask Temporal to run the activity in which a queue worker claims `extraction` or `general` items.
 
-    `queue` is that worker's own Temporal task queue. The request is a signal to the class's workflow, which
-    is started if necessary.
+    `lane` is `extraction` or `general`, and `queue` is the worker's own Temporal task queue. This signals the
+    `WorkLane` workflow for `lane`, starting it if necessary.
     """
     await client.start_workflow(
         WorkLane.run,

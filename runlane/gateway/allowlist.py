@@ -179,10 +179,10 @@ def _command_poll(raw: bytes, caller: GatewayCaller) -> bytes:
 
 
 def _command(raw: bytes, caller: GatewayCaller) -> bytes:
-    """Rewrite a command from Temporal to a scan worker, such as a cancellation, by signing its task tokens.
+    """Sign the task tokens in a command from Temporal to a scan worker, such as a cancellation.
 
-    The gateway signed the token of each task that it gave the worker, so the worker would not recognize the
-    unsigned token in a command.
+    The worker knows its tasks only by the signed tokens that the gateway gave it, so it would not recognize
+    Temporal's unsigned tokens.
     """
     task = _parse(PollNexusTaskQueueResponse, raw)
     task.task_token = caller.signer.sign(_NEXUS, task.task_token)

@@ -46,7 +46,7 @@ class TaskTokenSigner:
         return token
 
     def scope_name(self, kind: str, name: str) -> str:
-        """Map a name chosen by the worker to one that cannot collide with the names of other workers."""
+        """Replace a name that a worker chose with a keyed hash, so that workers' names cannot collide."""
         return self._digest(kind, name.encode()).hex()[:_NAME_LENGTH] if name else ""
 
     def _digest(self, kind: str, value: bytes) -> bytes:

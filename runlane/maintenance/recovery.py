@@ -363,7 +363,7 @@ async def restart_runs(conn: Connection, run_ids: Sequence[UUID]) -> list[UUID]:
 
 
 async def nudge_unowned(conn: Connection, limit: int) -> int:
-    """Signal each workflow that is waiting for jobs on a scan worker that is gone, so that it recovers them.
+    """Signal the workflows whose jobs are on a scan worker that is gone, so that they recover those jobs.
 
     Returns the number of signals queued. Index: `jobs_dispatched`.
     """

@@ -87,7 +87,8 @@ async def prune_default_partition(conn: Connection, limit: int) -> int:
 async def find_old_audit_events(conn: Connection, limit: int, days: int) -> list[AuditEventRow]:
     """Return up to `limit` audit events that are older than `days` days, oldest first.
 
-    The list ends before the first newer event in id order, so that it can be deleted as one range of ids.
+    Events are read in id order, stopping at the first that is too recent. The returned events can therefore
+    be deleted as one range of ids.
     """
     rows = await conn.fetch(_OLDEST_AUDIT_EVENTS, limit, days)
     old_count = next((index for index, row in enumerate(rows) if not row["is_old"]), len(rows))

@@ -118,7 +118,7 @@ class _ChildPipes:
             self._is_reading = False
 
     def schedule_eof(self) -> None:
-        """End the output streams of an exited child process after a short time for reading what is left."""
+        """Close an exited child process's output streams after a short delay for reading what remains."""
         self._abort_stdin()
         asyncio.get_running_loop().call_later(_EOF_GRACE_S, self._force_eof)
 
@@ -336,8 +336,8 @@ class Launcher:
         Only a process that has at least `timeout_s` left before its time limit is returned.
 
         If a process for `key` has only just been started, this waits briefly for one to become idle, so that
-        a burst of short job batches shares a few processes. The wait halves with each new start, so the total
-        delay stays below twice `START_INTERVAL_S`.
+        a burst of short job batches shares a few processes. The wait is halved each time another process is
+        started, so the total delay stays below twice `START_INTERVAL_S`.
         """
         loop = asyncio.get_running_loop()
         pacing = self._get_pacing(key, loop.time())

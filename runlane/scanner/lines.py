@@ -127,7 +127,7 @@ def _parse_done(job_id: str, done: Mapping[str, object]) -> DoneLine:
 
 
 def encode_jobs(jobs: Iterable[ClaimedJob], options: Mapping[str, object]) -> bytes:
-    """Encode jobs as the input lines of a built-in scanner, each with the options and its attempt number."""
+    """Encode jobs as a built-in scanner's input: one JSON line per job, including the tool's `options`."""
     common = orjson.dumps(options)[1:-1]
     return b"".join(_encode_job(job, common) for job in jobs)
 

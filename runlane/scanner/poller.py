@@ -116,7 +116,7 @@ class QueuePoller:
     _renewals: dict[str, asyncio.Event] = field(default_factory=lambda: defaultdict(asyncio.Event))
 
     def renew(self, toolsets: Sequence[str]) -> None:
-        """Reconnect to the Temporal task queues of these groups of tools. Running batches may finish."""
+        """Restart polling for these groups of tools, without stopping the batches that are running."""
         for toolset in toolsets:
             self._renewals[toolset].set()
 

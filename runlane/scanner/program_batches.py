@@ -264,9 +264,9 @@ class SharedProcessBatch(ProgramBatch):
         """Divide the batch's jobs into groups that can each run in one process of the scan program.
 
         The jobs of a group have the same scan exclusions. A rate-limited job runs alone, because the program
-        could spend a group's combined rate on a single target. If the program connects through the worker's
-        proxy, which maps each host name to one IP address, a job that needs a second address for a name also
-        runs alone.
+        could spend a group's combined rate on a single target. Some programs connect through the worker's
+        proxy, which maps each host name to one IP address. With those, a job also runs alone if an earlier
+        job has the same host name but another address.
         """
         groups: dict[tuple[str, ...], list[ToolJob]] = {}
         addresses: dict[str, str | None] = {}

@@ -73,7 +73,7 @@ class TailBuffers:
     def close(self, keys: Iterable[AttemptKey]) -> None:
         """Free the output buffers of finished jobs.
 
-        Clients that follow them still get the remaining lines.
+        Clients that are following a job's live output still get its remaining lines.
         """
         for key in keys:
             self._rings.pop(key, None)

@@ -137,7 +137,7 @@ class BatchTracker:
         return [orjson.loads(text) for text in self._open[job_id].records]
 
     def finish(self, job_id: str, outcome: ToolOutcome) -> None:
-        """Finish a job whose program exited on its own."""
+        """Record the outcome and scan records of a job whose scan program exited without being killed."""
         if job_id not in self._open:
             return
         for raw in outcome.records:

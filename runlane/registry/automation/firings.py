@@ -237,7 +237,10 @@ async def _insert_missed(conn: Connection, schedule: ScheduleRow, times: list[da
 
 
 def list_late_firings(schedule: ScheduleRow) -> list[datetime]:
-    """Return the recent times at which a schedule was due but did not fire, if not too late to catch up."""
+    """Return the recent times at which a schedule should have fired but did not.
+
+    Times that are too old to catch up on (older than `catch_up_s`) are omitted.
+    """
     if schedule.expected_at is None or schedule.expected_at > schedule.as_of:
         return []
     timing = schedule.timing
@@ -273,8 +276,9 @@ async def catch_up(conn: Connection, schedule_id: UUID, *, is_paused_in_temporal
 async def request_resync(conn: Connection, schedule_ids: Sequence[UUID]) -> None:
     """Queue requests to copy these schedules from the database to Temporal again.
 
-    A schedule that is deleted or missing in the database is deleted in Temporal. If a schedule is due but
-    waiting for its previous run to end, a start of the waiting workflow is queued too, in case it was lost.
+    A schedule that is deleted or missing in the database is deleted in Temporal. A due schedule may have a
+    workflow that waits for its previous run to end. A request to start that workflow is queued too, in case
+    Temporal lost it.
     """
     await conn.execute(_REQUEST_SYNC, schedule_ids)
     buffered = select(schedule_firings).where(

@@ -280,7 +280,10 @@ async def _apply(
 async def _publish(
     conn: Connection, schedule: ScheduleRow, audit: AuditContext, leaf: Leaf[Any], **fields: object
 ) -> None:
-    """Emit an event of type `leaf` about a changed schedule, and queue the update of its copy in Temporal."""
+    """Emit an event about a changed schedule, and queue the update of the schedule's copy in Temporal.
+
+    `leaf` is the event's type, and `fields` are added to its payload.
+    """
     await enqueue_schedule_sync(conn, schedule.workspace_id, schedule.id)
     event = envelope(
         leaf,

@@ -83,9 +83,9 @@ class DiscoverySource:
 async def queue_target_triggers(
     conn: Connection, workspace_id: UUID, event: str, target_ids: Sequence[UUID], *, hops: int = 0
 ) -> None:
-    """Queue an event about these targets, so that the saved scan definitions that it triggers start runs.
+    """Queue `event` for each of these targets, to start the saved scans that are triggered by that event.
 
-    `hops` is the number of runs that triggered one another to lead to this event.
+    A run can cause an event that triggers another run. `hops` is the number of runs in such a chain so far.
     """
     if target_ids:
         nulls = [None] * len(target_ids)
@@ -96,7 +96,7 @@ async def queue_target_triggers(
 async def queue_discovery_triggers(
     conn: Connection, source: DiscoverySource, envelopes: Sequence[Envelope]
 ) -> None:
-    """Queue events about a run's discoveries, so that the saved scan definitions they trigger start runs."""
+    """Queue events about a run's discoveries, such as new hosts, to start the scans that these trigger."""
     found = [event for event in envelopes if event.type in EVENTS]
     if not found:
         return

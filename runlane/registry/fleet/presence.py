@@ -7,8 +7,8 @@ is not reopened, or when no replica has confirmed the stream for a while. A repl
 itself disconnect a worker. A worker that was taken offline for not polling its task queues comes back online
 when it polls again.
 
-Lost workers are recorded to detect poison jobs, which crash the workers that run them. A loss is not blamed
-on the job if it happens near a server outage or if many workers fail together.
+Lost workers are recorded to detect poison jobs, which crash the workers that run them. A job is not blamed
+for a worker that was lost around the time of a server outage, or together with many other workers.
 """
 
 from collections.abc import Mapping, Sequence

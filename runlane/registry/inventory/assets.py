@@ -197,10 +197,10 @@ async def add_mentioned_names(conn: Connection, jobs: Sequence[MergeJob], tracke
 
 
 async def confirm_assets(conn: Connection, jobs: Sequence[MergeJob], tracker: MergeTracker) -> None:
-    """Mark an asset as current again if it was stale and one of these jobs found a responding service on it.
+    """Record that the assets on which these jobs found a responding service still exist.
 
-    An asset that was marked as gone is restored too, but only if it is the very domain or IP address that the
-    user added as a target.
+    This clears an asset's stale mark. An asset that was marked as gone is restored too, but only if it is the
+    very domain or IP address that the user added as a target.
     """
     rows = [(job.workspace_id, job.asset_id, job.run_id, job.observed_at) for job in jobs if job.records]
     for row in await conn.fetch(_CONFIRM, *columns(rows)) if rows else ():

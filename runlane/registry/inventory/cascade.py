@@ -1,10 +1,10 @@
 # ruff: noqa: S608  # SQL interpolates only constants; values are bound parameters.
-"""Marking as closed the services, URLs, findings and technologies of an asset or service that is gone.
+"""Cascading of closures from an asset or service to its services, URLs, findings and technologies.
 
-These entries are closed whenever their asset or service is currently closed, not only at the moment it
-closes. This also covers entries that an old scan result adds late. An entry that was seen after its asset or
-service closed stays open. Reopening an asset or service does not reopen its entries: a scan must see each
-again.
+When an asset is gone or a service is closed, the inventory entries that belong to it are closed too. This is
+checked on every call, not only at the moment of closing, so it also covers entries that a delayed scan result
+adds afterwards. An entry stays open if a scan saw it after its asset or service closed. Reopening an asset or
+service does not reopen its entries: a scan must see each again.
 """
 
 from collections.abc import Iterable

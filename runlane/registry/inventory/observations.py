@@ -145,7 +145,7 @@ class MergeTracker:
     _deferred: list[asyncio.Task[None]] = field(default_factory=list)
 
     def count_accepted(self, job: MergeJob, key: Hashable) -> None:
-        """Count a valid scan record as a duplicate if its job has already reported one with this `key`."""
+        """Remember a valid scan record's `key`, and count a duplicate if `job` has reported it before."""
         hashed = hash((job.job_id, key))
         if hashed in self._keys:
             self._duplicate[job.job_id] += 1
@@ -382,8 +382,8 @@ class CheckCoverage:
     def profile_key(self, tool_id: str) -> bytes | None:
         """Return a hash that is equal for vulnerability scans with the same tool, port, path and checks.
 
-        A finding that a scan does not report counts as rechecked if it came from a scan with the same hash.
-        Returns None if the tool did not identify its set of checks (`profile`).
+        If a later scan has the same hash as the scan that reported a finding, it must have checked for that
+        finding again. Returns None if the tool did not identify its set of checks (`profile`).
         """
         return digest(tool_id, self.port or "", self.path, self.profile) if self.profile else None
 

@@ -203,7 +203,10 @@ def _describe_body(submission: ResultSubmission) -> tuple[bytes | None, str | No
 
 
 def _encode_argvs(members: Sequence[JobOutcome]) -> list[str | None]:
-    """Redact and encode each job's command line. One that several jobs share is processed only once."""
+    """Return each job's command line as a PostgreSQL array literal, with credentials redacted.
+
+    A command line that several jobs share is processed only once.
+    """
     argvs = [tuple(member.argv or ())[:MAX_ARGUMENTS] for member in members]
     distinct = list(set(argvs))
     texts = dict(zip(distinct, map(_encode_argv, scrub_argvs(distinct)), strict=True))

@@ -137,8 +137,8 @@ class BatchLimits:
 def batch_size(due: int, live_slots: int, max_size: int, min_size: int = 1) -> int:
     """Return how many jobs to put in each batch, so that `due` jobs spread evenly over the workers.
 
-    `live_slots` is the number of batches that the workers can run at once; the aim is `BATCHES_PER_SLOT`
-    batches for each. The size is between `min_size` and `max_size`. If the two conflict, `max_size` wins.
+    `live_slots` is the number of batches that the workers can run at once. The aim is to split the jobs into
+    `BATCHES_PER_SLOT * live_slots` batches. The size is at least `min_size`, but never more than `max_size`.
     """
     even = math.ceil(due / (BATCHES_PER_SLOT * max(1, live_slots)))
     return max(1, min(max(even, min_size), max_size))

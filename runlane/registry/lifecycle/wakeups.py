@@ -32,12 +32,15 @@ _NUDGE_BY_SCHEDULE: Final = _nudge_sql("$1")
 async def nudge_firings_after_run(conn: Connection, run_id: UUID) -> None:
     """Wake the workflows of scheduled scans that were waiting for this run, which has just ended.
 
-    A workflow that is just starting to wait cannot miss the signal, because that and ending the run both lock
-    the run's row. Uses the index `schedule_firings_waiting`.
+    A workflow locks the run's row when it starts to wait, and so does the transaction that ends the run. The
+    workflow therefore cannot miss the signal. Uses the index `schedule_firings_waiting`.
     """
     await conn.execute(_NUDGE_AFTER_RUN, run_id)
 
 
 async def nudge_firings(conn: Connection, schedule_id: UUID) -> None:
-    """Signal that a schedule has changed to its workflows that are waiting for an earlier run to end."""
+    """Signal a schedule's waiting workflows that the schedule has changed.
+
+    These workflows are waiting for an earlier run of the schedule to end before they start a new one.
+    """
     await conn.execute(_NUDGE_BY_SCHEDULE, schedule_id)

@@ -176,10 +176,9 @@ async def lock_claim_capacity(conn: Connection, workspace_id: UUID, toolset: str
 async def lock_dispatch_capacity(conn: Connection, waiter: LimitWaiter) -> JobCapacity:
     """Lock the limits on job concurrency and start rate, and return how many more jobs `waiter` may queue.
 
-    `waiter` is a run's workflow. Other workflows that are waiting for these limits come first if they have a
-    higher priority, or the same priority and a longer wait; they are signaled if there is capacity for them.
-    One that does not respond to the signal in time is removed from the waiting list, because it may have
-    ended.
+    `waiter` is a run's workflow. Capacity goes first to waiting workflows that have a higher priority, or
+    that have the same priority and have waited longer. Those workflows are signaled if there is capacity for
+    them. A workflow that does not respond in time may have ended, so it is removed from the waiting list.
     """
     locked = await conn.fetch(_LOCK, waiter.workspace_id, waiter.toolset)
     if not locked:

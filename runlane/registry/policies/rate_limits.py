@@ -375,9 +375,10 @@ class RateCapacity:
     reservation: RateReservation | None = None
 
     def get_keys(self, job: Mapping[str, object] | Record) -> list[Hashable]:
-        """Return the ids of a job's target, network and workspace, under which `rates` holds its rate limits.
+        """Return the keys in `rates` of a job's rate limits: the ids of its target, network and workspace.
 
-        If the target has no entry in `rates` yet, the platform's per-target limit, if any, is added for it.
+        As a side effect, a target that is not in `rates` yet is added with the platform's per-target limit,
+        if there is one.
         """
         target_id = job["target_id"]
         if self.per_target is not None and target_id is not None:
@@ -422,9 +423,10 @@ async def get_capacity(
 ) -> RateCapacity:
     """Return the packets or requests per second that a workspace's rate limits still allow a tool's jobs.
 
-    If `step`, a `(run id, step id)`, is given, the result also holds the lowest rate at which that step's
-    jobs can finish in time, and treats limits that are reserved for a step ahead of it as used up. With
-    `count_unclaimed`, jobs that are queued for workers but have not started also count as using capacity.
+    `step` is an optional `(run id, step id)`. If it is given, the result also holds the lowest rate at which
+    that step's jobs can finish in time. A limit that is reserved for another, longer-waiting step then counts
+    as used up. With `count_unclaimed`, jobs that are queued for workers but have not started also count as
+    using capacity.
     """
     capacity = RateCapacity(workspace_id, is_paced=tool_id in RATE_LIMITED_TOOLS)
     if step is not None:

@@ -336,8 +336,9 @@ def _parse_pause(raw: Mapping[str, str]) -> ActivePause:
 def _count_workers(row: Record) -> tuple[WorkerAvailability, bool]:
     """Summarize which workers could run a pending job, to explain why it is waiting.
 
-    The first result holds the capacity of the usable workers, and counts the others by reason, such as being
-    offline. The second is true if the only usable workers are those that all workspaces share.
+    Returns `(availability, only_shared)`. `availability` has the capacity of the usable workers, and the
+    number of workers that are unusable for each reason, such as being offline. `only_shared` is true if the
+    only usable workers are those that all workspaces share.
     """
     network_id = row["network_id"]
     own = shared = draining = offline = not_polling = elsewhere = forbidden = barred = 0

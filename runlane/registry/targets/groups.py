@@ -68,7 +68,11 @@ class GroupRow:
 
 @dataclass(frozen=True, slots=True)
 class GroupWithCounts(GroupRow):
-    """A target group, with counts of its explicit members, of all its targets and of those just changed."""
+    """A target group with its size.
+
+    `members` counts the targets that were added explicitly, and `targets` also includes those that match the
+    group's tags. `changed` counts the members that the request added or removed.
+    """
 
     members: int
     targets: int

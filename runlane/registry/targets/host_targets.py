@@ -32,9 +32,10 @@ async def find_host_targets(
 
 
 def outermost_hosts(hosts: Collection[str], domains: Collection[str]) -> set[str]:
-    """Return the smallest set of names that covers all `hosts`, chosen from `hosts` and `domains`.
+    """Return the outermost parent domain or address range of each of `hosts`.
 
-    For example, the hosts `a.example.com` and `example.com` give only `example.com`.
+    Only values in `hosts` or `domains` count as parents, and a host without one is returned itself. For
+    example, the hosts `a.example.com` and `example.com` give only `example.com`.
     """
     known = {*hosts, *domains}
     return {[value for value in _containing_values(host) if value in known][-1] for host in hosts}

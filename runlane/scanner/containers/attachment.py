@@ -58,7 +58,7 @@ class RawSocket(Protocol):
 class ContainerStreams:
     """A connection to a container's stdin, stdout and stderr.
 
-    It allows one read and one write at a time, each of which blocks a thread of the pool.
+    It allows one read and one write at a time, each of which blocks one thread of the executor `pool`.
     """
 
     def __init__(self, sdk_socket: RawSocket, pool: Executor) -> None:

@@ -66,7 +66,7 @@ async def prepare_engine(engine: "ContainerEngine", settings: ContainerSettings,
 
 
 def short_digest(digest: str) -> str:
-    """Abbreviate an image digest for messages, where a full one would be masked as a secret."""
+    """Abbreviate an image digest for use in messages. Redaction would mistake a full digest for a secret."""
     return digest[:19]
 
 
