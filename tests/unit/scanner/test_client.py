@@ -203,7 +203,7 @@ class TestTls:
 class TestResponse:
     async def test_response_size_is_limited(self) -> None:
         async with served(endless_response) as server, WorkerApi(server.url) as api:
-            with pytest.raises(Unavailable, match="more than 67108864 bytes"):
+            with pytest.raises(Unavailable, match="limit of 67108864 bytes"):
                 await api.leave()
 
     async def test_error_shows_neither_the_token_nor_the_signed_address(self) -> None:
