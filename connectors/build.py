@@ -1,12 +1,14 @@
 """Build connector images from local files only.
 
-`python connectors/build.py connectors/ports_scanner/nmap` prints the image id, which goes into the host's
-allowlist and the manifest's digest. `root.txt` beside the manifest lists what goes in:
+`python connectors/build.py connectors/ports_scanner/nmap` builds the image and prints its id. Add that id to
+the scan worker's list of allowed images, and set it as `digest` in the connector's manifest.
 
-    program /usr/bin/busybox /bin/busybox  a program, here under another name, and the libraries that it needs
-    file    ./echo.sh /bin/echo-job        a file; one that begins with ./ is beside the manifest
-    tree    /usr/share/nmap                a folder with all that is in it
-    link    /bin/sh busybox                a symbolic link
+The file `root.txt` in the connector's folder lists the image's contents, one entry per line:
+
+    program /usr/bin/busybox /bin/busybox  a program and its shared libraries; the second path is optional
+    file    ./echo.sh /bin/echo-job        a file; ./ refers to the connector's folder
+    tree    /usr/share/nmap                a folder and its contents
+    link    /bin/sh busybox                a symbolic link and its target
 """
 
 import argparse
@@ -76,7 +78,10 @@ def _entries(folder: Path, words: list[str]) -> Iterator[tuple[Path | str, str]]
             yield Path(source), names[0] if names else source
             yield from ((Path(library), library) for library in _libraries(source))
         case _:
-            raise ValueError(f"Cannot parse this line of root.txt: {' '.join(words)}")
+            raise ValueError(
+                f"Cannot parse this line of root.txt: {' '.join(words)!r}. Start it with program, file, "
+                "tree or link, followed by the paths."
+            )
 
 
 def _libraries(program: str) -> list[str]:

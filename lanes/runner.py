@@ -64,7 +64,8 @@ async def run_lanes(settings: Settings, stop: asyncio.Event) -> None:
     """Run the event consumers, relays and background tasks until `stop` is set, restarting any that fail.
 
     Raises:
-        ExceptionGroup: Contains `Refused` if a task cannot run on these servers. `stop` is then set.
+        ExceptionGroup: A task failed with `Refused`, which a restart cannot fix, for example because the
+            Redis version is unsupported. `stop` is then set.
     """
     database_url, redis_url = settings.session_database_url, settings.redis_url
     config = LaneConfig(database_url, redis_url)

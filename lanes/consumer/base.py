@@ -215,9 +215,10 @@ class LaneConsumer(ABC):
         return HandledBatch(cached=cached)
 
     async def _skip(self, cached: CachedEvents) -> None:
-        """Move the Redis consumer group past events that were handled from the in-memory cache instead.
+        """Tell Redis to skip the events that this consumer has already handled from the in-memory cache.
 
-        If it cannot be moved, Redis delivers these events too, and this consumer discards them as duplicates.
+        If the Redis consumer group cannot be moved past them, Redis delivers the events again, and this
+        consumer discards them as duplicates.
         """
         if await self._reader.skip(cached.entry_ids[0], cached.entry_ids[1:]):
             handled = len(self._sink_call.events)

@@ -56,11 +56,10 @@ class OrderedConsumer(LaneConsumer):
         return await self._reader.read_new(BATCH_SIZE), True
 
     async def _fill_gap(self, position: LanePosition, until: int, *, is_new: bool) -> HandledBatch:
-        """Recover the events up to sequence number `until` that a read from the Redis stream skipped.
+        """Recover events that were missing from a read of the Redis stream, up to sequence number `until`.
 
-        If that read asked only for new entries (`is_new`), the skipped events may be among Redis's
-        unacknowledged entries, so the next iteration is made to read those. Otherwise the events are read
-        from the outbox.
+        If the read asked only for new entries (`is_new`), the missing events may be unacknowledged entries,
+        so this makes the next iteration read those. Otherwise the missing events are read from the outbox.
         """
         if is_new:
             self._pending_cursor = "0"

@@ -28,17 +28,15 @@ class Sink(Protocol):
         """Return whether this handler wants events of this type. Other events are skipped."""
 
     async def get_batch_limit(self, conn: Connection, events: Sequence[BusEvent]) -> int:
-        """Return how many of `events`, from the first on, can be handled in one short transaction.
-
-        The result is at least 1.
-        """
+        """Return how many of the first `events` can be handled in one short transaction, at least 1."""
         return len(events)
 
     async def select_relevant(self, conn: Connection, events: Sequence[BusEvent]) -> Sequence[BusEvent]:
-        """Filter out the events that this handler would ignore, to save recording their ids as handled.
+        """Return `events` without those that this handler would ignore.
 
-        Because their ids are not recorded, the same events may be passed in again, and must then be filtered
-        out again. Consumers that handle events in strict order do not call this.
+        This saves database writes, because the dropped events are not recorded as handled. A dropped event
+        may therefore be passed in again, and must then be dropped again. Consumers that handle events in
+        strict order do not call this method.
         """
         return events
 

@@ -102,10 +102,11 @@ class Pacer:
         return READ_LIMIT
 
     def _get_paced_limit(self, last: int, bus: BusSnapshot, now: float) -> int:
-        """Return how many events may be published now: few or none if a working consumer is far behind.
+        """Return how many events may be published now: few or none if an active consumer is far behind.
 
-        This keeps one workspace's backlog in the outbox, where other workspaces' events can still go ahead of
-        it. Events that already have a sequence number are not delayed, because their order is fixed.
+        The waiting events stay in the outbox, which serves workspaces in turn, so a busy workspace does not
+        delay the others. Events that already have a sequence number are never held back, because their order
+        is already fixed.
         """
         is_near = bus.slowest_active is None or last < bus.slowest_active + self._pace_lead
         since = now if self._paced_since is None else self._paced_since

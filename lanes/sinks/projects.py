@@ -50,7 +50,7 @@ class ProjectsSink(Sink):
         return event_type in _ASSET_EVENTS or event_type in _BULK_EVENTS
 
     async def handle(self, conn: Connection, events: Sequence[BusEvent]) -> None:
-        """Reevaluate the affected assets from their current state. Idempotent."""
+        """Recompute which projects the assets named in these events belong to. Idempotent."""
         grouped: dict[UUID, list[Envelope]] = defaultdict(list)
         for event in events:
             grouped[event.envelope.workspace_id].append(event.envelope)

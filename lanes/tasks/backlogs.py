@@ -84,9 +84,10 @@ async def evaluate_projects(pool: Pool) -> bool:
 
 
 async def emit_scan_events(pool: Pool) -> bool:
-    """Emit the next chunk of the events that are due when a run ends, one for each target of the run.
+    """Emit the next batch of per-target events for finished runs.
 
-    Returns False if no such events are waiting.
+    When a run ends, one event is emitted for each target that it scanned. Returns False if no such events are
+    waiting.
     """
     async with pool.acquire() as conn, conn.transaction():
         return await run_events.emit_scan_events(conn)

@@ -242,9 +242,10 @@ class CheckpointUpdate:
 class LanePosition:
     """An event consumer's progress through the event stream, as sequence numbers.
 
-    It has handled all events up to `last_seq` and read those up to `read_seq`. If Redis redelivers an event
-    up to `inbox_start_seq`, it is known to be a duplicate. For a later event, the consumer must look up its
-    id in the table of handled events (inbox).
+    The consumer has handled all events up to `last_seq`, and read all events up to `read_seq`.
+
+    Events up to `inbox_start_seq` are known to be duplicates if Redis delivers them again. To recognize a
+    later event as a duplicate, the consumer looks up the event's id in the table of handled events (inbox).
     """
 
     last_seq: int
@@ -303,10 +304,10 @@ async def add_to_inbox(conn: Connection, lane: str, event_ids: Sequence[UUID]) -
 
 
 async def advance(conn: Connection, lane: str, progress: CheckpointUpdate, *, read_seq: int) -> None:
-    """Save an event consumer's position, and record that the consumer is alive.
+    """Save an event consumer's position in the stream, and record that the consumer is alive.
 
-    The sequence number up to which it has handled events never decreases. `progress.lost` is added to its
-    total of events that were deleted before it could read them.
+    The position never moves back: `progress.last_seq` is ignored if it is lower than the saved one.
+    `progress.lost` is added to the consumer's count of events that were deleted before it could read them.
     """
     await conn.execute(_ADVANCE, lane, progress.last_seq, progress.entry_id, progress.lost, read_seq)
 

@@ -33,8 +33,8 @@ async def acquire(conn: Connection, relay_id: UUID) -> bool:
 
 
 async def fence(conn: Connection, relay_id: UUID) -> bool:
-    """Keep the lease that lets this relay publish events from being taken over until the transaction ends.
+    """Lock the outbox relay's leader lease, so that no other relay can take over during this transaction.
 
-    Returns False if this relay has already lost the lease.
+    Only the relay that holds the lease may publish events. Returns False if `relay_id` no longer holds it.
     """
     return bool(await conn.fetchval(_FENCE, relay_id, f"{TRANSACTION_TIMEOUT.total_seconds()}s"))

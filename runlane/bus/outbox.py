@@ -187,10 +187,10 @@ class BusSnapshot:
 
 @dataclass(frozen=True, slots=True)
 class LagLimits:
-    """How many events a consumer may fall behind before publishing no longer slows down for it.
+    """The number of events by which a consumer may lag before the publisher stops waiting for it.
 
-    `live` is the limit for consumers with a recent heartbeat, and `active` for those that recently made
-    progress.
+    Publishing to Redis slows down to let lagging consumers catch up, but ignores those beyond these limits.
+    `live` applies to consumers with a recent heartbeat, and `active` to those that recently made progress.
     """
 
     live: int
@@ -213,17 +213,16 @@ class SequencedBatch:
 
 @dataclass(slots=True)
 class Watermark:
-    """Tracks the outbox row id up to which all events have a sequence number.
+    """Tracks the outbox row id (the watermark) up to which all events have a sequence number.
 
-    The relay searches for new events only after this id. Searching from the start would be slow while a long
-    transaction keeps old row versions alive.
+    The task that publishes the outbox searches for new events only above this id. Searching the whole table
+    would be slow while a long transaction prevents vacuuming.
 
-    Row ids do not commit in order. The watermark therefore rises to an id only after every transaction that
-    could commit a lower id has ended, and all rows up to that id have then been numbered.
+    Rows are not committed in id order. The watermark therefore rises to an id only when two things are true:
+    every transaction that could commit a lower id has ended, and all rows up to that id have been numbered.
 
-    PostgreSQL lists a transaction as running only once it has locked or written a row. If the outbox insert
-    is its first write, the watermark can in rare cases pass that row, so the relay resets the watermark
-    periodically.
+    In rare cases a row is missed, because PostgreSQL does not list a transaction as running until its first
+    lock or write. The watermark is reset periodically, so that such a row is still published.
     """
 
     last_id: int = 0

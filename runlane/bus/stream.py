@@ -332,9 +332,9 @@ class StreamPublisher:
         return int(await self._redis.xtrim(names.EVENT_STREAM, maxlen=max(keep, 1), approximate=False))
 
     async def delete_stream(self, last: int) -> None:
-        """Delete the Redis event stream, unless its newest sequence number is no longer `last`.
+        """Delete the Redis event stream if its newest entry still has the sequence number `last`.
 
-        This also deletes its consumer groups, which the event consumers then recreate.
+        This also deletes the stream's consumer groups, which the event consumers then recreate.
         """
         newest = await self.get_newest()
         if newest is not None and newest.sequence == last:
@@ -501,9 +501,10 @@ class LaneReader:
         return bool(await self._skip_entries(keys=[names.EVENT_STREAM], args=[self._lane, after, last]))
 
     async def skip(self, after: str, entry_ids: Sequence[str]) -> bool:
-        """Move the consumer group past `entry_ids` without delivering them, and return whether it moved.
+        """Move the Redis consumer group past the stream entries `entry_ids` without delivering them.
 
-        The entries must directly follow the stream id `after`. Nothing changes if `can_skip` would be false.
+        The entries must directly follow the stream id `after`. Returns False, and changes nothing, if
+        skipping them is not safe (see `can_skip`).
         """
         args: list[str | int] = [self._lane, after, entry_ids[-1], len(entry_ids)]
         if not await self._skip_entries(keys=[names.EVENT_STREAM], args=args):

@@ -91,7 +91,10 @@ class Keyring:
         try:
             return key.decrypt(encrypted.nonce, encrypted.ciphertext, context.encode()).decode()
         except InvalidTag as error:
-            detail = "A stored secret failed its integrity check. Set the secret again."
+            detail = (
+                "A stored secret cannot be decrypted, because it is corrupt or was tampered with. Set the "
+                "secret again."
+            )
             raise Defect(detail, code="secret.broken") from error
 
 

@@ -50,7 +50,9 @@ def load_document(source: bytes | str, label: str, max_bytes: int) -> Mapping[st
     except (yaml.YAMLError, ValueError, TypeError, RecursionError) as error:  # TypeError: a list as a key
         raise DocumentError(f"The document cannot be read as YAML or JSON: {str(error)[:300]}") from error
     if not isinstance(document, dict):
-        raise DocumentError("The document must be an object with keys and values.")
+        raise DocumentError(
+            "The document must be an object with keys and values, not a list or a single value."
+        )
     return document
 
 

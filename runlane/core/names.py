@@ -122,10 +122,12 @@ _UUID_VERSION_5: Final = 0x00000000_0000_5000_8000_000000000000  # Includes the 
 
 
 def validate_resource_name(name: str) -> None:
-    """Reject a resource name that could be mistaken for an id, or for the CLI's `@last` and `@file`.
+    """Reject a resource name that is a UUID or starts with `@`.
+
+    Such a name could be mistaken for an id, or for a special CLI argument such as `@last`.
 
     Raises:
-        Invalid: `name.ambiguous` if the name looks like an ID.
+        Invalid: `name.ambiguous`.
     """
     if name.startswith("@") or _is_uuid(name):
         detail = f"The name {name!r:.80} is ambiguous. Choose one that is not a UUID and has no leading @."
@@ -156,7 +158,10 @@ def shard_workflow_id(run_id: UUID, step_id: str, number: int) -> str:
 
 
 def work_lane_workflow_id(lane: str) -> str:
-    """Return the id of the workflow that tells queue workers to claim `extraction` or `general` items."""
+    """Return the id of the Temporal workflow that tells workers to claim one class of background work items.
+
+    `lane` names the class: `extraction` or `general`.
+    """
     return f"work/{lane}"
 
 
@@ -186,13 +191,19 @@ def firing_workflow_id(schedule_id: UUID) -> str:
 
 
 def scan_queue(workspace_id: UUID, toolset: str, network_id: UUID | None = None) -> str:
-    """Return the task queue of a workspace's own scan workers for a group of tools and a network."""
+    """Return the name of the Temporal task queue that a workspace's own scan workers poll.
+
+    There is one queue per group of scan tools (`toolset`) and internal network.
+    """
     network = f"{NETWORK_PART}{network_id}" if network_id else ""
     return f"{SCAN_QUEUE_PREFIX}{workspace_id}{network}.{toolset}"
 
 
 def shared_scan_queue(toolset: str) -> str:
-    """Return the task queue of the scan workers that all workspaces share, for a group of tools."""
+    """Return the name of the Temporal task queue that scan workers shared by all workspaces poll.
+
+    There is one queue per group of scan tools (`toolset`).
+    """
     return f"{SHARED_QUEUE_PREFIX}{toolset}"
 
 

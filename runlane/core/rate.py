@@ -45,10 +45,11 @@ class RateBudget:
         return max(0, self.per_second - self.used)
 
     def share(self, min_share: int = 1) -> int:
-        """Return the packets or requests per second that this limit can grant the next job.
+        """Return how many packets or requests per second the next job may use out of this rate limit.
 
-        The result is 0 if the job must wait. Otherwise it is at least `min_share`, unless the whole limit is
-        lower than that.
+        `min_share` is the lowest rate that the job needs. If less than that is unallocated, the result is 0
+        and the job must wait. If the limit itself is below `min_share`, the job gets the whole limit once it
+        is free.
         """
         share = min(self.remaining, max(DEFAULT_SHARE_PER_S, -(-self.per_second // MAX_SHARES), min_share))
         return share if share >= min(min_share, self.per_second) else 0

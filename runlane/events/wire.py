@@ -114,7 +114,11 @@ def decode(fields: Mapping[bytes, bytes]) -> BusEvent:
             f"The event stream entry is malformed ({type(error).__name__}).", code="event.malformed"
         ) from error
     if not isinstance(data, dict) or event.time.tzinfo is None or fields.get(b"specversion") != b"1.0":
-        raise Invalid("The event stream entry is not a supported CloudEvent.", code="event.malformed")
+        raise Invalid(
+            "The event stream entry is not a supported CloudEvent. It needs specversion 1.0, a time with a "
+            "UTC offset and a JSON object as its data.",
+            code="event.malformed",
+        )
     if any(b"\0" in text for text in fields.values()):  # PostgreSQL cannot store NUL in text.
         raise Invalid("The event stream entry contains a NUL character.", code="event.malformed")
     return event

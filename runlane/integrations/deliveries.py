@@ -1,13 +1,13 @@
 # ruff: noqa: S608  # SQL interpolates only constants; values are bound parameters.
 """The queue of deliveries to integrations. A delivery carries one event or a summary of many (a digest).
 
-The event consumer for integrations adds deliveries but never sends them. It first locks the integrations'
-rows, so that an integration cannot be disabled, and a digest cannot be sent, while events are being added.
+An event consumer adds the deliveries. While doing so it locks the integration's row, so that the integration
+cannot be disabled, and a digest cannot be sent, at the same time.
 
-One Temporal workflow per integration sends the deliveries. `integrations.wakeup_at` is the time at which it
-next starts, and a start is requested only when that time moves earlier. While the workflow is sending, the
-column holds a past time, which suppresses further requests. Before it ends, it clears the column and
-schedules its next start while holding the row lock, so it cannot miss a delivery.
+One Temporal workflow per integration sends the deliveries. The column `integrations.wakeup_at` holds the
+workflow's next start time, and a new delivery requests a start only if it is due before that time. While the
+workflow runs, that time is in the past, so no starts are requested. Before the workflow ends, it locks the
+row and schedules its own next start, so no delivery is missed.
 """
 
 from collections.abc import Callable, Collection, Mapping, Sequence
@@ -164,11 +164,11 @@ async def get_subscription_starts(conn: Connection, workspace_ids: Collection[UU
 
 
 async def enqueue_deliveries(conn: Connection, events: Sequence[OutboundEvent]) -> None:
-    """Queue a delivery to each integration that matches each event, and schedule the sending workflows.
+    """Queue a delivery for each event and each integration whose filter matches it.
 
-    Many similar events are combined into one summary delivery (a digest), which has the id of its first event
-    and the content of its most severe one. An event that already has a delivery to the integration is not
-    added to a digest.
+    The workflows that send the deliveries are scheduled too. When many similar events arrive, they are
+    combined into one summary delivery (a digest). A digest has the id of its first event and the content of
+    its most severe event. An event that already has a delivery to the integration is not added to a digest.
     """
     workspace_ids = list({event.workspace_id for event in events})
     subscribers = await query.fetch_all(conn, _LOCK_INTEGRATIONS, _Subscriber, workspace_ids)
@@ -291,7 +291,7 @@ async def find_overdue(conn: Connection, after: UUID, limit: int) -> list[UUID]:
 
 
 async def reschedule_senders(conn: Connection, integration_ids: Sequence[UUID]) -> list[UUID]:
-    """Schedule again the workflows that send these integrations' deliveries, after they became overdue.
+    """Reschedule the sending workflow of each of these integrations, whose deliveries are overdue.
 
     Idempotent. Returns `integration_ids` unchanged.
     """

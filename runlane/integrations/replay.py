@@ -250,7 +250,10 @@ async def backfill(
     integration = await _lock_active(conn, ref)
     until = min(filters.until or integration.created_at, integration.created_at)
     if filters.since >= until:
-        detail = f"`since` must precede `until` and the integration's creation: use a time before {until}."
+        detail = (
+            "`since` must be earlier than both `until` and the time when the integration was created. Use "
+            f"a time before {until}."
+        )
         raise Invalid(detail, code="integration.time", fields={"since": detail})
     check_event_filter(integration.kind, filters.types)
     types = list_deliverable_types(integration.kind)

@@ -130,12 +130,12 @@ async def create_integration(
 async def update_integration(
     conn: Connection, ref: IntegrationRef, changes: IntegrationUpdate, keyring: Keyring, audit: AuditContext
 ) -> IntegrationRow:
-    """Update an integration for future deliveries.
+    """Update an integration. The changes apply to future deliveries.
 
     Raises:
         Stale: The integration has changed since `changes.version`.
         Invalid: `integration.secrets` if the configuration changes but the secrets are not supplied again.
-            Otherwise a caller who cannot read them could redirect them to another server.
+            This stops a caller from having the stored secrets sent to a server that the caller controls.
         Invalid, Conflict, Unavailable: As for `create_integration`.
     """
     row = await get_integration(conn, ref, lock=True)
@@ -224,7 +224,7 @@ async def list_integrations(conn: Connection, workspace_id: UUID, page: PageRequ
 
 
 def check_event_filter(kind: IntegrationKind, events: Sequence[str]) -> None:
-    """Raise `integration.events` if any entry matches no event that this kind of integration receives."""
+    """Raise `Invalid` if an entry of an integration's event filter matches no event that it can receive."""
     if errors := find_filter_errors(kind, events):
         raise Invalid(
             "The integration's event filter has entries that match no event type. "

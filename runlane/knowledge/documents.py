@@ -78,9 +78,10 @@ async def get_source_document(session: Session, source_ref: object, doc_ref: obj
 
 
 async def find_displaced_sources(session: Session, source_id: UUID) -> list[Source]:
-    """Return the other files and URLs whose latest document is ignored in favor of that of `source_id`.
+    """Return the files and URLs whose documents were skipped because `source_id` supplies the same one.
 
-    A document is ignored if the one in use has the same content or is another version of the same advisory.
+    Two documents count as the same if they have identical content or are versions of one advisory. The
+    knowledge base uses only one of them.
     """
     own = docs.alias()
     displaced = select(docs.c.id).where(

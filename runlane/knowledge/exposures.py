@@ -40,7 +40,7 @@ _Key = tuple[UUID, str, str]  # Service, subject and product.
 
 
 class ExposureSource(TypedDict):
-    """The versions that one advisory publisher lists as affected, and whether a service runs one."""
+    """The versions that one publisher lists as vulnerable, and whether the service runs one of them."""
 
     publisher: str
     uri: str
@@ -195,7 +195,10 @@ class _Advisory:
 
 
 async def _load_advisories(session: Session, *conditions: Condition) -> dict[str, _Advisory]:
-    """Load the advisories that list affected versions of a product that the workspace tracks, by ID."""
+    """Load the advisories that can be matched with scanned services, keyed by advisory ID.
+
+    An advisory qualifies if it lists affected versions of a product in the workspace's extraction rules.
+    """
     is_matchable = (
         session.owns(slots),
         slots.c.predicate == AFFECTED,

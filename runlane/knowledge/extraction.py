@@ -63,7 +63,10 @@ _EXCLUSIVE: Final = re.compile(r"[ ,(]+(?:exclu[a-z]+|not included)(?:[).]|$)", 
 
 @dataclass(frozen=True, slots=True)
 class OpenQuestion:
-    """A multiple-choice question for the language model about a text, and the fact each answer implies."""
+    """A multiple-choice question that asks the language model what a passage of a document means.
+
+    `candidates` maps each answer to the statement that is extracted if the model gives that answer.
+    """
 
     question: Question
     candidates: dict[str, Candidate]
@@ -93,11 +96,11 @@ def find_products(text: str, pack: Pack) -> set[str]:
 
 
 def _nearest(scopes: Iterable[set[str]], default: str = "") -> str:
-    """Return the advisory ID or product name mentioned nearest to a value in a text, or "" if ambiguous.
+    """Choose the advisory ID or product name that a value in a document refers to, or "" if it is unclear.
 
-    `scopes` has the names found in ever wider surroundings of the value, such as its sentence and then its
-    paragraph. The first non-empty set is used, and is ambiguous if it has several names. If all are empty,
-    `default` is returned.
+    `scopes` has the names found around the value, from nearest to farthest: for example, those in its
+    sentence and then those in its paragraph. The first non-empty set decides. If that set has several names,
+    the result is "". If all sets are empty, the result is `default`.
     """
     found = next(filter(None, scopes), {default})
     return next(iter(found)) if len(found) == 1 else ""
@@ -204,10 +207,10 @@ class _ProseReader:
         return self.node.text[max(start, position - _CONTEXT_LENGTH) : position]
 
     def _check_start(self, match: re.Match[str], pattern: str) -> str | None:
-        """Return a warning if the words just before a version found in text may change its meaning, or None.
+        """Return a warning if the words before a version number make its meaning uncertain, or else None.
 
-        For example, they may name an unknown product, or be the start of a version range of which the regular
-        expression `pattern` matched only the end.
+        This happens if the words name an unknown product. It also happens if they begin a version range,
+        which means that the regular expression `pattern` matched only the end of that range.
         """
         if match.start("value") > match.start() and "{words}" not in pattern:
             return None
@@ -220,13 +223,18 @@ class _ProseReader:
             is_known = bool(find_products(name[0], self.pack))
         else:  # A phrase such as `before 1.4` has its meaning whatever precedes it.
             is_known = bool(self.pack.find_product(word[1])) or not re.match(r"v?\d", match["value"])
-        return None if is_known else f"the version follows {word[1]!r}, which is not a product in the pack"
+        return (
+            None
+            if is_known
+            else f"the version follows {word[1]!r}, which is not a product listed in the knowledge pack"
+        )
 
     def _unread_rest(self, match: re.Match[str], explained: set[int]) -> str:
-        """Return the text after a matched version that changes its meaning, such as ` until 1.4` after `1.2`.
+        """Return any text after a matched version number that changes its meaning, or else an empty string.
 
-        The result is empty if there is no such text. `explained` has the character offsets that were already
-        extracted as values; a following version at one of those offsets does not count.
+        For example, if only `1.2` was matched in `1.2 until 1.4`, the result is ` until 1.4`. A following
+        version is ignored if it was extracted separately; `explained` has the character offsets of such
+        versions.
         """
         end = match.end("value")
         rest = self.node.text[end : min(at for at in self._breaks if at >= end)]
@@ -261,10 +269,10 @@ def extract(node: Node, kind: DocumentFormat, pack: Pack, topic: DocumentTopic) 
 
 
 def find_questions(node: Node, pack: Pack, topic: DocumentTopic, found: Bundle) -> list[OpenQuestion]:
-    """Build questions that ask the language model what the unclassified values in a document section mean.
+    """Build questions for the language model about values in a document section whose meaning is unknown.
 
-    `found` has the statements that regular expressions or a JSON parser already extracted from the section.
-    For a JSON advisory, only its description is examined, and only if `found` says nothing about any product.
+    `found` has the statements that regular expressions or a JSON parser have already extracted from the
+    section. In a JSON advisory, only the description is examined, and only if `found` names no product.
     """
     if node.data and (not node.headings or any(each.product for each in found.candidates)):
         return []
@@ -318,8 +326,7 @@ def _validate_candidate(found: Candidate, node: Node, entries: dict[str, object]
         )
     if not _SUBJECT.fullmatch(found.subject.upper()):
         raise ValueError(
-            f"{found.subject[:80]!r} is not a valid ID for a vulnerability or other topic. Use an ID such "
-            "as CVE-2024-7347"
+            f"{found.subject[:80]!r} is not a valid ID for an advisory or other topic, such as CVE-2024-7347"
         )
     if found.method is ExtractionMethod.READER:
         is_cited = readers.resolve_pointer(entries, found.locator) is not None

@@ -46,10 +46,11 @@ async def receive(session: Session, received: ops.Received) -> None:
 
 
 async def _find_in_effect(session: Session, doc: Document) -> Document | None:
-    """Return an already processed document that makes processing `doc` unnecessary, or None.
+    """Return an already processed duplicate of `doc`, which makes processing `doc` unnecessary, or None.
 
-    It must have the same content, publisher and authority (`rank`), and have gone through all the stages that
-    `doc` would. A copy from another file or URL does not count if `doc` has an earlier version to replace.
+    The duplicate must have the same content, publisher and publisher authority (`rank`). It must also have
+    been processed at least as far as `doc` would be. If the file or URL of `doc` has an older document in
+    use, duplicates from elsewhere are ignored, because `doc` must still replace that older document.
     """
     source = await get_source(session, doc.source_id)
     has_own = await query.exists(
@@ -99,7 +100,10 @@ def _deeper(mode: IngestMode, other: IngestMode | None) -> IngestMode:
 def require_processable(doc: Document) -> None:
     """Raise `Conflict` unless the document's metadata has been stored and it has not been withdrawn."""
     if doc.lineage is None or doc.is_withdrawn:
-        detail = f"Source {doc.source_id} was skipped, withdrawn or not read yet. Check its status."
+        detail = (
+            f"The document of source {doc.source_id} cannot be processed further, because it was skipped, "
+            "was withdrawn or has not been read yet. Check the source's status."
+        )
         raise Conflict(detail, code="knowledge.not_ingested")
 
 

@@ -34,11 +34,13 @@ SLOTS_PER_SWEEP: Final = 5_000
 
 
 async def sweep_freshness(session: Session, payload: payloads.WholeWorkspace) -> None:
-    """Update, for one page of knowledge base facts, the score of how long ago a document confirmed them.
+    """Check the next page of knowledge base facts for staleness.
 
-    Recomputation is queued for facts that became stale or fresh, or whose last recomputation did not finish.
+    A fact is stale if no document has confirmed it for a long time. Stale facts are flagged, never deleted. A
+    fact is queued for recomputation if it became stale or fresh, or if its last recomputation did not finish.
+
     After the last page, documents from URLs are downloaded again, and old unused documents and intermediate
-    results are deleted. Stale facts are never deleted.
+    results are deleted.
     """
     after = parse_ref(payload.after or UUID(int=0), "slot")
     statement = select(slots.c.id, or_(slots.c.is_pending, slots.c.input_hash.is_(None)))

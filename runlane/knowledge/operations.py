@@ -70,8 +70,8 @@ class LoadedRevision:
 class Plan:
     """The sections of a document from which to extract facts.
 
-    `generation` counts the document's submissions, and `pack_digest` is a hash of the extraction rules. The
-    plan is obsolete once either has changed.
+    `generation` is a counter that rises each time the document is queued for processing, and `pack_digest` is
+    a hash of the extraction rules. The plan is obsolete once either has changed.
     """
 
     doc_id: UUID

@@ -80,7 +80,8 @@ def compile_pattern(pattern: str) -> re.Pattern[str]:
 def _check_pattern(pattern: str, info: ValidationInfo) -> str:
     if len(pattern) > 500 or len(re.findall(r"\{[a-z]+\}", pattern)) > 3:
         raise ValueError(
-            "A regular expression may have at most 500 characters and 3 placeholders such as {version}."
+            "A regular expression may have at most 500 characters, and at most 3 placeholders such as "
+            "{version}."
         )
     if info.context != _BUILT_IN:
         compile_pattern(pattern)

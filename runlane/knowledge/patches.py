@@ -202,11 +202,11 @@ async def _bind(session: Session, patch: BindPatch) -> set[UUID]:
     bound_to = (await claims.resolve_names(session, kind, [name]))[name]
     problem = None
     if name == target:
-        problem = "the names would refer to each other"
+        problem = "a name cannot be an alias of itself"
     elif bound_to == target:
         return set()
     elif bound_to != name:
-        problem = f"it is bound to {bound_to}. Unbind it first"
+        problem = f"{name} is already an alias of {bound_to}. Remove that alias first"
     elif kind == "product" and (name in session.pack.aliases or target not in session.pack.products):
         problem = (
             f"the knowledge pack must list {target!r} as a product, and must not define the name {name!r} "
@@ -214,7 +214,7 @@ async def _bind(session: Session, patch: BindPatch) -> set[UUID]:
         )
     if problem:
         raise Invalid(
-            f"Cannot bind {patch.name} as another name for {patch.target}: {problem}.", code="knowledge.patch"
+            f"Cannot make {patch.name} an alias of {patch.target}: {problem}.", code="knowledge.patch"
         )
     # The target's articles list the new name, and services may report the product under it.
     of_target = select(slots.c.id).where(session.owns(slots), slots.c[kind] == target)

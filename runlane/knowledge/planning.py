@@ -16,9 +16,8 @@ from runlane.knowledge.pack import load_pack
 def triage(document: LoadedDocument) -> Triage:
     """Detect a document's format, and decide whether to skip it, make it searchable or also extract facts.
 
-    The user's choice applies if there is one, and otherwise the default for the format. A document is only
-    made searchable if its facts can be extracted only by the language model and today's token budget is too
-    small for that.
+    The user's choice applies if there is one, and otherwise the default for the format. Fact extraction is
+    left out if it would depend entirely on the language model and today's token budget is too small.
     """
     environment, pack = document.environment, load_pack(document.environment.pack)
     kind = renderers.detect_format(document.content, document.uri)
@@ -30,7 +29,7 @@ def triage(document: LoadedDocument) -> Triage:
         return skip("Unsupported format. Use CVE 5, OSV, KEV or claims JSON, Markdown, HTML, PDF or text.")
     mode = document.requested_mode or pack.modes.get(kind, IngestMode.GRAPH)
     if mode is IngestMode.SKIP:
-        return skip(f"The pack skips {kind} documents.")
+        return skip(f"The knowledge pack (the extraction rules) is set to skip {kind} documents.")
     nodes = renderers.render(document.content, kind)
     if kind.is_structured:
         if pack.skip_unknown_products and document.requested_mode is None:
@@ -86,8 +85,9 @@ def plan(revision: LoadedRevision) -> Plan:
     has_record = revision.format in (DocumentFormat.CVE, DocumentFormat.OSV) and bool(revision.nodes)
     if revision.replaces_claims and not (has_record or readable or mentioned):
         raise MalformedDocument(
-            "The new version of the document names no subject (such as a CVE ID), so it may be truncated "
-            "or an error page, and the earlier version is kept. To discard that version, delete the source."
+            "The new version of the document was rejected because it names no advisory ID (such as a CVE "
+            "ID). It may be truncated or an error page. The earlier version stays in use; to remove it, "
+            "delete this source from the knowledge base."
         )
     if AFFECTED in pack.predicates and (unmatched := sorted(mentioned - with_range)):
         warnings.append(f"No affected versions were recognized for {', '.join(unmatched)}.")

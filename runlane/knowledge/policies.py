@@ -33,10 +33,10 @@ def distinct_values(claims: Sequence[Claim]) -> list[str]:
 
 
 def decide_uncontested(predicate: Predicate, claims: Sequence[Claim], pin: str | None) -> Decision | None:
-    """Determine a fact's value if that needs no conflict resolution, and otherwise return None.
+    """Return a fact's value if there is no conflict to resolve, or None if there is one.
 
-    None is needed if an analyst has overridden the value (`pin`), if the documents' statements (`claims`) do
-    not disagree, or if this kind of fact keeps all stated values (the policy `union`).
+    There is no conflict in three cases: an analyst has set the value manually (`pin`), the documents'
+    statements (`claims`) agree, or this kind of fact keeps all stated values (the policy `union`).
     """
     if pin is not None:
         return Decision(SlotState.PINNED, [pin], "Pinned by an analyst.")

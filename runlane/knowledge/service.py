@@ -80,7 +80,8 @@ async def add_source(session: Session, new: NewSource, audit: AuditContext) -> U
     """
     if len(new.uri.encode()) > MAX_URI_BYTES:
         raise Invalid(
-            f"The document's URL or path must have at most {MAX_URI_BYTES} bytes.", code="knowledge.uri"
+            f"The document's URL or path is too long. The limit is {MAX_URI_BYTES} bytes.",
+            code="knowledge.uri",
         )
     parameters = new.uri.partition("?")[2]
     if scrub_text(parameters) != parameters:

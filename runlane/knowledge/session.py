@@ -157,10 +157,10 @@ class Session:
     async def enqueue(
         self, kind: WorkKind[Any], payloads: Sequence[Payload], source_id: UUID | None = None
     ) -> list[UUID]:
-        """Enqueue one work item per payload, and return their IDs.
+        """Enqueue one work item per payload, and return the items' IDs.
 
-        The items are labeled with the file or URL that they process: `source_id` if given, and otherwise that
-        of the work item being handled.
+        Each item is labeled with the ID of the file or URL that it processes, `source_id`. If that is None,
+        the label is copied from the work item that is currently being handled.
         """
         if not payloads:
             return []

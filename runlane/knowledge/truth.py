@@ -177,7 +177,10 @@ async def commit_resolution(session: Session, payload: payloads.ResolvedSlot) ->
     artifact = await session.get_artifact(ArtifactType.RESOLUTION, payload.resolution_id)
     resolution = artifact.read(_Resolution)
     if resolution.slot_id != inputs.slot.id:
-        detail = f"Resolution {artifact.id} belongs to slot {resolution.slot_id}, not {inputs.slot.id}."
+        detail = (
+            f"Conflict resolution {artifact.id} was made for the fact with slot ID {resolution.slot_id}, "
+            f"not {inputs.slot.id}."
+        )
         raise Invalid(detail, code="knowledge.resolution")
     if resolution.input_hash == inputs.hash and inputs.is_conflict_of(payload.claim_ids):
         inputs = replace(inputs, hash="") if resolution.is_provisional else inputs
@@ -231,10 +234,10 @@ ON CONFLICT (workspace_id, subject) DO UPDATE SET title = excluded.title, needs_
 
 
 async def _propagate(session: Session, changed: Sequence[Slot]) -> None:
-    """Update the data that depends on these changed facts.
+    """Update the data that is derived from facts whose values have changed.
 
-    That is their staleness scores, their advisories' summaries and the list of vulnerable services. An update
-    of the wiki articles is queued.
+    This updates the facts' staleness scores, the summaries of their advisories and the list of vulnerable
+    services. It also queues an update of the wiki articles.
     """
     if subjects := sorted({slot.subject for slot in changed}):
         await update_staleness(session, [slot.id for slot in changed])

@@ -46,7 +46,10 @@ async def reconcile(session: Session, payload: payloads.WikiGrant) -> None:
             time the wiki is enabled, and revoked when it is disabled.
     """
     if parse_ref(payload.grant_id, "grant") != session.settings.wiki_grant_id:
-        detail = f"Wiki grant {payload.grant_id} is unknown or revoked. Enable the wiki to issue a new one."
+        detail = (
+            f"The permission to update the wiki (grant {payload.grant_id}) is unknown or was revoked. "
+            "Enable the wiki to issue a new one."
+        )
         raise Forbidden(detail, code="knowledge.grant")
     pending = select(1).where(session.owns(slots), slots.c.subject == subjects.c.subject, slots.c.is_pending)
     due = select(subjects.c.subject).where(

@@ -216,7 +216,10 @@ def _lookup(zone: ZoneData, name: dns.name.Name) -> RecordSets | None:
 
 
 def _owned_by(records: dns.rrset.RRset, name: dns.name.Name) -> dns.rrset.RRset:
-    """Copy records under the queried name, so that a wildcard answer does not show `*` as its name."""
+    """Return a copy of DNS records with their name replaced by `name`.
+
+    An answer from a wildcard record must show the name that was queried instead of `*`.
+    """
     return dns.rrset.from_rdata_list(name, records.ttl, list(records))
 
 

@@ -66,7 +66,10 @@ def parse_base(text: str) -> BaseNetwork:
     except ValueError as error:
         raise Invalid(f"The lab network {text!r} is invalid: {error}.", code="lab.base") from error
     if not network.subnet_of(_LOOPBACK) or network.prefixlen > _MAX_PREFIX_LENGTH:
-        detail = f"The lab network {text} must be inside {_LOOPBACK} and /{_MAX_PREFIX_LENGTH} or larger."
+        detail = (
+            f"The lab network {text} must be inside {_LOOPBACK}, with a prefix length of at most "
+            f"{_MAX_PREFIX_LENGTH}."
+        )
         raise Invalid(detail, code="lab.base")
     return BaseNetwork(str(network))
 

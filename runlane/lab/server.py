@@ -62,7 +62,7 @@ class Lab:
 
 
 def _check_port_free(address: str, port: int) -> None:
-    """Raise `OSError` if another program listens on this port, at this address or the wildcard address.
+    """Raise `OSError` if another program already listens on `port` at `address` or on all interfaces.
 
     Scans of the test network would report such a program as an unexpected service.
     """

@@ -39,7 +39,7 @@ class FeedItem:
 class FeedRange:
     """The sequence numbers `first` to `last` of the events or notifications that are still stored.
 
-    `newest` is the highest number ever assigned. It exceeds `last` if that entry has been deleted.
+    `newest` is the highest number ever assigned. It is greater than `last` if the newest entry was deleted.
     """
 
     first: int

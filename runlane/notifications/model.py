@@ -32,9 +32,9 @@ _MAX_TEXT_LENGTH: Final = 200
 
 @dataclass(frozen=True, slots=True)
 class EventFacts:
-    """The properties of an event that notification rules test.
+    """The properties of an event that are compared with notification rules.
 
-    `groups` are the groups that its target is in.
+    `groups` has the ids of the target groups that contain the event's scan target.
     """
 
     type: str
@@ -167,10 +167,10 @@ def get_cause(event: BusEvent) -> str | None:
 
 
 def count_within_row_limit(events: Sequence[BusEvent], sizes: Mapping[UUID, int], max_rows: int) -> int:
-    """Return how many of `events`, from the first on, create at most `max_rows` notifications in total.
+    """Return how many of the first `events` can be processed without exceeding `max_rows` notifications.
 
-    The first event is always included. `sizes` has the number of recipients per workspace. Events that are
-    added to an existing summary notification create no rows.
+    The first event is always included. `sizes` has the number of recipients per workspace. An event that is
+    added to an existing summary notification does not count toward the limit.
     """
     if len(events) * max(sizes.values(), default=0) <= max_rows:
         return len(events)

@@ -224,7 +224,10 @@ async def mark_notifications(
 
 
 async def choose_batch_size(conn: Connection, events: Sequence[BusEvent]) -> int:
-    """Return how many of `events`, from the first on, create at most `MAX_ROWS_PER_BATCH` notifications."""
+    """Return how many of the first `events` can be processed in one transaction.
+
+    Together they may create at most `MAX_ROWS_PER_BATCH` notifications.
+    """
     sizes = await count_recipients(conn, sorted({event.envelope.workspace_id for event in events}))
     return count_within_row_limit(events, sizes, MAX_ROWS_PER_BATCH)
 

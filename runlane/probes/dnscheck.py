@@ -1,4 +1,7 @@
-"""Security checks of one DNS name: a dangling CNAME and, for a zone's own name, an unrestricted transfer."""
+"""Security checks of one DNS name.
+
+They detect a CNAME that points to a nonexistent name, and a DNS zone that anyone may transfer (AXFR).
+"""
 
 import sys
 from typing import Final

@@ -165,8 +165,8 @@ class _ZoneScan:
     async def _report_copy(self, copy: ZoneTransfer) -> None:
         """Report the host names that a DNS zone transfer returned.
 
-        Names delegated to other servers are looked up separately. If the transfer is complete, so are
-        previously known names that it lacks.
+        Names that are delegated to other DNS servers are looked up individually. If the transfer is complete,
+        names that earlier scans found but that are missing from the transfer are also looked up.
         """
         delegations = copy.delegations()
         delegated = {name for name in (*copy.names, *self._known) if is_below_any(name, delegations)}
@@ -181,8 +181,8 @@ class _ZoneScan:
     async def _guess_names(self, words: Sequence[str]) -> list[str]:
         """Look up each word as a subdomain, and return the names that exist.
 
-        Names that resolve only through a wildcard DNS record are left out. One such name is added, so that
-        the host behind the wildcard is still scanned.
+        Names that resolve only through a wildcard DNS record are left out, except for one example. That
+        example is returned so that the host that the wildcard points to is still scanned.
         """
         await self._get_wildcard(self._zone)  # Sample first, because the guesses may use up the time.
         answers = await self._resolve(f"{word}.{self._zone}" for word in words)

@@ -124,9 +124,10 @@ class Egress:
 
 
 class Scope:
-    """The hosts that a web scan may follow redirects and links to, each fixed to one IP address.
+    """The hosts that a web scan may contact when it follows redirects and links.
 
-    The allowed hosts are the keys of `addresses` and, if a `domain` is given, the names in that domain.
+    They are the keys of `addresses` and, if `domain` is given, the names in that domain. Each host is
+    resolved at most once, and all requests to it go to that IP address.
     """
 
     def __init__(self, egress: Egress, addresses: Mapping[str, str], domain: str | None = None) -> None:

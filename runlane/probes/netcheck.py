@@ -139,7 +139,8 @@ class _ServiceChecker:
                 with await self._egress.connect(*self._endpoint) as sock:
                     if self._starttls and not await self._upgrade(sock):
                         raise ConnectionError(
-                            "The service accepted STARTTLS at first, but not on a later connection."
+                            "The TLS versions could not be checked, because the service accepted STARTTLS "
+                            "on the first connection but refused it on a later one."
                         )
                     legacy = await offer_version(sock, self._host, version)
                 if legacy is not None and legacy.version in OBSOLETE_VERSIONS.values():

@@ -196,7 +196,11 @@ class WebClient:
         if self._idle[url.origin] and self._loop.time() < self._deadline:
             await self._egress.pace()
         if self._loop.time() >= self._deadline:
-            raise NoHttpResponse(url, "The job reached its time limit.", JobReason.INCOMPLETE)
+            raise NoHttpResponse(
+                url,
+                "The request was not sent, because the scan job reached its time limit.",
+                JobReason.INCOMPLETE,
+            )
         if self._idle[url.origin]:
             try:
                 return await self._exchange(self._idle[url.origin].pop(), url, request, max_body)

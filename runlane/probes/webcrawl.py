@@ -1,7 +1,8 @@
-"""A breadth-first crawler for one origin, starting from its root, robots.txt and sitemap.xml.
+"""A breadth-first crawler for one website, starting from its root, robots.txt and sitemap.xml.
 
-Paths in robots.txt are treated as links. Forms are never submitted: the action of a GET form is requested
-without fields. Other actions, excluded paths and links that change state are only reported.
+Paths in robots.txt are treated as links. Forms are never submitted, but the URL of a GET form is requested
+without form data. Some URLs are reported without being requested: those of other forms, excluded paths and
+links that change state, such as a logout link.
 """
 
 import asyncio

@@ -155,10 +155,10 @@ WHERE s.workspace_id = e.workspace_id AND s.run_id = e.run_id
 
 
 async def apply_queued_runs(conn: Connection) -> int:
-    """Update the "latest run" in one chunk of target summaries, for the runs queued by `queue_runs`.
+    """Record the runs queued by `queue_runs` as the latest run of each target that they scanned.
 
-    Returns the number of targets in the chunk. The longest-waiting runs go first. Safe to retry after a
-    rollback. Index: `pending_summary_runs_due`.
+    One call updates the summaries of a limited number of targets, and returns that number. The runs that have
+    waited longest go first. Safe to retry after a rollback. Index: `pending_summary_runs_due`.
     """
     targets, finished, unfinished = [], [], []
     for workspace_id, run_id, target_ids in await conn.fetch(_CLAIM_RUNS, RUNS_PER_CHUNK, TARGETS_PER_RUN):

@@ -1,7 +1,9 @@
 """The Temporal SDK's metrics, copied into this process's Prometheus registry.
 
-The SDK's own exporter would need a second port, and its task queue labels would identify workspaces and
-change with every restart of a queue worker. Names and meanings are those of that exporter with unit suffixes.
+The SDK's own Prometheus exporter is not used, for two reasons. It needs a second port, and it labels metrics
+with full task queue names, which reveal workspace ids and change whenever a queue worker restarts.
+
+The metrics have the names and meanings that the SDK's exporter gives them when unit suffixes are enabled.
 Source: Temporal SDK metrics reference.
 """
 

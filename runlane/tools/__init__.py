@@ -150,7 +150,7 @@ TOOLS: Final[Mapping[str, Tool]] = MappingProxyType({tool.name: tool for tool in
 
 def _reject_record(raw: object) -> Record:
     raise MalformedRecord(
-        "The scan tool reported a record, but this tool is not supposed to produce any records."
+        "The scan tool returned a result record, but it is registered as a tool that returns no results."
     )
 
 

@@ -174,7 +174,11 @@ def _refuse_unsafe_text(text: str) -> None:
     if len(text) > MAX_NAME_LENGTH:
         raise _invalid("too_long", f"The target has {len(text)} characters; the limit is {MAX_NAME_LENGTH}.")
     if text.startswith("-"):
-        raise _invalid("option", "A target must not start with a hyphen, which tools read as an option.")
+        raise _invalid(
+            "option",
+            "A target must not start with a hyphen, because scan tools would read it as a command-line "
+            "option.",
+        )
     if _FORBIDDEN.search(text):
         raise _invalid("characters", "A target must not contain whitespace or control characters.")
     if _URL_SYNTAX.search(text):

@@ -20,7 +20,7 @@ class ProjectAssets(ProjectPayload):
 
 
 class ProjectTriggerMatched(ProjectPayload):
-    """Assets were added to a project, which matched a trigger that starts a scan automatically.
+    """The addition of assets to a project matched a trigger, a rule that starts a scan automatically.
 
     `definition_id` is the scan definition that has the trigger, and `cause` is the type of the matching
     event.

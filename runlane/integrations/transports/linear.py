@@ -179,7 +179,10 @@ class LinearTracker:
         variables = {"team": str(self._config.team_id), "type": state_type}
         states = (await self._execute(_STATES, variables, _States)).states.nodes
         if not states:
-            raise DeliveryRejected(f"The Linear team has no workflow state of type '{state_type}'. Add one.")
+            raise DeliveryRejected(
+                f"The Linear team has no workflow state of type '{state_type}'. Add such a state in the "
+                "team's settings in Linear."
+            )
         await self._execute(_MOVE, {"id": ticket.key, "state": states[0].id}, _Ignored)
 
     async def _execute(self, query: str, variables: Mapping[str, object], model: type[ModelT]) -> ModelT:

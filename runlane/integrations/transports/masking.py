@@ -15,7 +15,7 @@ _MIN_SECRET_LENGTH: Final = 8
 
 
 def mask_url(url: str) -> str:
-    """Mask everything after the host and port, except for the end of a long URL."""
+    """Mask the path and query of a URL. If they are long, their last few characters stay visible."""
     try:
         parts = urlsplit(url)
     except ValueError:

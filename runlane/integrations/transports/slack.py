@@ -74,7 +74,10 @@ def render(content: MessageText) -> dict[str, object]:
 
 
 def escape(text: str, limit: int) -> str:
-    """Escape Slack's control characters and truncate to `limit` without splitting an escape."""
+    """Escape `&`, `<` and `>` for Slack, and truncate the result to `limit` characters.
+
+    The text is never cut in the middle of an escape sequence such as `&amp;`.
+    """
     escaped = [_ESCAPES.get(character, character) for character in text]
     if sum(map(len, escaped)) <= limit:
         return "".join(escaped)

@@ -192,7 +192,7 @@ class GuardedBackend(httpcore2.AsyncNetworkBackend):
         with suppress(OSError, UnicodeError):
             if addresses := await self._resolve(host, port):
                 return addresses
-        raise httpcore2.ConnectError("The endpoint's host name could not be resolved.")
+        raise httpcore2.ConnectError(f"The endpoint's host name {host} could not be resolved. Check the URL.")
 
     async def _reject_platform_servers(self, host: str, port: int, addresses: Sequence[str]) -> None:
         """Raise `DeliveryRejected` if the address and port belong to one of Runlane's own servers.

@@ -228,7 +228,10 @@ async def _sync_ticket(tracker: Tracker, event_type: str, finding: TicketContent
 
 
 def format_code_block(lines: list[str]) -> str:
-    """Wrap lines in a Markdown code block that their content cannot close, to disable mentions and links."""
+    """Wrap untrusted lines in a Markdown code block, so that they cannot produce mentions or links.
+
+    The fence is longer than any run of backticks in the lines, so they cannot end the block early.
+    """
     longest = max((len(run) for line in lines for run in _BACKTICKS.findall(line)), default=0)
     fence = "`" * max(3, longest + 1)
     return "\n".join((f"{fence}text", *lines, fence))

@@ -146,8 +146,8 @@ class _NucleiReader:
     def conclude(self, result: ProcessResult) -> ToolOutcome:
         """Return the job's outcome after nuclei has exited.
 
-        The outcome lists the templates and URLs whose requests failed as inconclusive, so that their earlier
-        findings are not taken to be fixed.
+        Templates and URLs whose requests failed are listed in the outcome as inconclusive. This prevents
+        vulnerabilities that earlier scans found with them from being marked as fixed.
         """
         if "no templates provided" in result.stderr:
             return ToolOutcome(

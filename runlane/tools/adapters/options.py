@@ -188,7 +188,10 @@ class ToolOptions:
         return read_headers(self.values.get(name))
 
     def ports(self, name: str) -> list[int]:
-        """Return the sorted ports to scan: the requested or else the common ones, less excluded ports."""
+        """Return the sorted ports in the option `name`, or the default ports if the option is not set.
+
+        Ports that are excluded from scanning are left out.
+        """
         denied = parse_denied(self.deny).ports
         return [port for port in parse_ports(self.values.get(name)) if port not in denied]
 

@@ -163,7 +163,7 @@ class _DnsxReader:
             coverage={"zone": self._zone, "method": ["passive"]},
             records=tuple(found),
             reason=JobReason.INCOMPLETE if failed else None,
-            note=f"The DNS lookup of {failed} names failed." if failed else None,
+            note=f"The DNS lookup failed for {failed} names." if failed else None,
             rejected=self._rejected,
         )
 

@@ -85,7 +85,8 @@ class Limits(StrictModel):
     def _check_duration(cls, jobs: int, info: ValidationInfo) -> int:
         if math.ceil(jobs / info.data.get("parallelism", jobs)) * info.data.get("timeout_s", 0) > MAX_BATCH_S:
             raise ValueError(
-                f"A batch of jobs could take more than {MAX_BATCH_S} s; lower max_batch or timeout_s"
+                f"A batch of jobs could take longer than the limit of {MAX_BATCH_S} s; lower max_batch or "
+                "timeout_s, or raise parallelism"
             )
         return jobs
 
@@ -137,7 +138,9 @@ class Manifest(StrictModel):
         if not (_REGISTRY if rest else _IMAGE_PATH).fullmatch(first) or not all(
             map(_IMAGE_PATH.fullmatch, rest)
         ):
-            raise ValueError("Use a lower-case repository name without a tag or digest")
+            raise ValueError(
+                "Use a lower-case image repository name without a tag or digest, such as example/scanner"
+            )
         return image
 
     @field_validator("network", mode="before")
@@ -145,7 +148,8 @@ class Manifest(StrictModel):
     def _reject_host_network(cls, network: object) -> object:
         if network == "host":
             raise ValueError(
-                "Set network to 'targets'; host networking is refused because it exposes the worker's host"
+                "Network 'host' is not allowed, because the container could reach services on the worker's "
+                "machine; use 'targets' instead"
             )
         return network
 

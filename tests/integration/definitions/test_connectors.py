@@ -312,7 +312,7 @@ async def test_api_and_cli_manage_connectors(api: ApiHarness, pool: Pool, tmp_pa
     assert_problem(platform, 403, "key.scope")
     assert_problem(malformed, 422, "connector.invalid")
     problem = assert_problem(host_network, 422, "connector.invalid")
-    assert "host networking" in str(problem["fields"])
+    assert "Network 'host' is not allowed" in str(problem["fields"])
     assert unknown.status_code == 422
     assert await audited_actions(pool) == ["connector.add", "connector.disable", "connector.enable"]
 

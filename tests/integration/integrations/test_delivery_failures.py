@@ -196,7 +196,8 @@ async def test_tampered_secret_fails_the_attempt_without_sending(
     error = await pool.fetchval("SELECT error FROM deliveries")
     assert (
         error == "The integration's secrets cannot be read: "
-        "A stored secret failed its integrity check. Set the secret again."
+        "A stored secret cannot be decrypted, because it is corrupt or was tampered with. "
+        "Set the secret again."
     )
 
 

@@ -71,7 +71,7 @@ async def test_an_unreadable_range_or_empty_list_does_not_replace_claims(pipelin
     sources = await pipeline.add_all({name: bad for name, (_, bad) in versions.items()})
 
     assert {each.status for each in sources.values()} == {"failed"}
-    assert "names no subject" in str(sources.pop("list.json").reason)
+    assert "names no advisory ID" in str(sources.pop("list.json").reason)
     assert all(
         f"{CVE} lists affected versions of nginx that cannot be read" in str(each.reason)
         for each in sources.values()

@@ -88,7 +88,7 @@ async def test_invalid_patches_are_rejected_with_their_batch(pipeline: Pipeline)
         (pin | {"value": "awful"}, "'awful' is not an allowed value of 'severity'. Use one of none, low"),
         (pin | {"predicate": "affected"}, "no single product is named"),
         (pin | {"subject": "CVE-2099-9999"}, "not found"),
-        ({"action": "bind", "type": "subject", "name": CVE, "target": "DB-1"}, "refer to each other"),
+        ({"action": "bind", "type": "subject", "name": CVE, "target": "DB-1"}, "alias of itself"),
         ({"action": "bind", "type": "product", "name": "php", "target": "nginx"}, "must not define the name"),
         ({"action": "accept", "claim_id": str(uuid4())}, "not found"),
     ):

@@ -76,5 +76,5 @@ def test_invalid_base_prints_a_one_line_error() -> None:
 
     assert process.returncode == 1
     assert errors.decode().splitlines() == [
-        "The lab network 10.0.0.0/24 must be inside 127.0.0.0/8 and /26 or larger."
+        "The lab network 10.0.0.0/24 must be inside 127.0.0.0/8, with a prefix length of at most 26."
     ]

@@ -262,15 +262,21 @@ async def test_failing_backfilled_event_is_dead_lettered(
     assert [copy[b"id"].decode() for copy in await dead_letters(redis, workspace_id)] == [str(events[9].id)]
 
 
+UNSUPPORTED_EVENT_ERROR = (
+    b"The event stream entry is not a supported CloudEvent. It needs specversion 1.0, a time with a UTC "
+    b"offset and a JSON object as its data."
+)
+
+
 @pytest.mark.parametrize(
     ("change", "error"),
     [
         ({"type": "job.abolished"}, b"The event type is not in the catalog."),
         ({"workspaceid": None}, b"The event stream entry has no workspace id."),
         ({"workspaceid": "invalid"}, b"The event stream entry is malformed (ValueError)."),
-        ({"data": "[1]"}, b"The event stream entry is not a supported CloudEvent."),
+        ({"data": "[1]"}, UNSUPPORTED_EVENT_ERROR),
         ({"data": "{"}, b"The event stream entry is malformed (JSONDecodeError)."),
-        ({"time": "2026-11-30"}, b"The event stream entry is not a supported CloudEvent."),
+        ({"time": "2026-11-30"}, UNSUPPORTED_EVENT_ERROR),
         ({"sequence": None}, b"The event stream entry has no valid sequence number."),
     ],
 )

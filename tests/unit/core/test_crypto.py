@@ -45,7 +45,7 @@ def test_moved_or_modified_ciphertext_is_rejected(tamper: object, context: str) 
     ring = Keyring.from_passphrases([OLD])
     changed = tamper(ring.encrypt("hunter2!", "here"))  # type: ignore[operator]  # parametrized
 
-    with pytest.raises(Defect, match="failed its integrity check"):
+    with pytest.raises(Defect, match="is corrupt or was tampered with"):
         ring.decrypt(changed, context)
 
 

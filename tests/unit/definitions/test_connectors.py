@@ -129,7 +129,7 @@ def test_unknown_keys_such_as_privileges_are_rejected(key: str, value: object) -
 
 
 def test_host_networking_is_rejected_with_an_explanation() -> None:
-    assert "host networking is refused" in manifest_errors(network="host")["network"]
+    assert "Network 'host' is not allowed" in manifest_errors(network="host")["network"]
 
 
 @pytest.mark.parametrize(
