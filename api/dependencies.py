@@ -200,7 +200,10 @@ IdempotencyKey = Annotated[
 def idempotent_request(
     access: Access, route: str, key: str | None, body: BaseModel
 ) -> IdempotentRequest | None:
-    """Identify a request by its idempotency key and body hash. Return None if it has no key."""
+    """Build the record by which a repeated request is recognized: its idempotency key and body hash.
+
+    Returns None if the request has no idempotency key.
+    """
     if key is None:
         return None
     return IdempotentRequest(access.workspace_id, route, key, hash_body(body.model_dump(mode="json")))

@@ -30,7 +30,9 @@ def parse_if_match(if_match: str | None) -> int:
         Stale: `etag.stale`, if it is not a tag that this API issues.
     """
     if if_match is None:
-        raise PreconditionRequired("Send the resource's ETag in the If-Match header.")
+        raise PreconditionRequired(
+            "The If-Match header is missing. Fetch the resource and send its ETag in that header."
+        )
     tag = _TAG.match(if_match)
     if tag is None:
         raise Stale("If-Match is not a valid ETag. Fetch the resource and send its ETag, with the quotes.")

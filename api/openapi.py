@@ -130,7 +130,7 @@ def _reference_errors(operation: dict[str, Any]) -> None:
 def _describe_scopes(path: str, operation: dict[str, Any]) -> None:
     """Append the required API key scopes to an operation's description.
 
-    Swagger UI would not show them otherwise, because it lists scopes only for OAuth.
+    Swagger UI has its own display of scopes, but only for OAuth.
     """
     (requirement,) = operation["security"]
     # A handler with two paths declares only its workspace scope.

@@ -49,10 +49,11 @@ def emits(
     metadata: Extractor = lambda _body, _response: {},
     when: Callable[[BaseModel], bool] = lambda _response: True,
 ) -> Callable[[Callable[P, Awaitable[ResponseT]]], Callable[P, Awaitable[ResponseT]]]:
-    """Return a decorator that makes a route publish an event of type `leaf` when it succeeds.
+    """Return a decorator that makes a route publish an event when it succeeds.
 
-    `subject` builds the event's subject from the `id` in the response. `changes` and `metadata` each take the
-    request body and the response, and return the event's field of the same name. No event is published if
+    `leaf` is the event type, from `EVENT_CATALOG`. The other arguments are functions. `subject` converts the
+    response's `id` to the name of the resource that the event is about. `changes` and `metadata` take the
+    request body and the response, and return the event's fields of the same names. No event is published if
     `when(response)` is false.
 
     Raises:

@@ -72,7 +72,10 @@ class JoinRequest:
 
 @dataclass(frozen=True, slots=True)
 class AssignedQueue:
-    """A Temporal task queue that a scan worker may poll, and how many of its job batches may run at once."""
+    """A Temporal task queue that a scan worker may poll.
+
+    `slots` is the number of job batches from this queue that the worker may run at once.
+    """
 
     toolset: str
     task_queue: str
@@ -205,9 +208,9 @@ class TokenResponse:
 
 @dataclass(frozen=True, slots=True)
 class BulkResponse:
-    """The API's responses to several scan worker requests that were sent as one, in order.
+    """The API's response to a scan worker's bulk request, with one entry for each request in it, in order.
 
-    None means that the API did not handle that request, so the worker must send it again separately.
+    An entry is None if the API did not handle that request. The worker must then send it again separately.
     """
 
     responses: tuple[Mapping[str, object] | None, ...] = field(repr=False)

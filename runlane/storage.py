@@ -195,9 +195,9 @@ def parse_workspace_id(key: str) -> UUID | None:
 class Storage:
     """An S3 client for one kind of stored object, such as job results.
 
-    `bucket` is that kind's default bucket name, which `config.buckets` can map to another. If `config.prefix`
-    is set, `<prefix>/<bucket>/` is prepended to every key, invisibly to callers. Methods raise `Unavailable`
-    if the server is unreachable or rejects the request.
+    `bucket` is the default bucket name for these objects; `config.buckets` can override it. If
+    `config.prefix` is set, objects are stored under `<prefix>/<bucket>/`, but callers use keys without that
+    prefix. Methods raise `Unavailable` if the server is unreachable or rejects the request.
     """
 
     def __init__(

@@ -122,7 +122,7 @@ async def run_core(settings: Settings, stop: asyncio.Event) -> None:
 
 
 async def maintain_schedules(settings: Settings) -> None:
-    """Set up the Temporal schedules for maintenance, then keep repairing them and users' scan schedules.
+    """Create the Temporal schedules for maintenance, then periodically repair them and the scan schedules.
 
     This is a loop in the worker process instead of a scheduled workflow, so that it still runs if Temporal
     loses its schedules.

@@ -63,10 +63,11 @@ class Form:
     """A form that confirms a console action or collects its input.
 
     `text` tells the user what will happen. `submit` is called with the input as a validated instance of
-    `model`. It may return `Done`, a `View` or a `Response`; after any other result, `message` is shown.
+    `model`. If `submit` returns a `Done`, `View` or `Response`, the user sees that result. Otherwise the user
+    sees `message`.
 
-    If the session has expired, submitted values are kept in a URL while the user signs in. Fields whose names
-    start with `secret` are left out of that URL, so use this prefix for credentials.
+    Start the name of any field that holds a credential with `secret`. If the user's session has expired, the
+    values of all other fields are put in a URL, so that the form can be restored after sign-in.
     """
 
     text: str

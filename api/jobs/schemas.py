@@ -24,8 +24,8 @@ class PendingCheck(ResponseModel):
 class PendingExplanation(ResponseModel):
     """The reason why a job has not started.
 
-    `checks` has the result of checking each condition for starting it, and `reason` is the first that is not
-    met.
+    `checks` lists the conditions for starting the job and whether each is met. `reason` names the first unmet
+    condition.
     """
 
     reason: PendingReason

@@ -85,7 +85,10 @@ def _reject_browser(request: Request) -> None:
         Forbidden: `mcp.origin` if the request has an `Origin` header.
     """
     if "origin" in request.headers:
-        raise Forbidden("Browser requests are not allowed. Omit the Origin header.", code="mcp.origin")
+        raise Forbidden(
+            "The MCP endpoint rejects requests from browsers. Omit the Origin header.",
+            code="mcp.origin",
+        )
 
 
 async def _list_tools(_: ServerRequestContext[Any], __: PaginatedRequestParams | None) -> ListToolsResult:

@@ -101,9 +101,9 @@ async def trigger_schedule(
 async def list_schedule_firings(
     access: ReadRuns, schedule_id: ScheduleId, query: Paging
 ) -> PageOf[ScheduleFiring]:
-    """List the times a schedule was due, and the outcome: ran, skipped, buffered (delayed) or missed.
+    """List the times at which a schedule was due to start a run.
 
-    Sort by `due_at`.
+    Each entry has an outcome: ran, skipped, buffered (delayed) or missed. Sort by `due_at`.
     """
     page = await firings.list_firings(access.conn, access.workspace_id, schedule_id, query.page)
     return PageOf[ScheduleFiring].model_validate(page)

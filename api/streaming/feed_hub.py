@@ -42,8 +42,10 @@ class CloseReason(Enum):
 class FeedSubscriber:
     """One client's queue of live events or notifications.
 
-    The queue receives only items with a sequence number above `start`. `first` is the lowest sequence number
-    that was still in the database when the client subscribed, so earlier items cannot be replayed to it.
+    The queue receives only items with a sequence number above `start`.
+
+    `first` is the sequence number of the oldest item that was in the database when the client subscribed.
+    Older items cannot be replayed to the client.
     """
 
     feed_filter: FeedFilter

@@ -140,7 +140,7 @@ class ControlHub:
         """Open the stream that carries control messages to a scan worker, closing any earlier one.
 
         Raises:
-            Conflict: The worker has restarted since (`worker.stale_incarnation`).
+            Conflict: The worker has restarted since it sent this request (`worker.stale_incarnation`).
         """
         incarnation = worker.require_incarnation()
         async with self._pool.acquire() as conn:
@@ -201,9 +201,9 @@ class ControlHub:
     async def _confirm(self) -> None:
         """Record which scan workers are connected to this API process, and mark lost workers as offline.
 
-        A worker is lost if no API process has recorded it for `SILENT_S` seconds. After a database outage,
-        none is marked offline for that long, so that the other API processes have time to record their
-        workers again.
+        A worker is lost if no API process has reported it as connected for `SILENT_S` seconds. No process can
+        report during a database outage, so after an outage this method waits `SILENT_S` seconds before it
+        marks any worker as offline.
         """
         now = asyncio.get_running_loop().time()
         async with self._pool.acquire() as conn:

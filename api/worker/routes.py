@@ -63,7 +63,8 @@ log = structlog.get_logger(__name__)
 async def join(request: Request) -> Response:
     """Register a scan worker process that has just started.
 
-    A new host authenticates with an enrollment key, and a known host with its worker token.
+    A new worker authenticates with an API key that has the scope `worker:join`, and receives a token of its
+    own. After a restart, it authenticates with that token.
     """
     resources, caller = get_resources(request), request.state.caller
     if isinstance(caller, Principal):

@@ -100,7 +100,7 @@ class ApiClient(RestClient):
         if not matches:
             raise _not_found(path, text, Cause())
         if len(matches) > 1 or (text != "@last" and len(text) < _MIN_SUFFIX_LENGTH):
-            message = f"The ID suffix {text!r} is too short. It matches: {', '.join(matches[:5])}."
+            message = f"The ID suffix {text!r} is too short. Use one of these IDs: {', '.join(matches[:5])}."
             raise CommandError(message, ExitCode.USAGE)
         return matches[0]
 
@@ -169,7 +169,7 @@ def get_field(response: Mapping[str, object], name: str, expected: type[T]) -> T
             "T", _adapter(cast("Hashable", expected)).validate_python(response.get(name), strict=True)
         )
     except ValueError as error:
-        message = f"The API response has an invalid {name!r}. Check that the CLI and server versions match."
+        message = f"The API returned an invalid {name!r} field. Check that the CLI and server versions match."
         raise CommandError(message, ExitCode.UNEXPECTED) from error
 
 

@@ -134,10 +134,10 @@ async def open_platform(options: PlatformOptions, env: Mapping[str, str]) -> Asy
 
 @dataclass(frozen=True, slots=True)
 class _Seeded:
-    """What a local installation needs in order to start its processes, once its database is set up.
+    """The values from a local installation's database setup that are needed to start its processes.
 
-    `profile` has the API's URL and key. `last_join` lets the readiness check tell the new scan worker from
-    the previous one.
+    `profile` has the API's URL and key. `last_join` is the time at which a scan worker last registered. The
+    readiness check waits for a later registration, which must be that of the newly started worker.
     """
 
     profile: ClientProfile
@@ -273,7 +273,7 @@ class ApiProbe:
             except httpx2.TransportError as error:
                 raise Unavailable(f"Cannot reach the API: {error}") from error
         if not response.is_success:
-            raise Unavailable(f"{path} returned HTTP {response.status_code}.")
+            raise Unavailable(f"The API request GET {path} failed with HTTP {response.status_code}.")
         return as_object(response.json())
 
 

@@ -216,10 +216,9 @@ async def _allow(state_dir: Path, workspace_id: UUID, networks: Sequence[str]) -
 
 
 def _refused_addresses(report: Json) -> list[str]:
-    """Return candidates for the IP addresses that a run refused to scan because they are not allowed.
+    """Return every word of the error messages about IP addresses that a run was not allowed to scan.
 
-    The report names these addresses only in its error messages, so this returns every word of those messages.
-    The caller picks out the words that are addresses.
+    The run's report has no separate list of these addresses, so the caller must pick them out of the words.
     """
     return [
         word.rstrip(".")

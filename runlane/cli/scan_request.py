@@ -107,7 +107,7 @@ def _split_host(text: str) -> tuple[str, int | None]:
         raise ValueError("Remove the control characters and backslashes from the target")
     url = urlsplit(text if "://" in text else f"//{text}")
     if "@" in url.netloc:
-        raise _usage(f"Remove the user name and password before '@{url.hostname}'.")
+        raise _usage(f"Remove the user name and password from the target URL for {url.hostname!r}.")
     if url.port == 0:
         raise ValueError("Use a port from 1 to 65535")
     return url.hostname or "", url.port

@@ -272,13 +272,13 @@ async def nudge(conn: Connection, workflow_ids: Sequence[str]) -> int:
 
 
 async def nudge_nowait(conn: Connection, workflow_ids: Sequence[str]) -> int:
-    """Queue signals that tell workflows to reload their state, without waiting for locks on their rows.
+    """Queue signals that tell workflows to reload their state, without waiting for row locks.
 
     Use this instead of `nudge` if the transaction has locked jobs, because waiting could then deadlock.
     Returns the number of signals queued.
 
-    If another transaction has locked a workflow's row, a signal is queued even if one is already pending,
-    because the workflow may handle the pending one before this transaction commits.
+    Normally a workflow that has a signal pending gets no second one. If its database row is locked by another
+    transaction, it does get a second one, since it might handle the first before this transaction commits.
     """
     return int(await conn.fetchval(_NUDGE_NOWAIT, list(workflow_ids), _parse_run_ids(workflow_ids)))
 

@@ -109,7 +109,7 @@ async def open_connection(
 async def is_behind_pooler(conn: "Connection") -> bool:
     """Return whether the connection goes through a pooler such as PgBouncer.
 
-    A pooler is recognized by reporting a process id that is not the server process's own.
+    With a pooler, the process id reported when connecting differs from `pg_backend_pid()`.
     """
     # Without arguments, the statement is not prepared.
     return await conn.execute(f"SELECT WHERE pg_backend_pid() = {conn.get_server_pid():d}") == "SELECT 0"

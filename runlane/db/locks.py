@@ -23,11 +23,13 @@ def lane_consumer(lane: str) -> str:
 
 
 def run_dispatch(run_id: UUID) -> str:
-    """Return the name of the advisory lock that keeps two workflow executions from starting one run's jobs.
+    """Return the name of the advisory lock that lets only one workflow execution start a run's jobs.
 
-    Transactions that hand out the run's jobs hold it in shared mode. A new execution takes it exclusively
-    when it takes over the run, and so waits for those transactions to end. The run's row is not locked
-    instead, because that would block inserts of scan results, which have a foreign key to it.
+    Transactions that hand out the run's jobs hold the lock in shared mode. When a new workflow execution
+    takes over the run, it takes the lock exclusively, which waits for those transactions to end.
+
+    Locking the run's row would also work, but would block inserts of scan results, which have a foreign key
+    to that row.
     """
     return f"dispatch/{run_id}"
 

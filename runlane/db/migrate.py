@@ -117,7 +117,9 @@ async def get_revision(conn: Connection) -> str | None:
 
 
 async def require_current(conn: Connection) -> None:
-    """Check that the schema is at the newest known revision, or at an unknown and therefore newer one.
+    """Check that the database has all of this release's migrations.
+
+    An unknown schema revision is assumed to come from a newer release, and is accepted.
 
     Raises:
         Unavailable: `schema.behind` if migrations are missing.

@@ -51,8 +51,8 @@ async def fetch_page(
 ) -> Page[RowT]:
     """Fetch one page of a query's rows, using keyset pagination.
 
-    `orders` maps each allowed sort name to its columns. If the request names none, the first is used,
-    descending.
+    `orders` maps each allowed value of `request.sort` to the columns to sort by. The default is the first
+    entry of `orders`, in descending order.
 
     Raises:
         Invalid: `sort.unknown`, or `cursor.invalid` if the cursor does not belong to this order.
@@ -60,7 +60,7 @@ async def fetch_page(
     sort = request.sort or f"-{next(iter(orders))}"
     columns = orders.get(sort.removeprefix("-"))
     if columns is None:
-        detail = f"Sort by one of: {', '.join(orders)}. Prefix it with - for descending order."
+        detail = f"Sort by one of: {', '.join(orders)}. Prefix the name with '-' for descending order."
         raise Invalid(detail, code="sort.unknown", fields={"sort": detail})
     descending = sort.startswith("-")
     if request.after is not None:

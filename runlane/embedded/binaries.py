@@ -129,7 +129,7 @@ def inspect(server: str, path: Path, source: Source) -> Binary:
                 raise StackError(f"{path} is {binary}, but {_format(product.minimum)} or later is required.")
             return _with_postgres_tools(binary) if product is POSTGRES else binary
     expected = " or ".join(product.name for product in products)
-    raise StackError(f"{path} is not {expected}: it reports {output[:100]!r} as its version.")
+    raise StackError(f"{path} is not a {expected} executable. Its version output was {output[:100]!r}.")
 
 
 def postgres_bin(env: Mapping[str, str]) -> Path:
@@ -148,9 +148,10 @@ def temporal_cli() -> Path:
 
 
 def _with_postgres_tools(binary: Binary) -> Binary:
-    """Return the PostgreSQL executable with a path whose folder also contains tools such as `initdb`.
+    """Check that tools such as `initdb` are in the same folder as the PostgreSQL executable, and return it.
 
-    A symbolic link such as /usr/local/bin/postgres is resolved if necessary.
+    If the tools are only next to the target of a symbolic link, the returned executable has the resolved
+    path.
     """
     for path in (binary.path, binary.path.resolve()):
         if all(path.with_name(tool).is_file() for tool in _POSTGRES_TOOLS):

@@ -80,7 +80,9 @@ async def install(env: Mapping[str, str], report: Report) -> None:
         return
     installer, folder = find_installer(env), prefix(env)
     if installer is None:
-        raise StackError("Neither micromamba nor conda is on PATH.")
+        raise StackError(
+            "Neither micromamba nor conda is on PATH. Install one to get the servers from conda-forge."
+        )
     try:
         folder.parent.mkdir(parents=True, exist_ok=True)
         check_ownership(env)  # Another user may have created it in the meantime.
@@ -93,7 +95,8 @@ async def install(env: Mapping[str, str], report: Report) -> None:
                     await _create_environment(installer, env, lock, report)
     except TimeoutError as error:
         raise StackError(
-            f"Installing the servers from conda-forge did not finish within {INSTALL_TIMEOUT_S:g} s."
+            f"Installing the servers from conda-forge did not finish within {INSTALL_TIMEOUT_S:g} s. "
+            "Check the network connection and try again."
         ) from error
     except OSError as error:
         raise StackError(

@@ -86,8 +86,8 @@ class ForkServer:
     async def can_run(self, argv: Sequence[str], env: Mapping[str, str]) -> bool:
         """Return whether this fork server can start the command with this environment.
 
-        It can only start Python modules that it imports in advance. For those, this call waits until the
-        imports have finished.
+        The command must run one of the Python modules that the server preloads. If it does, this call waits
+        until preloading has finished.
         """
         if not any(tuple(argv[: len(_PYTHON) + 1]) == python_argv(module) for module in self._modules):
             return False
@@ -117,8 +117,8 @@ class ForkServer:
             # A process that fails before it answers is reported by its exit code, which is at most 1.
             if not reply or (pid := _INTEGER.unpack(reply)[0]) <= 1:
                 raise ChildProcessError(
-                    "The fork server, which starts Runlane's processes from a preloaded interpreter, could "
-                    "not start the process."
+                    "A Runlane process failed to start: it could not be forked from the preloaded Python "
+                    "interpreter, or it exited immediately."
                 )
             channel.setblocking(False)
             return ForkedProcess(pid, channel.dup())

@@ -72,7 +72,7 @@ class ObjectStore(EmbeddedServer):
         try:
             await asyncio.to_thread(self._list_buckets)
         except (MinioException, urllib3.exceptions.HTTPError, OSError) as error:
-            raise errors.Unavailable(f"s3: {error}") from error
+            raise errors.Unavailable(f"The S3 server is not ready: {error}") from error
 
     @contextmanager
     def _connect(self) -> Iterator[Minio]:

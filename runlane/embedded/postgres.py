@@ -142,7 +142,7 @@ class PostgresServer(EmbeddedServer):
             finally:
                 await connection.close()
         except DRIVER_ERRORS as error:
-            raise errors.Unavailable(f"postgres: {error}") from error
+            raise errors.Unavailable(f"PostgreSQL is not ready: {error}") from error
 
     async def _create_cluster(self) -> None:
         """Create the cluster under a temporary name and rename it, so that it is never half-initialized."""
@@ -192,7 +192,7 @@ def _run(argv: list[str], env: dict[str, str], user: int | None = None, cwd: Pat
             extra_groups=None if user is None else [],
         )
     except (OSError, subprocess.SubprocessError) as error:
-        raise StackError(f"{argv[0]}: {error}") from error
+        raise StackError(f"Cannot run {argv[0]}: {error}") from error
     if result.returncode != 0:
         command = f"{Path(argv[0]).name} … {Path(argv[-1]).name}"
         text = result.stdout.decode(errors="replace").strip()

@@ -34,10 +34,11 @@ class RunAs:
 
 
 def unprivileged_identity(program: Path, folder: Path) -> RunAs:
-    """Choose a non-root user as which to run `program` in `folder`.
+    """Choose the non-root user that will run `program` in `folder`.
 
-    If this process is not root, that is the current user. Otherwise it is `nobody`. If `nobody` cannot access
-    the program or the folder, the program runs in a user namespace in which root appears as `nobody`.
+    The current user is chosen unless it is root. Under root, the user `nobody` is chosen. If `nobody` cannot
+    access the program or the folder, the program instead runs in a user namespace in which root appears as
+    `nobody`.
 
     Raises:
         StackError: Running as root, and neither method works.

@@ -43,7 +43,9 @@ async def select_binaries(
         try:
             await conda.install(env, report)
         except StackError as error:
-            detail = f"{folder} was created with servers from conda-forge, which are no longer installed."
+            detail = (
+                f"The data in {folder} needs the servers from conda-forge, which are no longer installed."
+            )
             raise StackError(f"{detail} {error.detail}") from error
     if requested is not None and set(kept.values()) - {requested}:
         report(f"{folder} keeps the servers that created it. {SOURCE_VARIABLE} applies to new folders.")

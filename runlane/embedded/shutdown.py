@@ -39,7 +39,8 @@ async def down(state_dir: Path) -> list[str]:
             await _take_over(folder)
     except TimeoutError as error:
         raise StackError(
-            f"The process that supervises Runlane in {folder} did not exit within {timeout_s:g} s."
+            f"The process that supervises Runlane in {folder} did not exit within {timeout_s:g} s. "
+            "Stop it manually, then run `runlane down` again."
         ) from error
     return list(running)
 

@@ -70,7 +70,7 @@ class TemporalServer(EmbeddedServer):
                 await client.workflow_service.describe_namespace(request)
                 await client.count_workflows(f"{names.SA_RUN_STATUS} = 'none'")
         except (RPCError, RuntimeError, TimeoutError) as error:
-            raise errors.Unavailable(f"temporal: {error}") from error
+            raise errors.Unavailable(f"Temporal is not ready: {error}") from error
 
 
 def _is_listening(pid: int, port: int) -> bool:

@@ -50,6 +50,6 @@ class ValkeyServer(EmbeddedServer):
         try:
             await client.ping()
         except (redis.exceptions.RedisError, OSError) as error:
-            raise errors.Unavailable(f"valkey: {error}") from error
+            raise errors.Unavailable(f"The Valkey server is not ready: {error}") from error
         finally:
             await client.aclose()

@@ -55,7 +55,8 @@ class AffectedAsset:
 class _AssetOrigin:
     """An asset and the scan run that changed it, if any.
 
-    `hops` counts the runs that triggered one another to lead to that run. It is used to stop endless chains.
+    A run can trigger another run, which can trigger a third. `hops` counts the triggers in the chain that led
+    to this run, so that endless chains can be stopped.
     """
 
     asset_id: UUID
@@ -239,11 +240,12 @@ async def request_reevaluation(
 
 
 async def evaluate_next_chunk(conn: Connection) -> bool:
-    """Check the next chunk of assets against the rules of the project that has waited longest.
+    """Re-evaluate a batch of assets against one project's membership rules.
 
-    Returns False if no project needs to be checked.
+    Of the projects that are waiting for a re-evaluation, the one that has waited longest is chosen.
+    Concurrent callers get different projects. Returns False if no project is waiting.
 
-    Concurrent callers get different projects. Indexes: `projects_due`, and `assets` by workspace and id.
+    Indexes: `projects_due`, and `assets` by workspace and id.
     """
     project = await conn.fetchrow(NEXT_DUE)
     if project is None:
@@ -263,7 +265,7 @@ async def _sync_membership(
 ) -> None:
     """Add assets to projects or remove them as the projects' rules require, and emit events for the changes.
 
-    If a scan is configured to start when an asset joins the project, it is queued too.
+    This also queues any scans that are configured to start when an asset joins a project.
     """
     origins = {asset.asset_id: asset for asset in assets}
     changes = await conn.fetch(SYNC_MEMBERSHIP, workspace_id, list(origins), list(project_names))

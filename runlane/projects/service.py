@@ -124,7 +124,10 @@ async def update_project(
 async def delete_project(
     conn: Connection, workspace_id: UUID, project_id: UUID, audit: AuditContext
 ) -> ProjectWithRules:
-    """Delete a project and its triggered scans that have not started. Its assets and runs are kept."""
+    """Delete a project, but keep its assets and runs.
+
+    Scans that the project has triggered but that have not started yet are discarded.
+    """
     project = await _fetch_project(conn, workspace_id, project_id, lock=True)
     project = await _save_next_version(conn, project, deleted_at=query.clock_timestamp())
     deleted = await _load_details(conn, project)

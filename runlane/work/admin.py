@@ -132,7 +132,9 @@ async def retry_item(conn: Connection, workspace_id: UUID, item_id: UUID, audit:
     if await retry_items(conn, workspace_id, ItemSelector(ids=(item_id,)), audit):
         return
     status = await _get_status(conn, workspace_id, item_id)
-    raise Conflict(f"Only failed items can be retried, but {item_id} is {status}.", code="work.not_failed")
+    raise Conflict(
+        f"Work item {item_id} is {status}. Only failed items can be retried.", code="work.not_failed"
+    )
 
 
 async def retry_items(
@@ -169,10 +171,9 @@ async def _get_status(conn: Connection, workspace_id: UUID, item_id: UUID) -> Wo
 
 
 def _selector_args(workspace_id: UUID, selector: ItemSelector) -> tuple[object, ...]:
-    """Return the query arguments for selecting one chunk of work items to cancel or retry.
+    """Return the SQL arguments for the statements that cancel or retry the work items matching `selector`.
 
-    They are the workspace id, the selector's ids, status, kind, lane and source, and `CHUNK_SIZE`. An empty
-    selector raises `Invalid`, because it would match every work item.
+    Raises `Invalid` if the selector is empty, because it would match every work item.
     """
     if selector == ItemSelector():
         detail = "The filter is empty. Select work items by id, kind, lane or source."

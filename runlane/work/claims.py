@@ -1,16 +1,18 @@
 # ruff: noqa: S608  # SQL interpolates only constants; values are bound parameters.
 """Claiming of work items, and recovery of expired leases.
 
-Items are claimed by priority across all workspaces. Within a priority, the workspace with the fewest running
-items goes first, then the oldest item, so no workspace waits behind another's backlog. There is one queue per
-lane (class of items), priority and workspace. One statement visits the queues from the highest priority down
-until it has enough items. It reads only the head of each queue and skips rows that other workers have locked.
+Items are claimed in priority order across all workspaces. Within a priority, the workspace with the fewest
+running items goes first, so that no workspace waits behind another's backlog. Ties go to the oldest item.
+
+There is one queue per lane (class of items), priority and workspace. A single SQL statement reads the head of
+each queue, highest priority first, until it has enough items. It skips rows that other workers have locked.
 
 The same statement makes an item runnable again once its lease has been expired for longer than `GRACE`. A
-slow worker can still complete the item until it is claimed again. If `MAX_LOSSES` worker processes in a row
-let an item's lease expire, the item probably crashes them, so it is marked as failed (quarantined). An item
-that was claimed in advance may never have started, so its expiry counts only if
-`runlane.work.leases.record_start` was called.
+slow worker can still complete the item until it is claimed again.
+
+If an item's lease expires on `MAX_LOSSES` worker processes in a row, the item is probably crashing them, so
+it is marked as failed. For an item that was claimed in advance, an expiry counts only if the worker had
+recorded starting it (see `runlane.work.leases.record_start`).
 
 Source: work queue specification, "Lease-Based Claiming".
 """
@@ -219,11 +221,10 @@ async def claim_items(conn: Connection, request: WorkClaimRequest) -> list[Claim
 async def _recover_or_claim(
     conn: Connection, request: WorkClaimRequest, lane: str, max_recovered: int
 ) -> list[Record]:
-    """Either recover work items with expired leases or claim new ones: `extraction` or `general` ones.
+    """Recover work items whose leases have expired or, if there are none, claim new items for a worker.
 
-    If any leases have expired, up to `max_recovered` of those items are requeued or failed, and their rows
-    are returned. Otherwise, or if `max_recovered` is 0, items are leased to the worker and their rows are
-    returned.
+    Recovery requeues or fails up to `max_recovered` items; pass 0 to skip it. `lane` is the group of worker
+    slots to fill: `extraction` or `general`. Returns the rows of the recovered or claimed items.
     """
     limit = max(0, min(request.capacity[lane], MAX_CLAIM_SIZE))
     kinds, leases = list(request.leases), list(request.leases.values())

@@ -1,9 +1,12 @@
 # ruff: noqa: S608  # SQL interpolates only constants; values are bound parameters.
 """Completion of work items: marking them done, unblocking their dependents and enqueuing new items.
 
-The items and their dependents are locked in id order, and a later statement reads the dependents again. A
-transaction that enqueues a new dependent locks its dependencies first. It therefore either commits in time
-for that second read, or sees that the dependency is already done.
+A dependent that is being enqueued while its dependency completes must not be missed. Both transactions
+therefore lock the dependency's row. If the enqueue gets the lock first, the completion finds the new
+dependent, because it reads the dependents again after locking. If the completion gets the lock first, the
+enqueue sees that the dependency is done.
+
+Rows are locked in id order to avoid deadlocks.
 """
 
 from collections import Counter
@@ -179,9 +182,11 @@ def _chunk_reports(reports: Iterable[AttemptSuccess]) -> Iterator[list[AttemptSu
 
 
 def _rebase_follow_up(item: NewItem, offset: int, parent: ClaimRef) -> NewItem:
-    """Adjust a work item that a handler requested, so that it can be enqueued with other handlers' items.
+    """Prepare a work item that a handler requested for a batch that combines several handlers' requests.
 
-    Dependencies given as list indexes are shifted by `offset`, and `parent` is recorded as the item's origin.
+    The item may refer to its dependencies by their index in the handler's own list. `offset`, the position of
+    that list in the combined batch, is added to these indexes. `parent`, the item that the handler was
+    processing, is recorded as the new item's origin.
     """
     after = tuple(dep + offset if isinstance(dep, int) else dep for dep in item.after)
     return replace(item, after=after, provenance={"parent": str(parent.id), **item.provenance})

@@ -1,8 +1,9 @@
 # ruff: noqa: S608  # SQL interpolates only constants; values are bound parameters.
 """Atomic enqueuing of work items with their dependencies and idempotency keys.
 
-Enqueuing locks the dependencies before reading their status, and completion locks an item before reading its
-dependents. Whichever runs second sees the other, so no item waits for a dependency that is already done.
+A new item must not end up waiting for a dependency that completes while the item is being enqueued. To
+prevent this, the enqueuing and the completing transaction both lock the dependency's row before they read
+anything about it. The one that gets the lock second sees the changes of the first.
 
 Ids are generated in topological order, so locking by id always locks a dependency before its dependents.
 """
@@ -38,9 +39,9 @@ class EnqueuePlan:
     hashes: dict[int, bytes]  # Body hashes of the items that have a key.
 
     def resolve(self, dep: UUID | int, ids: Mapping[int, UUID]) -> UUID:
-        """Return the id of a work item's dependency.
+        """Return the id of the dependency `dep`, which is either an id or an index into the batch.
 
-        One given as an index into the batch is looked up in `ids`.
+        `ids` maps the batch's indexes to work item ids.
         """
         return ids[self.first_index[dep]] if isinstance(dep, int) else dep
 
@@ -53,7 +54,10 @@ def make_plan(items: Sequence[NewItem]) -> EnqueuePlan:
             `idempotency.body_mismatch` if two different items have the same idempotency key.
     """
     if len(items) > MAX_ITEMS:
-        raise Invalid(f"Enqueue at most {MAX_ITEMS} items at once, not {len(items)}.", code="work.too_many")
+        raise Invalid(
+            f"Cannot enqueue {len(items)} work items at once. Use batches of at most {MAX_ITEMS}.",
+            code="work.too_many",
+        )
     _raise_if_any(_item_errors(items), "work.item")
     _raise_if_any(_dependency_errors(items), "work.dependency")
     hashes = {index: _hash_item(items, index) for index, item in enumerate(items) if item.key is not None}
@@ -107,10 +111,11 @@ def _hash_item(items: Sequence[NewItem], index: int) -> bytes:
 
 
 def _dependency_identity(items: Sequence[NewItem], index: int, dep: UUID | int) -> str:
-    """Return a stable name for a work item's dependency, used to compare requests with one idempotency key.
+    """Return a string that identifies the dependency `dep` of the work item `items[index]`.
 
-    For an existing item this is its id. For an item in the same batch, which has no id yet, it is its
-    idempotency key or else its position relative to the item at `index`.
+    The string stays the same when a request is repeated, so it can be used to recognize duplicate requests. A
+    dependency that is already stored is identified by its id. One in the same batch has no id yet, so its
+    idempotency key is used. If it has no key either, its offset from `index` is used.
     """
     return f"#{items[dep].key or dep - index}" if isinstance(dep, int) else str(dep)
 
@@ -221,7 +226,10 @@ async def enqueue(conn: Connection, workspace_id: UUID, items: Sequence[NewItem]
 
 
 async def _find_existing(conn: Connection, workspace_id: UUID, plan: EnqueuePlan) -> dict[int, EnqueueResult]:
-    """Return the already stored work items that have the batch's idempotency keys, by index in the batch."""
+    """Find the items of a batch that were enqueued before, by looking up their idempotency keys.
+
+    The result maps each such item's index in the batch to the stored item.
+    """
     keys = [plan.items[index].key for index in plan.hashes]
     rows = {row["key"]: row for row in await conn.fetch(_FIND_BY_KEY, workspace_id, keys)}
     existing = {}

@@ -19,9 +19,9 @@ MAX_PREFETCH: Final = 256
 
 
 def eligible_lanes(lane: str) -> list[str]:
-    """Return the classes of work item (lanes) that may run in the worker slots reserved for `lane`.
+    """Return the lanes (classes of work item) whose items may use the worker capacity reserved for `lane`.
 
-    The slots of the `general` class accept items of every class.
+    Capacity in the `general` lane is open to all items. Any other lane's capacity is only for its own items.
     """
     return list(ClaimLane) if lane == ClaimLane.GENERAL else [lane]
 

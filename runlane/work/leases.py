@@ -99,7 +99,7 @@ async def renew_leases(conn: Connection, renewals: Sequence[LeaseRenewal]) -> se
 
 
 async def find_lost_claims(conn: Connection, refs: Sequence[ClaimRef]) -> set[ClaimRef]:
-    """Return those of `refs` whose worker no longer owns the work item, so its result would be rejected."""
+    """Return the leases in `refs` that their workers no longer hold, for example after a cancellation."""
     if not refs:
         return set()
     rows = await conn.fetch(_FIND_VALID_CLAIMS, *claim_arrays(refs))

@@ -224,7 +224,7 @@ def encode_provenance(value: Mapping[str, object]) -> str:
     """
     text = encode_json(sanitize_json(dict(value)))
     if (size := len(text.encode())) > MAX_PROVENANCE_BYTES:
-        detail = f"The provenance must be at most {MAX_PROVENANCE_BYTES} bytes, but is {size}."
+        detail = f"The work item's `provenance` field has {size} bytes; the limit is {MAX_PROVENANCE_BYTES}."
         raise Invalid(detail, code="work.provenance", fields={"provenance": detail})
     return text
 

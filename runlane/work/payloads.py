@@ -80,13 +80,19 @@ class ResolutionPatches(Payload):
 
 
 class OutboxEvents(Payload):
-    """A work item's payload that lists events about new documents, whose facts are checked for conflicts."""
+    """The payload of a work item that checks new knowledge base documents for conflicting statements.
+
+    `event_ids` identifies the events that announced those documents.
+    """
 
     event_ids: Refs
 
 
 class ClaimSet(Payload):
-    """A work item's payload that lists documents' conflicting statements (claims) about one fact."""
+    """A work item's payload that lists conflicting statements about one fact in the knowledge base.
+
+    `slot_id` identifies the fact, and `claim_ids` the statements.
+    """
 
     slot_id: Ref
     claim_ids: Refs
@@ -125,7 +131,8 @@ class ReprocessJob(Payload):
 class WikiGrant(Payload):
     """The payload of a work item that updates the knowledge base's wiki articles.
 
-    `grant_id` identifies the stored permission for the update, which is revoked if the wiki is disabled.
+    `grant_id` is the id that was generated when the wiki was enabled. The update is rejected if the wiki has
+    been disabled since then.
     """
 
     grant_id: Ref

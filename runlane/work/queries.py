@@ -247,9 +247,10 @@ async def _fetch_details(conn: Connection, workspace_id: UUID, item_id: UUID) ->
 async def _follow_edges(
     conn: Connection, workspace_id: UUID, item_id: UUID, from_column: str, to_column: str
 ) -> list[RelatedItemRow]:
-    """Return a work item's direct dependencies or dependents, as chosen by the two column arguments.
+    """Return a work item's direct dependencies or its direct dependents.
 
-    Indexes: the primary key of work_item_edges, work_item_edges_dependents.
+    In the table `work_item_edges`, `from_column` is the column that holds `item_id`, and `to_column` holds
+    the ids of the items to return. Indexes: that table's primary key, and `work_item_edges_dependents`.
     """
     edge, item = work_item_edges.c, work_items.c
     statement = (

@@ -14,9 +14,11 @@ MAX_DELAY: Final = timedelta(seconds=120)
 def retry_delay(failures: int, seed: str, min_delay: timedelta = timedelta(0)) -> timedelta:
     """Return the delay before retrying a work item that has failed `failures` times.
 
-    It is 10 s, doubling up to 120 s, minus up to 20% jitter, and at least `min_delay`, which is capped at
-    `MAX_REQUESTED_DELAY`. `seed` determines the jitter; include the item id to spread out items that failed
-    together.
+    The delay starts at 10 s and doubles with each failure, up to 120 s. Random jitter then shortens it by up
+    to 20%. Include the item's id in the random `seed`, so that items that failed together are retried at
+    different times.
+
+    The result is at least `min_delay`. A `min_delay` above `MAX_REQUESTED_DELAY` is reduced to that limit.
     """
     jitter = random.Random(seed).uniform(0.8, 1.0)  # noqa: S311  # Not used for security.
     return max(

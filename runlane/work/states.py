@@ -86,10 +86,11 @@ def allows_sql(verb: WorkVerb, alias: str = "work_items") -> str:
 
 
 def row_allows_sql(verb: WorkVerb) -> str:
-    """Return a SQL condition that the status of the work item aliased `w` allows the transition `verb`.
+    """Build a SQL condition that a work item's status allows the state transition `verb`, such as cancel.
 
-    Use this instead of `allows_sql` when the item is looked up by id. This form cannot use the status
-    indexes, which the planner might otherwise prefer, scanning the whole backlog.
+    The query must alias the item's table as `w`. Use this instead of `allows_sql` when looking up an item by
+    id. The condition is written so that PostgreSQL cannot use a status index for it, which could otherwise
+    make the lookup scan the whole backlog.
     """
     return f"coalesce({allows_sql(verb, 'w')}, false)"
 

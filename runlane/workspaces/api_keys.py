@@ -171,12 +171,18 @@ class Principal:
     def require_grantable(self, scopes: Collection[str]) -> None:
         """Raise `scope.not_grantable` if the caller tries to grant a permission that they do not have."""
         if missing := sorted(set(scopes).difference(self.grantable_scopes)):
-            detail = f"You cannot manage the scope {missing[0][:64]!r}, because you do not have it."
+            detail = (
+                f"You cannot manage API keys, members or groups with the scope {missing[0][:64]!r}, "
+                "because you do not have that scope yourself."
+            )
             raise Forbidden(detail, code="scope.not_grantable", fields={"scopes": detail})
 
 
 def check_scopes(scopes: Collection[str], resource: str) -> list[str]:
-    """Return the distinct permissions (scopes) in order, or raise `<resource>.unknown_scope`."""
+    """Validate a list of permissions (scopes), and return it sorted and without duplicates.
+
+    An unknown permission raises `Invalid` with the code `<resource>.unknown_scope`.
+    """
     if unknown := sorted(set(scopes) - {*Scope, ALL_SCOPES}):
         detail = f"Unknown scope {unknown[0]!r}. Use '*' or any of: {', '.join(Scope)}."
         raise Invalid(detail, code=f"{resource}.unknown_scope", fields={"scopes": unknown[0]})

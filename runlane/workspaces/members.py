@@ -214,7 +214,11 @@ async def get_member(conn: Connection, workspace_id: UUID, member_id: UUID) -> M
 
 
 async def find_member(conn: Connection, workspace_id: UUID, subject: str) -> MemberRow:
-    """Return a current member, or raise `member.not_found` or `member.subject`."""
+    """Return the member whose email address or user name is `subject`.
+
+    Raises `NotFound` (`member.not_found`) if there is none, and `Invalid` (`member.subject`) if `subject` is
+    malformed.
+    """
     statement = select(*_MEMBER_COLUMNS).filter_by(
         workspace_id=workspace_id, subject=_normalize_subject(subject), removed_at=None
     )
@@ -336,9 +340,11 @@ async def record_sign_in(conn: Connection, member: MemberRow, max_scopes: Collec
 async def bind_identity(conn: Connection, issuer: str, account: str, email: str) -> dict[str, MemberRow]:
     """Link a single sign-on account to the memberships and invitations of its verified email address.
 
-    Returns the linked memberships by workspace name. One that is already linked to another account of the
-    same identity provider (`issuer`) is left out, so that a later owner of the address does not inherit it.
-    Needs the `runlane_system` database role, because it spans workspaces.
+    Returns the linked memberships by workspace name. Needs the `runlane_system` database role, because the
+    query spans workspaces.
+
+    A membership is skipped if it is already linked to a different account at the same identity provider
+    (`issuer`). Someone who takes over an email address therefore does not get its previous owner's access.
 
     Raises:
         Invalid: The email address is malformed (`member.email`).
@@ -370,7 +376,10 @@ async def _keep_an_administrator(conn: Connection, workspace_id: UUID) -> AsyncI
     before = await query.fetch_optional(conn, first, MemberDetails)
     yield
     if before and not await query.fetch_optional(conn, first, MemberDetails):
-        detail = f"This would leave no administrator. First give another member '{Scope.WORKSPACE_ADMIN}'."
+        detail = (
+            "This change would leave the workspace without an administrator. First give another member the "
+            f"permission '{Scope.WORKSPACE_ADMIN}'."
+        )
         raise Conflict(detail, code="member.last_administrator")
 
 

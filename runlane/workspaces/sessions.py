@@ -74,9 +74,8 @@ async def create_link(
 ) -> str:
     """Return a URL under `base_url` that signs the member in once, within `lifetime`.
 
-    `max_scopes` caps the permissions that the link can give: the link and its session stop working if the
-    member gets any others. Without the cap, the link's creator could use it themselves to gain permissions
-    that the member is given later.
+    If the member gains a permission outside `max_scopes`, the link and any session started from it stop
+    working. This keeps the link's creator from signing in with it to obtain the member's new permissions.
     """
     token = await _issue_token(conn, sign_in_links, member, lifetime, pepper, max_scopes)
     return f"{base_url}{names.CONSOLE_PATH}/sign-in?token={token}"

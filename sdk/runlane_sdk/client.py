@@ -29,8 +29,8 @@ _UNSUCCESSFUL: Final = ("failed", "cancelled")
 class EnqueueOptions(TypedDict, total=False):
     """Optional settings of a work item to enqueue.
 
-    `after` lists the items that must be done first. `key` (an idempotency key), `source`, `priority` and
-    `delay` are described in `FollowUpOptions`.
+    `after` lists the items that must be done first, and `key` is an idempotency key. For `source`, `priority`
+    and `delay`, see `FollowUpOptions`.
     """
 
     after: Sequence["ItemHandle[Any] | FollowUp | UUID"]

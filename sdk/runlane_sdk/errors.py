@@ -84,7 +84,7 @@ class ApiError(Error):
 
 
 class WorkFailed(Error):
-    """An error for an awaited work item that has no result, as it or a dependency failed or was cancelled."""
+    """The awaited work item has no result, because it or one of its dependencies failed or was cancelled."""
 
     default_code = "work.failed"
 

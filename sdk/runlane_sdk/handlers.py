@@ -123,9 +123,10 @@ class HandlerContext(Generic[PayloadT_co]):
         return function.result.decode(await asyncio.wrap_future(self._link.request(request)))
 
     async def extend_lease(self, duration: timedelta) -> bool:
-        """Keep the lease for at least `duration` from now. Return whether the worker still holds it.
+        """Extend the work item's lease to at least `duration` from now. Return False if the lease is lost.
 
-        Leases are renewed automatically. Use this if the worker may be unresponsive for longer than a lease.
+        Handlers rarely need this, because the queue worker renews leases automatically. Call it if the worker
+        may be unable to renew the lease before it expires.
         """
         seconds = min(max(duration.total_seconds(), 0.0), MAX_EXTENSION_S)
         request = ExtendMessage(id=next(_REQUEST_IDS), duration_s=seconds)

@@ -118,11 +118,14 @@ class WorkKind(Generic[PayloadT_co]):
     def dump(self, payload: Payload) -> dict[str, Any]:
         """Convert a payload's explicitly set fields to JSON values.
 
-        Fields left at their default are omitted. Otherwise, after a default changed in the code, repeating a
-        request with the same idempotency key would be rejected as a different request.
+        Unset fields are omitted, so that the JSON stays the same if a field's default changes in the code.
+        The API would reject a repeated request that has the same idempotency key but different JSON.
         """
         if type(payload) is not self.payload:
-            detail = f"{self.name} takes a {self.payload.__name__}, not a {type(payload).__name__}."
+            detail = (
+                f"The payload for {self.name} must be a {self.payload.__name__}, "
+                f"not a {type(payload).__name__}."
+            )
             raise InvalidInput(detail, code="work.payload")
         return payload.model_dump(
             mode="json", by_alias=True, round_trip=True, include=payload.model_fields_set

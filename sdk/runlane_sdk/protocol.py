@@ -1,15 +1,17 @@
 """The protocol between a queue worker and its handler processes: JSON frames with a four-byte length prefix.
 
-The child first sends `ReadyMessage`, or `FailureMessage` if it cannot import its handlers. The worker then
-sends `{"run": [request, …]}`, `{"stop": item id}` and `{"reply": id, "value" or "error": …}`. The child runs
-a batch of requests one after another. For each it sends any number of `AttemptMessage`, followed by
-`SuccessMessage` or `FailureMessage`. A handler can write anything to the pipe, so the child's messages are
-strictly validated.
+The handler process first sends `ReadyMessage`, or `FailureMessage` if it cannot import its handlers. The
+worker then sends `{"run": [request, …]}`, `{"stop": item id}` and `{"reply": id, "value" or "error": …}`.
 
-Every request of a batch but the first needs a *ticket*: one byte from a pipe that both processes can read.
-The child takes the next ticket before it reports a result, and drops the rest of the batch if there is none.
-The worker withdraws (recalls) requests by taking their tickets itself. This needs no answer from the child,
-whose handler may be blocking it, and a request can never be both started and recalled.
+The handler process runs a batch of requests one after another. For each request it sends any number of
+`AttemptMessage`, followed by `SuccessMessage` or `FailureMessage`. A handler can write anything to the pipe,
+so the worker validates these messages strictly.
+
+The worker can take back (recall) requests that have not started, even while a handler is blocking. For this,
+it writes one byte, called a ticket, to a separate pipe for each request of a batch except the first. Before
+the handler process reports a result, it reads the ticket for the next request. If no ticket is left, it drops
+the rest of the batch. To recall requests, the worker reads their tickets itself. Only one process can read
+each byte, so a request is never both started and recalled.
 """
 
 import struct

@@ -222,8 +222,8 @@ def load_profile() -> ClientProfile:
     profile = read_profile(path)
     if profile is None:
         raise NotConfigured(
-            f"No API is configured in {path}. Set RUNLANE_API_URL and RUNLANE_API_KEY, or start Runlane "
-            "with `runlane up`.",
+            f"No API is configured: {path} is missing or malformed. Set RUNLANE_API_URL and "
+            "RUNLANE_API_KEY, or start Runlane with `runlane up`.",
         )
     return profile
 

@@ -125,7 +125,7 @@ def _payload_class(name: str, signature: inspect.Signature, hints: dict[str, Any
     fields: dict[str, Any] = {}
     for parameter in signature.parameters.values():
         if parameter.kind in (parameter.VAR_POSITIONAL, parameter.VAR_KEYWORD):
-            detail = f"Task {name} cannot take {parameter}. Use a list or dict parameter."
+            detail = f"Task {name} cannot have the parameter {parameter}. Use a list or dict instead."
             raise InvalidInput(detail, code="kind.handler")
         default = ... if parameter.default is parameter.empty else parameter.default
         # The prefix allows parameter names that pydantic reserves, such as `json` and `schema`.

@@ -95,7 +95,10 @@ def _import_file(client: ApiClient, path: Path, options: Query) -> Json:
             )
         time.sleep(delay_s := min(1.5 * delay_s, _MAX_POLL_S))
     if summary["unmerged_jobs"]:
-        message = f"{summary['unmerged_jobs']} jobs failed or were cancelled. Import the file again."
+        message = (
+            f"The import is incomplete: {summary['unmerged_jobs']} of its jobs failed or were cancelled. "
+            "Import the file again."
+        )
         raise CommandError(message, ExitCode.RUN_FAILED, hint=f"runlane job list --run {started['run_id']}")
     return {"file": str(path), **started, **summary}
 

@@ -270,7 +270,10 @@ def _secrets(file: Path | None) -> Json:
     try:
         found = json.loads(sys.stdin.read() if str(file) == "-" else file.read_text())
     except (OSError, ValueError) as error:
-        raise CommandError(f"Cannot read JSON from {file}.", ExitCode.USAGE) from error
+        raise CommandError(
+            f"Cannot read secrets from {file}. Check that it is readable and contains valid JSON.",
+            ExitCode.USAGE,
+        ) from error
     if not isinstance(found, dict):
         raise CommandError(
             f"{file} must contain a JSON object that maps the names of secrets to their values.",

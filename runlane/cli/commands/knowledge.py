@@ -111,7 +111,7 @@ def add(
 def add_sources(
     client: ApiClient, locations: Sequence[str], options: Mapping[str, str], timeout_s: float | None
 ) -> dict[str, Json]:
-    """Submit files, folders or URLs to the knowledge base, and return the API's result for each by name.
+    """Submit files, folders or URLs to the knowledge base. Return the API's results by file name or URL.
 
     If `timeout_s` is not None, this waits for processing to finish and returns the final results.
     """

@@ -104,7 +104,9 @@ async def _run(name: str) -> list[dict[str, object]]:
             ) from error
         except TimeoutError as error:
             raise CommandError(
-                f"Timed out waiting for maintenance task {name!r} to start.", ExitCode.TIMED_OUT
+                f"Timed out waiting for maintenance task {name!r} to start. It may still be running from an "
+                "earlier start; check with `runlane sweep list`.",
+                ExitCode.TIMED_OUT,
             ) from error
         except RPCError as error:
             if error.status is not RPCStatusCode.NOT_FOUND:

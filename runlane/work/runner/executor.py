@@ -79,11 +79,12 @@ MIN_CHECK_INTERVAL: Final = timedelta(milliseconds=50)  # Coalesces bursts of no
 class WorkerSlots:
     """The number of work items that a worker can run at once.
 
-    Of the `total` slots, `extraction` are reserved for items that extract facts from documents, which other
-    work would otherwise starve. Such items may also use the unreserved slots.
+    `total` is the number of slots, each of which runs one item. `extraction` is how many of them are reserved
+    for items that extract facts from documents, so that other work cannot starve those items. Extraction
+    items may also use the unreserved slots.
 
     Raises:
-        Invalid: No slot is left for other lanes (`work.slots`).
+        Invalid: `extraction` is negative or leaves no unreserved slot (`work.slots`).
     """
 
     total: int
@@ -91,15 +92,21 @@ class WorkerSlots:
 
     def __post_init__(self) -> None:
         if not 0 <= self.extraction < self.total:
-            detail = f"Cannot reserve {self.extraction} of {self.total} slots for extraction."
-            raise Invalid(f"{detail} Choose a number from 0 to {self.total - 1}.", code="work.slots")
+            detail = (
+                f"Cannot reserve {self.extraction} of the queue worker's {self.total} slots for extracting "
+                "facts from documents."
+            )
+            raise Invalid(
+                f"{detail} Set RUNLANE_WORK_EXTRACTION_SLOTS to a number from 0 to {self.total - 1}.",
+                code="work.slots",
+            )
 
     @classmethod
     def with_defaults(cls, total: int, extraction: int | None) -> "WorkerSlots":
         """Build the slot counts of a worker that runs `total` work items at once.
 
-        `extraction` of the slots are reserved for extracting facts from documents. If it is None,
-        `EXTRACTION_SLOTS` are reserved, or fewer if that would leave no slot for other work.
+        `extraction` is the number of slots to reserve for extracting facts from documents. It defaults to
+        `EXTRACTION_SLOTS`, reduced if necessary to leave one slot for other work.
         """
         return cls(total, min(EXTRACTION_SLOTS, total - 1) if extraction is None else extraction)
 
@@ -328,7 +335,7 @@ class WorkExecutor:
         self.notifier.notify()
 
     async def _run_slot(self, first: InFlightItem) -> None:
-        """Run the work item `first` in a handler process, followed by any waiting items that can join it."""
+        """Run the work item `first` in a handler process, then a batch of waiting items in that process."""
         processes, batch = self._processes[first.claimed.kind], deque([first])
         try:
             if self._is_draining or (child := await processes.acquire()) is None:
@@ -415,7 +422,8 @@ class WorkExecutor:
     ) -> AttemptReport | None:
         """Wait for a work item's handler to finish, and return the report to write to the database.
 
-        Returns None if the result needed its own transaction and has therefore already been written.
+        A successful result with side effects, such as database writes, is committed here instead. In that
+        case the return value is None.
         """
         if (message := await self._wait_for_handler(item, submission)) is None:
             exit_status = await child.kill()

@@ -59,11 +59,11 @@ class InFlightItem:
 
     @property
     def needs_start_record(self) -> bool:
-        """Whether the worker must record in the database that this work item is starting, before running it.
+        """Whether the worker must record this work item's start in the database before running it.
 
-        That record lets a worker crash be blamed on an item that was claimed in advance (prefetched), so that
-        an item that keeps crashing workers eventually fails. For speed, it is not written for a first
-        attempt.
+        An item that repeatedly crashes workers is eventually marked as failed. An item that was claimed in
+        advance may still be waiting when its worker crashes, so the crash counts against it only if its start
+        was recorded. To save a write, the start of a first attempt is not recorded.
         """
         return self.is_prefetched and self.claimed.attempt > 1
 
@@ -85,10 +85,11 @@ class InFlightItem:
         return self.log_fields | {"outcome": outcome, "seconds": round(self.seconds, 3)}
 
     def adopt_claim(self, claimed: ClaimedItem) -> bool:
-        """Switch a running work item to the new lease that this worker got after the old one expired.
+        """Let a running handler continue after its lease expired and this worker claimed the item again.
 
-        This lets the handler continue instead of starting over. Returns False if it cannot continue: it is
-        being stopped, its attempt has been recorded as failed, or another worker claimed the item in between.
+        `claimed` is the new claim, which replaces the expired one. Returns False, and changes nothing, if the
+        handler is being stopped, its attempt was recorded as failed, or another worker claimed the item in
+        between.
         """
         if self.is_stopped or claimed.attempt != self.claimed.attempt + 1:
             return False

@@ -55,7 +55,7 @@ class LeaseRenewer:
         self._wakeup.set()
 
     def renew_soon(self) -> None:
-        """Schedule a lease renewal within `PROGRESS_DELAY_S`, because it also stores progress and usage."""
+        """Renew the leases within `PROGRESS_DELAY_S`, in order to save the handlers' progress and usage."""
         loop = asyncio.get_running_loop()
         if loop.time() >= self._progress_due_at:
             self._progress_due_at = loop.time() + PROGRESS_DELAY_S
@@ -87,8 +87,9 @@ class LeaseRenewer:
     async def extend(self, item: InFlightItem, duration: timedelta) -> bool:
         """Extend one work item's lease, and return whether its handler should keep working.
 
-        Returns False only if the item's result is certain to be rejected. An unreachable database does not
-        count: a handler that stopped early because of it could have its unfinished work accepted as done.
+        Returns False only if the item's result is certain to be rejected. In particular, a database outage
+        alone does not make this False. Otherwise the handler might return early, and its incomplete result
+        would be accepted once the database is back.
         """
         try:
             async with self._lock:

@@ -120,9 +120,10 @@ class HandlerProcess(asyncio.SubprocessProtocol):
     ) -> "HandlerProcess":
         """Start a process for running work item handlers, and wait until it has imported them.
 
-        The process inherits no `RUNLANE_*` variable except `RUNLANE_CA_FILE`, because they contain addresses
-        and secrets. It does inherit `lock_fd`, the file lock that shows that this worker is alive, so that
-        other workers do not take over its items while a handler may still be running.
+        `RUNLANE_*` variables contain addresses and secrets, so the process inherits only `RUNLANE_CA_FILE`.
+
+        `lock_fd` is a file lock that tells other workers that this worker is alive. The process inherits the
+        lock, so that other workers do not consider this one dead while a handler is still running.
 
         Raises:
             Unavailable: The process cannot be created, fails, or is not ready in time (`work.child`).
@@ -281,8 +282,7 @@ class HandlerProcess(asyncio.SubprocessProtocol):
             self._started.set_result(message)
         elif isinstance(message, ReadyMessage) or not self._batch:
             raise ValueError(
-                f"A handler process sent a message of type '{message.type}' when the queue worker expected "
-                "none."
+                f"A handler process sent the queue worker an unexpected '{message.type}' message."
             )
         elif isinstance(message, SuccessMessage | FailureMessage):
             self._end_attempt(message)

@@ -17,8 +17,8 @@ set_handler: Final[Callable[[int, Callable[[int, FrameType | None], object]], ob
 def ignore_stop_signals() -> None:
     """Ignore shutdown signals in a process that runs work item handlers, so that it can finish its work.
 
-    Service managers send these signals to every process of a service, not only to the queue worker. This
-    installs a callback that does nothing, because subprocesses would inherit SIG_IGN.
+    Service managers send these signals to every process of a service, not only to the queue worker. A no-op
+    signal handler is used instead of SIG_IGN, which subprocesses would inherit.
     """
     for signum in _STOP_SIGNALS:
         set_handler(signum, _ignore_signal)
@@ -29,9 +29,10 @@ def _ignore_signal(_signal: int, _frame: FrameType | None) -> None:
 
 
 def restore_signals_in_forks() -> None:
-    """Restore default signal handling in forks, or `multiprocessing` could not terminate them.
+    """Make forked children use default signal handling, so that `multiprocessing` can terminate them.
 
-    Signals are blocked during the fork so that an early one is not lost.
+    Signals are blocked during the fork, so that one that arrives before the defaults are restored is not
+    lost.
     """
     forking = threading.local()
 

@@ -95,7 +95,11 @@ async def test_explicit_path_takes_precedence(machine: Machine, server: str) -> 
         ("postgres", {"postgres": "postgres (PostgreSQL) 15.14 (Debian)"}, "15.14, but 18 or later"),
         ("postgres", {}, "no `postgres` executable"),
         ("valkey", {"redis-server": "Redis server v=6.2.6 sha=0"}, "Redis 6.2.6, but 7 or later"),
-        ("valkey", {"valkey-server": "hello"}, "not Valkey or Redis: it reports 'hello'"),
+        (
+            "valkey",
+            {"valkey-server": "hello"},
+            "not a Valkey or Redis executable. Its version output was 'hello'",
+        ),
         ("s3", {"weed": "version 30GB 3.97 linux amd64"}, "3.97, but 4.18 or later"),
         ("temporal", {"temporal": "temporal version 1.4.1 (Server 1.28.0, UI 2.39.0)"}, "1.31 or later"),
     ],
@@ -239,7 +243,7 @@ async def test_state_from_conda_forge_never_falls_back(machine: Machine) -> None
     assert "keeps the servers that created it" in machine.messages[-1]
     shutil.rmtree(machine.root / "cache")
     shutil.rmtree(machine.root / "bin")
-    with pytest.raises(StackError, match="created with servers from conda-forge"):
+    with pytest.raises(StackError, match="needs the servers from conda-forge"):
         await machine.start("s3")
 
 

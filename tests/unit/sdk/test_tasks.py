@@ -108,7 +108,7 @@ def test_examples_in_the_guide_run(runlane_queue: InlineQueue) -> None:
 def test_unusable_functions_are_rejected() -> None:
     functions: list[Any] = [lambda *args: None, lambda **kwargs: None, lambda: (yield)]
     for function in functions:
-        with pytest.raises(InvalidInput, match=r"cannot take|not yield"):
+        with pytest.raises(InvalidInput, match=r"cannot have the parameter|not yield"):
             task(name="a")(function)
     functions = [lambda: None, lambda a, b: None, 7]
     for function in functions:
