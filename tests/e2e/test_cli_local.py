@@ -18,7 +18,8 @@ from tests.e2e.commands import (
     stop_command,
     wait_for_output,
 )
-from tests.support.servers.nginx import free_port, run_nginx, write_files
+from tests.support.ports import free_port
+from tests.support.servers.nginx import run_nginx, write_files
 
 pytestmark = [pytest.mark.e2e, pytest.mark.slow]
 

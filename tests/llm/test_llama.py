@@ -20,7 +20,7 @@ from runlane.settings import Settings
 from tests.support.factories import insert_workspace
 from tests.support.knowledge.advisories import CORPUS, CVE, LAB_ADVISORIES, corpus_expectations, read_files
 from tests.support.knowledge.pipeline import Pipeline
-from tests.support.servers.nginx import free_port
+from tests.support.ports import free_port
 from tests.support.waiting import until
 from tests.support.work.work_runner_harness import drain_queue
 

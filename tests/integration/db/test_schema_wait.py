@@ -19,7 +19,8 @@ from runlane.db.migrate import SCHEMA_BEHIND_CODE, _config, head, revisions, upg
 from runlane.embedded.supervisor import Stack
 from runlane.settings import Settings
 from tests.support.databases import Database
-from tests.support.scanner.worker_harness import free_port, serve_api
+from tests.support.ports import free_port
+from tests.support.scanner.worker_harness import serve_api
 from tests.support.tcp_proxy import forward
 
 pytestmark = [pytest.mark.integration, pytest.mark.slow]

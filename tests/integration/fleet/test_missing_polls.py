@@ -23,12 +23,12 @@ from runlane.registry.runs.explain import explain_run
 from runlane.scanner import poller
 from runlane.scanner.worker import run_scan_worker
 from runlane.settings import Settings
+from tests.support.ports import free_port
 from tests.support.registry.dispatched_run import RunShape, dispatched_run
 from tests.support.registry.sweep_harness import SweepHarness, open_sweep_harness
 from tests.support.scanner.gateway_host import RawGatewayClient, raw_host
 from tests.support.scanner.worker_harness import (
     WorkerHarness,
-    free_port,
     open_worker_harness,
     run_core_services,
     serve_gateway,

@@ -9,7 +9,7 @@ import pytest
 from lanes.tasks.outage_monitor import run_outage_monitor
 from runlane.db.connection import Pool
 from runlane.settings import Settings
-from tests.support.scanner.worker_harness import free_port
+from tests.support.ports import free_port
 from tests.support.waiting import until
 
 pytestmark = pytest.mark.integration

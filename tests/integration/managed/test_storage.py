@@ -15,7 +15,8 @@ from runlane.core import names
 from runlane.core.errors import Unavailable
 from runlane.settings import Settings
 from runlane.storage import Storage
-from tests.support.servers.nginx import free_port, run_nginx, write_files
+from tests.support.ports import free_port
+from tests.support.servers.nginx import run_nginx, write_files
 
 pytestmark = pytest.mark.integration
 

@@ -23,10 +23,11 @@ from runlane.storage import Storage
 from runlane_sdk.errors import ApiError
 from runlane_sdk.rest import RestClient
 from tests.support.paths import ROOT
+from tests.support.ports import free_port
 from tests.support.scanner.gateway_host import raw_host
 from tests.support.scanner.worker_harness import open_worker_harness, run_core_services
 from tests.support.servers.daemons import require_program, run_daemon
-from tests.support.servers.nginx import free_port, run_nginx
+from tests.support.servers.nginx import run_nginx
 from tests.support.servers.pgbouncer import run_pgbouncer
 from tests.support.servers.tls import LOOPBACK, Authority, Identity, grpc_front, http_front
 from tests.support.waiting import WAIT_S

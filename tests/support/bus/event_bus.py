@@ -2,7 +2,6 @@
 
 import asyncio
 import signal
-import socket
 import subprocess
 from collections.abc import AsyncIterator, Iterator, Sequence
 from contextlib import asynccontextmanager, contextmanager
@@ -31,6 +30,7 @@ from runlane.embedded import binaries
 from runlane.events import EVENT_CATALOG, Envelope, envelope
 from runlane.events.payloads import scanning
 from runlane.settings import Settings
+from tests.support.ports import free_port
 from tests.support.waiting import until
 
 CAP = 100_000
@@ -57,8 +57,7 @@ def quick_lanes(
 @contextmanager
 def cluster(folder: Path) -> Iterator[str]:
     """Start a Redis server in cluster mode and yield its URL, without waiting until it is ready."""
-    with socket.create_server(("127.0.0.1", 0)) as one, socket.create_server(("127.0.0.1", 0)) as two:
-        port, bus_port = one.getsockname()[1], two.getsockname()[1]
+    port, bus_port = free_port(), free_port()
     argv = [str(binaries.valkey_server()), "--port", str(port), "--bind", "127.0.0.1", "--dir", str(folder)]
     argv += ["--cluster-enabled", "yes", "--cluster-port", str(bus_port), "--save", ""]
     with subprocess.Popen(argv, stdout=subprocess.DEVNULL, start_new_session=True) as server:

@@ -2,7 +2,6 @@
 
 import asyncio
 import shutil
-import socket
 from collections.abc import AsyncIterator
 from contextlib import asynccontextmanager
 from pathlib import Path
@@ -10,6 +9,7 @@ from pathlib import Path
 from redis.exceptions import RedisError
 
 from runlane.bus import stream
+from tests.support.ports import free_port
 from tests.support.waiting import until
 
 EMBEDDED = "embedded"
@@ -21,8 +21,7 @@ class RedisServer:
     """An unsupervised server. Once killed, it stays down until it is restarted at the same URL."""
 
     def __init__(self, program: str, folder: Path, *options: str) -> None:
-        with socket.create_server(("127.0.0.1", 0)) as probe:
-            port = probe.getsockname()[1]
+        port = free_port()
         self.url = f"redis://127.0.0.1:{port}"
         self._argv = [program, "--port", str(port), "--bind", "127.0.0.1", "--dir", str(folder)]
         self._argv += ["--save", "", *options]

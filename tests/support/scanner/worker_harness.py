@@ -25,6 +25,7 @@ from runlane.worker import run_core, run_results
 from runlane.workspaces.api_keys import NewKey, Scope, create_key
 from tests.support.api_harness import open_app, served
 from tests.support.factories import insert_workspace
+from tests.support.ports import free_port
 from tests.support.waiting import WAIT_S, until
 
 
@@ -34,13 +35,6 @@ async def is_true(value: Awaitable[object]) -> bool:
 
 async def is_false(value: Awaitable[object]) -> bool:
     return not await value
-
-
-def free_port() -> int:
-    with socket.socket() as probe:
-        probe.bind(("127.0.0.1", 0))
-        port: int = probe.getsockname()[1]
-        return port
 
 
 @asynccontextmanager

@@ -2,7 +2,6 @@
 
 import os
 import shutil
-import socket
 import subprocess
 import time
 from collections.abc import Iterator, Mapping
@@ -74,12 +73,6 @@ def run_nginx(folder: Path, http_block: str) -> Iterator[Nginx]:
         yield nginx
     finally:
         nginx.stop()
-
-
-def free_port(address: str = "127.0.0.1") -> int:
-    with socket.socket(socket.AF_INET6 if ":" in address else socket.AF_INET) as sock:
-        sock.bind((address, 0))
-        return int(sock.getsockname()[1])
 
 
 def write_files(folder: Path, files: Mapping[str, str | bytes]) -> None:

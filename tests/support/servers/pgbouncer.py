@@ -8,8 +8,9 @@ from dataclasses import dataclass
 from pathlib import Path
 from urllib.parse import urlsplit
 
+from tests.support.ports import free_port
 from tests.support.servers.daemons import require_program, run_daemon
-from tests.support.servers.nginx import free_port, write_files
+from tests.support.servers.nginx import write_files
 from tests.support.servers.tls import LOOPBACK, Identity
 
 _CONFIG = """

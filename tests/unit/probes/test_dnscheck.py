@@ -7,9 +7,9 @@ import pytest
 
 from runlane.probes import dnscheck, dnsprobe
 from runlane.tools.outcomes import JobReason
+from tests.support.ports import free_port
 from tests.support.scanner.probe_servers import run_job
 from tests.support.servers.daemons import run_nsd
-from tests.support.servers.nginx import free_port
 
 ZONES = {
     "closed.test": """

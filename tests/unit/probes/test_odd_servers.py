@@ -12,8 +12,9 @@ import pytest
 
 from runlane.probes import web, webcheck, webcrawl, webprobe
 from runlane.probes.job import EgressDenied, ProbeResult, RunJob
+from tests.support.ports import free_port
 from tests.support.scanner.probe_servers import Reply, Request, page, run_job, serve_http, server_context
-from tests.support.servers.nginx import Nginx, free_port, run_nginx, write_files
+from tests.support.servers.nginx import Nginx, run_nginx, write_files
 
 FILES = {"index.html": "<title>Home</title>", ".env": "KEY=secret\n", ".git/HEAD": "a1" * 20 + "\n"}
 PROBES = (webprobe.run_job, webcrawl.run_job, webcheck.run_job)

@@ -17,6 +17,7 @@ from runlane.probes.egress import Egress
 from runlane.probes.job import BadInput, EgressDenied
 from runlane.probes.resolver import DnsLookupError
 from runlane.tools.portlists import DEFAULT_PORTS, MalformedPorts, format_ports, parse_ports
+from tests.support.ports import free_port
 from tests.support.scanner.probe_servers import (
     page,
     run_job,
@@ -35,12 +36,6 @@ async def greeting(text: bytes, host: str = "127.0.0.1") -> AsyncIterator[int]:
 
     async with serve_tcp(greet, host=host) as port:
         yield port
-
-
-def free_port() -> int:
-    with socket.socket() as sock:
-        sock.bind(("127.0.0.1", 0))
-        return int(sock.getsockname()[1])
 
 
 @pytest.mark.parametrize(

@@ -11,7 +11,7 @@ import pytest
 
 from runlane.core.errors import Unavailable
 from runlane.telemetry import health, metrics, server
-from tests.support.scanner.worker_harness import free_port
+from tests.support.ports import free_port
 from tests.support.waiting import until
 
 

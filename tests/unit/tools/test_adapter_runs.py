@@ -22,11 +22,11 @@ from runlane.scanner.programs import ProgramHost
 from runlane.tools import TOOLS
 from runlane.tools.adapters import ADAPTERS
 from runlane.tools.outcomes import JobReason
+from tests.support.ports import free_port
 from tests.support.scanner.fake_projectdiscovery import install
 from tests.support.scanner.probe_servers import LOOPBACK, Reply, page, serve_dns, serve_http
 from tests.support.scanner.program_batches import create_batch, run
 from tests.support.servers.daemons import require_program, run_nsd
-from tests.support.servers.nginx import free_port
 
 pytestmark = pytest.mark.slow
 
