@@ -7,6 +7,7 @@ from collections.abc import AsyncIterator, Iterator, Mapping
 from contextlib import aclosing
 from functools import cache
 from pathlib import Path
+from typing import Any
 from uuid import UUID
 
 import asyncpg
@@ -124,6 +125,20 @@ def _fixed_build_id() -> Iterator[None]:
     """Temporal's default build id is a hash of all loaded modules, which takes seconds to compute."""
     with pytest.MonkeyPatch.context() as patch:
         patch.setattr("temporalio.worker._worker._default_build_id", "test")
+        yield
+
+
+@pytest.fixture(scope="session", autouse=True)
+def _uncached_loggers() -> Iterator[None]:
+    """A cached logger would keep one test's configuration, and `capture_logs` would miss its later lines."""
+    configure = structlog.configure
+
+    def configure_uncached(**options: Any) -> None:
+        configure(**options)
+        configure(cache_logger_on_first_use=False)
+
+    with pytest.MonkeyPatch.context() as patch:
+        patch.setattr(structlog, "configure", configure_uncached)
         yield
 
 

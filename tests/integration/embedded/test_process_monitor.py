@@ -9,7 +9,6 @@ from dataclasses import replace
 from pathlib import Path
 
 import pytest
-import structlog
 from structlog.testing import capture_logs
 
 from runlane.core import errors
@@ -91,9 +90,8 @@ async def test_a_stopped_process_stays_stopped_and_is_forgotten(
 
 @pytest.mark.parametrize("is_detached", [False, True])
 async def test_a_process_that_ignores_the_stop_signal_is_killed_after_its_grace_period(
-    state: StackState, tmp_path: Path, is_detached: bool, monkeypatch: pytest.MonkeyPatch
+    state: StackState, tmp_path: Path, is_detached: bool
 ) -> None:
-    monkeypatch.setattr("runlane.embedded.processes.log", structlog.get_logger())  # It may be cached.
     log_path = tmp_path / "stubborn.log"
 
     async def ready() -> None:
