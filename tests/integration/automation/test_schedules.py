@@ -99,7 +99,8 @@ async def test_temporal_fires_at_the_listed_times_except_in_a_skipped_hour(
 async def test_firings_are_recorded_once_under_their_scheduled_time(
     schedule_harness: ScheduleHarness,
 ) -> None:
-    schedule = await schedule_harness.create(cron="0 * * * *", overlap="buffer_one", jitter_s=600)
+    # An hourly schedule could really fire during the test.
+    schedule = await schedule_harness.create(cron="0 4-6 1 1 *", overlap="buffer_one", jitter_s=600)
     await schedule_harness.relay()
     handle = schedule_harness.client.get_schedule_handle(names.schedule_id(UUID(schedule)))
     since, until_then = datetime(2026, 1, 1, 3, 30, tzinfo=UTC), datetime(2026, 1, 1, 6, 30, tzinfo=UTC)

@@ -193,13 +193,6 @@ async def test_events_written_during_a_redis_outage_are_published_afterwards(
 async def test_relay_creates_upcoming_partitions(
     pool: Pool, redis: Redis, settings: Settings, database: Database
 ) -> None:
-    async def partitions() -> int:
-        count: int = await pool.fetchval(
-            "SELECT count(*) FROM pg_inherits WHERE inhparent = 'outbox_batches'::regclass"
-        )
-        return count
-
-    before = await partitions()
     owner = await asyncpg.connect(database.owner)
     last = await owner.fetchval(
         "SELECT max(inhrelid::regclass::text) FROM pg_inherits"
@@ -208,11 +201,9 @@ async def test_relay_creates_upcoming_partitions(
     await owner.execute(f"DROP TABLE {last}")
     await owner.close()
 
-    async def are_back() -> bool:
-        return await partitions() == before
-
+    is_back = "SELECT EXISTS (SELECT FROM pg_inherits WHERE inhrelid = to_regclass($1))"
     async with running(relay(settings)):
-        await until(are_back)
+        await until(lambda: pool.fetchval(is_back, last))
 
 
 async def test_outbox_rejects_an_unknown_event_type(pool: Pool, workspace_id: UUID) -> None:
