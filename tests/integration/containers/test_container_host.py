@@ -1,6 +1,7 @@
 """Image checks, engine outages and orphan removal on a container host."""
 
 import asyncio
+import time
 from dataclasses import replace
 from pathlib import Path
 
@@ -140,12 +141,17 @@ async def test_container_is_removed_after_engine_outage(
 
 
 class LateEngine(ContainerEngine):
-    """An engine whose create call times out but takes effect after the first removal attempt."""
+    """An engine whose create call times out but takes effect after the first removal attempt.
+
+    Later removals wait for `may_remove`, because creating a container can take longer than their delay.
+    """
 
     create_task: asyncio.Task[None] | None = None
 
     async def create(self, name: str, spec: ContainerSpec) -> None:
-        self.removal_attempted = asyncio.Event()
+        self.removal_attempted, self.may_remove = asyncio.Event(), asyncio.Event()
+        self.timed_out_at = time.monotonic()
+        self.removal_delays: list[float] = []
         self.create_task = asyncio.create_task(self._make(name, spec))
         raise Unavailable("The container engine is unreachable: Read timed out")
 
@@ -154,6 +160,9 @@ class LateEngine(ContainerEngine):
         await super().create(name, spec)
 
     async def remove(self, name: str) -> None:
+        self.removal_delays.append(time.monotonic() - self.timed_out_at)
+        if len(self.removal_delays) > 1:
+            await self.may_remove.wait()
         await super().remove(name)
         self.removal_attempted.set()
 
@@ -169,9 +178,11 @@ async def test_container_created_after_timeout_is_removed(
     assert engine.create_task is not None
     await engine.create_task
     was_created = bool(host.containers_now())
+    engine.may_remove.set()
     await until(lambda: not host.containers_now())
 
     assert (result.outcome, was_created) == (Outcome.REJECTED, True)
+    assert engine.removal_delays[-1] >= container_host.LATE_REMOVAL_DELAY_S
     engine.close()
 
 

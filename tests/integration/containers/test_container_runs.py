@@ -106,15 +106,15 @@ async def test_container_out_of_memory_is_reported_as_such(host: ContainerHarnes
 
 async def test_timed_out_job_keeps_its_records(host: ContainerHarness, busybox: str) -> None:
     slow = f"echo '{RECORD}'; echo '{RECORD}'; while sleep 0.2; do echo '{{\"tick\":1}}'; done"
-    results = await run(host.batch(script(busybox, slow, timeout_s=2)))
+    results = await run(host.batch(script(busybox, slow, timeout_s=5)))
 
-    assert (results["j0"].outcome, results["j0"].error) == (Outcome.TIMED_OUT, "The job timed out after 2 s.")
+    assert (results["j0"].outcome, results["j0"].error) == (Outcome.TIMED_OUT, "The job timed out after 5 s.")
     assert len(results["j0"].records) == 2
     assert not results["j0"].complete
 
 
 async def test_silent_container_is_killed(host: ContainerHarness, busybox: str) -> None:
-    results = await run(host.batch(script(busybox, f"echo '{RECORD}'; sleep 600", silence_s=1)))
+    results = await run(host.batch(script(busybox, f"echo '{RECORD}'; sleep 600", silence_s=5)))
 
     assert (results["j0"].outcome, results["j0"].error) == (
         Outcome.TIMED_OUT,

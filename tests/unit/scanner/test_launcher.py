@@ -173,7 +173,7 @@ async def test_timeout_sends_sigterm(launcher: Launcher) -> None:
 async def test_a_child_that_ignores_sigterm_is_killed_after_the_grace(launcher: Launcher) -> None:
     # The shell needs time to set its trap on a busy machine.
     _, info, _ = await run(
-        launcher, program("sh", "-c", "trap '' TERM; while :; do sleep 1; done", timeout_s=1)
+        launcher, program("sh", "-c", "trap '' TERM; while :; do sleep 1; done", timeout_s=4)
     )
 
     assert info == ExitInfo(-signal.SIGKILL, wall_exceeded=True)
