@@ -74,7 +74,9 @@ async def test_dead_letter_operations_are_scoped_to_the_workspace(
     assert purged.json() == {"count": 2}
     assert {item["status"] for item in left} == {"redrive_requested"}
     assert_problem(await caller.http.post("/v1/dead-letters/purge", json={}), 422, "filter.empty")
-    actions = await pool.fetch("SELECT data ->> 'action' AS action FROM outbox WHERE data ? 'action'")
+    actions = await pool.fetch(
+        "SELECT data ->> 'action' AS action FROM outbox WHERE data ? 'action' ORDER BY id"
+    )
     assert [row["action"] for row in actions] == ["dead_letters.redrive", "dead_letters.purge"]
 
 

@@ -82,7 +82,9 @@ async def test_rules_are_replaced_by_name_and_deletion_restores_the_default(
     assert removed.status_code == 200
     assert await names() == [("default", True), ("ours", False)]
     assert_problem(await caller.http.delete(f"{ROOT}/rules/{own['id']}"), 404, "notification_rule.not_found")
-    audited = await pool.fetch("SELECT data ->> 'action' AS action FROM outbox WHERE data ? 'action'")
+    audited = await pool.fetch(
+        "SELECT data ->> 'action' AS action FROM outbox WHERE data ? 'action' ORDER BY id"
+    )
     assert [row["action"] for row in audited] == ["notification.rule.save"] * 3 + ["notification.rule.remove"]
 
 

@@ -48,7 +48,9 @@ async def test_limit_changes_are_audited_once_and_listed_with_usage(caller: Call
         ("probe", 3, 9)
     ]
     assert (await caller.http.get("/v1/job-limits")).json()["items"] == []
-    actions = await pool.fetch("SELECT data ->> 'action' AS action FROM outbox WHERE data ? 'action'")
+    actions = await pool.fetch(
+        "SELECT data ->> 'action' AS action FROM outbox WHERE data ? 'action' ORDER BY id"
+    )
     assert [row["action"] for row in actions] == ["limit.set", "limit.set", "limit.remove"]
 
 

@@ -151,7 +151,7 @@ async def test_workspace_updated_is_emitted_only_for_real_changes(pool: Pool, wo
             await allow_networks(conn, workspace_id, ["10.0.0.0/8"])
 
     rows = await pool.fetch(
-        "SELECT data -> 'changes' AS changes FROM outbox WHERE type = 'workspace.updated'"
+        "SELECT data -> 'changes' AS changes FROM outbox WHERE type = 'workspace.updated' ORDER BY id"
     )
     assert [row["changes"] for row in rows] == [["allow_shared", "max_open_runs"], ["allowed_networks"]]
 

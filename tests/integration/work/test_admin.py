@@ -106,7 +106,9 @@ async def test_cancel_is_audited_with_secrets_masked(queue: QueueHarness, pool: 
     assert [entry["subject"] for entry in entries] == [f"work_item/{one}", f"workspace/{queue.workspace_id}"]
     assert [entry["data"]["value"] for entry in entries] == ["render_doc", "2 items"]
     assert {entry["attributes"]["actorid"] for entry in entries} == {"key/1"}
-    events = await pool.fetch("SELECT data::text, attributes FROM outbox WHERE type = 'work_item.cancelled'")
+    events = await pool.fetch(
+        "SELECT data::text, attributes FROM outbox WHERE type = 'work_item.cancelled' ORDER BY id"
+    )
     assert [row["attributes"].get("cause") for row in events] == [None, "bulk", "bulk"]
     assert "hunter2" not in " ".join(row["data"] for row in events)
     assert await queue.status(first, second) == ["cancelled", "cancelled"]
