@@ -20,6 +20,10 @@ _HINTS: Final = (
     *("secret", "token", "pass", "pw", "cred", "cert", "auth", "bearer", "cookie", "key", "psk", "jwt"),
     *("otp", "session", "basic ", "sig=", "signature=", "code=", "identified", "login("),
 )
+_HINT: Final = re.compile("|".join(map(re.escape, _HINTS)))
+_MAX_HINT_SEARCH_LENGTH: Final = 40
+"""Up to this length, one search for `_HINT` is faster than a substring test for each hint."""
+
 _MAX_NAME_LENGTH: Final = 128
 _NAME: Final = re.compile(r"[A-Za-z][A-Za-z0-9_.-]*+")
 _ASSIGNMENT: Final = re.compile(
@@ -86,7 +90,9 @@ _MENTIONED: Final[dict[NameKind, ValuePredicate]] = {
 def has_name_hint(text: str) -> bool:
     """Cheaply check whether a text could contain the name of a credential, such as `password`."""
     lowered = text.lower()
-    for hint in _HINTS:  # A loop is several times faster than `any` or a pattern.
+    if len(lowered) <= _MAX_HINT_SEARCH_LENGTH and not _HINT.search(lowered):
+        return False
+    for hint in _HINTS:  # A loop is several times faster than `any`.
         if hint in lowered and hint in lowered.replace("certificate", "").replace("authority", ""):
             return True
     return False

@@ -48,8 +48,8 @@ _HASH_DEPTH: Final = 2
 
 _HOST: Final = r"(?>[a-z0-9-]{1,63}+\.){1,8}+[a-z]{2,24}+"
 _is_plain: Final = re.compile(
-    rf"[A-Z]?+[a-z0-9._]{{0,19}}+|[0-9:.TZ+-]{{1,39}}+|{UUID_PATTERN}|(?!sk-){_HOST}"
-    rf"|https?://(?!.*(?:hook|/bot)){_HOST}(?>/[a-z0-9.]{{0,15}}+){{1,8}}+"
+    rf"[A-Z]?+[a-z0-9._]{{0,19}}+|[0-9:.TZ+-]{{1,39}}+|{UUID_PATTERN}"
+    rf"|https?://(?!.*hook)(?!.*/bot){_HOST}(?>/[a-z0-9.]{{0,15}}+){{1,8}}+|(?!sk-){_HOST}"
 ).fullmatch
 """A fast path for the commonest values: words, numbers, addresses, timestamps, UUIDs, hosts and URLs."""
 
@@ -69,8 +69,6 @@ _LISTS: Final = (list, tuple)
 _SETS: Final = (set, frozenset)
 _BUILT_IN_CONTAINERS: Final = (dict, *_LISTS, *_SETS)
 """These are tested first because `isinstance(value, Mapping)` is slow."""
-
-Container = Mapping[object, object] | list[object] | tuple[object, ...] | set[object] | frozenset[object]
 
 Scrubbed = bool | int | float | str | list["Scrubbed"] | dict[str, "Scrubbed"] | None
 
@@ -197,48 +195,33 @@ def is_credential_name(key: str) -> bool:
 class _Scrubber:
     """The state of one recursive redaction."""
 
-    __slots__ = ("_parents", "_path", "dropped", "masked")
+    __slots__ = ("_parents", "dropped", "masked")
 
     def __init__(self) -> None:
         self.dropped: list[str] = []
         self.masked = 0
-        self._parents: list[int] = []
-        self._path: list[str] = []
+        # The ids of the enclosing containers, outermost first, and the name of the field that holds each.
+        self._parents: dict[int, str | None] = {}
 
-    def visit(self, value: object, hash_depth: int) -> Scrubbed:
-        """Return a redacted copy of a value.
+    def visit(self, value: object, hash_depth: int, field: str | None = None) -> Scrubbed:
+        """Return a redacted copy of a value. `field` is its name if it belongs to a mapping.
 
         `hash_depth` is positive inside a field whose name says that it holds a hash. Hexadecimal strings are
         not masked there. It decreases by one with each nested mapping.
         """
-        if isinstance(value, _BUILT_IN_CONTAINERS):
-            return self._container(value, hash_depth)
-        if isinstance(value, str):
-            return self._text(value if type(value) is str else str(value), hash_depth > 0)
-        if value is None or isinstance(value, _INTEGERS):
-            return value
-        if isinstance(value, Mapping):
-            return self._container(value, hash_depth)
-        if isinstance(value, float):
-            return value if isfinite(value) else None
-        if isinstance(value, bytes | bytearray | memoryview):
-            return f"[{len(value)} bytes]"
-        if isinstance(value, UUID | datetime | date | Decimal | Enum):
-            return self._text(str(value), hash_depth > 0)
-        return type(value).__name__
-
-    def _text(self, text: str, is_hash: bool) -> str:
-        scrubbed = _scrub_string(text, is_hash)
-        if scrubbed != text:
-            self.masked += 1
-        return scrubbed
-
-    def _container(self, value: Container, hash_depth: int) -> Scrubbed:
-        if id(value) in self._parents:
+        if not isinstance(value, _BUILT_IN_CONTAINERS):
+            if isinstance(value, str):
+                return self._text(value if type(value) is str else str(value), hash_depth > 0)
+            if value is None or isinstance(value, _INTEGERS):
+                return value
+            if not isinstance(value, Mapping):
+                return self._convert(value, hash_depth > 0)
+        parents, identity = self._parents, id(value)
+        if identity in parents:
             return "[cycle]"
-        if len(self._parents) >= MAX_DEPTH:
+        if len(parents) >= MAX_DEPTH:
             return "[max depth]"
-        self._parents.append(id(value))
+        parents[identity] = field
         if type(value) is dict:
             result = self._mapping(value, hash_depth - 1)
         elif isinstance(value, _LISTS):
@@ -247,24 +230,39 @@ class _Scrubber:
             result = self._items(sorted(value, key=str), hash_depth)
         else:
             result = self._mapping(value, hash_depth - 1)
-        self._parents.pop()
+        del parents[identity]
         return result
 
+    def _convert(self, value: object, is_hash: bool) -> Scrubbed:
+        """Convert a float, or a value of a type that JSON lacks."""
+        if isinstance(value, float):
+            return value if isfinite(value) else None
+        if isinstance(value, bytes | bytearray | memoryview):
+            return f"[{len(value)} bytes]"
+        if isinstance(value, UUID | datetime | date | Decimal | Enum):
+            return self._text(str(value), is_hash)
+        return type(value).__name__
+
+    def _text(self, text: str, is_hash: bool) -> str:
+        scrubbed = _scrub_string(text, is_hash)
+        if scrubbed != text:
+            self.masked += 1
+        return scrubbed
+
     def _items(self, items: list[object] | tuple[object, ...], hash_depth: int) -> Scrubbed:
-        is_hash = hash_depth > 0
-        result = [
-            (item if _is_plain(item) else self._text(item, is_hash))
-            if type(item) is str
-            else self.visit(item, hash_depth)
-            for item in items
-        ]
+        result: list[Scrubbed] = []
+        for item in items:  # A comprehension is slower for short lists on Python 3.11.
+            if type(item) is str:
+                result.append(item if _is_plain(item) else self._text(item, hash_depth > 0))
+            else:
+                result.append(self.visit(item, hash_depth))
         if len(result) == 2 and type(result[0]) is str and _names_secret(result[0], result[1]):
             self.masked += 1
             return [result[0], MASK]
-        for item in result:
-            if type(item) is not str:
+        for scrubbed in result:
+            if type(scrubbed) is not str:
                 break
-            if item[:1] == "-":
+            if scrubbed and scrubbed[0] == "-":
                 return self._arguments(result)
         return result
 
@@ -283,7 +281,8 @@ class _Scrubber:
             text = name if isinstance(name, str) else str(self.visit(name, 0))
             key = _key_cache.get(text) or _lookup_key(text)
             if key.is_dropped and not (key.is_count and isinstance(value, int | float)):
-                self.dropped.append(".".join([*self._path, key.name]))
+                path = [field for field in self._parents.values() if field is not None]
+                self.dropped.append(".".join([*path, key.name]))
                 continue
             depth = _HASH_DEPTH if key.is_hash else hash_depth
             if type(value) is str:
@@ -292,12 +291,8 @@ class _Scrubber:
                     result[key.name] = MASK
                 else:
                     result[key.name] = self._text(value, depth > 0)
-            elif value is None or isinstance(value, _INTEGERS):
-                result[key.name] = value
             else:
-                self._path.append(key.name)
-                result[key.name] = self.visit(value, depth)
-                self._path.pop()
+                result[key.name] = self.visit(value, depth, key.name)
         if len(result) == 2 and ("value" in result or "Value" in result):
             self._mask_named_value(result)
         return result
@@ -347,6 +342,8 @@ def _classify_key(name: str) -> _Key:
 
 
 def _scrub_string(value: str, is_hash: bool) -> str:
+    if is_hash and not _rule.is_strict and is_hexadecimal(value):
+        return value
     if _is_short_words(value) and not (
         "AKIA" in value or "hook" in value or "/bot" in value or has_name_hint(value)
     ):
@@ -359,8 +356,6 @@ def _scrub_string(value: str, is_hash: bool) -> str:
         return MASK
     size = len(value)
     if size < MIN_SCAN_LENGTH:
-        return value
-    if is_hash and is_hexadecimal(value) and not _rule.is_strict:
         return value
     masked = _mask_value(value if size <= MAX_SCAN_LENGTH else value[:MAX_SCAN_LENGTH])
     if masked != value:

@@ -29,7 +29,9 @@ _HAS_TOKEN: Final = re.compile(
 )
 """Equivalent to `TOKEN.search`, but faster because it does not backtrack."""
 
-UUID_PATTERN: Final = r"[0-9a-f]{8}(?:-[0-9a-f]{4}){3}-[0-9a-f]{12}"
+UUID_PATTERN: Final = r"[0-9a-f]{8}-[0-9a-f]{4}-[0-9a-f]{4}-[0-9a-f]{4}-[0-9a-f]{12}"
+"""Written out because a repeated group is slower to match."""
+
 _RUNLANE_ID: Final = re.compile(
     r"(?:(?:asset|job|run|service|step|target|url|vulnerability|worker|workspace)/)?"
     rf"{UUID_PATTERN}(?:/[a-z0-9_-]{{1,32}}){{0,2}}"
