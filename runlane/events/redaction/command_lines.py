@@ -15,6 +15,15 @@ _ATTACHED_VALUE: Final = re.compile(r"[^\s\"'\\]+")
 _CONTEXT_LENGTH: Final = 200
 """How far before a flag to search for the name of its program."""
 
+_NET_SNMP: Final = re.compile(
+    r"\bsnmp(?:(?:bulk)?(?:get|walk)|getnext|set|table|trap|inform|delta|df|netstat|ping|ps|status|test|top"
+    r"|usm|vacm)(?![\w-])(?!.*[;|&][a-z]*\s)"
+)
+"""A Net-SNMP client, unless another command follows it, as in `snmpget … | grep -c x`.
+
+The daemons are excluded because their `-c` names a configuration file.
+"""
+
 _PASSWORD_FLAGS: Final = {
     "-p": re.compile(r"\b(?:sshpass|mongo[a-z]{0,7}|(?:docker|podman|az|oc)\W{1,4}login)\b"),
     "-P": re.compile(r"\b(?:sqlcmd|bcp|ipmitool|mosquitto_[ps]ub|(?:un)?zip)\b"),
@@ -22,11 +31,20 @@ _PASSWORD_FLAGS: Final = {
     "-w": re.compile(r"\bldap(?:search|add|modify|delete|whoami)\b"),
     "-b": re.compile(r"\bcurl\b"),  # cookies
     "-k": re.compile(r"\bopenssl\b"),
+    "-c": _NET_SNMP,  # community
+    "-A": _NET_SNMP,  # authentication passphrase
+    "-X": _NET_SNMP,  # privacy passphrase
 }
 """Short flags whose next argument is a credential, and the programs for which that is so."""
 
-_ATTACHING_PROGRAMS: Final = re.compile(r"\b(?:mysql[a-z]*|mariadb|sshpass|7z|(?:un)?rar)\b")
-"""Programs that take a password as `-pVALUE`."""
+_ATTACHED_PASSWORD_FLAGS: Final = {
+    "-p": re.compile(r"\b(?:mysql[a-z]*|mariadb|sshpass|7z|(?:un)?rar)\b"),
+    **dict.fromkeys(("-c", "-A", "-X"), _NET_SNMP),
+}
+"""Short flags that take a credential without a space, as in `-pVALUE`, and the programs that allow it."""
+
+_CREDENTIAL_FLAG: Final = re.compile(r"(?:secret[-_]?id|password[-_]?hash)\Z", re.IGNORECASE)
+"""Flags that take a credential although their last word suggests metadata, as in `--secret-name`."""
 
 _USER_FLAGS: Final = frozenset({"-u", "-U", "-a", "--user", "--proxy-user", "--auth", "-auth", "--creds"})
 _USER: Final = re.compile(r"[^\s:%/]{0,128}+[:%](?!//|[0-9]{1,5}(?:/|\Z)|\Z)")
@@ -55,14 +73,14 @@ def mask_arguments(argv: Sequence[str]) -> list[str]:
         if offset is not None:
             masked[index] = argument[:offset] + MASK
         flag = argument if _FLAG.fullmatch(argument) else ""
-        command = f"{command} {argument[-_CONTEXT_LENGTH:]}"[-_CONTEXT_LENGTH:]
+        command = f"{command} {masked[index][-_CONTEXT_LENGTH:]}"[-_CONTEXT_LENGTH:]
     return masked
 
 
 def _find_secret(match: re.Match[str]) -> Span | None:
     text, (start, end), flag = match.string, match.span(), match.group()
-    command = text[max(0, start - _CONTEXT_LENGTH) : start].rpartition("\n")[2]
-    if flag.startswith(("-p", "-u")) and (
+    command = text[max(0, start - _CONTEXT_LENGTH) : start].replace("\\\n", " ").rpartition("\n")[2]
+    if (flag.startswith("-u") or flag[:2] in _ATTACHED_PASSWORD_FLAGS) and (
         word := _ATTACHED_VALUE.match(text, start, start + _CONTEXT_LENGTH)
     ):
         offset = _find_attached_offset(command, word.group())
@@ -79,7 +97,7 @@ def _find_secret(match: re.Match[str]) -> Span | None:
 
 @lru_cache(maxsize=1024)
 def _classify(flag: str) -> NameKind | None:
-    kind = classify_name(flag).kind
+    kind = NameKind.CREDENTIAL if _CREDENTIAL_FLAG.search(flag) else classify_name(flag).kind
     is_switch = flag.lstrip("-").startswith(("no-", "ask-"))
     return None if is_switch or kind in (NameKind.OTHER, NameKind.RELATED, NameKind.COUNTABLE) else kind
 
@@ -98,7 +116,9 @@ def _find_offset(command: str, flag: str, value: str) -> int | None:
 
 def _find_attached_offset(command: str, argument: str) -> int | None:
     """Return the offset of the credential in an argument such as `-pVALUE` or `-uUSER:VALUE`, or None."""
-    if argument.startswith("-p") and len(argument) > 2 and _ATTACHING_PROGRAMS.search(command):
+    programs = _ATTACHED_PASSWORD_FLAGS.get(argument[:2])
+    # In `[tool, -p, VALUE]`, the comma is not the value.
+    if programs and argument[2:] not in ("", ",") and programs.search(command):
         return 2
     user = _USER.match(argument, 2) if argument.startswith("-u") and "=" not in argument[:8] else None
     return user.end() if user else None

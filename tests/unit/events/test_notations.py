@@ -20,6 +20,10 @@ CERTAIN = [
     "smbclient -U ana%@@ //host", "http -a ana:@@ lab.test", "curl -b 'id=@@' x", "openssl -passin pass:@@",
     "mysql -u root -p@@ shop", "['mysqldump', '-p@@']", "sshpass -p @@ ssh host", "redis-cli -h x -a @@",
     "['docker', 'login', '-u', 'ana', '-p', '@@']", "ldapsearch -D cn=a -w @@", "sqlcmd -U sa -P @@",
+    "vault write auth/approle/login --secret-id @@", "Connect -SecretId @@", "tool --password-hash @@",
+    "snmpwalk -v2c -c @@ lab.test", "/usr/bin/snmpget -c@@ lab.test", "['snmpbulkwalk', '-c', '@@']",
+    "[snmptrap, -c, @@]", "snmpset -v3 -a SHA -A '@@' lab.test", "snmptable -v3 \\\n  -x AES -X @@",
+    "sh -c 'snmpgetnext -c @@ lab.test'", "snmpget -A 'a; b' -X @@",
     # Pairs and literals
     "[(b'x-api-key', b'@@')]", "(('Authorization', 'Token @@'),)", '[["password","@@"]]',
     "{b'password': b'@@'}", "password=b'@@'", "token=SecretStr('@@')", "{b'authorization': b'@@'}",
@@ -83,6 +87,11 @@ HARMLESS = [
     "mailto:ana2024@example.com", "registry.test/scan:v1x2Y3z4@sha256:abc", "input_tokens=812, tokens: 9",
     "PasswordResetError: user42abc is unknown", "POST /oauth/token HTTP/1.1", "session: 3f2a9c1b",
     "read the token /run/secrets/token2024", "password $DB_PASSWORD is unset", "http://[::1]:80/a@b",
+    "sh -c 'echo hello'", "ping -c 3 lab.test", "nmap -A lab.test", "curl -X POST https://lab.test",
+    "snmpd -c /etc/snmp/snmpd.conf", "snmptrapd -c traps.conf", "snmpwalk -v2c -Cc lab.test",
+    "snmpwalk lab.test | grep -c eth0", "snmpget lab.test && ping -c 3 lab.test", "sh -c 'snmpwalk lab.test'",
+    "snmpget lab.test; sh -c date", "snmpget lab.test\nping -c3 lab.test", "tool --secret-name shop",
+    "tool --role-id shop --secret-id-file /run/id --secret-id-ttl 10m",
 ]  # fmt: skip
 
 
@@ -157,3 +166,19 @@ def test_short_flags_in_an_argument_list_depend_on_the_program() -> None:
     assert scrub_argv(["sshpass", "-p", "abc", "ssh"]) == ["sshpass", "-p", "***", "ssh"]
     assert scrub_argv(["mysql", "-pabc"]) == ["mysql", "-p***"]
     assert scrub_argv(["nmap", "-p", "80", "-p443"]) == ["nmap", "-p", "80", "-p443"]
+
+
+@pytest.mark.parametrize(
+    ("command", "masked"),
+    [
+        ("snmpwalk -v2c -c public lab.test", "snmpwalk -v2c -c *** lab.test"),
+        ("snmpwalk -v2c -cpublic lab.test", "snmpwalk -v2c -c*** lab.test"),
+        ("snmpget -u ana -a SHA -A a&b -x AES -X cd host", "snmpget -u ana -a SHA -A *** -x AES -X *** host"),
+        ("snmpget -Aabc -Xdef host", "snmpget -A*** -X*** host"),
+        ("snmpget -c abc host && ping -c 3 host", "snmpget -c *** host && ping -c 3 host"),
+        ("vault write auth/approle/login --secret-id abc", "vault write auth/approle/login --secret-id ***"),
+    ],
+)
+def test_command_is_masked_alike_as_text_and_as_arguments(command: str, masked: str) -> None:
+    assert scrub_text(command) == masked
+    assert scrub(command.split()) == scrub_argv(command.split()) == masked.split()
