@@ -109,15 +109,15 @@ class _Key:
 
 _rule: Final = _Rule()
 _key_cache: Final[dict[str, _Key]] = {}
-_ordinary_names: Final[set[str]] = set()
-"""The cached field names that are kept unchanged and say nothing about credentials."""
+_ordinary_keys: Final[dict[object, _Key]] = {}
+"""The cached keys whose names are kept unchanged and say nothing about credentials."""
 
 
 def use_redaction(mode: Redaction) -> None:
     """Set the redaction mode for the whole process. Call this once at startup."""
     _rule.is_strict = mode is Redaction.STRICT
     _key_cache.clear()
-    _ordinary_names.clear()
+    _ordinary_keys.clear()
 
 
 @overload
@@ -145,7 +145,8 @@ def is_plain_record(values: Mapping[str, object]) -> bool:
 
     False means that the mapping must be checked in full, not that it contains a credential.
     """
-    if not _ordinary_names.issuperset(values) or len(values) == 2:  # Two fields may be a name and its value.
+    # Two fields may be a name and its value.
+    if len(values) == 2 or not values.keys() <= _ordinary_keys.keys():
         return False
     for value in values.values():
         if not (_is_plain(value) if type(value) is str else value is None or type(value) is int):
@@ -275,27 +276,35 @@ class _Scrubber:
     def _mapping(self, values: Mapping[object, object], hash_depth: int) -> Scrubbed:
         result: dict[str, Scrubbed] = {}
         for name, value in values.items():
-            if name in _ordinary_names and (type(value) is int or (type(value) is str and _is_plain(value))):
-                result[name] = value
-                continue
-            text = name if isinstance(name, str) else str(self.visit(name, 0))
-            key = _key_cache.get(text) or _lookup_key(text)
-            if key.is_dropped and not (key.is_count and isinstance(value, int | float)):
-                path = [field for field in self._parents.values() if field is not None]
-                self.dropped.append(".".join([*path, key.name]))
-                continue
-            depth = _HASH_DEPTH if key.is_hash else hash_depth
-            if type(value) is str:
-                if key.is_secret and key.is_secret(value[:MAX_INSPECTED_LENGTH]):
-                    self.masked += 1
-                    result[key.name] = MASK
+            key = _ordinary_keys.get(name)
+            if key is None:
+                self._add_field(result, name, value, hash_depth)
+            elif type(value) is str:
+                # A short string can be masked only for its prefix, which is cheaper to test than a pattern.
+                is_harmless = len(value) < MIN_SCAN_LENGTH and "sk-" not in value and "AKIA" not in value
+                if is_harmless or _is_plain(value):
+                    result[key.name] = value
                 else:
-                    result[key.name] = self._text(value, depth > 0)
+                    result[key.name] = self._text(value, key.is_hash or hash_depth > 0)
+            elif type(value) is int:
+                result[key.name] = value
             else:
-                result[key.name] = self.visit(value, depth, key.name)
+                result[key.name] = self.visit(value, _HASH_DEPTH if key.is_hash else hash_depth, key.name)
         if len(result) == 2 and ("value" in result or "Value" in result):
             self._mask_named_value(result)
         return result
+
+    def _add_field(self, result: dict[str, Scrubbed], name: object, value: object, hash_depth: int) -> None:
+        """Drop, mask or copy a field whose name is not cached yet or may denote a credential."""
+        key = _lookup_key(name if isinstance(name, str) else str(self.visit(name, 0)))
+        if key.is_dropped and not (key.is_count and isinstance(value, int | float)):
+            path = [field for field in self._parents.values() if field is not None]
+            self.dropped.append(".".join([*path, key.name]))
+        elif type(value) is str and key.is_secret and key.is_secret(value[:MAX_INSPECTED_LENGTH]):
+            self.masked += 1
+            result[key.name] = MASK
+        else:
+            result[key.name] = self.visit(value, _HASH_DEPTH if key.is_hash else hash_depth, key.name)
 
     def _mask_named_value(self, pair: dict[str, Scrubbed]) -> None:
         """Mask the value in `{"name": "DB_PASSWORD", "value": …}`."""
@@ -319,15 +328,16 @@ def _names_secret(name: str, value: Scrubbed) -> bool:
 def _lookup_key(name: str) -> _Key:
     key = _key_cache.get(name)
     if key is None:
+        name = str.__str__(name)  # Do not cache a subclass such as an enum, which would enter other results.
         key = _classify_key(name)
         # Long names come from untrusted input and are not worth caching.
         if len(name) <= _MAX_CACHED_NAME_LENGTH:
             if len(_key_cache) >= _KEY_CACHE_SIZE:
                 _key_cache.clear()
-                _ordinary_names.clear()
+                _ordinary_keys.clear()
             _key_cache[name] = key
             if key.name == name and not key.is_dropped and key.is_secret is None:
-                _ordinary_names.add(name)
+                _ordinary_keys[name] = key
     return key
 
 
