@@ -105,11 +105,13 @@ class StagingResult:
     stale: list[UUID]
 
 
+# $5 is a JSON object with the outcomes by "job id/attempt". Joining a list instead takes quadratic time when
+# the planner underestimates the batch, which it does for every new one.
 # The body is stored only if an attempt refers to it. An uploaded object can be submitted only once.
 _STAGE = f"""
 WITH batch AS MATERIALIZED (
   SELECT d.workspace_id, d.run_id, t.category,
-         CASE WHEN $18::bigint IS NOT NULL AND NOT EXISTS (SELECT FROM job_results WHERE object_key = $17)
+         CASE WHEN $8::bigint IS NOT NULL AND NOT EXISTS (SELECT FROM job_results WHERE object_key = $7)
               THEN uuidv7() END AS result_id
   FROM dispatches d
   JOIN run_steps s ON s.run_id = d.run_id AND s.step_id = d.step_id
@@ -117,22 +119,20 @@ WITH batch AS MATERIALIZED (
   WHERE d.id = $1
 ), staged AS (
   UPDATE job_attempts a
-  SET staged_at = clock_timestamp(), staged_outcome = m.outcome, staged_error = m.error,
-      is_complete = m.complete, is_reachable = m.reachable, coverage = m.coverage,
-      argv = m.argv::text[], tool_version = m.version, result_id = (SELECT result_id FROM batch),
-      staged_reason = m.reason, staged_rejections = m.rejected
-  FROM unnest($5::uuid[], $6::int[], $7::text[], $8::text[], $9::bool[], $10::bool[], $11::jsonb[],
-              $12::text[], $13::text[], $14::text[], $15::jsonb[])
-    AS m (job_id, attempt, outcome, error, complete, reachable, coverage, argv, version, reason, rejected),
-    jobs j
-  WHERE a.job_id = m.job_id AND a.attempt = m.attempt AND a.dispatch_id = $1 AND a.worker_id = $2
-    AND a.incarnation = $3 AND a.ended_at IS NULL AND a.staged_at IS NULL
-    AND j.id = a.job_id AND j.attempt = a.attempt AND j.status = {IN_PROGRESS}
+  SET staged_at = clock_timestamp(), result_id = (SELECT result_id FROM batch),
+      (staged_outcome, staged_error, is_complete, is_reachable, coverage, argv, tool_version, staged_reason,
+       staged_rejections) = (
+        SELECT * FROM jsonb_to_record($5::jsonb -> (a.job_id::text || '/' || a.attempt::text))
+          AS (outcome text, error text, complete bool, reachable bool, coverage jsonb, argv text[],
+              version text, reason text, rejected jsonb))
+  WHERE a.dispatch_id = $1 AND a.worker_id = $2 AND a.incarnation = $3
+    AND a.ended_at IS NULL AND a.staged_at IS NULL AND $5::jsonb ? (a.job_id::text || '/' || a.attempt::text)
+    AND (SELECT j.attempt = a.attempt AND j.status = {IN_PROGRESS} FROM jobs j WHERE j.id = a.job_id)
     AND EXISTS (SELECT FROM batch WHERE category = coalesce($4, category))
   RETURNING a.job_id
 ), stored AS (
   INSERT INTO job_results (id, workspace_id, run_id, category, body, object_key, size_bytes, sha256)
-  SELECT result_id, workspace_id, run_id, category, $16, $17, $18, $19 FROM batch
+  SELECT result_id, workspace_id, run_id, category, $6, $7, $8, $9 FROM batch
   WHERE result_id IS NOT NULL AND EXISTS (SELECT FROM staged)
 )
 SELECT (SELECT category FROM batch), ARRAY(SELECT job_id FROM staged)
@@ -158,21 +158,7 @@ async def stage_results(conn: Connection, submission: ResultSubmission) -> Stagi
     members = submission.members
     owner = (submission.dispatch_id, submission.worker_id, submission.incarnation)
     ((category, staged),) = await conn.fetch(
-        _STAGE,
-        *owner,
-        submission.category,
-        [member.job_id for member in members],
-        [member.attempt for member in members],
-        [member.outcome for member in members],
-        [_clean_error(member.error) for member in members],
-        [member.complete for member in members],
-        [member.reachable for member in members],
-        [dict(member.coverage) for member in members],
-        _encode_argvs(members),
-        [member.tool_version for member in members],
-        [member.reason for member in members],
-        [scrub_rejections(member.rejected) or None for member in members],
-        *_describe_body(submission),
+        _STAGE, *owner, submission.category, _encode_outcomes(members), *_describe_body(submission)
     )
     if category is not None and submission.category not in (None, category):
         raise Invalid(
@@ -202,26 +188,38 @@ def _describe_body(submission: ResultSubmission) -> tuple[bytes | None, str | No
     return None, None, None, None
 
 
-def _encode_argvs(members: Sequence[JobOutcome]) -> list[str | None]:
-    """Return each job's command line as a PostgreSQL array literal, with credentials redacted.
+def _encode_outcomes(members: Sequence[JobOutcome]) -> dict[str, dict[str, object]]:
+    """Return the redacted outcomes in the form that `_STAGE` expects. Omitted fields are stored as NULL."""
+    encoded = {}
+    for member, argv in zip(members, _clean_argvs(members), strict=True):
+        fields = {
+            "outcome": member.outcome,
+            "error": _clean_error(member.error),
+            "complete": member.complete,
+            "reachable": member.reachable,
+            "coverage": dict(member.coverage),
+            "argv": argv or None,
+            "version": member.tool_version,
+            "reason": member.reason,
+            "rejected": scrub_rejections(member.rejected) or None,
+        }
+        key = f"{member.job_id}/{member.attempt}"
+        encoded[key] = {name: value for name, value in fields.items() if value is not None}
+    return encoded
+
+
+def _clean_argvs(members: Sequence[JobOutcome]) -> list[list[str]]:
+    """Return each job's command line, truncated and with credentials redacted.
 
     A command line that several jobs share is processed only once.
     """
     argvs = [tuple(member.argv or ())[:MAX_ARGUMENTS] for member in members]
     distinct = list(set(argvs))
-    texts = dict(zip(distinct, map(_encode_argv, scrub_argvs(distinct)), strict=True))
-    return [texts[argv] for argv in argvs]
-
-
-def _encode_argv(argv: Sequence[str]) -> str | None:
-    """Encode a command line as an array literal, or return None if it is empty.
-
-    Text is used because PostgreSQL would treat a list of command lines as a two-dimensional array.
-    """
-    if not argv:
-        return None
-    escaped = [argument[:MAX_ARGUMENT_CHARS].replace("\\", "\\\\").replace('"', '\\"') for argument in argv]
-    return '{"' + '","'.join(escaped) + '"}'
+    cleaned = {
+        argv: [argument[:MAX_ARGUMENT_CHARS] for argument in scrubbed]
+        for argv, scrubbed in zip(distinct, scrub_argvs(distinct), strict=True)
+    }
+    return [cleaned[argv] for argv in argvs]
 
 
 def scrub_rejections(counts: Mapping[str, int]) -> dict[str, int]:

@@ -152,7 +152,7 @@ async def test_updates_by_id_use_primary_key_despite_stale_statistics(
     """With no running jobs at the last ANALYZE, the planner favors partial indexes of live rows."""
     decisions = await plan(pool, finalization._WRITE_JOBS, *([] for _ in range(10)))
     owner, body = [uuid4()] * 3, [None] * 4
-    stage = await plan(pool, staging._STAGE, *owner, None, *([] for _ in range(11)), *body)
+    stage = await plan(pool, staging._STAGE, *owner, None, {}, *body)
 
     assert "jobs_pkey" in decisions
     assert "jobs_pkey" in stage
