@@ -2,11 +2,13 @@
 """The state of each event consumer (lane) in PostgreSQL: pause, health, checkpoint and handled event ids."""
 
 from collections.abc import Mapping, Sequence
+from contextlib import suppress
 from dataclasses import dataclass
 from datetime import datetime, timedelta
 from typing import Final
 from uuid import UUID
 
+import asyncpg
 from sqlalchemy import delete, select, tuple_, update
 
 from runlane.bus.audit import AuditAction, AuditContext, AuditEntry, record_audit
@@ -27,6 +29,9 @@ LAGGING_AFTER_S: Final = 60
 
 FAILING_FOR_S: Final = 60
 """How long after an error a lane is reported as failing."""
+
+MIN_OPTIMISTIC_INSERT: Final = 100
+"""The batch size from which the inbox first tries a plain INSERT, which is faster than ON CONFLICT."""
 
 INBOX_RETENTION: Final = timedelta(days=8)
 """One day longer than the outbox retention, after which an event can no longer be redelivered."""
@@ -219,11 +224,8 @@ UPDATE lane_checkpoints SET
 WHERE lane = $1
 """
 
-_ADD_TO_INBOX: Final = """
-INSERT INTO lane_inbox (lane, event_id) SELECT $1, e FROM unnest($2::uuid[]) e
-ON CONFLICT DO NOTHING
-RETURNING event_id
-"""
+_ADD_NEW_TO_INBOX: Final = "INSERT INTO lane_inbox (lane, event_id) SELECT $1, unnest($2::uuid[])"
+_ADD_TO_INBOX: Final = f"{_ADD_NEW_TO_INBOX} ON CONFLICT DO NOTHING RETURNING event_id"
 
 
 @dataclass(frozen=True, slots=True)
@@ -300,6 +302,11 @@ async def rewind(conn: Connection, lane: str) -> None:
 
 async def add_to_inbox(conn: Connection, lane: str, event_ids: Sequence[UUID]) -> set[UUID]:
     """Record event ids as received by a consumer, and return those that are not duplicates."""
+    if len(event_ids) >= MIN_OPTIMISTIC_INSERT:
+        with suppress(asyncpg.UniqueViolationError):
+            async with conn.transaction():
+                await conn.execute(_ADD_NEW_TO_INBOX, lane, event_ids)
+            return set(event_ids)
     return set(await query.fetch_values(conn, _ADD_TO_INBOX, lane, event_ids))
 
 
