@@ -32,6 +32,7 @@ class ValkeyServer(EmbeddedServer):
             f"requirepass {self.state.secret('redis')}",
             "appendonly yes",
             "appendfsync everysec",
+            "auto-aof-rewrite-min-size 256mb",  # At the default of 64, a busy stream is rewritten constantly.
             'save ""',
             "maxmemory-policy noeviction",
             "set-proc-title no",  # Adoption identifies the server by its command line.
