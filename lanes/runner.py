@@ -3,7 +3,6 @@
 import asyncio
 from collections.abc import Awaitable, Callable
 from contextlib import AsyncExitStack
-from datetime import timedelta
 from functools import partial
 from typing import Final
 
@@ -54,10 +53,8 @@ MONITORED_LOOPS: Final = (
 BackgroundTask = Callable[[asyncio.Event], Awaitable[None]]
 """A loop that runs until the event is set and raises if it cannot continue."""
 
-SCAN_EVENTS_INTERVAL: Final = timedelta(milliseconds=250)
-
-TASK_POOL_SIZE: Final = 9
-"""One connection per pooled task and one for the bulk operations listener, so no task waits for another."""
+TASK_POOL_SIZE: Final = 10
+"""One connection per pooled task and one per listener, so no task waits for another."""
 
 
 async def run_lanes(settings: Settings, stop: asyncio.Event) -> None:
@@ -83,7 +80,7 @@ async def run_lanes(settings: Settings, stop: asyncio.Event) -> None:
         "operations": partial(backlogs.run_operations, pool),
         "blackouts": partial(backlogs.run_blackouts, pool),
         "project_membership": partial(poll, partial(backlogs.evaluate_projects, pool)),
-        "scan_events": partial(poll, partial(backlogs.emit_scan_events, pool), interval=SCAN_EVENTS_INTERVAL),
+        "scan_events": partial(backlogs.run_scan_events, pool),
         "summaries": partial(run_summaries, pool),
         "reports": partial(run_reports, pool, config),
     }

@@ -7,6 +7,7 @@ concurrently.
 
 import asyncio
 from datetime import timedelta
+from functools import partial
 from typing import Final
 
 import structlog
@@ -23,6 +24,7 @@ from runlane.registry.runs import events as run_events
 log = structlog.get_logger(__name__)
 
 BLACKOUT_POLL_INTERVAL: Final = timedelta(seconds=2)
+SCAN_EVENTS_POLL_INTERVAL: Final = timedelta(seconds=1)
 OPERATION_POLL_INTERVAL: Final = timedelta(seconds=10)
 """Polling picks up bulk operations that a crashed process left unfinished."""
 
@@ -81,6 +83,11 @@ async def evaluate_projects(pool: Pool) -> bool:
     """
     async with pool.acquire() as conn, conn.transaction():
         return await membership.evaluate_next_chunk(conn)
+
+
+async def run_scan_events(pool: Pool, stop: asyncio.Event) -> None:
+    step = partial(emit_scan_events, pool)
+    await run_on_notify(pool, names.SCAN_EVENTS_CHANNEL, step, SCAN_EVENTS_POLL_INTERVAL, stop)
 
 
 async def emit_scan_events(pool: Pool) -> bool:

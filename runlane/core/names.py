@@ -52,6 +52,7 @@ OUTBOX_CHANNEL: Final = "runlane_outbox"  # Wakes the outbox relay.
 TAILS_CHANNEL: Final = "runlane_tails"  # Output of running jobs, for API replicas with subscribers.
 COMMANDS_CHANNEL: Final = "runlane_commands"  # Wakes the command relay.
 OPERATIONS_CHANNEL: Final = "runlane_operations"  # Wakes the runner of bulk job operations.
+SCAN_EVENTS_CHANNEL: Final = "runlane_scan_events"  # Wakes the emitter of `target.scan.*` events.
 WORK_CHANNEL: Final = "runlane_work"  # Wakes idle queue workers.
 WORK_STOPS_CHANNEL: Final = "runlane_work_stops"  # Makes queue workers recheck their leases.
 WORKERS_CHANNEL: Final = "runlane_workers"  # The id of a scan worker whose row gateways must reload.

@@ -11,7 +11,7 @@ from functools import cache
 from typing import Final
 from uuid import UUID
 
-from sqlalchemy import bindparam, delete, select, update
+from sqlalchemy import bindparam, delete, func, select, update
 from sqlalchemy.dialects.postgresql import insert
 
 from runlane.bus import outbox
@@ -96,6 +96,8 @@ async def queue_scan_events(
         workspace_id=workspace_id, run_id=run_id, is_start=is_start
     )
     await query.execute(conn, statement.on_conflict_do_nothing())
+    if not is_start:  # Start events wait for the next poll, so that they do not delay the run's first jobs.
+        await query.execute(conn, select(func.pg_notify(names.SCAN_EVENTS_CHANNEL, "")))
 
 
 async def emit_scan_events(conn: Connection) -> bool:

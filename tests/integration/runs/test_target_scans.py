@@ -1,6 +1,8 @@
 """The `target.scan.*` events that follow the start and end of a run."""
 
+import asyncio
 from collections.abc import Mapping
+from datetime import timedelta
 from uuid import UUID, uuid4
 
 import pytest
@@ -14,6 +16,7 @@ from runlane.workspaces.service import WorkspacePolicy, allow_networks, update_p
 from tests.support.factories import insert_pending_run, insert_run_target
 from tests.support.registry.dispatched_run import OWNER
 from tests.support.registry.merge_harness import MergeHarness
+from tests.support.waiting import until
 
 pytestmark = [pytest.mark.integration, pytest.mark.breaks_invariants]  # rows are written without their events
 
@@ -129,6 +132,26 @@ async def test_only_one_process_emits_events_for_a_run(pool: Pool) -> None:
         assert not await backlogs.emit_scan_events(pool)
 
     assert len(await pool.fetch(SCAN_EVENTS)) == 1
+
+
+async def test_end_of_a_run_wakes_the_emitter(pool: Pool, monkeypatch: pytest.MonkeyPatch) -> None:
+    monkeypatch.setattr(backlogs, "SCAN_EVENTS_POLL_INTERVAL", timedelta(hours=1))
+    harness = await MergeHarness.create(pool)
+    await add_scanned_targets(harness, {"a.test": [("completed", None)]})
+    emit, has_polled, stop = backlogs.emit_scan_events, asyncio.Event(), asyncio.Event()
+
+    async def emit_and_report(pool: Pool) -> bool:
+        has_more = await emit(pool)
+        has_polled.set()
+        return has_more
+
+    monkeypatch.setattr(backlogs, "emit_scan_events", emit_and_report)
+    async with asyncio.TaskGroup() as group:
+        group.create_task(backlogs.run_scan_events(pool, stop))
+        await has_polled.wait()
+        await close(harness)
+        await until(lambda: pool.fetch(SCAN_EVENTS))
+        stop.set()
 
 
 async def test_events_of_different_runs_are_not_emitted_concurrently(pool: Pool, workspace_id: UUID) -> None:
