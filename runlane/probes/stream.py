@@ -7,14 +7,16 @@ lines show that the event loop is responsive.
 
 import asyncio
 import json
+import math
 import os
 import stat
 import sys
 import traceback
+from collections import OrderedDict
 from collections.abc import AsyncIterator, Awaitable, Callable, Mapping
-from dataclasses import replace
+from dataclasses import dataclass, replace
 from itertools import count
-from typing import Final
+from typing import Final, cast
 
 import orjson
 
@@ -57,28 +59,50 @@ def serve_stream(
     return code
 
 
+@dataclass(slots=True)
+class _RunningJob:
+    task: asyncio.Task[None]
+    deadline: float = math.inf
+    is_timed_out: bool = False
+
+
 class _Stream:
+    """Runs jobs in order on up to `tool.parallelism` tasks.
+
+    Jobs share these tasks and one timer, because a task and a timer of its own would cost each job more than
+    parsing its input and writing its result.
+    """
+
     def __init__(self, tool: Tool, run_job: RunJob, sink: int, on_mark: Callable[[str], None]) -> None:
         self._tool = tool
         self._on_mark = on_mark
         self._run_job = run_job
-        self._slots = asyncio.Semaphore(tool.parallelism)
-        self._jobs: dict[str, asyncio.Task[None]] = {}
+        self._waiting: OrderedDict[str, Mapping[str, JsonValue]] = OrderedDict()
+        self._running: dict[str, _RunningJob] = {}
+        self._has_input = asyncio.Event()
+        self._has_input_ended = False
+        self._timer: asyncio.TimerHandle | None = None
         self._output = _Output(sink, tool.max_line_bytes)
 
     async def run(self, source: int, cleanup: Callable[[], Awaitable[None]] | None) -> None:
         async with asyncio.TaskGroup() as group:
             ticker = group.create_task(self._tick())
-            async for line in _read_lines(source):
-                self._accept(line, group)
-            while self._jobs:
-                await asyncio.wait(self._jobs.values())
+            group.create_task(self._read_input(source))
+            await self._run_jobs()
             await self._output.drain()
             ticker.cancel()
         if cleanup is not None:
             await cleanup()
 
-    def _accept(self, line: bytes, group: asyncio.TaskGroup) -> None:
+    async def _read_input(self, source: int) -> None:
+        async for lines in _read_lines(source):
+            for line in lines:
+                self._accept(line)
+            self._has_input.set()
+        self._has_input_ended = True
+        self._has_input.set()
+
+    def _accept(self, line: bytes) -> None:
         try:
             message: JsonValue = _decode(line)
         except (ValueError, RecursionError):
@@ -86,33 +110,54 @@ class _Stream:
         fields = message if isinstance(message, dict) else {}
         cancelled, job_id = fields.get("cancel"), fields.get("job")
         if isinstance(cancelled, str):
-            if cancelled in self._jobs:
-                self._jobs[cancelled].cancel()
-        elif isinstance(job_id, str) and job_id not in self._jobs:
-            task = group.create_task(self._work(job_id, fields))
-            self._jobs[job_id] = task
-            task.add_done_callback(lambda finished: self._on_job_done(job_id, finished))
+            self._cancel(cancelled)
+        elif isinstance(job_id, str) and job_id not in self._waiting and job_id not in self._running:
+            self._waiting[job_id] = fields
         elif isinstance(mark := fields.get("mark"), str):
             self._on_mark(mark)
         else:
             sys.stderr.write(f"Ignored an invalid or duplicate input line: {line[:200]!r}\n")
 
-    def _on_job_done(self, job_id: str, finished: asyncio.Task[None]) -> None:
-        del self._jobs[job_id]
-        if finished.cancelled():  # Reported here because a task cancelled before it starts runs no code.
-            self._output.put({"job": job_id, "done": {"outcome": "cancelled"}})
+    def _cancel(self, job_id: str) -> None:
+        if job_id in self._running:
+            self._running[job_id].task.cancel()
+        elif self._waiting.pop(job_id, None) is not None:
+            self._report_cancellation(job_id)
 
-    async def _work(self, job_id: str, fields: Mapping[str, JsonValue]) -> None:
-        async with self._slots:
+    def _report_cancellation(self, job_id: str) -> None:
+        self._output.put({"job": job_id, "done": {"outcome": "cancelled"}})
+
+    async def _run_jobs(self) -> None:
+        """Add tasks while jobs are waiting, and return when the input has ended and all jobs are done."""
+        slots = asyncio.Semaphore(self._tool.parallelism)
+        async with asyncio.TaskGroup() as group:
+            while self._waiting or not self._has_input_ended:
+                if self._waiting:
+                    await slots.acquire()
+                    group.create_task(self._work()).add_done_callback(lambda _: slots.release())
+                    await asyncio.sleep(0)  # Let the task take its first job.
+                else:
+                    self._has_input.clear()
+                    await self._has_input.wait()
+
+    async def _work(self) -> None:
+        task = cast("asyncio.Task[None]", asyncio.current_task())
+        # A task that was asked to cancel is not reused, because the request would affect its next job.
+        while self._waiting and not task.cancelling():
+            job_id, fields = self._waiting.popitem(last=False)
+            running = self._running[job_id] = _RunningJob(task)
             try:
-                job = parse_job(job_id, fields, self._tool.timeout_s)
+                done = await self._attempt(parse_job(job_id, fields, self._tool.timeout_s), running)
             except BadInput as error:
                 done = ProbeResult(ProbeOutcome.FATAL, str(error), complete=False)
-            else:
-                done = await self._attempt(job)
+            except asyncio.CancelledError:
+                self._report_cancellation(job_id)
+                raise
+            finally:
+                del self._running[job_id]
             await self._output.write({"job": job_id, "done": done.as_json()})
 
-    async def _attempt(self, job: ProbeJob) -> ProbeResult:
+    async def _attempt(self, job: ProbeJob, running: _RunningJob) -> ProbeResult:
         dropped = 0
 
         async def emit(record: Mapping[str, object]) -> None:
@@ -120,19 +165,37 @@ class _Stream:
             if not await self._output.write({"job": job.id, "record": record}):
                 dropped += 1
 
-        limit = asyncio.timeout(job.options.timeout_s)
+        running.deadline = running.task.get_loop().time() + job.options.timeout_s
+        self._check_timeouts_by(running.deadline)
         try:
-            async with limit:
-                done = await self._run_job(job, emit)
+            done = await self._run_job(job, emit)
+        except asyncio.CancelledError:
+            if not running.is_timed_out or running.task.cancelling() > 1:
+                raise
+            return _describe_timeout(job)
         except Exception as error:
             # One job's error must not affect the rest of the batch.
             if self._output.is_broken:
                 raise
-            if limit.expired():
-                text = f"The job timed out after {job.options.timeout_s:g} s."
-                return ProbeResult(ProbeOutcome.FAILED, text, complete=False)
-            return _classify_error(error)
+            return _describe_timeout(job) if running.is_timed_out else _classify_error(error)
         return replace(done, complete=False) if dropped else done
+
+    def _check_timeouts_by(self, deadline: float) -> None:
+        if self._timer is not None:
+            if self._timer.when() <= deadline:
+                return
+            self._timer.cancel()
+        self._timer = asyncio.get_running_loop().call_at(deadline, self._check_timeouts)
+
+    def _check_timeouts(self) -> None:
+        self._timer = None
+        now = asyncio.get_running_loop().time()
+        for running in self._running.values():
+            if running.deadline > now:
+                self._check_timeouts_by(running.deadline)
+            elif not running.is_timed_out:
+                running.is_timed_out = True
+                running.task.cancel()
 
     async def _tick(self) -> None:
         for number in count(1):
@@ -154,6 +217,11 @@ def _encode(message: Mapping[str, object]) -> bytes:
         return orjson.dumps(message)
     except orjson.JSONEncodeError:  # Lone surrogates or huge integers.
         return json.dumps(message, separators=(",", ":")).encode()
+
+
+def _describe_timeout(job: ProbeJob) -> ProbeResult:
+    text = f"The job timed out after {job.options.timeout_s:g} s."
+    return ProbeResult(ProbeOutcome.FAILED, text, complete=False)
 
 
 def _classify_error(error: Exception) -> ProbeResult:
@@ -237,14 +305,14 @@ class _Output:
         self._sent.set()
 
 
-async def _read_lines(fd: int) -> AsyncIterator[bytes]:
+async def _read_lines(fd: int) -> AsyncIterator[list[bytes]]:
+    """Yield the lines that each read completes."""
     rest = b""
     async for chunk in _read_chunks(fd):
         *lines, rest = (rest + chunk).split(b"\n")
-        for line in lines:
-            yield line
+        yield lines
     if rest:
-        yield rest
+        yield [rest]
 
 
 async def _read_chunks(fd: int) -> AsyncIterator[bytes]:

@@ -179,6 +179,50 @@ async def test_timeout_of_one_job_does_not_affect_others() -> None:
     assert outcomes["fast"]["outcome"] == "completed"
 
 
+async def test_each_job_has_its_own_timeout() -> None:
+    timeouts = {"late": 1.5, "early": 0.1, "middle": 0.8}
+    async with noop() as stream:
+        stream.send(*(job(name, sleep_ms=600_000, timeout_s=limit) for name, limit in timeouts.items()))
+        messages, _ = await stream.finish()
+
+    assert [(message["job"], message["done"]["error"]) for message in messages] == [
+        (name, f"The job timed out after {timeouts[name]} s.") for name in ("early", "middle", "late")
+    ]
+
+
+async def test_timeout_of_a_finished_job_does_not_affect_the_next() -> None:
+    async with noop() as stream:
+        stream.send(job("first", timeout_s=0.05), job("second", sleep_ms=200))
+        messages, _ = await stream.finish()
+
+    assert [message["done"]["outcome"] for message in messages] == ["completed", "completed"]
+
+
+async def test_queued_jobs_run_after_all_running_jobs_time_out() -> None:
+    parallelism = TOOLS["noop"].parallelism
+    async with noop() as stream:
+        stream.send(*(job(str(number), sleep_ms=600_000, timeout_s=0.3) for number in range(parallelism)))
+        stream.send(job("queued", sleep_ms=10))
+        messages, _ = await stream.finish()
+
+    outcomes = {message["job"]: message["done"]["outcome"] for message in messages}
+    assert outcomes.pop("queued") == "completed"
+    assert list(outcomes.values()) == ["failed"] * parallelism
+    assert messages[0]["job"] != "queued"
+
+
+async def test_running_job_can_be_cancelled() -> None:
+    async with noop() as stream:
+        stream.send(job("a", records=1, linger_ms=600_000))
+        while "record" not in await stream.receive():
+            pass
+        stream.send({"cancel": "a"}, job("b", sleep_ms=10))
+        messages, _ = await stream.finish()
+
+    outcomes = [(message["job"], message["done"]["outcome"]) for message in messages]
+    assert outcomes == [("a", "cancelled"), ("b", "completed")]
+
+
 async def test_invalid_jobs_are_fatal() -> None:
     invalid: list[dict[str, object]] = [
         {},
