@@ -173,6 +173,7 @@ class BatchExecution:
                 await self._run_claimed(claimed)
         finally:
             self._host.batches.executions.discard(self)
+            self._jobs = None  # It refers back to this object, and the cycle would keep its jobs in memory.
         return self._staged
 
     async def _claim(self) -> ClaimedBatch:

@@ -179,19 +179,28 @@ def call_periodically(
     `was_paused` is true if the call is more than one interval late, which means that this process was
     stalled. A callback that watches a child process should then not take the lack of output for a hang.
     """
-    loop = asyncio.get_running_loop()
-    timer: asyncio.TimerHandle
-
-    def tick(due: float) -> None:
-        nonlocal timer
-        timer = loop.call_later(interval_s, tick, loop.time() + interval_s)
-        callback(loop.time() - due > interval_s)
-
-    timer = loop.call_later(interval_s, tick, loop.time() + interval_s)
+    periodic = _PeriodicCall(callback, interval_s)
     try:
         yield
     finally:
-        timer.cancel()
+        periodic.timer.cancel()
+
+
+class _PeriodicCall:
+    """A repeating timer. Unlike a closure that schedules itself, it leaves no reference cycle behind."""
+
+    def __init__(self, callback: Callable[[bool], None], interval_s: float) -> None:
+        self._callback = callback
+        self._interval_s = interval_s
+        self._loop = asyncio.get_running_loop()
+        self._schedule()
+
+    def _schedule(self) -> None:
+        self.timer = self._loop.call_later(self._interval_s, self._call, self._loop.time() + self._interval_s)
+
+    def _call(self, due: float) -> None:
+        self._schedule()
+        self._callback(self._loop.time() - due > self._interval_s)
 
 
 class ChildProcess:
