@@ -142,9 +142,14 @@ class WorkerApi:
         body = {"dispatch_id": dispatch_id, "claim_key": claim_key, "slots": slots}
         return protocol.parse_claim(await self._claims.send(orjson.dumps(body)))
 
-    async def stage_results(self, header: Mapping[str, object], body: bytes | None) -> protocol.StageResponse:
-        encoded = base64.b64encode(body).decode() if body is not None else None
-        response = await self._results.send(orjson.dumps({**header, "body": encoded}))
+    async def stage_results(
+        self, header: Mapping[str, object] | bytes, body: bytes | None
+    ) -> protocol.StageResponse:
+        """Submit job results. `header` is a JSON object, which may already be encoded."""
+        request = header if isinstance(header, bytes) else orjson.dumps(header)
+        if body is not None:
+            request = b'%b,"body":"%b"}' % (request.removesuffix(b"}"), base64.b64encode(body))
+        response = await self._results.send(request)
         return protocol.parse_response(protocol.StageResponse, response)
 
     async def upload(self, dispatch_id: str, body: bytes) -> protocol.StagedObject:

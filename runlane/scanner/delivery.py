@@ -84,12 +84,13 @@ class ResultSender:
             await asyncio.sleep(REDELIVERY_INTERVAL_S)
 
     async def _send(self, package: ResultPackage) -> StageResponse:
-        header, body = package.fields, package.body
+        header, body = package.header, package.body
         if body is None:
             return await self._api.stage_results(header, None)
         if len(body) <= self._inline_bytes:
             with suppress(TooLarge):  # The whole request may be too large even if the body is not.
                 return await self._api.stage_results(header, body)
-        staged = await self._api.upload(str(header["dispatch_id"]), body)
+        fields = package.fields
+        staged = await self._api.upload(str(fields["dispatch_id"]), body)
         reference = {"key": staged.key, "size": staged.size, "sha256": staged.sha256}
-        return await self._api.stage_results({**header, "object": reference}, None)
+        return await self._api.stage_results({**fields, "object": reference}, None)
