@@ -154,7 +154,7 @@ class ClaimedBatch:
     """Secret values by name. They are never stored and are masked in tool output."""
 
 
-@dataclass(frozen=True, slots=True)
+@dataclass(slots=True)  # Created for every job, and a frozen dataclass takes three times as long to create.
 class AttemptResult:
     """The outcome and records of one job in a batch."""
 

@@ -1,7 +1,10 @@
-"""The input and outcome of a built-in scanner (probe), and the parsing of its JSON Lines input."""
+"""The input and outcome of a built-in scanner (probe), and the parsing of its JSON Lines input.
+
+The dataclasses are created for every job, so they are not frozen, which would triple that cost.
+"""
 
 from collections.abc import Awaitable, Callable, Mapping
-from dataclasses import dataclass, field, replace
+from dataclasses import dataclass, field
 from enum import StrEnum
 from typing import Final, TypeAlias
 
@@ -32,7 +35,7 @@ class ProbeOutcome(StrEnum):
     SKIPPED = "skipped"  # the host or port is excluded or not allowed
 
 
-@dataclass(frozen=True, slots=True)
+@dataclass(slots=True)
 class ProbeResult:
     """The last message that a built-in scanner (probe) sends for a job, with the job's outcome."""
 
@@ -51,7 +54,7 @@ class ProbeResult:
     def as_json(self) -> dict[str, object]:
         """Return this result as the JSON object that is written, under `done`, as the job's last output."""
         return {
-            "outcome": self.outcome.value,
+            "outcome": str(self.outcome),
             "error": self.error[:MAX_ERROR_LENGTH] if self.error else None,
             "complete": self.complete,
             "reachable": self.reachable,
@@ -61,7 +64,7 @@ class ProbeResult:
         }
 
 
-@dataclass(frozen=True, slots=True)
+@dataclass(slots=True)
 class ProbeTarget:
     """The host or service to scan. Optional fields are set if earlier steps of the run found them."""
 
@@ -83,7 +86,7 @@ class ProbeTarget:
     """The locations of the service's unresolved `webcheck` findings, which are to be checked again."""
 
 
-@dataclass(frozen=True, slots=True)
+@dataclass(slots=True)
 class ProbeOptions:
     """A scan job's options: common ones as typed fields, and those specific to the tool in `values`.
 
@@ -144,7 +147,7 @@ class ProbeOptions:
             raise BadInput(f"Invalid option 'headers': {error}.") from error
 
 
-@dataclass(frozen=True, slots=True)
+@dataclass(slots=True)
 class ProbeJob:
     id: str
     target: ProbeTarget
@@ -169,8 +172,9 @@ def parse_job(job_id: str, line: Mapping[str, JsonValue], default_timeout_s: flo
     if not isinstance(target, dict) or not isinstance(options, dict):
         raise BadInput("The job's `target` and `options` fields must be JSON objects.")
     parsed = _parse_options(options, target.get("deny"), default_timeout_s)
-    parsed_target, rate = _parse_target(target), _parse_rate(target)
-    return ProbeJob(job_id, parsed_target, parsed if rate is None else replace(parsed, rate_per_s=rate))
+    job = ProbeJob(job_id, _parse_target(target), parsed)
+    parsed.rate_per_s = _parse_rate(target)
+    return job
 
 
 def _parse_rate(target: Mapping[str, JsonValue]) -> int | None:
@@ -207,27 +211,27 @@ def _parse_options(
     timeout_s = raw.get("timeout_s", default_timeout_s)
     if isinstance(timeout_s, bool) or not isinstance(timeout_s, int | float) or not 0 < timeout_s < 1e6:
         raise BadInput("Invalid option 'timeout_s': Use a positive number below 1000000.")
-    options = ProbeOptions(timeout_s=float(timeout_s), values=raw)
-    allow = options.texts("allow") or ()
+    options = ProbeOptions(float(timeout_s), values=raw, is_bound=raw.get("bound") is True)
+    allow = options.allow = options.texts("allow") or ()
     try:
         parse_networks(allow)
     except ValueError as error:
         raise BadInput(f"Invalid option 'allow': {error}") from error
     try:
-        deny = (*read_denied(raw.get("deny")), *read_denied(target_deny))
+        deny = options.deny = (*read_denied(raw.get("deny")), *read_denied(target_deny))
     except ValueError as error:
         raise BadInput(f"Invalid option 'deny': {error}") from error
-    resolver = _parse_resolver(options.text("resolver"))
-    is_bound = raw.get("bound") is True
+    resolver = options.resolver = _parse_resolver(options.text("resolver"))
     # The definition's author chooses the resolver, so it is subject to the same rules as any target.
     if resolver is not None and not (
-        is_allowed(resolver[0], allow, is_bound=is_bound) and not parse_denied(deny).covers(resolver[0])
+        is_allowed(resolver[0], allow, is_bound=options.is_bound)
+        and not parse_denied(deny).covers(resolver[0])
     ):
         raise EgressDenied(
             f"Invalid option 'resolver': {resolver[0]} may not be contacted. "
             "Use a DNS server that is in an allowed network and not excluded."
         )
-    return ProbeOptions(float(timeout_s), allow, resolver, raw, deny, is_bound=is_bound)
+    return options
 
 
 def _parse_resolver(text: str | None) -> tuple[str, int] | None:
@@ -243,7 +247,7 @@ def _parse_resolver(text: str | None) -> tuple[str, int] | None:
 def _expect_texts(value: JsonValue, name: str) -> tuple[str, ...]:
     if not isinstance(value, list):
         raise BadInput(f"{name} must be a list of strings, not {value!r:.100}.")
-    return tuple(_expect_text(item, f"Each of {name}") for item in value)
+    return tuple(_expect_text(item, f"Each of {name}") for item in value) if value else ()
 
 
 def _expect_text(value: JsonValue, name: str) -> str:

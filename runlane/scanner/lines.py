@@ -1,4 +1,7 @@
-"""Parsing of scan tools' untrusted output into lines, and of the built-in scanners' JSON Lines."""
+"""Parsing of scan tools' untrusted output into lines, and of the built-in scanners' JSON Lines.
+
+`RecordLine` and `DoneLine` are not frozen, because that would triple the cost of creating them.
+"""
 
 from collections.abc import Iterable, Mapping
 from dataclasses import dataclass, field, replace
@@ -37,7 +40,7 @@ class TickLine:
     """An output line by which a built-in scanner shows that it is still responsive."""
 
 
-@dataclass(frozen=True, slots=True)
+@dataclass(slots=True)
 class RecordLine:
     """An output line of a built-in scanner that holds one scan record of a job, as JSON text."""
 
@@ -45,7 +48,7 @@ class RecordLine:
     record: bytes
 
 
-@dataclass(frozen=True, slots=True)
+@dataclass(slots=True)
 class DoneLine:
     """A built-in scanner's last output line for a job. `outcome` is None if the job was cancelled."""
 
@@ -133,9 +136,13 @@ def encode_jobs(jobs: Iterable[ClaimedJob], options: Mapping[str, object]) -> by
 
 
 def _encode_job(job: ClaimedJob, common: bytes) -> bytes:
-    comma = b"," if common else b""
-    options = orjson.Fragment(b'{"attempt":%d%b%b}' % (job.attempt, comma, common))
-    return orjson.dumps({"job": job.job_id, "target": job.target, "options": options}) + b"\n"
+    return b'{"job":%b,"target":%b,"options":{"attempt":%d%b%b}}\n' % (
+        orjson.dumps(job.job_id),
+        orjson.dumps(job.target),
+        job.attempt,
+        b"," if common else b"",
+        common,
+    )
 
 
 def encode_cancel(job_id: str) -> bytes:
@@ -158,8 +165,9 @@ class ProbeArgv:
         self._options = orjson.dumps({name: _abbreviate(value) for name, value in options.items()})[1:-1]
 
     def build(self, job: ClaimedJob) -> tuple[str, ...]:
-        for name in job.target.keys() & {"known_names", "known_urls"}:
-            job = replace(job, target={**job.target, name: _abbreviate(job.target[name])})
+        for name in ("known_names", "known_urls"):
+            if name in job.target:
+                job = replace(job, target={**job.target, name: _abbreviate(job.target[name])})
         return self._module, _encode_job(job, self._options)[:-1].decode()
 
 

@@ -4,7 +4,6 @@ Delivery is best effort. Lost lines do not affect the job's result.
 """
 
 import asyncio
-from collections import deque
 from collections.abc import Iterable, Sequence
 from contextlib import suppress
 from dataclasses import dataclass, field
@@ -31,7 +30,8 @@ class TailApi(Protocol):
 
 @dataclass(slots=True)
 class _RingBuffer:
-    lines: deque[bytes] = field(default_factory=deque)
+    lines: list[bytes] = field(default_factory=list)
+    """Not a deque, which takes 600 bytes even when it is empty."""
     size_bytes: int = 0
     next_number: int = 0
 
@@ -41,13 +41,13 @@ class _RingBuffer:
         self.size_bytes += len(truncated)
         self.next_number += 1
         while len(self.lines) > MAX_LINES or self.size_bytes > MAX_BYTES:
-            self.size_bytes -= len(self.lines.popleft())
+            self.size_bytes -= len(self.lines.pop(0))
 
     def since(self, number: int) -> tuple[int, list[str]]:
         """Return a job's buffered output from line `number` on, as `(number of the first line, lines)`."""
         first = max(number, self.next_number - len(self.lines))
         skipped = len(self.lines) - (self.next_number - first)
-        return first, [line.decode(errors="replace") for line in list(self.lines)[skipped:]]
+        return first, [line.decode(errors="replace") for line in self.lines[skipped:]]
 
 
 @dataclass(slots=True)

@@ -48,8 +48,10 @@ def add_rejection(counts: dict[str, int], reason: str, count: int = 1) -> None:
 def sum_rejections(*sources: object) -> dict[str, int]:
     """Add up a tool's counts of rejected records, given as `{reason: count}`. Malformed input is ignored."""
     counts: dict[str, int] = {}
-    for source in filter(None, sources):
-        for reason, count in source.items() if isinstance(source, Mapping) else ():
+    for source in sources:
+        if not source or not isinstance(source, Mapping):
+            continue
+        for reason, count in source.items():
             if isinstance(reason, str) and type(count) is int and 0 < count < 2**31:
                 add_rejection(counts, reason, count)
     return counts
