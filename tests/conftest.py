@@ -41,9 +41,10 @@ TEMPLATE = "runlane_template"
 TEST_REDIS_DB = 9
 E2E_GROUPS = {
     **dict.fromkeys(
-        ("test_bus_chaos", "test_chaos", "test_managed_services", "test_rolling_upgrade"), "load"
+        ("test_bus_chaos", "test_chaos", "test_managed_services", "test_rolling_upgrade", "test_wheel"),
+        "load",
     ),
-    **dict.fromkeys(("test_cli_local", "test_sdk_example", "test_wheel"), "commands"),
+    **dict.fromkeys(("test_cli_local", "test_sdk_example"), "commands"),
 }
 """The groups of end-to-end modules. The remaining modules mostly wait for timeouts and form a third group.
 
@@ -62,8 +63,18 @@ def pytest_configure() -> None:
 
 @pytest.hookimpl(trylast=True)
 def pytest_collection_modifyitems(items: list[pytest.Item]) -> None:
-    """Run slow end-to-end tests last, because their processes would starve tests that use short timeouts."""
-    items.sort(key=lambda item: (all(map(item.get_closest_marker, ("e2e", "slow"))), item.path))
+    """Run slow end-to-end tests late, because their processes would starve tests that use short timeouts.
+
+    Synchronous unit tests have no such timeouts. They go last, to use the CPU time that those leave idle.
+    """
+    async_files = {item.path for item in items if pytest_asyncio.is_async_test(item)}
+
+    def phase(item: pytest.Item) -> int:
+        if item.nodeid.startswith("tests/unit/") and item.path not in async_files:
+            return 2
+        return int(all(map(item.get_closest_marker, ("e2e", "slow"))))
+
+    items.sort(key=lambda item: (phase(item), item.path))
 
 
 class FileScheduling(LoadFileScheduling):  # type: ignore[misc]  # xdist has no type information.
