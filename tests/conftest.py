@@ -3,6 +3,7 @@
 import gc
 import logging
 import os
+import signal
 from collections.abc import AsyncIterator, Iterator, Mapping
 from contextlib import aclosing
 from functools import cache
@@ -150,6 +151,17 @@ def _uncached_loggers() -> Iterator[None]:
 
     with pytest.MonkeyPatch.context() as patch:
         patch.setattr(structlog, "configure", configure_uncached)
+        yield
+
+
+@pytest.fixture(scope="session", autouse=True)
+def _no_signal_handler_formatting() -> Iterator[None]:
+    """Early releases of Python 3.11 format each finished task and its result to look up a signal handler."""
+    to_enum = vars(signal)["_int_to_enum"]
+    with pytest.MonkeyPatch.context() as patch:
+        patch.setattr(
+            "signal._int_to_enum", lambda value, kind: value if callable(value) else to_enum(value, kind)
+        )
         yield
 
 
