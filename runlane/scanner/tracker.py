@@ -192,10 +192,7 @@ class ProbeTracker(BatchTracker):
         self, now: float, build_argv: Callable[[ClaimedJob], tuple[str, ...]] = lambda job: ()
     ) -> None:
         """Assign the unfinished jobs to a new scanner process, discarding their earlier records."""
-        for job_id, entry in self._open.items():
-            if entry.records or entry.rejected:
-                self._open[job_id] = _JobState(entry.job)
-            self._open[job_id].argv = build_argv(entry.job)
+        self._open = {job.job_id: _JobState(job, build_argv(job)) for job in self.open_jobs()}
         self._waiting = deque(self._open)
         self._running_since.clear()
         self._start_next(now)
