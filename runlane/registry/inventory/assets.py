@@ -33,18 +33,19 @@ from runlane.registry.inventory.upserts import (
     entry_presence_sql,
     to_json,
 )
+from runlane.registry.targets.selection import targets_by_id_sql
 from runlane.tools.addresses import parse_address
 from runlane.tools.hosts import is_under
 from runlane.tools.records import MAX_KNOWN_NAMES, SubdomainRecord
 from runlane.tools.targets import TargetKind
 
-_ENSURE: Final = """
+# OFFSET 0 forces one lookup per asset, whatever the statistics say about the workspace.
+_ENSURE: Final = f"""
 WITH target AS (
-  SELECT id, kind, value FROM targets
-  WHERE workspace_id = $1 AND id = ANY ($2::uuid[]) AND deleted_at IS NULL
+  SELECT id, kind, value FROM ({targets_by_id_sql("$2")}) chosen
 ), own AS (
   SELECT id AS target_id, value, true AS is_primary,
-         CASE kind WHEN 'ip' THEN ARRAY[value::inet] ELSE '{}'::inet[] END AS addresses
+         CASE kind WHEN 'ip' THEN ARRAY[value::inet] ELSE '{{}}'::inet[] END AS addresses
   FROM target
   WHERE kind <> 'cidr'
   UNION ALL
@@ -60,7 +61,7 @@ SELECT $1, target_id, $3, value, is_primary, addresses, statement_timestamp(), s
        coalesce((SELECT h.created_at FROM job_histories h WHERE h.id = $3), clock_timestamp())
 FROM own
 WHERE NOT EXISTS (SELECT FROM assets a
-                  WHERE a.workspace_id = $1 AND a.target_id = own.target_id AND a.value = own.value)
+                  WHERE a.workspace_id = $1 AND a.target_id = own.target_id AND a.value = own.value OFFSET 0)
 ORDER BY target_id, value
 ON CONFLICT (workspace_id, target_id, value) DO NOTHING
 RETURNING id, target_id, value

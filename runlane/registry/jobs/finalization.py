@@ -131,15 +131,18 @@ class FinalizedAttempt:
     summary: dict[str, object] = field(default_factory=dict)
 
 
+# This starts from the attempts. If few jobs were unfinished when the statistics were gathered, the planner
+# would search for the batches' jobs by reading all unfinished ones.
 _ATTEMPTS = f"""
 SELECT j.id AS job_id, j.attempt, j.workspace_id, j.run_id, j.step_id, j.tool_id, j.category, j.target_id,
        j.asset_id, j.service_id, j.dispatch_id, j.worker_id, j.failures, j.failures_before, j.free_attempts,
        j.losses, a.observed_at, a.merge_failures, a.staged_outcome, a.staged_error, a.is_complete,
        a.is_reachable, a.coverage, a.result_id, a.body_job_id, a.body_attempt, a.staged_reason,
        a.staged_rejections, a.claimed_at, a.staged_at
-FROM jobs j
-JOIN job_attempts a ON a.job_id = j.id AND a.attempt = j.attempt
-WHERE j.dispatch_id = ANY($1::uuid[]) AND j.completed_at IS NULL AND j.status = {IN_PROGRESS}
+FROM job_attempts a
+CROSS JOIN LATERAL (SELECT * FROM jobs WHERE id = a.job_id OFFSET 0) j
+WHERE a.dispatch_id = ANY($1::uuid[]) AND j.dispatch_id = a.dispatch_id AND j.attempt = a.attempt
+  AND j.status = {IN_PROGRESS}
 ORDER BY j.id
 """
 

@@ -190,7 +190,7 @@ def _describe_body(submission: ResultSubmission) -> tuple[bytes | None, str | No
 
 def _encode_outcomes(members: Sequence[JobOutcome]) -> dict[str, dict[str, object]]:
     """Return the redacted outcomes in the form that `_STAGE` expects. Omitted fields are stored as NULL."""
-    encoded = {}
+    encoded: dict[str, dict[str, object]] = {}
     for member, argv in zip(members, _clean_argvs(members), strict=True):
         fields = {
             "outcome": member.outcome,

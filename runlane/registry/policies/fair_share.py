@@ -19,6 +19,7 @@ from runlane.registry.lifecycle.guards import IN_PROGRESS, LIVE_JOB, PENDING
 SHARE_RECHECK_S: Final = 300.0
 """Recheck interval for a step at its cap. One of its own batches usually ends sooner."""
 
+# OFFSET 0 makes each check stop at the first match in its batch, instead of reading all dispatched jobs.
 _USAGE = f"""
 SELECT (SELECT coalesce(sum(coalesce((w.slots ->> $3)::int, 1)), 0)::int FROM workers w
         WHERE w.scope = 'shared' AND w.status = 'online' AND w.deleted_at IS NULL
@@ -26,11 +27,11 @@ SELECT (SELECT coalesce(sum(coalesce((w.slots ->> $3)::int, 1)), 0)::int FROM wo
        (SELECT shared_slot_share FROM workspaces WHERE id = $2)::float8 AS share,
        count(*) FILTER (WHERE d.workspace_id = $2)::int AS dispatched,
        count(*) FILTER (WHERE d.workspace_id = $2 AND EXISTS (
-         SELECT FROM jobs j WHERE j.dispatch_id = d.id AND j.{LIVE_JOB} AND j.status = {IN_PROGRESS}))::int
-         AS running,
+         SELECT FROM jobs j WHERE j.dispatch_id = d.id AND j.{LIVE_JOB} AND j.status = {IN_PROGRESS}
+         OFFSET 0))::int AS running,
        coalesce(bool_or(d.workspace_id <> $2 AND EXISTS (
-         SELECT FROM jobs j WHERE j.dispatch_id = d.id AND j.{LIVE_JOB} AND j.status = {PENDING})), false)
-         AS others_wait
+         SELECT FROM jobs j WHERE j.dispatch_id = d.id AND j.{LIVE_JOB} AND j.status = {PENDING}
+         OFFSET 0)), false) AS others_wait
 FROM dispatches d
 WHERE d.task_queue = $1 AND d.closed_at IS NULL AND d.id <> ALL($4::uuid[])
 """

@@ -49,6 +49,16 @@ def in_group_sql(target: str, group: str) -> str:
       SELECT FROM target_group_members m WHERE m.group_id = g.id AND m.target_id = {target}.id)))"""
 
 
+def targets_by_id_sql(ids: str) -> str:
+    """Return a query for the existing targets of workspace `$1` whose ids are in the SQL array `ids`."""
+    # OFFSET 0 forces one lookup by id each. The planner expects a new workspace to have a single target, and
+    # would otherwise compare each of the workspace's targets with each id.
+    return f"""
+SELECT t.* FROM (SELECT DISTINCT unnest({ids}::uuid[]) ORDER BY 1) AS wanted (id)
+CROSS JOIN LATERAL (SELECT * FROM targets WHERE id = wanted.id OFFSET 0) AS t
+WHERE t.workspace_id = $1 AND t.deleted_at IS NULL"""
+
+
 _BY_GROUP: Final = """
 SELECT t.id AS target_id FROM target_groups g
 JOIN target_group_members m ON m.group_id = g.id
@@ -60,10 +70,7 @@ JOIN targets t ON t.workspace_id = g.workspace_id AND t.tags @> g.tags AND t.del
 WHERE g.workspace_id = $1 AND g.id = ANY({value}::uuid[]) AND g.tags <> '{{}}'
 """
 
-_BY_ID: Final = """
-SELECT id AS target_id FROM targets
-WHERE workspace_id = $1 AND id = ANY({value}::uuid[]) AND deleted_at IS NULL
-"""
+_BY_ID: Final = f"SELECT id AS target_id FROM ({targets_by_id_sql('{value}')}) chosen\n"
 
 _BY_TAG: Final = """
 SELECT id AS target_id FROM targets
@@ -79,9 +86,10 @@ WHERE r.workspace_id = $1 AND r.run_id = $3
 GROUP_TARGETS: Final = _BY_GROUP.format(value="ARRAY[$2::uuid]")
 """A query for the targets of group `$2` in workspace `$1`."""
 
+# One lookup by id each, as in `targets_by_id_sql`.
 _MISSING: Final = """
 SELECT id FROM unnest($2::uuid[]) u (id)
-WHERE NOT EXISTS (SELECT FROM targets t WHERE t.workspace_id = $1 AND t.id = u.id AND t.deleted_at IS NULL)
+WHERE (SELECT t.workspace_id = $1 AND t.deleted_at IS NULL FROM targets t WHERE t.id = u.id) IS NOT TRUE
 """
 
 _RESOLVE_GROUPS: Final = """

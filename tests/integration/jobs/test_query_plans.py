@@ -159,6 +159,12 @@ async def test_updates_by_id_use_primary_key_despite_stale_statistics(
     assert "Seq Scan" not in decisions + stage
 
 
+async def test_finalization_reads_jobs_by_primary_key(pool: Pool, many_finished: UUID) -> None:
+    query_plan = await plan(pool, finalization._ATTEMPTS, [uuid4()])
+
+    assert re.findall(r"Scan (.*) jobs\b", query_plan) == ["using jobs_pkey on"]
+
+
 async def test_suspect_check_uses_suspect_index(pool: Pool, many_finished: UUID) -> None:
     query_plan = await plan(pool, dispatch._IS_SUSPECT_DISPATCHED, uuid4(), "probe")
 
