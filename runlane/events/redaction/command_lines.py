@@ -15,9 +15,11 @@ _ATTACHED_VALUE: Final = re.compile(r"[^\s\"'\\]+")
 _CONTEXT_LENGTH: Final = 200
 """How far before a flag to search for the name of its program."""
 
+_OPERATORS: Final = frozenset({";", "|", "||", "&", "&&"})
+
 _NET_SNMP: Final = re.compile(
     r"\bsnmp(?:(?:bulk)?(?:get|walk)|getnext|set|table|trap|inform|delta|df|netstat|ping|ps|status|test|top"
-    r"|usm|vacm)(?![\w-])(?!.*[;|&][a-z]*\s)"
+    r"|usm|vacm)(?![\w-])(?!.*(?:\s[|&]{1,2}|;)\s)"
 )
 """A Net-SNMP client, unless another command follows it, as in `snmpget … | grep -c x`.
 
@@ -73,7 +75,11 @@ def mask_arguments(argv: Sequence[str]) -> list[str]:
         if offset is not None:
             masked[index] = argument[:offset] + MASK
         flag = argument if _FLAG.fullmatch(argument) else ""
-        command = f"{command} {masked[index][-_CONTEXT_LENGTH:]}"[-_CONTEXT_LENGTH:]
+        # Operators inside an argument, or used as a password, do not start another command.
+        word = argument[-_CONTEXT_LENGTH:]
+        if offset is not None or argument not in _OPERATORS:
+            word = word.replace(";", ",").replace("|", ",").replace("&", ",")
+        command = f"{command} {word}"[-_CONTEXT_LENGTH:]
     return masked
 
 

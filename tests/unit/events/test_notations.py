@@ -174,6 +174,7 @@ def test_short_flags_in_an_argument_list_depend_on_the_program() -> None:
         ("snmpwalk -v2c -c public lab.test", "snmpwalk -v2c -c *** lab.test"),
         ("snmpwalk -v2c -cpublic lab.test", "snmpwalk -v2c -c*** lab.test"),
         ("snmpget -u ana -a SHA -A a&b -x AES -X cd host", "snmpget -u ana -a SHA -A *** -x AES -X *** host"),
+        ("snmpget -u r&d -n a;b -A abc host", "snmpget -u r&d -n a;b -A *** host"),
         ("snmpget -Aabc -Xdef host", "snmpget -A*** -X*** host"),
         ("snmpget -c abc host && ping -c 3 host", "snmpget -c *** host && ping -c 3 host"),
         ("vault write auth/approle/login --secret-id abc", "vault write auth/approle/login --secret-id ***"),
@@ -182,3 +183,16 @@ def test_short_flags_in_an_argument_list_depend_on_the_program() -> None:
 def test_command_is_masked_alike_as_text_and_as_arguments(command: str, masked: str) -> None:
     assert scrub_text(command) == masked
     assert scrub(command.split()) == scrub_argv(command.split()) == masked.split()
+
+
+@pytest.mark.parametrize(
+    "argv",
+    [
+        ["nsenter", "--preserve-credentials", "mysql", "-phunter2"],
+        ["run", "--use-password", "sshpass", "-p", "hunter2"],
+        ["snmpget", "-n", "a; b | c", "-c", "hunter2"],
+        ["snmpget", "-A", "&&", "-X", "hunter2"],
+    ],
+)
+def test_earlier_arguments_do_not_hide_the_program(argv: list[str]) -> None:
+    assert scrub_argv(argv)[-1] == argv[-1].replace("hunter2", "***")
