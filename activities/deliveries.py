@@ -1,7 +1,7 @@
-"""The activity that sends pending messages (deliveries) to an integration and records their outcomes.
+"""The activity that sends pending messages (deliveries) to an integration, such as a webhook.
 
-Network calls happen between two short transactions, never inside one. If a worker dies, its claimed
-deliveries are sent again when their lease expires.
+It claims messages in one transaction, sends them, and records the outcomes in a second transaction. If the
+process dies in between, the claim expires and the messages are sent again.
 """
 
 import asyncio
@@ -81,7 +81,7 @@ class SendSummary:
 
 @dataclass(frozen=True, slots=True)
 class SenderResources:
-    """Resources that a process shares between all activities that send messages to integrations."""
+    """The HTTP client, transports and encryption keys that a process uses to send to integrations."""
 
     client: AsyncClient
     transports: Mapping[IntegrationKind, Transport]
@@ -106,12 +106,11 @@ class DeliveryActivities:
 
     @activity.defn
     async def deliver(self, request: SendRequest) -> SendSummary:
-        """Send the messages that are due for an integration, until none remain or the time limit is reached.
+        """Send an integration's due messages, until none remain or `TIME_BUDGET_S` seconds have passed.
 
-        If this instance has a `watcher`, the activity waits briefly for new messages once none remain. Before
-        returning, it schedules the next workflow for any messages that are still unsent.
+        If any messages remain unsent, a later workflow is scheduled to send them.
 
-        A message is sent at least once: if a crash keeps its outcome from being recorded, it is sent again
+        Delivery is at least once. If the process crashes before it records a send, the message is sent again
         with the same event id.
         """
         integration_id, result = UUID(request.integration_id), SendSummary()
@@ -158,7 +157,7 @@ class DeliveryActivities:
     async def _attempt_in_trace(
         self, batch: DeliveryBatch, delivery: ClaimedDelivery, traceparent: str | None
     ) -> DeliveryAttempt:
-        """Try once to send a message, inside the OpenTelemetry trace of the event that caused it."""
+        """Try once to send a message, and add a span to the trace of the event that the message reports."""
         attributes: tracing.Attributes = {
             "runlane.integration_id": str(batch.ref.integration_id),
             "runlane.event_id": str(delivery.event_id),
@@ -231,7 +230,10 @@ def _sanitize(text: str | None, limit: int) -> str | None:
 
 
 def _log_crash(error: Exception, kind: IntegrationKind, delivery: ClaimedDelivery) -> None:
-    """Log where sending a message crashed, omitting the error text, which may contain a credential."""
+    """Log the type and location of an unexpected exception that was raised while sending a message.
+
+    The exception's text is left out, because it may contain a credential.
+    """
     frames = [f"{frame.filename}:{frame.lineno}" for frame in extract_tb(error.__traceback__)]
     log.error(
         "transport_crashed",

@@ -19,7 +19,7 @@ MAX_TEXT_CHARS = 4_000
 async def translate_errors() -> AsyncIterator[None]:
     """Convert Runlane and database errors in the block to Temporal's `ApplicationError`.
 
-    The error code becomes its `type`. Database errors are marked as retryable.
+    The `ApplicationError` has the Runlane error code as its `type`. Database errors are retryable.
     """
     try:
         yield
@@ -32,9 +32,9 @@ async def translate_errors() -> AsyncIterator[None]:
 class SafeFailureConverter(DefaultFailureConverter):
     """A Temporal failure converter that redacts credentials and tolerates malformed failures.
 
-    Outgoing error messages are redacted because they are stored in workflow histories, which many people can
-    read. Incoming failures may come from untrusted scan workers. If decoding one raised an error, the
-    workflow task would fail on every retry and the workflow could never finish.
+    Encoding redacts error messages, because many people can read the workflow histories that store them.
+    Decoding tolerates malformed input, because an untrusted scan worker could otherwise block a workflow
+    forever by reporting a failure that cannot be decoded.
     """
 
     def to_failure(

@@ -1,4 +1,4 @@
-"""A semaphore that shares permits fairly between owners."""
+"""A semaphore that keeps one owner, such as a workspace, from taking all the permits."""
 
 import asyncio
 from collections import Counter
@@ -9,9 +9,9 @@ from contextlib import asynccontextmanager
 class FairSemaphore:
     """A semaphore that keeps one owner, such as a workspace, from taking all the permits.
 
-    An owner gets another permit only if the number that it holds is below the number of free permits. The
-    first owner can thus take half of the permits, and the next one half of the rest. The waiting owner with
-    the fewest permits is served first, and ties go by arrival.
+    An owner may take a permit only while it holds fewer permits than are free. With 100 permits, the first
+    owner can take 50 and the second 25. When several owners are waiting, the one that holds the fewest
+    permits goes first.
     """
 
     def __init__(self, permits: int) -> None:

@@ -12,7 +12,7 @@ HEARTBEAT_INTERVAL_S: Final = 2.0
 
 @asynccontextmanager
 async def send_heartbeats() -> AsyncIterator[None]:
-    """Send activity heartbeats for the duration of the block, as long as the event loop is responsive."""
+    """Send Temporal activity heartbeats from a background task while the `async with` block runs."""
     task = asyncio.create_task(_heartbeat_forever())
     try:
         yield

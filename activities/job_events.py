@@ -17,7 +17,7 @@ JobPayloadT = TypeVar("JobPayloadT", bound=scanning.JobPayload)
 
 
 def build_job_events(decisions: Sequence[FinalizedAttempt], now: datetime) -> list[Envelope]:
-    """Build one `job.*` event per ended job attempt, in order.
+    """Build an event, such as `job.completed` or `job.failed`, for each job attempt in `decisions`.
 
     If the job will be retried, the event's `due_at` is `now` plus the retry delay.
     """

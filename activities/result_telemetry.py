@@ -1,6 +1,6 @@
 """Metrics and trace spans for finished batches of scan jobs.
 
-The spans are built from the database's timestamps, because scan hosts are untrusted and export no traces.
+Scan workers export no traces, so the spans are built here from timestamps in the database.
 """
 
 from collections import defaultdict
@@ -24,7 +24,7 @@ _RECORDS: Final = Counter("runlane_merge_records_total", "Records in job results
 
 
 def record_decisions(decisions: Sequence[FinalizedAttempt]) -> None:
-    """Record metrics and spans for ended job attempts, after their outcomes have been committed."""
+    """Record metrics and trace spans for finished job attempts. Call this after their outcomes commit."""
     for decision in decisions:
         attempt = decision.attempt
         duration = attempt.staged_at - attempt.claimed_at if attempt.staged_at else None

@@ -1,8 +1,8 @@
 """The activity that saves scan workers' results to the asset inventory and records each job's outcome.
 
 It runs in a separate process, on the `job-result` task queue, so that parsing results never delays a workflow
-task. A workflow runs one such activity at a time, for all the batches of jobs that have ended since the
-previous one started.
+task. A workflow runs one such activity at a time. Job batches that end in the meantime are handled together
+by the next one.
 """
 
 from collections import defaultdict
@@ -59,7 +59,7 @@ _UNMERGEABLE: Final = (asyncpg.DataError, asyncpg.IntegrityConstraintViolationEr
 
 @dataclass
 class EndedBatch:
-    """A batch of jobs whose scan activity has ended or been abandoned."""
+    """A batch of scan jobs whose outcomes must be recorded. `ending` is how its activity ended."""
 
     dispatch_id: str
     ending: str = BatchEnding.ENDED
@@ -74,10 +74,10 @@ class FinalizeInput:
 
 @dataclass
 class FinalizeResult:
-    """The result of recording the outcomes of batches of scan jobs.
+    """The return value of the activity that records the outcomes of scan jobs.
 
-    `jobs` is the number of outcomes recorded. `retry` lists the batches that could not be fully processed,
-    which the workflow must submit again after `delay_s` seconds.
+    `jobs` is the number of outcomes recorded. `retry` lists the job batches that were not fully processed.
+    The workflow must submit those again after `delay_s` seconds.
     """
 
     retry: list[EndedBatch] = field(default_factory=list)
@@ -86,7 +86,7 @@ class FinalizeResult:
 
 
 class ResultActivities:
-    """Activities of the result worker."""
+    """The activities that save the results of scan jobs to the asset inventory."""
 
     def __init__(self, pool: Pool, storage: Storage) -> None:
         self._pool = pool
@@ -97,10 +97,10 @@ class ResultActivities:
     async def finalize_batches(self, request: FinalizeInput) -> FinalizeResult:
         """Save the results of batches of scan jobs to the asset inventory, and record each job's outcome.
 
-        Jobs that ended without a result are requeued. A job fails if saving its result fails three times, not
-        counting server outages.
+        A job that ended without a result is queued again. If saving a job's result fails three times, the job
+        is marked as failed. A server outage does not count as such a failure.
 
-        Idempotent: only jobs still in progress at the expected attempt are changed.
+        Idempotent: a job attempt that already has an outcome is left unchanged.
         """
         async with send_heartbeats(), translate_errors():
             with MERGE_SECONDS.time():
@@ -160,9 +160,9 @@ class ResultActivities:
 async def _store_screenshots(
     storage: Storage, attempts: Sequence[OpenAttempt], outputs: Mapping[UUID, AttemptOutput]
 ) -> dict[UUID, str]:
-    """Upload screenshots before a database row refers to them, and return their keys by job id.
+    """Upload the images from screenshot jobs to object storage, and return `{job id: object key}`.
 
-    Idempotent.
+    Idempotent. Call this before writing the database rows that refer to the images.
     """
     keys: dict[UUID, str] = {}
     for attempt in attempts:
@@ -177,7 +177,7 @@ async def _store_screenshots(
 
 
 async def _discard(storage: Storage, keys: list[str]) -> None:
-    """Delete unreferenced objects from the bucket. If that fails, a periodic sweep deletes them later."""
+    """Delete objects from storage. An outage is only logged, because periodic cleanup deletes leftovers."""
     try:
         await storage.discard(keys)
     except Unavailable as error:
@@ -185,20 +185,20 @@ async def _discard(storage: Storage, keys: list[str]) -> None:
 
 
 def _endings(batches: Sequence[EndedBatch]) -> dict[UUID, BatchEnding]:
-    """Map the id of each batch of jobs to the way its Temporal activity ended, or to `RUNNING`.
+    """Return `{batch id: how the batch's Temporal activity ended}` for these batches of jobs.
 
-    If a batch is listed both as running and as ended, the ended entry is used.
+    The value is `RUNNING` if the activity has not ended. If a batch is listed twice, as running and as ended,
+    the ended entry wins.
     """
     running_first = sorted(batches, key=lambda batch: batch.ending != BatchEnding.RUNNING)
     return {UUID(batch.dispatch_id): BatchEnding(batch.ending) for batch in running_first}
 
 
 def _find_staged_late(attempts: Sequence[OpenAttempt], locked: Sequence[OpenAttempt]) -> set[UUID]:
-    """Return the ids of the job batches that changed between reading their attempts and locking them.
+    """Return the ids of the job batches in which a job was cancelled or got its result at the last moment.
 
-    `attempts` are the job attempts as first read, and `locked` those that were still unchanged when locked. A
-    batch counts as changed if an attempt that had no result is missing from `locked`: the job has since
-    received a result or been cancelled.
+    `attempts` were read without a lock, and `locked` are those that were still unchanged when they were
+    locked later. This looks for attempts that had no result in `attempts` and are missing from `locked`.
     """
     decided = {attempt.job_id for attempt in locked}
     return {a.dispatch_id for a in attempts if a.staged is None and a.job_id not in decided}
@@ -209,9 +209,9 @@ def _get_unstaged_outcome(attempt: OpenAttempt, endings: Mapping[UUID, BatchEndi
 
 
 class _Merge:
-    """One transaction that merges job results into the inventory.
+    """Saves the results of several jobs to the asset inventory, within the caller's transaction.
 
-    If merging several jobs together fails, each job is retried in its own savepoint.
+    If saving them together fails, each job's result is tried again in its own savepoint.
     """
 
     def __init__(
@@ -312,7 +312,7 @@ class _Merge:
 
 
 def _group_by_source(attempts: Sequence[OpenAttempt]) -> Mapping[DiscoverySource, list[OpenAttempt]]:
-    """Group job attempts by run and tool. There is usually one group, as each workflow handles one run."""
+    """Group job attempts by workspace, run and scan tool."""
     groups: dict[DiscoverySource, list[OpenAttempt]] = defaultdict(list)
     for attempt in attempts:
         groups[DiscoverySource(attempt.workspace_id, attempt.run_id, attempt.tool_id)].append(attempt)
@@ -340,7 +340,7 @@ def _to_merge_job(attempt: OpenAttempt, parsed: ParsedRecords) -> MergeJob:
 
 
 def _decide_completed(attempt: OpenAttempt, parsed: ParsedRecords, counts: MergeSummary) -> FinalizedAttempt:
-    """Build the outcome of a completed job, with counts of its merged, duplicate and rejected records."""
+    """Build the outcome of a completed job, counting its saved, duplicate and rejected scan records."""
     outside = {OUTSIDE_SUBJECT: counts.outside} if counts.outside else None
     reasons = sum_rejections(outside, attempt.rejected, scrub_rejections(parsed.reasons))
     merged, rejected = counts.new + counts.updated, sum(reasons.values())

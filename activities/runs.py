@@ -1,4 +1,4 @@
-"""The activities of a scan run's workflow, each of which is a short database transaction.
+"""The activities of a scan run's workflow. Each one reads or updates the run in the database.
 
 All are safe to retry: updates first check the current state, and `next_batches` takes an idempotency key.
 """
@@ -41,7 +41,7 @@ class RunRef:
 
 @dataclass
 class AdoptInput:
-    """A run and the workflow execution that is taking ownership of it."""
+    """The input of `load_run`: a scan run, and the Temporal workflow execution that will now manage it."""
 
     run_id: str
     workflow_run_id: str
@@ -52,8 +52,8 @@ class AdoptInput:
 class RunView:
     """The state of a scan run, as loaded from the database for its workflow.
 
-    `orphans` and `slow` hold ids of batches of jobs: those that the workflow must recover, for example
-    because their scan worker is gone, and those that have been running for a long time.
+    `orphans` lists the ids of the job batches that the workflow must recover, for example because their scan
+    worker is gone. `slow` lists the ids of the job batches that have been running for a long time.
     """
 
     run_id: str
@@ -80,7 +80,7 @@ class SkipStepsInput:
 
 @dataclass
 class CloseRunInput:
-    """A request to mark a run as finished. `verb` is the `RunVerb` that determines its final status."""
+    """A request to mark a run as finished. `verb`, a `RunVerb` value, selects the run's final status."""
 
     run_id: str
     verb: str
@@ -104,7 +104,7 @@ class BatchView:
 
 @dataclass
 class NextBatchesResult:
-    """The batches of jobs that a workflow should start now, and the jobs still waiting in each step."""
+    """The job batches that a workflow should start now, and a summary of each step's waiting jobs."""
 
     is_closed: bool
     batches: list[BatchView] = field(default_factory=list)
@@ -158,10 +158,10 @@ class RunActivities:
 
     @activity.defn
     async def load_run(self, request: AdoptInput) -> RunView:
-        """Return a run's state to its workflow, and mark the run as started if it is new.
+        """Return a scan run's state to its workflow, and mark the run as started if it is new.
 
-        The calling workflow execution takes over the run: from then on, earlier executions cannot start its
-        jobs.
+        The calling workflow execution becomes the run's owner. Earlier executions can then no longer start
+        the run's jobs.
         """
         owner = run_service.RunOwner(request.workflow_run_id, request.started_at)
         async with self._transaction() as conn:
@@ -169,10 +169,10 @@ class RunActivities:
 
     @activity.defn
     async def resync_run(self, ref: RunRef) -> RunView:
-        """Reload a run's state for its workflow, after a signal has told the workflow that the run changed.
+        """Reload a scan run's state from the database. The workflow calls this when signaled of a change.
 
-        This also clears the database flag that suppresses repeated signals, so that the next change sends a
-        new one.
+        A flag in the database prevents further signals until the workflow has reloaded. This call clears the
+        flag, so the next change sends a new signal.
         """
         async with self._transaction() as conn:
             return _run_view(await run_service.resync_run(conn, UUID(ref.run_id), ref.workflow_id))
@@ -190,9 +190,9 @@ class RunActivities:
 
     @activity.defn
     async def admit_rest(self, ref: StepRef) -> AdmissionResult:
-        """Create a step's remaining jobs, until all exist or `ADMIT_TIME_SLICE_S` seconds have passed.
+        """Create the remaining jobs of a scan step, in chunks of one transaction each.
 
-        Each chunk of jobs is created in its own transaction.
+        Returns early, with `is_done` false, after about `ADMIT_TIME_SLICE_S` seconds.
         """
         clock = asyncio.get_running_loop().time
         until = clock() + ADMIT_TIME_SLICE_S
@@ -206,7 +206,7 @@ class RunActivities:
 
     @activity.defn
     async def close_step(self, ref: StepRef) -> str:
-        """Mark a step whose jobs have all ended as finished, and return its final status."""
+        """Mark a scan step as finished after its last job has ended, and return the step's final status."""
         async with self._transaction() as conn:
             return await run_service.close_step(conn, UUID(ref.run_id), ref.step_id)
 
@@ -218,7 +218,7 @@ class RunActivities:
 
     @activity.defn
     async def close_run(self, request: CloseRunInput) -> str:
-        """Mark a run that has no pending or running jobs as finished, and return its final status."""
+        """Mark a scan run as finished after its last job has ended, and return the run's final status."""
         async with self._transaction() as conn:  # First, so that a closed run's report is complete.
             await exposures.refresh_run(conn, UUID(request.run_id))
         async with self._transaction() as conn:
@@ -265,9 +265,9 @@ class RunActivities:
 
     @activity.defn
     async def open_shards(self, request: OpenShardsInput) -> list[int]:
-        """Record that `count` child workflows (shards) are to share the jobs of a large step.
+        """Record that the jobs of a large scan step are split between `count` child workflows (shards).
 
-        Returns the numbers that identify the step's unfinished shards. The caller starts their workflows.
+        Returns the shard numbers of the step's unfinished shards. The caller must start a workflow for each.
         """
         async with self._transaction() as conn:
             return await shards.open_shards(conn, UUID(request.run_id), request.step_id, request.count)

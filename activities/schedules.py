@@ -22,7 +22,7 @@ class DecideFiringInput:
 
 @dataclass
 class DecideFiringResult:
-    """Whether a due schedule started a run. `outcome` is empty if the schedule has been deleted."""
+    """Whether a schedule started a run when it was due. `outcome` is empty if the schedule was deleted."""
 
     outcome: str = ""
     run_id: str = ""
@@ -37,7 +37,10 @@ class ScheduleActivities:
 
     @activity.defn
     async def decide_firing(self, request: DecideFiringInput) -> DecideFiringResult:
-        """Decide whether a due schedule starts a run. Idempotent: a retry returns the recorded outcome."""
+        """Decide whether to start a scan run now that a schedule is due, and record the decision.
+
+        Idempotent: a retry returns the recorded decision.
+        """
         firing = firings.DueFiring(UUID(request.schedule_id), request.due_at, request.workflow_id)
         async with translate_errors(), self._pool.acquire() as conn, conn.transaction():
             result = await firings.process_firing(conn, firing)

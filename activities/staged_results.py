@@ -1,7 +1,7 @@
-"""Parsing of the raw results that scan workers have submitted, so that they can be added to the inventory.
+"""Parsing of the raw results that scan workers submit.
 
-Workers are untrusted, so a malformed or oversized result must affect only the jobs that it belongs to. Large
-results are parsed one chunk at a time, because parsed records take ten times the memory of their text.
+Workers are untrusted, so a malformed or oversized result must not affect other jobs. Large results are parsed
+one chunk at a time, because parsed records take ten times as much memory as their text.
 """
 
 import asyncio
@@ -47,9 +47,10 @@ _NOT_BLANK: Final = re.compile(rb"\S")
 
 @dataclass(frozen=True, slots=True)
 class LargeList:
-    """A large JSON list that is kept as byte ranges of its text and parsed one chunk at a time.
+    """A large JSON list that is kept as text and parsed one chunk at a time, to save memory.
 
-    Reading it raises `ValueError` if the JSON is malformed.
+    `ranges` holds the start and end offset of each chunk in `body`. `chunks()` raises `ValueError` if the
+    JSON is malformed.
     """
 
     body: bytes
@@ -57,7 +58,7 @@ class LargeList:
 
     @classmethod
     def from_range(cls, body: bytes, start: int, end: int) -> Self:
-        """Index the list items in `body[start:end]` (without brackets), without copying them."""
+        """Split the JSON list in `body[start:end]` into chunks. The range must exclude the outer brackets."""
         return cls(body, tuple(chunk_spans(body, start, end)))
 
     def chunks(self) -> Iterator[list[object]]:
@@ -69,10 +70,10 @@ class LargeList:
 
 
 class LargeRecords(LazyRecords):
-    """The valid records of a large JSON list. To save memory, they are parsed again on each iteration.
+    """The valid scan records in a large JSON list. To save memory, each iteration parses them again.
 
-    Records are counted during iteration, so calling `len` or `count` before a complete iteration costs an
-    extra pass.
+    `len` and `count` also have to parse the whole list, unless a complete iteration has already counted the
+    records.
     """
 
     def __init__(self, category: Category, values: LargeList) -> None:
@@ -94,7 +95,7 @@ class LargeRecords(LazyRecords):
         return self.count()[0]
 
     def count(self) -> tuple[int, Mapping[str, int]]:
-        """Return the number of valid records, and the number of malformed ones by reason."""
+        """Return `(number of valid records, {rejection reason: number of rejected records})`."""
         while self._counts is None:
             deque(self, maxlen=0)
         return self._counts
@@ -102,7 +103,7 @@ class LargeRecords(LazyRecords):
 
 @dataclass(frozen=True, slots=True, eq=False)
 class _LazyRejections(Mapping[str, int]):
-    """A mapping from each reason for rejecting records to their count, computed only when it is read."""
+    """A mapping of `{rejection reason: number of rejected scan records}`, computed on first access."""
 
     records: LargeRecords
 
@@ -119,8 +120,8 @@ class _LazyRejections(Mapping[str, int]):
 def parse_large(category: Category, values: LargeList) -> ParsedRecords:
     """Return the scan records of a large JSON list, or raise `ValueError` if it is not valid JSON.
 
-    To save memory, the records are parsed only when iterated. Benchmark and screenshot records are parsed at
-    once instead, because parsing them later would block the event loop.
+    To save memory, most kinds of record are parsed only when the caller iterates over them. Benchmark and
+    screenshot records are parsed immediately.
     """
     if category in _MERGED_WITHOUT_PAUSES:
         return parse_records(category, chain.from_iterable(values.chunks()))
@@ -131,10 +132,10 @@ def parse_large(category: Category, values: LargeList) -> ParsedRecords:
 
 @dataclass(frozen=True, slots=True)
 class AttemptOutput:
-    """The parsed output of a job attempt.
+    """The parsed output of one attempt to run a scan job.
 
-    `parsed` holds its scan records if it completed. `partial` is an excerpt of its output for the job's error
-    log.
+    `parsed` holds the scan records, and is empty unless the attempt completed. `partial` is an excerpt of the
+    output, for the job's error log.
     """
 
     parsed: ParsedRecords
@@ -145,9 +146,9 @@ NO_OUTPUT: Final = AttemptOutput(ParsedRecords((), {}), None)
 
 
 def take_within_budget(bodies: Sequence[StagedBody]) -> list[StagedBody]:
-    """Return as many job results, from the start of `bodies`, as fit in `MAX_FINALIZE_BYTES`.
+    """Return the longest prefix of `bodies` (raw job results) that fits in `MAX_FINALIZE_BYTES`.
 
-    The first result is included even if it is larger than that.
+    The first result is always included, even if it exceeds the limit by itself.
     """
     size = 0
     fits: list[StagedBody] = []
@@ -162,9 +163,9 @@ def take_within_budget(bodies: Sequence[StagedBody]) -> list[StagedBody]:
 async def read_bodies(
     storage: Storage, bodies: Sequence[StagedBody], attempts: Sequence[OpenAttempt]
 ) -> tuple[dict[UUID, AttemptOutput], dict[UUID, str]]:
-    """Load and parse the results that workers submitted for these job attempts.
+    """Load and parse the results that scan workers submitted for these job attempts.
 
-    Returns the parsed output by job id, and an error message by result id for each unreadable result.
+    Returns two dicts: `{job id: parsed output}`, and `{result id: error message}` for unreadable results.
     """
     outputs: dict[UUID, AttemptOutput] = {}
     corrupt: dict[UUID, str] = {}
@@ -214,10 +215,10 @@ def _parse_line(body: bytes, start: int, end: int) -> tuple[tuple[UUID, int], li
 
 
 def _index_large_line(body: bytes, start: int, end: int) -> tuple[tuple[UUID, int], LargeList]:
-    """Return `((job_id, attempt), records)` for the long result line `body[start:end]`.
+    """Extract `((job_id, attempt), records)` from `body[start:end]`, a long line of a job's JSON result.
 
-    The records are located but not parsed. Raises `ValueError` unless the line has exactly the layout that
-    scan workers write.
+    The records are left unparsed. Raises `ValueError` unless the line has exactly the layout
+    `{"job":"...","attempt":1,"records":[...]}`.
     """
     head, tail = _HEAD.match(body, start, end), _TAIL.search(body, end - _TAIL_BYTES, end)
     if head is None or tail is None:
@@ -244,10 +245,10 @@ def _parse_values(attempt: OpenAttempt, values: list[object] | LargeList) -> Par
 
 
 def _build_excerpt(values: list[object]) -> str:
-    """Return a job's first records as JSON text for its error log.
+    """Return a job's first scan records as JSON text, for the job's error log.
 
-    Long text is cut at a quotation mark. Cutting inside a string could leave part of a credential, which the
-    redaction applied before storage would not recognize.
+    Long text is truncated at a quotation mark, so that no string is cut in half. Half of a credential would
+    go undetected when the log is redacted.
     """
     text = orjson.dumps(values[:_PARTIAL_RECORDS])
     if len(text) <= 4 * MAX_PARTIAL_CHARS:

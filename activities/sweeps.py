@@ -1,8 +1,8 @@
-"""The activity that runs periodic maintenance tasks (sweeps).
+"""The activity that runs periodic maintenance tasks (sweeps), such as deleting old rows.
 
-Each call does a bounded amount of work and returns a cursor from which to continue. A page of rows is changed
-in one transaction. If that fails, each row is retried in its own transaction, so one bad row cannot block the
-rest. It is counted as failed and is found again by the next sweep.
+Each call does a limited amount of work and returns a cursor from which to continue. Rows are changed one page
+per transaction. If a page fails, its rows are retried one by one, so that a bad row cannot block the rest. A
+row that still fails is left for the next sweep.
 """
 
 import asyncio
@@ -54,7 +54,7 @@ PartRunner: TypeAlias = Callable[[str], Awaitable["SweepPartResult"]]
 
 @dataclass(frozen=True, slots=True)
 class SweepBuckets:
-    """The buckets that maintenance cleans up or writes to: job results and archived audit events."""
+    """The object storage buckets that maintenance tasks use: one for job results, one for audit archives."""
 
     results: Storage
     archive: Storage
@@ -62,7 +62,10 @@ class SweepBuckets:
 
 @dataclass
 class SweepPartInput:
-    """The maintenance task (`part`) to run, and the previous call's cursor, which is empty at the start."""
+    """A request to run the maintenance task named `part`.
+
+    `cursor` is the position that the previous call returned, or empty to start from the beginning.
+    """
 
     part: str
     cursor: str = ""
@@ -70,7 +73,10 @@ class SweepPartInput:
 
 @dataclass
 class SweepPartResult:
-    """The row counts of one call of a maintenance task, and the cursor to resume from (empty if finished)."""
+    """How many rows one call of a maintenance task examined, changed and failed to change.
+
+    `cursor` is the position at which the next call should continue, or empty if the task is finished.
+    """
 
     examined: int = 0
     changed: int = 0
@@ -79,7 +85,7 @@ class SweepPartResult:
 
 
 class SweepActivities:
-    """The maintenance activities. They run in the result worker, which has access to the buckets."""
+    """The activities for periodic maintenance, such as deleting old data and recovering lost jobs."""
 
     def __init__(self, pool: Pool, temporal: Client, buckets: SweepBuckets, config: SweepConfig) -> None:
         self._pool = pool
@@ -126,10 +132,9 @@ class SweepActivities:
 
     @activity.defn
     async def sweep(self, request: SweepPartInput) -> SweepPartResult:
-        """Run a maintenance task from `request.cursor` for a limited time, and return where to continue.
+        """Run a maintenance task for a limited time, and return a cursor from which to continue.
 
-        Idempotent and safe to run concurrently, because each update or deletion checks again that its row
-        still needs it.
+        Idempotent and safe to run concurrently, because each row is checked again when it is changed.
         """
         async with send_heartbeats(), translate_errors():
             return await self._parts[SweepPart(request.part)](request.cursor)
@@ -181,7 +186,7 @@ class SweepActivities:
             return await action(conn, found)
 
     async def _each_knowledge_base(self, action: PageAction[UUID], cursor: str) -> SweepPartResult:
-        """Apply `action` to each workspace's knowledge base in its own transaction, to keep locks short."""
+        """Apply `action` to each workspace's knowledge base, using one transaction per workspace."""
         return await self._process_pages(knowledge.find_workspaces, action, cursor, page_size=1)
 
     async def _nudge(self, nudge: Callable[[Connection, int], Awaitable[int]], _: str) -> SweepPartResult:
@@ -190,7 +195,7 @@ class SweepActivities:
         return SweepPartResult(nudged, nudged)
 
     async def _reschedule_far_future(self, cursor: str) -> SweepPartResult:
-        """Reschedule jobs and queued Temporal requests that a clock jump pushed far into the future."""
+        """Reschedule jobs and queued calls to Temporal that are due far in the future after a clock jump."""
         async with self._pool.acquire() as conn, conn.transaction():
             count = await recovery.reschedule_commands(conn, PAGE_SIZE)
         result = await self._process_pages(recovery.find_far_future_runs, recovery.reschedule_jobs, cursor)
@@ -198,10 +203,9 @@ class SweepActivities:
         return result
 
     async def _restart_lost_workflows(self, cursor: str) -> SweepPartResult:
-        """Start a new Temporal workflow for each unfinished run that has none, keeping the run's jobs.
+        """Start a new Temporal workflow for each unfinished scan run whose workflow is no longer running.
 
-        Temporal's list of running workflows can be out of date, so a workflow that is missing from it is
-        looked up by id before it counts as lost.
+        The run keeps its existing jobs.
         """
         async with self._pool.acquire() as conn:
             found = await recovery.find_open_runs(conn, _parse_cursor(cursor), PAGE_SIZE)
@@ -232,10 +236,10 @@ class SweepActivities:
         return described.status is WorkflowExecutionStatus.RUNNING
 
     async def _recover_orphans(self, cursor: str) -> SweepPartResult:
-        """Recover batches of jobs whose scan worker or workflow is gone.
+        """Recover batches of scan jobs whose scan worker or Temporal workflow is gone.
 
-        If the worker is gone, the batch's workflow is signaled to recover its jobs. If the workflow is gone,
-        this method records the batch's results itself.
+        If the worker is gone, this signals the workflow to recover the jobs. If the workflow is gone, this
+        records the jobs' outcomes directly.
         """
         async with self._pool.acquire() as conn, conn.transaction():
             nudged = 0 if cursor else await recovery.nudge_unowned(conn, PAGE_SIZE)
@@ -246,7 +250,7 @@ class SweepActivities:
         return _page_result(found, counts)
 
     async def _finalize(self, dispatch_ids: Sequence[UUID]) -> SweepCounts:
-        """Record the results of job batches whose workflow is gone, and signal the change to their runs."""
+        """Record the outcomes of job batches whose workflow is gone, then notify their scan runs."""
         async with self._pool.acquire() as conn:
             run_ids = await recovery.find_dispatch_runs(conn, dispatch_ids)
         batches = [EndedBatch(str(dispatch_id), BatchEnding.RELEASED) for dispatch_id in dispatch_ids]
@@ -262,9 +266,10 @@ class SweepActivities:
         return SweepPartResult(len(found), len(nudged), failed)
 
     async def _remove_results(self, cursor: str) -> SweepPartResult:
-        """Delete old, unneeded raw job results, first from the database and then from object storage.
+        """Delete raw job results that are old and no longer needed.
 
-        If the process crashes in between, a later maintenance task deletes the remaining objects.
+        The database rows are deleted first, then the files in object storage. If the process crashes in
+        between, `_remove_objects` deletes the files later.
         """
         days = self._periods.results_days
         async with self._pool.acquire() as conn:
@@ -274,9 +279,9 @@ class SweepActivities:
         return _page_result(found, SweepCounts(len(found), len(keys), failed))
 
     async def _remove_objects(self, cursor: str) -> SweepPartResult:
-        """Delete old objects from the results bucket that no database row refers to.
+        """Delete old files from the job results bucket if no database row refers to them.
 
-        An object is kept if its age or the format of its key is unknown.
+        A file is kept if its age is unknown or its key has an unrecognized format.
         """
         objects = await self._storage.list_page(cursor, PAGE_SIZE)
         async with self._pool.acquire() as conn, conn.transaction():
@@ -299,9 +304,9 @@ class SweepActivities:
         return _page_result(found, SweepCounts(len(found), len(found) - failed, failed))
 
     async def _remove_screenshots(self, cursor: str) -> SweepPartResult:
-        """Delete old screenshots from object storage that no database row refers to.
+        """Delete old screenshots from object storage if no database row refers to them.
 
-        Recent ones are kept, because their rows may not have been written yet.
+        Recent screenshots are kept, because their rows may not have been written yet.
         """
         objects = await self._screenshots.list_page(cursor, PAGE_SIZE)
         async with self._pool.acquire() as conn:

@@ -1,4 +1,4 @@
-"""The activity that claims work items from the database and hands them to this process's executor."""
+"""The activity that claims queued background tasks (work items) and starts them in this process."""
 
 import asyncio
 from dataclasses import dataclass
@@ -20,21 +20,21 @@ RECHECK_INTERVAL_S: Final = 1.0  # Delayed items become due without a notificati
 
 @dataclass
 class WorkPollInput:
-    """A request for a queue worker to claim work items. `lane` is their class: `general` or `extraction`."""
+    """A request to claim and start work items. `lane` selects `general` or `extraction` items."""
 
     lane: str
 
 
 @dataclass
 class WorkPollResult:
-    """The number of items claimed, and whether to poll again immediately."""
+    """The number of work items that a poll claimed, and whether to poll again immediately."""
 
     claimed: int = 0
     again: bool = False
 
 
 class WorkActivities:
-    """A queue worker's activities, served on its own task queue."""
+    """The activities of a process that runs work items. Each such process has its own task queue."""
 
     def __init__(
         self,
@@ -52,11 +52,12 @@ class WorkActivities:
 
     @activity.defn
     async def poll(self, request: WorkPollInput) -> WorkPollResult:
-        """Claim and start work items until none is left or time is up.
+        """Claim queued work items and start them, until there is no more work or the time limit is reached.
 
-        `request.lane` selects the items: `extraction` (those that extract facts from documents) or `general`.
-        The items keep running after this activity returns. Safe to retry: a new call stops any earlier call
-        with the same `lane` that is still running in this process.
+        The items keep running after this activity returns. `request.lane` is `extraction` for items that
+        extract facts from documents, and `general` for all others.
+
+        Safe to retry: a new call stops any earlier call for the same `lane` in this process.
         """
         async with send_heartbeats(), translate_errors():
             token = self._polls[request.lane] = object()

@@ -82,7 +82,7 @@ _ROUTERS: Final = (
 
 
 def create_app(settings: Settings) -> FastAPI:
-    """Build the application. Its connections are opened when the lifespan starts."""
+    """Build the FastAPI application. It opens its connections at server startup, not in this call."""
     app = FastAPIOffline(
         title="Runlane",
         version=version("runlane"),

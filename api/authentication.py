@@ -1,7 +1,7 @@
 """Authentication of API keys and worker tokens.
 
-This is middleware because FastAPI parses the body before it resolves dependencies. As a dependency, it would
-let anonymous callers make the server read and validate their request bodies.
+Authentication is done in middleware so that anonymous requests are rejected before their bodies are read. A
+FastAPI dependency would run only after the body had been parsed.
 """
 
 from contextlib import suppress
@@ -118,10 +118,10 @@ async def _authenticate_worker(conn: Connection, credential: str, path: str, pep
 
 
 async def _audit_session_cookie(request: Request, resources: Resources) -> None:
-    """Record in the audit log that a web console session cookie was sent to the REST API, which rejects it.
+    """Write an audit log entry if this REST API request carries a valid web console session cookie.
 
-    Only a valid cookie is recorded, so that anonymous callers cannot write to the log. Entries are
-    rate-limited per user, so that a malicious site cannot fill the log through that user's browser.
+    The REST API does not accept such cookies. Entries are rate-limited per user, so that a malicious site
+    cannot use the user's browser to fill the log.
     """
     if (session := await load_session(request)) is None:
         return

@@ -1,6 +1,6 @@
 """The web console's cookies.
 
-The REST API does not accept the session cookie, and reads it only to record such attempts in the audit log.
+The REST API never accepts the session cookie as authentication. Attempts to use it there are audited.
 """
 
 from datetime import timedelta
@@ -45,7 +45,7 @@ def set_cookie(
 
 
 async def load_session(request: Request, *, is_activity: bool = False) -> Session | None:
-    """Return the session that the request's cookie belongs to, or None if there is none or it has ended."""
+    """Return the console session named by the request's cookie, or None if there is no active one."""
     resources = _get_resources(request)
     if not (token := get_cookie(request, SESSION_COOKIE)):
         return None

@@ -1,4 +1,4 @@
-"""Route dependencies: scope checks, tenant-scoped transactions, idempotency keys and paging."""
+"""FastAPI dependencies for permission checks, per-workspace transactions, idempotency keys and paging."""
 
 import re
 from collections.abc import AsyncIterator, Callable
@@ -44,7 +44,7 @@ class Access:
 
     @property
     def actor(self) -> Actor:
-        """The caller as recorded in events."""
+        """The identifier of the caller, which events record to show who made a change."""
         return Actor(str(self.principal.id), self.principal.actor_type, self.traceparent)
 
     def audit_context(self, reason: str | None) -> AuditContext:
@@ -110,7 +110,7 @@ async def _authenticated(
 def caller_with(scope: Scope) -> params.Security:
     """Return a FastAPI dependency that provides the authenticated caller.
 
-    `scope` is listed in OpenAPI as the required permission, but is not checked here.
+    This only documents `scope` in OpenAPI as the required permission. It does not check the permission.
     """
     return params.Security(_authenticated, scopes=[scope.value])
 
@@ -200,7 +200,7 @@ IdempotencyKey = Annotated[
 def idempotent_request(
     access: Access, route: str, key: str | None, body: BaseModel
 ) -> IdempotentRequest | None:
-    """Build the record by which a repeated request is recognized: its idempotency key and body hash.
+    """Bundle a request's idempotency key with a hash of its body, so that a retry can be recognized.
 
     Returns None if the request has no idempotency key.
     """
@@ -248,9 +248,10 @@ async def reject_unknown_query(request: Request) -> None:
 
 @dataclass(frozen=True, slots=True)
 class JobReader:
-    """A caller who is authorized to read jobs, for routes that stream or download a job's output.
+    """Database access for routes that stream or download a job's output to an authorized caller.
 
-    Such a request can take long, so it holds no transaction. The route opens short ones with `transaction()`.
+    These requests can last a long time, so no transaction is held open for them. The route calls
+    `transaction()` for each short read.
     """
 
     resources: Resources

@@ -25,9 +25,9 @@ def get_request_id(scope: Scope) -> str:
 
 
 class RequestIdMiddleware:
-    """Middleware that adds a request id to the response and log lines.
+    """Middleware that adds a request id to the response and to log lines.
 
-    A valid client-supplied id is reused.
+    If the client sent a valid request id, that one is used.
     """
 
     def __init__(self, app: ASGIApp) -> None:

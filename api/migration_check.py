@@ -1,7 +1,7 @@
-"""Rejection of requests until the database is migrated.
+"""A check that makes the API reject requests until the database is migrated.
 
-The API starts serving immediately so that it can report the problem: `/healthz` returns 200, while `/readyz`
-and all authenticated paths return 503.
+The server still starts, so that it can report the problem. Until the migrations are applied, `/healthz`
+returns 200, while `/readyz` and all authenticated routes return 503.
 """
 
 import asyncio
@@ -21,7 +21,7 @@ class MigrationCheck:
         self._is_current = False
 
     async def require(self) -> None:
-        """Raise `Unavailable` (`schema.behind`) if migrations are missing. Driver errors propagate."""
+        """Raise `Unavailable` (`schema.behind`) if migrations are missing. Database errors are not caught."""
         if self._is_current:
             return
         async with self._pool.acquire() as conn:

@@ -1,4 +1,4 @@
-"""The OpenAPI document: tags, and the error responses that all operations share."""
+"""Additions to the generated OpenAPI document: tags, and the error responses that all routes share."""
 
 from typing import Any, Final
 
@@ -91,7 +91,7 @@ def binary_response(*media_types: str) -> Responses:
 
 
 def install(app: FastAPI) -> None:
-    """Extend the application's OpenAPI document when it is first requested."""
+    """Make `app.openapi()` add tags and the shared error responses to FastAPI's OpenAPI document."""
     generate = app.openapi
 
     def extended() -> dict[str, Any]:
@@ -128,9 +128,9 @@ def _reference_errors(operation: dict[str, Any]) -> None:
 
 
 def _describe_scopes(path: str, operation: dict[str, Any]) -> None:
-    """Append the required API key scopes to an operation's description.
+    """Append the required API key scopes to an OpenAPI operation's description.
 
-    Swagger UI has its own display of scopes, but only for OAuth.
+    Swagger UI would not show them otherwise, because it displays scopes only for OAuth.
     """
     (requirement,) = operation["security"]
     # A handler with two paths declares only its workspace scope.

@@ -1,7 +1,8 @@
-"""Conversion of exceptions to `application/problem+json` responses (RFC 9457).
+"""Conversion of exceptions to `application/problem+json` error responses (RFC 9457).
 
-`code` is stable and meant for programs, `detail` is for people, and `fields` maps field paths to validation
-errors. Unexpected exceptions reveal no internals. For MCP clients the problem is wrapped in a JSON-RPC error.
+In the response, `code` is a stable identifier for programs, `detail` is a message for people, and `fields`
+holds validation errors by field. Unexpected exceptions reveal no internals. MCP clients receive the same
+information inside a JSON-RPC error.
 """
 
 from collections.abc import Mapping
@@ -51,7 +52,7 @@ class Problem:
     headers: Mapping[str, str] = field(default_factory=dict)
 
     def as_json(self, request_id: str) -> dict[str, object]:
-        """Build the problem document, with credentials redacted."""
+        """Return the body of the error response (RFC 9457), with credentials redacted."""
         body: dict[str, object] = {
             "type": "about:blank",
             "title": HTTPStatus(self.status).phrase,
@@ -68,9 +69,9 @@ class Problem:
 
 
 def install(app: FastAPI) -> None:
-    """Register the handlers that convert exceptions to problem responses.
+    """Register the handlers that convert exceptions to JSON error responses (RFC 9457).
 
-    They also catch the errors of middleware that was added before this call.
+    Call this after adding any middleware whose exceptions should be converted too.
     """
     error_types = (RunlaneError, RequestValidationError, HTTPException, *DRIVER_ERRORS)
     for error_type in (*error_types, Exception):
@@ -128,7 +129,10 @@ async def _on_error(request: Request, error: Exception) -> Response:
 
 
 def _as_rpc(body: Mapping[str, object]) -> dict[str, object]:
-    """Wrap a problem in a JSON-RPC error. The id is null because the request was not parsed."""
+    """Wrap an API error in a JSON-RPC error for MCP clients.
+
+    The JSON-RPC id is null because the request was not parsed.
+    """
     error = {"code": _RPC_INVALID_REQUEST, "message": f"{body['code']}: {body['detail']}", "data": body}
     return {"jsonrpc": "2.0", "id": None, "error": error}
 

@@ -1,4 +1,4 @@
-"""Request rate limits. Each API process counts in memory, so a check needs no backing server."""
+"""Rate limits for API requests. Each API process keeps its own counts in memory."""
 
 import math
 import time
@@ -19,9 +19,9 @@ COOKIE_AUDITS_PER_MINUTE: Final = 10
 
 
 class RateLimiter:
-    """A rate limiter with one token bucket per caller, large enough for one minute's requests.
+    """A token bucket rate limiter with one bucket per caller.
 
-    A rate of 0 disables the limit.
+    A caller may use a full minute's allowance in one burst. A rate of 0 disables the limit.
     """
 
     def __init__(self, per_minute: int, label: str, clock: Callable[[], float] = time.monotonic) -> None:

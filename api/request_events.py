@@ -51,10 +51,12 @@ def emits(
 ) -> Callable[[Callable[P, Awaitable[ResponseT]]], Callable[P, Awaitable[ResponseT]]]:
     """Return a decorator that makes a route publish an event when it succeeds.
 
-    `leaf` is the event type, from `EVENT_CATALOG`. The other arguments are functions. `subject` converts the
-    response's `id` to the name of the resource that the event is about. `changes` and `metadata` take the
-    request body and the response, and return the event's fields of the same names. No event is published if
-    `when(response)` is false.
+    Args:
+        leaf: The event type, from `EVENT_CATALOG`.
+        subject: Converts the response's `id` to the event's subject, such as `run/<id>`.
+        changes: Builds the event's `changes` field from the request body and the response.
+        metadata: Builds the event's `metadata` field from the request body and the response.
+        when: Takes the response and returns whether to publish the event.
 
     Raises:
         Defect: At import, if the route has no `access` parameter or its response lacks `id` or `version`.

@@ -66,7 +66,9 @@ class Resources:
 
 @asynccontextmanager
 async def open_resources(settings: Settings) -> AsyncIterator[Resources]:
-    """Open all resources and close them in reverse order. No backing server needs to be up yet.
+    """Open the API's shared connections and services for the duration of the `async with` block.
+
+    This succeeds even if servers such as PostgreSQL and Temporal are not up yet.
 
     Raises:
         Invalid: The secret for hashing API keys (pepper) or an encryption key is too short.

@@ -17,9 +17,10 @@ from runlane.core.errors import Forbidden, Invalid, RateLimited, Unauthenticated
 
 
 class PrefilteredRoute(APIRoute):
-    """A route that checks for its path's literal prefix before it matches the full pattern.
+    """A route that rejects most non-matching URLs with a substring test, before trying its regex.
 
-    This speeds up routing, which tries every route in order.
+    For `/v1/runs/{run_id}`, the URL must contain `/v1/runs/`. This speeds up routing, which tries every route
+    in order.
     """
 
     @cached_property
@@ -32,7 +33,10 @@ class PrefilteredRoute(APIRoute):
 
 
 def create_router(*tags: str) -> APIRouter:
-    """Create a `/v1` router whose routes reject unknown query parameters and declare the common errors."""
+    """Create a router under `/v1`.
+
+    Its routes reject unknown query parameters, and list the common error responses in OpenAPI.
+    """
     return APIRouter(
         prefix="/v1",
         route_class=PrefilteredRoute,

@@ -1,6 +1,6 @@
 """Metrics and tracing spans for HTTP requests.
 
-Both are labeled with the route's path template, never with the actual path or query.
+Both are labeled with the route's template, such as `/v1/runs/{run_id}`, and never with the actual URL.
 """
 
 from contextlib import ExitStack

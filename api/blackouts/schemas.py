@@ -29,7 +29,10 @@ class WeeklyWindow(RequestModel):
 
 
 class NewBlackout(ReasonRequest):
-    """A one-off or weekly no-scan period. It covers the whole workspace unless it names a narrower scope."""
+    """A request to create a blackout window: a one-off or weekly period in which scan jobs do not start.
+
+    It applies to the whole workspace unless `target_id`, `group`, `tag` or `network` is set.
+    """
 
     starts_at: Timestamp | None = None
     ends_at: Timestamp | None = None
@@ -44,7 +47,7 @@ class NewBlackout(ReasonRequest):
 
 
 class Blackout(ResponseModel):
-    """A period during which the covered jobs do not start."""
+    """A period during which scan jobs do not start, for the whole workspace or for some of its targets."""
 
     id: UUID
     target_id: UUID | None

@@ -31,9 +31,8 @@ async def list_connectors(access: ScopedReadRuns) -> Connectors:
 async def save_connector(access: ScopedWritePolicies, body: NewConnector) -> ConnectorChanged:
     """Register a connector (a containerized scan tool) or replace its manifest. Idempotent.
 
-    A connector registered for a workspace runs only on that workspace's own scan workers, and only on hosts
-    whose operator has allowed its image digest. A connector registered for the whole platform is available to
-    every workspace.
+    A workspace's connector runs only on that workspace's own scan workers. The operator of each worker host
+    must also allow the image's digest. A platform-wide connector is available to every workspace.
     """
     request = connectors.NewConnector(access.workspace_id, _manifest(body))
     row = await connectors.save_connector(access.conn, request, access.audit_context(body.reason))

@@ -20,7 +20,7 @@ class NewConnector(ReasonRequest):
 
 
 class Connector(ResponseModel):
-    """A tool that is packaged as a container image."""
+    """A scan tool that is packaged as a container image."""
 
     id: UUID
     workspace_id: UUID | None = Field(description="Null for a platform connector.")

@@ -1,1 +1,1 @@
-"""The web console: server-rendered pages over the same handlers and domain functions as the REST API."""
+"""The web console: server-rendered HTML pages that call the same functions as the REST API."""

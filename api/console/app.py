@@ -41,7 +41,7 @@ def load_routes() -> list[ConsoleRoute]:
 
 
 def create_console() -> ASGIApp:
-    """Build the application, to be mounted in the API."""
+    """Build the web console's ASGI application, which the API server mounts."""
     routes = [Route("/static/{name}", serve_static), Route("/sign-in", sign_in, methods=["GET", "POST"])]
     routes += [Route("/sign-in/oidc", start_oidc), Route("/sign-in/callback", finish_oidc)]
     routes += [

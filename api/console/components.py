@@ -1,7 +1,8 @@
-"""The building blocks of pages. Each class is rendered by the macro of the same name in `components.html`.
+"""The building blocks of web console pages, such as tables, links and charts.
 
-Paths are relative to the console's root. Links and actions that the member may not open are not rendered. A
-table cell may hold text, a number, a time, None, one of the cell classes below, or a list of those.
+Each class is rendered by the macro of the same name in `components.html`. URL paths are relative to the
+console's root. A link or button is not rendered if the user lacks permission to open it. A table cell may
+hold text, a number, a time, None, a cell class such as `Link`, or a list of those.
 """
 
 from collections.abc import Callable, Mapping, Sequence
@@ -68,7 +69,7 @@ class Mono:
 
 @dataclass(frozen=True)
 class Column:
-    """A table column. `value` is an attribute path or a function of the row."""
+    """A table column. `value` gives each cell's content: the name of a row attribute, or `value(row)`."""
 
     label: str
     value: str | Callable[[Any], object]
@@ -90,8 +91,8 @@ class Block:
 class Table(Block):
     """A table on a console page.
 
-    `key` names the attribute that holds each row's id. `bulk` lists the actions that apply to several rows at
-    once. They receive the ids of the checked rows in the form field `ids`.
+    `bulk` lists the actions, such as cancelling, that the user can apply to several checked rows at once.
+    Each action receives the row ids in the form field `ids`. `key` names the row attribute that holds the id.
     """
 
     rows: Sequence[Any]
@@ -111,8 +112,7 @@ class Table(Block):
 class Filters(Block):
     """The filter controls of a list page: one for each query parameter in `names`.
 
-    A filter that is set in the URL but has no control is shown as a label that the user can click to remove
-    it.
+    If the URL sets any other filter, that filter is shown as a removable label.
     """
 
     model: type[BaseModel]
@@ -129,7 +129,7 @@ class Pager(Block):
 
 @dataclass(frozen=True)
 class Facts(Block):
-    """A list of labeled values. Empty ones are omitted."""
+    """A page section that lists labeled values, such as "Status: running". Empty values are omitted."""
 
     cells: Mapping[str, object]
     title: str = "Details"
@@ -234,7 +234,7 @@ class View:
 def id_link(collection: str, resource_id: object) -> Link | None:
     """Build a link to a resource's page, or return None if `resource_id` is empty.
 
-    The label is the end of the id, because time-ordered ids all start alike.
+    The link text is the last 8 characters of the id. The first characters encode a time, so they look alike.
     """
     return Link(Mono(f"…{str(resource_id)[-8:]}"), f"{collection}/{resource_id}") if resource_id else None
 

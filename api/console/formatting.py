@@ -64,6 +64,9 @@ def as_text(value: object) -> str:
 
 
 def with_query(path: str, /, **parameters: object) -> str:
-    """Append keyword arguments to `path` as a query string. None is omitted; a list repeats its parameter."""
+    """Append keyword arguments to `path` as a query string.
+
+    For example, `with_query("/jobs", a=[1, 2], b=None)` returns `/jobs?a=1&a=2`.
+    """
     text = urlencode({name: value for name, value in parameters.items() if value is not None}, doseq=True)
     return f"{path}?{text}" if text else path

@@ -66,8 +66,8 @@ class Form:
     `model`. If `submit` returns a `Done`, `View` or `Response`, the user sees that result. Otherwise the user
     sees `message`.
 
-    Start the name of any field that holds a credential with `secret`. If the user's session has expired, the
-    values of all other fields are put in a URL, so that the form can be restored after sign-in.
+    A field that holds a credential must have a name that starts with `secret`. This keeps its value out of
+    the URL that restores the form after a session has expired.
     """
 
     text: str
@@ -166,7 +166,10 @@ def invalid_fields(messages: dict[str, str]) -> Invalid:
 
 
 def assign_errors(fields: Sequence[Field], errors: Mapping[str, str]) -> dict[str, str]:
-    """Map validation errors to form fields, so that an error for `config.url` appears next to its field."""
+    """Return validation errors keyed by form field name, so that each can be shown next to its field.
+
+    For example, an error for `config.url` is assigned to the field `config_url` or `url`.
+    """
     names = {field.name for field in fields}
     return {
         next(
@@ -191,6 +194,6 @@ def get_selection(values: Values) -> list[UUID]:
 
 
 def report_bulk(verb: str, changed: int, selected: int, noun: str, requirement: str) -> Done:
-    """Build the message for a bulk action, mentioning any selected rows that it did not apply to."""
+    """Build the message shown after a bulk action, such as `Cancelled 3 jobs. Skipped 1 (not running)`."""
     skipped = f" Skipped {selected - changed} (not {requirement})." if changed < selected else ""
     return Done(f"{verb} {plural(changed, noun)}.{skipped}")

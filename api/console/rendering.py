@@ -65,7 +65,10 @@ async def read_values(request: Request) -> dict[str, list[str]]:
 
 
 def render(request: Request, template: str, status: int = 200, **variables: object) -> Response:
-    """Render a template, in which all values are escaped and invisible characters are made visible."""
+    """Render an HTML template as a response.
+
+    Values are HTML-escaped, and invisible control characters are replaced with visible text.
+    """
     session: Session | None = getattr(request.state, "session", None)
     path = get_path(request)
     query = parse_qs(request.url.query)

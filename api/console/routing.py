@@ -34,7 +34,7 @@ NAVIGATION: Final = {
 
 @dataclass(slots=True)
 class Context:
-    """The context in which a console page or action handles a signed-in user's request.
+    """The request, session and input values that are passed to a console page or action handler.
 
     `access` holds the user's permissions and the request's database transaction.
     """
@@ -57,7 +57,7 @@ class Context:
     def query(self, model: type[ModelT]) -> ModelT:
         """Parse the query parameters into `model`.
 
-        If a page's handler never calls this, requests to that page with any query parameter are rejected.
+        A page that accepts query parameters must call this. Otherwise a request that has any is rejected.
         """
         self.is_query_parsed = True
         return parse(model, self.values)
@@ -116,8 +116,8 @@ def page(path: str, scope: Scope | None, label: str = "") -> Callable[[_PageT], 
 def action(path: str, scope: Scope | None, label: str, style: str = "") -> Callable[[_ActionT], _ActionT]:
     """Return a decorator that registers a console action, such as cancelling a run.
 
-    The decorated function returns a `Form` and must not change anything itself. A GET request shows that
-    form, and a POST request submits it. `style` is the look of the action's button: `primary` or `danger`.
+    The decorated function only builds and returns a `Form`. A GET request shows that form, and a POST request
+    calls the form's `submit`, which makes the change. `style` is the button style: `primary` or `danger`.
     """
 
     def register(handler: _ActionT) -> _ActionT:

@@ -35,7 +35,7 @@ HEADERS: Final = {
 
 
 class SecurityHeadersMiddleware:
-    """Middleware that adds the `HEADERS` that a response does not set itself."""
+    """Middleware that adds the security headers in `HEADERS` to each response, unless already set."""
 
     def __init__(self, app: ASGIApp) -> None:
         self._app = app
@@ -52,7 +52,7 @@ class SecurityHeadersMiddleware:
 
 
 def require_secure_transport(request: Request) -> None:
-    """Reject a plain HTTP request with the error `console.insecure`, unless it is on loopback."""
+    """Require HTTPS, except for local (loopback) requests. Raises the error `console.insecure` otherwise."""
     host = request.url.hostname or ""
     try:
         is_loopback = ip_address(host).is_loopback
@@ -66,16 +66,16 @@ def require_secure_transport(request: Request) -> None:
 
 
 def is_background(request: Request) -> bool:
-    """Return whether a request may have been made by a page refreshing itself rather than by the user.
+    """Return whether a request looks automatic: a live page update, an event stream or an image load.
 
-    Such requests do not postpone the session's idle timeout.
+    Such requests do not count as user activity, so they do not keep an idle session alive.
     """
     is_resource = request.headers.get("accept", "").startswith(("text/event-stream", "image/"))
     return is_resource or "x-live-update" in request.headers
 
 
 def csrf_token(request: Request, cookie_value: str) -> str:
-    """Derive from a cookie's value the CSRF token that forms must submit along with that cookie."""
+    """Return the CSRF token that forms must include. It is a keyed hash of the browser's cookie value."""
     return hash_secret(f"csrf/{cookie_value}", get_resources(request).pepper).hex()
 
 
@@ -108,7 +108,10 @@ def safe_return_path(path: str, default: str = "/") -> str:
 
 
 def download(body: bytes, media_type: str, filename: str) -> Response:
-    """Build a file response that browsers save and never render. `filename` must not come from input."""
+    """Build a response that makes the browser save `body` as a file instead of displaying it.
+
+    `filename` is not escaped, so it must never contain user input.
+    """
     headers = {
         "Content-Disposition": f'attachment; filename="{filename}"',
         "Content-Security-Policy": "sandbox",

@@ -30,8 +30,7 @@ _OIDC_LIFETIME: Final = timedelta(minutes=10)
 async def sign_in(request: Request) -> Response:
     """Show the sign-in form (GET), or sign in with the token of a one-time sign-in link (POST).
 
-    Opening the link only shows the form. Otherwise a chat program that fetched it for a preview would use up
-    the token.
+    GET never uses up the token, so a chat program can safely fetch the link to show a preview.
     """
     security.require_secure_transport(request)
     resources = get_resources(request)
@@ -74,7 +73,10 @@ async def start_oidc(request: Request) -> Response:
 
 
 async def finish_oidc(request: Request) -> Response:
-    """Handle the provider's redirect. A member of several workspaces is asked to choose one."""
+    """Complete a sign-in when the OpenID Connect provider redirects the browser back to the console.
+
+    A user who belongs to several workspaces is asked to choose one.
+    """
     values, resources = await _read_oidc_request(request), get_resources(request)
     settings = resources.settings
     next_path = security.safe_return_path(cookies.get_cookie(request, _RETURN_COOKIE))
@@ -135,7 +137,10 @@ def _derive_secrets(request: Request, seed: str) -> list[str]:
 async def start_session(
     request: Request, member: MemberRow, next_path: str, max_scopes: list[str] | None = None
 ) -> Response:
-    """Replace the browser's session with a new one for an authenticated member, and redirect."""
+    """Start a console session for an authenticated user, and return a redirect with the session cookie.
+
+    Any previous session of this browser is replaced.
+    """
     resources = get_resources(request)
     lifetime = timedelta(hours=resources.settings.session_max_hours)
     previous = await cookies.load_session(request)

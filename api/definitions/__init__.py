@@ -1,1 +1,1 @@
-"""The API for scan definitions and configuration profiles."""
+"""The API for scan definitions (graphs of scan steps) and config profiles (sets of tool options)."""

@@ -1,4 +1,4 @@
-"""Routes for scan definitions and configuration profiles."""
+"""Routes for scan definitions (graphs of scan steps) and config profiles (sets of tool options)."""
 
 from typing import Annotated
 from uuid import UUID

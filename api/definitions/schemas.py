@@ -48,7 +48,7 @@ class NewProfile(ReasonRequest):
 
 
 class Profile(ResponseModel):
-    """A named set of tool options that steps can use as defaults."""
+    """A named set of scan tool options that the steps of a scan can use as defaults."""
 
     id: UUID
     tool_id: str

@@ -1,1 +1,1 @@
-"""The API for events, their consumers (lanes) and the events that consumers failed on (dead letters)."""
+"""The API for events, event consumers (lanes) and events that could not be handled (dead letters)."""

@@ -1,4 +1,4 @@
-"""Routes for events, their consumers (lanes) and the events that consumers failed on (dead letters)."""
+"""Routes for events, event consumers (lanes) and events that could not be handled (dead letters)."""
 
 from typing import Annotated
 from uuid import UUID
@@ -36,7 +36,7 @@ SequenceNumber = Annotated[int, Path(ge=1, lt=2**62, description="Sequence numbe
 
 @router.get("/events")
 async def list_events(access: ReadEvents, query: Annotated[EventsQuery, Query()]) -> EventPage:
-    """List events, newest first. All events are kept for 7 days, and audited events for longer."""
+    """List events, newest first. Events are kept for 7 days, or longer if they belong to the audit log."""
     page = await bus_queries.list_events(access.conn, access.workspace_id, query.filters, query.page)
     return EventPage.model_validate(page)
 
@@ -110,7 +110,7 @@ async def get_dead_letter(access: ReadEvents, letter_id: DeadLetterId) -> DeadLe
 
 @router.post("/dead-letters/redrive", status_code=202)
 async def redrive_dead_letters(access: WriteEvents, body: DeadLetterSelection) -> DeadLetterCount:
-    """Retry failed events (dead letters), each in the consumer that failed to handle it.
+    """Retry events that a consumer failed to handle (dead letters). Each goes back to that consumer only.
 
     The retries run in the background. Fetch a dead letter later to see whether its retry succeeded.
     """
@@ -121,7 +121,7 @@ async def redrive_dead_letters(access: WriteEvents, body: DeadLetterSelection) -
 
 @router.post("/dead-letters/purge")
 async def purge_dead_letters(access: WriteEvents, body: DeadLetterSelection) -> DeadLetterCount:
-    """Delete failed events (dead letters) and their copies in Redis."""
+    """Delete the records of events that a consumer failed to handle (dead letters), also from Redis."""
     audit = access.audit_context(body.reason)
     count = await dead_letters.purge(access.conn, access.workspace_id, body.filters, audit)
     return DeadLetterCount(count=count)
@@ -129,7 +129,7 @@ async def purge_dead_letters(access: WriteEvents, body: DeadLetterSelection) -> 
 
 @router.get("/platform/dead-letters")
 async def list_unroutable_entries(access: PlatformAdmin) -> Items[UnroutableEntry]:
-    """List the newest event stream entries that have no workspace or known event type.
+    """List the newest event stream entries whose workspace is missing or whose event type is unknown.
 
     Requires a platform-wide API key.
     """
@@ -139,7 +139,7 @@ async def list_unroutable_entries(access: PlatformAdmin) -> Items[UnroutableEntr
 
 @router.post("/platform/dead-letters/purge")
 async def purge_unroutable_entries(access: PlatformAdmin, body: DeadLetterSelection) -> DeadLetterCount:
-    """Delete event stream entries that have no workspace or known event type.
+    """Delete the event stream entries whose workspace is missing or whose event type is unknown.
 
     Requires a platform-wide API key.
     """

@@ -81,7 +81,7 @@ class DeadLetter(DeadLetterSummary):
 
 
 class UnroutableEntry(ResponseModel):
-    """An entry of the event stream that has no workspace or no known event type."""
+    """An entry of the event stream that cannot be handled: its workspace is missing or its type unknown."""
 
     id: UUID
     lane: str = Field(description="The first lane that read the entry.")
@@ -112,7 +112,7 @@ class PlatformEventsQuery(EventsQuery):
 
 
 class Event(ResponseModel):
-    """A published event."""
+    """A record of something that happened, such as a job completing."""
 
     sequence: int = Field(description="Position in the global event order.")
     event_id: UUID

@@ -1,4 +1,4 @@
-"""Routes for scan exclusions."""
+"""Routes for exclusions: domains, hosts, networks and ports that must not be scanned."""
 
 from typing import Annotated
 from uuid import UUID

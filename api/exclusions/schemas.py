@@ -20,7 +20,10 @@ class NewPlatformExclusion(ReasonRequest):
 
 
 class NewExclusion(NewPlatformExclusion):
-    """Something that must not be scanned in the workspace, or in one of its targets or internal networks."""
+    """A request to exclude a domain, host, network or port from scanning.
+
+    The exclusion can apply to the whole workspace, to one target or to one internal network.
+    """
 
     target_id: UUID | None = Field(default=None, description="Apply only to this target.")
     network: NetworkRef = Field(default=None, description="Apply only in this internal network (name or id).")
@@ -50,7 +53,10 @@ class Exclusion(ResponseModel):
 
 
 class CreatedExclusion(Exclusion):
-    """A scan exclusion, and how many jobs were skipped or cancelled by it (0 if it already existed)."""
+    """The response to excluding something from scans, with the number of jobs skipped or cancelled.
+
+    No jobs are counted if the exclusion already existed.
+    """
 
     jobs: int
 

@@ -42,9 +42,8 @@ async def check_liveness() -> Health:
 async def check_readiness(resources: AppResources, response: Response) -> Readiness:
     """Return 200 if the database is migrated and writable, and 503 otherwise.
 
-    Temporal is not checked, because the API can accept runs while it is down. A full database disk or a
-    stalled background process is reported only as a warning, because taking this API replica out of service
-    would not fix it.
+    Temporal is not checked, because the API can accept runs while Temporal is down. A full database disk or a
+    stalled background process only adds a warning to the response.
     """
     readiness = await _get_readiness(resources)
     if readiness.problems:
@@ -100,7 +99,7 @@ async def _collect_metrics(resources: Resources) -> list[Metric]:
 
 @contextmanager
 def monitor_api(resources: Resources) -> Iterator[None]:
-    """Serve the API's readiness check and metrics on the separate metrics port while the context is open."""
+    """Serve the API's readiness check and metrics on a separate port during the `async with` block."""
 
     async def check() -> list[str]:
         return (await _get_readiness(resources)).problems

@@ -34,11 +34,13 @@ async def start_import(
     request: Request,
     response: Response,
 ) -> ImportStarted:
-    """Import nmap XML, or JSON from nuclei, httpx, naabu or subfinder. The body is the file, up to 64 MiB.
+    """Import a scanner's output file: nmap XML, or JSON from nuclei, httpx, naabu or subfinder.
 
-    An import only adds the file's records to the inventory. It triggers no scans and does not close findings
-    or services that the file omits. A malformed file changes nothing. Unless `create_targets` is false, the
-    API key also needs the scope `targets:write`.
+    Send the file, up to 64 MiB, as the request body. Its records are added to the inventory. No scans are
+    started, and existing findings and services stay open even if the file omits them. A malformed file
+    changes nothing.
+
+    Unless `create_targets` is false, the API key also needs the scope `targets:write`.
     """
     workspace_id = require_workspace(principal, Scope.INVENTORY_WRITE)
     if query.create_targets:

@@ -27,7 +27,7 @@ class ImportQuery(BaseModel):
 
 
 class ImportStarted(ResponseModel):
-    """An accepted import. Its records are stored and will be merged into the inventory in the background."""
+    """The response to uploading a scanner's output file. The file is processed in the background."""
 
     run_id: UUID
     format: ScanFormat | None = Field(description="Null for an empty file.")

@@ -1,4 +1,4 @@
-"""Routes for integrations and their deliveries."""
+"""Routes for integrations, such as webhooks, and the messages sent to them (deliveries)."""
 
 from collections.abc import Mapping
 from dataclasses import asdict, replace
@@ -71,7 +71,7 @@ async def get_integration(
 ) -> Integration:
     """Get an integration, such as a webhook.
 
-    The paths of its URLs may contain credentials, so they are masked unless the API key has the scope
+    URL paths may contain credentials, so they are masked unless the API key has the scope
     `integrations:write`.
     """
     row = await service.get_integration(access.conn, _ref(access, integration_id))
@@ -89,7 +89,7 @@ async def update_integration(
     response: Response,
     if_match: IfMatch = None,
 ) -> Integration:
-    """Update an integration for future deliveries. Send its `ETag` in `If-Match`."""
+    """Update an integration. The changes apply to future messages. Send its `ETag` in `If-Match`."""
     ref = _ref(access, integration_id)
     secrets = None if body.secrets is None else _unwrap(body.secrets)
     row = await service.get_integration(access.conn, ref)
@@ -107,7 +107,7 @@ async def update_integration(
 async def delete_integration(
     access: WriteIntegrations, integration_id: IntegrationId, reason: ReasonQuery = None
 ) -> Integration:
-    """Delete an integration and its secrets. Pending deliveries are skipped."""
+    """Delete an integration and its secrets. Messages that are still waiting for it are not sent."""
     row = await service.delete_integration(
         access.conn, _ref(access, integration_id), access.audit_context(reason)
     )
@@ -127,9 +127,9 @@ async def disable_integration(
 async def enable_integration(
     access: WriteIntegrations, integration_id: IntegrationId, body: ReasonRequest | None = None
 ) -> Integration:
-    """Enable an integration. Idempotent.
+    """Enable an integration, such as a webhook. Idempotent.
 
-    In case it is still failing, only one message at a time is sent to it until a delivery succeeds.
+    Messages are sent one at a time until one succeeds, because the receiver may still be failing.
     """
     ref, audit = _ref(access, integration_id), access.audit_context(get_reason(body))
     return Integration.model_validate(await service.enable_integration(access.conn, ref, audit))
@@ -149,7 +149,10 @@ async def rotate_signing_key(
 
 @router.post("/integrations/{integration_id}/test", status_code=202, responses=problems(NotFound, Conflict))
 async def send_test_delivery(access: WriteIntegrations, integration_id: IntegrationId) -> Delivery:
-    """Send a test message, without retries. Poll the returned delivery for the outcome."""
+    """Queue a test message for an integration. It is not retried if it fails.
+
+    The response describes the message (a delivery). Poll that delivery to learn the outcome.
+    """
     row = await replay.enqueue_test_delivery(access.conn, _ref(access, integration_id))
     return Delivery.model_validate(row)
 
@@ -158,7 +161,10 @@ async def send_test_delivery(access: WriteIntegrations, integration_id: Integrat
 async def replay_deliveries(
     access: WriteIntegrations, integration_id: IntegrationId, body: ReplayRequest
 ) -> ReplayedDeliveries:
-    """Resend an integration's messages since a given time, oldest first and with the same event IDs."""
+    """Resend an integration's past messages, starting from the time `since`.
+
+    The messages are sent oldest first and keep their event IDs.
+    """
     ref, audit = _ref(access, integration_id), access.audit_context(body.reason)
     result = await replay.replay_deliveries(access.conn, ref, body.since, body.state, audit)
     return ReplayedDeliveries.model_validate(result)
@@ -170,10 +176,9 @@ async def replay_deliveries(
 async def backfill_integration(
     access: WriteIntegrations, integration_id: IntegrationId, body: BackfillRequest
 ) -> ReplayedDeliveries:
-    """Send past events to an integration that was created after they occurred, oldest first.
+    """Send an integration the events that occurred before it was created, oldest first.
 
-    One request queues a limited number of events. Repeat it for more: events that were already queued are
-    skipped.
+    One request queues a limited number of events. Repeat the request to queue the next ones.
     """
     filters = replay.BackfillFilter(body.since, body.until, body.events)
     ref, audit = _ref(access, integration_id), access.audit_context(body.reason)
@@ -184,7 +189,7 @@ async def backfill_integration(
 async def list_deliveries(
     access: ReadIntegrations, integration_id: IntegrationId, query: Paging
 ) -> PageOf[Delivery]:
-    """List an integration's past and pending deliveries, sorted by `created_at`."""
+    """List the past and pending messages (deliveries) to an integration, sorted by `created_at`."""
     page = await replay.list_deliveries(access.conn, _ref(access, integration_id), query.page)
     return PageOf[Delivery].model_validate(page)
 
@@ -208,7 +213,7 @@ async def replay_delivery(
 ) -> Delivery:
     """Send a past message to its integration again, with the same event ID.
 
-    While that new message is still waiting to be sent, repeating the request does not queue another.
+    If a resend of this message is already waiting, no second one is queued.
     """
     audit = access.audit_context(get_reason(body))
     row = await replay.replay_delivery(access.conn, access.workspace_id, delivery_id, audit)

@@ -104,7 +104,7 @@ class Integration(ResponseModel):
 
 
 class IntegrationWithKey(Integration):
-    """An integration with its new signing key."""
+    """An integration, together with the newly generated key that signs its webhook requests."""
 
     signing_key: str | None = Field(description="Returned only once. Null unless the kind is `webhook`.")
 
@@ -117,7 +117,7 @@ class ReplayRequest(ReasonRequest):
 
 
 class BackfillRequest(ReasonRequest):
-    """A filter that selects past events to send to an integration that was created after they occurred."""
+    """A request to send an integration the events that occurred before it was created."""
 
     since: Timestamp = Field(description="Deliver up to 1,000 events that occurred since this time.")
     until: Timestamp | None = Field(default=None, description="Defaults to the integration's creation time.")
@@ -125,14 +125,14 @@ class BackfillRequest(ReasonRequest):
 
 
 class ReplayedDeliveries(ResponseModel):
-    """The number of messages that a replay or backfill request queued for an integration."""
+    """The number of messages queued by a request to send past events to an integration."""
 
     deliveries: int
     has_more: bool = Field(description="True if more deliveries matched than one call can enqueue.")
 
 
 class Delivery(ResponseModel):
-    """The delivery of one event, or of one summary of similar events, to one integration."""
+    """A message to an integration, and its delivery status. It reports one event or summarizes several."""
 
     id: UUID
     integration_id: UUID

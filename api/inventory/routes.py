@@ -79,7 +79,7 @@ async def list_findings(access: ReadInventory, query: Annotated[FindingQuery, Qu
 async def get_finding(
     access: ReadInventory, finding_id: Annotated[UUID, Path(description="The finding's ID.")]
 ) -> FindingDetail:
-    """Get a finding with its evidence, remediation and what advisories say about its CVEs."""
+    """Get a finding with its evidence, remediation advice and advisory information about its CVEs."""
     row = await queries.get_finding(access.conn, access.workspace_id, finding_id)
     advisories = await find_subjects(access.conn, access.workspace_id, row.cve)
     return FindingDetail(**dict(Finding.model_validate(row)), advisories=advisories)
@@ -97,9 +97,10 @@ async def triage_finding(
     finding_id: Annotated[UUID, Path(description="The finding's ID.")],
     body: TriageRequest,
 ) -> TriageResponse:
-    """Set a finding's status.
+    """Set the status of a vulnerability finding.
 
-    Later scans keep this status, except that they reopen a resolved finding if they detect it again.
+    Later scans do not change this status, with one exception: a resolved finding is reopened if a scan
+    detects it again.
     """
     return await _triage(access, body, [finding_id])
 

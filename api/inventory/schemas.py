@@ -57,7 +57,7 @@ class _Entry(ResponseModel):
 
 
 class Asset(_Entry):
-    """A domain name or IP address that belongs to a target."""
+    """A domain name or IP address that belongs to a scan target, such as a discovered subdomain."""
 
     target_id: UUID
     value: str
@@ -135,7 +135,7 @@ class Url(_AssetEntry):
 
 
 class FindingMatch(ResponseModel):
-    """One place where a scanner's check matched. A finding can have several."""
+    """One location, such as a URL, at which a scanner detected a finding. A finding can have several."""
 
     matched_at: str | None = None
     evidence: str | None = None

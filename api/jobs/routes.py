@@ -78,7 +78,10 @@ async def list_jobs(access: ReadJobs, query: Annotated[JobQuery, Query()]) -> Pa
 async def cancel_jobs(
     access: WriteJobs, body: CancelJobs, response: Response, key: IdempotencyKey = None
 ) -> Operation:
-    """Cancel all unfinished jobs that match a filter. Follow the progress at the URL in `Location`."""
+    """Cancel all unfinished jobs that match a filter.
+
+    The `Location` header has a URL to poll for progress.
+    """
     conn = access.conn
     filters = CancelFilter(body.run, body.step, body.tool, body.target, body.status)
 
@@ -128,7 +131,10 @@ async def remerge_job(
     body: ReasonRequest | None = None,
     key: IdempotencyKey = None,
 ) -> Rerun:
-    """Retry adding a job's stored result to the inventory. This creates a new job but does not scan again."""
+    """Try again to add a job's stored scan result to the inventory, without repeating the scan.
+
+    The retry is recorded as a new job.
+    """
     options = body or ReasonRequest()
     conn, audit = access.conn, access.audit_context(options.reason)
     request = idempotent_request(access, f"POST /v1/jobs/{job_id}/remerge", key, options)
@@ -150,7 +156,10 @@ async def rerun_job(
     body: RerunJob | None = None,
     key: IdempotencyKey = None,
 ) -> Rerun:
-    """Rerun a finished job: in the same run if its step has not finished yet, and otherwise in a new run."""
+    """Run a finished job again.
+
+    The new job joins the original run if the job's step is still in progress. Otherwise a new run is created.
+    """
     options = body or RerunJob()
     conn, audit = access.conn, access.audit_context(options.reason)
     request = idempotent_request(access, f"POST /v1/jobs/{job_id}/rerun", key, options)
@@ -220,7 +229,7 @@ async def _read_job_lines(reader: JobReader, result: StoredResult) -> bytes:
 
 @router.get("/jobs/{job_id}/pending-reasons", responses=problems(NotFound))
 async def get_job_pending_reasons(access: ReadJobs, resources: AppResources, job_id: JobId) -> JobDiagnosis:
-    """Explain why a job is pending, with the result of every check."""
+    """Explain why a job has not started. Lists each condition for starting, and whether it is met."""
     async with resources.system_pool.acquire() as conn:
         found = await explain_job(conn, access.workspace_id, job_id)
     return JobDiagnosis.model_validate(found)
@@ -228,7 +237,7 @@ async def get_job_pending_reasons(access: ReadJobs, resources: AppResources, job
 
 @router.get("/backlog")
 async def get_backlog(access: ReadJobs) -> Items[BacklogEntry]:
-    """Get the oldest pending job for each toolset (group of scan tools) and priority."""
+    """Get the oldest pending job for each combination of priority and toolset (group of scan tools)."""
     entries = await list_backlog(access.conn, access.workspace_id)
     return Items[BacklogEntry].model_validate({"items": entries})
 
@@ -245,14 +254,14 @@ async def get_run_pending_reasons(
 
 @router.get("/operations")
 async def list_operations(access: ReadJobs, query: Paging) -> PageOf[Operation]:
-    """List bulk operations. Sort by `created_at`."""
+    """List bulk operations, such as cancelling all jobs that match a filter. Sort by `created_at`."""
     page = await bulk.list_operations(access.conn, access.workspace_id, query.page)
     return PageOf[Operation].model_validate(page)
 
 
 @router.get("/operations/{operation_id}", responses=problems(NotFound))
 async def get_operation(access: ReadJobs, operation_id: OperationId) -> Operation:
-    """Get a bulk operation and its progress."""
+    """Get the progress of a bulk operation, such as cancelling all jobs that match a filter."""
     found = await bulk.get_operation(access.conn, access.workspace_id, operation_id)
     return Operation.model_validate(found)
 
@@ -261,7 +270,7 @@ async def get_operation(access: ReadJobs, operation_id: OperationId) -> Operatio
 async def abort_operation(
     access: WriteJobs, operation_id: OperationId, body: ReasonRequest | None = None
 ) -> Operation:
-    """Abort a bulk operation. Jobs that it has already cancelled stay cancelled."""
+    """Stop a bulk cancellation of jobs. Jobs that it has already cancelled stay cancelled."""
     audit = access.audit_context(get_reason(body))
     result = await bulk.abort(access.conn, access.workspace_id, operation_id, audit)
     return Operation.model_validate(result)

@@ -34,7 +34,7 @@ class PendingExplanation(ResponseModel):
 
 
 class JobDiagnosis(ResponseModel):
-    """A job's status in words, with an explanation if it is pending."""
+    """A one-line description of a job's status and, for a pending job, the reason why it has not started."""
 
     job_id: UUID
     run_id: UUID
@@ -69,7 +69,7 @@ class RunDiagnosis(ResponseModel):
 
 
 class BacklogEntry(ResponseModel):
-    """The oldest pending job of one toolset (group of scan tools) and priority."""
+    """The oldest pending job for one combination of priority and toolset (group of scan tools)."""
 
     toolset: str
     priority: Priority
@@ -81,7 +81,7 @@ class BacklogEntry(ResponseModel):
 
 
 class Job(ResponseModel):
-    """One tool invocation on one target, asset or service."""
+    """One execution of a scan tool against one target, asset or service."""
 
     id: UUID
     run_id: UUID
@@ -195,7 +195,7 @@ class JobCancelled(ResponseModel):
 
 
 class Operation(ResponseModel):
-    """A bulk action on jobs, and its progress."""
+    """A bulk operation, such as cancelling all jobs that match a filter, and its progress."""
 
     id: UUID
     action: str

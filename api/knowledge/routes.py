@@ -133,16 +133,19 @@ async def get_source(access: ReadKnowledge, source_id: SourceId) -> SourceRow:
     "/knowledge/sources/{source_id}/upgrade", status_code=202, responses=problems(NotFound, Conflict)
 )
 async def upgrade_source(access: WriteKnowledge, source_id: SourceId, body: UpgradeRequest) -> SourceRow:
-    """Process a knowledge base document further: make its text searchable, or also extract facts from it."""
+    """Raise the processing level of a knowledge base document.
+
+    Mode `retrieval` makes its text searchable. Mode `graph` also extracts facts from it.
+    """
     await service.upgrade_source(await _lock(access), source_id, body.mode, access.audit_context(None))
     return await get_source(access, source_id)
 
 
 @router.delete("/knowledge/sources/{source_id}", responses=problems(NotFound))
 async def delete_source(access: WriteKnowledge, source_id: SourceId, reason: ReasonQuery = None) -> SourceRow:
-    """Delete a file or URL from the knowledge base, with the statements extracted from it.
+    """Delete a file or URL from the knowledge base, along with the information extracted from it.
 
-    Facts and the list of vulnerable services are updated in the background.
+    The knowledge base's facts and the list of vulnerable services are updated in the background.
     """
     source = await get_source(access, source_id)
     await service.remove_source(await _lock(access), source_id, access.audit_context(reason))
@@ -171,7 +174,7 @@ async def list_subjects(access: ReadKnowledge, query: Annotated[SubjectQuery, Qu
 
 @router.get("/knowledge/subjects/{subject}", responses=problems(NotFound))
 async def get_subject(access: ReadKnowledge, subject: SubjectName) -> SubjectDetail:
-    """Get the facts about a subject such as a CVE, the statements that support them, and its wiki article."""
+    """Get the known facts about a subject such as a CVE, with their evidence and a wiki article."""
     return await queries.get_subject(access.conn, access.workspace_id, subject)
 
 
@@ -179,13 +182,16 @@ async def get_subject(access: ReadKnowledge, subject: SubjectName) -> SubjectDet
 async def get_article(
     access: ReadKnowledge, subject: SubjectName, revision: Annotated[int, Path(ge=1, lt=2**31)]
 ) -> ArticleRow:
-    """Get one revision of a wiki article."""
+    """Get one revision of the knowledge base's wiki article about a subject, such as a CVE."""
     return await queries.get_article(access.conn, access.workspace_id, subject, revision)
 
 
 @router.get("/knowledge/claims")
 async def list_claims(access: ReadKnowledge, query: Annotated[ClaimQuery, Query()]) -> PageOf[ClaimRow]:
-    """List the claims (statements) extracted from current documents. Those marked `proposed` await review."""
+    """List claims: statements extracted from the knowledge base's documents, such as a CVE's severity.
+
+    Claims with the status `proposed` are waiting for review.
+    """
     page = await queries.list_claims(
         access.conn, access.workspace_id, query.page, subject=query.subject, status=query.status
     )
@@ -194,7 +200,11 @@ async def list_claims(access: ReadKnowledge, query: Annotated[ClaimQuery, Query(
 
 @router.post("/knowledge/patches", status_code=202, responses=problems(NotFound, Conflict))
 async def submit_patches(access: WriteKnowledge, body: PatchRequest) -> QueuedWork:
-    """Correct the knowledge base: accept or retract extracted statements, override facts or add aliases."""
+    """Submit manual corrections to the knowledge base, which are applied in the background.
+
+    A correction can accept or retract a statement extracted from a document, override a fact, or add an
+    alias.
+    """
     item_id = await patches.submit(await _lock(access), body.patches, access.audit_context(body.reason))
     return QueuedWork(item_id=item_id)
 
@@ -212,6 +222,6 @@ async def refresh_knowledge(access: WriteKnowledge) -> QueuedWork:
 
 @router.post("/knowledge/reprocess", status_code=202)
 async def reprocess_knowledge(access: WriteKnowledge) -> QueuedWork:
-    """Extract statements from all stored documents again, with the current settings and language model."""
+    """Analyze all of the knowledge base's documents again, with the current settings and language model."""
     item_id = await service.start_maintenance(await _lock(access), "reprocess", access.audit_context(None))
     return QueuedWork(item_id=item_id)

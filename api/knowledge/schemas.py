@@ -1,4 +1,4 @@
-"""Request and response models for the advisory knowledge base and the services that it finds vulnerable."""
+"""Request and response models for the knowledge base of security advisories and for vulnerable services."""
 
 from datetime import datetime
 from typing import Annotated, Literal
@@ -42,7 +42,7 @@ class PatchRequest(ReasonRequest):
 
 
 class KnowledgeSettingsRequest(ReasonRequest):
-    """Settings to change. Omitted ones keep their values."""
+    """Changes to the knowledge base's settings. Omitted settings keep their values."""
 
     pack: str | None = Field(
         None, max_length=MAX_PACK_BYTES, description="YAML, or null for the built-in pack."
@@ -59,7 +59,7 @@ class KnowledgePack(ResponseModel):
 
 
 class QueuedWork(ResponseModel):
-    """A reference to the queued work item that starts the requested background operation."""
+    """The response to a request that is carried out in the background: the id of the queued work item."""
 
     item_id: UUID
 

@@ -30,16 +30,20 @@ LimitId = Annotated[UUID, Path(description="The limit's id.")]
 @router.get("/job-limits")
 @router.get("/platform/job-limits", name="list_platform_job_limits")
 async def list_job_limits(access: ScopedReadRuns) -> JobLimits:
-    """List the caps on concurrent jobs and job starts, with their usage, including platform-wide ones."""
+    """List the limits on concurrent jobs and on jobs started per minute, with their current usage.
+
+    Limits that apply to all workspaces are included.
+    """
     rows = await concurrency.list_limits(access.conn, access.workspace_id)
     return JobLimits.model_validate({"items": rows})
 
 
 @router.put("/job-limits")
 async def set_job_limit(access: WritePolicies, body: NewJobLimit) -> JobLimit:
-    """Cap concurrent jobs or job starts in the workspace, or for one toolset (group of scan tools).
+    """Limit how many jobs may run at once or start per minute.
 
-    Jobs that are already running continue.
+    The limit applies to the whole workspace, or to one toolset (group of scan tools) in it. Jobs that are
+    already running continue.
     """
     request = concurrency.NewLimit(access.workspace_id, body.toolset, body.max_in_progress, body.per_minute)
     row = await concurrency.set_limit(access.conn, request, access.audit_context(body.reason))
@@ -53,7 +57,7 @@ async def set_job_limit(access: WritePolicies, body: NewJobLimit) -> JobLimit:
 async def delete_job_limit(
     access: ScopedWritePolicies, limit_id: LimitId, reason: ReasonQuery = None
 ) -> JobLimit:
-    """Delete a job limit."""
+    """Delete a limit on concurrent jobs or on jobs started per minute."""
     row = await concurrency.delete_limit(
         access.conn, access.workspace_id, limit_id, access.audit_context(reason)
     )
@@ -95,7 +99,7 @@ async def set_rate_limit(access: WritePolicies, body: NewRateLimit) -> RateLimit
 async def delete_rate_limit(
     access: ScopedWritePolicies, rate_id: LimitId, reason: ReasonQuery = None
 ) -> RateLimit:
-    """Delete a rate limit."""
+    """Delete a limit on the packets or requests per second that scans send."""
     row = await rate_limits.delete_rate(
         access.conn, access.workspace_id, rate_id, access.audit_context(reason)
     )

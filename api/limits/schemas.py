@@ -21,7 +21,7 @@ class JobLimitCaps(ReasonRequest):
 
 
 class NewJobLimit(JobLimitCaps):
-    """A job limit for the workspace, or for one toolset (group of scan tools) in it."""
+    """A request to limit concurrent jobs or job starts, for a workspace or one group of its scan tools."""
 
     toolset: StepName | None = Field(default=None, description="Omit to limit all toolsets combined.")
 
@@ -64,7 +64,7 @@ class NewPlatformRateLimit(ReasonRequest):
 
 
 class NewRateLimit(NewPlatformRateLimit):
-    """A rate limit shared by all jobs of a target, of an internal network or of the workspace."""
+    """A request to limit the combined scan rate against one target, one internal network or the workspace."""
 
     target_id: UUID | None = Field(default=None, description="Limit only this target.")
     network_id: UUID | None = Field(default=None, description="Limit only this internal network.")

@@ -1,6 +1,6 @@
-"""A stateless Model Context Protocol server over HTTP.
+"""A stateless Model Context Protocol (MCP) server over HTTP.
 
-Each request gets its own session manager, so any replica can serve it and nothing needs closing at shutdown.
+No session outlives its request, so any API replica can serve any request.
 """
 
 import inspect
@@ -77,9 +77,10 @@ class McpEndpoint:
 
 
 def _reject_browser(request: Request) -> None:
-    """Reject requests from web pages, which could reach this host through DNS rebinding.
+    """Reject a request that comes from a web page, to prevent DNS rebinding attacks.
 
-    Browsers send `Origin` with every POST and agents never do, so no list of allowed host names is needed.
+    Such requests are recognized by the `Origin` header, which browsers send with every POST and agents do
+    not.
 
     Raises:
         Forbidden: `mcp.origin` if the request has an `Origin` header.

@@ -1,6 +1,7 @@
-"""The MCP tools. Each mirrors a REST route, and its docstring is the description that agents read.
+"""The Model Context Protocol (MCP) tools for AI agents.
 
-Results are truncated to fit an agent's context.
+Each tool mirrors a REST route. Agents read the tool's docstring as its description. Results are truncated to
+fit an agent's context window.
 """
 
 from collections.abc import Awaitable, Callable, Mapping
@@ -137,10 +138,10 @@ async def list_work_items(access: Access, arguments: ListItemsArguments) -> List
 
 
 async def get_work_item(access: Access, arguments: GetItemArguments) -> GetItemResult:
-    """Get a work item with its payload, attempts and blockers.
+    """Get a work item with its payload, its attempts and the items that block it.
 
-    last_error explains a failure, and attempts shows which worker ran the item and when. blocked_by lists the
-    items that a pending item is waiting for; retry any failed ones first.
+    `last_error` explains a failure. `attempts` shows which worker ran the item and when. `blocked_by` lists
+    the items that a pending item is waiting for; retry any failed ones first.
     """
     found = await queries.get_item(access.conn, access.workspace_id, arguments.id)
     return _truncate_item(WorkItemDetail.model_validate(found))
@@ -188,20 +189,21 @@ async def get_service(access: Access, arguments: GetEntryArguments) -> ServiceDe
 
 
 async def list_exposures(access: Access, arguments: ListExposuresArguments) -> PageOf[Exposure]:
-    """List scanned services whose version an advisory lists as affected, exploited and severe ones first.
+    """List scanned services that run a version with a known vulnerability.
 
-    Only version numbers are compared, so a listed service may already have a backported fix. For details of
-    the vulnerability, pass a result's `subject`, such as a CVE ID, to search_knowledge.
+    Exploited and severe vulnerabilities come first. Only version numbers are compared, so a listed service
+    may already have a backported fix. For details of the vulnerability, pass a result's `subject`, such as a
+    CVE ID, to search_knowledge.
     """
     page = await exposures.list_exposures(access.conn, access.workspace_id, arguments.filters, arguments.page)
     return PageOf[Exposure].model_validate(page)
 
 
 async def search_knowledge(access: Access, arguments: SearchQuery) -> SearchResult:
-    """Search the ingested advisories by words or by ID.
+    """Search the stored security advisories by keywords or by ID.
 
-    An ID such as CVE-2024-7347 also returns its article, with severity, versions, conflicting statements and
-    citations.
+    Searching for an ID such as CVE-2024-7347 also returns an article about it. The article gives the
+    severity, the affected versions, citations and any disagreements between sources.
     """
     found = await knowledge.search(access.conn, access.workspace_id, arguments.q, arguments.limit)
     matches = [row for row in found.subjects if row.subject == arguments.q.upper()] or found.subjects
@@ -238,7 +240,7 @@ TOOLS: Final = {tool.run.__name__: tool for tool in _TOOLS}
 
 
 def _truncate_item(item: WorkItemDetail) -> GetItemResult:
-    """Shorten a work item's large fields for an MCP response, and name those fields in `partial`."""
+    """Truncate a work item's large fields for an MCP response. The result's `partial` lists those fields."""
     full = item.model_dump(mode="json")
     truncated = {name: _truncate_value(value) for name, value in full.items()}
     partial = [name for name, value in full.items() if truncated[name] != value]

@@ -35,7 +35,7 @@ class NetworkPatch(RequestModel):
 
 
 class Network(ResponseModel):
-    """An internal network."""
+    """A private network whose hosts can be scanned, defined by a name and address ranges (CIDRs)."""
 
     id: UUID
     name: str

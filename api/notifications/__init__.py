@@ -1,1 +1,1 @@
-"""The API for notifications, their rules and mutes."""
+"""The API for notifications, the rules that create them, and mutes, which suppress them temporarily."""

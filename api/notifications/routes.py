@@ -1,4 +1,4 @@
-"""Routes for notifications, their rules and mutes."""
+"""Routes for notifications, the rules that create them, and mutes, which suppress them temporarily."""
 
 from datetime import timedelta
 from typing import Annotated
@@ -36,7 +36,8 @@ MuteId = Annotated[UUID, Path(description="The mute's ID.")]
 async def list_notifications(access: ReadNotifications, query: Inbox) -> PageOf[Notification]:
     """List the caller's notifications, newest first.
 
-    Sort by `-updated_at` to move a summary notification (digest) to the top when an event is added to it.
+    A notification that summarizes similar events is updated when another such event occurs. Sort by
+    `-updated_at` to list the most recently updated first.
     """
     page = await service.list_inbox(
         access.conn, access.workspace_id, access.principal.inbox, query.page, only_unread=query.unread

@@ -99,7 +99,7 @@ class NewNotificationRule(ReasonRequest):
 
 
 class NotificationRule(ResponseModel):
-    """A rule that routes events to recipients."""
+    """A rule that says which events cause notifications, and who receives them."""
 
     id: UUID | None = Field(description="Null for the built-in default rule.")
     name: str

@@ -29,7 +29,10 @@ async def list_pauses(access: ScopedReadRuns) -> Pauses:
 
 @router.post("/pauses")
 async def create_pause(access: WritePolicies, body: PauseRequest | None = None) -> Pause:
-    """Stop starting jobs in the workspace, or those of one toolset (group of tools). Running jobs finish."""
+    """Pause scanning for the workspace, or for one toolset (group of scan tools) in it.
+
+    Running jobs finish, but no new ones start.
+    """
     body = body or PauseRequest()
     request = NewPause(access.workspace_id, toolset=body.toolset)
     result = await pauses.create_pause(access.conn, request, access.audit_context(body.reason))

@@ -1,1 +1,1 @@
-"""The API for projects."""
+"""The API for projects, which are named sets of assets selected by rules."""

@@ -1,4 +1,4 @@
-"""Routes for projects."""
+"""Routes for projects, which are named sets of assets selected by rules."""
 
 from typing import Annotated
 from uuid import UUID

@@ -37,14 +37,14 @@ class ProjectPatch(RequestModel):
 
 
 class NormalizedProjectRule(ResponseModel):
-    """A rule that selects a project's assets, as stored: targets and groups are given by ID, not by name."""
+    """A stored rule that selects assets for a project. It refers to targets and groups by ID."""
 
     kind: RuleKind
     value: str
 
 
 class Project(ResponseModel):
-    """A named, rule-based set of assets."""
+    """A named set of assets (domain names and IP addresses) that are selected by rules."""
 
     id: UUID
     name: str

@@ -29,7 +29,8 @@ router = create_router("inventory")
 async def download_report(access: ReadInventory, query: Annotated[ReportQuery, Query()]) -> Response:
     """Download the report of a run, a target or the workspace.
 
-    A report is never truncated. Above 50,000 hosts, services or findings it fails with `report.too_large`.
+    If the report would have more than 50,000 hosts, services or findings, the request fails with
+    `report.too_large`.
     """
     if query.run is not None:
         access.principal.require(Scope.RUNS_READ)
@@ -55,5 +56,8 @@ async def diff_run(
     run_id: RunId,
     base: Annotated[UUID | None, Query(description="Another run. The older of the two is the base.")] = None,
 ) -> RunDiff:
-    """List the assets, services and findings that changed since the previous scan, or between two runs."""
+    """List the assets, services and findings that changed between this run and the previous scan.
+
+    Set `base` to compare with a specific run instead.
+    """
     return RunDiff.model_validate(await history.diff_run(access.conn, access.workspace_id, run_id, base))

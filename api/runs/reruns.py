@@ -32,9 +32,10 @@ class RerunResponder:
         request: IdempotentRequest | None,
         action: Callable[[], Awaitable[rerun.RerunResult]],
     ) -> Rerun:
-        """Perform a rerun by calling `action`, unless the request's idempotency key has already been used.
+        """Call `action` to rerun a job or a run, and build the response.
 
-        The response's `Location` header points to the run that contains the repeated jobs.
+        If the request's idempotency key was already used, the earlier response is returned instead. The
+        `Location` header points to the run that contains the new jobs.
         """
 
         async def perform() -> StoredResponse:

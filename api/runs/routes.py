@@ -77,7 +77,10 @@ async def start_run(
     resources: AppResources,
     key: IdempotencyKey = None,
 ) -> RunRef | Response:
-    """Start a run. It is stored durably before the response is sent, and `Location` points to it."""
+    """Start a scan run.
+
+    The run is saved before the response is sent, and the `Location` header has its URL.
+    """
     request = RunRequest(workspace_id=access.workspace_id, created_by=access.principal.name, **dict(body))
     if query.plan:
         plan = await _plan_run(access, resources, request)
@@ -118,7 +121,8 @@ async def get_run(access: ReadRuns, resources: AppResources, run_id: RunId) -> R
 async def cancel_run(access: WriteRuns, run_id: RunId, body: ReasonRequest | None = None) -> RunCancelled:
     """Cancel a run and its unfinished jobs, discarding those jobs' results. This cannot be undone.
 
-    Jobs beyond the first 1,000 are cancelled by a background operation and cannot start in the meantime.
+    The first 1,000 jobs are cancelled immediately. The rest are cancelled in the background and cannot start
+    in the meantime.
     """
     audit = access.audit_context(get_reason(body))
     result = await cancel.cancel_run(access.conn, access.workspace_id, run_id, audit)
@@ -131,7 +135,7 @@ async def cancel_run(access: WriteRuns, run_id: RunId, body: ReasonRequest | Non
     responses=problems(NotFound, Conflict),
 )
 async def resume_run(access: WriteRuns, run_id: RunId, body: ReasonRequest | None = None) -> RunRef:
-    """Resume a paused run, and restart its workflow if it was terminated. Safe to repeat."""
+    """Resume a paused run. If its Temporal workflow was terminated, a new one is started. Safe to repeat."""
     audit = access.audit_context(get_reason(body))
     status = await start.resume_run(access.conn, access.workspace_id, run_id, audit)
     return RunRef(run_id=run_id, status=status)

@@ -25,7 +25,10 @@ from runlane.registry.runs.queries import RunFilter
 
 
 class NewRun(RequestModel):
-    """A request to start a scan. `targets`, `groups` or `tags` select its targets at the time it starts."""
+    """A request to start a scan. Select what to scan with `targets`, `groups` or `tags`.
+
+    Groups and tags are resolved to targets when the scan starts.
+    """
 
     definition: DefinitionSource
     targets: TargetIds = Field(default_factory=list)
@@ -70,7 +73,7 @@ class Run(ResponseModel):
 
 
 class Step(ResponseModel):
-    """A step of a run."""
+    """One stage of a scan run, such as a port scan."""
 
     step_id: str
     name: str
@@ -91,9 +94,10 @@ class GapSubject(ResponseModel):
 
 
 class CoverageGap(ResponseModel):
-    """A gap in a run's coverage: the jobs of one step that produced no result, all for the same reason.
+    """A group of jobs in one scan step that produced no result, all for the same reason.
 
-    These jobs failed, were cancelled or skipped, or were inconclusive.
+    For example, their hosts were unreachable. Such jobs failed, were cancelled or skipped, or were
+    inconclusive.
     """
 
     step_id: str
@@ -124,7 +128,7 @@ class RunDetail(Run):
 
 
 class NewPriority(ReasonRequest):
-    """A request to change a priority."""
+    """A request to change the priority of a run, step or job."""
 
     priority: Priority
 
@@ -153,7 +157,7 @@ class PriorityChanged(ResponseModel):
 
 
 class Rerun(ResponseModel):
-    """The response to a rerun request, with the IDs of the run and job that repeat the original."""
+    """The response to a request to rerun a job, step or run. It identifies where the work is repeated."""
 
     run_id: UUID = Field(description="A new run, or the original run if the job's step is still open.")
     job_id: UUID | None = Field(description="The new job; null when a step or run is repeated.")

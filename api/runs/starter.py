@@ -1,7 +1,7 @@
-"""Immediate start of a new run's Temporal workflow from the API process.
+"""Starts a new run's Temporal workflow directly from the API process, so that the run begins sooner.
 
-This only reduces latency. A start request is also stored in the database with the run, and a background task
-(the command relay) sends it if the attempt here fails.
+A failure here is harmless. The request to start the workflow is also stored in the database, and a background
+task retries it from there.
 """
 
 import asyncio
@@ -27,7 +27,7 @@ log = structlog.get_logger(__name__)
 
 
 class RunStarter:
-    """A set of background tasks that start run workflows."""
+    """Starts the Temporal workflows of new scan runs in background tasks."""
 
     def __init__(self, client: Client, pool: Pool, limits: DispatchLimits) -> None:
         self._client = client
@@ -36,13 +36,16 @@ class RunStarter:
         self._tasks: set[asyncio.Task[None]] = set()
 
     async def start_soon(self, run: RunToStart) -> None:
-        """Start the workflow in the background. The run must already be committed."""
+        """Start a run's Temporal workflow in the background. The run must already be committed."""
         task = asyncio.create_task(self._start(run), name=f"start-{run.run_id}")
         self._tasks.add(task)
         task.add_done_callback(self._tasks.discard)
 
     async def close(self) -> None:
-        """Cancel the workflow starts in progress. A background task retries them later from the database."""
+        """Cancel any unfinished attempts to start workflows.
+
+        Those starts are retried later from the database.
+        """
         tasks = list(self._tasks)
         for task in tasks:
             task.cancel()

@@ -81,7 +81,8 @@ async def trigger_schedule(
 ) -> ScheduleFiring:
     """Start a schedule's run now, even if the schedule is paused.
 
-    If its previous run has not finished, the schedule's overlap policy decides what happens.
+    If the previous run has not finished, the schedule's overlap policy applies, and may skip or delay the new
+    run.
     """
     request, conn = body or ReasonRequest(), access.conn
 
@@ -123,7 +124,7 @@ async def pause_schedule(
 async def resume_schedule(
     access: WriteRuns, schedule_id: ScheduleId, body: ReasonRequest | None = None
 ) -> Schedule:
-    """Resume a schedule. Runs that would have started during the pause are not made up for."""
+    """Resume a paused schedule. Runs that were due during the pause are not started afterwards."""
     audit = access.audit_context(get_reason(body))
     row = await schedules.resume_schedule(access.conn, access.workspace_id, schedule_id, audit)
     return Schedule.model_validate(row)

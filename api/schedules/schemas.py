@@ -142,7 +142,7 @@ class ScheduleSpec(ResponseModel):
 
 
 class ScheduledRun(ResponseModel):
-    """The template of the runs that a schedule starts."""
+    """The settings of the scan runs that a schedule starts."""
 
     definition: str | JsonObject
     targets: list[UUID]

@@ -33,7 +33,10 @@ async def list_secrets(access: ReadRuns) -> Items[Secret]:
 async def set_secret(
     access: WriteSecrets, resources: AppResources, name: SecretName, body: SecretValue
 ) -> Secret:
-    """Create a secret or replace its value. Runs refer to it by name."""
+    """Create a secret, such as a credential for a scan tool, or replace its value.
+
+    Scans refer to the secret by name.
+    """
     secret = secrets.NewSecret(access.workspace_id, name, body.value.get_secret_value())
     row = await secrets.set_secret(access.conn, secret, resources.keyring, access.audit_context(body.reason))
     return Secret.model_validate(row)

@@ -41,7 +41,7 @@ class Secret(ResponseModel):
 
 
 class SecretsRotated(ResponseModel):
-    """The newest encryption key, and the number of secrets re-encrypted with it."""
+    """The result of re-encrypting secrets: which key was used, and how many secrets were re-encrypted."""
 
     key_id: str
     rotated: int

@@ -26,7 +26,7 @@ class StatisticQuery(BaseModel):
 
 
 class StatisticPoint(ResponseModel):
-    """A metric's value in one period. Periods without data have no point."""
+    """A metric's value for one day, week or month. Periods without data are left out."""
 
     metric: str
     kind: StatisticKind = Field(description="A counter is summed; a gauge is the period's last snapshot.")

@@ -1,7 +1,7 @@
-"""Fan-out of a feed (events or notifications) to the subscribers in this process.
+"""Distribution of new events or notifications to the streaming clients connected to this process.
 
-One task polls the database, and only while there are subscribers. A slow subscriber is disconnected so that
-it delays nobody else. Clients that reconnect catch up from the database.
+One task polls the database while any client is subscribed. A slow client is disconnected so that it does not
+delay the others. When a client reconnects, it receives the items that it missed from the database.
 """
 
 import asyncio
@@ -42,10 +42,8 @@ class CloseReason(Enum):
 class FeedSubscriber:
     """One client's queue of live events or notifications.
 
-    The queue receives only items with a sequence number above `start`.
-
-    `first` is the sequence number of the oldest item that was in the database when the client subscribed.
-    Older items cannot be replayed to the client.
+    Only items with a sequence number above `start` are queued. `first` is the oldest sequence number that the
+    database still held when the client subscribed, so a replay can go back no further.
     """
 
     feed_filter: FeedFilter
@@ -69,7 +67,7 @@ class FeedSubscriber:
             self.items.put_nowait(item)
 
     def close(self, reason: CloseReason) -> None:
-        """Close the subscription, replacing any unread items in its queue with `reason`. Idempotent."""
+        """End the subscription: discard the unread items, and queue `reason` as the last item. Idempotent."""
         if not self.is_closed:
             self.is_closed = True
             while not self.items.empty():
@@ -118,8 +116,8 @@ class FeedHub:
     ) -> AsyncIterator[FeedSubscriber]:
         """Subscribe to new events or notifications that match a filter, for the duration of the block.
 
-        Items with a sequence number up to `resume` are left out. If there are too many subscribers, the
-        returned subscription is already closed.
+        `resume` is the sequence number of the last item that the client has seen; only later items are
+        queued. If there are too many subscribers, the returned subscription is already closed.
         """
         subscriber = await self._create_subscriber(feed_filter, resume or 0)
         try:

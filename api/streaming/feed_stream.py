@@ -1,4 +1,7 @@
-"""A feed of events or notifications as server-sent events: first the missed items, then live ones."""
+"""Streaming of events or notifications to one client, as server-sent events.
+
+A client that reconnects first receives the items that it missed, and then new ones as they occur.
+"""
 
 import asyncio
 from collections.abc import AsyncGenerator, AsyncIterator

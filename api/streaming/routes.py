@@ -61,10 +61,10 @@ async def stream_events(
     query: FeedParams,
     last_event_id: LastEventId = None,
 ) -> StreamingResponse:
-    """Stream the workspace's events.
+    """Stream the workspace's events as server-sent events.
 
-    Reconnect with the last event id to continue without gaps or duplicates. A `resync` event means that the
-    missed events have expired or are too many to replay.
+    Reconnect with the last event id to continue without gaps or duplicates. If the missed events have expired
+    or are too many to replay, the server sends a `resync` event instead.
     """
     feed_filter = FeedFilter(
         require_workspace(principal, Scope.EVENTS_READ), None, tuple(query.type), query.severity
@@ -105,7 +105,10 @@ def _stream(
 
 
 def _parse_position(header: str | None, query: FeedQuery) -> int | None:
-    """Return the last event id that a reconnecting client sent, None if absent, or -1 if malformed."""
+    """Return the id of the last event that a reconnecting client received.
+
+    Returns None if the client sent no id, and -1 if the id is malformed.
+    """
     text = header if header is not None else query.last_event_id
     if not text:
         return None
@@ -125,8 +128,8 @@ async def tail_job(reader: JobReaderAccess, job_id: JobId) -> StreamingResponse:
     """Stream a job's live output as server-sent events.
 
     A `state` event reports the job's status, a `line` event carries one line of output, and `end` comes last.
-    Line numbers restart with each attempt of the job. A gap in them means that lines were dropped because the
-    client read too slowly.
+    Line numbers restart with each attempt of the job. If the client reads too slowly, lines are dropped,
+    which leaves a gap in the line numbers.
     """
     stream = TailStream(reader, job_id)
     await stream.fetch_job()

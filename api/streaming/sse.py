@@ -20,10 +20,10 @@ _HEADERS: Final = {
 
 
 class EventStreamResponse(EventSourceResponse):
-    """A server-sent event response that disconnects a client that stops reading.
+    """An HTTP response that streams server-sent events, and disconnects a client that stops reading.
 
-    Routes return this instead of yielding events, because FastAPI's generator routes have no send timeout.
-    After a timeout, the `events` generator is closed and `on_timeout` is sent as the final event.
+    If sending an event times out, the `events` generator is closed and `on_timeout` is sent as the final
+    event. FastAPI's own generator routes have no such timeout.
     """
 
     def __init__(self, events: AsyncGenerator[bytes, None], *, on_timeout: bytes) -> None:
@@ -32,7 +32,7 @@ class EventStreamResponse(EventSourceResponse):
         self._on_timeout = on_timeout
 
     async def stream_response(self, send: Send) -> None:
-        """Send events until they end or one send exceeds `SEND_TIMEOUT_S`."""
+        """Send the events to the client. Stop early if one send takes over `SEND_TIMEOUT_S` seconds."""
 
         async def send_with_timeout(message: Message) -> None:
             async with asyncio.timeout(SEND_TIMEOUT_S):

@@ -1,8 +1,8 @@
 """Distribution of the live output of running jobs to the clients connected to this process.
 
-A worker sends output lines to any API replica, which forwards them with PostgreSQL NOTIFY. This process
-listens only while it has subscribers. Nothing is stored, so a late subscriber gets only the lines that the
-worker still has buffered.
+A scan worker sends output lines to any API replica, which broadcasts them with PostgreSQL NOTIFY. The lines
+are not stored. A client that subscribes late gets only the earlier lines that the worker still has in its
+buffer.
 """
 
 import asyncio
@@ -33,7 +33,7 @@ _MAX_BACKLOG: Final = 256
 
 @dataclass(frozen=True, slots=True)
 class OutputChunk:
-    """Consecutive output lines of one attempt, numbered from `first`."""
+    """Consecutive output lines from one attempt of a job. `first` is the number of the first line."""
 
     attempt: int
     first: int

@@ -28,7 +28,7 @@ MAX_DURATION_S: Final = 3_600.0
 
 @dataclass(slots=True)
 class TailStream:
-    """One client that follows the output of a job."""
+    """The stream of a job's live output to one client."""
 
     reader: JobReader
     job_id: UUID

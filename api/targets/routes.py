@@ -48,9 +48,10 @@ async def list_targets(access: ReadTargets, query: Annotated[TargetQuery, Query(
 
 @router.post("/targets", status_code=201, responses=problems(NotFound, Conflict))
 async def create_target(access: WriteTargets, body: NewTarget) -> Target:
-    """Create a target. A non-public address must be in a range that the workspace allows.
+    """Add a domain, IP address or CIDR as a scan target.
 
-    If `network` names an internal network, the target must be a host name or an address inside that network.
+    A non-public address must be in a range that the workspace allows. If `network` names an internal network,
+    the target must be either a host name, or an address in that network's ranges.
     """
     row = await service.create_target(
         access.conn, access.workspace_id, body.value, body.network, access.actor
@@ -172,7 +173,7 @@ async def list_target_group_targets(access: ReadTargets, group_id: GroupId, quer
 async def add_target_group_members(
     access: WriteTargets, group_id: GroupId, body: GroupMembers
 ) -> GroupChanged:
-    """Add members to a group. If any target does not exist, none is added. Idempotent."""
+    """Add targets to a target group. If any of them does not exist, none is added. Idempotent."""
     members = groups.MemberSelection(body.targets, body.values, body.tags)
     group = await groups.add_members(access.conn, access.workspace_id, group_id, members)
     return GroupChanged.model_validate(group)
@@ -184,7 +185,7 @@ async def add_target_group_members(
 async def remove_target_group_members(
     access: WriteTargets, group_id: GroupId, body: GroupMembers
 ) -> GroupChanged:
-    """Remove members from a group. Targets that are not members are ignored."""
+    """Remove targets from a target group. Targets that are not in the group are ignored."""
     members = groups.MemberSelection(body.targets, body.values, body.tags)
     group = await groups.remove_members(access.conn, access.workspace_id, group_id, members)
     return GroupChanged.model_validate(group)

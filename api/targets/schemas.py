@@ -29,7 +29,7 @@ class NewTarget(RequestModel):
 
 
 class TargetImport(RequestModel):
-    """A file of targets."""
+    """A request to create scan targets from the contents of a file."""
 
     format: FileFormat = FileFormat.NDJSON
     network: NetworkRef = None
@@ -76,7 +76,7 @@ class TargetQuery(PageQuery):
 
 
 class MoveTargetRequest(ReasonRequest):
-    """The destination network of a target."""
+    """A request to move a scan target into an internal network, or out of one."""
 
     network: NetworkRef
 

@@ -1,1 +1,1 @@
-"""The API for work items."""
+"""The API for work items, which are the tasks in the background work queue."""

@@ -1,4 +1,4 @@
-"""Routes for work items."""
+"""Routes for work items, which are the tasks in the background work queue."""
 
 from collections.abc import Mapping, Sequence
 from datetime import timedelta
@@ -122,7 +122,10 @@ async def cancel_work_items(access: WriteWorkItems, body: CancelWorkItemsRequest
 
 @router.get("/work-items/{item_id}", responses=problems(NotFound))
 async def get_work_item(access: ReadWorkItems, item_id: ItemPath) -> WorkItemDetail:
-    """Get a work item with its history, its dependencies and the items that block it, even if archived."""
+    """Get a work item with its history, its dependencies and the items that block it.
+
+    Archived work items can also be fetched.
+    """
     found = await queries.get_item(access.conn, access.workspace_id, item_id)
     return WorkItemDetail.model_validate(found)
 
@@ -131,7 +134,7 @@ async def get_work_item(access: ReadWorkItems, item_id: ItemPath) -> WorkItemDet
 async def retry_work_item(
     access: WriteWorkItems, item_id: ItemPath, body: ReasonRequest | None = None
 ) -> WorkItemChanged:
-    """Make a failed item runnable again, clearing its lease, error and failure count."""
+    """Queue a failed work item to run again, and reset its error and failure count."""
     audit = access.audit_context(get_reason(body))
     await admin.retry_item(access.conn, access.workspace_id, item_id, audit)
     return WorkItemChanged(id=item_id, status=WorkStatus.RUNNABLE, changed=True)
@@ -141,7 +144,7 @@ async def retry_work_item(
 async def cancel_work_item(
     access: WriteWorkItems, item_id: ItemPath, body: ReasonRequest | None = None
 ) -> WorkItemChanged:
-    """Cancel an unfinished item immediately. Its dependents stay pending."""
+    """Cancel an unfinished work item immediately. Items that depend on it stay pending."""
     audit = access.audit_context(get_reason(body))
     is_changed = await admin.cancel_item(access.conn, access.workspace_id, item_id, audit)
     return WorkItemChanged(id=item_id, status=WorkStatus.CANCELLED, changed=is_changed)
@@ -150,10 +153,10 @@ async def cancel_work_item(
 def _validate_items(
     kinds: Mapping[str, AnyKind], items: Sequence[NewWorkItem], access: Access
 ) -> list[NewItem]:
-    """Validate requested items against their kinds and convert them for enqueuing.
+    """Check each requested work item against the rules of its kind, and convert it for enqueuing.
 
     Raises:
-        Invalid: With the code of the first invalid item, and the errors of all items in `fields`.
+        Invalid: An item is invalid. The error has the first such item's code, and all errors in `fields`.
     """
     validated: list[NewItem] = []
     first: Invalid | None = None

@@ -147,7 +147,7 @@ class WorkItemsChanged(ResponseModel):
 
 
 class WorkItem(ResponseModel):
-    """A work item."""
+    """A task in the background work queue."""
 
     id: UUID
     kind: str
@@ -181,7 +181,10 @@ class RelatedWorkItem(ResponseModel):
 
 
 class WorkItemBlocker(ResponseModel):
-    """A work item that keeps another one pending. If it failed or was cancelled, an operator must act."""
+    """A work item that another item is waiting for.
+
+    If it has failed or was cancelled, the waiting item stays pending until an operator intervenes.
+    """
 
     id: UUID
     kind: str
@@ -204,7 +207,7 @@ class WorkAttempt(ResponseModel):
 
 
 class WorkDeadLetterSummary(ResponseModel):
-    """A final failure of a work item."""
+    """The record of a work item's permanent failure, after which it is not retried automatically."""
 
     epoch: int
     attempt: int

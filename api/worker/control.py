@@ -1,8 +1,8 @@
-"""The long-lived HTTP streams on which this API replica sends control messages to scan workers.
+"""The long-lived HTTP streams that carry control messages, such as cancellations, to scan workers.
 
-Messages arrive by PostgreSQL NOTIFY, so any process can reach a worker at any replica. A worker that misses
-one catches up at its next heartbeat. An open stream also marks its worker as online; see
-`runlane.registry.fleet.presence`.
+Any process can send a message with PostgreSQL NOTIFY. The API replica that holds the worker's stream forwards
+it. A worker that misses a message catches up at its next heartbeat. A worker counts as online while its
+stream is open; see `runlane.registry.fleet.presence`.
 """
 
 import asyncio
@@ -64,9 +64,9 @@ class ControlStream:
             self._queue.put_nowait({})  # Wake the reader.
 
     async def messages(self) -> AsyncIterator[Message]:
-        """Yield a `hello` message, then the queued messages until the stream is closed.
+        """Yield the messages for a scan worker until its stream is closed.
 
-        Yield pings when idle.
+        The first message is `hello`. A ping is yielded whenever the stream has been idle for a while.
         """
         yield {"hello": str(self.worker_id)}
         pings = 0
@@ -82,7 +82,10 @@ class ControlStream:
 
 
 class ControlHub:
-    """The open control streams to scan workers. Call `start` before the first request and `close` last."""
+    """Manages the open streams that carry control messages, such as cancellations, to scan workers.
+
+    Call `start` before serving requests, and `close` at shutdown.
+    """
 
     def __init__(self, pool: Pool, listener_pool: Pool, *, grace_s: float) -> None:
         self._pool = pool
@@ -124,10 +127,10 @@ class ControlHub:
             await asyncio.wait(tasks)
 
     def is_first_rejection(self, incarnation: UUID) -> bool:
-        """Record that the API turned away a scan worker process, and return whether this is the first time.
+        """Return True the first time that this is called for a rejected scan worker process.
 
-        `incarnation` is the id of that process. This lets callers publish only one event for a process that
-        keeps retrying.
+        `incarnation` is the id of that process. A rejected process keeps retrying, and callers use this to
+        report the rejection only once.
         """
         is_first = incarnation not in self._rejected
         self._rejected[incarnation] = None
@@ -201,9 +204,8 @@ class ControlHub:
     async def _confirm(self) -> None:
         """Record which scan workers are connected to this API process, and mark lost workers as offline.
 
-        A worker is lost if no API process has reported it as connected for `SILENT_S` seconds. No process can
-        report during a database outage, so after an outage this method waits `SILENT_S` seconds before it
-        marks any worker as offline.
+        A worker is lost if no API process has reported it as connected for `SILENT_S` seconds. A database
+        outage makes all workers look lost, so none is marked offline for `SILENT_S` seconds after an outage.
         """
         now = asyncio.get_running_loop().time()
         async with self._pool.acquire() as conn:
@@ -249,8 +251,7 @@ class ControlHub:
     async def _cancel_run(self, run_id: UUID) -> None:
         """Tell the connected scan workers that a run was cancelled.
 
-        Only shared workers and those of the run's workspace are told, so that other tenants do not learn its
-        id.
+        Workers that belong to another workspace are not told, so that they do not learn the run's id.
         """
         streams = self._list_streams()
         if not streams:

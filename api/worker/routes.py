@@ -1,8 +1,8 @@
-"""The private API for scan workers, versioned by `WORKER_PROTOCOL`.
+"""The private HTTP API that scan workers call. `WORKER_PROTOCOL` is its version.
 
-Workers are untrusted, so their input is sanitized or checked against the database. Once a worker has
-registered, each of its requests carries a token and an incarnation (an id that changes whenever the worker
-restarts). For speed, the routes parse request bodies themselves instead of through FastAPI.
+Workers are untrusted, so their input is sanitized or checked against the database. After registering, a
+worker sends two values with each request: its token, and the id of its current process (incarnation). For
+speed, the routes parse request bodies themselves instead of through FastAPI.
 """
 
 from base64 import b64decode
@@ -177,9 +177,10 @@ async def _stream_lines(hub: ControlHub, worker: Worker) -> AsyncIterator[bytes]
 
 @router.post("/claims")
 async def claim(request: Request) -> Response:
-    """Assign up to `slots` jobs from a batch to the calling scan worker, and return them.
+    """Assign jobs from one batch to the calling scan worker, and return them.
 
-    Repeating a request with the same `claim_key` returns the same jobs.
+    The request's `slots` is the maximum number of jobs. Repeating a request with the same `claim_key` returns
+    the same jobs.
     """
     worker = _require_worker(request)
     body = await _read_body(request, ClaimBody)
@@ -190,8 +191,8 @@ async def claim(request: Request) -> Response:
 async def bulk_claims(request: Request) -> Response:
     """Assign the jobs of several batches to the calling scan worker in one request.
 
-    The response has null for each batch that could not be claimed. To learn why, the worker claims that batch
-    again in a request of its own.
+    If claiming a batch fails, its entry in the response is null. The worker then claims that batch separately
+    to get the error.
     """
     worker = _require_worker(request)
     requests = [
@@ -256,9 +257,9 @@ def _describe_claim(result: claims.ClaimResult) -> Mapping[str, object]:
 
 
 async def _unless_failed(part: Awaitable[ResultT]) -> ResultT | None:
-    """Await the processing of one job batch in a bulk request, and return None if it fails.
+    """Await `part`, which handles one job batch of a bulk request. Return None if it raises an error.
 
-    A database outage is raised instead, which fails the whole request.
+    A database outage is not caught, so it fails the whole request.
     """
     try:
         return await part
@@ -273,7 +274,10 @@ async def _unless_failed(part: Awaitable[ResultT]) -> ResultT | None:
 
 @router.post("/uploads")
 async def upload(request: Request) -> Response:
-    """Return a presigned URL, valid for 15 minutes, for uploading one large result."""
+    """Return a presigned URL to which a scan worker can upload one large result.
+
+    The URL is valid for 15 minutes.
+    """
     worker, resources = _require_worker(request), get_resources(request)
     body = await _read_body(request, UploadBody)
     async with resources.system_pool.acquire() as conn:
@@ -292,7 +296,10 @@ async def upload(request: Request) -> Response:
 
 @router.post("/results")
 async def results(request: Request) -> Response:
-    """Store the outcomes and records of job attempts, to be merged into the inventory later. Idempotent."""
+    """Store the job outcomes and scan records that a scan worker reports. Idempotent.
+
+    The records are added to the asset inventory later.
+    """
     worker, resources = _require_worker(request), get_resources(request)
     return _json(await _stage(resources, worker, await _read_body(request, ResultsBody)))
 
@@ -301,10 +308,10 @@ async def results(request: Request) -> Response:
 async def bulk_results(request: Request) -> Response:
     """Store the results of several batches of jobs in one request.
 
-    The response has null for each batch that was not stored. To learn why, the worker sends that batch again
-    in a request of its own. Each batch commits separately, because locking the jobs of several batches could
-    deadlock with a cancellation.
+    If storing a batch fails, its entry in the response is null. The worker then sends that batch separately
+    to get the error.
     """
+    # Each batch commits separately: locking the jobs of several batches could deadlock with a cancellation.
     worker, resources = _require_worker(request), get_resources(request)
     bodies = (await _read_body(request, BulkResultsBody)).requests
     return _json({"responses": [await _unless_failed(_stage(resources, worker, body)) for body in bodies]})
@@ -330,9 +337,9 @@ async def _stage(resources: Resources, worker: Worker, body: ResultsBody) -> Map
 async def _stage_upload(
     resources: Resources, submission: staging.ResultSubmission, uploaded: ObjectBody
 ) -> staging.StagingResult:
-    """Record job results whose scan records the worker uploaded to object storage.
+    """Store a scan worker's report of finished jobs when the scan records are in an uploaded file.
 
-    The object must exist and must have been uploaded by the same worker.
+    The file must exist in object storage, and the same worker must have uploaded it.
     """
     async with resources.system_pool.acquire() as conn:
         dispatch = await fleet_service.find_dispatch(conn, submission.dispatch_id)
@@ -414,9 +421,9 @@ async def leave(request: Request) -> Response:
 
 
 def _require_worker(request: Request) -> Worker:
-    """Return the authenticated scan worker, after checking that the request is from its current process.
+    """Return the authenticated scan worker.
 
-    A request from a process that has since been replaced by a restart raises `Conflict`.
+    Raises `Conflict` if the worker has restarted and the request comes from its old process.
     """
     worker = get_worker(request)
     incarnation = request.headers.get(names.WORKER_INCARNATION_HEADER, "")

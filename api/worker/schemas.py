@@ -1,7 +1,7 @@
 """Request bodies of the scan worker API.
 
-Workers may be older than the API but never newer. Unknown fields are therefore rejected, and a field added in
-a new protocol version needs a default for as long as the previous version is supported.
+A worker may be older than the API, but never newer. Unknown fields are therefore rejected. A new field needs
+a default, because older workers do not send it.
 """
 
 from typing import Annotated, Literal, Self
@@ -33,9 +33,9 @@ class _Body(BaseModel):
 
 
 class JoinPreamble(BaseModel):
-    """The fields of a scan worker's registration request that all protocol versions share.
+    """The fields of a scan worker's registration request that are the same in all protocol versions.
 
-    They are parsed first, so that a worker with a newer protocol gets a clear error.
+    The API parses these first, so that it can give a clear error if the worker's version is unsupported.
     """
 
     model_config = ConfigDict(extra="ignore", frozen=True)
@@ -88,7 +88,7 @@ class ClaimBody(_Body):
 
 
 class UploadBody(_Body):
-    """A request to upload a result that is too large to send inline."""
+    """A scan worker's request for an upload URL, for a result that is too large for a request body."""
 
     dispatch_id: UUID
     size: int = Field(ge=1, le=MAX_OBJECT_BYTES)
@@ -96,7 +96,7 @@ class UploadBody(_Body):
 
 
 class ObjectBody(_Body):
-    """A reference to an uploaded result."""
+    """A reference to a result file that a scan worker has uploaded to object storage."""
 
     key: Annotated[str, StringConstraints(max_length=300)]
     size: int = Field(ge=1, le=MAX_OBJECT_BYTES)
@@ -138,7 +138,7 @@ class JobOutcomeBody(_Body):
 
 
 class TailBody(_Body):
-    """Output lines of a running job, numbered from `first`."""
+    """Output lines of a running job. `first` is the number of the first line."""
 
     job_id: UUID
     attempt: Attempt

@@ -1,1 +1,1 @@
-"""Pages and actions by topic. Every module in this package is imported, which registers its routes."""
+"""The web console's pages, one module per topic. Importing a module registers its routes."""

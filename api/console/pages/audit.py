@@ -54,7 +54,10 @@ class ExportForm(AuditQuery):
 
 
 def subject_link(subject: str) -> Link:
-    """Link an audit event's subject, such as `run/<id>`, to its console page, or else show it as text."""
+    """Return a link to the resource that an audit event is about, such as `run/<id>`.
+
+    If the resource has no console page, its name is shown without a link.
+    """
     kind, resource_id, *_ = f"{subject}/".split("/")
     collection = _COLLECTIONS.get(kind, f"{kind.replace('_', '-')}s")
     return Link(f"{humanize(kind)} …{resource_id[-8:]}", _LISTS.get(kind, f"/{collection}/{resource_id}"))

@@ -111,7 +111,10 @@ async def show_job(context: Context, job_id: UUID) -> View:
 
 
 def _summarize_checks(diagnosis: JobDiagnosis) -> Table:
-    """Build a table of the reasons why a job is pending, plus one row for all checks that passed."""
+    """Build the "Why this job is waiting" table.
+
+    Each condition that blocks the job gets its own row. The conditions that are already met share one row.
+    """
     checks = diagnosis.explanation.checks if diagnosis.explanation else []
     rows = [("blocking", sentence(check.text)) for check in checks if check.is_blocking]
     if passed := dict.fromkeys(sentence(check.text) for check in checks if not check.is_blocking):

@@ -1,4 +1,4 @@
-"""Console pages for API keys. Members can manage only keys whose permissions they have themselves."""
+"""Console pages for API keys. A user can manage a key only if they have all of the key's permissions."""
 
 from collections.abc import Sequence
 from datetime import UTC, datetime, timedelta
@@ -33,7 +33,7 @@ def show_secret(title: str, secret: str, next_page: Link) -> View:
 
 
 def scopes_field(context: Context, default: Sequence[str] = ()) -> Field:
-    """Build the form field that offers the scopes that the member may grant."""
+    """Build the form field for choosing permissions (scopes). It offers only those the user may grant."""
     scopes = sorted(context.access.principal.grantable_scopes)
     choices = {scope: "All workspace scopes" if scope == ALL_SCOPES else scope for scope in scopes}
     return Field("scopes", choices=choices, default=default)

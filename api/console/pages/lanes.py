@@ -1,4 +1,4 @@
-"""Console pages for the event consumers (lanes) and the events that they failed on (dead letters)."""
+"""Console pages for event consumers (lanes) and for events that they failed to handle (dead letters)."""
 
 from uuid import UUID
 

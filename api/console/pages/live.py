@@ -47,8 +47,8 @@ async def stream_output(context: Context, job_id: UUID) -> Deferred:
 async def _signal_changes(hub: FeedHub, workspace_id: UUID) -> AsyncGenerator[bytes, None]:
     """Yield server-sent events that tell a console page when to refresh.
 
-    `changed` means that the workspace has new events, `idle` is a keepalive, and `busy` means that there are
-    too many subscribers. The messages carry no event data, so the member needs no permission to receive them.
+    `changed` means that something has happened in the workspace. `idle` is a keepalive. `busy` means that too
+    many clients are connected. The messages carry no workspace data, so they require no permission.
     """
     async with hub.subscribe(FeedFilter(workspace_id)) as subscriber:
         # Start with a change, to cover everything that happened while the browser was not connected.

@@ -1,4 +1,4 @@
-"""The start page: totals, trends and everything that needs attention."""
+"""The web console's home page: totals, trends and problems that need attention."""
 
 from collections.abc import AsyncIterator, Sequence
 from datetime import UTC, datetime, timedelta
@@ -77,7 +77,7 @@ async def show_overview(context: Context) -> View:
 
 
 def summarize(summary: WorkspaceSummary | TargetSummary, target: UUID | None = None) -> Stats:
-    """Build the dashboard tiles that count open findings by severity, assets and services."""
+    """Build the dashboard tiles that show the number of assets, services and open findings per severity."""
     findings = [
         Stat(
             Severity(name),

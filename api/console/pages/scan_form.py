@@ -22,7 +22,7 @@ from runlane.workspaces.api_keys import Scope
 
 
 class ScanOptions(RequestModel):
-    """The fields of the console's scan form that differ from those of the API's request to start a run."""
+    """The extra fields that the console's scan form adds to the REST API's request to start a scan."""
 
     hosts: list[Annotated[Printable, pydantic.Field(max_length=1000)]] = pydantic.Field([], max_length=200)
     network: NetworkRef = None
@@ -52,7 +52,10 @@ async def load_scan_fields(context: Context) -> list[Field]:
 
 
 async def resolve_scan(context: Context, body: ScanForm) -> dict[str, object]:
-    """Convert the scan form's values to the fields of a run request, creating any targets that are new."""
+    """Convert the submitted scan form to the fields of a request to start a run.
+
+    Each host in the form that is not yet a scan target is created as one.
+    """
     if not (body.hosts or body.tags or body.groups):
         raise invalid_fields({"hosts": "Enter at least one target, tag or group."})
     access, ids = context.access, set()
