@@ -64,7 +64,10 @@ def _root(folder: Path) -> bytes:
 
 
 def _entries(folder: Path, words: list[str]) -> Iterator[tuple[Path | str, str]]:
-    """Expand a line of `root.txt` into (local file or link target, path in the image) pairs."""
+    """Return the files and links that one line of `root.txt`, the list of an image's contents, adds.
+
+    Each is a pair of a source (a local file or a link's target) and a path in the image.
+    """
     match words:
         case ["file", source]:
             yield Path(source), source

@@ -1,1 +1,4 @@
-"""The `lanes` process, which runs the event consumers (lanes), the outbox relays and background tasks."""
+"""The `runlane lanes` process, which publishes and consumes events and runs background tasks.
+
+A lane is one consumer of the event stream, such as the one that writes the audit log.
+"""

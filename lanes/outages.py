@@ -20,7 +20,7 @@ def new_backoff() -> Backoff:
 
 
 def is_transient(error: BaseException) -> bool:
-    """Return whether a server was unavailable or overloaded, so that a retry may succeed."""
+    """Return whether an error means that PostgreSQL or Redis is temporarily unavailable or overloaded."""
     return isinstance(error, RedisError) or errors.is_transient(error)
 
 
@@ -33,5 +33,5 @@ def is_outage(error: BaseException) -> bool:
 
 
 def is_lock_lost(error: BaseException) -> bool:
-    """Return whether an error is a database outage, which releases the event consumer's lock."""
+    """Return whether an error means that PostgreSQL is down, so that an event consumer has lost its lock."""
     return is_outage(error) and isinstance(error, errors.DRIVER_ERRORS)

@@ -1,8 +1,7 @@
-"""An in-memory cache of the events that the outbox relay has just published to Redis.
+"""An in-memory cache of the events that this process has just published to the Redis stream.
 
-Event consumers (lanes) in the same process read from it, because reading and decoding every stream entry once
-per consumer costs more than handling the events. The cache is only an optimization: a consumer that does not
-find its next event here reads the stream.
+Event consumers in the same process read from the cache, so that each of them does not have to fetch and
+decode the same events. A consumer that does not find its next event here reads it from Redis.
 """
 
 import asyncio
@@ -52,9 +51,10 @@ class PublishCache:
 
     @contextmanager
     def publishing(self) -> Iterator[None]:
-        """Make event consumers wait in `wait_until_settled` until the `with` block ends.
+        """Mark a batch of events as being published for the duration of the `with` block.
 
-        The outbox relay publishes inside this block, so that consumers see a whole batch of events at once.
+        Meanwhile, event consumers wait briefly in `wait_until_settled`, so that they can read the whole batch
+        at once.
         """
         self._is_settled.clear()
         try:
@@ -67,9 +67,9 @@ class PublishCache:
             await pause(MAX_PUBLISH_WAIT, self._is_settled)
 
     def add(self, published: CachedEvents, length: int) -> None:
-        """Cache published events that total `length` bytes when encoded.
+        """Add newly published events to the cache. `length` is their encoded size in bytes.
 
-        If they do not directly follow the cached events, the cache is emptied first.
+        The cache holds only consecutive events, so it is emptied first if the new ones would leave a gap.
         """
         if not (
             self._events
@@ -92,7 +92,10 @@ class PublishCache:
         self._chunks.clear()
 
     def read(self, first: int, limit: int) -> CachedEvents | None:
-        """Return up to `limit` events from sequence number `first` on, or None if it is not in the cache."""
+        """Return up to `limit` cached events, starting at sequence number `first`.
+
+        Returns None if the event `first` is not in the cache.
+        """
         if not self._events or not self._events[0].sequence <= first <= self._events[-1].sequence:
             return None
         start = first - self._events[0].sequence

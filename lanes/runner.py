@@ -97,8 +97,8 @@ async def run_lanes(settings: Settings, stop: asyncio.Event) -> None:
 async def supervise(name: str, task: BackgroundTask, stop: asyncio.Event) -> None:
     """Run a background task until `stop` is set, restarting it after errors.
 
-    A `Refused` error, such as for an unsupported Redis server, is raised instead, because a restart cannot
-    fix it.
+    A `Refused` error is raised instead, because it reports a problem that a restart cannot fix, such as an
+    unsupported Redis version.
     """
     run = partial(task, stop)
     await run_supervised(name, run, stop, backoff=new_backoff(), is_transient=is_transient, fatal=(Refused,))

@@ -23,7 +23,7 @@ _ERRORS = problems(NotFound, Conflict)
 
 @router.get("/workers")
 async def list_workers(access: ReadWorkers, query: Paging) -> PageOf[Worker]:
-    """List the workspace's own scan workers, sorted by `joined_at` or `name`."""
+    """List the scan workers that belong to the workspace, sorted by `joined_at` or `name`."""
     page = await queries.list_workers(access.conn, access.workspace_id, query.page)
     return PageOf[Worker].model_validate(page, from_attributes=True)
 
@@ -44,7 +44,10 @@ async def get_worker(access: ReadWorkers, worker_id: WorkerId) -> WorkerDetail:
 async def rotate_worker_token(
     access: ScopedWriteWorkers, worker_id: WorkerId, body: ReasonRequest | None = None
 ) -> WorkerRotation:
-    """Request that a worker replace its token, now or when it reconnects. Idempotent."""
+    """Ask a scan worker to replace its authentication token. Idempotent.
+
+    An offline worker does so when it reconnects.
+    """
     audit = access.audit_context(get_reason(body))
     requested_at = await request_rotation(access.conn, access.workspace_id, worker_id, audit)
     return WorkerRotation(worker_id=worker_id, rotation_requested_at=requested_at)
@@ -66,7 +69,7 @@ async def drain_worker(
 async def undrain_worker(
     access: ScopedWriteWorkers, worker_id: WorkerId, body: ReasonRequest | None = None
 ) -> WorkerActionResult:
-    """Let a scan worker that was told to stop taking new jobs (drained) take them again."""
+    """Resume giving new jobs to a scan worker. This undoes the `drain` action."""
     audit = access.audit_context(get_reason(body))
     changed = await fleet_service.undrain_worker(access.conn, access.workspace_id, worker_id, audit)
     return WorkerActionResult(worker_id=worker_id, changed=changed)

@@ -39,7 +39,10 @@ class WorkerDetail(Worker):
 
 
 class WorkerActionResult(ResponseModel):
-    """The result of an action on a worker. `changed` is false if it was already in that state."""
+    """The result of an action on a scan worker, such as revoking its token.
+
+    `changed` is false if the action had no effect, for example because the token was already revoked.
+    """
 
     worker_id: UUID
     changed: bool

@@ -1,17 +1,11 @@
-"""The loop shared by all event consumers (lanes), whether ordered or unordered.
+"""The main loop of an event consumer (lane), which passes events from a Redis stream to a handler.
 
-Each iteration is one database transaction: it locks the consumer, calls its event handler (sink) and saves
-its position in the stream (checkpoint). The Redis stream entries are acknowledged after the commit. If that
-fails, Redis delivers them again, and they are recognized as duplicates by the checkpoint or by the table of
-handled event ids (inbox).
+Each iteration is one database transaction. It locks the consumer, calls the handler and saves the consumer's
+position in the stream. The events are acknowledged in Redis after the commit. If the acknowledgement fails,
+Redis delivers the events again, and the consumer discards them as duplicates.
 
-New events reach the handler as a batch. After a failure they are handled one at a time, to find the event
-that fails. Before an event is retried it is marked in Redis, so that a crash of the process also counts as a
-failed attempt (see `runlane.bus.retries`).
-
-To save Redis reads, a consumer with no unacknowledged entries takes its next events from the in-memory
-`lanes.publish_cache` if they are there. It moves its Redis consumer group past them only after the commit, so
-after a failure or crash Redis still delivers them.
+The handler normally receives events in batches. If a batch fails, its events are retried one at a time to
+find the bad one. A process crash during a retry also counts as a failed attempt (see `runlane.bus.retries`).
 """
 
 import asyncio
@@ -67,10 +61,9 @@ _HANDLER_SECONDS: Final = Histogram("bridge_handler_seconds", "Duration of handl
 
 @dataclass(frozen=True, slots=True)
 class SinkCall:
-    """The events passed in the latest call to an event consumer's handler.
+    """The events that a consumer last passed to its handler, and the time of that call.
 
-    They are kept so that, if the call fails, the events up to sequence number `last` can be retried one at a
-    time.
+    If the call fails, the consumer retries the events up to sequence number `last` one at a time.
     """
 
     events: Sequence[BusEvent] = ()
@@ -80,10 +73,10 @@ class SinkCall:
 
 @dataclass(slots=True)
 class HandledBatch:
-    """The cleanup to do in Redis after a batch of events has been committed.
+    """The cleanup that an event consumer must do in Redis after it has committed a batch of events.
 
-    `messages` are to be acknowledged. `attempted` has the sequence numbers of the events whose failure counts
-    are to be cleared.
+    The consumer acknowledges `messages`, and resets the failure count of each event whose sequence number is
+    in `attempted`.
     """
 
     messages: list[LaneMessage] = field(default_factory=list)
@@ -130,8 +123,8 @@ class LaneConsumer(ABC):
     async def run(self, stop: asyncio.Event) -> None:
         """Consume events until `stop` is set.
 
-        An outage of PostgreSQL or Redis is raised. If the event handler raises another error, the failure is
-        counted and the event is retried.
+        If the event handler fails, the event is retried. If PostgreSQL or Redis is down, this raises the
+        error.
         """
         backoff = new_backoff()
         while not stop.is_set():
@@ -155,7 +148,7 @@ class LaneConsumer(ABC):
     async def run_once(self) -> bool:
         """Handle one batch of events in a transaction, then acknowledge them in Redis.
 
-        Returns False if this event consumer is paused or another instance holds its lock, and otherwise True.
+        Returns False, without handling anything, if this consumer is paused or is running in another process.
         """
         self._sink_call, self._is_idle = SinkCall(), False
         try:
@@ -185,10 +178,11 @@ class LaneConsumer(ABC):
         return True
 
     async def _process_cached(self, position: LanePosition) -> HandledBatch | None:
-        """Handle the next events from the in-memory cache of published events.
+        """Handle the next events from the in-memory cache of published events, to avoid a Redis read.
 
-        Returns None if the cache cannot be used, in which case the caller must read the events from Redis.
+        Returns None if the cache cannot be used. The caller must then read the events from Redis.
         """
+        # Redis is told to skip these events only after the commit, so it still delivers them after a crash.
         # After a failover, the cache may hold events that the database has lost.
         count = min(CACHED_BATCH_SIZE, position.published_seq - position.read_seq)
         cached = self._cache.read(position.read_seq + 1, count) if count > 0 else None
@@ -215,10 +209,9 @@ class LaneConsumer(ABC):
         return HandledBatch(cached=cached)
 
     async def _skip(self, cached: CachedEvents) -> None:
-        """Tell Redis to skip the events that this consumer has already handled from the in-memory cache.
+        """Tell Redis not to deliver events that this consumer has already handled from the in-memory cache.
 
-        If the Redis consumer group cannot be moved past them, Redis delivers the events again, and this
-        consumer discards them as duplicates.
+        If Redis cannot skip the events, it delivers them, and the consumer discards them as duplicates.
         """
         if await self._reader.skip(cached.entry_ids[0], cached.entry_ids[1:]):
             handled = len(self._sink_call.events)
@@ -228,9 +221,8 @@ class LaneConsumer(ABC):
     async def _recreate_group(self) -> None:
         """Recreate this consumer's Redis consumer group after Redis has lost it.
 
-        Redis no longer knows which events were unacknowledged, so the consumer rereads everything after its
-        last saved position. It skips the events whose ids it has recorded as handled, and reads from the
-        outbox those that are no longer in the stream.
+        The list of unacknowledged events is lost with the group. The consumer therefore goes back to its last
+        saved position and reads the later events again, skipping duplicates.
         """
         async with self._conn.transaction():
             if await checkpoints.lock_lane(self._conn, self._lane) is None:
@@ -239,11 +231,11 @@ class LaneConsumer(ABC):
         await self._reader.ensure_group()
 
     async def _classify(self, entries: Sequence[StreamEntry]) -> list[LaneMessage]:
-        """Classify each stream entry as an event to handle, an event to skip or an undecodable entry.
+        """Decode Redis stream entries, and mark each as an event to handle, an event to skip or invalid.
 
-        An entry whose sequence number is higher than any that the outbox has assigned counts as undecodable.
-        Accepting it would advance the consumer's saved position past real events.
+        An entry is also invalid if its sequence number is higher than any that Runlane has assigned.
         """
+        # Accepting such a number would move the consumer's saved position past real events.
         messages = [classify_entry(entry, self._accepts) for entry in entries]
         if any(message.sequence > self._max_sequence for message in messages):
             # Read this after the entries, because numbers are committed before they are published.
@@ -251,9 +243,10 @@ class LaneConsumer(ABC):
         return [item if item.sequence <= self._max_sequence else reject_sequence(item) for item in messages]
 
     async def _handle_idle(self, position: LanePosition) -> HandledBatch:
-        """Check for missed events after a read from Redis has returned nothing.
+        """Check for missed events when Redis has no new ones, and handle any that are found.
 
-        Events that Redis trimmed before this consumer read them are loaded from the outbox and handled.
+        An event is missed if Redis deletes it before this consumer reads it. It is then read from the outbox
+        table.
         """
         if position.published_seq > position.read_seq:
             return await self._backfill(position, position.published_seq)
@@ -262,10 +255,10 @@ class LaneConsumer(ABC):
         return HandledBatch()
 
     async def _backfill(self, position: LanePosition, until: int) -> HandledBatch:
-        """Read events that are missing from the Redis stream from the outbox, and handle them.
+        """Handle events that are missing from the Redis stream by reading them from the outbox table.
 
-        `until` is the last missing sequence number. Events that are not in the outbox either are counted as
-        lost and skipped.
+        `until` is the sequence number of the last missing event. If the outbox no longer has an event, the
+        event is skipped and counted as lost.
         """
         first = position.read_seq + 1
         log.warning("lane_backfilling", lane=self._lane, first=first, last=until)
@@ -285,11 +278,11 @@ class LaneConsumer(ABC):
     async def _handle_in_order(
         self, position: LanePosition, batch: list[LaneMessage], *, is_new: bool
     ) -> HandledBatch:
-        """Pass consecutive events to the handler and save the consumer's new position (checkpoint).
+        """Pass consecutive events to the handler, and save the consumer's new position in the stream.
 
-        `is_new` means that this consumer is reading these events for the first time. While a failed batch is
-        being retried, only the first event is handled per call, to find out which one fails. An error from
-        the handler propagates and rolls back the transaction.
+        `is_new` is True if the consumer is reading these events for the first time. If the batch has failed
+        before, only its first event is handled, so that repeated calls find the bad event. An error from the
+        handler is raised and rolls back the transaction.
         """
         batch = await self._limit_batch(batch)
         done = HandledBatch(batch)
@@ -327,11 +320,11 @@ class LaneConsumer(ABC):
 
     @abstractmethod
     async def _save_progress(self, position: LanePosition, progress: checkpoints.CheckpointUpdate) -> None:
-        """Save how far this consumer has read and handled the event stream."""
+        """Save this consumer's position in the event stream."""
 
     @abstractmethod
     async def _deduplicate(self, events: Sequence[BusEvent]) -> Sequence[BusEvent]:
-        """Record these events' ids as received, and return the events that were not received before."""
+        """Return the events that this consumer has not received before, and remember them as received."""
 
     async def _deliver(self, events: Sequence[BusEvent]) -> None:
         fresh = await self._deduplicate(events)
@@ -341,9 +334,9 @@ class LaneConsumer(ABC):
             self._handler_seconds.observe(perf_counter() - started)
 
     async def _dead_letter(self, message: LaneMessage) -> None:
-        """Store an event as permanently failed (a dead letter), unless it has already been handled.
+        """Give up on an event that keeps failing, and store it in the dead-letter table.
 
-        Its id is also recorded as received, so that a redelivery is ignored.
+        Does nothing if the event is known to have been handled already.
         """
         if message.event and await self._deduplicate([message.event]):
             history = await self._failures.get_history(message.sequence)
@@ -351,10 +344,11 @@ class LaneConsumer(ABC):
             await self._dead_letters.write_event(message.event, entry_id, history, MAX_ATTEMPTS)
 
     async def _record_error(self, error: Exception) -> None:
-        """Record an error that occurred while this event consumer was processing a batch of events.
+        """Record that this consumer failed to process a batch of events, and prepare the retry.
 
-        If a single event was being handled, the error counts as one of its attempts. If several were, no
-        attempt is counted and they are retried one at a time. An outage of PostgreSQL or Redis is re-raised.
+        If the batch had one event, that event uses up one of its attempts. A larger batch uses up no
+        attempts, and its events are retried one at a time. If PostgreSQL or Redis is down, `error` is raised
+        instead.
         """
         call = self._sink_call
         self._needs_recovery = True

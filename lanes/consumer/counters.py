@@ -1,4 +1,4 @@
-"""Event counts by outcome for each lane (event consumer), written to the database periodically."""
+"""In-memory counts of the events that each consumer has handled, skipped or failed to handle."""
 
 from collections import Counter
 from dataclasses import dataclass, field
@@ -6,10 +6,11 @@ from dataclasses import dataclass, field
 
 @dataclass(slots=True)
 class LaneCounters:
-    """One event consumer's outcome counts that have not been written to the database yet.
+    """The events that one consumer has processed since it last saved its statistics, counted by outcome.
 
-    Keys: `acked` (handled or dead-lettered), `skipped` (not subscribed), `unknown` (undecodable), `failed`
-    (attempts), `dead` (dead-lettered) and `lost` (deleted before delivery).
+    The outcomes are `acked` (handled or given up on), `skipped` (the consumer does not want the event's
+    type), `unknown` (could not be decoded), `failed` (one failed attempt), `dead` (given up on) and `lost`
+    (deleted before it was read).
     """
 
     counts: Counter[str] = field(default_factory=Counter)

@@ -1,7 +1,7 @@
-"""Storage of events that a lane could not handle (dead letters): a database row and a copy in Redis.
+"""Storage of the events that a consumer could not handle (dead letters).
 
-The Redis copy is written before the database transaction commits. After a rollback the same event is stored
-again, so copies are deduplicated by key.
+Each one is stored as a database row and copied to Redis. The copy is written before the row is committed, so
+a rollback can cause the copy to be written again. Such duplicates are ignored.
 """
 
 from datetime import UTC, datetime
@@ -46,7 +46,7 @@ class DeadLetterWriter:
     async def write_event(
         self, event: BusEvent, entry_id: str | None, history: FailureHistory, attempts: int
     ) -> None:
-        """Store an event that has used up its attempts as a dead letter, in PostgreSQL and in Redis."""
+        """Store an event in the dead-letter table after its last attempt has failed, and copy it to Redis."""
         envelope, fields, error = (
             event.envelope,
             to_fields(event),

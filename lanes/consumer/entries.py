@@ -1,4 +1,4 @@
-"""Classification of Redis stream entries as events to handle, events to skip or undecodable entries."""
+"""Decoding of Redis stream entries into events, including the detection of malformed entries."""
 
 from collections.abc import Callable
 from dataclasses import dataclass
@@ -15,7 +15,7 @@ NO_SEQUENCE: Final = 0
 
 @dataclass(frozen=True, slots=True)
 class LaneMessage:
-    """A Redis stream entry or outbox event as read by an event consumer, with the result of decoding it."""
+    """One item that an event consumer has read: an event to handle, an event to skip or a malformed entry."""
 
     sequence: int
     event: BusEvent | None = None  # None if the lane is not subscribed to it or cannot decode it.
@@ -24,21 +24,22 @@ class LaneMessage:
 
     @property
     def outcome(self) -> str:
-        """The statistics counter, such as `acked` or `skipped`, under which this message counts."""
+        """The name of this message's outcome in the statistics: `acked`, `skipped` or `unknown`."""
         if self.error:
             return "unknown"
         return "acked" if self.event else "skipped"
 
     @property
     def is_trimmed(self) -> bool:
-        """Whether Redis trimmed the stream entry before it was acknowledged, leaving only its id."""
+        """Whether Redis has deleted the entry's content to shorten the stream, leaving only its id."""
         return self.entry is not None and not self.entry.fields
 
 
 def classify_entry(entry: StreamEntry, accepts: Callable[[str], bool]) -> LaneMessage:
-    """Convert a Redis stream entry to a message, decoding it only if `accepts` is true for its type.
+    """Decode a Redis stream entry into a `LaneMessage`.
 
-    A malformed entry does not raise an exception. The reason is returned in the message's `error`.
+    The message's `event` is None if `accepts` returns False for the event's type. For a malformed entry, the
+    message's `error` describes the problem, and no exception is raised.
     """
     if not entry.fields:
         return LaneMessage(NO_SEQUENCE, entry=entry)
@@ -67,7 +68,7 @@ def reject_sequence(message: LaneMessage) -> LaneMessage:
 
 
 def consecutive_prefix(messages: list[LaneMessage]) -> list[LaneMessage]:
-    """Return the longest prefix whose sequence numbers are consecutive."""
+    """Return the messages before the first gap in their sequence numbers: 4, 5, 7, 8 gives 4, 5."""
     for index in range(1, len(messages)):
         if messages[index].sequence != messages[index - 1].sequence + 1:
             return messages[:index]

@@ -1,8 +1,10 @@
-"""A strictly ordered consumer: a failing event blocks later ones until it succeeds or is dead-lettered.
+"""An event consumer that handles events strictly in order.
 
-Unacknowledged stream entries are read before new ones. Events up to the saved sequence number (checkpoint)
-are never handled again, so this consumer does not need to record the ids of handled events. Source: Event
-bridge, Delivery guarantees, Ordering.
+A failing event blocks all later ones until it succeeds or is moved to the dead-letter table. The consumer
+saves the sequence number of the last event that it handled, and ignores any event up to that number as a
+duplicate.
+
+Source: Event bridge, Delivery guarantees, Ordering.
 """
 
 from collections.abc import Sequence
@@ -56,10 +58,11 @@ class OrderedConsumer(LaneConsumer):
         return await self._reader.read_new(BATCH_SIZE), True
 
     async def _fill_gap(self, position: LanePosition, until: int, *, is_new: bool) -> HandledBatch:
-        """Recover events that were missing from a read of the Redis stream, up to sequence number `until`.
+        """Recover the events in a gap in the sequence numbers that were read from Redis.
 
-        If the read asked only for new entries (`is_new`), the missing events may be unacknowledged entries,
-        so this makes the next iteration read those. Otherwise the missing events are read from the outbox.
+        The gap ends at sequence number `until`. The missing events are read from the outbox table. If
+        `is_new` is set, the consumer has only asked Redis for new entries, so it first looks for the events
+        among its unacknowledged entries, in the next iteration.
         """
         if is_new:
             self._pending_cursor = "0"

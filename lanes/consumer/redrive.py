@@ -1,7 +1,7 @@
-"""Execution of requests to retry (redrive) or delete (purge) the events that a consumer failed on.
+"""Carries out operators' requests to retry or delete the events that a consumer could not handle.
 
-A retried event goes only to the handler of the consumer that failed, and is not checked for being a
-duplicate. Each retry has its own transaction, which also records the outcome.
+A retry (redrive) passes the event only to the consumer that failed, and bypasses the check for duplicates.
+Each retry runs in its own transaction, which also records the outcome.
 """
 
 import asyncio
@@ -63,9 +63,10 @@ class Redriver:
             self._next_poll_at = now
 
     async def _redrive_next(self) -> bool:
-        """Retry the oldest failed event (dead letter) for which a retry has been requested.
+        """Retry the oldest failed event (dead letter) that an operator has asked to retry.
 
-        Returns False if there is none, or if the consumer is paused or locked by another instance.
+        Returns False if there is no such event, or if the consumer is paused or is running in another
+        process.
         """
         row = None
         try:
@@ -93,10 +94,10 @@ class Redriver:
         return True
 
     async def _deliver(self, row: dead_letters.DeadLetterRow) -> str | None:
-        """Pass a failed event to its handler again, and return None if that succeeds.
+        """Pass a failed event to its handler again.
 
-        If the event has crashed the process too often, an error message is returned without calling the
-        handler.
+        Returns None on success. If the event has crashed the process too often, this returns an error message
+        and does not call the handler.
         """
         await self._failures.record_crash()
         if await self._failures.mark_in_flight(row.bus_seq) >= MAX_ATTEMPTS:

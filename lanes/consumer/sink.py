@@ -28,15 +28,15 @@ class Sink(Protocol):
         """Return whether this handler wants events of this type. Other events are skipped."""
 
     async def get_batch_limit(self, conn: Connection, events: Sequence[BusEvent]) -> int:
-        """Return how many of the first `events` can be handled in one short transaction, at least 1."""
+        """Return how many events from the start of `events` fit in one short transaction (at least 1)."""
         return len(events)
 
     async def select_relevant(self, conn: Connection, events: Sequence[BusEvent]) -> Sequence[BusEvent]:
-        """Return `events` without those that this handler would ignore.
+        """Filter out the events that this handler would ignore, and return the rest.
 
-        This saves database writes, because the dropped events are not recorded as handled. A dropped event
-        may therefore be passed in again, and must then be dropped again. Consumers that handle events in
-        strict order do not call this method.
+        This is an optional optimization: the consumer writes a database row for each remaining event, to
+        detect duplicates. It is not called if `is_ordered` is set. If Redis redelivers an event that was
+        filtered out, this method must filter it out again.
         """
         return events
 

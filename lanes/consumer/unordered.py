@@ -1,8 +1,9 @@
-"""An unordered consumer: a failing event stays pending for a later retry and does not block others.
+"""An event consumer that carries on with later events when one fails, and retries that event later.
 
-The saved sequence number (checkpoint) stays just before the oldest unacknowledged stream entry. Later events
-that have been handled are recorded by id in the inbox table. The highest sequence number read is stored
-separately, to detect missing events. Source: Event bridge, Delivery guarantees, Retry.
+Events can therefore finish out of order. To detect duplicates, the consumer records the id of each handled
+event in the table `lane_inbox`.
+
+Source: Event bridge, Delivery guarantees, Retry.
 """
 
 import asyncio
@@ -51,9 +52,9 @@ class UnorderedConsumer(LaneConsumer):
         return await self._handle(position, messages, {message.sequence for message in retries})
 
     async def _advance_position(self, position: LanePosition) -> LanePosition:
-        """Return `position` with its checkpoint advanced to just before the oldest unacknowledged event.
+        """Return `position` with `last_seq` raised to the number up to which all events have been handled.
 
-        The checkpoint is the sequence number up to which all events have been handled.
+        For example, if the oldest unacknowledged event has sequence number 8, `last_seq` becomes 7.
         """
         oldest = await self._reader.oldest_pending()
         if oldest is None:
@@ -63,7 +64,7 @@ class UnorderedConsumer(LaneConsumer):
         return replace(position, last_seq=max(position.last_seq, min(position.read_seq, oldest.sequence - 1)))
 
     async def _read_retries(self) -> list[LaneMessage]:
-        """Read unacknowledged stream entries that are due for a retry or were left by a previous instance."""
+        """Read the unacknowledged events that are due for a retry or were interrupted by a restart."""
         limit = base.BATCH_SIZE // 2  # Retries fill at most half a batch, so they cannot starve new events.
         if self._pending_cursor is not None:
             page = await self._reader.read_pending(limit, after=self._pending_cursor)
@@ -84,12 +85,11 @@ class UnorderedConsumer(LaneConsumer):
     ) -> HandledBatch:
         """Handle a batch of redelivered and new events, and save this consumer's progress.
 
-        New events are handled up to the first gap in their sequence numbers. `retries` has the sequence
-        numbers of the events that must be handled one at a time.
-
-        Duplicates are recognized by event id. The consumer's saved position is not reliable for this, because
-        after a Redis crash it can be ahead of an unhandled event.
+        New events are handled only up to the first gap in their sequence numbers. Events whose sequence
+        numbers are in `retries` are handled one at a time.
         """
+        # Duplicates are recognized by event id. The saved position is not reliable for this, because after a
+        # Redis crash it can be ahead of an unhandled event.
         await self._dead_letters.write_unroutable(
             [message for message in messages if message.sequence == NO_SEQUENCE]
         )
@@ -118,10 +118,10 @@ class UnorderedConsumer(LaneConsumer):
     async def _deliver_all(
         self, done: HandledBatch, messages: list[LaneMessage], retries: Container[int]
     ) -> None:
-        """Pass events to the handler, and add the messages that can be acknowledged to `done`.
+        """Pass events to the handler, and add each one that needs no further attempt to `done`.
 
-        Events are passed as one batch, except those whose sequence numbers are in `retries`, which are passed
-        one at a time. If the batch fails, its events are also passed one at a time.
+        An event is passed on its own if its sequence number is in `retries`. The others are passed as one
+        batch, and then one at a time if that batch fails.
         """
         new_events = [item.event for item in messages if item.event and item.sequence not in retries]
         is_done = await self._try_batch(new_events)
@@ -145,9 +145,9 @@ class UnorderedConsumer(LaneConsumer):
         return True
 
     async def _try_single(self, done: HandledBatch, message: LaneMessage) -> bool:
-        """Pass one event to the handler, or store it as a dead letter if it has failed too often.
+        """Pass one event to the handler, or move it to the dead-letter table if it has failed too often.
 
-        Returns True if it can be acknowledged, and False if it failed and must be retried later.
+        Returns False if the event failed and must be retried later, and otherwise True.
         """
         event, sequence = message.event, message.sequence
         failures = await self._failures.mark_in_flight(sequence)

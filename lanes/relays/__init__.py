@@ -1,1 +1,1 @@
-"""Relays from PostgreSQL: events to Redis, and commands to Temporal."""
+"""Tasks that forward rows from PostgreSQL: events to Redis, and workflow requests to Temporal."""

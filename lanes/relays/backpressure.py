@@ -1,10 +1,10 @@
-"""Backpressure that delays publishing events from the outbox to Redis while the consumers catch up.
+"""Slows the publishing of events from the outbox table to Redis when the consumers fall behind.
 
-The outbox publishes the events of different workspaces in turn, but the Redis stream is first in, first out.
-Leaving a backlog in the outbox therefore stops one busy workspace from delaying the others.
+This keeps a busy workspace from delaying the others. In Redis, a new event would wait behind the whole
+backlog. In the outbox it does not, because the workspaces take turns to be published.
 
-Publishing waits for a slow consumer only for a limited time. If Redis then trims events that the consumer has
-not read, the consumer reads them from the outbox.
+Publishing waits for a slow consumer only for a limited time. Redis may then delete events that the consumer
+has not read, and the consumer reads those from the outbox instead.
 """
 
 from datetime import timedelta
@@ -55,7 +55,7 @@ class HoldReason(StrEnum):
 
 
 class Pacer:
-    """Decides how many events the outbox relay may publish, based on how far the consumers lag."""
+    """Limits how many events are published to Redis at a time, so that the consumers can keep up."""
 
     def __init__(self, cap: int) -> None:
         self._brake_lead = int(cap * BRAKE_RATIO)
@@ -83,9 +83,10 @@ class Pacer:
         return 0 if self.hold else capacity
 
     def _get_capacity(self, last: int, bus: BusSnapshot, now: float) -> int:
-        """Return how many events can be published before Redis trims any that a running consumer needs.
+        """Return how many more events fit in the Redis stream without pushing out any unhandled ones.
 
-        After `MAX_BRAKE_TIME` of waiting for a slow consumer, a full batch is allowed anyway.
+        The stream has a maximum length, so a slow consumer can block publishing. After `MAX_BRAKE_TIME` of
+        waiting, a full batch is allowed anyway.
         """
         full = min(READ_LIMIT, self._brake_lead)
         capacity = READ_LIMIT if bus.slowest is None else min(full, bus.slowest + self._brake_lead - last)
@@ -102,12 +103,9 @@ class Pacer:
         return READ_LIMIT
 
     def _get_paced_limit(self, last: int, bus: BusSnapshot, now: float) -> int:
-        """Return how many events may be published now: few or none if an active consumer is far behind.
-
-        The waiting events stay in the outbox, which serves workspaces in turn, so a busy workspace does not
-        delay the others. Events that already have a sequence number are never held back, because their order
-        is already fixed.
-        """
+        """Return how many events may be published now: few or none if an active consumer is far behind."""
+        # Waiting events stay in the outbox, where workspaces take turns, so a busy one does not delay the
+        # others. Events that already have a sequence number are never held back: their order is fixed.
         is_near = bus.slowest_active is None or last < bus.slowest_active + self._pace_lead
         since = now if self._paced_since is None else self._paced_since
         self._paced_since = None

@@ -1,10 +1,8 @@
-"""The command relay, which sends requests stored in the database (commands) to Temporal.
+"""The task that reads requests from the `commands` table and sends them to Temporal.
 
-A command starts a workflow, signals one or changes a schedule.
-
-Relays share the work through `FOR UPDATE SKIP LOCKED`. A command is marked done in the transaction that locks
-it, so another relay repeats it after a crash; every Temporal call here is idempotent. A command that raises
-an unexpected error is retried with back-off, so that it does not block others.
+A request starts a workflow, signals one or changes a schedule. Several processes can run this task at once. A
+request may be sent twice after a crash, so every Temporal call here is idempotent. A failed request is
+retried with back-off and does not block the others.
 """
 
 import asyncio
@@ -58,9 +56,9 @@ class RelayResult:
 
 
 async def run_command_relay(settings: Settings, stop: asyncio.Event) -> None:
-    """Send stored requests (commands) to Temporal until `stop` is set.
+    """Send the requests in the `commands` table, such as to start a workflow, to Temporal.
 
-    A database outage raises an exception, so that the caller can restart this task.
+    Runs until `stop` is set. A database outage raises an exception, so that the caller can restart this task.
     """
     try:
         client = await unless_stopped(_connect(settings), stop)
@@ -92,7 +90,7 @@ async def _relay(pool: Pool, client: Client, limits: DispatchLimits, stop: async
 
 
 async def relay_once(pool: Pool, client: Client, limits: DispatchLimits) -> RelayResult:
-    """Send one batch of stored requests (commands) to Temporal, and mark each as done or to be retried."""
+    """Send one batch of requests from the `commands` table to Temporal. Failed ones are retried later."""
     async with pool.acquire() as conn, conn.transaction():
         due = await commands.claim_due(conn, BATCH_SIZE, RELAYED_KINDS)
         plans = await schedules.lock_desired_schedules(

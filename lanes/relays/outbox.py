@@ -1,8 +1,10 @@
-"""The outbox relay, which publishes events to the Redis stream without gaps or duplicates.
+"""The outbox relay, which copies events from the outbox table to the Redis stream.
 
-Only the relay that holds the leader lease publishes. If it dies, its successor can safely repeat each step
-(assign sequence numbers, publish, mark as published), because numbers are final on commit and the stream
-accepts each only once. If the stream ends earlier than expected, the relay refills it from the outbox.
+The relay gives each event a sequence number, appends it to the stream and marks it as published. The stream
+accepts each number only once and in order, so it has no gaps or duplicates, even after a crash. If Redis
+loses events, the relay publishes them again.
+
+Several relays may run, but only the one that holds a lease in the database publishes.
 """
 
 import asyncio
@@ -124,7 +126,7 @@ class OutboxRelay:
         self._renew_at = 0.0
 
     async def run(self, stop: asyncio.Event) -> None:
-        """Publish events whenever this relay holds the leader lease, until `stop` is set."""
+        """Publish events until `stop` is set. While another process is the publisher, wait to take over."""
         async with listening(self._conn, names.OUTBOX_CHANNEL, lambda _: self._wake.set()):
             while not stop.is_set():
                 if await self._hold_lease():
@@ -136,7 +138,7 @@ class OutboxRelay:
                     await pause(POLL_INTERVAL, stop)
 
     async def _hold_lease(self) -> bool:
-        """Take or renew the lease that lets only one relay publish, and return whether this one has it."""
+        """Take or renew the lease on the exclusive right to publish events. Return whether that succeeded."""
         now = asyncio.get_running_loop().time()
         if now >= self._renew_at and await leadership.acquire(self._conn, self._id):
             self._renew_at = now + leadership.LEASE.total_seconds() / RENEWALS_PER_LEASE
@@ -178,10 +180,10 @@ class OutboxRelay:
                 await self._wait_for_events(stop, self._linger(published))
 
     async def _free_memory(self) -> int:
-        """Free Redis memory by trimming the event stream, and return the number of entries removed.
+        """Free Redis memory by deleting old events from the stream, and return the number deleted.
 
-        The entries that all running consumers have handled are trimmed first. If Redis is still full, the
-        others are trimmed too, and consumers read those events from the outbox.
+        This first deletes the events that every running consumer has handled. If Redis is still full, it also
+        deletes unhandled events, which the consumers then read from the outbox table.
         """
         newest = await self._publisher.get_newest()
         if newest is None:
@@ -195,7 +197,7 @@ class OutboxRelay:
         return trimmed
 
     async def run_once(self) -> int:
-        """Publish one batch of events and return their number."""
+        """Publish one batch of events and return how many were published."""
         self._wake.clear()
         self._has_backlog = False
         if not await self._hold_lease():
@@ -218,10 +220,10 @@ class OutboxRelay:
     async def _next_events(
         self, position: _Position, bus: outbox.BusSnapshot, limit: int
     ) -> list[BusEvent] | None:
-        """Return the next events to publish, assigning sequence numbers to new events if necessary.
+        """Return the next events to publish, giving sequence numbers to those that have none yet.
 
-        Returns None if another relay process has become the leader or has numbered events meanwhile.
-        `position` is then out of date.
+        Returns None if another process has taken over publishing or has assigned numbers in the meantime. The
+        caller must then look up `position` again.
         """
         if bus.last_seq > position.last:
             return await outbox.read(self._conn, position.last + 1, bus.last_seq, limit)
@@ -241,10 +243,10 @@ class OutboxRelay:
         return sequenced.events[:limit]
 
     async def _publish(self, position: _Position, events: list[BusEvent]) -> _Position | None:
-        """Append events to the Redis stream, and return the position at which publishing continues.
+        """Append events to the Redis stream, and return the position of the stream's new end.
 
-        Returns None if Redis did not accept all of the events, for example because their sequence numbers do
-        not continue the stream.
+        Returns None if Redis rejected any event, for example because the event would leave a gap in the
+        sequence numbers.
         """
         for start in range(0, len(events), self._chunk_size):
             chunk = events[start : start + self._chunk_size]
@@ -269,9 +271,10 @@ class OutboxRelay:
         return position
 
     async def _find_position(self) -> _Position:
-        """Return the position in the Redis stream at which publishing continues.
+        """Find out where the Redis stream ends, so that publishing can continue from there.
 
-        If the stream does not match the outbox, for example after a restore, it is deleted to be refilled.
+        If the stream contradicts the outbox table, for example after a backup was restored, this deletes the
+        stream. Publishing then refills it.
         """
         newest = await self._publisher.get_newest()
         # Read this after the stream, because numbers are committed before they are published.
@@ -292,7 +295,10 @@ class OutboxRelay:
         return _Position(base - 1, base)
 
     async def _find_mismatch(self, newest: stream.NewestEntry, bus: outbox.BusSnapshot) -> str | None:
-        """Describe how the Redis stream's newest entry conflicts with the outbox, or return None."""
+        """Check the Redis stream's newest event against the outbox table.
+
+        Returns a description of the problem if they disagree, and otherwise None.
+        """
         if newest.sequence > bus.last_seq:
             return "The stream is ahead of the outbox. The database may have been restored."
         if newest.sequence < bus.last_seq:
@@ -314,10 +320,9 @@ class OutboxRelay:
             log.info("outbox_partitions_ensured", created=created)
 
     async def _prune(self) -> bool:
-        """Delete some expired bookkeeping rows of the event consumers, and return whether more may remain.
+        """Delete one batch of old rows from `lane_inbox` (handled event ids) and from `dead_letters`.
 
-        This deletes one batch of the event ids kept to detect duplicates, and one batch of failed events
-        (dead letters).
+        Returns True if there may be more to delete.
         """
         inbox_rows = await checkpoints.prune_inbox(self._conn, PRUNE_BATCH_SIZE)
         letters = await dead_letters.prune(self._conn, PRUNE_BATCH_SIZE)
@@ -335,12 +340,12 @@ class OutboxRelay:
 
 
 def _validate(events: Sequence[BusEvent]) -> bool:
-    """Log invalid events, and return whether all events are valid and of a known type.
+    """Log any malformed events, and return whether all events are well-formed and of a known type.
 
-    The caller publishes invalid events anyway, because skipping one would leave a gap in the sequence
-    numbers. To save time, events with the same type and attributes are checked against the CloudEvents
-    specification only once.
+    The caller must publish malformed events too, because skipping one would leave a gap in the sequence
+    numbers.
     """
+    # To save time, events with the same type and attributes are checked only once.
     is_valid = True
     checked: set[tuple[object, ...]] = set()
     for event in events:

@@ -1,1 +1,1 @@
-"""The event handler (sink) of each event consumer (lane)."""
+"""The event handlers (sinks), one for each consumer of the event stream."""

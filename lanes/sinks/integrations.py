@@ -1,4 +1,7 @@
-"""The event consumer that queues one delivery per event and integration. A workflow sends them later."""
+"""The event consumer that queues events for delivery to integrations, such as webhooks.
+
+A Temporal workflow sends the queued events later.
+"""
 
 from collections.abc import Mapping, Sequence
 from functools import partial
@@ -21,7 +24,7 @@ class IntegrationsSink(Sink):
         return is_deliverable(event_type)
 
     async def select_relevant(self, conn: Connection, events: Sequence[BusEvent]) -> Sequence[BusEvent]:
-        """Leave out the events that occurred before their workspace's oldest integration was created."""
+        """Return only the events whose workspace already had an integration when the event occurred."""
         since = await deliveries.get_subscription_starts(conn, {e.envelope.workspace_id for e in events})
         return [e for e in events if (start := since.get(e.envelope.workspace_id)) and e.time >= start]
 

@@ -1,4 +1,4 @@
-"""The event consumer that notifies each recipient of an event, individually or in a summary."""
+"""The event consumer that turns events into notifications for users."""
 
 from collections.abc import Sequence
 
@@ -16,7 +16,7 @@ class NotificationSink(Sink):
         return may_notify(event_type)
 
     async def get_batch_limit(self, conn: Connection, events: Sequence[BusEvent]) -> int:
-        """Return how many events fit in one transaction, given that each creates one row per recipient."""
+        """Return how many of the events to handle in one transaction. More recipients mean fewer events."""
         return await notification_service.choose_batch_size(conn, events)
 
     async def select_relevant(self, conn: Connection, events: Sequence[BusEvent]) -> Sequence[BusEvent]:

@@ -1,4 +1,4 @@
-"""The event consumer that updates daily statistics and flags targets' summaries for recomputation."""
+"""The event consumer that updates daily statistics and marks per-target result counts as outdated."""
 
 from collections.abc import Sequence
 
@@ -17,9 +17,9 @@ class ProjectionSink(Sink):
         return event_type in PROJECTED_EVENTS
 
     async def handle(self, conn: Connection, events: Sequence[BusEvent]) -> None:
-        """Add events to the daily statistics, and flag the affected targets' summaries for recomputation.
+        """Add events to the daily statistics, and mark the affected targets' result counts as outdated.
 
-        Not idempotent: the consumer must filter out duplicate events first.
+        Not idempotent: an event that is passed twice is counted twice.
         """
         await daily.increment_counters(conn, count_events(events))
         await summaries.mark_stale(conn, find_affected(events))

@@ -1,4 +1,4 @@
-"""The event consumer that keeps project membership current as assets and rules change."""
+"""The event consumer that updates which assets belong to each project (a rule-based set of assets)."""
 
 from collections import defaultdict
 from collections.abc import Mapping, Sequence

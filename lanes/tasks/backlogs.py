@@ -1,8 +1,8 @@
-"""Background tasks that work through database backlogs, one short transaction per chunk.
+"""Background tasks that make large database changes in small chunks, one transaction per chunk.
 
-They interrupt jobs when a no-scan period (blackout window) begins, apply bulk operations on jobs, update the
-assets of projects, and emit one event per target of a finished run. Any number of processes can run them
-concurrently.
+The tasks interrupt jobs when a no-scan period begins, apply bulk operations to jobs, update which assets
+belong to each project, and emit the events of finished runs. Any number of processes can run the tasks at
+once.
 """
 
 import asyncio
@@ -63,9 +63,9 @@ async def run_operations(pool: Pool, stop: asyncio.Event) -> None:
 
 
 async def advance_operations(pool: Pool, stop: asyncio.Event) -> int:
-    """Work through unfinished bulk operations on jobs, one chunk of jobs per transaction.
+    """Carry out the pending bulk operations, such as cancelling many jobs, one chunk per transaction.
 
-    Returns the number of chunks processed, once no work is left or `stop` is set.
+    Stops when no work is left or `stop` is set, and returns the number of chunks processed.
     """
     chunks = 0
     while not stop.is_set():
@@ -77,9 +77,9 @@ async def advance_operations(pool: Pool, stop: asyncio.Event) -> int:
 
 
 async def evaluate_projects(pool: Pool) -> bool:
-    """Check the next chunk of assets against one project's rules, and update which of them belong to it.
+    """Update the members of one project (a rule-based set of assets), for one chunk of assets.
 
-    Returns False if no project has assets left to check.
+    Returns False if no project has assets left to check against its rules.
     """
     async with pool.acquire() as conn, conn.transaction():
         return await membership.evaluate_next_chunk(conn)
@@ -91,10 +91,9 @@ async def run_scan_events(pool: Pool, stop: asyncio.Event) -> None:
 
 
 async def emit_scan_events(pool: Pool) -> bool:
-    """Emit the next batch of per-target events for finished runs.
+    """Emit one batch of the events that announce that a run has finished scanning a target.
 
-    When a run ends, one event is emitted for each target that it scanned. Returns False if no such events are
-    waiting.
+    Returns False if there was nothing to emit.
     """
     async with pool.acquire() as conn, conn.transaction():
         return await run_events.emit_scan_events(conn)

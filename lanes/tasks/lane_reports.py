@@ -1,4 +1,4 @@
-"""Periodic reports of each event consumer's counters and backlog, for its status and metrics."""
+"""The task that periodically saves each event consumer's statistics, such as its backlog, in PostgreSQL."""
 
 import asyncio
 from contextlib import aclosing, suppress
@@ -38,10 +38,7 @@ async def run_reports(pool: Pool, config: LaneConfig, stop: asyncio.Event) -> No
 
 
 async def write_reports(pool: Pool, redis: Redis, counters_by_lane: dict[str, LaneCounters]) -> None:
-    """Add each event consumer's in-memory counts to its totals in the database.
-
-    Events that are counted during the write are kept for the next call.
-    """
+    """Add each consumer's in-memory event counts (handled, failed, etc.) to its totals in the database."""
     for lane, counters in list(counters_by_lane.items()):
         pending = oldest_s = None
         with suppress(RedisError, OSError):
@@ -55,9 +52,9 @@ async def write_reports(pool: Pool, redis: Redis, counters_by_lane: dict[str, La
 
 
 async def _delete_idle_consumers(redis: Redis, lanes: list[str]) -> None:
-    """Delete idle consumers from these lanes' Redis consumer groups.
+    """Remove unused consumer names from the Redis consumer groups named in `lanes`.
 
-    Such consumers are left behind by earlier Runlane versions and by operators who read the stream manually.
+    Such names are left behind by earlier Runlane versions and by operators who read the stream manually.
     """
     for lane in lanes:
         with suppress(RedisError, OSError):

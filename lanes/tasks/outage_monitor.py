@@ -1,4 +1,7 @@
-"""A monitor that records PostgreSQL and Temporal outages, so that they do not use up job retries."""
+"""A monitor that records when PostgreSQL or Temporal is down.
+
+The records keep an outage from counting against a job's retry limit.
+"""
 
 import asyncio
 from collections.abc import Awaitable, Callable, Mapping

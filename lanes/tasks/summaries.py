@@ -32,19 +32,19 @@ async def run_summaries(pool: Pool, stop: asyncio.Event) -> None:
 
 
 async def apply_run_changes(pool: Pool) -> int:
-    """Update the "latest run" in the summaries of one chunk of targets, after their runs have changed.
+    """Update which run is shown as each target's latest, for one batch of targets whose runs have changed.
 
-    Returns the number of targets in the chunk, or 0 if another process is updating summaries.
+    Returns the number of targets in the batch, or 0 if another process is updating target summaries.
     """
     async with pool.acquire() as conn, conn.transaction():
         return await summaries.apply_queued_runs(conn) if await try_lock(conn, SUMMARIES) else 0
 
 
 async def refresh_stale(pool: Pool) -> int:
-    """Recompute one page of outdated target summaries (asset and finding counts).
+    """Recount the assets and findings of one batch of targets whose stored counts are outdated.
 
-    This also saves today's inventory totals for workspaces that do not have them yet. Returns the number of
-    recomputed summaries, or 0 if another process is updating summaries.
+    Returns the number of targets recounted, or 0 if another process is already doing this. Also saves each
+    workspace's totals once a day.
     """
     async with pool.acquire() as conn, conn.transaction():
         if not await try_lock(conn, SUMMARIES):

@@ -1,11 +1,9 @@
-"""The background task that starts runs in response to events, for scan definitions that have a trigger.
+"""The background task that starts scans automatically in response to events.
 
-Each request for a run is a row in the `commands` table, processed in its own transaction. A request is
-postponed while its workspace has too many unfinished runs, and retried with back-off after an unexpected
-error. If the run can never start, the request is dropped and an event reports this.
-
-Starting a run takes many queries, so this task is separate from the relay that sends the table's other rows
-to Temporal.
+A scan definition can list events that trigger it. Such events lead to a request for a run, stored in the
+`commands` table, and this task starts the run. A request waits while its workspace has too many unfinished
+runs, and is retried after an unexpected error. If the run can never start, the request is dropped and an
+event reports this.
 """
 
 import asyncio
@@ -36,7 +34,11 @@ async def run_triggers(pool: Pool, stop: asyncio.Event) -> None:
 
 
 async def start_triggered(pool: Pool) -> int:
-    """Process one batch of due requests to start a run in response to events, and return their number."""
+    """Start one batch of the runs that events have triggered.
+
+    Returns the number of start requests processed, including any that were postponed or rejected.
+    """
+    # Starting a run takes many queries, so this is not left to the relay that sends commands to Temporal.
     async with pool.acquire() as conn:
         await triggers.create_trigger_commands(conn)
         for processed in range(BATCH_SIZE):

@@ -19,7 +19,7 @@ from runlane.events.sizes import truncate_payload
 
 
 class AuditAction(StrEnum):
-    """An operator action, published in the `action` field of its audit event."""
+    """The kinds of operator action that the audit log records, such as cancelling a run."""
 
     RUN_CANCEL = "run.cancel"
     RUN_PRIORITY = "run.priority"
@@ -140,7 +140,7 @@ _LEAF_BY_ACTION: Final[Mapping[AuditAction, Leaf[Any]]] = {
 
 @dataclass(frozen=True, slots=True)
 class AuditContext:
-    """The actor behind a change, the actor's display name and the stated reason."""
+    """Who made a change and why, for the audit log. `name` is the actor's display name."""
 
     actor: Actor | None = None
     name: str | None = None
@@ -148,7 +148,7 @@ class AuditContext:
 
     @property
     def clean_reason(self) -> str | None:
-        """The reason with credentials masked, safe to store and publish, or None if no reason was given."""
+        """The reason given for the change, with any credentials in it masked. None if no reason was given."""
         return scrub_text(self.reason) if self.reason else None
 
 
@@ -169,9 +169,10 @@ class StepIdentity:
 class AuditEntry:
     """An operator action on one resource (`subject`), to be written to the audit log.
 
-    `workspace_id` is None for a platform-wide change. Entries with the same action, subject and `ordinal` get
-    the same event id and are logged only once. To log each repeat of an action, give it a different
-    `ordinal`, or None for a random one.
+    `workspace_id` is None if the action affects all workspaces.
+
+    `ordinal` tells repeats of an action apart: entries with the same action, subject and ordinal are logged
+    only once. Pass None to log every repeat.
     """
 
     action: AuditAction
@@ -189,8 +190,8 @@ class AuditEntry:
 class RequestAuditEntry:
     """An API request that changed a resource (`subject`), to be written to the audit log.
 
-    `leaf` is the event type. `ordinal` is the resource's new version, which gives each change its own event
-    id.
+    `leaf` is the type of event to emit. `ordinal` is the resource's new version, which keeps two changes to
+    the same resource from being treated as duplicates.
     """
 
     leaf: Leaf[Any]
@@ -204,7 +205,7 @@ class RequestAuditEntry:
 async def record_audit(
     conn: Connection, audit: AuditContext, *entries: AuditEntry | RequestAuditEntry
 ) -> None:
-    """Write audit events to the outbox. A platform-wide entry produces one event per workspace."""
+    """Emit an audit event for each entry. An entry without a workspace is emitted in every workspace."""
     scoped = []
     for entry in entries:
         for workspace_id in await list_affected_workspaces(conn, entry.workspace_id):
@@ -216,9 +217,9 @@ async def record_audit(
 
 
 def build_audit_event(audit: AuditContext, entry: AuditEntry | RequestAuditEntry) -> Envelope:
-    """Build the event for an audit entry without writing it, so that it can be inserted with other events.
+    """Build the event for an audit entry. The caller must insert the event into the outbox.
 
-    Raises `Defect` if the entry is platform-wide, because an event must belong to one workspace.
+    Raises `Defect` if the entry has no `workspace_id`.
     """
     workspace_id, subject, reason = entry.workspace_id, entry.subject, audit.clean_reason
     if workspace_id is None:
@@ -248,7 +249,7 @@ def build_audit_event(audit: AuditContext, entry: AuditEntry | RequestAuditEntry
 
 
 async def list_affected_workspaces(conn: Connection, workspace_id: UUID | None) -> list[UUID]:
-    """Return the given workspace or, for a platform-wide change (None), all that are not deleted."""
+    """Return `[workspace_id]`, or the ids of all existing workspaces if `workspace_id` is None."""
     if workspace_id is not None:
         return [workspace_id]
     live = select(workspaces.c.id).where(workspaces.c.deleted_at.is_(None)).order_by(workspaces.c.id)

@@ -103,9 +103,9 @@ ON CONFLICT (event_id) DO NOTHING
 async def append(conn: Connection, events: Sequence[BusEvent]) -> None:
     """Append events to the audit log, ignoring those that are already in it.
 
-    Credentials in the events' data are redacted here too, because a program other than Runlane may have
-    written the events to the Redis stream.
+    Any credentials in the events' data are redacted.
     """
+    # Redaction is needed here because a program other than Runlane may have written to the Redis stream.
     envelopes = [event.envelope for event in events]
     await conn.execute(
         _APPEND,

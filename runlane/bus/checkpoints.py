@@ -1,5 +1,9 @@
 # ruff: noqa: S608  # SQL interpolates only constants; values are bound parameters.
-"""The state of each event consumer (lane) in PostgreSQL: pause, health, checkpoint and handled event ids."""
+"""The state that each event consumer (lane) keeps in PostgreSQL.
+
+It consists of the consumer's position in the event stream (checkpoint), the ids of the events that it has
+handled, its health, and whether it is paused.
+"""
 
 from collections.abc import Mapping, Sequence
 from contextlib import suppress
@@ -125,9 +129,10 @@ ORDER BY c.lane
 
 @dataclass(frozen=True, slots=True)
 class LaneReport:
-    """An event consumer's counts since its last report, and its backlog of unacknowledged events.
+    """One event consumer's periodic statistics: the events processed since its last report, and its backlog.
 
-    The backlog's size and age are None if Redis did not answer.
+    `pending` is the number of unacknowledged events, and `oldest_pending_s` is the age of the oldest. Both
+    are None if Redis did not answer.
     """
 
     lane: str
@@ -176,7 +181,7 @@ class BusStatus:
 
 
 async def write_report(conn: Connection, lane_report: LaneReport) -> None:
-    """Add one process's event counts to a consumer's totals."""
+    """Add an event consumer's latest counts, such as of handled events, to its totals in the database."""
     counts = (lane_report.counts.get(name, 0) for name in _COUNTS)
     await conn.execute(
         _UPSERT_REPORT,
@@ -189,10 +194,8 @@ async def write_report(conn: Connection, lane_report: LaneReport) -> None:
 
 
 async def get_bus_status(conn: Connection) -> BusStatus:
-    """Return the backlog of the outbox and the health of each event consumer.
-
-    Indexes: outbox_by_sequence, outbox_unsequenced, dead_letters_by_status.
-    """
+    """Return how many events are waiting to be published, and the health of each event consumer."""
+    # Uses the indexes outbox_by_sequence, outbox_unsequenced and dead_letters_by_status.
     (bus,) = await conn.fetch(_BUS_STATUS)
     return BusStatus(await query.fetch_all(conn, _LANE_STATUS, LaneStatus), *bus.values())
 
@@ -230,9 +233,9 @@ _ADD_TO_INBOX: Final = f"{_ADD_NEW_TO_INBOX} ON CONFLICT DO NOTHING RETURNING ev
 
 @dataclass(frozen=True, slots=True)
 class CheckpointUpdate:
-    """The sequence number up to which a consumer has handled events, to be saved as its checkpoint.
+    """An event consumer's new position, to be saved: it is done with all events up to `last_seq`.
 
-    `lost` counts the events that it skipped because they are in neither the Redis stream nor the outbox.
+    `lost` is the number of events that it had to skip because they were deleted before it read them.
     """
 
     last_seq: int
@@ -244,10 +247,10 @@ class CheckpointUpdate:
 class LanePosition:
     """An event consumer's progress through the event stream, as sequence numbers.
 
-    The consumer has handled all events up to `last_seq`, and read all events up to `read_seq`.
+    The consumer has read all events up to `read_seq`, and has finished handling all events up to `last_seq`.
 
-    Events up to `inbox_start_seq` are known to be duplicates if Redis delivers them again. To recognize a
-    later event as a duplicate, the consumer looks up the event's id in the table of handled events (inbox).
+    A redelivered event up to `inbox_start_seq` is always a duplicate. For a later event, the consumer must
+    look up the event's id in the table `lane_inbox` to find out.
     """
 
     last_seq: int
@@ -278,9 +281,9 @@ async def set_stall_timeout(conn: Connection, limit: timedelta) -> None:
 
 
 async def lock_lane(conn: Connection, lane: str) -> LanePosition | None:
-    """Lock an event consumer's checkpoint for this transaction and return its position.
+    """Lock an event consumer (lane) for this transaction, and return its position in the event stream.
 
-    Returns None if another instance holds the lock.
+    Returns None if another process holds the lock.
     """
     rows = await conn.fetch(_LOCK_LANE, lane, lane_consumer(lane))
     return LanePosition(*rows[0].values()) if rows else None
@@ -292,16 +295,16 @@ async def get_last_sequence(conn: Connection) -> int:
 
 
 async def rewind(conn: Connection, lane: str) -> None:
-    """Move an event consumer's read position back to the point up to which it has handled every event.
+    """Make an event consumer read again all events after its checkpoint.
 
-    The consumer then reads the later events again, and skips those that it has already handled.
+    The checkpoint is the sequence number up to which the consumer has handled every event.
     """
     statement = update(lane_checkpoints).values(read_seq=lane_checkpoints.c.last_seq)
     await query.execute(conn, statement.where(lane_checkpoints.c.lane == lane))
 
 
 async def add_to_inbox(conn: Connection, lane: str, event_ids: Sequence[UUID]) -> set[UUID]:
-    """Record event ids as received by a consumer, and return those that are not duplicates."""
+    """Record that a consumer has received these event ids, and return the ids that are new to it."""
     if len(event_ids) >= MIN_OPTIMISTIC_INSERT:
         with suppress(asyncpg.UniqueViolationError):
             async with conn.transaction():

@@ -15,7 +15,10 @@ LOG_INTERVAL_S: Final = 60.0
 
 
 class PublishFailureCounter:
-    """Counts one kind of failure by event type and logs each type at most once per `LOG_INTERVAL_S`."""
+    """Counts and logs the events that could not be published for one reason, such as being too large.
+
+    Each event type has its own count, and is logged at most once per `LOG_INTERVAL_S`.
+    """
 
     def __init__(self, log_event: str, counter: Counter) -> None:
         self._log_event = log_event
@@ -24,7 +27,7 @@ class PublishFailureCounter:
         self._times: dict[str, int] = {}
 
     def record(self, event_type: str, **details: str) -> None:
-        """Count a failure. `details` are added to the log entry."""
+        """Count an event that could not be published. `details` are added to the log entry."""
         label = event_type if event_type in self._times or len(self._times) < MAX_EVENT_TYPES else "others"
         self._counter.labels(label).inc()
         # Not every process is scraped, so the log carries the total as well.

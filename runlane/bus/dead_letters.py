@@ -1,9 +1,10 @@
 """Dead letters: events that a consumer (lane) could not handle.
 
-The consumer stores a dead letter in the same transaction in which it moves past the event. The database row
-is authoritative; Redis holds a copy. A request to retry (redrive) or delete (purge) a dead letter only sets
-its status, and the consumer then carries it out. Stream entries without a workspace or a known event type are
-called unroutable and belong to no workspace.
+Each dead letter is a database row, with a copy in Redis. An operator can ask to retry (redrive) or delete
+(purge) a dead letter. The request only sets the row's status, and the consumer does the work later.
+
+Malformed stream entries, such as those without a workspace or a known event type, are stored here too. They
+are called unroutable.
 """
 
 from dataclasses import astuple, dataclass, replace
@@ -48,7 +49,10 @@ class DeadLetterStatus(StrEnum):
 
 @dataclass(frozen=True, slots=True)
 class HandlerFailure:
-    """The failed attempts to handle an event. `error` is already redacted; `first_at` defaults to now."""
+    """How often a consumer failed to handle an event, and with what error.
+
+    `error` must already be redacted. `first_at` is the time of the first failure, and defaults to now.
+    """
 
     attempts: int
     error: str
@@ -184,9 +188,9 @@ async def create(conn: Connection, event: FailedEvent, failure: HandlerFailure) 
 async def create_unroutable(
     conn: Connection, lane: str, entry_id: str, fields: dict[str, str], error: str
 ) -> None:
-    """Store a stream entry that has no workspace or known event type as a dead letter.
+    """Store a malformed Redis stream entry, such as one with an unknown event type, as a dead letter.
 
-    Every consumer reads the entry, but it is stored only once.
+    The entry is stored only once, even if several consumers report it.
     """
     statement = (
         insert(dead_letters)
@@ -200,10 +204,8 @@ async def create_unroutable(
 
 
 async def lock_next_redrive(conn: Connection, lane: str) -> DeadLetterRow | None:
-    """Lock and return a consumer's oldest failed event that is marked for a retry, or None if there is none.
-
-    Index: dead_letters_by_status.
-    """
+    """Lock and return the oldest failed event that an operator has asked this consumer to retry, or None."""
+    # Uses the index dead_letters_by_status.
     return await query.fetch_optional(conn, _NEXT_REDRIVE, DeadLetterRow, lane=lane)
 
 
@@ -248,17 +250,19 @@ async def finish_redrive(conn: Connection, row: DeadLetterRow, error: str | None
 
 
 async def delete_purged(conn: Connection, lane: str) -> list[PurgedDeadLetter]:
-    """Delete and return one batch of a consumer's failed events (dead letters) that are marked for deletion.
+    """Delete one batch of the failed events (dead letters) that an operator has marked for deletion.
 
-    The caller must delete their copies in Redis.
+    Only those of the consumer `lane` are deleted. They are returned, so that the caller can delete their
+    copies in Redis.
     """
     return await query.fetch_all(conn, _DELETE_PURGED, PurgedDeadLetter, lane=lane)
 
 
 async def prune(conn: Connection, limit: int) -> int:
-    """Delete up to `limit` old dead letters and return their number.
+    """Delete up to `limit` old failed events (dead letters), and return how many were deleted.
 
-    This removes expired ones, and the oldest ones of any workspace that has more than the maximum.
+    A dead letter is deleted once it is older than `RETENTION`, or once its workspace has `MAX_PER_WORKSPACE`
+    newer ones.
     """
     return await query.execute(conn, _PRUNE, RETENTION, MAX_PER_WORKSPACE, limit)
 
@@ -266,7 +270,8 @@ async def prune(conn: Connection, limit: int) -> int:
 async def list_dead_letters(
     conn: Connection, workspace_id: UUID, filters: DeadLetterFilter, page: PageRequest
 ) -> Page[DeadLetterRow]:
-    """List a workspace's failed events (dead letters). Index: dead_letters_list."""
+    """List a workspace's failed events (dead letters)."""
+    # Uses the index dead_letters_list.
     return await fetch_page(conn, _select(workspace_id, filters), _ORDERS, page, DeadLetterRow)
 
 
@@ -279,7 +284,7 @@ async def get_dead_letter(conn: Connection, workspace_id: UUID, letter_id: UUID)
 
 
 async def list_unroutable(conn: Connection, limit: int) -> list[UnroutableRow]:
-    """List the newest stream entries that had no workspace or known event type."""
+    """List the newest malformed stream entries, such as those without a workspace or a known event type."""
     newest = _select(None, DeadLetterFilter()).order_by(
         dead_letters.c.created_at.desc(), dead_letters.c.id.desc()
     )
@@ -289,7 +294,9 @@ async def list_unroutable(conn: Connection, limit: int) -> list[UnroutableRow]:
 async def redrive(
     conn: Connection, workspace_id: UUID, filters: DeadLetterFilter, audit: AuditContext
 ) -> int:
-    """Mark one batch of unresolved failed events (dead letters) for a retry, and return their number.
+    """Request a retry of the failed events (dead letters) that match `filters` and have the status `open`.
+
+    One call marks at most `MAX_BATCH_SIZE` events, oldest first, and returns how many it marked.
 
     Raises:
         Invalid: `filter.empty` if the filter has no condition.
@@ -307,10 +314,11 @@ async def redrive(
 async def purge(
     conn: Connection, workspace_id: UUID | None, filters: DeadLetterFilter, audit: AuditContext
 ) -> int:
-    """Mark one batch of failed events (dead letters) for deletion, and return their number.
+    """Request the deletion of the failed events (dead letters) that match `filters`.
 
-    A `workspace_id` of None selects the stream entries that had no workspace or known event type. No audit
-    log covers those, so their deletion is only written to the process log.
+    One call marks at most `MAX_BATCH_SIZE` events, oldest first, and returns how many it marked. Pass None as
+    `workspace_id` to select malformed stream entries, which belong to no workspace. Their deletion is not
+    written to an audit log.
 
     Raises:
         Invalid: `filter.empty` if the filter has no condition.

@@ -1,6 +1,6 @@
-"""The lease that lets only one outbox relay publish events at a time.
+"""The lease that lets only one process at a time publish events from the outbox table to Redis.
 
-Unlike a session-level advisory lock, the lease expires if its holder freezes.
+A lease is used instead of an advisory lock because it expires if the process that holds it freezes.
 """
 
 from datetime import timedelta
@@ -28,13 +28,13 @@ SELECT set_config('transaction_timeout', $2, true) FROM bus_state WHERE leader_i
 
 
 async def acquire(conn: Connection, relay_id: UUID) -> bool:
-    """Take or renew the lease that lets a relay publish events. Return False if another relay holds it."""
+    """Take or renew the exclusive right to publish events. Return False if another process has it."""
     return bool(await conn.fetchval(_ACQUIRE, relay_id, LEASE))
 
 
 async def fence(conn: Connection, relay_id: UUID) -> bool:
-    """Lock the outbox relay's leader lease, so that no other relay can take over during this transaction.
+    """Check that `relay_id` still has the exclusive right to publish events, and return False if not.
 
-    Only the relay that holds the lease may publish events. Returns False if `relay_id` no longer holds it.
+    If it does, no other process can take that right over until this transaction ends.
     """
     return bool(await conn.fetchval(_FENCE, relay_id, f"{TRANSACTION_TIMEOUT.total_seconds()}s"))

@@ -1,11 +1,13 @@
 # ruff: noqa: S608  # SQL interpolates only constants; values are bound parameters.
-"""The transactional outbox: the complete event log, of which the Redis stream holds the newest part.
+"""The transactional outbox: the table in which all events are stored before they are published to Redis.
 
-Producers insert events in the transaction that causes them, so both commit or neither does. The outbox relay
-later gives each event a gapless sequence number (`bus_seq`). Source: Event bridge, Publishing.
+An event is inserted in the same transaction as the change that it reports. A background task later gives it a
+sequence number (`bus_seq`) and publishes it. The numbers have no gaps.
 
-Events that are inserted together share a compressed row of `outbox_batches`, and get their sequence numbers
-together. The view `outbox` shows one row per event.
+One row of the table `outbox_batches` holds several events that were inserted together. The view `outbox`
+shows one row per event.
+
+Source: Event bridge, Publishing.
 """
 
 import asyncio
@@ -85,12 +87,11 @@ class _NewBatch:
 async def insert(conn: Connection, envelopes: Sequence[Envelope], *, notify: bool = True) -> None:
     """Insert events into the outbox in order, to be published after the transaction commits.
 
-    Call this after the transaction has locked or written another row, or publishing may be delayed (see
-    `Watermark`). The outbox does not deduplicate events, so a caller that may be retried must insert them
-    only if it actually changed something.
+    Duplicates are not detected, so a caller that may be retried must insert events only if it changed
+    something. Do not make this the transaction's first write or row lock, or publishing may be delayed (see
+    `Watermark`).
 
-    `notify` wakes the task that publishes the outbox. Without it, the events are published within half a
-    second, which leaves the CPU to more urgent work until then.
+    With `notify`, the publishing task is woken on commit. Otherwise it finds the events within half a second.
 
     Raises:
         UnknownEvent: An event type is not in the catalog.
@@ -107,9 +108,9 @@ async def insert(conn: Connection, envelopes: Sequence[Envelope], *, notify: boo
 
 
 async def publish_best_effort(conn: Connection, envelopes: Sequence[Envelope]) -> bool:
-    """Insert events in their own short transaction. On failure, log the error and return False.
+    """Insert events into the outbox in a new transaction. On failure, log the error and return False.
 
-    Call this outside a transaction, because an outer rollback would discard the events.
+    Do not call this inside another transaction, whose rollback would discard the events.
     """
     try:
         async with asyncio.timeout(BEST_EFFORT_TIMEOUT_S), conn.transaction():
@@ -122,7 +123,7 @@ async def publish_best_effort(conn: Connection, envelopes: Sequence[Envelope]) -
 
 
 async def get_traceparents(conn: Connection, workspace_id: UUID, sequences: Sequence[int]) -> dict[int, str]:
-    """Return the W3C trace contexts of those events that have one, by sequence number."""
+    """Return the W3C `traceparent` of each given event by sequence number, omitting events without one."""
     rows = await conn.fetch(_TRACEPARENTS, workspace_id, sequences)
     return {sequence: text for sequence, text in rows if text}
 
@@ -171,9 +172,9 @@ async def _insert(
 
 @dataclass(frozen=True, slots=True)
 class BusSnapshot:
-    """A snapshot of how far events have been numbered, published to Redis and consumed.
+    """The progress of event delivery: what is waiting to be published, and how far the consumers have read.
 
-    The task that publishes the outbox uses it to decide how many events to publish next.
+    The task that publishes events to Redis uses it to decide how many to publish next.
     """
 
     last_seq: int  # Highest sequence number assigned.
@@ -187,10 +188,10 @@ class BusSnapshot:
 
 @dataclass(frozen=True, slots=True)
 class LagLimits:
-    """The number of events by which a consumer may lag before the publisher stops waiting for it.
+    """How many events a consumer may fall behind before publishing stops waiting for it.
 
-    Publishing to Redis slows down to let lagging consumers catch up, but ignores those beyond these limits.
-    `live` applies to consumers with a recent heartbeat, and `active` to those that recently made progress.
+    Publishing to Redis normally slows down to let consumers catch up. `live` is the limit for consumers with
+    a recent heartbeat. `active` is the limit for consumers that saved their position in the last few seconds.
     """
 
     live: int
@@ -213,16 +214,13 @@ class SequencedBatch:
 
 @dataclass(slots=True)
 class Watermark:
-    """Tracks the outbox row id (the watermark) up to which all events have a sequence number.
+    """Remembers the outbox row id up to which every event already has a sequence number.
 
-    The task that publishes the outbox searches for new events only above this id. Searching the whole table
-    would be slow while a long transaction prevents vacuuming.
+    The publishing task searches for new events only above this id, because searching the whole table can be
+    slow.
 
-    Rows are not committed in id order. The watermark therefore rises to an id only when two things are true:
-    every transaction that could commit a lower id has ended, and all rows up to that id have been numbered.
-
-    In rare cases a row is missed, because PostgreSQL does not list a transaction as running until its first
-    lock or write. The watermark is reset periodically, so that such a row is still published.
+    Transactions can commit rows out of id order. The watermark therefore moves past an id only after every
+    transaction that could still commit that id has ended.
     """
 
     last_id: int = 0
@@ -232,9 +230,10 @@ class Watermark:
     _writers_ended: bool = False
 
     def observe_snapshot(self, bus: BusSnapshot) -> None:
-        """Raise the watermark (the outbox row id up to which all events are numbered) if `bus` allows it.
+        """Move `last_id` forward if `bus` shows that no new event can still appear below the new value.
 
-        It can rise to an id only once all transactions that could still commit a lower id have ended.
+        `last_id` is the outbox row id above which the publishing task searches for new events. It cannot move
+        past an id that a running transaction might still commit.
         """
         if self._required_xmin is None and self._sequenced_id > self.last_id:
             self._candidate_id, self._required_xmin = self._sequenced_id, bus.next_transaction
@@ -245,13 +244,15 @@ class Watermark:
     def observe_batch(self, sequenced: SequencedBatch) -> None:
         """Record which outbox rows have just received sequence numbers, so that later searches can skip them.
 
-        The numbers must have been assigned after the latest call to `observe_snapshot`.
+        Call `observe_snapshot` first, then assign the numbers, then call this method.
         """
         self._sequenced_id = max(self._sequenced_id, sequenced.complete_to_id)
         if sequenced.is_complete or sequenced.complete_to_id > self._candidate_id:
             self._advance()
 
     def reset(self) -> None:
+        # Called periodically, because the watermark can pass a row in rare cases: PostgreSQL does not list a
+        # transaction as running until its first lock or write.
         self.last_id, self._required_xmin, self._writers_ended = 0, None, False
 
     def _advance(self) -> None:
@@ -345,7 +346,7 @@ ORDER BY last_seq
 """
 
 UNSEQUENCED_EVENTS: Final = "(SELECT coalesce(sum(size), 0) FROM outbox_batches WHERE last_seq IS NULL)"
-"""SQL for the number of events without a sequence number. Index: outbox_unsequenced."""
+"""SQL for the number of events without a sequence number. Uses the index outbox_unsequenced."""
 
 OLDEST_UNPUBLISHED_AT: Final = """least(
   (SELECT created_at FROM outbox_batches WHERE last_seq > b.published_seq ORDER BY last_seq LIMIT 1),
@@ -356,9 +357,9 @@ OLDEST_UNPUBLISHED_AT: Final = """least(
 async def read_snapshot(
     conn: Connection, after_id: int = 0, lag_limits: LagLimits = NO_LAG_LIMITS
 ) -> BusSnapshot:
-    """Read how far events have been numbered, published and consumed.
+    """Read which events are waiting to be published to Redis, and how far the consumers have read.
 
-    Only outbox rows with an id above `after_id` are searched for events without a sequence number.
+    The search for new events skips the outbox rows with ids up to `after_id`.
     """
     (row,) = await conn.fetch(
         _SNAPSHOT, after_id, LANE_DEAD_AFTER, lag_limits.live, LANE_ACTIVE_WITHIN, lag_limits.active
@@ -369,14 +370,15 @@ async def read_snapshot(
 async def assign_sequences(
     conn: Connection, limit: int, after_id: int = 0, after_workspace: UUID = MIN_WORKSPACE_ID
 ) -> SequencedBatch | None:
-    """Assign sequence numbers to about `limit` new outbox events, taking the workspaces in turn.
+    """Give sequence numbers to about `limit` new events in the outbox, and return those events.
 
-    Each workspace's events are numbered in row id order. An outbox row can hold several events and is never
-    split, so `limit` may be exceeded. Only rows with an id above `after_id` are searched, starting with the
-    workspace that follows `after_workspace`. Returns None if another process is assigning numbers.
+    Workspaces take turns, starting with the one after `after_workspace`. Each workspace's events keep their
+    order. Outbox rows with ids up to `after_id` are skipped. Returns None if another process is assigning
+    numbers.
 
     Run this in its own transaction: the numbers become final on commit, and a rollback leaves no gap.
     """
+    # A row can hold several events and is never split, so `limit` may be exceeded.
     if not await try_lock(conn, RELAY_ITERATION):
         return None
     before: int = await conn.fetchval("SELECT last_seq FROM bus_state FOR UPDATE")
@@ -396,7 +398,8 @@ async def assign_sequences(
 
 
 async def read(conn: Connection, first: int, last: int, limit: int) -> list[BusEvent]:
-    """Read up to `limit` events from sequence `first` to `last` inclusive. Index: outbox_by_sequence."""
+    """Read up to `limit` events with sequence numbers from `first` to `last` inclusive."""
+    # Uses the index outbox_by_sequence.
     rows = await conn.fetch(_READ_RANGE, first, last, limit)
     return [event for row in rows for event in _to_events(row) if first <= event.sequence <= last][:limit]
 
@@ -418,14 +421,14 @@ async def mark_published(conn: Connection, last: int) -> None:
 async def begin_epoch(conn: Connection, base: int) -> int:
     """Record that the Redis stream was created or recreated, starting at sequence number `base`.
 
-    Returns the total number of times that it has been created.
+    Returns how many times the stream has been created so far.
     """
     values = {"epoch": bus_state.c.epoch + 1, "base_seq": base, "updated_at": query.clock_timestamp()}
     return int(await query.fetch_value(conn, update(bus_state).values(values).returning(bus_state.c.epoch)))
 
 
 async def ensure_partitions(conn: Connection) -> int:
-    """Create the outbox's missing daily partitions from today onward, and return their number."""
+    """Create the outbox table's partitions for today and the coming days. Return how many were missing."""
     return int(await conn.fetchval("SELECT runlane_ensure_outbox_partitions($1)", PARTITION_DAYS_AHEAD))
 
 

@@ -25,10 +25,10 @@ _SUBJECT: Final = "($3::text IS NULL OR subject = $3)"
 def _build_list_query(workspace: str) -> str:
     """Build the SQL that lists one page of events, newest first, from the outbox and the audit log.
 
-    `workspace` is an SQL condition that selects the workspaces. Do not simplify the conditions on `type` and
-    `batch_last_seq`: with the obvious forms, the planner underestimates the matching rows and sorts the whole
-    outbox instead of using its index.
+    `workspace` is an SQL condition, such as `workspace_id = $1`.
     """
+    # Do not simplify the conditions on `type` and `batch_last_seq`: with the obvious forms, the planner
+    # underestimates the matching rows and sorts the whole outbox instead of using its index.
     return f"""
 SELECT * FROM (
   (SELECT bus_seq AS sequence, event_id, workspace_id, type, subject, occurred_at, attributes, data,
@@ -53,10 +53,10 @@ ORDER BY sequence DESC LIMIT $7
 
 
 LIST_EVENTS: Final = _build_list_query("workspace_id = $1")
-"""Indexes: outbox_by_workspace, audit_events_bus."""
+"""Lists one workspace's events. Uses the indexes outbox_by_workspace and audit_events_bus."""
 
 LIST_ALL_EVENTS: Final = _build_list_query("$1::uuid IS NULL")
-"""The listing across all workspaces. Indexes: outbox_by_sequence, audit_events_all."""
+"""Lists the events of all workspaces. Uses the indexes outbox_by_sequence and audit_events_all."""
 
 _COUNT_BY_TYPE: Final = (
     "SELECT type, count(*) FROM outbox WHERE workspace_id = $1 GROUP BY type ORDER BY type"
@@ -88,10 +88,10 @@ class EventRow:
 
 @dataclass(frozen=True, slots=True)
 class EventListing:
-    """A page of events.
+    """One page of a list of events.
 
-    All events with a sequence number above `complete_after` are still stored. Of the earlier ones, only those
-    in the audit log remain.
+    The list is complete only for sequence numbers above `complete_after`. Older events have been deleted,
+    except for those in the audit log.
     """
 
     items: list[EventRow]
@@ -137,7 +137,7 @@ async def count_events(conn: Connection, workspace_id: UUID) -> dict[str, int]:
 
 
 async def count_unpublished(conn: Connection) -> int:
-    """Count the events of all workspaces that are not on the stream yet."""
+    """Count the events of all workspaces that have not been published to Redis yet."""
     return int(await conn.fetchval(f"SELECT {UNSEQUENCED_EVENTS} + last_seq - published_seq FROM bus_state"))
 
 

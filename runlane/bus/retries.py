@@ -1,8 +1,9 @@
 """Counts of failed attempts to handle an event, kept in one Redis hash per consumer (lane).
 
-An attempt is counted when it fails, not when it starts. Before a single event is handled, it is marked as in
-flight. If the process then crashes, the next instance finds the mark and counts a failure. Lost or corrupt
-Redis data can therefore cause extra retries, but never makes a consumer give up on an event too early.
+Crashes count as failures too. Before a consumer retries an event, it marks the event as "in flight". If the
+process then crashes, the next process finds the mark and counts a failure.
+
+If Redis loses the counts, an event only gets extra retries.
 """
 
 from collections.abc import Awaitable, Callable, Sequence
@@ -79,7 +80,7 @@ class FailureTracker:
         return await self._call_or_reset(mark)
 
     async def clear_in_flight(self) -> None:
-        """Remove the marker of the event that is being handled, without counting a failure.
+        """Record that no event is being handled, so that a later crash does not count as an event's failure.
 
         Redis errors are ignored.
         """
@@ -96,7 +97,7 @@ class FailureTracker:
         return await self._record(str(sequence), error)
 
     async def record_crash(self) -> None:
-        """Count a failure for the event, if any, that a previous instance was handling when it crashed."""
+        """If the previous process crashed while handling an event, count one failure for that event."""
         await self._record("", CRASH_ERROR)
 
     async def _record(self, event: str, error: str) -> int:
@@ -115,7 +116,7 @@ class FailureTracker:
         return await self._call_or_reset(read)
 
     async def filter_failed(self, sequences: Sequence[int]) -> set[int]:
-        """Return the sequence numbers that have at least one recorded failure."""
+        """Return those of `sequences` whose events this consumer has failed to handle at least once."""
         if not sequences:
             return set()
         fields = [str(sequence) for sequence in sequences]
@@ -123,7 +124,7 @@ class FailureTracker:
         return {sequence for sequence, count in zip(sequences, failures, strict=True) if count}
 
     async def clear(self, sequences: Sequence[int]) -> None:
-        """Delete the failure counts of these events, and the marker of the event that is being handled."""
+        """Delete the failure counts of these events, and record that no event is being handled any more."""
         if sequences:
             self._has_in_flight = False
             fields = [f"{sequence}{part}" for sequence in sequences for part in ("", "/first", "/error")]

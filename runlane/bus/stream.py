@@ -1,7 +1,7 @@
-"""The event stream in Redis: gapless publishing, consumer groups, dead-letter copies and inspection.
+"""Publishing to and reading from the Redis stream that carries Runlane's events.
 
-Requires a single primary running Redis 7.0+ or Valkey 8+, and uses RESP2 replies. The client never retries a
-command; the relay decides which events to send again.
+Requires Redis 7.0+ or Valkey 8+, not in cluster mode. Failed Redis commands are never retried here; that is
+left to the caller.
 """
 
 import asyncio
@@ -217,7 +217,11 @@ class GroupLost(Exception):
 
 
 def connect(url: str, *, block_s: float = 0.0) -> Redis:
-    """Create a single-connection client without retries, whose reads may block for `block_s` seconds."""
+    """Create a Redis client that has one connection and never retries a command.
+
+    `block_s` is the longest time for which the caller will ask a read to block. It is added to the socket
+    timeout.
+    """
     tls: dict[str, Any] = {"ssl_ca_certs": ca_file()} if url.startswith("rediss://") else {}
     return Redis.from_url(
         url,
@@ -231,11 +235,9 @@ def connect(url: str, *, block_s: float = 0.0) -> Redis:
 
 
 def is_permanent_error(error: Exception) -> bool:
-    """Return whether retrying a Redis command is pointless, for example because a key has the wrong type.
-
-    redis-py raises subclasses of `ResponseError` for most transient states. The others are recognized by
-    their message.
-    """
+    """Return whether retrying a Redis command is pointless, for example because a key has the wrong type."""
+    # redis-py raises subclasses of ResponseError for most temporary errors. The others are matched by
+    # message.
     return type(error) is ResponseError and not _TRANSIENT_ERROR.search(str(error))
 
 
@@ -248,7 +250,7 @@ def memory_usage(info: Mapping[str, str | int]) -> float:
 
 
 async def check_server(redis: Redis) -> None:
-    """Raise `Invalid` if the server is a cluster or too old."""
+    """Raise `Invalid` if the Redis server runs in cluster mode or is too old."""
     info: Mapping[str, object] = await redis.info()
     if int(str(info.get("cluster_enabled", 0))):
         raise Invalid(
@@ -265,10 +267,10 @@ async def check_server(redis: Redis) -> None:
 
 
 class StreamPublisher:
-    """Appends events to the Redis stream and trims it.
+    """Appends events to the Redis stream and deletes old ones.
 
-    Concurrent publishers are safe, because each sequence number is accepted only once. This is enforced by a
-    Lua script or, for large batches, by a WATCH transaction, which needs a third of the CPU time.
+    Several publishers can run at once without creating duplicates, because each event's sequence number is
+    accepted only once.
     """
 
     def __init__(self, redis: Redis, *, cap: int) -> None:
@@ -277,11 +279,12 @@ class StreamPublisher:
         self._script = redis.register_script(_PUBLISH)
 
     async def publish(self, events: Sequence[BusEvent], base: int | None = None) -> PublishResult:
-        """Append events to the Redis stream, as long as their sequence numbers continue it without a gap.
+        """Append events to the Redis stream, stopping at the first one that does not have the next number.
 
-        If the stream is empty, `base` must be the first event's sequence number. Retrying after a lost reply
-        is safe: nothing is appended twice, and the result reports where the stream ends.
+        Each event's sequence number must be one higher than that of the stream's last event, so a retry never
+        appends an event twice. If the stream is empty, `base` must be the first event's sequence number.
         """
+        # For large batches, a WATCH transaction needs a third of the CPU time of the Lua script.
         try:
             if len(events) >= MIN_TRANSACTION_EVENTS and (result := await self._try_transaction(events)):
                 return result
@@ -299,9 +302,10 @@ class StreamPublisher:
         return PublishResult(accepted, None if last < 0 else last, is_new, ids.decode().split(), len(batch))
 
     async def _try_transaction(self, events: Sequence[BusEvent]) -> PublishResult | None:
-        """Append events if they directly follow the stream's last entry and no other client interferes.
+        """Try to append events to the Redis stream in one WATCH transaction.
 
-        Returns None if nothing was appended.
+        Returns None, and appends nothing, if the first event does not have the stream's next sequence number
+        or if another client changes the stream meanwhile.
         """
         first, appends = events[0].sequence, _encode_appends(events)
         # WATCH belongs to one connection, so a reconnection must not go unnoticed.
@@ -325,9 +329,10 @@ class StreamPublisher:
         return memory_usage(await self._redis.info("memory"))
 
     async def trim(self, keep: int) -> int:
-        """Drop all but the newest `keep` entries and return the number dropped.
+        """Delete all but the newest `keep` entries of the Redis stream, and return the number deleted.
 
-        Works even if Redis is out of memory. The newest entry always stays, to record where the stream ends.
+        This works even if Redis is out of memory. At least one entry is always kept, because publishing
+        continues from its sequence number.
         """
         return int(await self._redis.xtrim(names.EVENT_STREAM, maxlen=max(keep, 1), approximate=False))
 
@@ -372,11 +377,8 @@ def _pack(*arguments: str | int) -> bytes:
 
 
 def _encode_appends(events: Sequence[BusEvent]) -> list[bytes]:
-    """Encode an XADD command for each event, up to the first gap in their sequence numbers.
-
-    Each command contains the fields of `to_fields(event)`. For speed, the fields that several events share
-    are encoded only once.
-    """
+    """Encode one Redis XADD command per event, stopping at the first gap in the events' sequence numbers."""
+    # Each command has the fields of to_fields(event). For speed, shared fields are encoded only once.
     commands = []
     prefixes: dict[tuple[object, ...], bytes] = {}
     for sequence, event in enumerate(events, events[0].sequence):
@@ -392,10 +394,9 @@ def _encode_appends(events: Sequence[BusEvent]) -> list[bytes]:
 
 
 def _encode_append_prefix(event: BusEvent) -> bytes:
-    """Encode the start of an event's XADD command, so that it can be reused for similar events.
+    """Encode the first part of a Redis XADD command: the fields that similar events share, such as the type.
 
-    The caller must append the fields that differ per event (`_OWN_FIELDS`). The command's argument count
-    already includes them.
+    The caller must complete the command with the fields in `_OWN_FIELDS`, such as the event's id.
     """
     shared = [pair for pair in to_fields(event).items() if pair[0] not in _OWN_FIELDS]
     arguments = ("XADD", names.EVENT_STREAM, "*", *chain.from_iterable(shared))
@@ -405,7 +406,7 @@ def _encode_append_prefix(event: BusEvent) -> bytes:
 
 @asynccontextmanager
 async def _borrow_connection(redis: Redis) -> AsyncIterator[AbstractConnection]:
-    """Take a connection from the pool. After an error it is closed, which discards its unread replies."""
+    """Borrow a Redis connection from the pool. If the block raises, close it to discard unread replies."""
     connection = await redis.connection_pool.get_connection()  # type: ignore[no-untyped-call]
     try:
         yield connection
@@ -425,7 +426,7 @@ async def _watch_stream(connection: AbstractConnection) -> tuple[str, int | None
 
 
 async def _execute_atomically(connection: AbstractConnection, commands: Sequence[bytes]) -> list[Any]:
-    """Run encoded commands in MULTI/EXEC. Return their replies, or an empty list if Redis aborted it."""
+    """Run encoded Redis commands in MULTI/EXEC and return their replies, or [] if Redis aborts them."""
     try:
         replies = await _execute(connection, [_pack("MULTI"), *commands, _pack("EXEC")])
     except ExecAbortError:
@@ -437,10 +438,8 @@ async def _execute_atomically(connection: AbstractConnection, commands: Sequence
 
 
 async def _execute(connection: AbstractConnection, commands: Sequence[bytes]) -> Any:
-    """Send encoded commands in one request and return the last reply. The first error reply is raised.
-
-    redis-py's pipeline is not used, because it encodes commands in Python and starts a timer for each reply.
-    """
+    """Send encoded Redis commands in one request and return the last reply. Raise if any command fails."""
+    # redis-py's pipeline is slower: it encodes commands in Python and starts a timer for each reply.
     await connection.send_packed_command(b"".join(commands))
     try:
         async with asyncio.timeout(COMMAND_TIMEOUT_S):
@@ -452,9 +451,10 @@ async def _execute(connection: AbstractConnection, commands: Sequence[bytes]) ->
 
 
 class LaneReader:
-    """Reads the Redis event stream through the consumer group of one event consumer (lane).
+    """Reads the Redis event stream for one event consumer (lane), through a Redis consumer group.
 
-    All instances use the same Redis consumer name, so a new one inherits the unacknowledged entries.
+    Every process reads under the same Redis consumer name. A process that takes over therefore receives the
+    entries that the previous one did not acknowledge.
     """
 
     def __init__(self, redis: Redis, lane: str) -> None:
@@ -467,7 +467,7 @@ class LaneReader:
         self._delete_copy = redis.register_script(_DELETE_COPY)
 
     async def read_pending(self, count: int, after: str = "0") -> list[StreamEntry]:
-        """Read the oldest delivered but unacknowledged entries after the id `after`."""
+        """Read the oldest stream entries that were delivered but not acknowledged, after the id `after`."""
         return await self._read(after, count)
 
     async def wait(self, max_wait: timedelta) -> None:
@@ -481,7 +481,7 @@ class LaneReader:
         self._last_seen_id = last[0].id if last else "0-0"
 
     async def read_new(self, count: int) -> list[StreamEntry]:
-        """Read entries that have never been delivered to the group, without blocking."""
+        """Read stream entries that Redis has not yet delivered to this consumer group, without blocking."""
         return await self._read(">", count)
 
     async def _read(self, after: str, count: int) -> list[StreamEntry]:
@@ -493,11 +493,12 @@ class LaneReader:
         return _parse_entries(streams[0][1]) if streams else []
 
     async def can_skip(self, after: str, last: str) -> bool:
-        """Return whether the consumer group can safely be moved from stream id `after` to stream id `last`.
+        """Return whether this Redis consumer group can skip the stream entries after `after`, up to `last`.
 
-        The group must be positioned at `after` with no unacknowledged entries. The entry `last` must also
-        still exist, because after a failover the stream may hold different events than the caller saw.
+        It can if `after` is the last entry delivered to the group, the group has acknowledged everything, and
+        the entry `last` still exists.
         """
+        # After a failover, the stream may hold different events than the caller saw.
         return bool(await self._skip_entries(keys=[names.EVENT_STREAM], args=[self._lane, after, last]))
 
     async def skip(self, after: str, entry_ids: Sequence[str]) -> bool:
@@ -513,11 +514,10 @@ class LaneReader:
         return True
 
     async def claim_idle(self, count: int, idle: timedelta) -> list[StreamEntry]:
-        """Claim stream entries that have been unacknowledged for at least `idle`, using XAUTOCLAIM.
+        """Fetch again the stream entries that have been unacknowledged for at least `idle` (XAUTOCLAIM).
 
-        Each call continues scanning where the previous one stopped.
-
-        Trimmed entries are removed from the pending list and returned without fields.
+        Each call continues where the previous one stopped. An entry that Redis has since deleted is returned
+        once, with empty `fields`.
         """
         with _detect_group_loss(self._lane):
             cursor, claimed, trimmed = await self._redis.xautoclaim(
@@ -558,9 +558,9 @@ class LaneReader:
             await self._redis.xack(names.EVENT_STREAM, self._lane, *entry_ids)
 
     async def copy_dead_letter(self, copy: DeadLetterCopy) -> bool:
-        """Copy a dead letter to its Redis stream. Return False if Redis rejects the copy permanently.
+        """Store a copy of a failed event (dead letter) in Redis. Idempotent.
 
-        Idempotent, because the transaction that dead-letters an event may be retried.
+        Returns False if Redis rejects the copy with an error that a retry cannot fix.
         """
         cap = DLQ_MAX_LENGTH if copy.workspace_id else UNROUTABLE_MAX_LENGTH
         record = {**copy.fields, **copy.details, "dlqlane": self._lane, "dlqkey": copy.key}
@@ -574,9 +574,9 @@ class LaneReader:
         await self._try_dlq_command(key, self._delete_copy(keys=_dlq_keys(workspace_id), args=[key]))
 
     async def _try_dlq_command(self, key: str, call: Awaitable[object]) -> bool:
-        """Await a Redis command that writes or deletes a dead letter, and return whether it succeeded.
+        """Await a Redis command that writes or deletes a failed event, and return whether it succeeded.
 
-        A permanent error is logged and returns False. Other errors are raised.
+        If a retry could not fix the error, this logs it and returns False. Other errors are raised.
         """
         try:
             await call
@@ -609,12 +609,12 @@ async def get_oldest_entry_age_s(redis: Redis) -> float | None:
 
 
 async def delete_idle_consumers(redis: Redis, lane: str, idle: timedelta) -> int:
-    """Delete unused consumers from a Redis consumer group, and return their number.
+    """Delete unused consumers from a Redis consumer group, and return how many were deleted.
 
-    A consumer is unused if it is not Runlane's own, has been idle for `idle` and has no pending entries.
-
-    The check and the deletion are atomic, because deleting a consumer discards its pending entries.
+    A consumer is unused if it has no unacknowledged entries and has been inactive for at least `idle`. The
+    consumer that Runlane itself uses is never deleted.
     """
+    # The script checks and deletes atomically, because deleting a consumer discards its pending entries.
     script = redis.register_script(_DELETE_IDLE_CONSUMERS)
     return int(await script(keys=[names.EVENT_STREAM], args=[lane, int(idle.total_seconds() * 1000), lane]))
 

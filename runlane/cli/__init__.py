@@ -126,10 +126,8 @@ def _options(
 
 @cache
 def _app_for(command: str) -> typer.Typer:
-    """Build the CLI with only the given top-level command.
-
-    Building all commands would take 70 ms and 7 MiB.
-    """
+    """Build the CLI with only the given top-level command, which starts faster than building them all."""
+    # Building all commands would take 70 ms and 7 MiB.
     reduced = copy.copy(app)
     reduced.registered_commands = [info for info in app.registered_commands if info.name == command]
     reduced.registered_groups = [info for info in app.registered_groups if info.name == command]

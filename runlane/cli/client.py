@@ -1,4 +1,4 @@
-"""REST client for CLI commands, and the profile that holds its URL and API key."""
+"""The REST client for CLI commands, and the profile file that stores the API's URL and key."""
 
 import json
 import shlex
@@ -77,18 +77,19 @@ _HINTS: Final = {
 
 
 class ApiClient(RestClient):
-    """The SDK's REST client, extended to find resources by name or by the end of their ID.
+    """The CLI's REST client. It can also look up a resource by its name or the last characters of its ID.
 
-    It raises `CommandError` on any failure.
+    Every failure is raised as `CommandError`.
     """
 
     def __init__(self, profile: ClientProfile) -> None:
         super().__init__(profile.api_url, profile.api_key)
 
     def resolve(self, path: str, text: str) -> str:
-        """Return the full ID of the resource that `text` refers to in the API collection at `path`.
+        """Convert a user's reference to a resource (`text`) into the resource's full ID.
 
-        `text` is an ID, a unique ID suffix of at least 6 characters, or `@last` for the newest resource.
+        `text` is an ID, the last 6 or more characters of an ID, or `@last` for the newest resource. `path` is
+        the API path that lists such resources, for example `/v1/runs`.
 
         Raises:
             CommandError: No resource matches, or several do.
@@ -105,10 +106,7 @@ class ApiClient(RestClient):
         return matches[0]
 
     def resolve_name(self, path: str, text: str) -> str:
-        """Return the ID of the resource named `text` in the API collection at `path`.
-
-        IDs are accepted too.
-        """
+        """Convert a resource's name or ID (`text`) into its ID. `path` is the API path that lists them."""
         ids = (str(row["id"]) for row in self.items(path, limit=_SEARCH_LIMIT) if row["name"] == text)
         return next(ids, None) or self.resolve(path, text)
 
@@ -163,7 +161,7 @@ def _not_found(path: str, value: str, cause: Cause) -> CommandError:
 
 
 def get_field(response: Mapping[str, object], name: str, expected: type[T]) -> T:
-    """Return a field of an API response, or raise CommandError if it has another type."""
+    """Return a field of an API response. Raise `CommandError` if the value is not of the expected type."""
     try:
         return cast(
             "T", _adapter(cast("Hashable", expected)).validate_python(response.get(name), strict=True)

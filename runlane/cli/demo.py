@@ -1,4 +1,7 @@
-"""The `runlane demo` command: scan a local test network, match it with advisories and check the results."""
+"""The `runlane demo` command, which scans a local test network and checks the results.
+
+The demo also uses security advisories to find vulnerable software on that network.
+"""
 
 import asyncio
 import os

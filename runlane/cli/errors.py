@@ -34,7 +34,7 @@ class ExitCode(IntEnum):
 
 @dataclass(frozen=True, slots=True)
 class Cause:
-    """Optional machine-readable details of an error."""
+    """The details of a failed API request or other error: its code, request ID and invalid fields."""
 
     code: str = ""
     request_id: str = ""
@@ -67,7 +67,7 @@ def exit_code_of_status(status: int) -> ExitCode:
 
 
 def from_runlane_error(error: RunlaneError) -> CommandError:
-    """Convert a `RunlaneError` to a CLI error, for commands that call domain code instead of the API."""
+    """Convert a `RunlaneError` to the `CommandError` that the CLI shows to the user."""
     match error:
         case NotFound():
             exit_code = ExitCode.NOT_FOUND

@@ -131,7 +131,8 @@ class RootGroup(TyperGroup):
     """The top-level command: lists commands by section and adds examples to every help page."""
 
     def parse_args(self, ctx: "Context", args: list[str]) -> list[str]:
-        """Add the usage examples to all help pages before parsing, which is when --help is handled."""
+        """Add the usage examples to all help pages, then parse the arguments."""
+        # The examples must be added first, because parsing is what prints --help.
         _complete_help(self, "")
         return super().parse_args(ctx, args)
 

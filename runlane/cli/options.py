@@ -65,7 +65,7 @@ Allow = Annotated[
 
 
 def new_run(definition: str, options: list[str] | None) -> Json:
-    """Build the `definition` and `config` fields of a run request."""
+    """Convert a scan definition and its `step.option=value` options into API fields for starting a run."""
     return {"definition": read_definition(definition), "config": parse_options(options or [])}
 
 
@@ -103,7 +103,7 @@ def parse_options(options: list[str]) -> dict[str, dict[str, object]]:
 
 
 def read_definition(text: str) -> object:
-    """Load a scan definition from a file if `text` is `@file`, and otherwise return `text` as its name.
+    """Resolve a scan definition argument: load the file for `@file`, and return a plain name unchanged.
 
     Raises:
         CommandError: The file cannot be read.
@@ -125,7 +125,7 @@ def without_none(**values: str | None) -> dict[str, str]:
 
 
 def confirm_cancel(noun: str, filters: Mapping[str, str], *, yes: bool) -> None:
-    """Prompt before a bulk cancellation. Without a terminal, require --yes."""
+    """Ask the user to confirm a bulk cancellation. Without a terminal, fail unless --yes was given."""
     if yes:
         return
     conditions = " ".join(f"{name}={value}" for name, value in filters.items())
@@ -137,9 +137,9 @@ def confirm_cancel(noun: str, filters: Mapping[str, str], *, yes: bool) -> None:
 
 
 def export_app_options(apps: list[str] | None, directory: Path | None, python: str | None) -> None:
-    """Export the options that locate an application's task code as `RUNLANE_WORK_*` environment variables.
+    """Set the `RUNLANE_WORK_*` environment variables that tell workers where the user's task code is.
 
-    They then apply to this process and to those that it starts. Options that were not given are left alone.
+    Child processes inherit the variables. If an argument is None, its variable is not changed.
     """
     values = {"APPS": ",".join(apps or ()), "APP_DIR": directory, "PYTHON": python}
     os.environ.update({f"RUNLANE_WORK_{name}": str(value) for name, value in values.items() if value})

@@ -34,7 +34,7 @@ _AGO: Final = re.compile(r"(\d{1,6})([smhd])")
 
 @dataclass(frozen=True, slots=True)
 class Column:
-    """A table column. `key` is a dotted path into each row."""
+    """A column of a printed table. `key` names the field to show, with dots for nested fields (`run.id`)."""
 
     heading: str
     key: str
@@ -88,7 +88,7 @@ def print_resource(resource: object, pairs: Sequence[tuple[str, object]], *, as_
 
 
 def print_result(result: object, message: str, *, as_json: bool) -> None:
-    """Print the result as JSON, or a confirmation on stderr."""
+    """Print `result` as JSON if `as_json` is set, and otherwise print `message` to stderr."""
     if as_json:
         print_json(result)
     else:
@@ -163,7 +163,7 @@ def write_new_file(path: Path, body: bytes) -> None:
 
 
 def escape_controls(value: object) -> str:
-    """Escape control characters in untrusted text as `⟦…⟧`. None becomes `-`."""
+    """Make untrusted text safe to print by showing control characters as `⟦…⟧`. None becomes `-`."""
     if value is None:
         return "-"
     text = str(value)
@@ -232,7 +232,7 @@ def print_list(listing: Listing, query: Query | None = None, *, extra_rows: Sequ
 
 
 def print_all(path: str, columns: Sequence[Column], query: Query | None = None, *, as_json: bool) -> None:
-    """Fetch and print an unpaginated collection."""
+    """Fetch and print a list that the API returns in a single response."""
     with open_client() as client:
         found = client.get(path, query)
     if as_json:
@@ -243,7 +243,10 @@ def print_all(path: str, columns: Sequence[Column], query: Query | None = None, 
 
 @dataclass(frozen=True, slots=True)
 class ScopedCollection:
-    """An API list, such as job limits, that has one path for a workspace and one for the whole platform."""
+    """An API list that exists both per workspace and platform-wide.
+
+    For example, job limits are at `/v1/job-limits` and `/v1/platform/job-limits`.
+    """
 
     kind: str
     columns: Sequence[Column]

@@ -134,10 +134,10 @@ async def open_platform(options: PlatformOptions, env: Mapping[str, str]) -> Asy
 
 @dataclass(frozen=True, slots=True)
 class _Seeded:
-    """The values from a local installation's database setup that are needed to start its processes.
+    """The values that a local installation reads from its database before it starts its processes.
 
-    `profile` has the API's URL and key. `last_join` is the time at which a scan worker last registered. The
-    readiness check waits for a later registration, which must be that of the newly started worker.
+    `profile` has the API's URL and key. `last_join` is the last time that a scan worker registered. It is
+    used to tell the new worker from an old one.
     """
 
     profile: ClientProfile
@@ -280,8 +280,8 @@ class ApiProbe:
 class WorkerProbe:
     """A readiness probe that waits for a newly started scan worker to register with the API.
 
-    The status `online` is not enough, because a killed worker may still have it. The worker must also have
-    registered later than `last_join`, the previous worker's registration time.
+    A killed worker can still be listed as online. The probe therefore accepts only a worker that registered
+    after `last_join`, the time at which the previous worker registered.
     """
 
     def __init__(self, api: ApiProbe, last_join: datetime | None) -> None:

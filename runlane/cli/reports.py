@@ -1,4 +1,4 @@
-"""Writing of report files, and printing of reports, run summaries and run comparisons in the terminal."""
+"""Saves scan reports to files, and prints reports and run summaries in the terminal."""
 
 import os
 from collections import defaultdict
@@ -60,7 +60,10 @@ def require_writable(path: Path) -> None:
 
 
 def download_report(client: ApiClient, scope: Query, report_format: ReportFormat) -> bytes:
-    """Download a report. `scope` selects a `run` or a `target`; if empty, it covers the whole workspace."""
+    """Download the report of a run, a target or the whole workspace.
+
+    `scope` has the key `run` or `target`, or is empty for the whole workspace.
+    """
     with client.streamed("/v1/report", {**scope, "format": report_format.value}) as response:
         return response.read()
 
@@ -115,7 +118,7 @@ def _describe_gaps(summary: Json, full_list: str) -> Iterator[str]:
 
 
 def print_report(report: Json) -> None:
-    """Print the report of a run. The totals and warnings come last, where they stay on the screen."""
+    """Print the report of a run. Totals and warnings come last, so that they do not scroll out of view."""
     services, findings = (get_field(report, name, list[Json]) for name in ("services", "findings"))
     exposures = get_field(report, "exposures", list[Json])
     diff = get_field(report, "diff", Json)

@@ -70,8 +70,8 @@ def run_scan(request: ScanRequest, state_dir: Path, *, as_json: bool) -> ExitCod
 def exit_code(report: Json, failing_severities: Sequence[str]) -> ExitCode:
     """Return the exit code of `runlane scan` for a run's report.
 
-    If the scan was cancelled or failed, the code says so. Otherwise it is `CHECK_FAILED` if a finding has one
-    of the `failing_severities`, and `OK` if none has.
+    The code is `RUN_CANCELLED` or `RUN_FAILED` if the scan did not succeed, `CHECK_FAILED` if a finding has
+    one of the `failing_severities`, and otherwise `OK`.
     """
     if get_field(report, "run", Json)["status"] == RunStatus.CANCELLED:
         return ExitCode.RUN_CANCELLED
@@ -216,9 +216,10 @@ async def _allow(state_dir: Path, workspace_id: UUID, networks: Sequence[str]) -
 
 
 def _refused_addresses(report: Json) -> list[str]:
-    """Return every word of the error messages about IP addresses that a run was not allowed to scan.
+    """Return strings that may be IP addresses that a run was not allowed to scan.
 
-    The run's report has no separate list of these addresses, so the caller must pick them out of the words.
+    The report mentions these addresses only inside error messages, so this returns every word of those
+    messages. The caller must discard the words that are not addresses.
     """
     return [
         word.rstrip(".")
@@ -231,9 +232,9 @@ def _refused_addresses(report: Json) -> list[str]:
 
 
 def _missing_networks(values: Iterable[str], allow: Sequence[str]) -> list[str]:
-    """Return the addresses in `values` that the allow-list `allow` does not cover yet, as CIDRs.
+    """Return the addresses in `values` that must be added to the allow-list `allow`, as CIDRs.
 
-    Values that are not addresses or networks, or that can never be allowed, are ignored.
+    Values that are not IP addresses or networks are ignored. So are addresses that Runlane never scans.
     """
     missing = []
     for value in dict.fromkeys(values):

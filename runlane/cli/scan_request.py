@@ -35,7 +35,7 @@ class ScanRequest:
 
     @property
     def destinations(self) -> list[str]:
-        """The targets and the DNS resolver's address, all of which the workspace must be allowed to reach."""
+        """Everything that the scan will contact: its targets and the DNS resolver's address."""
         resolver = self.config.get("*", {}).get("resolver")
         return [*self.targets, _split_host(resolver)[0]] if resolver else [*self.targets]
 
@@ -49,7 +49,7 @@ def parse_request(
     reports: Sequence[Path] = (),
     fail_on: str | None = None,
 ) -> ScanRequest:
-    """Validate the arguments. A port that is part of a target is added to the ports to scan.
+    """Validate the arguments of `runlane scan`. A target like `host:8080` adds 8080 to `ports`.
 
     Raises:
         CommandError: An argument is invalid.

@@ -1,7 +1,7 @@
-"""Start-up checks of settings. A failed check stops the process and names the setting and a remedy.
+"""Checks of a process's settings at start-up. A failed check stops the process and says what to fix.
 
-Processes may start in any order, so a server that does not answer is not an error. A server that rejects the
-settings is an error.
+It is an error if a server rejects the settings, for example a wrong password. It is not an error if a server
+does not answer, because the server may still be starting.
 """
 
 import asyncio

@@ -30,7 +30,7 @@ _STYLES: Final = {"ready": "green", "starting": "yellow", "restarting": "red", "
 
 
 async def run_up(state_dir: Path, networks: tuple[str, ...], *, is_detached: bool) -> None:
-    """Run the local installation until SIGINT or SIGTERM, which may also arrive during startup.
+    """Start the local installation and run it until SIGINT or SIGTERM. A signal also aborts the start-up.
 
     Raises:
         CommandError: Another supervisor is using the state directory.

@@ -27,7 +27,7 @@ class StorageConfig:
 
 @dataclass(frozen=True, slots=True)
 class TemporalConfig:
-    """The address and credentials of a Temporal frontend or of the gateway."""
+    """The address and credentials for connecting to Temporal, directly or through Runlane's gateway."""
 
     address: str
     """host:port, or https://host:port for TLS."""

@@ -1,7 +1,7 @@
-"""Encryption of stored secrets with rotatable keys.
+"""Encryption of stored secrets with AES-GCM, using keys that can be rotated.
 
-Each AES-GCM key and its id are derived from a passphrase that the operator provides. The secret's context
-(its workspace and name) is authenticated, so a ciphertext copied to another row cannot be decrypted.
+Each key is derived from a passphrase that the operator provides. A secret's workspace and name are needed to
+decrypt it, so a ciphertext is useless if it is copied to another secret's row.
 """
 
 import os
@@ -34,9 +34,9 @@ class EncryptedValue:
 
 @dataclass(frozen=True, slots=True)
 class Keyring:
-    """The keys that encrypt stored secrets, by id and newest first.
+    """The keys that encrypt stored secrets, newest first.
 
-    The newest key encrypts; every key can decrypt.
+    New secrets are encrypted with the newest key. The older keys are kept to decrypt existing secrets.
     """
 
     _keys: dict[str, AESGCM] = field(default_factory=dict, repr=False)
@@ -67,7 +67,7 @@ class Keyring:
         return next(iter(self._keys))
 
     def encrypt(self, value: str, context: str) -> EncryptedValue:
-        """Encrypt a value with the newest key and bind it to `context`.
+        """Encrypt a value with the newest key. Decrypting it requires the same `context`.
 
         Raises:
             Unavailable: The keyring is empty (`secret.no_key`).

@@ -1,4 +1,4 @@
-"""CSV cells that spreadsheets do not evaluate."""
+"""Escaping of CSV cells, so that spreadsheets do not run them as formulas."""
 
 import re
 from datetime import datetime

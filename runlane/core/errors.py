@@ -1,7 +1,8 @@
 """Runlane's exception hierarchy, with the error code and HTTP status of each class.
 
-`Refused` and its subclasses are caller errors and are never retried. `Unavailable` is retryable. `Defect` is
-a bug in Runlane. Losing a race is reported by a return value, never by an exception.
+`Refused` and its subclasses are the caller's fault and are never retried. `Unavailable` can be retried.
+`Defect` is a bug in Runlane. If a concurrent process does the same work first, that is not an error:
+functions report it in their return value.
 """
 
 from typing import ClassVar
@@ -71,7 +72,7 @@ class Stale(Refused):
 
 
 class PreconditionRequired(Refused):
-    """The update does not specify the version it is based on."""
+    """An update request does not say which version of the resource it expects to change."""
 
     default_code = "etag.required"
     status = 428
@@ -117,6 +118,6 @@ class ImpossibleTransition(Defect):
 
 
 class UnknownEvent(Defect):
-    """A producer emitted an event type that is missing from the catalog."""
+    """Code tried to emit an event whose type is not in the event catalog."""
 
     default_code = "defect.unknown_event"

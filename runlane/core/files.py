@@ -1,4 +1,4 @@
-"""Atomic writes of owner-only files, such as credentials and undelivered results."""
+"""Atomic writes of files that only their owner may read, such as credentials."""
 
 import os
 from pathlib import Path

@@ -1,8 +1,8 @@
-"""Validation and sanitization of untrusted JSON before it is stored in PostgreSQL.
+"""Validation and repair of untrusted JSON before it is stored in PostgreSQL.
 
-User input is checked with `find_unstorable` and rejected. Tool output is repaired with `sanitize_json`
-instead: hostile hosts can send NUL, lone surrogates, NaN, huge integers or deep nesting, and one such value
-must not fail a whole scan result.
+Some values cannot be stored safely, such as NUL characters, NaN or deeply nested lists. User input that
+contains them is rejected (`find_unstorable`). Scan tool output is repaired instead (`sanitize_json`), so that
+a hostile host cannot make a whole scan result fail.
 """
 
 import math
@@ -40,7 +40,10 @@ def fits_int64(value: int) -> bool:
 
 
 def find_unstorable(value: object, depth: int = MAX_DEPTH, path: str = "") -> Iterator[tuple[str, str]]:
-    """Yield `(dotted path, message)` for each part of a value that would not survive storage unchanged."""
+    """Find the parts of a JSON value that cannot be stored safely in PostgreSQL, such as NaN or NUL.
+
+    Yields `(dotted path, error message)` for each.
+    """
     match value:
         case bool() | None:
             return
@@ -68,10 +71,7 @@ class _Budget:
     left: int
 
     def take(self, size: int) -> bool:
-        """Subtract `size` from the remaining size limit of the value being sanitized.
-
-        Returns False, and subtracts nothing, if less than `size` remains.
-        """
+        """Use up `size` bytes of the budget. If fewer are left, change nothing and return False."""
         if size > self.left:
             return False
         self.left -= size
@@ -79,16 +79,16 @@ class _Budget:
 
 
 def sanitize_json(value: object) -> JsonValue:
-    """Return a storable copy of any value. Idempotent, and never raises.
+    """Convert any value to JSON that PostgreSQL can store. Idempotent, and never raises.
 
-    NUL and lone surrogates become U+FFFD, integers beyond 64 bits become strings, and non-finite numbers and
-    non-JSON values become null. Anything beyond this module's size and depth limits is truncated.
+    NUL and lone surrogates become U+FFFD. Integers beyond 64 bits become strings. NaN, infinity and non-JSON
+    values become null. Values that are too large or too deeply nested are truncated.
     """
     return _clean(value, MAX_DEPTH, _Budget(MAX_TOTAL_BYTES))
 
 
 def clean_text(text: str, max_bytes: int = MAX_STRING_BYTES) -> str:
-    """Replace unstorable characters and truncate to `max_bytes` of UTF-8 on a character boundary."""
+    """Replace the characters that PostgreSQL rejects, and truncate the text to `max_bytes` of UTF-8."""
     if type(text) is str and len(text) <= max_bytes and text.isascii() and "\x00" not in text:
         return text
     storable = UNSTORABLE.sub("\ufffd", text[:max_bytes])

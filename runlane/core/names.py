@@ -149,30 +149,33 @@ def run_workflow_url(ui_url: str, namespace: str, run_id: UUID) -> str:
 
 
 def run_workflow_id(run_id: UUID) -> str:
-    """Return a run's Temporal workflow id. It never changes, so a run cannot have two open executions."""
+    """Return the id of a run's Temporal workflow. The id is fixed, so a run cannot execute twice at once."""
     return f"{RUN_PREFIX}{run_id}"
 
 
 def shard_workflow_id(run_id: UUID, step_id: str, number: int) -> str:
-    """Return the id of a child workflow (shard) that runs some of the jobs of a large step."""
+    """Return the id of a shard: a child workflow that runs part of the jobs of a large scan step."""
     return f"{RUN_PREFIX}{run_id}/{step_id}/{number}"
 
 
 def work_lane_workflow_id(lane: str) -> str:
-    """Return the id of the Temporal workflow that tells workers to claim one class of background work items.
+    """Return the id of the Temporal workflow that dispatches the background tasks of one queue.
 
-    `lane` names the class: `extraction` or `general`.
+    `lane` is the queue's name: `extraction` or `general`.
     """
     return f"work/{lane}"
 
 
 def work_queue(worker: str) -> str:
-    """Return the task queue of one queue worker process."""
+    """Return the name of the Temporal task queue that belongs to one background-task worker process."""
     return f"work.{worker}"
 
 
 def sweep_schedule_id(sweep: str) -> str:
-    """Return the Temporal schedule id of a maintenance sweep, which also prefixes its workflow ids."""
+    """Return the id of the Temporal schedule that runs a periodic maintenance job (sweep).
+
+    The ids of the job's workflows start with this id.
+    """
     return f"sweep/{sweep}"
 
 
@@ -209,7 +212,7 @@ def shared_scan_queue(toolset: str) -> str:
 
 
 def queue_label(queue: str) -> str:
-    """Shorten a task queue's name to a metric label, dropping any workspace, network or process id in it."""
+    """Convert a Temporal task queue's name to a metric label without ids: `work.<worker>` becomes `work`."""
     if queue.startswith(SCAN_QUEUE_PREFIX):
         return SCAN_QUEUE_PREFIX + queue.rpartition(".")[2]
     if queue.startswith(work_queue("")):
@@ -218,7 +221,7 @@ def queue_label(queue: str) -> str:
 
 
 def polling_check(queue: str) -> str:
-    """Return the name of the health check that verifies that a worker is polling a task queue."""
+    """Return the name of the health check for "a worker is polling this Temporal task queue"."""
     return f"polling.{queue_label(queue)}"
 
 
@@ -288,9 +291,10 @@ def is_screenshot_key(key: str) -> bool:
 
 
 def event_id(event_type: str, subject: str, ordinal: int | str = 0) -> UUID:
-    """Derive a deterministic event id, so that consumers can deduplicate the events of a retried transaction.
+    """Derive an event's id from its type, subject and `ordinal`.
 
-    `ordinal` distinguishes occurrences for the same subject, such as the attempts of a job.
+    A retried transaction therefore emits the same id again, and consumers can discard the duplicate.
+    `ordinal` tells real repeats apart; for example, it can be a job's attempt number.
     """
     # Equal to `uuid.uuid5`, in two thirds of the time.
     digest = sha1(_EVENT_NAMESPACE + f"{event_type}/{subject}/{ordinal}".encode(), usedforsecurity=False)

@@ -1,7 +1,7 @@
 """Helpers for starting child processes and killing them with all their descendants.
 
-Descendants that leave their process group are found by a "mark": an environment variable that they inherit.
-Marks and orphan adoption need Linux; elsewhere only the process group can be killed.
+Killing a process group misses the descendants that have left the group. On Linux, those are found by a
+"mark": an environment variable that they inherit.
 """
 
 import ctypes
@@ -67,7 +67,7 @@ def read_mark(pid: int, variable: str) -> str | None:
 
 
 def marked_processes(variable: str) -> Iterator[tuple[int, str]]:
-    """Yield the PID and the variable's value for each of this user's processes that has the variable set."""
+    """Find the current user's processes that have an environment variable set. Yield `(PID, value)`."""
     for directory in Path("/proc").glob("[0-9]*"):
         mark = read_mark(int(directory.name), variable)
         if mark is not None:

@@ -34,22 +34,21 @@ A tool that is neither here nor in `RATE_LIMITED_TOOLS` cannot run under a rate 
 
 @dataclass(slots=True)
 class RateBudget:
-    """A rate limit and the part of it that is already allocated."""
+    """A scan rate limit (packets or requests per second), and how much of it jobs are already using."""
 
     per_second: int
     used: int = 0
 
     @property
     def remaining(self) -> int:
-        """The unallocated rate, per second."""
+        """The packets or requests per second that no job is using yet."""
         return max(0, self.per_second - self.used)
 
     def share(self, min_share: int = 1) -> int:
-        """Return how many packets or requests per second the next job may use out of this rate limit.
+        """Return how many packets or requests per second the next job may use, or 0 if it must wait.
 
-        `min_share` is the lowest rate that the job needs. If less than that is unallocated, the result is 0
-        and the job must wait. If the limit itself is below `min_share`, the job gets the whole limit once it
-        is free.
+        The job waits until at least `min_share` is free. If the whole limit is lower than `min_share`, the
+        job waits until the whole limit is free.
         """
         share = min(self.remaining, max(DEFAULT_SHARE_PER_S, -(-self.per_second // MAX_SHARES), min_share))
         return share if share >= min(min_share, self.per_second) else 0
@@ -70,18 +69,20 @@ class RateAllocator:
         return any(key in self._rates for key in keys)
 
     def share(self, keys: Sequence[Hashable]) -> int | None:
-        """Return the rate that the rate limits named by `keys` can grant a job, without allocating it.
+        """Return how many packets or requests per second a job could get, without reserving them.
 
-        The result is None if no limit applies, and 0 if the job must wait.
+        `keys` selects the rate limits that apply to the job. Returns None if no limit applies, and 0 if the
+        job must wait.
         """
         return min(
             (self._rates[key].share(self._min_share) for key in keys if key in self._rates), default=None
         )
 
     def allocate(self, keys: Sequence[Hashable]) -> int | None:
-        """Grant a job its packets or requests per second, subtracting them from each limit in `keys`.
+        """Reserve a rate for a job under each of the rate limits that `keys` selects.
 
-        Returns the rate, which is 0 if the job must wait and None if no limit applies.
+        Returns the rate in packets or requests per second, 0 if the job must wait, or None if no limit
+        applies.
         """
         share = self.share(keys)
         for key in keys:
@@ -102,7 +103,7 @@ class RequestSpacer:
         self._next = float("-inf")
 
     def wait_s(self, now: float) -> float:
-        """Reserve the next send time and return the seconds until then."""
+        """Reserve a time slot for the next packet or request, and return the seconds to wait for it."""
         at = max(now, self._next)
         self._next = at + self._interval_s
         return at - now

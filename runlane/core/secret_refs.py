@@ -1,6 +1,6 @@
-"""Secret references in tool options: `{secret_ref: name}` in place of a value.
+"""References to secrets in scan tool options: `{secret_ref: name}` stands for the secret's value.
 
-References are resolved only on the host that runs the job.
+The value is filled in only on the host that runs the job.
 """
 
 from collections.abc import Mapping
@@ -11,7 +11,7 @@ MAX_SECRET_NAME: Final = 100
 
 
 def is_reference(value: object) -> bool:
-    """Return whether the value is a secret reference with no other keys."""
+    """Return whether the value has exactly the form `{secret_ref: name}`."""
     if not isinstance(value, Mapping) or value.keys() != {REFERENCE}:
         return False
     name = value[REFERENCE]
@@ -19,7 +19,7 @@ def is_reference(value: object) -> bool:
 
 
 def find_secret_names(value: object) -> frozenset[str]:
-    """Return the names of all secrets referenced at any depth."""
+    """Return the name in every `{secret_ref: name}` that a JSON value contains, at any depth."""
     found: set[str] = set()
     stack = [value]
     while stack:

@@ -36,5 +36,5 @@ class StateMachine(Generic[StatusT, VerbT]):
         return tuple(status for status, v in self.transitions if v is verb)
 
     def target_status(self, verb: VerbT) -> StatusT:
-        """Return the status that the transition `verb` leads to. Each transition has exactly one."""
+        """Return the status that the action `verb` leads to, which is the same from every starting status."""
         return next(target for (_, v), target in self.transitions.items() if v is verb)

@@ -23,7 +23,7 @@ class StoppedDuringStartup(Exception):
 
 
 async def unless_stopped(step: Awaitable[ResultT], stop: asyncio.Event) -> ResultT:
-    """Await a start-up step. If `stop` is set first, cancel it and raise `StoppedDuringStartup`."""
+    """Await `step`. If `stop` is set before it finishes, cancel it and raise `StoppedDuringStartup`."""
     task, stopped = asyncio.ensure_future(step), asyncio.create_task(stop.wait())
     try:
         await asyncio.wait([task, stopped], return_when=asyncio.FIRST_COMPLETED)
@@ -75,7 +75,7 @@ async def run_supervised(
 async def poll(
     step: Callable[[], Awaitable[bool]], stop: asyncio.Event, interval: timedelta = timedelta(seconds=1)
 ) -> None:
-    """Call `step` until `stop` is set. After a step that returns False (no more work), wait `interval`."""
+    """Call `step` repeatedly until `stop` is set. Whenever it returns False, sleep for `interval`."""
     while not stop.is_set():
         if not await step():
             await pause(interval, stop)

@@ -1,8 +1,7 @@
-"""Distributed tracing. Unless it is enabled, these functions do nothing and import nothing.
+"""Distributed tracing. These functions do nothing unless tracing is enabled.
 
-The trace context travels in Temporal headers, in queued requests to start a workflow and in the `traceparent`
-attribute of events. Span names and attributes must hold only IDs and values from fixed sets, never URLs, scan
-targets or messages, which may be sensitive.
+Span names and attributes may contain only IDs and constants. They must never contain URLs, scan targets or
+messages, which may be sensitive.
 """
 
 from collections.abc import Iterator, Mapping
@@ -43,9 +42,9 @@ def current_traceparent() -> str | None:
 
 
 def resume_trace(traceparent: str | None) -> AbstractContextManager[None]:
-    """Continue a stored trace: make the W3C `traceparent` the parent of spans started in the block.
+    """Make the spans started in the `with` block part of an earlier trace, given by its W3C `traceparent`.
 
-    If it is missing or invalid, a new trace starts.
+    If `traceparent` is missing or invalid, a new trace starts.
     """
     return nullcontext() if _tracer is None else _tracer.resume(traceparent)
 
@@ -66,6 +65,9 @@ def mark_failed(span: "Span", error_type: str) -> None:
 
 
 def record_span(name: str, started_at: datetime, ended_at: datetime | None, attributes: Attributes) -> None:
-    """Add a child of the current span for work that another process has done. The end defaults to now."""
+    """Add a span to the current trace for work that has already happened in another process.
+
+    The span's end time defaults to now.
+    """
     if _tracer is not None:
         _tracer.record_span(name, started_at, ended_at, attributes)

@@ -75,7 +75,7 @@ def weekly(
 def delete(
     window_id: Annotated[str, typer.Argument(metavar="ID")], reason: Reason = None, as_json: JsonFlag = False
 ) -> None:
-    """Delete a blackout window (no-scan period). Jobs that it postponed can start immediately."""
+    """Delete a blackout window (no-scan period). Jobs that were waiting for it to end can start at once."""
     with open_client() as client:
         result = client.delete(f"/v1/blackouts/{window_id}", reason)
     print_result(result, f"Deleted blackout window {result['id']}.", as_json=as_json)

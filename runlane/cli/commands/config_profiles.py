@@ -46,7 +46,7 @@ def delete(
     reason: Reason = None,
     as_json: JsonFlag = False,
 ) -> None:
-    """Delete a configuration profile. Existing runs keep their options."""
+    """Delete a configuration profile (a named set of tool options). Existing runs are not affected."""
     with open_client() as client:
         result = client.delete(f"{PATH}/{client.resolve(PATH, profile)}", reason)
     print_result(result, f"Deleted profile {result['name']}.", as_json=as_json)

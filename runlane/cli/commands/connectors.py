@@ -47,7 +47,10 @@ def create(
     reason: Reason = None,
     as_json: JsonFlag = False,
 ) -> None:
-    """Register a containerized scan tool or replace its manifest. Scan hosts must allow its image digest."""
+    """Register a scan tool that runs in a container, or update its manifest.
+
+    The tool runs only on scan workers whose list of allowed images includes the tool's image digest.
+    """
     from runlane.tools.connectors import read_manifest
 
     manifest = read_manifest(_read(file, digest)).as_json()

@@ -71,7 +71,10 @@ def redrive(
     reason: Reason = None,
     as_json: JsonFlag = False,
 ) -> None:
-    """Retry up to 500 matching failed events (dead letters) that are still open, oldest first."""
+    """Retry events that a consumer failed to handle (dead letters).
+
+    One call retries up to 500 matching events that have the status `open`, oldest first.
+    """
     result = _perform("redrive", letters, {"lane": lane, "type": type_name, "reason": reason})
     print_result(
         result, f"Failed events (dead letters) queued for a retry: {result['count']}.", as_json=as_json

@@ -29,7 +29,10 @@ def save(
     file: Annotated[str, typer.Argument(help="@file with a definition (YAML or JSON).")],
     as_json: JsonFlag = False,
 ) -> None:
-    """Save a new version of a scan definition. Events listed under its `on` key start it automatically."""
+    """Save a new version of a scan definition (the steps of a scan).
+
+    If the definition lists events under its `on` key, those events start the scan automatically.
+    """
     if not file.startswith("@"):
         raise CommandError(f"Prefix the name of the definition file with @, as in @{file}.", ExitCode.USAGE)
     with open_client() as client:

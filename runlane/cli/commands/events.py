@@ -65,7 +65,10 @@ def show(sequence: int, as_json: JsonFlag = False) -> None:
 
 @dataclass(slots=True)
 class Subscription:
-    """The filters of a live stream of events or notifications, and the last ID that was received from it."""
+    """The options for following a live stream of events or notifications from the API.
+
+    `last_id` is the ID of the last item received. The stream resumes there after a lost connection.
+    """
 
     path: str
     types: list[str]

@@ -67,7 +67,7 @@ def delete(
     reason: Reason = None,
     as_json: JsonFlag = False,
 ) -> None:
-    """Delete a scan exclusion. Jobs that it stopped are not restarted."""
+    """Delete a scan exclusion. Jobs that were skipped or cancelled because of it are not restarted."""
     with open_client() as client:
         result = client.delete(f"{COLLECTION.path(platform)}/{exclusion_id}", reason)
     print_result(

@@ -34,9 +34,10 @@ def list_exposures(
     sort: Sort = None,
     as_json: JsonFlag = False,
 ) -> None:
-    """List services that run a vulnerable version. Add advisories with `runlane knowledge add`.
+    """List services whose software version has a known vulnerability.
 
-    Exploited and severe vulnerabilities come first.
+    Exploited and severe vulnerabilities come first. Vulnerabilities are known from the security advisories
+    that you add with `runlane knowledge add`.
     """
     if target:
         with open_client() as client:

@@ -44,7 +44,11 @@ MAX_TARGETS: Final = 10_000
 
 @app.command("create")
 def create(name: str, tag: Rule = None, as_json: JsonFlag = False) -> None:
-    """Create a target group. Add members explicitly, by tag, or both."""
+    """Create a group of targets.
+
+    The group contains the targets that have all of the --tag values, and any that you add with `runlane group
+    add`.
+    """
     with open_client() as client:
         created = client.post(PATH, {"name": name, "tags": tag or []})
     print_created(

@@ -40,9 +40,9 @@ def import_files(
 ) -> None:
     """Import results of nmap, nuclei, httpx, naabu or subfinder.
 
-    Files must be XML for nmap and JSON for the other tools. Each file is recorded as a run, but nothing is
-    scanned. Findings and services that a file omits are not closed. A malformed file is skipped, and the
-    other files are still imported.
+    Files must be XML for nmap and JSON for the other tools. Each file appears as a run, although nothing is
+    scanned. Existing findings and services stay open even if a file does not mention them. A malformed file
+    is skipped, and the other files are still imported.
     """
     options = {"format": scan_format, "network": network, "create_targets": str(not existing_only).lower()}
     results: list[Json] = []

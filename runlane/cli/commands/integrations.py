@@ -133,9 +133,9 @@ def delete(integration: Integration, reason: Reason = None, as_json: JsonFlag = 
 
 @app.command("enable")
 def enable(integration: Integration, reason: Reason = None, as_json: JsonFlag = False) -> None:
-    """Enable an integration.
+    """Enable an integration, such as a webhook.
 
-    In case it is still failing, only one message at a time is sent to it until a delivery succeeds.
+    As a precaution, messages are sent one at a time until one of them is delivered successfully.
     """
     result = _perform(integration, "enable", {"reason": reason})
     print_result(result, f"Enabled integration {result['name']}.", as_json=as_json)
@@ -143,7 +143,7 @@ def enable(integration: Integration, reason: Reason = None, as_json: JsonFlag = 
 
 @app.command("disable")
 def disable(integration: Integration, reason: Reason = None, as_json: JsonFlag = False) -> None:
-    """Disable an integration. Messages to it are logged as skipped."""
+    """Disable an integration, such as a webhook. Its messages are recorded as skipped and are not sent."""
     result = _perform(integration, "disable", {"reason": reason})
     print_result(result, f"Disabled integration {result['name']}.", as_json=as_json)
 
@@ -178,7 +178,7 @@ def send_test(integration: Integration, as_json: JsonFlag = False) -> None:
 
 @app.command("deliveries")
 def deliveries(integration: Integration, limit: Limit = 50, as_json: JsonFlag = False) -> None:
-    """List an integration's deliveries, newest first."""
+    """List the messages to an integration (deliveries), newest first."""
     with open_client() as client:
         path = f"{PATH}/{client.resolve_name(PATH, integration)}/deliveries"
     print_list(Listing(path, DELIVERY_COLUMNS, limit, None, as_json))
@@ -186,7 +186,7 @@ def deliveries(integration: Integration, limit: Limit = 50, as_json: JsonFlag = 
 
 @app.command("delivery")
 def delivery(delivery: Delivery, as_json: JsonFlag = False) -> None:
-    """Show a delivery and its attempts."""
+    """Show one message to an integration (a delivery) and the attempts to send it."""
     with open_client() as client:
         found = client.get(f"{DELIVERIES}/{delivery}")
     if as_json:
@@ -218,9 +218,11 @@ def replay(
     reason: Reason = None,
     as_json: JsonFlag = False,
 ) -> None:
-    """Resend past deliveries, or send events from before the integration was created.
+    """Send past events to an integration, such as a webhook.
 
-    One call queues at most 1,000 deliveries. Events keep their IDs, so receivers can deduplicate them.
+    By default, this repeats earlier messages. With --backfill, it sends events from before the integration
+    was created. One call queues at most 1,000 messages. Events keep their IDs, so the receiver can detect
+    duplicates.
     """
     if not backfill and (until or event):
         raise CommandError("--until and --event require --backfill.", ExitCode.USAGE)

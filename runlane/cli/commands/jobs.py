@@ -174,7 +174,10 @@ def rerun(
     reason: Reason = None,
     as_json: JsonFlag = False,
 ) -> None:
-    """Rerun a finished job. Creates a new run if the job's step has already finished."""
+    """Run a finished job again.
+
+    If the job's step (its stage of the scan) has also finished, the job is repeated in a new run.
+    """
     with open_client() as client:
         path = f"{PATH}/{client.resolve(PATH, job)}/rerun"
         result = client.post(path, {"follow": follow, "reason": reason}, idempotent=True)

@@ -1,4 +1,7 @@
-"""Commands for API keys, sign-in links and workspaces. They use the database and need no API key."""
+"""Commands that manage API keys, sign-in links and workspaces.
+
+They connect to the database directly, so they work without an API key.
+"""
 
 import asyncio
 from collections.abc import Awaitable, Callable

@@ -152,8 +152,8 @@ def _uri(name: str) -> str:
 def _submit(client: ApiClient, name: str, options: Mapping[str, str]) -> Json:
     """Submit one file or URL to the knowledge base and return the API's result.
 
-    A rejection is returned as a failed result instead of raised, so that the other documents are still
-    submitted.
+    If the file is unreadable or the URL is rejected, this returns a result with the status `failed` instead
+    of raising, so that the caller can go on to the next document.
     """
     request = {"uri": _uri(name), **options}
     try:
@@ -209,9 +209,9 @@ def _wait_until_idle(client: ApiClient, timeout_s: float) -> Json:
 
 
 def _run(path: str, body: Json | None, done: str, *, wait: bool, as_json: bool) -> None:
-    """Start a background operation on the knowledge base through the API.
+    """POST a request that starts background work in the knowledge base, and print the result.
 
-    With `wait`, wait until it finishes and report any work items that failed.
+    With `wait`, first wait for the work to finish, and raise `CommandError` if any of it failed.
     """
     with open_client() as client:
         earlier = get_field(client.get(PATH), "recent_failures", list[Json]) if wait else []
@@ -243,7 +243,7 @@ def search(
     limit: Annotated[int, typer.Option(min=1, max=50, help="Maximum number of subjects and passages.")] = 10,
     as_json: JsonFlag = False,
 ) -> None:
-    """Search the knowledge base's subjects, such as CVEs, and the text of its documents."""
+    """Search the knowledge base for CVEs and other subjects, and for text in its documents."""
     with open_client() as client:
         found = client.get(f"{PATH}/search", {"q": " ".join(words), "limit": limit})
     if as_json:
@@ -272,7 +272,7 @@ def show(
     ] = None,
     as_json: JsonFlag = False,
 ) -> None:
-    """Show the wiki article about a subject such as a CVE: its facts, disagreements and sources."""
+    """Show what is known about a subject such as a CVE: the facts, their sources and any contradictions."""
     path = f"{PATH}/subjects/{quote(subject, safe='')}"
     with open_client() as client:
         found = client.get(f"{path}/articles/{revision}" if revision else path)
@@ -315,7 +315,7 @@ def list_sources(
     limit: Limit = 50,
     as_json: JsonFlag = False,
 ) -> None:
-    """List files and URLs with the result of their latest ingestion."""
+    """List the files and URLs in the knowledge base, and whether each was processed successfully."""
     print_list(Listing(SOURCES, SOURCE_COLUMNS, limit, None, as_json), without_none(status=status))
 
 
@@ -329,7 +329,7 @@ def list_claims(
     limit: Limit = 50,
     as_json: JsonFlag = False,
 ) -> None:
-    """List the statements (claims) extracted from each document."""
+    """List the claims extracted from documents, such as "this CVE affects version 1.2"."""
     print_list(
         Listing(CLAIMS, CLAIM_COLUMNS, limit, None, as_json), without_none(subject=subject, status=status)
     )
@@ -342,13 +342,17 @@ def upgrade(
     wait: Wait = True,
     as_json: JsonFlag = False,
 ) -> None:
-    """Make a document searchable or extract facts from it, if it was added with a --mode that skips this."""
+    """Process a document more fully than when it was added.
+
+    With `--mode retrieval`, the document becomes searchable. With `--mode graph`, facts are also extracted
+    from it.
+    """
     _run(f"{_source_path(source)}/upgrade", {"mode": mode}, f"Upgraded {source}.", wait=wait, as_json=as_json)
 
 
 @app.command("delete")
 def delete(source: SourceName, reason: Reason = None, wait: Wait = True, as_json: JsonFlag = False) -> None:
-    """Delete a file or URL from the knowledge base, with the statements extracted from it."""
+    """Delete a file or URL from the knowledge base, along with everything that was extracted from it."""
     with open_client() as client:
         deleted = client.delete(_source_path(source), reason)
         if wait:
@@ -366,13 +370,16 @@ def _review(action: str, claims: list[str], reason: str | None, as_json: bool) -
 
 @app.command("accept")
 def accept(claims: ClaimIds, reason: Reason = None, as_json: JsonFlag = False) -> None:
-    """Accept statements extracted from documents (claims) that await review or were retracted."""
+    """Approve claims (facts extracted from documents) that are awaiting review or were retracted."""
     _review("accept", claims, reason, as_json)
 
 
 @app.command("retract")
 def retract(claims: ClaimIds, reason: Reason = None, as_json: JsonFlag = False) -> None:
-    """Ignore extracted statements (claims), even if later versions of their documents repeat them."""
+    """Mark claims (facts extracted from documents) as wrong, so that they are ignored.
+
+    A claim stays ignored even if a later version of its document repeats it.
+    """
     _review("retract", claims, reason, as_json)
 
 
@@ -405,14 +412,14 @@ def unpin(
 
 @app.command("bind")
 def bind(kind: NameType, name: str, target: str, reason: Reason = None, as_json: JsonFlag = False) -> None:
-    """Declare NAME as another name for TARGET, which is a product or a subject such as a CVE."""
+    """Tell the knowledge base that NAME is an alias of TARGET, such as another spelling of a product."""
     patch: Json = {"action": "bind", "type": kind, "name": name, "target": target}
     _patch([patch], reason, f"Bound {name} to {target}.", as_json)
 
 
 @app.command("unbind")
 def unbind(kind: NameType, name: str, reason: Reason = None, as_json: JsonFlag = False) -> None:
-    """Remove an alternative name that `bind` added, and reprocess the documents."""
+    """Remove an alias that was added with `runlane knowledge bind`, and reprocess the documents."""
     _patch(
         [{"action": "bind", "type": kind, "name": name, "target": None}], reason, f"Unbound {name}.", as_json
     )
@@ -422,15 +429,15 @@ def unbind(kind: NameType, name: str, reason: Reason = None, as_json: JsonFlag =
 def refresh(wait: Wait = True, as_json: JsonFlag = False) -> None:
     """Run the knowledge base's daily refresh now.
 
-    It downloads URLs last fetched over 12 hours ago, and flags facts as stale if no document has confirmed
-    them for a long time.
+    The refresh downloads each URL again if its copy is more than 12 hours old. It also marks a fact as stale
+    if no document has confirmed it for a long time.
     """
     _run(f"{PATH}/refresh", None, "Refreshed the knowledge base.", wait=wait, as_json=as_json)
 
 
 @app.command("reprocess")
 def reprocess(wait: Wait = True, as_json: JsonFlag = False) -> None:
-    """Extract statements from all stored documents again, with the current settings and language model."""
+    """Extract facts from all stored documents again, with the current settings and language model."""
     _run(f"{PATH}/reprocess", None, "Reprocessed all documents.", wait=wait, as_json=as_json)
 
 
@@ -465,7 +472,10 @@ def configure(
     wait: Wait = True,
     as_json: JsonFlag = False,
 ) -> None:
-    """Change the knowledge base's settings. New extraction rules (--pack) reprocess all documents."""
+    """Change the knowledge base's settings.
+
+    If you change the rules for extracting facts (--pack), all documents are processed again.
+    """
     given = {"trust_model": trust_model, "daily_tokens": daily_tokens, "wiki": wiki}
     changes: Json = {name: value for name, value in given.items() if value is not None}
     if pack is not None:

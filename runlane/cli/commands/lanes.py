@@ -40,7 +40,10 @@ def status(as_json: JsonFlag = False) -> None:
 
 @app.command("pause")
 def pause(lane: LaneArgument, reason: Reason = None, as_json: JsonFlag = False) -> None:
-    """Pause an event consumer. Its events are kept for up to 7 days. Requires a platform key."""
+    """Pause an event consumer. Requires a platform key.
+
+    Events wait for up to 7 days for the consumer to be resumed.
+    """
     _change(lane, "pause", {True: "was paused", False: "was already paused"}, reason, as_json)
 
 

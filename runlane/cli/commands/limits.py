@@ -37,7 +37,10 @@ def put(
     reason: Reason = None,
     as_json: JsonFlag = False,
 ) -> None:
-    """Create or replace a job limit for the workspace or one toolset (group of scan tools)."""
+    """Limit how many jobs may run at once or start per minute.
+
+    The limit applies to the workspace or to one toolset (group of scan tools), and replaces any existing one.
+    """
     body: Json = {"max_in_progress": in_progress, "per_minute": per_minute, "reason": reason}
     if toolset is not None:
         body["toolset"] = toolset

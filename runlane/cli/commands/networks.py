@@ -32,7 +32,10 @@ def create(
     cidr: Annotated[list[str], typer.Argument(help="Address ranges that the network's workers may scan.")],
     as_json: JsonFlag = False,
 ) -> None:
-    """Create an internal network. Its CIDRs may overlap other networks, but not each other."""
+    """Create an internal network: a named set of address ranges (CIDRs) with its own scan workers.
+
+    The ranges must not overlap each other, but may overlap those of other networks.
+    """
     with open_client() as client:
         created = client.post(PATH, {"name": name, "cidrs": cidr})
     hint = f"Next: runlane key create --network {name} 'workers of {name}'"

@@ -76,7 +76,7 @@ def mute(
     reason: Reason = None,
     as_json: JsonFlag = False,
 ) -> None:
-    """Temporarily mute a rule, event type or target for all recipients."""
+    """Temporarily stop everyone's notifications for one notification rule, event type or target."""
     body: Json = {"for_s": 60 * minutes, "reason": reason}
     body |= {name: value for name, value in (("rule", rule), ("type", event_type)) if value is not None}
     with open_client() as client:

@@ -25,7 +25,7 @@ OperationId = Annotated[str, typer.Argument(help="Operation ID, ID suffix or @la
 
 @app.command("list")
 def list_operations(limit: Limit = 50, sort: Sort = None, as_json: JsonFlag = False) -> None:
-    """List bulk operations, newest first."""
+    """List bulk operations, such as the cancellation of many jobs, newest first."""
     print_list(Listing(PATH, COLUMNS, limit, sort, as_json))
 
 

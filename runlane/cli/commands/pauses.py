@@ -25,7 +25,10 @@ def list_pauses(platform: PlatformFlag = False, as_json: JsonFlag = False) -> No
 def create(
     toolset: Toolset = None, platform: PlatformFlag = False, reason: Reason = None, as_json: JsonFlag = False
 ) -> None:
-    """Stop starting jobs in a workspace, a toolset (group of tools) or everywhere. Running jobs finish."""
+    """Stop new scan jobs from starting. Running jobs finish.
+
+    The pause can cover a workspace, one toolset (group of scan tools) or the whole platform.
+    """
     body: Json = {"reason": reason}
     if toolset is not None:
         body["toolset"] = toolset

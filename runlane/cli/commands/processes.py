@@ -1,4 +1,4 @@
-"""Commands that run server processes until SIGINT or SIGTERM, and database migration."""
+"""The commands that run Runlane's server processes, and the command that migrates the database."""
 
 import asyncio
 import os
@@ -64,7 +64,7 @@ def gateway() -> None:
 
 
 def lanes() -> None:
-    """Run the outbox relays and event consumers."""
+    """Run the process that publishes events to Redis and consumes them."""
     from lanes.runner import run_lanes
 
     _run("lanes", run_lanes)
@@ -83,7 +83,7 @@ def results() -> None:
 
 
 def queue(apps: Apps = None, app_dir: AppDir = None, python: AppPython = None) -> None:
-    """Run the work queue worker with the built-in handlers and your own."""
+    """Run the worker that executes background tasks, both Runlane's and your application's."""
     from runlane.embedded.urls import adopt_running_stack
     from runlane.queue_worker import run_queue_worker
     from runlane.settings import Settings
@@ -136,10 +136,10 @@ async def _check_schema(settings: "Settings") -> None:
 async def migrate_database(
     settings: "Settings", apply_migrations: Callable[[str], Awaitable[None]] | None = None
 ) -> None:
-    """Apply migrations, register built-in tools and create buckets. Idempotent.
+    """Migrate the database, register the built-in scan tools and create the S3 buckets. Idempotent.
 
-    `apply_migrations` replaces the default of running the migrations in this process. It is called with the
-    schema owner's database URL, and only if the schema is outdated.
+    Migrations run in this process by default. To run them another way, pass `apply_migrations`. It is called
+    with the schema owner's database URL if the schema is outdated.
     """
     from runlane.cli.startup import require_database
     from runlane.db.connection import open_pool
@@ -291,7 +291,10 @@ async def _until_stopped(
 
 
 async def _wait_for_schema(settings: "Settings", stop: asyncio.Event) -> bool:
-    """Wait until the database, if one is configured, is migrated. Return False if `stop` is set first."""
+    """Wait until the database has been migrated. Return False if `stop` is set first.
+
+    Does not wait if no database is configured.
+    """
     if not settings.database_system_url:
         return True
     from runlane.db.migrate import wait_for_schema

@@ -35,7 +35,10 @@ def put(
     reason: Reason = None,
     as_json: JsonFlag = False,
 ) -> None:
-    """Limit scan packets or requests per second. With --platform, the limit applies per target."""
+    """Limit how many packets or requests scans may send per second.
+
+    A limit that is set with --platform applies to each target separately.
+    """
     if platform and (target or network):
         raise CommandError("--platform cannot be combined with --target or --network.", ExitCode.USAGE)
     body: Json = {"per_second": per_second, "reason": reason}

@@ -145,7 +145,10 @@ def diff(
     other: Annotated[str | None, typer.Argument(help="A second run to compare it with.")] = None,
     as_json: JsonFlag = False,
 ) -> None:
-    """Show the changes since the previous scan, or from the older to the newer of two runs."""
+    """Show what a run found that differs from the previous scan.
+
+    If two runs are given, show what changed from the older one to the newer one.
+    """
     with open_client() as client:
         query = None if other is None else {"base": client.resolve(PATH, other)}
         found = client.get(f"{PATH}/{client.resolve(PATH, run)}/diff", query)
@@ -208,7 +211,7 @@ def pause(run: RunId, reason: Reason = None, as_json: JsonFlag = False) -> None:
 
 @app.command("resume")
 def resume(run: RunId, reason: Reason = None, as_json: JsonFlag = False) -> None:
-    """Resume a paused run, and restart its workflow if it is missing."""
+    """Resume a paused run. If the run's Temporal workflow no longer exists, it is started again."""
     with open_client() as client:
         result = client.post(f"{PATH}/{client.resolve(PATH, run)}/resume", {"reason": reason})
     print_result(result, f"Resumed run {result['run_id']} ({result['status']}).", as_json=as_json)
@@ -333,7 +336,10 @@ def _reason_rows(step: Json) -> list[Json]:
 
 @step_app.command("cancel")
 def cancel_step(run: RunId, step: StepId, reason: Reason = None, as_json: JsonFlag = False) -> None:
-    """Cancel a step and its unfinished jobs. Dependent steps are skipped. This cannot be undone."""
+    """Cancel one step of a run and its unfinished jobs. This cannot be undone.
+
+    Steps that depend on the cancelled step are skipped.
+    """
     with open_client() as client:
         path = f"/v1/runs/{client.resolve('/v1/runs', run)}/steps/{step}/cancel"
         result = client.post(path, {"reason": reason})

@@ -105,7 +105,7 @@ def update(
     options: Options = None,
     as_json: JsonFlag = False,
 ) -> None:
-    """Update a schedule. Options are as for `create`; omitted ones keep their values."""
+    """Update a schedule. Takes the same options as `create`, and changes only those that you pass."""
     changes = {
         "name": name, "cron": cron, "every_s": every, "time_zone": time_zone, "overlap": overlap,
         "jitter_s": jitter, "catch_up_s": catch_up, "ends_at": ends_at, "priority": priority,
@@ -124,9 +124,10 @@ def update(
 
 @app.command("run")
 def run(schedule: ScheduleId, reason: Reason = None, as_json: JsonFlag = False) -> None:
-    """Start a schedule's run now, even if it is paused.
+    """Start a scheduled scan now, even if the schedule is paused.
 
-    If its previous run has not finished, the schedule's overlap policy decides what happens.
+    If the previous scan is still running, the schedule's overlap policy decides what happens, for example
+    that the new scan is skipped.
     """
     with open_client() as client:
         path = f"{PATH}/{client.resolve_name(PATH, schedule)}/run"
@@ -153,7 +154,7 @@ def show(schedule: ScheduleId = "@last", as_json: JsonFlag = False) -> None:
 def history(
     schedule: ScheduleId = "@last", limit: Limit = 50, sort: Sort = None, as_json: JsonFlag = False
 ) -> None:
-    """List the past times at which a schedule was due, and their outcomes, newest first."""
+    """List each time that a schedule was due and what happened then, newest first."""
     with open_client() as client:
         path = f"{PATH}/{client.resolve_name(PATH, schedule)}/firings"
     print_list(Listing(path, HISTORY_COLUMNS, limit, sort, as_json))

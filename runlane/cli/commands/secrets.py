@@ -46,7 +46,7 @@ def list_secrets(as_json: JsonFlag = False) -> None:
 
 @app.command("delete")
 def delete(name: Name, reason: Reason = None, as_json: JsonFlag = False) -> None:
-    """Delete a secret. Jobs that refer to it fail when a worker claims them."""
+    """Delete a secret. Jobs that need the secret will fail when they start."""
     with open_client() as client:
         result = client.delete(f"{PATH}/{name}", reason)
     print_result(result, f"Deleted secret {result['name']}.", as_json=as_json)

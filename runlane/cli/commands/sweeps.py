@@ -1,4 +1,7 @@
-"""The `runlane sweep` commands, which manage periodic maintenance through Temporal and need no API key."""
+"""The `runlane sweep` commands, which list and run the periodic maintenance jobs (sweeps).
+
+They connect to Temporal directly, so they work without an API key.
+"""
 
 import asyncio
 from collections.abc import AsyncIterator

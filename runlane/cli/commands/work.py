@@ -1,4 +1,4 @@
-"""The `runlane work` commands."""
+"""The `runlane work` commands, which manage background tasks (work items)."""
 
 import json
 import math
@@ -126,7 +126,11 @@ def wait(
     timeout: Annotated[float | None, typer.Option("--timeout", min=0, help="Timeout in seconds.")] = None,
     as_json: JsonFlag = False,
 ) -> None:
-    """Wait for a work item. Exit codes: 0 done, 7 it or a dependency failed, 9 cancelled, 124 timed out."""
+    """Wait until a work item (background task) finishes.
+
+    Exit codes: 0 if it succeeded, 7 if it or one of its dependencies failed, 9 if it was cancelled, and 124
+    on timeout.
+    """
     with open_client() as client:
         path = f"{PATH}/{_resolve(client, item)}"
         outcome = wait_for_item(lambda: client.get(path), timeout)
@@ -152,7 +156,7 @@ def enqueue(
     reason: Reason = None,
     as_json: JsonFlag = False,
 ) -> None:
-    """Enqueue one work item, or all items in a file atomically."""
+    """Add a work item (background task) to the queue, or all items in a file in one transaction."""
     values = {"key": key, "source": source, "priority": priority, "delay_s": delay_s}
     options: Json = {name: value for name, value in values.items() if value is not None}
     with open_client() as client:
@@ -175,7 +179,10 @@ def retry(
     reason: Reason = None,
     as_json: JsonFlag = False,
 ) -> None:
-    """Retry failed items by ID or filter. Retries at most 1,000, oldest first."""
+    """Retry failed work items, selected by ID or filter.
+
+    One call retries at most 1,000 items, oldest first.
+    """
     filters = without_none(kind=kind, lane=lane, source=source)
     _require_selection(items, filters)
     with open_client() as client:
@@ -222,9 +229,10 @@ def cancel(
 
 @app.command("counts")
 def counts(as_json: JsonFlag = False) -> None:
-    """Count work items by kind, status and lane (general or extraction).
+    """Count work items (background tasks) by kind, status and lane.
 
-    The DUE column counts the items that can run now.
+    The lane is the queue that an item waits in: `general` or `extraction`. The DUE column counts the items
+    that can run now.
     """
     print_all(f"{PATH}/counts", COUNTS, as_json=as_json)
 
@@ -247,7 +255,7 @@ def dead_letters(
     sort: Sort = None,
     as_json: JsonFlag = False,
 ) -> None:
-    """List work items' permanent failures, newest first. Retry an item with `runlane work retry`."""
+    """List the permanent failures of work items, newest first. To retry an item, use `runlane work retry`."""
     query = without_none(kind=kind, reason=reason, open=None if is_open is None else str(is_open).lower())
     print_list(Listing(f"{PATH}/dead-letters", DEAD_LETTER_COLUMNS, limit, sort, as_json), query)
 
@@ -324,7 +332,10 @@ class WaitResult:
 
 
 def wait_for_item(read: Callable[[], Json], timeout_s: float | None) -> WaitResult:
-    """Poll until the item finishes, a failed or cancelled dependency blocks it, or the timeout expires."""
+    """Poll a work item until it finishes or the timeout expires.
+
+    Also stops if the item cannot run because one of its dependencies failed or was cancelled.
+    """
     deadline = time.monotonic() + (math.inf if timeout_s is None else timeout_s)
     while (outcome := _wait_result(read())).exit_code is ExitCode.TIMED_OUT and time.monotonic() < deadline:
         time.sleep(POLL_INTERVAL_S)
