@@ -30,10 +30,10 @@ class StrictModel(BaseModel):
 
 
 def field_errors(error: ValidationError, prefix: str = "", *, show_values: bool = True) -> dict[str, str]:
-    """Map each invalid field's dotted path to a message, for the first `MAX_ERRORS` validation errors.
+    """Convert a pydantic error to a dict that maps field paths, such as `config.url`, to messages.
 
-    A message quotes the invalid value if it is short and the field is a known one. Pass `show_values=False`
-    if the input may contain secrets.
+    Only the first `MAX_ERRORS` errors are included. A message quotes the invalid value if the value is short,
+    unless the field is unknown. Pass `show_values=False` if the input may contain secrets.
     """
     fields: dict[str, str] = {}
     for item in error.errors(include_url=False, include_context=False)[:MAX_ERRORS]:
@@ -57,9 +57,10 @@ def to_invalid(error: ValidationError, subject: str, code: str) -> Invalid:
 
 
 def raise_nested(errors: Mapping[str, str]) -> None:
-    """Raise several field errors from a pydantic validator. Do nothing if there are none.
+    """Raise one pydantic `ValidationError` for several fields, or do nothing if `errors` is empty.
 
-    The errors are keyed by field path, relative to the value being validated.
+    Call this inside a pydantic validator. `errors` maps field paths to messages. The paths are relative to
+    the value that the validator checks.
     """
     if errors:
         raise ValidationError.from_exception_data(

@@ -1,15 +1,16 @@
 # ruff: noqa: S608  # SQL interpolates only constants; values are bound parameters.
-"""The outbox of commands: requests to Temporal to start or signal a workflow or to update a schedule.
+"""A transactional outbox for requests to Temporal, which are stored in the `commands` table.
 
-A command is written in the transaction that causes it, and a background task (the relay) sends it later.
-Sending it twice is harmless, because every kind of command is idempotent.
+A request starts a workflow, signals a workflow or updates a schedule. It is inserted in the transaction that
+causes it, and a background task sends it later. All requests are idempotent, so sending one twice is
+harmless.
 
-A "nudge" is a signal that tells a workflow to reload its state from the database. Repeated nudges produce one
-signal: the first sets a flag on the workflow's row and queues the command, and later ones queue nothing until
-the workflow reloads and clears the flag.
+A "nudge" is a signal that tells a workflow to reload its state from the database. The first nudge queues the
+signal and sets a flag on the workflow's database row. Further nudges queue nothing until the workflow reloads
+and clears the flag.
 
-A nudge locks that row until commit, even if the flag was already set. Otherwise the workflow could clear the
-flag and reload before the change is committed, and would never be told about the change.
+Every nudge locks the workflow's row until commit, even if the flag is already set. Without the lock, the
+workflow could reload just before the commit and miss the change.
 """
 
 from collections.abc import Mapping, Sequence
@@ -44,7 +45,7 @@ class CommandKind(StrEnum):
 
 @dataclass(frozen=True, slots=True)
 class OpenRun:
-    """An unfinished run whose workflow is to be started."""
+    """An unfinished scan run, with the details needed to start its Temporal workflow."""
 
     run_id: UUID
     workspace_id: UUID
@@ -132,9 +133,9 @@ async def enqueue_schedule_sync(conn: Connection, workspace_id: UUID, schedule_i
 async def enqueue_firing(
     conn: Connection, workspace_id: UUID, workflow_id: str, payload: Mapping[str, object]
 ) -> int:
-    """Queue a request to start the workflow of a scheduled scan that must wait for an earlier run to end.
+    """Queue a request to start the Temporal workflow for one occurrence of a scheduled scan.
 
-    Returns the request's id.
+    This is used when the scan has to wait for an earlier run to end. Returns the request's id.
     """
     return await _enqueue(conn, workspace_id, CommandKind.FIRE, workflow_id, payload=dict(payload))
 
@@ -151,10 +152,10 @@ async def _enqueue(
 
 
 async def claim_due(conn: Connection, limit: int, kinds: Sequence[CommandKind]) -> list[TemporalCommand]:
-    """Lock and return up to `limit` queued Temporal commands that are due, skipping locked ones.
+    """Lock and return up to `limit` queued Temporal requests that are due to be sent.
 
-    The caller sends each one and marks it as done or postpones it. If the caller crashes, the locks are
-    released and another process claims the commands.
+    Requests that another process has locked are skipped. The caller sends each request, and then marks it as
+    done or postpones it. If the caller crashes, its locks are released and another process takes over.
     """
     return [_to_command(row) for row in await conn.fetch(_CLAIM_DUE, limit, kinds)]
 
@@ -174,21 +175,25 @@ async def postpone(conn: Connection, errors: Mapping[int, str], max_delay_s: flo
 
 
 async def park(conn: Connection, errors: Mapping[int, str]) -> None:
-    """Postpone queued Temporal requests that raised an unexpected error, and flag them for monitoring."""
+    """Schedule retries of queued Temporal requests that failed with an unexpected error.
+
+    `errors` maps request ids to error messages. The requests are flagged as "parked" for monitoring, and
+    their retry delay grows up to `MAX_PARKED_DELAY_S`.
+    """
     if errors:
         await conn.execute(_POSTPONE, list(errors), list(errors.values()), MAX_PARKED_DELAY_S, True)
 
 
 async def run_summary(conn: Connection, workspace_id: UUID, run_id: UUID) -> str:
-    """Describe a run by its definition and first targets, for the Temporal UI."""
+    """Build the text that labels a scan run in the Temporal UI: the scan's name and its first few targets."""
     return await conn.fetchval(_READ_SUMMARY, workspace_id, run_id) or ""
 
 
 async def mark_started(conn: Connection, run_id: UUID) -> None:
-    """Mark the outbox row that asks Temporal to start a run's workflow as done, so that it is not sent.
+    """Mark the queued request to start a run's Temporal workflow as done, so that it is not sent.
 
-    The API calls this after it has started the workflow itself, which is faster than waiting for the
-    background task that sends the outbox. Idempotent.
+    To save time, the API starts the workflow directly instead of waiting for the queue. It then calls this
+    function. Idempotent.
     """
     statement = update(commands).where(
         commands.c.kind == query.inline(CommandKind.START_RUN),
@@ -259,27 +264,27 @@ SELECT workflow_id FROM run_shards WHERE run_id = ANY($1::uuid[]) AND closed_at 
 
 
 async def nudge(conn: Connection, workflow_ids: Sequence[str]) -> int:
-    """Queue signals that tell workflows to reload their state from the database.
+    """Queue signals that tell Temporal workflows to reload their state from the database.
 
-    A workflow that already has such a signal pending gets no second one. Returns the number of signals
-    queued.
+    Call this in the transaction that changes the state. Each workflow's database row is locked, so the reload
+    waits for the commit. To avoid deadlocks, parent workflows are locked before child workflows, each in id
+    order.
 
-    Call this in the transaction that changes the state. It locks each workflow's database row, so that the
-    reload waits for the commit. To avoid deadlocks, the rows of runs are locked before those of their child
-    workflows, each in id order.
+    Returns the number of signals queued. A workflow is skipped if it already has such a signal pending.
     """
     return int(await conn.fetchval(_NUDGE, list(workflow_ids), _parse_run_ids(workflow_ids)))
 
 
 async def nudge_nowait(conn: Connection, workflow_ids: Sequence[str]) -> int:
-    """Queue signals that tell workflows to reload their state, without waiting for row locks.
+    """Queue signals that tell Temporal workflows to reload their state, without waiting for row locks.
 
-    Use this instead of `nudge` if the transaction has locked jobs, because waiting could then deadlock.
-    Returns the number of signals queued.
+    Use this instead of `nudge` if the transaction has locked job rows, because waiting could then deadlock.
 
-    Normally a workflow that has a signal pending gets no second one. If its database row is locked by another
-    transaction, it does get a second one, since it might handle the first before this transaction commits.
+    Returns the number of signals queued. A workflow is skipped if it already has such a signal pending,
+    unless another transaction has locked the workflow's database row.
     """
+    # A workflow with a locked row might handle its pending signal before this transaction commits, so it
+    # needs another signal.
     return int(await conn.fetchval(_NUDGE_NOWAIT, list(workflow_ids), _parse_run_ids(workflow_ids)))
 
 
@@ -302,8 +307,9 @@ async def nudge_blocked(conn: Connection, workspace_id: UUID | None) -> None:
 
 
 async def nudge_runs(conn: Connection, run_ids: Sequence[UUID]) -> int:
-    """Queue signals that tell these runs' workflows and child workflows to reload their state.
+    """Queue signals that tell the Temporal workflows of these runs to reload their state from the database.
 
-    Returns the number of signals queued. A workflow that already has one pending gets no second one.
+    Child workflows are signalled too. A workflow is skipped if it already has such a signal pending. Returns
+    the number of signals queued.
     """
     return await nudge(conn, await query.fetch_values(conn, _SELECT_WORKFLOW_IDS, list(run_ids)))

@@ -140,11 +140,13 @@ async def register_codecs(connection: "Connection") -> None:
 async def open_pool(
     url: str, *, size: int, name: str = "runlane", min_size: int = 2, planner: Mapping[str, str] | None = None
 ) -> "Pool":
-    """Open a pool of up to `size` connections. `planner` holds PostgreSQL settings for its sessions.
+    """Open a pool of up to `size` connections.
 
-    The pool works behind a pooler such as PgBouncer in transaction mode, unless `planner` is set or a
-    connection is used for LISTEN. Connections that turn read-only or are silently dropped are replaced; see
-    `runlane.db.watchdog`.
+    `planner` holds query planner settings to apply to each connection. Broken connections are replaced
+    automatically; see `runlane.db.watchdog`.
+
+    The pool works behind PgBouncer in transaction mode, as long as `planner` is not set and no connection
+    runs LISTEN.
 
     Raises:
         OSError, asyncpg.PostgresError: The first `min_size` connections could not be opened.

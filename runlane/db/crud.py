@@ -55,14 +55,14 @@ class Quota:
     maximum: int
 
     async def lock(self, conn: Connection, workspace_id: UUID | None) -> None:
-        """Block the workspace's other writers to this table until the transaction ends."""
+        """Take an advisory lock so that one transaction at a time checks this quota in the workspace."""
         await locks.lock(conn, f"quota/{self.table.name}/{workspace_id}")
 
     async def reserve(self, conn: Connection, workspace_id: UUID | None, *conditions: Condition) -> None:
-        """Check that the workspace may add one more row to this table.
+        """Check that the workspace has room in its quota for one more row of this table.
 
-        Only rows that meet `conditions` count. An advisory lock keeps the answer true until the transaction
-        ends.
+        Only rows that meet `conditions` count toward the quota. Concurrent checks wait until this transaction
+        ends, so two of them cannot both take the last place.
 
         Raises:
             Conflict: `<resource>.too_many`.

@@ -1,7 +1,7 @@
-"""Classify database errors: outages, timeouts and rejected values.
+"""Classification of asyncpg errors as outages, timeouts or rejected values.
 
-Errors raised by work-item handlers are classified separately, by SQLSTATE, in `runlane_sdk.failures`: they
-can come from any driver or database, and that module must not import asyncpg.
+`runlane_sdk.failures` has a separate classification for errors in users' own work queue code, which may use
+any database driver.
 """
 
 from typing import Final
@@ -36,7 +36,7 @@ _DATA_ERRORS: Final = (
 
 
 def is_transient(error: BaseException) -> bool:
-    """Return whether an error means that the server was down, full or busy, so that a retry may succeed."""
+    """Return whether a database error is temporary, for example because the server is down or overloaded."""
     if isinstance(error, asyncpg.InterfaceError):
         return not isinstance(error, ValueError)  # A ValueError means an invalid argument.
     return isinstance(error, _TRANSIENT)
@@ -45,8 +45,8 @@ def is_transient(error: BaseException) -> bool:
 def is_unavailable(error: BaseException) -> bool:
     """Return whether a database error should be reported as an outage (HTTP 503).
 
-    Unlike `is_transient`, this excludes statement timeouts and cancellations, since a retry would be just as
-    slow, and misuse of the driver, which is a bug.
+    Statement timeouts and cancellations do not count, because a retry would be just as slow. Incorrect use of
+    asyncpg does not count either, because that is a bug.
     """
     if isinstance(error, asyncpg.InterfaceError):
         # asyncpg has no error class for a lost connection, and its pool takes such a connection back at once.
@@ -60,7 +60,7 @@ def is_missing_reference(error: BaseException) -> bool:
 
 
 def is_timeout(error: BaseException) -> bool:
-    """Return whether a statement timed out. Other statements may still succeed."""
+    """Return whether a database error means that a single statement timed out."""
     return isinstance(error, TimeoutError | asyncpg.QueryCanceledError)
 
 

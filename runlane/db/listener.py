@@ -74,9 +74,10 @@ async def listen_forever(
     on_connect: Callable[[], None] = lambda: None,
     backoff: Backoff | None = None,
 ) -> None:
-    """Pass notifications to their channel's handler, in order, and reconnect after any error.
+    """Listen for PostgreSQL notifications until cancelled, and reconnect after any error.
 
-    `on_connect` runs each time the subscriptions are in place, to catch up on missed changes.
+    `handlers` maps each channel to the function that receives its notifications, in order. `on_connect` is
+    called after every (re)connection, so that the caller can catch up on changes that it missed.
     """
     backoff = backoff or Backoff(RECONNECT_DELAY, RECONNECT_DELAY)
     while True:
@@ -120,9 +121,10 @@ async def _listen_until_lost(
 async def run_on_notify(
     pool: Pool, channel: str, step: Callable[[], Awaitable[bool]], poll: timedelta, stop: asyncio.Event
 ) -> None:
-    """Run `step` after each notification and at least every `poll`, until `stop` is set.
+    """Call `step` after each PostgreSQL notification on `channel`, until `stop` is set.
 
-    `step` returns True to run again immediately.
+    `step` is also called whenever the interval `poll` passes without a notification. If `step` returns True,
+    it is called again immediately.
 
     Raises:
         ConnectionResetError: The listening connection was lost. The caller's supervisor restarts the task.

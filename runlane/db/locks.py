@@ -18,19 +18,17 @@ _INVENTORY_NAMESPACE: Final = 0x494E_5645
 
 
 def lane_consumer(lane: str) -> str:
-    """Return the name of the lock that lets one process at a time run an event consumer (lane)."""
+    """Return the name of the advisory lock that lets only one process run a given event consumer ("lane")."""
     return f"lane.{lane}"
 
 
 def run_dispatch(run_id: UUID) -> str:
     """Return the name of the advisory lock that lets only one workflow execution start a run's jobs.
 
-    Transactions that hand out the run's jobs hold the lock in shared mode. When a new workflow execution
-    takes over the run, it takes the lock exclusively, which waits for those transactions to end.
-
-    Locking the run's row would also work, but would block inserts of scan results, which have a foreign key
-    to that row.
+    A transaction that hands out jobs holds the lock in shared mode. A new workflow execution takes the lock
+    exclusively when it takes over the run, and so waits for those transactions to end.
     """
+    # Locking the run's row instead would block inserts of scan results, which have a foreign key to that row.
     return f"dispatch/{run_id}"
 
 
@@ -66,9 +64,9 @@ async def try_lock(conn: Connection, name: str) -> bool:
 
 
 async def lock_inventory(conn: Connection, target_ids: Iterable[UUID]) -> None:
-    """Take the advisory lock on each target's scan results (inventory) until the transaction ends.
+    """Lock the stored scan results (the inventory) of these targets until the transaction ends.
 
-    The locks are taken in a fixed order, so that concurrent transactions cannot deadlock.
+    This takes one advisory lock per target, in a fixed order to prevent deadlocks.
     """
     # The last four bytes of a UUIDv7 are random.
     if keys := sorted({int.from_bytes(target.bytes[-4:], signed=True) for target in target_ids}):

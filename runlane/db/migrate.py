@@ -1,7 +1,7 @@
 """Schema migration, and the startup check that the schema is recent enough.
 
-A newer schema is accepted, so that compatible migrations allow rolling upgrades. An older one is
-rejected, because the process would run until it reached a missing table or column.
+The check accepts a schema that is newer than the code, which allows rolling upgrades. It rejects an older
+schema, which may lack tables or columns that the code needs.
 """
 
 import asyncio
@@ -58,7 +58,7 @@ async def upgrade(url: str) -> None:
 
 
 async def is_at_head(url: str) -> bool:
-    """Return whether the database has exactly the newest known revision. This does not import Alembic."""
+    """Return whether the database is at this release's newest Alembic revision, without importing Alembic."""
     async with open_connection(url) as conn:
         return await get_revision(conn) == head()
 

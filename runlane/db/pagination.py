@@ -51,8 +51,8 @@ async def fetch_page(
 ) -> Page[RowT]:
     """Fetch one page of a query's rows, using keyset pagination.
 
-    `orders` maps each allowed value of `request.sort` to the columns to sort by. The default is the first
-    entry of `orders`, in descending order.
+    `orders` maps the name of each allowed sort order to its columns, and `request.sort` selects one by name.
+    If `request.sort` is None, the first order is used, descending.
 
     Raises:
         Invalid: `sort.unknown`, or `cursor.invalid` if the cursor does not belong to this order.

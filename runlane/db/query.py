@@ -51,9 +51,9 @@ _CACHE: Final[LRUCache[Any, Any]] = LRUCache(CACHE_SIZE)
 
 
 def to_sql(statement: Query, /, *args: object, **params: object) -> tuple[str, *tuple[Any, ...]]:
-    """Compile a statement to `(sql, *arguments)`, the form that asyncpg's methods accept.
+    """Compile a statement to the tuple `(sql, *arguments)`, which can be passed to asyncpg's methods.
 
-    Statements that differ only in their values are compiled once.
+    The compiled SQL is cached, and reused for statements that differ only in their parameter values.
 
     Raises:
         Defect: The statement has no place for one of the arguments.
@@ -160,19 +160,20 @@ async def explain(conn: Connection, statement: Query, /, *args: object, **params
 
 
 def columns(table: FromClause, row_type: type, /, **computed: ColumnElement[Any]) -> list[ColumnElement[Any]]:
-    """Return the columns to SELECT in order to fill the dataclass `row_type`.
+    """Return the columns to SELECT from `table` in order to fill the dataclass `row_type`.
 
-    Each field comes from the expression of that name in `computed`, or else from the table's column of that
-    name.
+    Each field is read from the column of the same name. To compute a field instead, pass an SQL expression as
+    a keyword argument, such as `total=func.count()`.
     """
     stored = [table.c[name] for name in _converters(row_type) if name not in computed]
     return [*stored, *(expression.label(name) for name, expression in computed.items())]
 
 
 def to_row(record: Record, row_type: type[RowT]) -> RowT:
-    """Build a dataclass from the columns named like its fields. Other columns are ignored.
+    """Convert a database row to a dataclass, matching columns to fields by name.
 
-    Values are converted for fields annotated as an enum, a tuple or a frozenset, optional or not.
+    Extra columns are ignored. If a field's type is an enum, tuple or frozenset, the value is converted to
+    that type. This includes optional fields.
     """
     values = {}
     dataclass: type = row_type
@@ -205,9 +206,9 @@ def any_of(column: ColumnElement[Any], values: Iterable[object]) -> Condition:
 
 
 def inline(constant: str) -> ColumnElement[str]:
-    """Write a constant into the SQL text instead of binding it, so that cached plans can use partial indexes.
+    """Write a constant into the SQL text instead of passing it as a parameter. Never pass user input.
 
-    Never pass user input.
+    PostgreSQL's cached plans can use a partial index only if the value in its condition is a constant.
     """
     return literal_column("'" + constant.replace("'", "''") + "'", Text)
 
@@ -218,5 +219,5 @@ def clock_timestamp() -> ColumnElement[datetime]:
 
 
 def old(column: ColumnElement[Any]) -> ColumnElement[Any]:
-    """Build an expression for RETURNING that gives a column's value before the statement (NULL on insert)."""
+    """Build `old.<column>` for a RETURNING clause: the column's previous value, or NULL for a new row."""
     return literal_column(f'old."{column.name}"', column.type)

@@ -17,5 +17,9 @@ def source_statuses_sql(machine: StateMachine[StatusT, VerbT], verb: VerbT) -> s
 
 
 def status_in(table: FromClause, *statuses: StrEnum) -> Condition:
-    """Build `table.status IN (...)` with literals, so that cached plans can use partial indexes."""
+    """Build the condition `table.status IN (...)`.
+
+    The statuses are written as constants instead of parameters, so that cached query plans can use partial
+    indexes on the status column.
+    """
     return table.c.status.in_([inline(status) for status in statuses])

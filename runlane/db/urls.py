@@ -1,6 +1,7 @@
-"""Translate libpq connection URLs for asyncpg.
+"""Conversion of PostgreSQL (libpq) connection URLs to a form that asyncpg accepts.
 
-asyncpg understands most libpq parameters, but sends the others to the server as if they were settings.
+asyncpg supports most of the parameters in such a URL. It mistakes the remaining ones for server settings, so
+they need special handling.
 
 Source: PostgreSQL documentation, "Connection URIs" and "Parameter Key Words".
 """
@@ -89,7 +90,11 @@ def _check_address(address: str) -> None:
 
 
 def _choose_root_certificates(parameters: dict[str, str]) -> None:
-    """Set `sslrootcert`: resolve the value `system`, or use `RUNLANE_CA_FILE` if no CA file is given."""
+    """Choose the CA file for verifying the PostgreSQL server, and store it in `parameters["sslrootcert"]`.
+
+    The value `system` is replaced by the path of the system's CA file. If `sslmode` requires verification and
+    no file is given, `RUNLANE_CA_FILE` is used.
+    """
     mode = parameters.get("sslmode") or os.environ.get("PGSSLMODE", "")
     roots = parameters.get("sslrootcert") or os.environ.get("PGSSLROOTCERT")
     if roots == "system":

@@ -1,8 +1,8 @@
-"""Detect and replace connections that are still open but no longer usable.
+"""Detection and replacement of database connections that are still open but no longer usable.
 
-A demoted primary keeps its sessions but rejects writes. A proxy or firewall can drop a connection without
-telling either end, which looks like a slow statement. A timeout cannot tell the two apart, so the watchdog
-asks the server, on a new connection, whether it is still working on the statement.
+This happens in two ways. After a failover, the old primary keeps its sessions but rejects writes. Or a proxy
+or firewall drops a connection silently, which looks like a slow statement to the client. To recognize the
+second case, the watchdog opens a new connection and asks the server whether the statement is still running.
 """
 
 import asyncio
@@ -72,9 +72,10 @@ def was_disk_full() -> bool:
 class Watchdog:
     """Detects and replaces the unusable connections of one pool.
 
-    `connect` opens a connection outside the pool, used to ask the server whether a statement is still
-    running. It must use the same database role and application name as the pool. `expire_pool` makes the pool
-    replace all its connections, because whatever broke one has probably broken the others.
+    `connect` opens an extra connection, on which the watchdog asks the server whether a statement is still
+    running. That connection must have the same database role and application name as the pool's.
+    `expire_pool` replaces all of the pool's connections. It is called when one breaks, because the others are
+    probably broken too.
     """
 
     def __init__(
@@ -110,9 +111,11 @@ class Watchdog:
         conn.terminate()
 
     async def _is_dropped(self, conn: "WatchedConnection", *, end_session: bool = False) -> bool:
-        """Return whether the server has stopped working on `conn`'s statement, or False if that is unknown.
+        """Ask the server, over a new connection, whether it is still running the statement sent on `conn`.
 
-        With `end_session`, also terminate the abandoned session to release its locks.
+        Returns True if it is not, which means that `conn` was dropped. Returns False if it is, or if the
+        answer is unknown. With `end_session`, the server session of a dropped connection is terminated to
+        release its locks.
         """
         with suppress(*DRIVER_ERRORS):
             async with self._lock:
@@ -132,9 +135,10 @@ class Watchdog:
 
 
 class WatchedConnection(_Connection):
-    """An asyncpg connection that detects when it was silently dropped, and never hangs in cleanup.
+    """An asyncpg connection that notices when the network silently drops it, and never hangs in cleanup.
 
-    asyncpg has no public hook around statements or cancellations, so two private methods are overridden.
+    This class overrides two private methods, because asyncpg has no public hooks for statements or
+    cancellations.
     """
 
     disk_full_at = -math.inf
@@ -144,7 +148,8 @@ class WatchedConnection(_Connection):
     def disable_statement_cache(self) -> None:
         """Stop caching prepared statements, which do not work behind a pooler such as PgBouncer.
 
-        A pooler may run each transaction in a different server session, where they do not exist.
+        A prepared statement exists in only one server session, but a pooler may switch sessions between
+        transactions.
         """
         self._stmt_cache_enabled = False
 

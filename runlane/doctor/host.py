@@ -23,7 +23,7 @@ MIN_FREE_BYTES: Final = 1 << 30
 
 
 def check_installation(settings: Settings) -> list[CheckResult]:
-    """Check for conflicting Python packages, unknown environment variables and usable server executables."""
+    """Check the installed Python packages, the environment variables' names and the server executables."""
     servers = [_check_embedded_server(name, settings.state_dir) for name in EXTERNAL_VARIABLES]
     return [_check_packages(), _check_variables(), *servers]
 
@@ -42,7 +42,7 @@ async def check_toolsets(_settings: Settings) -> list[CheckResult]:
 
 
 def check_machine(settings: Settings) -> list[CheckResult]:
-    """Check the secret for hashing API keys, free disk space and conflicting environment variables."""
+    """Check the length of `RUNLANE_KEY_PEPPER`, the free disk space, and that no two settings conflict."""
     pepper = len(settings.key_pepper.get_secret_value())
     strong = pepper >= MIN_PEPPER_LENGTH
     detail = "set" if strong else f"RUNLANE_KEY_PEPPER has {pepper} characters but needs {MIN_PEPPER_LENGTH}."
@@ -58,7 +58,7 @@ def check_machine(settings: Settings) -> list[CheckResult]:
 
 
 def _check_packages() -> CheckResult:
-    """Check that no other distribution shadows one of Runlane's top-level packages."""
+    """Check that all of Runlane's top-level Python packages are imported from the same folder."""
     folders: set[Path] = set()
     for name in PACKAGES:
         try:

@@ -1,4 +1,7 @@
-"""Checks that Runlane's processes are doing their work. Each is skipped if a server is unreachable."""
+"""Checks that Runlane's background processes are working.
+
+A check is skipped if it cannot reach a server that it needs, such as PostgreSQL.
+"""
 
 import asyncio
 import secrets
@@ -45,7 +48,7 @@ class PingWorkflow:
 
     @workflow.run
     async def run(self, queues: list[str], timeout_s: float) -> list[str]:
-        """Return the queues on which no worker completed a task in time."""
+        """Run a trivial activity on each task queue, and return the queues on which it timed out."""
         pings = [
             workflow.execute_activity(
                 ping,
@@ -109,10 +112,7 @@ def _evaluate_worker(worker: str, silent_queues: list[str]) -> CheckResult:
 
 
 async def check_scan_workers(settings: Settings) -> list[CheckResult]:
-    """Check that a scan worker is online.
-
-    An installation that runs only work items, and no scans, does not need one.
-    """
+    """Check that at least one scan worker is online. Without one, no scans can run."""
     if not settings.database_system_url:
         return []
     try:

@@ -260,7 +260,10 @@ def evaluate_bus(bus: BusStatus) -> CheckResult:
 
 
 async def check_work_queue(settings: Settings) -> list[CheckResult]:
-    """Check for work items that are due but that no worker claims. Skipped if PostgreSQL is unreachable."""
+    """Check for overdue tasks in the work queue that no worker has taken.
+
+    Skipped if PostgreSQL is unreachable.
+    """
     if not settings.database_system_url:
         return []
     try:

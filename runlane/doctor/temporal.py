@@ -122,11 +122,11 @@ def _evaluate_partitions(count: int) -> CheckResult:
 
 
 async def _check_fairness(client: Client, partitions: int) -> CheckResult:
-    """Check by experiment whether Temporal's task queue fairness is enabled, since no API reports it.
+    """Test whether Temporal's task queue fairness is enabled, since no API reports this setting.
 
-    The check queues a backlog of tasks under one fairness key and then one task under another. Only a fair
-    server delivers that task early. Tasks reach the queue asynchronously, so the experiment is repeated with
-    longer delays before it reports a problem. It cannot be done if the queue has several partitions.
+    The test queues many tasks under one fairness key, and then one task under a second key. With fairness,
+    that last task overtakes the backlog. Tasks are queued asynchronously, so a failed test is repeated with
+    longer delays. The test works only if the task queue has a single partition.
     """
     if partitions > 1:
         detail = "Fairness cannot be tested with several partitions. Check matching.enableFairness."
@@ -213,10 +213,10 @@ def _evaluate_sweeps(states: list[SweepState], failed: list[str]) -> CheckResult
 
 
 async def check_gateway(settings: Settings) -> list[CheckResult]:
-    """Check that the Temporal address given to scan workers requires authentication.
+    """Check that the Temporal address that scan workers use rejects calls without a token.
 
-    It must be the address of Runlane's proxy (the gateway). Temporal's own would give the workers
-    unrestricted access.
+    Scan workers must connect through Runlane's authenticating proxy (the gateway). A direct connection would
+    give them unrestricted access to Temporal.
     """
     address = settings.gateway_address
     code = await _call_without_token(address)

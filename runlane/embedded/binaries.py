@@ -1,4 +1,7 @@
-"""Lookup and version checks of the server executables. Functions raise `StackError` if none is usable."""
+"""Lookup and version checks of server executables, such as those of PostgreSQL and Temporal.
+
+The functions raise `StackError` if they find no usable executable.
+"""
 
 import importlib.metadata
 import importlib.util
@@ -79,9 +82,9 @@ class Binary:
 
 
 def from_variable(server: str, env: Mapping[str, str]) -> Binary | None:
-    """Return the server executable whose path is set in an environment variable, or None if that is unset.
+    """Return the executable that the user chose for a server by setting an environment variable.
 
-    `PATH_VARIABLES` has the variable's name for each server.
+    `PATH_VARIABLES` lists the variable for each server. Returns None if the variable is unset.
     """
     variable = PATH_VARIABLES[server]
     if not (value := env.get(variable)):
@@ -101,7 +104,7 @@ def from_conda(server: str, env: Mapping[str, str]) -> Binary:
 
 
 def from_wheel_or_system(server: str, env: Mapping[str, str]) -> Binary:
-    """Return a server's executable from its Python wheel, or else a supported one from the system."""
+    """Find a server's executable in its Python wheel, or else find a supported version on the system."""
     if server == "s3" and (package := _package_folder(NANIO)):
         return Binary(NANIO, _parse(importlib.metadata.version(NANIO)), Source.WHEELS, package)
     candidates = [(path, Source.WHEELS) for path in _wheel_paths(server) if path.is_file()]
@@ -148,10 +151,10 @@ def temporal_cli() -> Path:
 
 
 def _with_postgres_tools(binary: Binary) -> Binary:
-    """Check that tools such as `initdb` are in the same folder as the PostgreSQL executable, and return it.
+    """Return the PostgreSQL executable after checking that tools such as `initdb` are in its folder.
 
-    If the tools are only next to the target of a symbolic link, the returned executable has the resolved
-    path.
+    If the executable is a symbolic link and the tools are only in the folder of the link's target, the target
+    is returned instead.
     """
     for path in (binary.path, binary.path.resolve()):
         if all(path.with_name(tool).is_file() for tool in _POSTGRES_TOOLS):

@@ -1,4 +1,4 @@
-"""Installation of the servers from conda-forge into a cache that all local installations share."""
+"""Installation of PostgreSQL, Temporal and the other servers from conda-forge into a shared cache folder."""
 
 import asyncio
 import fcntl
@@ -29,8 +29,7 @@ Report = Callable[[str], None]
 def find_installer(env: Mapping[str, str]) -> str | None:
     """Return the path of micromamba, mamba or conda, or None if none is installed.
 
-    Environment variables are checked as well as PATH, because these programs' shell hooks set a variable
-    instead of extending PATH.
+    This looks at `MAMBA_EXE` and `CONDA_EXE` as well as PATH, because the programs are often not on PATH.
     """
     programs = ("micromamba", env.get("MAMBA_EXE"), "mamba", "conda", env.get("CONDA_EXE"))
     found = (shutil.which(program, path=env.get("PATH", "")) for program in programs if program)
@@ -38,7 +37,10 @@ def find_installer(env: Mapping[str, str]) -> str | None:
 
 
 def prefix(env: Mapping[str, str]) -> Path:
-    """Return the folder of the servers' conda environment. Each version of `PACKAGES` has its own folder."""
+    """Return the folder of the conda environment that holds the server executables.
+
+    The folder's name includes a hash of `PACKAGES`, so changing that list selects a new folder.
+    """
     # PostgreSQL runs as another user than root, and that user cannot enter root's home.
     default = Path("/var/cache") if os.geteuid() == 0 else Path(os.path.expanduser("~/.cache"))
     cache = Path(env.get("XDG_CACHE_HOME") or default).absolute()

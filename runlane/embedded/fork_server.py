@@ -1,13 +1,13 @@
-"""A fork server that imports Runlane once for all processes of a local installation.
+"""A fork server, which imports Runlane once and then forks the processes of a local installation.
 
-Importing takes most of a process's start-up time, and forked processes share the memory of the imported code.
-`multiprocessing`'s fork server does not fit, because the forked processes must be able to outlive the
-supervisor (the process that starts and monitors them).
+Forked processes start faster, because they skip the imports, and they share memory. They must be able to
+outlive the supervisor (the process that starts and monitors them), so `multiprocessing`'s fork server cannot
+be used.
 
-To request a process, the supervisor sends the file descriptors of a socket and a log file over the server's
-stdin. The forked child reads its arguments and environment from that socket and replies with its PID. When
-the child exits, the server writes the exit code to the socket. The server itself never reads an environment,
-so no child inherits the credentials of another.
+To request a process, the supervisor sends two file descriptors to the fork server's stdin: a socket and a log
+file. The forked child reads its arguments and environment from that socket, and replies with its PID. When
+the child exits, the fork server writes the exit code to the socket. Only the child reads its environment, so
+its credentials cannot leak to other children.
 """
 
 import asyncio
@@ -37,7 +37,7 @@ _PYTHON: Final = python_argv("")[:-1]
 
 
 class ForkedProcess:
-    """A child of the fork server, with the parts of `subprocess.Popen` that the supervisor uses."""
+    """A process that the fork server started, with `pid` and `poll()` like those of `subprocess.Popen`."""
 
     def __init__(self, pid: int, channel: socket.socket) -> None:
         self.pid = pid
@@ -49,7 +49,10 @@ class ForkedProcess:
         self._channel.close()
 
     def poll(self) -> int | None:
-        """Return None while running, else the exit code, or -1 if the fork server is gone."""
+        """Return the process's exit code, or None while it is running.
+
+        The result is -1 if the exit code is unknown because the fork server died.
+        """
         if self.returncode is None:
             with suppress(BlockingIOError):
                 if message := self._channel.recv(_INTEGER.size):
@@ -60,7 +63,10 @@ class ForkedProcess:
 
 
 class ForkServer:
-    """The supervisor's handle to a fork server. The server exits with the supervisor; its children do not."""
+    """Starts a fork server and asks it to fork new processes.
+
+    The fork server exits when the current process does, but the forked processes keep running.
+    """
 
     def __init__(self, modules: Sequence[str], env: Mapping[str, str], log_path: Path) -> None:
         self._modules = modules
@@ -84,10 +90,10 @@ class ForkServer:
         return self._process.pid
 
     async def can_run(self, argv: Sequence[str], env: Mapping[str, str]) -> bool:
-        """Return whether this fork server can start the command with this environment.
+        """Return whether this fork server can start the command `argv` with the environment `env`.
 
-        The command must run one of the Python modules that the server preloads. If it does, this call waits
-        until preloading has finished.
+        The command must run one of the Python modules that the fork server imports in advance. For such a
+        command, this call waits until those imports have finished.
         """
         if not any(tuple(argv[: len(_PYTHON) + 1]) == python_argv(module) for module in self._modules):
             return False
@@ -99,9 +105,10 @@ class ForkServer:
     def fork(
         self, argv: Sequence[str], env: Mapping[str, str], cwd: Path | None, log_fd: int
     ) -> ForkedProcess:
-        """Start a command that `can_run` accepted, in its own session.
+        """Fork a process that runs the command in a new session. Check the command with `can_run` first.
 
-        This call is synchronous, so that the caller cannot be cancelled before it receives the new process.
+        This method is synchronous, so that a cancellation cannot make the caller lose track of the new
+        process.
 
         Raises:
             OSError: The server has died or cannot fork.
@@ -140,9 +147,10 @@ def _interpreter_settings(env: Mapping[str, str]) -> dict[str, str]:
 
 
 def _serve() -> tuple[int, int]:
-    """Run the fork server, forking once per request until the supervisor exits.
+    """Run the fork server's main loop, which forks once per request until the requesting process exits.
 
-    This returns only in a forked child, with the file descriptors `(socket to the supervisor, log file)`.
+    This function returns only in a forked child. It returns two file descriptors: a socket to the requesting
+    process, and the child's log file.
     """
     channels: dict[int, int] = {}
 

@@ -41,7 +41,10 @@ log = structlog.get_logger(__name__)
 
 
 class PostgresServer(EmbeddedServer):
-    """A private cluster with the database `runlane` and its three roles (see `postgres-init.sql`)."""
+    """The PostgreSQL server of a local installation.
+
+    It holds the database `runlane` and the three roles that `postgres-init.sql` creates.
+    """
 
     name = "postgres"
     port_names = ("postgres",)
@@ -97,7 +100,7 @@ class PostgresServer(EmbeddedServer):
         )
 
     async def provision(self) -> None:
-        """Create the roles and database, and reset the passwords to the saved ones."""
+        """Create Runlane's roles and database, and set the roles' passwords to those in the state file."""
         env = self._process_env() | {
             "PGPASSWORD": self.state.secret("postgres"),
             "RUNLANE_POSTGRES_OWNER_PASSWORD": self.state.secret("postgres_owner"),
@@ -110,10 +113,10 @@ class PostgresServer(EmbeddedServer):
         await asyncio.to_thread(_run, argv, env)
 
     def _clean_up_after_crash(self) -> None:
-        """Kill orphaned PostgreSQL backends and remove a stale lock file, either of which prevents a start.
+        """Kill orphaned PostgreSQL backends and remove a stale lock file, so that PostgreSQL can start again.
 
-        Nothing is done if the server that owns the lock file is still running in this data directory, for
-        example because it was started manually.
+        This does nothing if a server is still running in the data directory, such as one that was started by
+        hand.
         """
         lock_file = self.data / "postmaster.pid"
         try:
@@ -145,7 +148,11 @@ class PostgresServer(EmbeddedServer):
             raise errors.Unavailable(f"PostgreSQL is not ready: {error}") from error
 
     async def _create_cluster(self) -> None:
-        """Create the cluster under a temporary name and rename it, so that it is never half-initialized."""
+        """Create PostgreSQL's data directory with `initdb`.
+
+        The directory is built under a temporary name and then renamed, so a crash cannot leave it
+        half-initialized.
+        """
         for leftover in self.folder.glob("init-*"):
             leftover.unlink() if leftover.is_file() else shutil.rmtree(leftover)
         draft = self.folder / f"init-{os.getpid()}"

@@ -1,4 +1,4 @@
-"""Privilege dropping for PostgreSQL, which refuses to run as root."""
+"""Running PostgreSQL as an unprivileged user, because it refuses to run as root."""
 
 import os
 import pwd
@@ -34,11 +34,11 @@ class RunAs:
 
 
 def unprivileged_identity(program: Path, folder: Path) -> RunAs:
-    """Choose the non-root user that will run `program` in `folder`.
+    """Choose a non-root user to run `program` in `folder`.
 
-    The current user is chosen unless it is root. Under root, the user `nobody` is chosen. If `nobody` cannot
-    access the program or the folder, the program instead runs in a user namespace in which root appears as
-    `nobody`.
+    This is normally the current user. If the current user is root, the account `nobody` is used instead. If
+    that account cannot access the program or the folder, the program runs in a Linux user namespace that
+    makes root look like `nobody`.
 
     Raises:
         StackError: Running as root, and neither method works.
@@ -69,8 +69,10 @@ def unprivileged_identity(program: Path, folder: Path) -> RunAs:
     if namespace_error is None:
         return in_namespace
     raise StackError(
-        f"PostgreSQL cannot run as root, as {UNPRIVILEGED_USER} ({user_error}) or in a user namespace "
-        f"({namespace_error}). Run as an ordinary user, or move Runlane to a world-readable folder."
+        "PostgreSQL refuses to run as root. "
+        f"Running it as the user '{UNPRIVILEGED_USER}' failed ({user_error}). "
+        f"Running it in a user namespace also failed ({namespace_error}). "
+        "Run Runlane as an ordinary user, or move Runlane to a world-readable folder."
     )
 
 

@@ -83,9 +83,10 @@ class ProcessMonitor:
         return ProcessStatus(self.name, self._phase, pid, self._restarts, self._adopted)
 
     async def adopt(self, timeout_s: float = 10.0) -> bool:
-        """Take over a process left by an earlier supervisor and return whether that succeeded.
+        """Start monitoring the process if it is still running from an earlier start of Runlane.
 
-        A process that is unresponsive or has a different command line is stopped instead.
+        Returns True on success. If the process does not respond or has an unexpected command line, it is
+        stopped and the result is False.
         """
         spec = self._make_spec()
         record = self._state.processes.get(self.name)
@@ -136,7 +137,7 @@ class ProcessMonitor:
         return pid
 
     async def wait_for_restart(self, old_pid: int) -> int:
-        """Wait until a replacement for `old_pid` is ready and return its PID."""
+        """Wait until the process has been restarted and is ready, and return its new PID."""
         while True:
             status = self.status()
             if status.state is ProcessState.READY and status.pid not in (None, old_pid):
@@ -224,7 +225,7 @@ class ProcessMonitor:
 
 
 async def stop_leftover(state: StackState, name: str) -> bool:
-    """Stop a process that an earlier supervisor left behind, and delete its record from the state file.
+    """Stop a process left over from an earlier start of Runlane, and remove it from the state file.
 
     Returns whether the process was still running.
     """

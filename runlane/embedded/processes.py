@@ -53,7 +53,7 @@ class ProcessSpec:
 
 
 class RunningProcess:
-    """A live process: started here, or adopted from an earlier supervisor."""
+    """A handle to a process that was either started here or left running by an earlier start of Runlane."""
 
     def __init__(
         self, name: str, record: ProcessRecord, child: subprocess.Popen[bytes] | ForkedProcess | None
@@ -86,7 +86,10 @@ class RunningProcess:
         return code
 
     async def stop(self, signum: signal.Signals, grace_s: float) -> int:
-        """Send the stop signal, kill the process group after `grace_s`, and return the exit code."""
+        """Send `signum` to the process, wait for it to exit and return its exit code.
+
+        If it is still running after `grace_s` seconds, its whole process group is killed.
+        """
         if self.exit_code() is None:
             kill_process(self.pid, signum)
             try:
@@ -97,7 +100,7 @@ class RunningProcess:
         return await self.wait()
 
     def detach(self) -> None:
-        """Leave the process running when the supervisor exits."""
+        """Let the process keep running after the current process exits."""
         if self._child is not None and self._child.returncode is None:
             self._child.returncode = 0  # Suppresses Popen's ResourceWarning.
 
@@ -142,9 +145,9 @@ def launch(spec: ProcessSpec, log_path: Path, fork_server: ForkServer | None = N
 
 
 def adopt(spec: ProcessSpec, record: ProcessRecord) -> RunningProcess | None:
-    """Return a handle to a process that an earlier supervisor started.
+    """Return a handle to a process that is still running from an earlier start of Runlane.
 
-    Returns None if it has exited or does not run the command in `spec`.
+    Returns None if the process has exited, or if its command line differs from the one in `spec`.
     """
     if not record.is_alive():
         return None

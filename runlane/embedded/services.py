@@ -33,7 +33,7 @@ class EmbeddedServer(ABC):
 
     @abstractmethod
     def spec(self) -> ProcessSpec:
-        """Describe the server process, using the currently assigned ports."""
+        """Return the command and environment that start the server on its currently assigned ports."""
 
     async def provision(self) -> None:  # noqa: B027  # An optional hook.
         """Set up the running server, for example its roles or buckets. Idempotent."""
@@ -43,7 +43,7 @@ class EmbeddedServer(ABC):
         """Return the RUNLANE_* variables that clients need to connect."""
 
     def _process_env(self) -> dict[str, str]:
-        """Build the server's environment, without the supervisor's settings and secrets."""
+        """Build the server's environment variables, leaving out Runlane's own settings and secrets."""
         names = ("PATH", "TMPDIR", "ZONEINFO", "GOGC")
         inherited = {name: self.env[name] for name in names if name in self.env}
         locale = {"LANG": "C.UTF-8", "LC_ALL": "C.UTF-8", "TZ": "UTC"}

@@ -1,4 +1,4 @@
-"""Shutdown of a local installation from another process, whether or not its supervisor is still running."""
+"""Stopping a local installation from outside, even if the process that started it has died."""
 
 import asyncio
 import signal

@@ -119,14 +119,14 @@ class StackState:
         return self._secrets[name]
 
     def port(self, name: str) -> int:
-        """Return the named loopback port, allocating a free one on first use."""
+        """Return the loopback port saved under `name`. The first call picks a free port and saves it."""
         if name not in self._ports:
             self._ports[name] = _free_port(taken=set(self._ports.values()))
             self.save()
         return self._ports[name]
 
     def release_port(self, name: str) -> None:
-        """Release a port, so that the next `port()` call allocates a new one."""
+        """Forget the port number saved under `name`, so that the next `port(name)` call picks a free one."""
         self._ports.pop(name, None)
         self.save()
 
@@ -169,7 +169,9 @@ def prepare_folder(folder: Path) -> Path:
 
 @contextmanager
 def hold_lock(folder: Path) -> Iterator[None]:
-    """Lock the state folder, so that only one supervisor uses it. The kernel unlocks it if this process dies.
+    """Lock a local installation's state folder, so that only one Runlane process manages it at a time.
+
+    The kernel releases the lock if this process dies.
 
     Raises:
         StackBusy: Another process holds the lock.
@@ -197,7 +199,7 @@ def hold_lock(folder: Path) -> Iterator[None]:
 
 
 def lock_holder(folder: Path) -> ProcessRecord | None:
-    """Return the supervisor process that has locked the state folder, or None if it is not locked."""
+    """Return the process that has locked a local installation's state folder, or None if it is not locked."""
     try:
         record = ProcessRecord(**json.loads((folder / "lock").read_text()))
     except (FileNotFoundError, ValueError, TypeError):
@@ -206,9 +208,10 @@ def lock_holder(folder: Path) -> ProcessRecord | None:
 
 
 def find_by_argv(argv: Sequence[str], stop_signal: int) -> ProcessRecord | None:
-    """Return the record of the running process with exactly this command line, or None.
+    """Find the running process that has exactly this command line. Return its record, or None.
 
-    A server's command line is unique because it includes the installation's state folder.
+    This identifies a local installation's server, because the command line includes the installation's
+    folder.
     """
     for process in psutil.process_iter(["cmdline"]):
         if process.info["cmdline"] == list(argv):

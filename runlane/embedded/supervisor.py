@@ -1,7 +1,7 @@
-"""The supervisor of the embedded servers and Runlane processes.
+"""The supervisor, which runs a local installation's servers and Runlane's own processes.
 
-It starts or adopts the servers, restarts crashed processes and stops everything in reverse order. Data
-persists in the state folder between runs.
+It starts the servers, or takes over those that are still running. It restarts processes that crash, and
+finally stops everything in reverse order. The data stays on disk for the next start.
 """
 
 import asyncio
@@ -48,7 +48,10 @@ log = structlog.get_logger(__name__)
 
 
 class Stack:
-    """A running local installation, created by `Stack.open` and bound to the event loop that opened it."""
+    """A running local installation: servers such as PostgreSQL and Temporal, and Runlane's own processes.
+
+    Create one with `Stack.open`, and use it only on the event loop that opened it.
+    """
 
     def __init__(
         self, folder: Path, env: Mapping[str, str], state: StackState, binaries: Mapping[str, Binary]
@@ -139,7 +142,7 @@ class Stack:
         return values
 
     def port(self, name: str) -> int:
-        """Return the named loopback port, allocating a free one on first use."""
+        """Return the loopback port saved under `name`. The first call picks a free port and saves it."""
         return self._state.port(name)
 
     def log_path(self, name: str) -> Path:
@@ -205,7 +208,7 @@ class Stack:
         return self._get_monitor(name).kill()
 
     async def wait_for_restart(self, name: str, old_pid: int) -> int:
-        """Wait until a replacement for `old_pid` is ready and return its PID."""
+        """Wait until the named process has been restarted and is ready, and return its new PID."""
         return await self._get_monitor(name).wait_for_restart(old_pid)
 
     def pid(self, name: str) -> int:
@@ -270,9 +273,9 @@ class Stack:
                 return
 
     def _reassign_busy_ports(self, service: EmbeddedServer) -> bool:
-        """Unassign a server's ports that another process is using, and return whether there were any.
+        """Give up any of a server's ports that another process is using, and return whether there were any.
 
-        New ports are allocated when the server next starts.
+        The server gets new ports the next time it starts.
         """
         taken = [name for name in service.port_names if not is_port_free(self._state.port(name))]
         for name in taken:

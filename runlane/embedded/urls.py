@@ -52,10 +52,10 @@ class StackUrls:
 
 
 def is_external(server: str, env: Mapping[str, str]) -> bool:
-    """Return whether the environment configures an external instance of a server.
+    """Return whether `env` points to an external server, which then replaces the embedded one named `server`.
 
     Raises:
-        StackError: Only some of its variables are set, which would mix two servers.
+        StackError: Some of the server's connection variables are set, but not all.
     """
     variables = EXTERNAL_VARIABLES[server]
     missing = [name for name in variables if not env.get(name)]

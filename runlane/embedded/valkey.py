@@ -23,7 +23,7 @@ class ValkeyServer(EmbeddedServer):
         return {"RUNLANE_REDIS_URL": self.url}
 
     async def prepare(self) -> None:
-        """Write a configuration file, which keeps the password out of the process list."""
+        """Write Valkey's configuration file, so that its password need not appear on the command line."""
         await super().prepare()
         lines = (
             f"bind {LOOPBACK}",

@@ -1,6 +1,6 @@
-"""A process that stops a local installation if its supervisor is killed.
+"""A process that stops a local installation's servers if the process that manages them is killed.
 
-It imports the shutdown code only when that happens, so it normally costs almost no time or memory.
+To save time and memory, the shutdown code is imported only when it is needed.
 """
 
 import sys

@@ -1,4 +1,7 @@
-"""The event contract: catalog, payloads, policies, envelopes and redaction. This package does no I/O."""
+"""The definitions of Runlane's events: their types, payloads, routing, encoding and redaction.
+
+This package does no I/O.
+"""
 
 from runlane.events.catalog import EVENT_CATALOG, EVENT_POLICY, LEAVES, find_leaf, require_publishable
 from runlane.events.envelope import TEMPLATE_ID, Actor, Envelope, copy_envelope, envelope

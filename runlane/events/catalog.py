@@ -57,7 +57,7 @@ def _walk(node: object, path: tuple[str, ...]) -> Iterator[tuple[str, Leaf[Paylo
 
 
 def collect_leaves(root: object) -> Mapping[str, Leaf[Payload]]:
-    """Validate a catalog tree and return its event types by name.
+    """Return all event types in the event catalog's tree, keyed by name, after validating them.
 
     Raises:
         UnknownEvent: An event type's name is invalid or differs from its path in the tree, or `AUDIT_ACTIONS`

@@ -24,7 +24,10 @@ _ANNOTATIONS = ("title", "description", "default")
 
 
 def get_shapes(leaves: Iterable[Leaf[Payload]]) -> PayloadShapes:
-    """Return the schema and `required` flag of every payload field, by event type and field name."""
+    """Describe the payload fields of each event type, so that two releases can be compared.
+
+    The result maps an event type and a field name to the field's JSON Schema and whether it is required.
+    """
     return {leaf.name: _fields(leaf.payload) for leaf in leaves}
 
 

@@ -1,9 +1,10 @@
-"""The rules for combining similar events into one message (digest), and for an event's severity.
+"""Rules for an event's severity, and for combining similar events into one summary message (a digest).
 
-They apply to both notifications and integration deliveries.
+The rules apply both to users' notifications and to integrations such as Slack. Events are similar if they
+have the same type and belong to the same run. In each time window, the first few similar events are sent
+individually. The rest are sent as one digest, which has the severity of its most severe event.
 
-Within a time window, the first events of one type and run are sent individually. The rest become one digest,
-which takes the highest severity among them. Source: event bridge specification.
+Source: event bridge specification.
 """
 
 from collections.abc import Mapping
@@ -21,11 +22,11 @@ SEVERITY_ORDER: Final = tuple(Severity)
 
 
 def count_individual(events: int, recent: int, *, is_bulk: bool, is_digest_open: bool = False) -> int:
-    """Return how many new events to send as separate messages instead of in one summary (digest).
+    """Return how many of `events` new, similar events to send as separate messages.
 
-    `events` is the number of new events, and `recent` the number of similar ones sent recently. The result is
-    0 if a digest is already collecting such events (`is_digest_open`), or if the events come from a bulk
-    action such as cancelling a run (`is_bulk`).
+    The rest go into one summary message (a digest). At most `DIGEST_THRESHOLD` are sent separately, counting
+    the `recent` events that came just before. None is sent separately if a digest has already been started
+    (`is_digest_open`), or if a bulk action such as cancelling a run caused the events (`is_bulk`).
     """
     if is_digest_open or is_bulk:
         return 0
@@ -33,7 +34,11 @@ def count_individual(events: int, recent: int, *, is_bulk: bool, is_digest_open:
 
 
 def get_severity(event_type: str, data: Mapping[str, object]) -> Severity:
-    """Return the severity of the vulnerability that an event reports, or else the default for its type."""
+    """Return an event's severity.
+
+    An event about a vulnerability has the severity of that vulnerability. Any other event has the default
+    severity of its event type.
+    """
     severity = data.get("severity")
     if event_type.startswith(("vulnerability.", "exposure.")) and severity in get_args(FindingSeverity):
         return Severity(str(severity))

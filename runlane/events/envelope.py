@@ -1,4 +1,4 @@
-"""The event envelope, as producers write it to the outbox."""
+"""Construction of events for the outbox table. An "envelope" is an event's payload plus its metadata."""
 
 import re
 from dataclasses import dataclass, field
@@ -23,7 +23,10 @@ _SUBJECT: Final = re.compile(r"[\x21-\x7e]{1,256}")
 
 @dataclass(frozen=True, slots=True)
 class Envelope:
-    """An event with redacted `data`. `attributes` holds its CloudEvents extension attributes."""
+    """An event that is ready to be written to the outbox table.
+
+    `data` is its payload, with credentials removed. `attributes` holds its CloudEvents extension attributes.
+    """
 
     id: UUID
     type: str
@@ -56,9 +59,9 @@ def envelope(
     hops: int = 0,
     actor: Actor | None = None,
 ) -> Envelope:
-    """Build an event of type `leaf` with a redacted payload.
+    """Build an event of the type `leaf`, with credentials removed from its payload.
 
-    Its id is derived from the event type, `subject` and `ordinal`.
+    The event's id is derived from its type, `subject` and `ordinal`, so building it again gives the same id.
 
     Args:
         ordinal: Distinguishes repeated events on one subject, such as the attempts of a job.
@@ -98,11 +101,11 @@ def envelope(
 
 
 def copy_envelope(template: Envelope, subject: str, ordinal: int | str = 0, **ids: UUID | None) -> Envelope:
-    """Build an event by copying `template` with a new subject, which is faster than building it anew.
+    """Copy the event `template` for a different subject, which is faster than building a new event.
 
-    Each keyword in `ids` replaces the data field of that name. The new event id is derived from the event
-    type, `subject` and `ordinal`. The payload is not validated or redacted again, and the copy shares the
-    template's attributes and nested data.
+    Keyword arguments, such as `job_id=...`, replace fields of the payload. The copy gets its own id, derived
+    from the event type, `subject` and `ordinal`. Its payload is not validated or redacted again. The copy is
+    shallow: it shares its attributes and nested data with the template.
 
     Raises:
         Defect: The subject is invalid, or the template's data has no field named like one of `ids`.

@@ -1,4 +1,4 @@
-"""The building blocks of the event catalog."""
+"""The classes that form the tree of event types: `Leaf` for one type and `Branch` for a group."""
 
 import re
 from dataclasses import dataclass
@@ -14,7 +14,10 @@ EVENT_NAME_PATTERN: Final = re.compile(r"[a-z_]+(?:\.[a-z_]+){1,2}")
 
 
 class Branch:
-    """A read-only node of the event catalog's tree. Its event types and subgroups are class attributes."""
+    """A read-only group of event types, such as all `job.*` events.
+
+    A subclass lists its event types and subgroups as class attributes.
+    """
 
     if not TYPE_CHECKING:  # Type checkers would otherwise allow assignment to any attribute.
 
@@ -24,7 +27,7 @@ class Branch:
 
 @dataclass(frozen=True, slots=True)
 class Leaf(Generic[PayloadT]):
-    """One event type, which is a leaf of the event catalog's tree."""
+    """The definition of one event type, such as `job.created`. It is a leaf in the tree of event types."""
 
     name: str
     payload: type[PayloadT]

@@ -1,6 +1,7 @@
-"""The body that integrations receive for an event.
+"""The JSON body that is sent to integrations, such as webhooks, for an event.
 
-Each field is built explicitly, so a new envelope attribute cannot leak to external systems.
+Only explicitly listed fields are included, so that new internal metadata cannot leak to external systems.
+
 Source: Event bridge, What leaves the platform.
 """
 
@@ -28,7 +29,10 @@ _FAILURE_SUFFIXES: Final = ("failed", "timed_out", "rejected")
 
 
 def outbound_body(event: BusEvent) -> dict[str, Scrubbed]:
-    """Build the body that integrations receive for an event, with its data redacted. It is deterministic."""
+    """Build the JSON body that is sent to integrations for an event, with credentials removed.
+
+    The same event always produces the same body.
+    """
     envelope = event.envelope
     data = scrub(envelope.data)
     kind, _, resource_id = envelope.subject.partition("/")
@@ -76,7 +80,7 @@ def _actor(envelope: Envelope) -> Scrubbed:
 
 
 def _omit_largest(sections: dict[str, dict[str, Scrubbed]]) -> list[str]:
-    """Delete the largest fields from `sections` until the rest fits in `MAX_OUTBOUND_BYTES`.
+    """Shrink an outgoing event to `MAX_OUTBOUND_BYTES` by deleting the largest fields from `sections`.
 
     Returns the dotted paths of the deleted fields, up to `_MAX_OMITTED_PATHS` of them.
     """

@@ -1,4 +1,4 @@
-"""Event routing: severities, consumer (lane) subscriptions and the list of audited event types."""
+"""Where events go: the consumers that subscribe to them, their severities, and which ones are audited."""
 
 from collections.abc import Mapping
 from dataclasses import dataclass

@@ -45,7 +45,10 @@ OPTIONAL_ATTRIBUTES: Final = frozenset(("cause", "hops", "actorid", "actortype",
 
 
 def event_schemas() -> str:
-    """Render one JSON Schema for all events in the CloudEvents JSON format, pairing `type` with `data`."""
+    """Return a JSON Schema that validates any Runlane event in the CloudEvents JSON format.
+
+    An event's `type` determines which schema its `data` must match.
+    """
     cases: list[JsonValue] = [
         {"properties": {"type": {"const": leaf.name}, "data": _ref("$defs", leaf.payload.__name__)}}
         for leaf in LEAVES.values()

@@ -26,10 +26,10 @@ def is_too_large(text: str) -> bool:
 
 
 def truncate_payload(payload: RequestT) -> RequestT:
-    """Shrink an event's record of an API request, if necessary, to fit the size limit for event data.
+    """Shrink the payload of an event that records an API request, if it exceeds the size limit.
 
-    The largest values in its `changes` and `metadata` fields are replaced by their sizes. If that is not
-    enough, each of those two fields is replaced by its number of entries.
+    The largest values in `changes` and `metadata` are replaced by their sizes, as `{"bytes": n}`. If that is
+    not enough, both fields are replaced by their number of entries, as `{"count": n}`.
     """
     data = scrub_data(payload.model_dump(mode="json"))
     excess = _size(data) + _RESERVED_BYTES - MAX_DATA_BYTES

@@ -1,7 +1,10 @@
-"""The stream encoding of events: one field per CloudEvents 1.0 attribute, plus `data` as compact JSON.
+"""Encoding and decoding of events as Redis stream entries.
 
-The CloudEvents SDK validates events on publishing. Decoding is hand-written because that is ten times faster;
-a property test checks that the two agree. Source: Event bridge, The contract.
+An entry has one field per CloudEvents 1.0 attribute, plus `data` as compact JSON. The CloudEvents SDK
+validates events when they are published. Decoding does not use the SDK, because hand-written code is ten
+times faster. A property test checks that this code agrees with the SDK.
+
+Source: Event bridge, The contract.
 """
 
 import re
@@ -62,7 +65,10 @@ def to_fields(event: BusEvent) -> dict[str, str]:
 
 
 def validate(event: BusEvent, fields: Mapping[str, str]) -> None:
-    """Raise `Defect` unless the fields pass the CloudEvents SDK's validation and some stricter checks."""
+    """Raise `Defect` unless the fields of a Redis stream entry form a valid CloudEvent.
+
+    This applies the CloudEvents SDK's validation and some stricter checks.
+    """
     attributes: dict[str, object] = {**fields, "time": event.time}
     del attributes["data"]
     try:

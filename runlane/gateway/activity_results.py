@@ -1,7 +1,8 @@
-"""Sanitization of the Temporal activity results that untrusted scan workers report.
+"""Cleaning of the Temporal activity results that scan workers report, since workers are not trusted.
 
-A workflow cannot decode a result with zero or several payloads: its task would fail forever and block the
-run. Discarding such a result loses nothing, because job outcomes are stored in the database.
+For example, a result must consist of exactly one Temporal payload. Anything else would make the workflow task
+fail forever and block the run. A bad result can safely be discarded, because the outcomes of jobs are stored
+in the database.
 """
 
 from typing import Final
@@ -39,7 +40,10 @@ def sanitize_details(reported: Payloads) -> Payloads:
 
 
 def sanitize_failure(reported: Failure) -> Failure:
-    """Reduce a failure that a scan worker reports to an application failure without causes or details."""
+    """Return a safe copy of an activity failure that a scan worker reported to Temporal.
+
+    The copy keeps only the sanitized message and stack trace, the error type and the `non_retryable` flag.
+    """
     info = reported.application_failure_info
     sanitized = Failure(
         message=_sanitize_text(reported.message), stack_trace=_sanitize_text(reported.stack_trace)

@@ -1,7 +1,8 @@
 """The Temporal methods that scan workers may call, and how each request and response is rewritten.
 
-Requests are rebuilt from the fields that an activity worker needs. This drops fields that affect other
-workers, such as a queue-wide rate limit, and fields added by newer servers.
+The gateway builds a new request from only the fields that an activity worker needs. A worker therefore cannot
+set fields that affect other workers, such as a rate limit for the whole queue. Fields that newer Temporal
+versions add are dropped too.
 """
 
 from collections.abc import Callable, Mapping
@@ -78,7 +79,10 @@ def _parse(message_type: type[MessageT], raw: bytes) -> MessageT:
 
 
 def polled_queue(method: str, request: bytes) -> str:
-    """Return the queue name of an activity poll, or an empty string for any other method."""
+    """Return the name of the task queue that a `PollActivityTaskQueue` request polls.
+
+    Returns an empty string for any other gRPC method.
+    """
     if method != _WORK_POLL:
         return ""
     return _parse(PollActivityTaskQueueRequest, request).task_queue.name
@@ -179,10 +183,10 @@ def _command_poll(raw: bytes, caller: GatewayCaller) -> bytes:
 
 
 def _command(raw: bytes, caller: GatewayCaller) -> bytes:
-    """Sign the task tokens in a command from Temporal to a scan worker, such as a cancellation.
+    """Sign the task tokens in a command that Temporal sends to a scan worker, such as a cancellation.
 
-    The worker knows its tasks only by the signed tokens that the gateway gave it, so it would not recognize
-    Temporal's unsigned tokens.
+    The gateway signs every task token before a worker receives it. The tokens in a command must be signed
+    too, or the worker could not match them to its tasks.
     """
     task = _parse(PollNexusTaskQueueResponse, raw)
     task.task_token = caller.signer.sign(_NEXUS, task.task_token)

@@ -16,7 +16,10 @@ _PLAIN_KINDS: Final = (TaskQueueKind.TASK_QUEUE_KIND_UNSPECIFIED, TaskQueueKind.
 
 @dataclass(frozen=True, slots=True)
 class GatewayCaller:
-    """The calling worker process. Methods raise PERMISSION_DENIED for resources that it may not use."""
+    """The scan worker process that made a call to the gateway, and the Temporal resources that it may use.
+
+    The methods raise PERMISSION_DENIED if the worker asks for any other resource.
+    """
 
     signer: TaskTokenSigner
     namespace: str
@@ -24,7 +27,7 @@ class GatewayCaller:
 
     @property
     def identity(self) -> str:
-        """The worker identity that the gateway sends to Temporal in place of the self-reported one."""
+        """The name under which Temporal sees this worker. It replaces the name that the worker sent."""
         return f"{self.signer.worker_id}/{self.signer.incarnation}"
 
     def require_namespace(self, requested: str) -> str:
@@ -35,7 +38,10 @@ class GatewayCaller:
         return self.namespace
 
     def require_queue(self, requested: TaskQueue) -> TaskQueue:
-        """Return the name of a requested task queue, which must be a normal queue assigned to this worker."""
+        """Return the task queue to forward to Temporal, after checking that this worker may poll it.
+
+        Raises PERMISSION_DENIED unless it is a normal queue that is assigned to this worker.
+        """
         if requested.kind not in _PLAIN_KINDS or requested.name not in self.queues:
             raise permission_denied(
                 f"This worker may not poll task queue {requested.name[:100]!r}. A scan worker may poll only "
@@ -44,9 +50,10 @@ class GatewayCaller:
         return TaskQueue(name=requested.name, kind=TaskQueueKind.TASK_QUEUE_KIND_NORMAL)
 
     def control_queue(self, requested: TaskQueue) -> TaskQueue:
-        """Return the queue, private to this worker process, on which it receives commands from Temporal.
+        """Return the task queue on which this worker process receives commands, such as cancellations.
 
-        Raises PERMISSION_DENIED unless the kind of `requested` is `TASK_QUEUE_KIND_WORKER_COMMANDS`.
+        No other process can use this queue. Raises PERMISSION_DENIED unless the kind of `requested` is
+        `TASK_QUEUE_KIND_WORKER_COMMANDS`.
         """
         if requested.kind != TaskQueueKind.TASK_QUEUE_KIND_WORKER_COMMANDS:
             raise permission_denied(

@@ -24,7 +24,7 @@ _WRITE_TIMEOUT_S: Final = 5.0
 
 
 class PollRecorder:
-    """A tracker of the worker polls that are open or have ended since the last write to the database."""
+    """Tracks which task queues each scan worker polls, and periodically writes that to the database."""
 
     def __init__(self, pool: Pool) -> None:
         self._pool = pool

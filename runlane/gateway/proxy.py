@@ -64,14 +64,14 @@ class _Call:
 
     @property
     def polled(self) -> WorkerPoll | None:
-        """The worker and its group of tools if this call polls an activity task queue, and None otherwise."""
+        """The polling worker and the group of scan tools it polls for, or None if not an activity poll."""
         queue, worker = polled_queue(self.method, self.request), self.state.worker
         toolset = next((toolset for toolset, name in worker.queues.items() if name == queue), None)
         return WorkerPoll(worker.worker_id, self.caller.signer.incarnation, toolset) if toolset else None
 
 
 class Gateway(grpc.GenericRpcHandler):
-    """Generic handler that receives every gRPC call as raw bytes."""
+    """The gRPC handler that authenticates scan workers' calls and forwards them to Temporal."""
 
     def __init__(
         self,
@@ -167,10 +167,10 @@ class Gateway(grpc.GenericRpcHandler):
                 return await self._call_upstream(call, call.timeout_s)
 
     async def _poll(self, call: _Call, poll: OpenPoll) -> bytes:
-        """Forward a scan worker's task queue poll to Temporal as soon as the worker may receive tasks.
+        """Forward a scan worker's task queue poll to Temporal, first waiting until the worker may take jobs.
 
-        A worker may receive tasks while it is online and has not been told to stop taking jobs. The poll is
-        aborted if the worker later goes offline or is told to stop.
+        A worker may take jobs while it is online and has not been told to stop. If that changes while the
+        poll is open, the poll is aborted.
         """
         loop = asyncio.get_running_loop()
         ends_at_s = loop.time() + call.timeout_s
@@ -216,7 +216,7 @@ class Gateway(grpc.GenericRpcHandler):
         return (*client_info, *self._upstream_metadata)
 
     def _log_rejection(self, state: WorkerState, method: str, rejection: GatewayError) -> None:
-        """Log a rejection once per worker, method and status, since callers retry indefinitely."""
+        """Log a rejected call, but only once per worker, method and status, since workers keep retrying."""
         key = (state.worker.worker_id, method if method in ALLOWED_METHODS else None, rejection.code)
         if key in self._logged_rejections:
             return

@@ -1,8 +1,8 @@
-"""Signatures that bind Temporal task tokens to one scan worker process.
+"""Signing of Temporal task tokens, so that only the scan worker process that received a task can use it.
 
 Temporal's task tokens are unsigned, so anyone who knows a task's IDs could forge one. The gateway therefore
-prepends an HMAC. A token always gets the same HMAC, on any replica and after a restart, because the worker
-matches a cancellation to its task by comparing their signed tokens.
+adds an HMAC to each token. The HMAC is the same on every gateway replica and after a restart. This matters
+because a worker finds the task to cancel by comparing signed tokens.
 """
 
 import hashlib
@@ -46,7 +46,10 @@ class TaskTokenSigner:
         return token
 
     def scope_name(self, kind: str, name: str) -> str:
-        """Replace a name that a worker chose with a keyed hash, so that workers' names cannot collide."""
+        """Turn a name that a worker chose, such as a queue name, into a hash that is unique to that worker.
+
+        Two workers that choose the same name get different results.
+        """
         return self._digest(kind, name.encode()).hex()[:_NAME_LENGTH] if name else ""
 
     def _digest(self, kind: str, value: bytes) -> bytes:

@@ -1,7 +1,8 @@
 """The gateway's cache of scan workers' database rows, and its record of their open task queue polls.
 
-A row is reloaded on NOTIFY, and every second while its worker is polling because notifications can be lost.
-Polls are aborted as soon as their worker becomes ineligible, or it would receive tasks that it never runs.
+A row is reloaded when PostgreSQL sends a notification. Since notifications can be lost, it is also reloaded
+every second while the worker is polling. When a worker may no longer take jobs, its polls are aborted, so
+that it does not receive tasks that it would never run.
 """
 
 import asyncio
@@ -45,7 +46,10 @@ _READ_TIMEOUT_S: Final = 5.0
 
 @dataclass(eq=False, slots=True)
 class OpenPoll:
-    """A scan worker's long poll for a Temporal task, which the gateway holds while the worker is offline."""
+    """A scan worker's unanswered long poll for a Temporal task.
+
+    The gateway forwards the poll to Temporal only once the worker is online and accepting jobs.
+    """
 
     incarnation: UUID
     upstream_call: asyncio.Task[bytes] | None = None
@@ -87,10 +91,10 @@ class _CacheEntry:
     reload_lock: asyncio.Lock = field(default_factory=asyncio.Lock)
 
     def update(self, state: WorkerState | None, began_s: float) -> None:
-        """Cache a scan worker's database state, and abort its polls if it may no longer take tasks.
+        """Cache a scan worker's database row, and abort the worker's polls if it may no longer take tasks.
 
-        `began_s` is the time at which the database read began. The call is ignored if a later read is already
-        cached.
+        `began_s` is the time at which the row's query started. The call is ignored if the cache already has
+        the result of a later query.
         """
         if began_s < self.read_at_s:
             return  # A newer read has already finished.
@@ -107,13 +111,13 @@ class _CacheEntry:
         self.wake()
 
     def wake(self) -> None:
-        """Wake the worker's task queue polls that are held until it is online and accepting jobs."""
+        """Tell the worker's waiting task queue polls to check again whether it may take jobs."""
         self.changed.set()
         self.changed.clear()
 
 
 class WorkerCache:
-    """Cache of workers by ID. `watch` must run in the background."""
+    """A cache of scan workers' database rows, by worker ID. A background task must run `watch`."""
 
     def __init__(self, pool: Pool, pepper: bytes) -> None:
         self._pool = pool
@@ -150,7 +154,10 @@ class WorkerCache:
 
     @contextmanager
     def track_poll(self, state: WorkerState, incarnation: UUID) -> Iterator[OpenPoll]:
-        """Track an authenticated worker's poll. Raises RESOURCE_EXHAUSTED if it has too many."""
+        """Register a scan worker's task queue poll as open while the `with` block runs.
+
+        Raises RESOURCE_EXHAUSTED if the worker already has `MAX_POLLS` open polls.
+        """
         entry = self._entries[state.worker.worker_id]
         if len(entry.polls) >= MAX_POLLS:
             raise resource_exhausted(
@@ -208,10 +215,11 @@ class WorkerCache:
         return entry
 
     async def _reload_after_mismatch(self, worker_id: UUID, entry: _CacheEntry) -> None:
-        """Reload a worker's row after its token did not match the cache, in case the token was just rotated.
+        """Reload a scan worker's row when its token does not match the cache, since the token may be new.
 
-        A database read that began before this call is not reused, since it may predate the rotation.
-        Concurrent callers share reads, which are throttled so that invalid tokens cannot flood the database.
+        The reload uses only a query that starts after this call, because an earlier one could miss the new
+        token. Concurrent calls share one query. The queries are rate-limited, so that invalid tokens cannot
+        flood the database.
         """
         called_at_s = _now_s()
         async with entry.reload_lock:
@@ -277,7 +285,11 @@ class WorkerCache:
 
 
 def check_incarnation(state: WorkerState | None, incarnation: UUID) -> GatewayError | None:
-    """Return the error for a worker process that was replaced or revoked, or None if it is still current."""
+    """Return an UNAUTHENTICATED error if a scan worker process may no longer connect, or else None.
+
+    `incarnation` is the id of one start of the process. The process is refused if the worker was deleted or
+    revoked, or if another process has since registered as the same worker.
+    """
     if state is None:
         return unauthenticated("The worker was deleted.")
     if state.is_revoked:
@@ -290,10 +302,10 @@ def check_incarnation(state: WorkerState | None, incarnation: UUID) -> GatewayEr
 
 
 def _token_matches(state: WorkerState | None, token_digest: bytes) -> bool:
-    """Return whether a token's digest is valid for the worker.
+    """Return whether the hash of a token matches one of the scan worker's valid tokens.
 
-    A comparison is made even if the worker is unknown (`state` is None), so that timing does not reveal
-    whether it exists.
+    `state` is None for an unknown worker. A dummy comparison is then made, so that the response time does not
+    reveal which workers exist.
     """
     digests = state.digests if state is not None else (bytes(32),)
     return any(hmac.compare_digest(token_digest, valid) for valid in digests) and state is not None

@@ -1,13 +1,14 @@
 # ruff: noqa: S608  # SQL interpolates only constants; values are bound parameters.
-"""The queue of deliveries to integrations. A delivery carries one event or a summary of many (a digest).
+"""The queue of messages (deliveries) for integrations such as webhooks and Slack.
 
-An event consumer adds the deliveries. While doing so it locks the integration's row, so that the integration
-cannot be disabled, and a digest cannot be sent, at the same time.
+A delivery carries either one event or a summary of many events (a digest). An event consumer adds the
+deliveries. It locks the integration's row meanwhile, so that nobody can disable the integration or send a
+digest that is still being extended.
 
-One Temporal workflow per integration sends the deliveries. The column `integrations.wakeup_at` holds the
-workflow's next start time, and a new delivery requests a start only if it is due before that time. While the
-workflow runs, that time is in the past, so no starts are requested. Before the workflow ends, it locks the
-row and schedules its own next start, so no delivery is missed.
+Each integration has one Temporal workflow that sends its deliveries. The column `integrations.wakeup_at`
+holds the time at which that workflow starts next. A new delivery requests an earlier start if it is due
+before that time. While the workflow runs, `wakeup_at` is in the past, so no start is requested. Instead, the
+workflow locks the row and schedules its own next start before it ends, so no delivery is missed.
 """
 
 from collections.abc import Callable, Collection, Mapping, Sequence
@@ -80,9 +81,9 @@ class _Subscriber:
 
 @dataclass(frozen=True, slots=True)
 class _Draft:
-    """A delivery that has not been inserted yet.
+    """A message for an integration, before it is inserted into the `deliveries` table.
 
-    `digest` and `due_at` are set only if it summarizes several events and is therefore sent later.
+    `digest` and `due_at` are set only for a summary of several events, which is sent after a delay.
     """
 
     subscriber: _Subscriber
@@ -156,19 +157,21 @@ DO UPDATE SET
 
 
 async def get_subscription_starts(conn: Connection, workspace_ids: Collection[UUID]) -> dict[UUID, datetime]:
-    """Return, by workspace, the time before which events need not be delivered to any integration.
+    """Return the creation time of each workspace's oldest integration, keyed by workspace id.
 
-    This is the creation time of the workspace's oldest integration. Workspaces without one are omitted.
+    Events from before that time do not need to be delivered. Workspaces without integrations are omitted.
     """
     return {row[0]: row[1] for row in await conn.fetch(_SUBSCRIPTION_STARTS, list(workspace_ids))}
 
 
 async def enqueue_deliveries(conn: Connection, events: Sequence[OutboundEvent]) -> None:
-    """Queue a delivery for each event and each integration whose filter matches it.
+    """Queue a message (delivery) for each event to every integration that subscribes to it.
 
-    The workflows that send the deliveries are scheduled too. When many similar events arrive, they are
-    combined into one summary delivery (a digest). A digest has the id of its first event and the content of
-    its most severe event. An event that already has a delivery to the integration is not added to a digest.
+    This also schedules the Temporal workflows that send the messages.
+
+    When many similar events arrive, they are combined into one summary message (a digest). A digest takes its
+    id from its first event and its content from its most severe event. An event is left out of the digest if
+    it was already queued for that integration.
     """
     workspace_ids = list({event.workspace_id for event in events})
     subscribers = await query.fetch_all(conn, _LOCK_INTEGRATIONS, _Subscriber, workspace_ids)
@@ -203,7 +206,8 @@ async def enqueue_deliveries(conn: Connection, events: Sequence[OutboundEvent]) 
 async def skip_pending_deliveries(
     conn: Connection, integration_id: UUID, reason: str = DISABLED_REASON
 ) -> None:
-    """Mark an integration's pending deliveries as skipped. Index: `deliveries_pending`."""
+    """Mark an integration's pending deliveries as skipped, so that they are not sent."""
+    # Uses the index deliveries_pending.
     statement = (
         update(deliveries)
         .where(deliveries.c.integration_id == integration_id, deliveries.c.state == query.inline("pending"))
@@ -267,33 +271,39 @@ ORDER BY i.id LIMIT $2
 
 
 async def schedule_senders(conn: Connection, integration_ids: Sequence[UUID]) -> None:
-    """Schedule the workflow that sends each integration's deliveries to start when the next one is due.
+    """Schedule the Temporal workflow of each integration to start when its next delivery is due.
 
-    Idempotent. Call it in the transaction that writes the deliveries.
+    Call this in the transaction that inserts the deliveries. Idempotent.
     """
     await conn.execute(_SCHEDULE_SENDERS, list(integration_ids))
 
 
 async def release_sender(conn: Connection, integration_id: UUID) -> None:
-    """Record that an integration's workflow has stopped sending, and schedule its next start. Idempotent."""
+    """Record that an integration's Temporal workflow has stopped sending deliveries.
+
+    If deliveries remain, the workflow is scheduled to start again when the next one is due. Idempotent.
+    """
     await query.execute(conn, update(integrations).filter_by(id=integration_id).values(wakeup_at=None))
     await schedule_senders(conn, [integration_id])
 
 
 async def find_idle(conn: Connection, integration_ids: Sequence[UUID]) -> list[UUID]:
-    """Return those of the integrations that are active but have nothing to send now."""
+    """Return the ids of the given integrations that are active but have no delivery to send now."""
     return await query.fetch_values(conn, _FIND_IDLE, list(integration_ids))
 
 
 async def find_overdue(conn: Connection, after: UUID, limit: int) -> list[UUID]:
-    """Return the ids, greater than `after`, of integrations with overdue deliveries."""
+    """Return the ids of up to `limit` integrations whose deliveries are overdue.
+
+    For pagination, only ids greater than `after` are returned.
+    """
     return await query.fetch_values(conn, _OVERDUE, after, limit, OVERDUE_AFTER)
 
 
 async def reschedule_senders(conn: Connection, integration_ids: Sequence[UUID]) -> list[UUID]:
-    """Reschedule the sending workflow of each of these integrations, whose deliveries are overdue.
+    """Request a new start of the Temporal workflows that send these integrations' overdue deliveries.
 
-    Idempotent. Returns `integration_ids` unchanged.
+    Returns `integration_ids` unchanged. Idempotent.
     """
     clear = update(integrations).where(
         query.any_of(integrations.c.id, integration_ids),
@@ -305,10 +315,12 @@ async def reschedule_senders(conn: Connection, integration_ids: Sequence[UUID]) 
 
 
 async def _assign_digest_windows(conn: Connection, events: Sequence[OutboundEvent]) -> dict[UUID, datetime]:
-    """Choose the events to send in a summary message (digest) because too many similar ones are arriving.
+    """Decide which events to combine into summary messages (digests) instead of sending them one by one.
 
-    Events with the same workspace, type and run are counted in fixed-length time windows. Returns the start
-    of the window for each chosen event, by event id.
+    Events with the same workspace, type and run are counted in fixed time windows. Once a window has too
+    many, further events go into its digest. Events from bulk actions always do.
+
+    Returns a dict that maps the id of each such event to the start time of its window.
     """
     groups: dict[tuple[UUID, str, UUID | None], list[OutboundEvent]] = {}
     for event in events:

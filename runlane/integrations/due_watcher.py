@@ -1,8 +1,7 @@
-"""Waiting for an integration's next delivery inside the activity that sent the previous one.
+"""Lets the Temporal activity that sends an integration's messages wait briefly for more of them.
 
-Starting a workflow and an activity costs several times as much as sending a message, so the activity (the
-"sender") waits briefly for more deliveries before it ends. One periodic query checks for due deliveries on
-behalf of all waiting senders in the process.
+Waiting is worthwhile because starting a new workflow and activity costs several times as much as sending a
+message. A single periodic query looks for new messages on behalf of all waiting activities in the process.
 """
 
 import asyncio
@@ -20,7 +19,10 @@ MAX_WAITING: Final = 100
 
 
 class DueWatcher:
-    """Wakes activities that are waiting for an integration's next delivery. Setting `stop` ends all waits."""
+    """Wakes a waiting Temporal activity when its integration has another message to send.
+
+    Setting the event `stop` ends all waits.
+    """
 
     def __init__(self, pool: Pool, stop: asyncio.Event) -> None:
         self._pool = pool

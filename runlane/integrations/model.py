@@ -24,7 +24,7 @@ class IntegrationKind(StrEnum):
 
 
 class DeliveryState(StrEnum):
-    """The state of a delivery."""
+    """The state of a message (delivery) to an integration, such as pending or skipped."""
 
     PENDING = "pending"
     DELIVERED = "delivered"
@@ -33,7 +33,7 @@ class DeliveryState(StrEnum):
 
 
 class DeliveryOutcome(StrEnum):
-    """The outcome of one delivery attempt."""
+    """The outcome of one attempt to send a message to an integration."""
 
     ACCEPTED = "accepted"
     TRANSIENT_FAILURE = "transient_failure"
@@ -112,7 +112,10 @@ def list_deliverable_types(kind: IntegrationKind) -> list[str]:
 
 
 def find_filter_errors(kind: IntegrationKind, types: Collection[str]) -> dict[str, str]:
-    """Return an error, keyed by field path, for each filter entry that matches no deliverable event."""
+    """Report the entries of an integration's event filter that match no event that it can receive.
+
+    Returns error messages keyed by the entry's position, such as `events.0`.
+    """
     deliverable = list_deliverable_types(kind)
     return {
         f"events.{number}": f"{entry!r} matches no event that a {kind} integration receives."
@@ -122,7 +125,7 @@ def find_filter_errors(kind: IntegrationKind, types: Collection[str]) -> dict[st
 
 
 def matches_filter(entry: str, event_type: str) -> bool:
-    """Return whether an event type matches a filter entry: a full type, or a prefix followed by `.*`."""
+    """Return whether an event type matches a filter entry, such as `job.failed` or `job.*`."""
     if entry.endswith(".*"):
         return event_type.startswith(entry[:-1])
     return entry == event_type
@@ -133,7 +136,10 @@ def supports_event(kind: IntegrationKind, event_type: str) -> bool:
 
 
 def classify_status(status: int) -> DeliveryOutcome:
-    """Classify an HTTP status. Redirects are not followed, so they count as failures."""
+    """Convert the HTTP status of an integration's response to the outcome of the delivery attempt.
+
+    A redirect counts as a failure, because redirects are not followed.
+    """
     if 200 <= status < 300:
         return DeliveryOutcome.ACCEPTED
     if status == 410:
@@ -145,9 +151,9 @@ def classify_status(status: int) -> DeliveryOutcome:
 
 @dataclass(frozen=True, slots=True)
 class RetryState:
-    """The state of a failed delivery that determines whether and when it is retried.
+    """The facts about a failed delivery that decide whether and when it is retried.
 
-    `attempts` does not include attempts that were interrupted before their outcome was recorded.
+    `attempts` counts only attempts whose outcome was recorded, not those that a crash interrupted.
     """
 
     outcome: DeliveryOutcome
@@ -177,7 +183,7 @@ def clamp_retry_after(retry_after_s: float | None) -> timedelta:
 
 
 def breaker_delay(failures: int) -> timedelta:
-    """Return how long to pause an integration after this many consecutive failures."""
+    """Return how long to pause sending to an integration after `failures` consecutive failures."""
     if failures < BREAKER_THRESHOLD:
         return timedelta(0)
     doublings = min(failures - BREAKER_THRESHOLD, 10)

@@ -1,8 +1,9 @@
 # ruff: noqa: S608  # SQL interpolates only constants; values are bound parameters.
-"""The delivery log, and user requests to resend events, send earlier events or send a test message.
+"""Listing an integration's past deliveries, resending them, and sending older events or a test message.
 
-Finished deliveries never change; a replay is a new row with the same event id. Functions that queue
-deliveries raise `integration.not_found` or `integration.disabled` if the integration is missing or disabled.
+Resending adds a new delivery row with the same event id, and leaves the original row unchanged. The functions
+that queue deliveries raise `integration.not_found` or `integration.disabled` if the integration is missing or
+disabled.
 """
 
 from collections.abc import Sequence
@@ -89,10 +90,10 @@ class DeliveryAttemptRow:
 
 @dataclass(frozen=True, slots=True)
 class BackfillFilter:
-    """The selection of past events to send to an integration that was created after they occurred.
+    """Selects which past events to send to a newly created integration.
 
-    `until` defaults to the integration's creation time. If `types` is given, an event must match both it and
-    the integration's own event filter.
+    `until` defaults to the integration's creation time. If `types` is given, an event must match both `types`
+    and the integration's own event filter.
     """
 
     since: datetime
@@ -103,7 +104,7 @@ class BackfillFilter:
 
 @dataclass(frozen=True, slots=True)
 class ReplayResult:
-    """The number of deliveries enqueued, and whether more matched than the limit allows."""
+    """The result of a request to resend events: how many deliveries were queued, and whether more remain."""
 
     deliveries: int
     has_more: bool
@@ -176,10 +177,8 @@ ON CONFLICT (integration_id, event_id, replay) DO NOTHING
 
 
 async def list_deliveries(conn: Connection, ref: IntegrationRef, page: PageRequest) -> Page[DeliveryRow]:
-    """List the deliveries of an integration, even if the integration was deleted.
-
-    Index: `deliveries_list`.
-    """
+    """List the deliveries of an integration, even if the integration was deleted."""
+    # Uses the index deliveries_list.
     if not await query.exists(conn, integrations, is_integration(ref)):
         raise not_found("integration", ref.integration_id, NOT_FOUND_HINT)
     statement = select(*_DELIVERY_COLUMNS).filter_by(**asdict(ref))
@@ -201,7 +200,10 @@ async def list_attempts(conn: Connection, workspace_id: UUID, delivery_id: UUID)
 async def replay_delivery(
     conn: Connection, workspace_id: UUID, delivery_id: UUID, audit: AuditContext
 ) -> DeliveryRow:
-    """Deliver an event again. If it already has a pending delivery, return that one instead."""
+    """Queue a delivery's event to be sent to the same integration again, and return the new delivery.
+
+    If the event is already waiting to be sent there, that pending delivery is returned instead.
+    """
     original = await get_delivery(conn, workspace_id, delivery_id)
     ref = IntegrationRef(workspace_id, original.integration_id)
     await _lock_active(conn, ref)
@@ -218,10 +220,11 @@ async def replay_delivery(
 async def replay_deliveries(
     conn: Connection, ref: IntegrationRef, since: datetime, state: DeliveryState | None, audit: AuditContext
 ) -> ReplayResult:
-    """Queue an integration's deliveries since a given time to be sent again, oldest first.
+    """Send an integration's past deliveries again, starting from a given time, oldest first.
 
-    If `state` is given, only deliveries in that state are resent. One call queues at most `MAX_REPLAY_SIZE`.
-    Events that have a pending delivery are skipped, so calling again immediately queues the next ones.
+    If `state` is given, only deliveries in that state are resent. One call queues at most `MAX_REPLAY_SIZE`
+    deliveries. Call again right away to queue the next batch: events that are still waiting to be sent are
+    skipped.
     """
     await _lock_active(conn, ref)
     # A lower bound for the UUIDv7 ids, which are generated slightly before `created_at`.
@@ -238,10 +241,10 @@ async def replay_deliveries(
 async def backfill(
     conn: Connection, ref: IntegrationRef, filters: BackfillFilter, audit: AuditContext
 ) -> ReplayResult:
-    """Queue a separate delivery for each event from before the integration was created, oldest first.
+    """Queue past events for an integration that was created after they occurred, oldest first.
 
-    One call queues at most `filters.limit`. Events that already have a delivery are skipped, so calling again
-    queues the next ones.
+    Each event is sent as a separate message. One call queues at most `filters.limit` events. Call again to
+    queue the next batch: events that were already queued or sent are skipped.
 
     Raises:
         Invalid: `integration.events` if the event filter is invalid; `integration.time` if the time range is
@@ -283,7 +286,8 @@ async def backfill(
 async def enqueue_test_delivery(conn: Connection, ref: IntegrationRef) -> DeliveryRow:
     """Queue a test message for an integration.
 
-    It bypasses the event bus, and is sent even if failures or a `Retry-After` header have paused deliveries.
+    The message is sent even if other deliveries are paused because of failures or a `Retry-After` header. No
+    event is published for it.
     """
     integration = await _lock_active(conn, ref)
     body = {

@@ -1,7 +1,7 @@
-"""Encrypted credentials and webhook signing keys of integrations.
+"""Encrypted storage of integrations' credentials and webhook signing keys.
 
-Only the `runlane_system` database role can read the ciphertext. A retired signing key keeps signing for a day
-alongside the new one, which gives receivers time to switch.
+Only the database role `runlane_system` can read the encrypted values. After a signing key is replaced,
+webhooks are signed with both the old and the new key for a day, so that receivers have time to switch.
 """
 
 from collections.abc import Mapping
@@ -61,7 +61,10 @@ ORDER BY expires_at DESC NULLS FIRST
 async def replace_credentials(
     conn: Connection, ref: IntegrationRef, secrets: Mapping[str, str], keyring: Keyring
 ) -> None:
-    """Replace all secrets except the signing keys. Raises `secret.no_key` if they cannot be encrypted."""
+    """Replace an integration's credentials, but keep its webhook signing keys.
+
+    Raises `secret.no_key` if no encryption key is configured.
+    """
     await delete_secrets(conn, ref, _IS_CREDENTIAL)
     for name, value in secrets.items():
         await _insert_secret(conn, ref, name, value, keyring)

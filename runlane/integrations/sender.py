@@ -1,8 +1,10 @@
-"""Claiming of due integration deliveries and recording of their outcomes.
+"""Reserving messages (deliveries) for sending to an integration, and recording the outcomes.
 
-Claiming a delivery increments its attempt number and reserves it for a limited time. If the sender dies, the
-next sender resends the delivery and counts the crash, which does not use up a retry. Claiming a delivery and
-recording its outcome both lock the integration's row, which keeps its health consistent with its deliveries.
+Reserving a delivery increments its attempt number. The reservation expires, so if the sending process
+crashes, another one sends the delivery again. Crashes are counted separately and do not use up retries.
+
+Both steps lock the integration's row. This keeps the failure count in that row consistent with the outcomes
+of the deliveries.
 """
 
 from collections.abc import Mapping, Sequence
@@ -77,9 +79,10 @@ class ClaimedDelivery:
 
 @dataclass(frozen=True, slots=True)
 class DeliveryBatch:
-    """Messages reserved for sending to one integration concurrently. `at` is the time of the reservation.
+    """A batch of messages for one integration, which were reserved together and may be sent concurrently.
 
-    If `secrets_error` is set, the integration's credentials could not be decrypted and nothing can be sent.
+    `at` is the time of the reservation. If `secrets_error` is set, the integration's credentials could not be
+    decrypted and nothing can be sent.
     """
 
     ref: IntegrationRef
@@ -108,7 +111,7 @@ class DeliveryAttempt:
 
     @property
     def refusals(self) -> int:
-        """The number of attempts so far, including this one, that the endpoint rejected as a client error."""
+        """How often this delivery was refused with a status such as HTTP 400, including this attempt."""
         return self.delivery.refusals + (self.outcome is DeliveryOutcome.REFUSED)
 
     @property
@@ -220,14 +223,15 @@ WHERE id = $1
 
 
 async def claim_deliveries(conn: Connection, integration_id: UUID, keyring: Keyring) -> DeliveryBatch | None:
-    """Reserve an integration's due deliveries for sending. Return None if there is nothing to send now.
+    """Reserve the messages that are due to be sent to an integration. Return None if there are none.
 
-    The caller must commit before sending them, and call `release_sender` when it stops sending.
+    The caller must commit before sending the messages, and call `release_sender` when it stops sending.
 
-    Only one delivery is reserved if the integration requires ordered delivery or is recovering from failures.
-    While the endpoint's `Retry-After` delay lasts, only test messages are reserved. A failure to decrypt the
-    integration's secrets is returned in `secrets_error`, so that the caller can record it in the delivery
-    log.
+    Only one message is reserved if the integration needs its messages in order or has been failing. If the
+    receiver asked for a pause with `Retry-After`, only test messages are reserved until the pause ends.
+
+    If the integration's secrets cannot be decrypted, the error is returned in the batch's `secrets_error`
+    instead of being raised. The caller can then record it in the delivery log.
     """
     endpoint = await conn.fetchrow(_BEGIN, integration_id, BREAKER_THRESHOLD)
     if endpoint is None or not endpoint["is_open"]:
@@ -287,9 +291,10 @@ async def finalize_attempts(
 async def _update_health(
     conn: Connection, health: _IntegrationHealth, attempts: Sequence[DeliveryAttempt]
 ) -> list[Envelope]:
-    """Update an integration's circuit breaker after delivery attempts, and return the events to emit.
+    """Update an integration's circuit breaker from the outcomes of delivery attempts.
 
-    The integration is disabled if its endpoint no longer exists or has been failing for days.
+    The integration is disabled if its endpoint no longer exists or has been failing for days. Returns the
+    events that the caller should publish.
     """
     outcomes = {attempt.outcome for attempt in attempts}
     if DeliveryOutcome.GONE in outcomes:
@@ -322,9 +327,9 @@ async def _disable(conn: Connection, health: _IntegrationHealth, reason: str, er
 
 
 def _build_attempt_events(integration: IntegrationIdentity, attempt: DeliveryAttempt) -> list[Envelope]:
-    """Build the events that report a delivery's final outcome.
+    """Build the events that announce that a delivery to an integration succeeded or failed for good.
 
-    The list is empty for a test delivery and for one that will be retried.
+    Returns an empty list for a test message, and for a delivery that will be retried.
     """
     delivery = attempt.delivery
     if attempt.state is DeliveryState.PENDING or delivery.type == TEST_EVENT:

@@ -55,7 +55,10 @@ class NewIntegration:
 
 @dataclass(frozen=True, slots=True)
 class IntegrationUpdate:
-    """Changes to an integration. `version` must match the stored one; None leaves a field unchanged."""
+    """Changes to an integration. A field that is None is left unchanged.
+
+    `version` must equal the integration's current version, which guards against concurrent edits.
+    """
 
     version: int
     name: str | None = None
@@ -196,7 +199,9 @@ async def enable_integration(conn: Connection, ref: IntegrationRef, audit: Audit
 async def rotate_signing_key(
     conn: Connection, ref: IntegrationRef, key: str, keyring: Keyring, audit: AuditContext
 ) -> IntegrationRow:
-    """Give a webhook a new signing key. The previous key keeps signing for a day.
+    """Give a webhook integration a new signing key.
+
+    For the next day, requests are signed with both the old and the new key.
 
     Raises:
         Conflict: `integration.unsigned` if it is not a webhook; `integration.too_many_keys`.
@@ -224,7 +229,7 @@ async def list_integrations(conn: Connection, workspace_id: UUID, page: PageRequ
 
 
 def check_event_filter(kind: IntegrationKind, events: Sequence[str]) -> None:
-    """Raise `Invalid` if an entry of an integration's event filter matches no event that it can receive."""
+    """Raise `Invalid` if an entry in an integration's event filter, such as `job.*`, can never match."""
     if errors := find_filter_errors(kind, events):
         raise Invalid(
             "The integration's event filter has entries that match no event type. "

@@ -1,7 +1,7 @@
-"""SQLAlchemy Core declarations of all tables, for example `tables.jobs.c.status`.
+"""SQLAlchemy Core declarations of all tables. A column is written as `tables.jobs.c.status`.
 
-Migrations create the schema; a test runs `alembic check` to keep these declarations equal to it. Check
-constraints, row-level security, grants, functions and storage parameters are only in the migrations.
+The schema is created by the Alembic migrations, and a test checks that these declarations match it. Check
+constraints, row-level security, grants, functions and storage parameters appear only in the migrations.
 """
 
 from runlane.db.tables.automation import pending_triggers, schedule_firings, schedules

@@ -52,7 +52,7 @@ def uuid_pk() -> Column[Any]:
 
 
 def workspace_id(*, optional: bool = False) -> Column[Any]:
-    """Declare the `workspace_id` column. If it is `optional`, NULL marks a platform-wide row."""
+    """Declare the `workspace_id` column. With `optional`, it is NULL in rows that belong to no workspace."""
     return Column("workspace_id", Uuid, ForeignKey("workspaces.id", ondelete="CASCADE"), nullable=optional)
 
 
@@ -73,7 +73,10 @@ def tenant_fk(column: str, table: str, *, ondelete: str | None = None) -> Foreig
 
 
 def step_fk(column: str) -> ForeignKeyConstraint:
-    """Declare a foreign key from `column` to a step of the row's run. Deleting the step deletes the row."""
+    """Declare a foreign key from `column` to the `run_steps` table, with ON DELETE CASCADE.
+
+    The key also includes `workspace_id` and `run_id`, so a row can refer only to a step of its own run.
+    """
     step_key = ["run_steps.workspace_id", "run_steps.run_id", "run_steps.step_id"]
     return ForeignKeyConstraint(["workspace_id", "run_id", column], step_key, ondelete="CASCADE")
 

@@ -1,4 +1,4 @@
-"""Tables for tools, connectors and saved workflow definitions."""
+"""Tables for scan tools, containerized tools (connectors) and saved definitions of scan workflows."""
 
 import sqlalchemy as sa
 from sqlalchemy.dialects.postgresql import JSONB

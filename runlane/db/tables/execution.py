@@ -1,4 +1,4 @@
-"""Tables for jobs, their batches (dispatches), attempts and results."""
+"""Tables for scan jobs, their attempts and results, and the batches in which workers receive them."""
 
 import sqlalchemy as sa
 from sqlalchemy.dialects.postgresql import ARRAY, JSONB

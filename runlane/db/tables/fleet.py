@@ -1,4 +1,4 @@
-"""Tables for scan workers and their liveness."""
+"""Tables for scan workers and whether they are online."""
 
 import sqlalchemy as sa
 from sqlalchemy.dialects.postgresql import ARRAY, JSONB

@@ -1,4 +1,4 @@
-"""Tables for notifications, their rules and mutes."""
+"""Tables for users' notifications, and for the rules that select or mute them."""
 
 import sqlalchemy as sa
 from sqlalchemy.dialects.postgresql import ARRAY, JSONB

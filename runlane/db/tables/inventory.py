@@ -1,4 +1,4 @@
-"""Tables for the discovered assets, services, URLs and findings, and for what each run saw of them."""
+"""Tables for the assets, services, URLs and findings that scans discovered, and which runs saw them."""
 
 import sqlalchemy as sa
 from sqlalchemy.dialects.postgresql import ARRAY, INET, JSONB

@@ -1,4 +1,4 @@
-"""Tables for pauses, job limits, rate limits, exclusions and blackout windows."""
+"""Tables for restrictions on scanning: pauses, job and rate limits, exclusions and blackout windows."""
 
 import sqlalchemy as sa
 from sqlalchemy.dialects.postgresql import ARRAY

@@ -1,4 +1,4 @@
-"""Tables for the work queue."""
+"""Tables for the work queue, which runs users' own Python functions as background tasks."""
 
 import sqlalchemy as sa
 from sqlalchemy.dialects.postgresql import JSONB

@@ -1,1 +1,4 @@
-"""The branches of the event catalog, grouped by domain. Source: Event bridge, Domains in the catalog."""
+"""The definitions of all event types, with one module per subject area.
+
+Source: Event bridge, Domains in the catalog.
+"""

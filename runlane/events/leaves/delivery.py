@@ -1,8 +1,8 @@
-"""Event types for notifications, integrations and dead letters.
+"""Event types for notifications, integrations and dead letters (events that a consumer gave up on).
 
-Events that report a failed delivery are not sent to integrations, because sending them could fail too and
-loop. The exception is `integration.sync.failed`. It cannot loop, because it only reports a failure to deliver
-a finding.
+An event that reports a failed delivery is not sent to integrations, because sending it could fail too and
+cause an endless loop. The exception is `integration.sync.failed`. That event is emitted only when a finding
+could not be delivered, so it cannot trigger itself.
 """
 
 from typing import Final

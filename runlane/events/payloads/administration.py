@@ -22,9 +22,10 @@ class ActionPayload(Payload):
 
 
 class RequestPayload(Payload):
-    """An API request, with `changes` taken from its body and `metadata` from its response.
+    """The record of an API request in an event.
 
-    If `truncated` is true, the largest values were replaced by their sizes (`{"bytes": n}`).
+    `changes` comes from the request's body and `metadata` from the response. If `truncated` is true, the
+    record was too large, and its largest values were replaced by their sizes (`{"bytes": n}`).
     """
 
     resource_id: UUID
@@ -47,7 +48,7 @@ class WorkspaceUpdated(Payload):
 
 
 class MemberPayload(Payload):
-    """A member or invitee, and their permission group after the change."""
+    """A workspace member or invited user. The permission group is the one that they have after the event."""
 
     member_id: UUID
     name: Text
@@ -65,7 +66,10 @@ class PermissionGroupPayload(Payload):
 
 
 class TargetUpdated(ActionPayload):
-    """Targets were retagged or moved to a network. For a bulk change, `resource_id` is the workspace id."""
+    """The tags or the network of scan targets changed.
+
+    If several targets were changed at once, `resource_id` is the id of their workspace.
+    """
 
 
 class TargetDeleted(Payload):

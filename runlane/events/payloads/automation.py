@@ -20,10 +20,10 @@ class ProjectAssets(ProjectPayload):
 
 
 class ProjectTriggerMatched(ProjectPayload):
-    """The addition of assets to a project matched a trigger, a rule that starts a scan automatically.
+    """New assets in a project matched a trigger, which is a rule that starts a scan automatically.
 
-    `definition_id` is the scan definition that has the trigger, and `cause` is the type of the matching
-    event.
+    `definition_id` identifies the scan definition that contains the trigger. `cause` is the type of the event
+    that matched.
     """
 
     cause: Text
@@ -45,7 +45,10 @@ class StatisticSnapshotCreated(Payload):
 
 
 class RunPayload(Payload):
-    """A run changed state. `kind` is how it was started; `reason` explains a failure or cancellation."""
+    """A scan run changed state.
+
+    `kind` says how the run was started, and `reason` explains a failure or cancellation.
+    """
 
     run_id: UUID
     name: Text
@@ -64,10 +67,10 @@ class StepPayload(Payload):
 
 
 class TriggerStopped(Payload):
-    """Events matched a trigger that starts a scan automatically, but the scan was not started.
+    """A scan was not started, although events matched the rule (trigger) that starts it automatically.
 
     `reason` is an error code, or `hop_limit` if too many runs have triggered each other in a chain. `cause`
-    is the type of one of the matching events, and `run_id` is a run that emitted one of them.
+    is the type of a matching event, and `run_id` is a run that emitted such an event.
     """
 
     definition_id: UUID

@@ -6,7 +6,7 @@ from runlane.events.payloads.base import Count, ErrorText, Payload, Text
 
 
 class NotificationPayload(Payload):
-    """A notification about an event. `cause` is that event's type."""
+    """A notification to a user. `cause` is the type of the event that the notification is about."""
 
     notification_id: UUID
     cause: Text
@@ -27,7 +27,7 @@ class IntegrationSettingsUpdated(IntegrationPayload):
 
 
 class IntegrationDelivered(IntegrationPayload):
-    """An external system accepted an event. `cause` is that event's type."""
+    """An event was delivered to an integration. `cause` is the type of the delivered event."""
 
     delivery_id: UUID
     cause: Text
@@ -54,7 +54,7 @@ class IntegrationTicket(IntegrationPayload):
 
 
 class DeadLetterCreated(Payload):
-    """A lane (event consumer) gave up on an event after repeated failures and stored it as a dead letter."""
+    """An event consumer failed repeatedly to handle an event, and set it aside as a dead letter."""
 
     letter_id: UUID
     lane: str
@@ -66,7 +66,7 @@ class DeadLetterCreated(Payload):
 
 
 class DeadLetterRedriven(Payload):
-    """A lane (event consumer) retried a dead letter, successfully or not."""
+    """An event consumer retried an event that it had given up on (a dead letter), successfully or not."""
 
     letter_id: UUID
     lane: str

@@ -34,7 +34,7 @@ class AssetUpdated(AssetPayload):
 
 
 class AssetStale(AssetPayload):
-    """An asset, or some of its services, URLs and findings, has not been seen by any recent scan."""
+    """Recent scans have not seen an asset, or have not seen some of its services, URLs or findings."""
 
     includes_asset: bool
     services: Count
@@ -53,7 +53,7 @@ class AssetServicePayload(Payload):
 
 
 class AssetPortClosed(Payload):
-    """A port that was open is closed."""
+    """A port that used to be open is now closed."""
 
     asset_id: UUID
     address: Text
@@ -89,7 +89,7 @@ class VulnerabilityPayload(Payload):
 
 
 class VulnerabilityChanged(VulnerabilityPayload):
-    """A scan resolved or reopened a finding."""
+    """A scan marked a finding as resolved, or reopened a finding because it appeared again."""
 
     run_id: UUID | None = None
 
@@ -120,7 +120,7 @@ class TargetCreated(Payload):
 
 
 class AssetDiscovered(Payload):
-    """The inventory has a new asset."""
+    """A new asset, such as a subdomain, was added to the inventory."""
 
     asset_id: UUID
     target_id: UUID
@@ -140,7 +140,7 @@ class AssetServiceDiscovered(Payload):
 
 
 class AssetPortOpened(Payload):
-    """A port that was closed or unknown is open."""
+    """A port is now open. Previously it was closed or had never been seen."""
 
     asset_id: UUID
     address: Text
@@ -168,7 +168,7 @@ class AssetTechnologyDetected(Payload):
 
 
 class AssetTechnologyRemoved(Payload):
-    """A technology is no longer detected, or its service closed."""
+    """A technology, such as nginx, is no longer detected on a service, or the service's port has closed."""
 
     service_id: UUID
     name: Text
@@ -176,7 +176,7 @@ class AssetTechnologyRemoved(Payload):
 
 
 class VulnerabilityDetected(Payload):
-    """A new finding was detected. Its severity overrides the event type's default."""
+    """A scan detected a new finding. The event has the same severity as the finding."""
 
     vulnerability_id: UUID
     asset_id: UUID

@@ -7,7 +7,10 @@ from runlane.events.payloads.base import Count, Payload, Text
 
 
 class DocumentCommitted(Payload):
-    """A new version of an advisory document took effect, and its statements replaced those of the old one."""
+    """A new version of a security advisory document was added to the knowledge base.
+
+    The information extracted from it replaces the information from the previous version.
+    """
 
     source_id: UUID
     doc_id: UUID
@@ -17,7 +20,10 @@ class DocumentCommitted(Payload):
 
 
 class FactChanged(Payload):
-    """A fact in the knowledge base changed its value. `value` and `previous` are comma-separated lists."""
+    """A fact about a security advisory changed, such as its severity or the versions that it affects.
+
+    `value` is the new value and `previous` the old one. Both are comma-separated lists.
+    """
 
     name: Text
     predicate: Text
@@ -28,7 +34,10 @@ class FactChanged(Payload):
 
 
 class ExposureChanged(Payload):
-    """A service runs, or no longer runs, a version that the advisory `name` lists as affected."""
+    """A service was found to run a vulnerable software version, or no longer runs one.
+
+    `name` identifies the security advisory that lists the version as affected.
+    """
 
     host: Text
     port: Count

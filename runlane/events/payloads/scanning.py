@@ -45,9 +45,9 @@ class ScheduleSkipped(SchedulePayload):
 
 
 class ScheduleMissed(SchedulePayload):
-    """A schedule did not start its runs at one or more times when they were due.
+    """A schedule failed to start its scan at one or more of the scheduled times.
 
-    `fires` is the number of missed times, of which `first_due_at` is the earliest and `last_due_at` the
+    `fires` is the number of missed times. `first_due_at` is the earliest of them and `last_due_at` the
     latest.
     """
 
@@ -83,7 +83,7 @@ class JobStarted(JobPayload):
 class JobCompleted(JobPayload):
     """A job completed, and its scan results were saved to the inventory.
 
-    `new` is the number of its records that were not in the inventory before.
+    `new` is the number of results that were not in the inventory before.
     """
 
     records: Count
@@ -140,7 +140,10 @@ class JobCancelled(JobPayload):
 
 
 class JobResetStuck(JobPayload):
-    """A job was rerun automatically as `retry_job_id`, because adding its result to the inventory failed."""
+    """A job's results could not be saved to the inventory, so the job is being run again automatically.
+
+    `retry_job_id` is the id of the new job.
+    """
 
     retry_job_id: UUID
 
@@ -170,20 +173,20 @@ class WorkerLeft(WorkerPayload):
 
 
 class WorkerNetworkConnected(WorkerPayload):
-    """A scan worker bound to an internal network connected for the first time."""
+    """A scan worker that is assigned to scan an internal network connected for the first time."""
 
     network_id: UUID
     network: Text
 
 
 class WorkerNetworkDisconnected(WorkerPayload):
-    """A scan worker bound to an internal network stopped or was lost."""
+    """A scan worker that is assigned to scan an internal network stopped or became unreachable."""
 
     network_id: UUID
 
 
 class WorkerTimedOut(WorkerPayload):
-    """A scan worker disconnected, went silent or stopped polling for jobs, so its jobs were taken from it."""
+    """A scan worker's jobs were taken away because it disconnected, stopped responding or stopped polling."""
 
     reason: Literal["disconnected", "silent", "not_polling"]
 
@@ -195,7 +198,7 @@ class WorkerCredentialRotated(WorkerPayload):
 
 
 class WorkerRejected(Payload):
-    """A scan worker was rejected. `worker_id` is null if it did not present a known id."""
+    """A scan worker was refused access. `worker_id` is null if the worker could not be identified."""
 
     worker_id: UUID | None
     reason: Text

@@ -14,10 +14,10 @@ class WorkItemPayload(Payload):
 
 
 class WorkItemDone(WorkItemPayload):
-    """A work item completed.
+    """A task in the work queue (a work item) completed.
 
-    `is_late` means that its worker no longer held the item's lease when it finished, for example because the
-    lease had expired.
+    `is_late` is true if the worker finished after losing its claim on the item, for example because the lease
+    had expired.
     """
 
     is_late: bool
@@ -57,13 +57,16 @@ class WorkItemReleased(WorkItemPayload):
 
 
 class WorkItemCancelled(WorkItemPayload):
-    """A work item was cancelled. A late result is discarded."""
+    """A work item was cancelled. If its worker still submits a result, that result is discarded."""
 
     reason: Text | None
 
 
 class WorkItemEmitted(WorkItemPayload):
-    """A custom event, with its own name and data, that a handler published when its work item completed."""
+    """A custom event that a user's code published while processing a task in the work queue.
+
+    The user's code chooses `name` and `data`. The event is published when the task completes.
+    """
 
     name: Text
     data: dict[str, object]

@@ -23,7 +23,11 @@ _HINTS: Final = (*map(str.lower, CREDENTIAL_PREFIXES), "cert", "hook", "/bot", "
 
 
 def scrub_argvs(argvs: Collection[Sequence[str]]) -> list[list[str]]:
-    """Mask credentials in several argument lists, like `scrub_argv` but faster if the lists are similar."""
+    """Mask credentials in several command lines, each given as a list of arguments.
+
+    The result is the same as calling `scrub_argv` on each, but this is faster if they have many arguments in
+    common.
+    """
     arguments = {argument for argv in argvs for argument in argv}
     if not any(argument.startswith("-") for argument in arguments):
         # No sign of a credential includes a quotation mark, so each quoted text needs only one check.

@@ -1,4 +1,7 @@
-"""Masking of credentials that follow a flag, in argument lists and in command lines quoted in text."""
+"""Masking of credentials that follow a command-line flag, as in `--password hunter2`.
+
+This works on argument lists, and on command lines that appear inside other text.
+"""
 
 import re
 from collections.abc import Sequence
@@ -65,7 +68,7 @@ def mask_command_lines(text: str) -> str:
 
 
 def mask_arguments(argv: Sequence[str]) -> list[str]:
-    """Mask the arguments that are credentials because of the flag before them. Idempotent."""
+    """Return a copy of `argv` with the values of flags such as `--password` masked. Idempotent."""
     masked = list(argv)
     command = flag = ""
     for index, argument in enumerate(argv):
@@ -109,7 +112,10 @@ def _classify(flag: str) -> NameKind | None:
 
 
 def _find_offset(command: str, flag: str, value: str) -> int | None:
-    """Return the offset of the credential in a command-line flag's value, or None if there is none."""
+    """Return the position in a flag's `value` at which a credential starts, or None if it contains none.
+
+    For example, this is 0 for `--password SECRET`, and just after the colon for `-u USER:SECRET`.
+    """
     if not value or (value.startswith("-") and not is_random(value)) or _PROSE.fullmatch(value):
         return None
     if flag in _PASSWORD_FLAGS and _PASSWORD_FLAGS[flag].search(command):

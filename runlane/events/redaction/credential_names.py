@@ -1,7 +1,8 @@
-"""Classification of field names as credentials or hashes.
+"""Deciding from a field's name whether it holds a credential or a hash.
 
-Names are matched by word, so `tokenizer` is not a token and `certificate` is not a cert. A descriptive last
-word (`apiKeyId`, `passwordChangedAt`) marks metadata about a credential, which is kept.
+Names are split into words, so `tokenizer` does not match `token`. A name such as `apiKeyId` or
+`passwordChangedAt` only describes a credential, as its last word shows, so such a field is not redacted.
+
 Source: Event bridge, Redaction happens at the producer.
 """
 
@@ -132,7 +133,10 @@ def _select_kind(words: list[str], lowered: str) -> NameKind:
 
 
 def _fold(name: str) -> str:
-    """Replace homoglyphs and remove combining marks and invisible characters."""
+    """Normalize a field name so that Unicode tricks cannot disguise a word such as `password`.
+
+    Look-alike letters become Latin ones, and accents and invisible characters are removed.
+    """
     if name.isascii():
         return name
     decomposed = unicodedata.normalize("NFKD", name).translate(_LOOKALIKES)

@@ -1,8 +1,8 @@
-"""Redaction of event data, and the metric that counts redactions.
+"""Removal of credentials from event payloads, and the metric that counts these removals.
 
-Dropped fields are listed in `metadata.redactedFields`, so an audit entry can show that a password changed.
-That list is stored in the event's data because the audit log and integrations do not keep CloudEvents
-extension attributes.
+The names of removed fields are listed in the payload's `metadata.redactedFields`. An audit entry can
+therefore show that a password changed without showing the password. The list is part of the payload because
+the audit log and integrations discard an event's CloudEvents extension attributes.
 """
 
 import re
@@ -23,7 +23,7 @@ _UNPRINTABLE: Final = re.compile("[\x00-\x1f\x7f-\x9f\ud800-\udfff]")
 
 
 class RedactionStage(StrEnum):
-    """The point at which data is redacted: before entering the outbox, the audit log or a log line."""
+    """A metric label for where credentials were removed: in an event, an audit entry or a log line."""
 
     EVENT = "event"  # before an event enters the outbox
     AUDIT = "audit"  # before it enters the audit log; finds nothing unless another program wrote the event
@@ -37,7 +37,7 @@ _SERIES: Final = {
 
 
 def count_redactions(stage: RedactionStage, *, dropped: int, masked: int) -> None:
-    """Count fields dropped because of their name and values masked because of their format."""
+    """Add to the redaction metric the number of fields that were `dropped` and values that were `masked`."""
     if dropped:
         _SERIES[stage, "dropped"].inc(dropped)
     if masked:
@@ -45,9 +45,10 @@ def count_redactions(stage: RedactionStage, *, dropped: int, masked: int) -> Non
 
 
 def scrub_data(data: Mapping[str, object], stage: RedactionStage | None = None) -> dict[str, Scrubbed]:
-    """Return a redacted copy of event data that lists the dropped fields. Idempotent.
+    """Return a copy of an event's payload without credentials. Idempotent.
 
-    The redactions are counted in the metric under the label `stage`.
+    The names of removed fields are added to `metadata.redactedFields`. If `stage` is given, the redaction
+    metric is incremented with that label.
     """
     scrubbed = scrub_with_paths(data)
     if stage is not None:

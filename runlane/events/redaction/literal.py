@@ -1,7 +1,9 @@
-"""The additional redaction rules of strict mode, which follow the event bridge specification literally.
+"""Extra rules for strict redaction mode, which prefers hiding harmless data to missing a credential.
 
-Names are matched by case-insensitive substring, so `certificate` and `tokenizer` count as credentials. Any 40
-characters without a delimiter count as a token, including hashes. Only Runlane's own ids are exempt.
+A field counts as a credential if its name contains a word such as `token` anywhere, as in `tokenizer`. Any 40
+characters without a delimiter are masked, even a hash. Only Runlane's own ids are exempt. These rules follow
+the wording of the specification literally.
+
 Source: Event bridge, Redaction happens at the producer.
 """
 
@@ -49,5 +51,5 @@ def is_credential(value: str) -> bool:
 
 
 def mask_words_literally(text: str) -> str:
-    """Mask every long word, whether or not it looks random."""
+    """Mask every word that is long enough to be an access token, even if it does not look random."""
     return mask_words(text, lambda _word, _is_hash: True)

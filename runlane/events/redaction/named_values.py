@@ -1,4 +1,7 @@
-"""Masking of values that follow a credential name in text: assignments, headers, pairs, XML and prose."""
+"""Masking of values that follow a credential's name in text, as in `password=hunter2`.
+
+This covers assignments, HTTP headers, `(name, value)` pairs, XML elements and ordinary sentences.
+"""
 
 import re
 from functools import lru_cache
@@ -156,11 +159,11 @@ def _starts_line(before: str) -> bool:
 
 
 def _find_paired(text: str, end: int, kind: NameKind, before: str) -> Span | None:
-    """Return the span of the secret that follows a credential name, such as `password`, or None.
+    """Find the secret that follows a name such as `password` in `text`. Return its span, or None.
 
-    The name ends at offset `end` of `text`, and `before` is the text that precedes it. The recognized forms
-    are `("password", "…")`, `<password>…</password>`, `set_password("…")`, and a name followed by a field
-    called `value`.
+    The name ends at offset `end`, and `before` is the text before the name. The recognized forms are
+    `("password", "…")`, `<password>…</password>`, `set_password("…")` and `{"name": "password", "value":
+    "…"}`.
     """
     is_secret = ASSIGNED[kind]
     if link := _VALUE_FIELD.match(text, end):

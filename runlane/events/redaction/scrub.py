@@ -1,8 +1,10 @@
-"""The redaction applied to all events, error messages and log lines.
+"""Removal of credentials from all events, error messages and log lines.
 
-Fields with a credential name are dropped. Credentials in values are replaced by `***`. The default rule
-matches names by word and preserves hashes; strict mode also applies the rule in `literal`. Source: Event
-bridge, Redaction happens at the producer.
+A field with a name such as `password` is dropped. A credential inside a value is replaced by `***`. By
+default, names are matched by whole words and hashes are kept. Strict mode adds the broader rules of the
+`literal` module.
+
+Source: Event bridge, Redaction happens at the producer.
 """
 
 import re
@@ -74,7 +76,7 @@ Scrubbed = bool | int | float | str | list["Scrubbed"] | dict[str, "Scrubbed"] |
 
 
 class Redaction(StrEnum):
-    """The redaction mode of a process."""
+    """How aggressively a process removes credentials. `STRICT` also hides harmless values such as hashes."""
 
     PRECISE = "precise"
     STRICT = "strict"
@@ -82,7 +84,10 @@ class Redaction(StrEnum):
 
 @dataclass(frozen=True, slots=True)
 class ScrubResult:
-    """A redacted value, the dotted paths of its dropped fields and the number of masked strings."""
+    """The result of removing credentials from a value.
+
+    It holds the cleaned value, the dotted paths of the dropped fields and the number of masked strings.
+    """
 
     value: Scrubbed
     dropped: tuple[str, ...]
@@ -96,7 +101,10 @@ class _Rule:
 
 @dataclass(frozen=True, slots=True)
 class _Key:
-    """A field name with any credentials in it masked, and how redaction treats the value of such a field."""
+    """The redaction rules for one field name, such as whether fields with that name are dropped.
+
+    `name` is the field name itself, masked if it contains a credential.
+    """
 
     name: str
     is_dropped: bool
@@ -134,16 +142,16 @@ def scrub(value: object) -> Scrubbed:
 
 
 def scrub_with_paths(value: object) -> ScrubResult:
-    """Redact a value like `scrub`, and also report the changes."""
+    """Remove credentials from a value, and report the dropped fields and the number of masked strings."""
     scrubber = _Scrubber()
     scrubbed = scrubber.visit(value, 0)
     return ScrubResult(scrubbed, tuple(scrubber.dropped), scrubber.masked)
 
 
 def is_plain_record(values: Mapping[str, object]) -> bool:
-    """Cheaply check whether a flat mapping certainly needs no redaction.
+    """Cheaply check whether a flat mapping is certainly free of credentials and needs no redaction.
 
-    False means that the mapping must be checked in full, not that it contains a credential.
+    False only means that the mapping needs the full check.
     """
     # Two fields may be a name and its value.
     if len(values) == 2 or not values.keys() <= _ordinary_keys.keys():
@@ -166,10 +174,10 @@ def _mask_text(text: str) -> str:
 
 
 def _mask_value(text: str) -> str:
-    """Mask credentials in a field's value.
+    """Mask credentials in the text of one field.
 
-    Random-looking words are masked only in text with several words, so a value that is a URL or id stays
-    intact.
+    Random-looking words are masked only if the text has several words. A field that holds just an id or a URL
+    is therefore not mistaken for a token.
     """
     masked = mask_embedded(text)
     bare = masked.strip()
@@ -189,12 +197,12 @@ def _repeat_until_stable(mask: Callable[[str], str], text: str) -> str:
 
 
 def is_credential_name(key: str) -> bool:
-    """Return whether a field with this name is dropped regardless of its value."""
+    """Return whether a field name, such as `password`, makes redaction drop the field whatever its value."""
     return _lookup_key(key).is_dropped
 
 
 class _Scrubber:
-    """The state of one recursive redaction."""
+    """Walks through a nested value and removes credentials, recording what it dropped and masked."""
 
     __slots__ = ("_parents", "dropped", "masked")
 
@@ -205,10 +213,10 @@ class _Scrubber:
         self._parents: dict[int, str | None] = {}
 
     def visit(self, value: object, hash_depth: int, field: str | None = None) -> Scrubbed:
-        """Return a redacted copy of a value. `field` is its name if it belongs to a mapping.
+        """Return a copy of `value` without credentials. `field` is the value's key, if it is in a mapping.
 
-        `hash_depth` is positive inside a field whose name says that it holds a hash. Hexadecimal strings are
-        not masked there. It decreases by one with each nested mapping.
+        While `hash_depth` is positive, hexadecimal strings are taken for hashes and are not masked. A field
+        with a name such as `sha256` makes it positive, and each nested mapping reduces it by one.
         """
         if not isinstance(value, _BUILT_IN_CONTAINERS):
             if isinstance(value, str):
@@ -235,7 +243,7 @@ class _Scrubber:
         return result
 
     def _convert(self, value: object, is_hash: bool) -> Scrubbed:
-        """Convert a float, or a value of a type that JSON lacks."""
+        """Convert a value such as a float, bytes or a UUID to one that JSON can represent."""
         if isinstance(value, float):
             return value if isfinite(value) else None
         if isinstance(value, bytes | bytearray | memoryview):
@@ -295,7 +303,7 @@ class _Scrubber:
         return result
 
     def _add_field(self, result: dict[str, Scrubbed], name: object, value: object, hash_depth: int) -> None:
-        """Drop, mask or copy a field whose name is not cached yet or may denote a credential."""
+        """Add a field to `result` with any secrets masked, unless its name marks it as a credential."""
         key = _lookup_key(name if isinstance(name, str) else str(self.visit(name, 0)))
         if key.is_dropped and not (key.is_count and isinstance(value, int | float)):
             path = [field for field in self._parents.values() if field is not None]
@@ -318,7 +326,7 @@ class _Scrubber:
 def _names_secret(name: str, value: Scrubbed) -> bool:
     """Return whether a `(name, value)` pair holds a credential, such as `("password", "hunter2")`.
 
-    It does not if the value itself looks like a field name, as in a list of column names.
+    Returns False if `value` looks like another field name, because the pair may be just two column names.
     """
     if not isinstance(value, str) or value == MASK or not _PAIR_NAME.fullmatch(name):
         return False
@@ -380,5 +388,5 @@ def _is_token(bare: str, is_hash: bool) -> bool:
 
 
 def _truncate(text: str) -> str:
-    """Truncate a text and append a marker, removing any partial mask at the cut."""
+    """Shorten an overlong text and append `TRUNCATION_MARKER`. A `***` that was cut in two is removed."""
     return text[: MAX_SCAN_LENGTH - len(TRUNCATION_MARKER)].rstrip("*\"'\\") + TRUNCATION_MARKER

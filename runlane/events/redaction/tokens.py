@@ -99,8 +99,8 @@ def is_hexadecimal(text: str) -> bool:
 def looks_random(word: str, is_hash: bool) -> bool:
     """Return whether a long word looks like a credential rather than a number, hash or readable name.
 
-    Set `is_hash` if the context says that the word is a hash. Otherwise a hexadecimal word counts as a
-    credential, unless it has only decimal digits.
+    A hexadecimal word could be either a hash or a credential. It counts as a credential unless `is_hash` is
+    true or all its digits are decimal.
     """
     if _HEX.fullmatch(word):
         return not (is_hash or word.isdecimal())
@@ -110,7 +110,7 @@ def looks_random(word: str, is_hash: bool) -> bool:
 
 
 def count_random_chars(parts: Iterable[str]) -> int:
-    """Return the total length of those parts of an identifier that look like neither words nor numbers."""
+    """Count the characters in the random-looking `parts` of an identifier, skipping words and numbers."""
     return sum(len(part) for part in parts if not (_WORDLIKE.fullmatch(part) or _is_readable(part)))
 
 
@@ -132,7 +132,7 @@ def _is_readable(part: str) -> bool:
 
 
 def _has_random_parts(parts: list[str]) -> bool:
-    """Return whether an identifier is mostly random characters, or any one of its `parts` has many."""
+    """Return whether an identifier, split into `parts`, is mostly random or has one long random part."""
     return _is_mostly_random(parts) or any(count_random_chars([part]) > MAX_RANDOM_CHARS for part in parts)
 
 
@@ -141,12 +141,19 @@ def _is_mostly_random(parts: list[str]) -> bool:
 
 
 def is_name_at(text: str, start: int) -> bool:
-    """Return whether a host name or hyphenated words, such as `sk-telecom-gateway`, begin at `start`."""
+    """Return whether `text` has a readable name at offset `start`, rather than an API key.
+
+    A readable name is a host name or a series of hyphenated words, such as `sk-telecom-gateway`.
+    """
     return bool(_HOST_NAME.match(text, start) or _HYPHENATED_NAME.match(text, start))
 
 
 def mask_words(text: str, is_token: TokenPredicate) -> str:
-    """Mask each long word that `is_token` accepts, and keys that start with `sk-` or `AKIA`. Idempotent."""
+    """Mask the words in `text` that look like access tokens. Idempotent.
+
+    A long word is masked if `is_token` returns True for it. API keys that start with `sk-` or `AKIA` are
+    masked too.
+    """
     if "sk-" not in text and "AKIA" not in text and (len(text) < TOKEN_LENGTH or not _HAS_TOKEN.match(text)):
         return text
     return _WORD.sub(lambda match: _mask_word(match, is_token), text)

@@ -1,7 +1,7 @@
-"""Locating the value that follows a name in text, and deciding whether it could be a secret.
+"""Helpers that find the value after a name such as `password` in text, and judge whether it is a secret.
 
-Some notations also occur in ordinary text ("password authentication failed", `?key=title`). In those cases,
-the value is masked only if it looks like a secret.
+Such names also occur in harmless text, as in "password authentication failed" or `?key=title`. In those
+ambiguous cases, the value is masked only if it looks like a secret.
 """
 
 import re
@@ -46,7 +46,7 @@ def is_anything(_value: str) -> bool:
 
 
 def is_unusual(value: str) -> bool:
-    """Return whether a value is more than words and numbers, such as `hunter2` or `p@ssword`."""
+    """Return whether a value looks like a password, such as `hunter2` or `p@ssword`, not an ordinary word."""
     if len(value) < _MIN_SECRET_LENGTH or _is_ordinary(value):
         return False
     has_mixed_part = any(
@@ -57,7 +57,7 @@ def is_unusual(value: str) -> bool:
 
 
 def is_random(value: str) -> bool:
-    """Return whether a value looks generated. UUIDs and short lowercase ids do not count."""
+    """Return whether a value looks like a randomly generated secret. UUIDs and short lowercase ids do not."""
     if len(value) < _MIN_SECRET_LENGTH or _is_ordinary(value):
         return False
     parts = _SEPARATORS.split(_UUID.sub("", value))
@@ -72,9 +72,9 @@ def _is_ordinary(value: str) -> bool:
 
 
 def find_value(text: str, start: int, is_secret: ValuePredicate) -> Span | None:
-    """Return the span of the value that begins at offset `start`, without its quotes.
+    """Return the start and end offsets of the possibly quoted value at offset `start` of `text`.
 
-    Returns None if `is_secret` says that the value is not a secret.
+    The offsets exclude the quotes. Returns None if there is no value, or if `is_secret` returns False for it.
     """
     if is_secret is is_anything and text.startswith(("{", "[", "("), start):
         return start, _find_closing_bracket(text, start)
@@ -99,7 +99,11 @@ def _find_closing_bracket(text: str, start: int) -> int:
 
 
 def mask_spans(text: str, anchor: re.Pattern[str], find: Callable[[re.Match[str]], Span | None]) -> str:
-    """Mask secrets in `text`, calling `find` on each match of `anchor` to get the span to mask, if any."""
+    """Replace secrets in `text` by `***`.
+
+    `find` is called with each match of the pattern `anchor`. It returns the start and end offsets of the
+    secret to mask, or None.
+    """
     parts: list[str] = []
     copied_to = position = 0
     while match := anchor.search(text, position):

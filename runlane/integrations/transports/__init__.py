@@ -1,1 +1,4 @@
-"""The code that sends to each kind of integration (its transport), and a shared SSRF-safe HTTP client."""
+"""The classes (transports) that send messages to each kind of integration, such as Slack or Jira.
+
+They share an HTTP client that prevents server-side request forgery (SSRF).
+"""

@@ -41,9 +41,10 @@ Credential = Annotated[str, StringConstraints(pattern=r"^[!-~]+$", max_length=1_
 
 
 class BaseTransport(Generic[ConfigT, SecretsT]):
-    """The base class of the senders (transports) for each kind of integration. It validates their settings.
+    """The base class for sending messages to one kind of integration, such as Slack.
 
-    Subclasses name their configuration and secret models and implement `send`.
+    It validates the integration's settings. A subclass sets `config_model` and `secrets_model`, and
+    implements `send`.
     """
 
     config_model: type[ConfigT]
@@ -68,9 +69,10 @@ class BaseTransport(Generic[ConfigT, SecretsT]):
             raise Invalid(detail, code="integration.config", fields=errors)
 
     def parse_settings(self, endpoint: Endpoint) -> tuple[ConfigT, SecretsT]:
-        """Parse an integration's stored settings into `(configuration, secrets)`.
+        """Validate an integration's stored settings and return them as `(configuration, secrets)`.
 
-        Raises `DeliveryRejected` if they are not valid under the current rules.
+        Raises `DeliveryRejected` if the settings are no longer valid, for example because their URL has since
+        been forbidden.
         """
         try:
             return (

@@ -1,6 +1,7 @@
 """The hosts and ports that integrations may contact.
 
-URLs are validated here when they are saved. `ssrf_guard` checks the resolved addresses on every connection.
+This module validates a URL when a user saves it. The `ssrf_guard` module also checks the host's IP addresses
+each time a connection is opened.
 """
 
 import re
@@ -29,14 +30,15 @@ _PRINTABLE: Final = re.compile(r"[!-~]+")
 
 
 class ForbiddenEndpoint(ValueError):
-    """The policy forbids this URL. The message reveals at most its host and port."""
+    """Integrations are not allowed to contact this URL. The message shows at most the URL's host and port."""
 
 
 @dataclass(frozen=True, slots=True)
 class EgressPolicy:
-    """The destinations that outbound requests may reach.
+    """The addresses that integrations may contact.
 
-    Public addresses and the listed private networks are allowed. Runlane's own servers never are.
+    Public addresses are allowed, and so are the private networks in `networks`. Runlane's own servers, such
+    as its database, are always forbidden.
     """
 
     networks: tuple[str, ...] = ()
@@ -44,7 +46,10 @@ class EgressPolicy:
 
     @classmethod
     def from_settings(cls, networks: str, platform_urls: Iterable[str] = ()) -> Self:
-        """Build the policy from comma- or space-separated CIDRs and the platform's server URLs.
+        """Build the policy from the allowed private networks and the URLs of Runlane's own servers.
+
+        `networks` is a list of CIDRs, separated by commas or spaces. The servers in `platform_urls` may never
+        be contacted.
 
         Raises:
             Invalid: A CIDR is malformed (`settings.outbound_allowed_networks`).
@@ -69,7 +74,10 @@ class EgressPolicy:
         return is_allowed(address, self.networks, is_bound=internal_only)
 
     def validate_url(self, url: str) -> SplitResult:
-        """Split a URL, or raise `ForbiddenEndpoint`. This does not resolve the host name."""
+        """Check that integrations may contact a URL, and return it parsed. The host name is not resolved.
+
+        Raises `ForbiddenEndpoint` if the URL is not allowed.
+        """
         parts = _split_url(url)
         try:
             host = normalize_host(parts.hostname or "")
@@ -93,7 +101,11 @@ class EgressPolicy:
 
 
 def check_port(port: int) -> None:
-    """Raise `ForbiddenEndpoint` for a privileged non-HTTP port, or one known to serve another protocol."""
+    """Raise `ForbiddenEndpoint` if integrations may not connect to this port.
+
+    Ports below 1024 are forbidden, except 80 and 443. So are the well-known ports of services other than
+    HTTP.
+    """
     if port not in SCHEMES.values() and (port < _FIRST_UNPRIVILEGED_PORT or port in _NON_HTTP_PORTS):
         raise ForbiddenEndpoint(f"Sending to port {port} is not allowed. Use a port such as 443 or 8443.")
 

@@ -22,7 +22,10 @@ _INVISIBLE: Final = re.compile(
 
 @dataclass(frozen=True, slots=True)
 class MessageText:
-    """The parts of a message. Each string is one line of plain text within this module's length limits."""
+    """The content of a chat message or ticket: a title, `(label, value)` pairs and a footer.
+
+    Each string is a single line of plain text with a limited length.
+    """
 
     title: str
     facts: tuple[tuple[str, str], ...]
@@ -59,7 +62,10 @@ def _facts(body: Mapping[str, object]) -> Iterable[tuple[str, str]]:
 
 
 def _flatten(fields: Mapping[str, object]) -> Iterator[tuple[str, object]]:
-    """Yield an event's non-empty fields for a message, flattening one level of nesting."""
+    """Yield `(label, value)` for each non-empty field of an event, to show in a message.
+
+    A nested field such as `{"job": {"id": 1}}` becomes `("job id", 1)`.
+    """
     for name, value in fields.items():
         if isinstance(value, Mapping):
             yield from ((f"{name} {inner}", item) for inner, item in value.items() if item not in (None, ""))

@@ -1,7 +1,9 @@
-"""The GitHub Issues tracker. Source: GitHub REST API, "Issues", version 2022-11-28.
+"""Creation and updating of GitHub issues for findings.
 
-Each issue has a label that identifies its finding, because listing by label is immediately consistent and
-search is not.
+Each issue has a label that identifies its finding. Issues are looked up by this label, because GitHub's
+search can lag behind and miss a new issue.
+
+Source: GitHub REST API, "Issues", version 2022-11-28.
 """
 
 from datetime import datetime
@@ -24,7 +26,7 @@ _TOO_MANY_REQUESTS: Final = 429
 
 
 class GithubConfig(TransportConfig):
-    """The repository, as `owner/name`, and extra labels for every issue."""
+    """The settings of a GitHub integration: the repository (`owner/name`) and labels for every issue."""
 
     repository: Annotated[
         str, StringConstraints(pattern=r"^[A-Za-z0-9-]{1,39}/[A-Za-z0-9._-]*[A-Za-z0-9_-][A-Za-z0-9._-]*$")
@@ -92,7 +94,7 @@ class GithubTracker:
     async def has_comment(self, ticket: Ticket, finding: TicketContent) -> bool:
         """Return whether the GitHub issue already has a comment about this event.
 
-        Only the first 100 comments made since the event are searched.
+        The search covers only the first 100 comments that were posted after the event occurred.
         """
         since = quote(finding.since, safe="")
         url = f"{self._issues}/{ticket.key}/comments?since={since}&per_page=100"
@@ -116,7 +118,11 @@ def _ticket(issue: _Issue, *, is_new: bool) -> Ticket:
 
 
 def _to_result(response: OutboundResponse, at: datetime) -> SendResult:
-    """Translate GitHub's rate-limit response, a 403 with its own reset header, to a 429."""
+    """Convert a GitHub response to a delivery result.
+
+    GitHub can report a rate limit with status 403. Such a response is treated as a 429, so that the delivery
+    is retried after the limit resets.
+    """
     is_exhausted = response.headers.get("x-ratelimit-remaining") == "0"
     if response.status != _FORBIDDEN or not (is_exhausted or "retry-after" in response.headers):
         return response.to_result(at)

@@ -1,4 +1,7 @@
-"""Outbound HTTP requests with size and time limits. Errors and excerpts never contain request secrets."""
+"""HTTP requests to integrations, with size and time limits.
+
+A request's secrets are masked in error messages and in any response text that is stored.
+"""
 
 import asyncio
 import re
@@ -78,16 +81,17 @@ class OutboundResponse:
 
     @property
     def excerpt(self) -> str:
-        """The redacted start of the body, safe to store."""
+        """The beginning of the response body, with secrets masked so that it is safe to store."""
         # A truncated body may end with part of a secret, which masking would not recognize.
         margin = max(map(len, self.sensitive), default=0) if self.is_truncated else 0
         shown = self.body[: max(len(self.body) - 3 * margin, 0)]
         return redact_excerpt(shown.decode("utf-8", errors="replace"), self.sensitive)
 
     def to_result(self, at: datetime, *, status: int | None = None) -> SendResult:
-        """Convert the response to a delivery result.
+        """Convert the response to the result of a delivery attempt.
 
-        `status`, if given, replaces a misleading HTTP status.
+        Pass `status` to override the response's HTTP status. For example, GitHub reports a rate limit as 403,
+        which should be handled as 429.
         """
         retry_after_s = parse_retry_after(self.headers.get("retry-after", ""), at)
         return SendResult(status or self.status, retry_after_s, self.excerpt)
@@ -95,7 +99,7 @@ class OutboundResponse:
 
 @asynccontextmanager
 async def attempt_timeout() -> AsyncIterator[asyncio.Timeout]:
-    """Limit the total time of one attempt, raising `EndpointUnreachable` when it runs out."""
+    """Limit the time of one delivery attempt. Raises `EndpointUnreachable` if the block takes too long."""
     try:
         async with asyncio.timeout(ATTEMPT_TIMEOUT_S) as timeout:
             yield timeout
@@ -108,13 +112,14 @@ async def attempt_timeout() -> AsyncIterator[asyncio.Timeout]:
 async def send_request(
     client: httpx2.AsyncClient, request: OutboundRequest, *, status_timeout: asyncio.Timeout | None = None
 ) -> OutboundResponse:
-    """Send one HTTP request, without redirects or retries, and read the response up to its size limit.
+    """Send one HTTP request, without redirects or retries, and read the response up to a size limit.
 
-    If only the response's status matters, pass the caller's active timeout as `status_timeout`. That timeout
-    is disabled once the status arrives, so that a slow body cannot turn a success into a failure.
+    A caller that needs only the status code should pass its enclosing `asyncio.Timeout` as `status_timeout`.
+    The timeout is switched off when the status arrives, so that a slow body cannot turn a success into a
+    failure.
 
-    A slow or broken body is returned truncated, instead of raising an error, if `status_timeout` is given or
-    the status is not 2xx.
+    A slow or broken body normally raises an error. If `status_timeout` is given or the status is not 2xx, the
+    response is instead returned with the part of the body that was read.
 
     Raises:
         EndpointUnreachable: There was no response. The message includes neither path nor headers.

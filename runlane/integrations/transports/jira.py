@@ -1,7 +1,9 @@
-"""The Jira tracker. Source: Jira Cloud platform REST API v3; Atlassian Document Format.
+"""Creation and updating of Jira issues for findings.
 
-Each issue has a label that identifies its finding. A retry searches for that label to avoid a duplicate. A
-new issue takes seconds to become searchable, and the first retry comes after about five seconds.
+Each issue has a label that identifies its finding. To avoid creating a duplicate, a retry first searches for
+that label. Jira needs a few seconds to make a new issue searchable; the first retry waits about five seconds.
+
+Source: Jira Cloud platform REST API v3; Atlassian Document Format.
 """
 
 import base64

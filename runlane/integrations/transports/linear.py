@@ -1,7 +1,9 @@
-"""The Linear tracker. Source: Linear GraphQL API.
+"""Creation and updating of Linear issues for findings.
 
-Linear accepts client-chosen ids. Deriving them from the finding and the event prevents duplicate issues and
-comments.
+Linear lets the client choose the id of a new issue or comment. Runlane derives these ids from the finding or
+event, so a retry cannot create a duplicate.
+
+Source: Linear GraphQL API.
 """
 
 from collections.abc import Mapping

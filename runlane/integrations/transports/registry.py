@@ -1,4 +1,4 @@
-"""The class that sends messages (the transport) for each kind of integration."""
+"""The mapping from each kind of integration, such as Slack, to the class that sends its messages."""
 
 from collections.abc import Mapping
 

@@ -1,6 +1,9 @@
-"""Sending of messages to Slack and compatible services. Source: Slack, "Incoming webhooks" and "Block Kit".
+"""Sending of messages to Slack and compatible services.
 
-Values are sent as `plain_text`, which disables markup. Slack's three control characters are escaped as well.
+Values are sent as `plain_text`, so Slack does not interpret them as markup. The characters `&`, `<` and `>`
+are escaped as well.
+
+Source: Slack, "Incoming webhooks" and "Block Kit".
 """
 
 from datetime import datetime
@@ -57,7 +60,7 @@ class SlackTransport(BaseTransport[SlackConfig, SlackSecrets]):
 
 
 def render(content: MessageText) -> dict[str, object]:
-    """Build the request body: blocks, and fallback text for clients that do not show them."""
+    """Build the JSON body of a Slack message: Block Kit blocks, plus plain text for clients without them."""
     fields = [_text(f"{name}\n{value}", MAX_FIELD) for name, value in content.facts]
     return {
         "text": escape(content.title, MAX_TEXT),

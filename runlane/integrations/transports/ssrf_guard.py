@@ -1,7 +1,8 @@
 """An HTTP client that prevents server-side request forgery (SSRF).
 
-It resolves a name once, rejects it if any address is forbidden, and connects to a checked address, which
-defeats DNS rebinding. The Host header and SNI keep the name. Redirects, proxies and cookies are disabled.
+The client resolves a host name once, and rejects the request if any of the addresses is forbidden. It then
+connects to one of the checked addresses, which defeats DNS rebinding. The Host header and TLS still use the
+host name. Redirects, proxies and cookies are disabled.
 
 Source: OWASP, "Server-Side Request Forgery Prevention".
 """
@@ -68,10 +69,10 @@ def open_client(
 
 
 class SystemResolver:
-    """The system's DNS resolver, run in a dedicated thread pool.
+    """Resolves host names with `getaddrinfo` in a dedicated thread pool.
 
-    `getaddrinfo` cannot be cancelled, so unresponsive name servers could exhaust the default pool. Concurrent
-    lookups of one name share a single thread.
+    A lookup cannot be cancelled, so slow name servers could otherwise occupy all of asyncio's default
+    threads. Concurrent lookups of the same name share one thread.
     """
 
     def __init__(self) -> None:
@@ -139,7 +140,10 @@ class GuardedTransport(httpx2.AsyncBaseTransport):
 
 
 class GuardedBackend(httpcore2.AsyncNetworkBackend):
-    """A network backend that connects only to allowed addresses. `internal_only` also forbids public ones."""
+    """Opens TCP connections for the HTTP client, but only to addresses that integrations may contact.
+
+    With `internal_only`, only explicitly allowed networks can be reached, not the public internet.
+    """
 
     def __init__(self, policy: EgressPolicy, resolve: Resolve, *, internal_only: bool) -> None:
         self._policy = policy
@@ -197,7 +201,7 @@ class GuardedBackend(httpcore2.AsyncNetworkBackend):
     async def _reject_platform_servers(self, host: str, port: int, addresses: Sequence[str]) -> None:
         """Raise `DeliveryRejected` if the address and port belong to one of Runlane's own servers.
 
-        These need their own check because they are often inside an allowed network.
+        Checking the network is not enough, because these servers are often inside an allowed private network.
         """
         for own_host in (known for known, known_port in self._policy.platform_servers if known_port == port):
             with suppress(OSError, UnicodeError):  # a server that does not resolve cannot match
@@ -229,7 +233,7 @@ class GuardedBackend(httpcore2.AsyncNetworkBackend):
 
 @dataclass(slots=True)
 class _HeaderBudget:
-    """A counter of the header bytes that an HTTP response may still send before it exceeds the limit."""
+    """The number of bytes of HTTP headers that may still be read for the current response."""
 
     remaining: int = MAX_HEADER_BYTES
 
@@ -238,9 +242,9 @@ _header_budget: ContextVar[_HeaderBudget | None] = ContextVar("header_budget", d
 
 
 class _HeaderLimitedStream(httpcore2.AsyncNetworkStream):
-    """A connection that fails when a response exceeds `MAX_HEADER_BYTES` before its body.
+    """A network stream that raises an error if a response's headers exceed `MAX_HEADER_BYTES`.
 
-    The library would otherwise spend CPU on an endless series of 1xx responses.
+    Without this limit, a server could keep the HTTP client busy with an endless series of 1xx responses.
     """
 
     def __init__(self, inner: httpcore2.AsyncNetworkStream) -> None:
