@@ -1,7 +1,7 @@
-"""Logging to standard error, with one processor chain for structlog and the standard library.
+"""Logging to standard error, in the same format for structlog and the standard `logging` module.
 
-Redaction is the last step before rendering. Call `configure` once at startup, and disable the logging setup
-of libraries such as uvicorn.
+Credentials are masked just before each entry is formatted. Call `configure` once at startup, and disable the
+logging setup of libraries such as uvicorn.
 """
 
 import logging
@@ -87,7 +87,7 @@ def render_exception(_logger: WrappedLogger, _method: str, event: EventDict) -> 
 
 
 def replace_control_characters(_logger: WrappedLogger, _method: str, event: EventDict) -> EventDict:
-    """Replace terminal control characters, which may come from a hostile host."""
+    """Replace control characters in a log entry, so that a scanned host cannot inject terminal commands."""
     for name, value in event.items():
         if isinstance(value, str):
             event[name] = _CONTROL.sub("\ufffd", value)

@@ -156,7 +156,7 @@ class ClaimedBatch:
 
 @dataclass(slots=True)  # Created for every job, and a frozen dataclass takes three times as long to create.
 class AttemptResult:
-    """The outcome and records of one job in a batch."""
+    """The result of one attempt to run a scan job: whether it succeeded, and what the scanner found."""
 
     job_id: str
     attempt: int
@@ -185,7 +185,10 @@ class StagedObject:
 
 @dataclass(frozen=True, slots=True)
 class StageResponse:
-    """The IDs of the jobs whose submitted results the API accepted, and of those it rejected as outdated."""
+    """The API's response to a worker's submission of job results.
+
+    It lists the IDs of the jobs whose results were accepted, and of those whose results were outdated.
+    """
 
     accepted: tuple[str, ...]
     stale: tuple[str, ...]
@@ -193,7 +196,7 @@ class StageResponse:
 
 @dataclass(frozen=True, slots=True)
 class UploadSlot:
-    """A presigned upload URL for one result, valid for 15 minutes."""
+    """A presigned URL, valid for 15 minutes, for uploading one job result to object storage."""
 
     url: str = field(repr=False)
     key: str
@@ -208,7 +211,7 @@ class TokenResponse:
 
 @dataclass(frozen=True, slots=True)
 class BulkResponse:
-    """The API's response to a scan worker's bulk request, with one entry for each request in it, in order.
+    """The API's responses to several requests that a scan worker sent together, in the same order.
 
     An entry is None if the API did not handle that request. The worker must then send it again separately.
     """
@@ -239,7 +242,7 @@ def parse_response(model: type[ResponseT], raw: Mapping[str, object]) -> Respons
 def parse_claim(raw: Mapping[str, object]) -> ClaimedBatch:
     """Parse the API's response to a worker's request for jobs.
 
-    The fields that describe the tool are required only if the response contains jobs.
+    A response without jobs may omit the other fields, such as `tool_id`.
     """
     if raw.get("jobs") == []:
         return ClaimedBatch()

@@ -1,4 +1,7 @@
-"""Storage of the claims (statements) extracted from documents, and of aliases for subjects and products."""
+"""Storage of claims: the statements found in documents, such as "CVE-2024-1234 has high severity".
+
+This module also stores alternative names (aliases) of vulnerabilities and products.
+"""
 
 import asyncio
 from collections.abc import Collection, Iterable, Mapping
@@ -75,10 +78,11 @@ DELETE FROM knowledge_claims WHERE workspace_id = $1 AND id IN (
 async def activate(
     session: Session, doc: Document, bundles: Mapping[UUID, Bundle], *, used_model: bool = False
 ) -> None:
-    """Make a document the current version of its advisory, replacing the previous version's statements.
+    """Make a document the current version of its security advisory.
 
-    `bundles` has the statements extracted from each section of the document, by section id. The document is
-    skipped if it is older than the current version or comes from a less authoritative source.
+    The statements extracted from the document replace those of the previous version. `bundles` has the new
+    statements, keyed by the ID of the document section that they came from. The document is skipped if it is
+    older than the current version or comes from a less authoritative publisher.
 
     Raises:
         MalformedDocument: The document has too many statements, or would replace a range of affected
@@ -155,9 +159,10 @@ def _find_objection(doc: Document, source: Source, current: Document) -> str | N
 
 
 async def _require_readable_ranges(session: Session, doc: Document, bundles: Collection[Bundle]) -> None:
-    """Raise `MalformedDocument` if an updated advisory replaces a version range with an unreadable one.
+    """Reject an updated advisory whose affected versions cannot be parsed, if the earlier ones could be.
 
-    Accepting the update would wrongly mark the services in that range as no longer vulnerable.
+    Accepting the update would discard the earlier versions, so vulnerable services would look safe. Raises
+    `MalformedDocument`.
     """
     missing = {key for bundle in bundles for key in bundle.unreadable_ranges} - {
         (each.subject, each.product)
@@ -186,9 +191,10 @@ async def _require_readable_ranges(session: Session, doc: Document, bundles: Col
 async def _write_claims(
     session: Session, source: Source, doc: Document, bundles: Mapping[UUID, Bundle]
 ) -> list[UUID]:
-    """Store the statements (claims) extracted from a document, and return the IDs of the facts concerned.
+    """Store the statements extracted from a document, such as "CVE-2024-1234 has high severity".
 
-    A statement that occurs several times is stored once, citing its first occurrence.
+    A repeated statement is stored once, citing its first occurrence. Returns, for each stored statement, the
+    ID of the fact that it is about (here, the severity of that CVE).
     """
     node_ids = [node_id for node_id, bundle in bundles.items() for _ in bundle.candidates]
     if not node_ids:
@@ -215,10 +221,10 @@ async def _write_claims(
 
 
 async def ensure_slots(session: Session, keys: Iterable[SlotKey]) -> dict[SlotKey, UUID]:
-    """Return the row ID of each fact that `keys` identifies, creating the missing rows.
+    """Find or create a database row for each fact in `keys`, and return the row IDs by key.
 
-    A fact is one property of a subject, such as the severity of a CVE. Each is marked as out of date, and the
-    caller must queue the recomputation of its value.
+    A fact is, for example, the severity of one CVE. All of these rows are marked as out of date, so the
+    caller must queue the recomputation of their values.
     """
     rows = await session.conn.fetch(_ENSURE_SLOTS, session.workspace_id, *zip(*set(keys), strict=True))
     return {(row["subject"], row["predicate"], row["product"]): row["id"] for row in rows}
@@ -230,7 +236,7 @@ async def has_claims(session: Session, lineage: str | None) -> bool:
 
 
 async def find_slots(session: Session, source_id: UUID) -> list[UUID]:
-    """Return the IDs of the facts that the documents of one file or URL make statements about."""
+    """Return the IDs of the facts, such as a CVE's severity, that one file or URL gives a value for."""
     statement = select(claims.c.slot_id).where(session.owns(claims), claims.c.source_id == source_id)
     return await query.fetch_values(session.conn, statement.distinct())
 
@@ -247,10 +253,11 @@ async def resolve_names(session: Session, kind: NameType, wanted: Iterable[str])
 
 
 async def bind_name(session: Session, kind: NameType, name: str, target: str) -> set[UUID]:
-    """Make `name` an alias of `target`, which is a product or a subject such as a CVE.
+    """Record that `name` is another name for `target`, which is a product or an advisory ID.
 
-    The statements and manual overrides stored under `name` move to `target`. Returns the IDs of the facts to
-    recompute. `name` must not be an alias already.
+    Everything known about `name` moves to `target`: the statements from documents and the values that
+    analysts set by hand. `name` must not be an alias already. Returns the IDs of the facts whose values must
+    be recomputed.
     """
     await session.update(names, names.c.type == kind, names.c.target == name, target=target)
     binding = insert(names).values(workspace_id=session.workspace_id, type=kind, name=name, target=target)

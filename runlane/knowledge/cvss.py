@@ -1,4 +1,7 @@
-"""Severity of a CVSS 3 vector, for records that give no label. Source: CVSS v3.1, sections 5 and 7."""
+"""Calculation of a severity, such as `high`, from a CVSS 3 vector, for advisories that state none.
+
+Source: CVSS v3.1, sections 5 and 7.
+"""
 
 import math
 from typing import Final
@@ -28,6 +31,6 @@ def base_score(vector: str) -> float | None:
 
 
 def severity(vector: str) -> str | None:
-    """Return the qualitative rating, or None if the vector cannot be scored."""
+    """Return the severity of a CVSS 3 vector, such as `high`, or None if the vector cannot be scored."""
     score = base_score(vector)
     return None if score is None else next(label for minimum, label in _BANDS if score >= minimum)

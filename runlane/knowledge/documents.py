@@ -59,7 +59,7 @@ async def get_document(session: Session, ref: object) -> Document:
 
 
 async def get_source_document(session: Session, source_ref: object, doc_ref: object = None) -> Document:
-    """Return one of a source's documents, by default its latest.
+    """Return a stored version of a knowledge base file or URL, by default the latest.
 
     Raises:
         NotFound: The source or document does not exist.
@@ -78,10 +78,10 @@ async def get_source_document(session: Session, source_ref: object, doc_ref: obj
 
 
 async def find_displaced_sources(session: Session, source_id: UUID) -> list[Source]:
-    """Return the files and URLs whose documents were skipped because `source_id` supplies the same one.
+    """Return the other files and URLs that are ignored because they duplicate the source `source_id`.
 
-    Two documents count as the same if they have identical content or are versions of one advisory. The
-    knowledge base uses only one of them.
+    A duplicate has identical content, or is another version of the same advisory. The knowledge base uses
+    only one copy of each.
     """
     own = docs.alias()
     displaced = select(docs.c.id).where(
@@ -100,9 +100,9 @@ async def update_document(session: Session, doc_id: UUID, **values: object) -> N
 
 
 async def resubmit(session: Session, source_id: UUID, **values: object) -> None:
-    """Record that a file or URL was submitted to the knowledge base again, and set the columns in `values`.
+    """Record that a file or URL was submitted to the knowledge base again, and update its columns.
 
-    Its reported status then ignores the failures of earlier submissions.
+    `values` has the new column values. Errors from earlier submissions no longer show in its status.
     """
     await session.update(sources, sources.c.id == source_id, submitted_at=query.clock_timestamp(), **values)
 

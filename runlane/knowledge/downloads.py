@@ -1,4 +1,7 @@
-"""Size-limited document downloads with SSRF protection, and the classification of HTTP failures."""
+"""Downloading of documents, with a size limit and protection against SSRF.
+
+Each failure is reported as either transient (worth retrying) or permanent.
+"""
 
 import asyncio
 import ssl
@@ -33,7 +36,7 @@ _NETWORK_ERRORS: Final = (
 
 @asynccontextmanager
 async def network_deadline(peer: str, timeout_s: float) -> AsyncIterator[None]:
-    """Limit the total time of an exchange with `peer`, and report network errors as transient."""
+    """Limit the duration of the network calls in the block, and raise `TransientError` if they fail."""
     try:
         async with asyncio.timeout(timeout_s):
             yield

@@ -1,7 +1,8 @@
-"""Exposures: services whose version an advisory lists as affected.
+"""Exposures: scanned services that run a software version that an advisory lists as vulnerable.
 
-They are updated whenever an advisory's facts change, at the end of each scan run, and periodically. They are
-kept apart from findings, because a version number reveals neither backported fixes nor preconditions.
+Exposures are updated when an advisory changes, at the end of each scan run, and periodically. They are stored
+separately from the vulnerabilities that scanners confirm (findings), because a version number is weak
+evidence. For example, the service may have a backported fix.
 """
 
 import asyncio
@@ -165,9 +166,10 @@ async def count_exposures(conn: Connection, workspace_id: UUID, filters: Exposur
 
 
 async def refresh(conn: Connection, workspace_id: UUID, target_ids: Sequence[UUID] | None = None) -> int:
-    """Match the services of some or all targets against advisories again, after the inventory changed.
+    """Check again which services run a vulnerable version, after scan results have changed.
 
-    Returns the number of exposures (matches) that were opened, changed or closed.
+    `target_ids` limits the check to some scan targets. Each pair of a service and an advisory that affects it
+    is stored as an exposure. Returns how many exposures were opened, changed or closed.
     """
     if await find_settings(conn, workspace_id) is None:
         return 0
@@ -181,7 +183,7 @@ WHERE run_id = $1 GROUP BY workspace_id
 
 
 async def refresh_run(conn: Connection, run_id: UUID) -> None:
-    """Match the services of a run's targets against advisories, and record which are vulnerable."""
+    """Check which services on the targets of a scan run have a vulnerable version, and record them."""
     for workspace_id, target_ids in await conn.fetch(_RUN_TARGETS, run_id):
         await refresh(conn, workspace_id, target_ids)
 
@@ -195,9 +197,9 @@ class _Advisory:
 
 
 async def _load_advisories(session: Session, *conditions: Condition) -> dict[str, _Advisory]:
-    """Load the advisories that can be matched with scanned services, keyed by advisory ID.
+    """Load the advisories that list vulnerable versions of a known product, keyed by advisory ID.
 
-    An advisory qualifies if it lists affected versions of a product in the workspace's extraction rules.
+    The known products are those that the workspace has configured for its knowledge base.
     """
     is_matchable = (
         session.owns(slots),

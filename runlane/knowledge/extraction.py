@@ -1,7 +1,10 @@
-"""Extraction of statements (candidates) from prose, and validation of candidates from any document.
+"""Extraction of statements such as "CVE-2024-1234 affects nginx before 1.4" from prose.
 
-Regular expressions find each value, its position, and the advisory and product that it refers to. A language
-model, if configured, only classifies what a found value means.
+Regular expressions find each value, such as the version, and the advisory and product that it refers to. If a
+language model is configured, it only decides what such a value means, for example whether the version is
+vulnerable or fixed.
+
+This module also validates extracted statements, both from prose and from JSON documents.
 """
 
 import re
@@ -73,9 +76,10 @@ class OpenQuestion:
 
 
 def find_subjects(text: str, pack: Pack) -> set[str]:
-    """Return the subject IDs, such as CVE IDs, in a text.
+    """Return the advisory IDs, such as CVE IDs, that occur in a text.
 
-    The ID patterns in `pack` are tried in order, and only the first that finds anything is used.
+    `pack` has a regular expression for each kind of ID. They are tried in order, and the matches of the first
+    one that finds anything are returned.
     """
     for pattern in pack.subjects:
         if found := {match[0].upper() for match in compile_pattern(pattern).finditer(text)}:
@@ -96,11 +100,10 @@ def find_products(text: str, pack: Pack) -> set[str]:
 
 
 def _nearest(scopes: Iterable[set[str]], default: str = "") -> str:
-    """Choose the advisory ID or product name that a value in a document refers to, or "" if it is unclear.
+    """Return the name in the first non-empty set of `scopes`, or "" if that set has several names.
 
-    `scopes` has the names found around the value, from nearest to farthest: for example, those in its
-    sentence and then those in its paragraph. The first non-empty set decides. If that set has several names,
-    the result is "". If all sets are empty, the result is `default`.
+    For example, to find the product that a version number belongs to, pass the products named in its sentence
+    and then those named in its paragraph. Returns `default` if all sets are empty.
     """
     found = next(filter(None, scopes), {default})
     return next(iter(found)) if len(found) == 1 else ""
@@ -138,12 +141,12 @@ class _ProseReader:
         return before.rpartition("\n\n")[2] + match[0] + after.partition("\n\n")[0]
 
     def attribute(self, match: re.Match[str], predicate: str, *, is_list: bool = False) -> Candidate:
-        """Build a statement from a value found in text, choosing the advisory and product that it is about.
+        """Turn a regular expression match into a statement such as "CVE-2024-1234 is fixed in nginx 1.4".
 
-        The advisory ID and product name mentioned nearest to the value are used. Either is left empty if
-        several are equally near. Set `is_list` if the text lists several advisories, so that the ID is not
-        taken from another paragraph.
+        The match supplies the value (`1.4`), and `predicate` says what it means (fixed in). The advisory ID
+        and the product come from the surrounding text. Either is left empty if that text is ambiguous.
         """
+        # In a list of advisories (`is_list`), an ID in another paragraph belongs to another entry.
         node, pack = self.node, self.pack
         sentence, paragraph, headings = self.sentence(match), self.paragraph(match), node.headings[:0:-1]
         scopes = [*headings[:1], sentence] if node.data else [sentence, *headings, paragraph]
@@ -207,10 +210,10 @@ class _ProseReader:
         return self.node.text[max(start, position - _CONTEXT_LENGTH) : position]
 
     def _check_start(self, match: re.Match[str], pattern: str) -> str | None:
-        """Return a warning if the words before a version number make its meaning uncertain, or else None.
+        """Check the words before a matched version number. Return a warning if they cast doubt on it.
 
-        This happens if the words name an unknown product. It also happens if they begin a version range,
-        which means that the regular expression `pattern` matched only the end of that range.
+        For example, in `libfoo 1.4` the version may belong to an unknown product, and in `1.2 - 1.4` a match
+        of `1.4` alone would miss the start of the range. Returns None if there is no such problem.
         """
         if match.start("value") > match.start() and "{words}" not in pattern:
             return None
@@ -230,12 +233,11 @@ class _ProseReader:
         )
 
     def _unread_rest(self, match: re.Match[str], explained: set[int]) -> str:
-        """Return any text after a matched version number that changes its meaning, or else an empty string.
+        """Return the text after a matched version number if it changes the meaning, or else "".
 
-        For example, if only `1.2` was matched in `1.2 until 1.4`, the result is ` until 1.4`. A following
-        version is ignored if it was extracted separately; `explained` has the character offsets of such
-        versions.
+        For example, if only `1.2` was matched in `1.2 until 1.4`, the result is ` until 1.4`.
         """
+        # `explained` has the offsets of versions that were extracted separately and need no warning.
         end = match.end("value")
         rest = self.node.text[end : min(at for at in self._breaks if at >= end)]
         if (version := _VERSION_AFTER.match(rest)) and end + version.start(1) not in explained:
@@ -269,18 +271,19 @@ def extract(node: Node, kind: DocumentFormat, pack: Pack, topic: DocumentTopic) 
 
 
 def find_questions(node: Node, pack: Pack, topic: DocumentTopic, found: Bundle) -> list[OpenQuestion]:
-    """Build questions for the language model about values in a document section whose meaning is unknown.
+    """Build the questions to ask a language model about unclear passages in one section of a document.
 
-    `found` has the statements that regular expressions or a JSON parser have already extracted from the
-    section. In a JSON advisory, only the description is examined, and only if `found` names no product.
+    For example, the model may be asked whether a version number is vulnerable or fixed. `found` has the
+    statements that were already extracted without the model.
     """
+    # In a JSON advisory, only the description is examined, and only if no other field names a product.
     if node.data and (not node.headings or any(each.product for each in found.candidates)):
         return []
     return list(_ProseReader(node, pack, topic).find_questions([] if node.data else found.candidates))
 
 
 def validate(bundle: Bundle, node: Node | None, pack: Pack) -> Bundle:
-    """Validate and normalize extracted statements. Each invalid one is dropped and adds a warning.
+    """Validate and normalize the statements extracted from a document, dropping invalid ones with a warning.
 
     Raises:
         MalformedDocument: There are too many statements, or the document's modification time is in the
@@ -347,9 +350,10 @@ def _validate_candidate(found: Candidate, node: Node, entries: dict[str, object]
 
 
 def merge_ranges(candidates: Sequence[Candidate], pack: Pack) -> list[Candidate]:
-    """Combine the affected version ranges that one publisher states for one vulnerability and product.
+    """Merge the version ranges that the same publisher gives for the same vulnerability and product.
 
-    The value of each such statement is replaced by the union of the ranges.
+    For example, if one statement says `<1.2` and another says `>=2.0 <2.3`, both are returned with the value
+    `<1.2 | >=2.0 <2.3`.
     """
     groups: dict[tuple[str, ...], list[str]] = defaultdict(list)
     keys = [(each.predicate, each.product, each.method, each.subject, each.publisher) for each in candidates]
@@ -370,10 +374,10 @@ def merge_ranges(candidates: Sequence[Candidate], pack: Pack) -> list[Candidate]
 
 
 def _without_fixes(affected: VersionRange, fixes: Sequence[str]) -> VersionRange:
-    """Subtract fixed versions from a range, as in "Vulnerable: 1.5-1.27.0. Not vulnerable: 1.26.2+".
+    """Remove the versions that contain a fix from a range of vulnerable versions.
 
-    A fix removes itself and the later versions of its release branch, here 1.26.2 to 1.26.*. The highest fix
-    also ends a range without an upper bound, such as "since 1.5".
+    For example, take "Vulnerable: 1.5-1.27.0. Not vulnerable: 1.26.2+". The fix 1.26.2 removes itself and all
+    later 1.26.x versions. If the range has no upper bound, as in "since 1.5", it ends at the highest fix.
     """
     cleared = [
         f">={fix} <={fix.rpartition('.')[0]}.*" for fix in fixes if re.fullmatch(r"\d+(\.\d+){2,}", fix)

@@ -1,8 +1,10 @@
-"""The handlers of the 18 built-in kinds of work item, which process documents for the knowledge base.
+"""The work queue handlers that download and parse security advisories for the knowledge base.
 
-They run in handler processes, which have no credentials, and do everything that parses untrusted input. Each
-handler ends by requesting one database write, which commits together with the item's completion and the work
-items for the next stage. Parsers are imported on first use, because every handler process loads this module.
+Advisories are untrusted input, so the handlers run in separate processes that have no credentials. A handler
+ends by asking the queue worker for one database write. The worker commits that write, completes the work item
+and queues the next stage, all in one transaction.
+
+Parsers are imported on first use, because every handler process loads this module.
 
 Source: work queue specification, "Active Work Kinds".
 """
@@ -28,9 +30,9 @@ class _CpuLimitExceeded(BaseException):
 
 @contextmanager
 def parsing(cpu_limit: timedelta = MAX_PARSE_CPU) -> Iterator[None]:
-    """Limit the CPU time of the `with` block, and turn its errors into permanent failures.
+    """Limit the CPU time of the `with` block, and turn any error in it into a permanent failure.
 
-    They are not retried, because parsing the same input would fail again.
+    A retry would be pointless, because parsing the same input would fail again.
     """
 
     def interrupt(*_: object) -> None:
@@ -78,7 +80,7 @@ async def ingest_source_stub(context: HandlerContext[payloads.SourceStub]) -> No
 
 @handler(kinds.TRIAGE_SOURCE)
 async def triage_source(context: HandlerContext[payloads.Source]) -> None:
-    """Detect a document's format and choose how far to process it (its ingestion mode)."""
+    """Detect a document's format, and decide whether to skip it, make it searchable or extract its facts."""
     from runlane.knowledge import planning
 
     document = await context.call(ops.LOAD_SOURCE, context.item.payload)
@@ -102,7 +104,7 @@ async def ingest_metadata(context: HandlerContext[payloads.Source]) -> None:
 
 @handler(kinds.UPGRADE_INGEST_MODE)
 async def upgrade_ingest_mode(context: HandlerContext[payloads.ModeUpgrade]) -> None:
-    """Process a document further: make it searchable (`retrieval`) or also extract its claims (`graph`)."""
+    """Queue further processing of a stored document: indexing it for search, or extracting its facts."""
     context.commit(ops.UPGRADE_MODE, context.item.payload)
 
 
@@ -129,7 +131,7 @@ async def plan_extraction(context: HandlerContext[payloads.Revision]) -> None:
 
 @handler(kinds.EXTRACT_ASSERTIONS)
 async def extract_assertions(context: HandlerContext[payloads.PlannedNode]) -> None:
-    """Extract statements with citations from one document section, and store them for validation."""
+    """Extract statements, such as a CVE's severity, from a document section and save them for validation."""
     from runlane.knowledge import extraction
     from runlane.knowledge.pack import load_pack
 
@@ -153,7 +155,7 @@ async def extract_assertions(context: HandlerContext[payloads.PlannedNode]) -> N
 
 @handler(kinds.VALIDATE_ARTIFACTS)
 async def validate_artifacts(context: HandlerContext[payloads.ArtifactBundle]) -> None:
-    """Validate what an earlier work item extracted from a document: its metadata or its statements."""
+    """Validate the data extracted from a document, such as its title or the vulnerable versions it lists."""
     from runlane.knowledge import extraction
     from runlane.knowledge.pack import load_pack
 
@@ -165,9 +167,10 @@ async def validate_artifacts(context: HandlerContext[payloads.ArtifactBundle]) -
 
 @handler(kinds.COMMIT_ARTIFACTS)
 async def commit_artifacts(context: HandlerContext[payloads.ArtifactBundle]) -> None:
-    """Save the validated metadata or statements that were extracted from one part of a document.
+    """Save the validated data that was extracted from one part of a document.
 
-    The statements start to count toward the knowledge base's facts once all parts of the document are saved.
+    The data is either metadata, such as the title, or statements, such as a CVE's severity. The statements
+    take effect only after all parts of the document have been saved.
     """
     context.commit(ops.COMMIT_BUNDLE, context.item.payload)
 
@@ -186,16 +189,19 @@ async def commit_resolution_patches(context: HandlerContext[payloads.ResolutionP
 
 @handler(kinds.TM_DETECT_CONFLICTS)
 async def tm_detect_conflicts(context: HandlerContext[payloads.OutboxEvents]) -> None:
-    """Check whether the documents agree on each fact.
+    """Check whether all documents give the same value for a fact, such as a CVE's severity.
 
-    If they do, store the value. If not, queue a work item that resolves the conflict.
+    If they agree, store the value. Otherwise, queue a work item that resolves the conflict.
     """
     context.commit(ops.DETECT_CONFLICTS, context.item.payload)
 
 
 @handler(kinds.TM_RESOLVE_SLOT)
 async def tm_resolve_slot(context: HandlerContext[payloads.ClaimSet]) -> None:
-    """Choose between conflicting statements about a fact, by language model or by the configured policy."""
+    """Choose a value for a fact that documents disagree on, such as a CVE's severity.
+
+    Either the language model chooses, or a configured rule such as "the newest document wins".
+    """
     conflict = await context.call(ops.LOAD_CONFLICT, context.item.payload)
     choice = failure = None
     try:
@@ -210,19 +216,22 @@ async def tm_resolve_slot(context: HandlerContext[payloads.ClaimSet]) -> None:
 
 @handler(kinds.TM_COMMIT)
 async def tm_commit(context: HandlerContext[payloads.ResolvedSlot]) -> None:
-    """Store the value chosen for a disputed fact, unless the statements about it have changed since."""
+    """Store the value that was chosen for a fact that documents disagree on.
+
+    The choice is discarded if what the documents say about the fact has changed in the meantime.
+    """
     context.commit(ops.COMMIT_RESOLUTION, context.item.payload)
 
 
 @handler(kinds.TM_RECOMPUTE)
 async def tm_recompute(context: HandlerContext[payloads.StaleSlots]) -> None:
-    """Recompute facts from the current statements about them, without calling the language model."""
+    """Recompute the values of facts, such as a CVE's severity, without calling the language model."""
     context.commit(ops.RECOMPUTE, context.item.payload)
 
 
 @handler(kinds.FRESHNESS_SWEEP)
 async def freshness_sweep(context: HandlerContext[payloads.WholeWorkspace]) -> None:
-    """Flag stale facts and download URL sources again."""
+    """Flag the facts that no document has confirmed recently, and download documents from URLs again."""
     context.commit(ops.SWEEP_FRESHNESS, context.item.payload)
 
 

@@ -1,4 +1,7 @@
-"""The database operations that take a document from its arrival to stored statements, in pipeline order."""
+"""The database operations for each stage of adding a document to the knowledge base.
+
+They are listed in the order in which they run, from receiving the document to storing its statements.
+"""
 
 from typing import Final
 from uuid import UUID
@@ -24,8 +27,8 @@ from runlane.work import kinds, payloads
 async def receive(session: Session, received: ops.Received) -> None:
     """Store a document that was uploaded or downloaded to the knowledge base, and queue its processing.
 
-    If the same content has already been processed, it is only marked as seen again, which keeps its facts
-    from becoming stale.
+    Content that has been processed before is not processed again. Only its last-seen time is updated, so that
+    the facts extracted from it are not flagged as outdated.
     """
     stub = received.stub
     if received.content is None:
@@ -46,12 +49,10 @@ async def receive(session: Session, received: ops.Received) -> None:
 
 
 async def _find_in_effect(session: Session, doc: Document) -> Document | None:
-    """Return an already processed duplicate of `doc`, which makes processing `doc` unnecessary, or None.
-
-    The duplicate must have the same content, publisher and publisher authority (`rank`). It must also have
-    been processed at least as far as `doc` would be. If the file or URL of `doc` has an older document in
-    use, duplicates from elsewhere are ignored, because `doc` must still replace that older document.
-    """
+    """Return an identical document that has already been processed, or None if `doc` needs processing."""
+    # The duplicate must have the same publisher and rank, and be processed at least as far as `doc` would be.
+    # If the source of `doc` has an older document in use, duplicates from other sources do not count, because
+    # `doc` must still replace that older document.
     source = await get_source(session, doc.source_id)
     has_own = await query.exists(
         session.conn, docs, session.owns(docs), docs.c.source_id == source.id, docs.c.is_current
@@ -108,9 +109,9 @@ def require_processable(doc: Document) -> None:
 
 
 async def upgrade_mode(session: Session, payload: payloads.ModeUpgrade) -> None:
-    """Increase how far a document is to be processed (its ingestion mode), and queue the next stage.
+    """Queue further processing of a stored document: indexing it for search, or extracting its facts.
 
-    The mode is never lowered.
+    `payload.mode` selects the level of processing. If the document already has a higher level, it keeps it.
     """
     doc = await documents.get_source_document(session, payload.source_id, payload.doc_id)
     require_processable(doc)
@@ -233,9 +234,10 @@ async def mark_valid(session: Session, valid: ops.ValidBundle) -> None:
 
 
 async def commit_bundle(session: Session, payload: payloads.ArtifactBundle) -> None:
-    """Store the validated metadata or statements (a bundle) that one work item extracted from a document.
+    """Commit the validated data (a bundle) that one work item extracted from a document.
 
-    A document's statements take effect only when those of all its selected sections are stored.
+    A bundle has either the document's metadata, such as its title, or the statements in one section, such as
+    a CVE's severity. The statements take effect once every section's bundle has been committed.
     """
     artifact = await session.get_artifact(ArtifactType.BUNDLE, payload.bundle_id)
     if artifact.status is ArtifactStatus.STAGED:

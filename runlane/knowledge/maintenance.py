@@ -34,14 +34,13 @@ SLOTS_PER_SWEEP: Final = 5_000
 
 
 async def sweep_freshness(session: Session, payload: payloads.WholeWorkspace) -> None:
-    """Check the next page of knowledge base facts for staleness.
+    """Flag stale facts in the knowledge base: those that no document has confirmed for a long time.
 
-    A fact is stale if no document has confirmed it for a long time. Stale facts are flagged, never deleted. A
-    fact is queued for recomputation if it became stale or fresh, or if its last recomputation did not finish.
-
-    After the last page, documents from URLs are downloaded again, and old unused documents and intermediate
-    results are deleted.
+    Each call checks one page of facts and queues a work item for the next. After the last page, documents
+    from URLs are downloaded again, and old unused documents and intermediate results are deleted. Stale facts
+    are never deleted.
     """
+    # Recompute the facts that became stale or fresh, and those whose last recomputation did not finish.
     after = parse_ref(payload.after or UUID(int=0), "slot")
     statement = select(slots.c.id, or_(slots.c.is_pending, slots.c.input_hash.is_(None)))
     statement = statement.where(session.owns(slots), slots.c.id > after).order_by(slots.c.id)
@@ -78,12 +77,12 @@ async def _refetch(session: Session) -> int:
 
 
 async def request_sweep(session: Session) -> UUID:
-    """Queue a check for stale facts and outdated URL sources, and return its work item's ID."""
+    """Queue a work item that flags outdated facts and downloads documents again. Return its ID."""
     return (await session.enqueue(kinds.FRESHNESS_SWEEP, [payloads.WholeWorkspace()]))[0]
 
 
 async def request_reprocessing(session: Session) -> UUID:
-    """Queue a job that reads all current documents again, and return its first work item's ID."""
+    """Start reprocessing all documents in the knowledge base, and return the ID of the first work item."""
     job_id = await session.stage(ArtifactType.REPROCESS_JOB, {"after": UUID(int=0)})
     job = payloads.ReprocessJob(reprocess_job_id=str(job_id))
     return (await session.enqueue(kinds.EXECUTE_REPROCESS_JOB, [job]))[0]
@@ -92,7 +91,7 @@ async def request_reprocessing(session: Session) -> UUID:
 async def reprocess(session: Session, payload: payloads.ReprocessJob) -> None:
     """Queue the next page of knowledge base documents to be processed again.
 
-    The statements extracted from a document earlier stay in effect until its reprocessing succeeds.
+    Until a document has been reprocessed successfully, its earlier results stay in use.
     """
     job = await session.get_artifact(ArtifactType.REPROCESS_JOB, payload.reprocess_job_id)
     if job.status is ArtifactStatus.COMMITTED:
@@ -128,5 +127,5 @@ async def start_sweeps(conn: Connection, workspace_ids: Sequence[UUID]) -> list[
 
 
 async def refresh_exposures(conn: Connection, workspace_ids: Sequence[UUID]) -> list[UUID]:
-    """Match these workspaces' services against advisories again. Return the workspaces that had changes."""
+    """Check again which services run vulnerable versions. Return the workspaces where that changed."""
     return [each for each in workspace_ids if await exposures.refresh(conn, each)]

@@ -32,7 +32,7 @@ class Fingerprint:
     def mentions(self) -> Iterator[tuple[str, str]]:
         """Yield the `(product name, version)` pairs that a scanned service reveals.
 
-        Those from its HTTP responses come first, because they are more recent than those from the port scan.
+        Pairs from HTTP responses come before pairs from the port scan, because they are more recent.
         """
         yield from _PRODUCT_TOKEN.findall(self.server or "")
         yield from (self.technologies or {}).items()
@@ -47,8 +47,8 @@ class Fingerprint:
 def identify(fingerprint: Fingerprint, pack: Pack, aliases: Mapping[str, str]) -> dict[str, str]:
     """Return the version of each software product that a scanned service runs, by product name.
 
-    A product is included only if the workspace's extraction rules (`pack`) list it and the service reveals
-    its full version number.
+    An example is `{"nginx": "1.25.3"}`. A product is left out if `pack` (the knowledge base's configuration)
+    does not list it, or if the service does not reveal its full version number.
     """
     found: dict[str, str] = {}
     for name, text in fingerprint.mentions():
@@ -64,7 +64,7 @@ _parse_range: Final = lru_cache(maxsize=5_000)(VersionRange.parse)
 
 
 def contains(range_text: str, version: str, scheme: Scheme) -> bool:
-    """Return whether a version range contains a version. False if either cannot be parsed under `scheme`."""
+    """Return whether a version is in a range such as `>=1.2 <1.4`, or False if either cannot be parsed."""
     try:
         return version in _parse_range(range_text, scheme)
     except ValueError:
@@ -72,9 +72,10 @@ def contains(range_text: str, version: str, scheme: Scheme) -> bool:
 
 
 def nearest_fix(version: str, fixes: Sequence[str], ranges: Sequence[str], scheme: Scheme) -> str | None:
-    """Return the lowest of `fixes` (versions that fix a vulnerability) above `version`, or None.
+    """Return the version to upgrade to: the lowest of `fixes` that is above `version`, or None.
 
-    A fix that is itself in one of the vulnerable `ranges` is returned only if there is no other.
+    Advisories can disagree, so a fix may lie in one of the vulnerable `ranges`. Such a fix is returned only
+    if there is no other.
     """
     options = []
     for fix in fixes:

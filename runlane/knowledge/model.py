@@ -1,4 +1,4 @@
-"""Vocabulary and limits of the knowledge pipeline, and the data that passes between its stages."""
+"""The types and limits that are shared by the stages of extracting facts from security advisories."""
 
 from collections.abc import Iterable
 from dataclasses import dataclass, field
@@ -30,7 +30,7 @@ EXPLOITATION: Final = "exploitation"
 
 
 class MalformedDocument(PermanentError):
-    """A document cannot be read or exceeds a limit. Only its own ingestion fails."""
+    """An error for a document that cannot be read or exceeds a limit. Other documents are not affected."""
 
     default_code = "knowledge.malformed"
 
@@ -68,10 +68,10 @@ class IngestMode(StrEnum):
 
 
 class SourceRank(StrEnum):
-    """A publisher's authority, highest first.
+    """How far the publisher of an advisory is trusted when documents disagree, from most to least.
 
-    In a CVE record, the CVE Numbering Authority ranks as a vendor, and Authorized Data Publishers rank as
-    analysts.
+    A CVE record can have several publishers. The organization that assigned the CVE ID (the CNA) ranks as a
+    vendor, and organizations that added data later (ADPs) rank as analysts.
     """
 
     VENDOR = "vendor"
@@ -114,7 +114,7 @@ class ClaimStatus(StrEnum):
 
 
 class SlotState(StrEnum):
-    """Whether the documents that state a fact agree and, if they do not, how the conflict was settled."""
+    """Whether the documents agree on a fact, such as a CVE's severity, or how their conflict was settled."""
 
     EMPTY = "empty"
     AGREED = "agreed"
@@ -135,7 +135,10 @@ class Metadata:
 
 @dataclass(frozen=True, slots=True)
 class Node:
-    """One section of a document (prose or a group of JSON entries), searched and analyzed as a unit."""
+    """One section of a document: a passage of prose or a group of JSON entries.
+
+    Documents are searched, and their facts are extracted, one section at a time.
+    """
 
     text: str  # Paragraphs are separated by blank lines.
     headings: tuple[str, ...] = ()  # Outermost first.
@@ -146,7 +149,7 @@ class Node:
 
 @dataclass(frozen=True, slots=True, kw_only=True)
 class Candidate:
-    """A statement extracted from a document that has not yet been validated and stored."""
+    """A statement found in a document, such as "CVE-2024-1234 has high severity", before it is stored."""
 
     subject: str
     predicate: str
@@ -162,7 +165,10 @@ class Candidate:
 
 @dataclass(slots=True)
 class Bundle:
-    """The statements or metadata that one work item extracted, with warnings about anything left out."""
+    """The data extracted from one part of a document, with warnings about anything that was left out.
+
+    The data is either statements, such as a CVE's severity, or metadata, such as the document's title.
+    """
 
     candidates: list[Candidate] = field(default_factory=list)
     aliases: dict[str, str] = field(default_factory=dict)  # Alternative ID to subject.
@@ -189,9 +195,9 @@ class Question:
 
 @dataclass(frozen=True, slots=True)
 class DocumentTopic:
-    """The subject, such as a CVE, and the software product that a document is about.
+    """The advisory ID (`subject`) and the software product that a document is about.
 
-    Each is empty if the document names none or several.
+    A field is empty unless the document names exactly one.
     """
 
     subject: str = ""
@@ -224,7 +230,7 @@ def one_line(text: str, limit: int = 200) -> str:
 
 
 def limit_warnings(warnings: Iterable[str]) -> list[str]:
-    """Remove duplicates, and replace warnings beyond the limit with their count."""
+    """Remove duplicate warnings, and replace any beyond the limit with a note of how many were omitted."""
     unique = [one_line(warning, 400) for warning in dict.fromkeys(warnings)]
     if len(unique) <= MAX_WARNINGS:
         return unique

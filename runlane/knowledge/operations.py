@@ -1,6 +1,7 @@
-"""The operations that the knowledge base's work item handlers can ask the queue worker to run for them.
+"""The operations, such as loading a document, that knowledge base handlers request from the queue worker.
 
-`runlane.knowledge.worker` registers their implementations.
+The handlers run in child processes without database access, so the worker runs these on their behalf.
+`runlane.knowledge.worker` registers the implementations.
 """
 
 from dataclasses import dataclass
@@ -68,10 +69,10 @@ class LoadedRevision:
 
 @dataclass(frozen=True, slots=True)
 class Plan:
-    """The sections of a document from which to extract facts.
+    """The sections of a document that were selected for fact extraction.
 
-    `generation` is a counter that rises each time the document is queued for processing, and `pack_digest` is
-    a hash of the extraction rules. The plan is obsolete once either has changed.
+    The plan becomes obsolete if the document is queued for processing again, which increases `generation`, or
+    if the extraction rules change, which changes their hash `pack_digest`.
     """
 
     doc_id: UUID
@@ -125,7 +126,7 @@ class Answer:
 
 @dataclass(frozen=True, slots=True)
 class Conflict:
-    """The questions that ask the language model to choose between conflicting values of a fact.
+    """The questions to ask the language model when documents disagree on a fact, such as a CVE's severity.
 
     The same question is asked twice, with the options in opposite orders. `questions` is empty if the
     conflict is settled without the model.

@@ -141,10 +141,10 @@ class Predicate(StrictModel):
 
 
 class QuestionTemplate(StrictModel):
-    """A rule for asking the language model a multiple-choice question about text that `pattern` matches.
+    """A template for asking the language model what a piece of text means.
 
-    `answers` maps each choice to the kind of fact (predicate) that the text then states, or to None for no
-    fact.
+    The question is asked about each match of `pattern`, such as a version number. `answers` maps each
+    possible answer to the kind of fact to record, such as "affected versions", or to None to record nothing.
     """
 
     pattern: _ValuePattern
@@ -198,7 +198,7 @@ class Pack(StrictModel):
 
     @cached_property
     def product_pattern(self) -> str:
-        """A pattern that finds product names in prose, preferring the longest alias."""
+        """A regular expression that matches any known product name, preferring the longest."""
         names = "|".join(map(re.escape, sorted(self.aliases, key=len, reverse=True)))
         return r"(?<![\w./-])(?:" + names.replace(r"\-", r"[\s_-]") + r")(?!\w|-[a-z])"
 
@@ -209,11 +209,13 @@ class Pack(StrictModel):
         return self.products[product].scheme if product in self.products else "server"
 
     def normalize_value(self, name: str, product: str, value: str) -> str:
-        """Return the canonical form of `value` for the kind of fact called `name`, such as a severity.
+        """Validate the value of a fact and return its standard form, such as `high` for the severity `HIGH`.
+
+        `name` is the kind of fact. `product` must be set if that kind applies to one software product, as
+        affected versions do, and must be empty otherwise.
 
         Raises:
-            ValueError: The kind of fact is unknown, the value is invalid for it, or `product` is missing
-                where one is required or given where none applies.
+            ValueError: `name` is unknown, or `value` or `product` is not valid for it.
         """
         if (predicate := self.predicates.get(name)) is None:
             raise ValueError(

@@ -1,7 +1,7 @@
-"""An analyst's corrections (patches) to the knowledge base's statements, facts and names.
+"""Manual corrections (patches) to the knowledge base, such as overriding the severity of a CVE.
 
-A batch of patches is applied in order and atomically. Validation is a trial run that is rolled back, so it
-also finds problems between patches, and committing repeats every check.
+A batch of patches is applied in order, in one transaction. To validate a batch, it is applied and then rolled
+back, which also finds patches that conflict with each other. All checks run again when it is committed.
 """
 
 from collections.abc import Sequence
@@ -54,7 +54,7 @@ class PinPatch(_PatchModel):
 
 
 class BindPatch(_PatchModel):
-    """A correction that makes one name an alias of a subject or product. A null target removes the alias."""
+    """A correction that makes a name an alias of an advisory or product. A null target removes the alias."""
 
     action: Literal["bind"]
     type: claims.NameType

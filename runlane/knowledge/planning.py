@@ -16,8 +16,8 @@ from runlane.knowledge.pack import load_pack
 def triage(document: LoadedDocument) -> Triage:
     """Detect a document's format, and decide whether to skip it, make it searchable or also extract facts.
 
-    The user's choice applies if there is one, and otherwise the default for the format. Fact extraction is
-    left out if it would depend entirely on the language model and today's token budget is too small.
+    The mode that the user requested takes precedence over the default for the format. A document is only made
+    searchable if no facts can be extracted without the language model and too few of today's tokens are left.
     """
     environment, pack = document.environment, load_pack(document.environment.pack)
     kind = renderers.detect_format(document.content, document.uri)

@@ -1,4 +1,4 @@
-"""Grouping of the statements (claims) about one fact by value, and the policies that settle conflicts."""
+"""The rules for choosing the value of a fact, such as a CVE's severity, when documents disagree."""
 
 from collections.abc import Sequence
 from dataclasses import dataclass
@@ -33,10 +33,11 @@ def distinct_values(claims: Sequence[Claim]) -> list[str]:
 
 
 def decide_uncontested(predicate: Predicate, claims: Sequence[Claim], pin: str | None) -> Decision | None:
-    """Return a fact's value if there is no conflict to resolve, or None if there is one.
+    """Return the value of a fact, such as a CVE's severity, or None if a conflict must be resolved first.
 
-    There is no conflict in three cases: an analyst has set the value manually (`pin`), the documents'
-    statements (`claims`) agree, or this kind of fact keeps all stated values (the policy `union`).
+    `claims` has the values that documents give for the fact. Different values are not a conflict if an
+    analyst has set the value by hand (`pin`), or if this kind of fact can have several values (the policy
+    `union`).
     """
     if pin is not None:
         return Decision(SlotState.PINNED, [pin], "Pinned by an analyst.")
@@ -48,9 +49,10 @@ def decide_uncontested(predicate: Predicate, claims: Sequence[Claim], pin: str |
 
 
 def _best_first(predicate: Predicate, claims: Sequence[Claim]) -> list[Claim]:
-    """Sort the statements about a fact from most to least credible, by the conflict policy for its kind.
+    """Sort the values that documents give for a fact, from most to least credible.
 
-    The order of ties does not depend on when the statements arrived.
+    `predicate.policy` defines what is credible, for example the newest value. Ties are broken in a way that
+    does not depend on the order in which the documents arrived.
     """
 
     def key(claim: Claim) -> tuple[object, ...]:
@@ -66,9 +68,10 @@ def _best_first(predicate: Predicate, claims: Sequence[Claim]) -> list[Claim]:
 
 
 def apply_policy(predicate: Predicate, claims: Sequence[Claim]) -> Decision:
-    """Apply a fact's conflict policy to the conflicting statements about it, without a language model.
+    """Settle a disagreement between documents about a fact, using the rule in `predicate.policy`.
 
-    The policies `parallel` and `review` keep all values and mark the fact as disputed. The others choose one.
+    `rank` chooses the most trusted publisher's value, `newest` the latest value and `highest` the highest.
+    `parallel` and `review` keep all values and mark the fact as disputed.
     """
     if predicate.policy in ("parallel", "review"):
         advice = "All values are kept." if predicate.policy == "parallel" else "Pin the correct value."
@@ -83,11 +86,11 @@ def apply_policy(predicate: Predicate, claims: Sequence[Claim]) -> Decision:
 
 
 def build_questions(subject: str, predicate: Predicate, claims: Sequence[Claim]) -> list[Question]:
-    """Build questions that ask the language model to choose among conflicting values.
+    """Build the questions that ask a language model which of a fact's conflicting values is right.
 
-    There are two questions, with the values in opposite orders, because models favor certain positions. There
-    are none if the fact's conflict policy is `parallel` (keep all values) or `highest`, because a wrong
-    choice could then hide a vulnerable service.
+    Returns the same question twice, with the values in opposite orders, because models favor certain
+    positions. Returns an empty list if the fact is configured to keep all values or the highest one, because
+    a wrong answer could then hide a vulnerable service.
     """
     if predicate.policy not in ("rank", "newest", "review"):
         return []

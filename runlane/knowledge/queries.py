@@ -154,7 +154,10 @@ class SearchResults:
 
 
 def error_message(error: ColumnElement[str]) -> ColumnElement[str]:
-    """Build a SQL expression for a work item's stored error without its code, class name and traceback."""
+    """Build a SQL expression that extracts the message from a work item's stored error text.
+
+    It removes the leading error code and exception class name, and the traceback.
+    """
     return func.substring(error, r"^(?:[\w.]+: )*([^\n]*)")
 
 
@@ -273,11 +276,8 @@ def _has_slot(condition: query.Condition) -> query.Condition:
 
 
 def _any_slot(condition: query.Condition) -> ColumnElement[bool]:
-    """Build a SQL column that tells whether any fact about a subject, such as a CVE, meets the condition.
-
-    It uses `bool_or` because PostgreSQL would evaluate EXISTS in a select list by reading the facts of all
-    subjects.
-    """
+    """Build a SQL column that is true if any fact about the selected advisory meets `condition`."""
+    # With EXISTS in the select list instead of `bool_or`, PostgreSQL would read the facts of all subjects.
     return select(func.bool_or(condition)).where(_OWN_SLOTS).scalar_subquery()
 
 
@@ -327,7 +327,7 @@ async def list_subjects(
 
 
 async def find_subjects(conn: Connection, workspace_id: UUID, ids: Collection[str]) -> list[SubjectRow]:
-    """Return what is known about these IDs, such as the CVEs of a finding. Unknown IDs are omitted."""
+    """Return what the knowledge base knows about these advisory IDs, such as CVE IDs. Omit unknown IDs."""
     statement = _SUBJECTS.where(
         subjects.c.workspace_id == workspace_id, query.any_of(subjects.c.subject, ids)
     )
@@ -381,7 +381,7 @@ WHERE s.workspace_id = $1 AND s.subject = ANY($2::text[])
 
 
 async def load_subjects(conn: Connection, workspace_id: UUID, ids: Collection[str]) -> list[SubjectDetail]:
-    """Load subjects, such as CVEs, by their canonical IDs."""
+    """Load what is known about these advisories. The IDs must be their main IDs, not aliases."""
     selected = (slots.c.workspace_id == workspace_id, query.any_of(slots.c.subject, ids))
     order = (slots.c.predicate, slots.c.product)
     facts, cited = defaultdict(list), defaultdict(list)

@@ -1,6 +1,8 @@
-"""Readers for CVE JSON 5, OSV, CISA's catalog of exploited vulnerabilities and plain lists of statements.
+"""Parsers for security advisories in JSON.
 
-A field of the wrong type makes a record malformed. A value that cannot be understood becomes a warning.
+The formats are CVE JSON 5, OSV, CISA's catalog of exploited vulnerabilities and a plain list of statements. A
+field of the wrong JSON type makes the document malformed. A value of the right type that cannot be
+understood, such as an invalid version number, only produces a warning.
 """
 
 import re
@@ -51,9 +53,10 @@ _PACKAGE_ECOSYSTEM: Final = re.compile(
 
 @dataclass(frozen=True, slots=True)
 class Json:
-    """A JSON value and its JSON Pointer.
+    """A value in a JSON document, together with its location as a JSON Pointer.
 
-    A missing value reads as empty. Reading a value as the wrong type raises `MalformedDocument`.
+    A missing value behaves like an empty one. Accessing a value as the wrong type, such as a list as text,
+    raises `MalformedDocument`.
     """
 
     value: Any
@@ -164,7 +167,10 @@ def _description(entry: Json, kind: DocumentFormat) -> str:
 
 
 def split_nodes(root: Json, kind: DocumentFormat) -> list[Node]:
-    """Split a JSON document into sections: one per CVE or OSV record, or per 100 entries of a catalog."""
+    """Split a JSON advisory into sections that are processed separately.
+
+    A CVE or OSV record is one section. A catalog of vulnerabilities has one section per 100 entries.
+    """
     entries = _entries(root, kind)
     size = 1 if kind in (DocumentFormat.CVE, DocumentFormat.OSV) else ENTRIES_PER_NODE
     nodes = []
@@ -182,9 +188,10 @@ def split_nodes(root: Json, kind: DocumentFormat) -> list[Node]:
 
 
 def resolve_pointer(entries: dict[str, Any], pointer: str) -> object:
-    """Return the value that a JSON Pointer refers to in one section of a document, or None if absent.
+    """Return the value at a JSON Pointer, or None if there is none.
 
-    `entries` maps the pointer of each entry in that section to the entry's parsed JSON.
+    `entries` holds only parts of the JSON document, each keyed by its own pointer. For example, `/items/3/id`
+    is looked up as `entries["/items/3"]["id"]`.
     """
     for prefix, entry in entries.items():
         if f"{pointer}/".startswith(f"{prefix}/"):
@@ -231,10 +238,10 @@ class _Statements:
         self.bundle.unreadable_ranges.append((self.subject, product))
 
     def add_ranges(self, at: Json) -> None:
-        """Add statements for each product's vulnerable version range and for the versions that fix it.
+        """Record the vulnerable versions and the fixed versions that were collected for each product.
 
-        A supposed fix that lies inside the vulnerable range is left out. `at` is the JSON value to cite for
-        the range.
+        A "fixed" version is ignored if it is also listed as vulnerable. `at` is the place in the JSON
+        document to cite as the source of the vulnerable versions.
         """
         for product, ranges in self.ranges.items():
             merged = VersionRange.union(self.pack.scheme(product), ranges)
@@ -268,7 +275,7 @@ class _Statements:
 
 
 def read_claims(node: Node, kind: DocumentFormat, pack: Pack) -> Bundle:
-    """Read the statements in one section of a structured (JSON) document."""
+    """Extract statements, such as a CVE's severity, from one section of a JSON document."""
     bundle = Bundle()
     for pointer, value in orjson.loads(node.data or "{}").items():
         entry = Json(value, pointer)
@@ -451,7 +458,12 @@ def _read_osv_package(affected: Json, out: _Statements) -> None:
 
 
 def _read_osv_events(events: Json, scheme: Scheme) -> VersionRange:
-    """Convert OSV range events, which may be in any order, to versions. Source: OSV schema, "Evaluation"."""
+    """Convert the `introduced`, `fixed` and similar events of an OSV advisory to a version range.
+
+    The events may be in any order.
+
+    Source: OSV schema, "Evaluation".
+    """
     operators = {"fixed": "<", "introduced": ">=", "last_affected": "<="}  # In order for equal versions.
     timeline = sorted(
         (event[key].text != "0", parse_version(event[key].text, scheme), order, operator + event[key].text)

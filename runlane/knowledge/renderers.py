@@ -37,8 +37,8 @@ _INVISIBLE: Final = re.compile("[\x00-\x08\x0e-\x1f\x7f\xad\u200b\ud800-\udfff]"
 def decode(content: bytes) -> str:
     """Decode a document's bytes to text.
 
-    The encodings tried, in order, are that of a byte order mark, UTF-8, an HTML charset declaration and
-    Windows-1252.
+    A byte order mark selects the encoding if there is one. Otherwise UTF-8 is tried first, then the charset
+    declared in the HTML, then Windows-1252.
     """
     declared = re.search(rb"charset=[\"']?([\w-]{1,30})", content[:1024])
     is_utf16 = content.startswith((codecs.BOM_UTF16_LE, codecs.BOM_UTF16_BE))

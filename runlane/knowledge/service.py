@@ -1,4 +1,7 @@
-"""Operations that users perform on the knowledge base. Each queues its work and returns at once."""
+"""Operations that users perform on the knowledge base, such as adding a document.
+
+They do not wait for documents to be processed, which happens in the work queue.
+"""
 
 from collections.abc import Mapping
 from dataclasses import dataclass
@@ -106,9 +109,9 @@ async def add_source(session: Session, new: NewSource, audit: AuditContext) -> U
 async def upgrade_source(
     session: Session, source_id: UUID, mode: Literal["retrieval", "graph"], audit: AuditContext
 ) -> None:
-    """Process a source's latest and future documents at least as far as `mode`.
+    """Process a file or URL more fully, both now and whenever its content changes.
 
-    `retrieval` makes them searchable, and `graph` also extracts facts from them.
+    The `mode` `retrieval` makes it searchable, and `graph` also extracts facts from it.
 
     Raises:
         NotFound: The source does not exist.
@@ -124,9 +127,10 @@ async def upgrade_source(
 
 
 async def remove_source(session: Session, source_id: UUID, audit: AuditContext) -> None:
-    """Delete a file or URL from the knowledge base with its documents and statements, or raise `NotFound`.
+    """Delete a file or URL, and everything extracted from it, from the knowledge base.
 
-    Other sources that were skipped as copies or other versions of its document are ingested again.
+    If other files or URLs were ignored as duplicates of this one, they are queued for processing again.
+    Raises `NotFound` if the source does not exist.
     """
     source = await documents.get_source(session, source_id)
     for other in await documents.find_displaced_sources(session, source_id):

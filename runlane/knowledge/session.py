@@ -1,7 +1,7 @@
-"""A transaction on one workspace's knowledge base, with its settings and intermediate results (artifacts).
+"""Database access to one workspace's knowledge base, within a transaction.
 
-Writers hold one advisory lock per workspace, so they need not lock rows in any particular order. Parsing,
-downloads and language model calls happen without that lock.
+Every writer takes the workspace's advisory lock, so writers cannot deadlock on row locks. Slow work (parsing,
+downloads and language model calls) is done without holding the lock.
 """
 
 from collections.abc import Sequence
@@ -121,10 +121,10 @@ class Session:
 
     @property
     def claim_counts(self) -> Condition:
-        """A SQL condition for the extracted statements (claims) that are used to compute the values of facts.
+        """A SQL condition that selects the statements from documents (claims) that are currently in effect.
 
-        It excludes replaced and retracted statements, and unreviewed ones from the language model unless the
-        workspace trusts the model.
+        It excludes claims that a newer document replaced or an analyst retracted. Claims from the language
+        model are excluded until an analyst accepts them, unless the workspace has set `trust_model`.
         """
         status = knowledge_claims.c.status
         is_counted = (
@@ -159,8 +159,8 @@ class Session:
     ) -> list[UUID]:
         """Enqueue one work item per payload, and return the items' IDs.
 
-        Each item is labeled with the ID of the file or URL that it processes, `source_id`. If that is None,
-        the label is copied from the work item that is currently being handled.
+        `source_id` is the file or URL that the items will process. It defaults to the file or URL of the work
+        item that is being handled.
         """
         if not payloads:
             return []

@@ -1,8 +1,10 @@
-"""Truth maintenance, which keeps each fact's value consistent with the statements (claims) about it.
+"""Recomputation of facts, such as a CVE's severity, when what the documents say about them changes.
 
-A fact is stored in a row called a slot. Any transaction that changes a slot's inputs also marks it as pending
-and queues its recomputation. The resolution of a conflict records a hash of the inputs that it was based on,
-and is discarded if they have changed.
+Each fact is stored in a row called a slot, and each document's value for it is called a claim. A transaction
+that changes a slot's claims also marks the slot as pending and queues its recomputation.
+
+Conflicting claims are resolved in a later work item. Its decision is discarded if the claims have changed in
+the meantime, which is detected by comparing a hash.
 
 Source: work queue specification, "Truth Maintenance".
 """
@@ -114,7 +116,7 @@ async def detect_conflicts(session: Session, payload: payloads.OutboxEvents) -> 
 
 
 async def recompute(session: Session, payload: payloads.StaleSlots) -> None:
-    """Recompute the values of facts (slots) from the statements about them, skipping deleted facts."""
+    """Recompute the values of facts, such as a CVE's severity, from the documents. Skip deleted facts."""
     await _regroup(session, [parse_ref(ref, "slot") for ref in payload.slot_ids])
 
 
@@ -145,10 +147,10 @@ async def load_conflict(session: Session, payload: payloads.ClaimSet) -> ops.Con
 
 
 async def save_resolution(session: Session, verdict: ops.Verdict) -> None:
-    """Choose between conflicting values of a fact, and store the decision for a later work item to apply.
+    """Choose a value for a fact that documents disagree on, and queue a work item that applies it.
 
-    The language model's choice is used only if the workspace has set `trust_model`. Otherwise the configured
-    policy decides, and the model's choice is only noted.
+    `verdict` has the language model's choice, if any. That choice is used only if the workspace has set
+    `trust_model`. Otherwise a configured rule, such as "the newest document wins", decides.
     """
     inputs = await _load_one(session, verdict.claims.slot_id)
     is_current = inputs.hash == verdict.input_hash and inputs.is_conflict_of(verdict.claims.claim_ids)
@@ -265,9 +267,10 @@ RETURNING s.id, old.is_stale <> new.is_stale AS is_flipped
 
 
 async def update_staleness(session: Session, slot_ids: Sequence[UUID]) -> list[UUID]:
-    """Score each fact's staleness as 1 - 2^(-age / half-life). Return the facts that became stale or fresh.
+    """Update how outdated each fact is. Return the IDs of the facts that became stale or stopped being stale.
 
-    The age is the time since a document that supports the value was last uploaded or downloaded.
+    The score is 1 - 2^(-age / half-life), and a fact is stale if it exceeds `STALE_ABOVE`. The age is the
+    time since a document that gives the fact's value was last uploaded or downloaded.
     """
     half_lives = {name: predicate.half_life_days for name, predicate in session.pack.predicates.items()}
     rows = await session.conn.fetch(

@@ -48,7 +48,7 @@ _PHRASES: Final = (
 
 @lru_cache(maxsize=10_000)
 def parse_version(text: str, scheme: Scheme) -> Any:
-    """Return an object that can be compared with other versions of the same scheme."""
+    """Parse a version number into an object that supports comparison. `scheme` selects the ordering rules."""
     from univers import versions
 
     match = _SYNTAX.fullmatch(text) if len(text) <= 64 else None
@@ -148,9 +148,10 @@ def _parse_intervals(text: str, scheme: Scheme) -> list[tuple[_Bound, _Bound]]:
 
 
 def _next_branch(fix: str, next_fix: str) -> str:
-    """Return the first version of the next release branch after the one that contains version `fix`.
+    """Return the first version of the release branch that follows the branch of version `fix`.
 
-    For example, if an advisory lists fixes in 8.5.13 and 9.1.6, the second affected range starts at 9.0.
+    `next_fix` shows which part of the number identifies a branch. For `fix` 8.5.13, the result is 9.0 if
+    `next_fix` is 9.1.6, and 8.6.0 if it is 8.7.2.
     """
     numbers, next_numbers = (re.findall(r"\d+", each) for each in (fix, next_fix))
     for index, (number, next_number) in enumerate(zip(numbers, next_numbers, strict=False)):

@@ -37,13 +37,13 @@ async def request_reconciliation(session: Session) -> None:
 
 
 async def reconcile(session: Session, payload: payloads.WikiGrant) -> None:
-    """Regenerate one page of outdated wiki articles, and store a new revision of each whose text changed.
+    """Regenerate a batch of outdated wiki articles, and store a new revision of each one that changed.
 
-    An article whose facts are waiting to be recomputed is left for a later call.
+    An article is left for a later call if its facts are waiting to be recomputed.
 
     Raises:
-        Forbidden: `knowledge.grant`, if `payload.grant_id` is not the current one. A new ID is issued each
-            time the wiki is enabled, and revoked when it is disabled.
+        Forbidden: The wiki has been disabled since this work was queued, so `payload.grant_id` is no longer
+            valid (`knowledge.grant`).
     """
     if parse_ref(payload.grant_id, "grant") != session.settings.wiki_grant_id:
         detail = (

@@ -1,4 +1,4 @@
-"""Fictitious advisories about the test network's software, and the services that they should flag."""
+"""Fictitious security advisories for the test network, and the services that they make vulnerable."""
 
 from pathlib import Path
 from typing import Final

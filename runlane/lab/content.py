@@ -1,4 +1,7 @@
-"""Rendering of the test network's HTTP responses, for both its servers and its expected results. No I/O."""
+"""Rendering of the HTTP responses of the test network's websites. This module does no I/O.
+
+The test servers send these responses, and the expected scan results are computed from them.
+"""
 
 from collections.abc import Mapping
 from dataclasses import dataclass

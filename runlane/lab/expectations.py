@@ -1,14 +1,15 @@
-"""Derivation of the expected scan results (the manifest) of a test network, using its servers' own code.
+"""Calculation of the results that a scan of the test network is expected to produce (the manifest).
 
 A complete scan must find:
 
-- every name except wildcards, including aliases and zone apexes without an address, each as its own asset;
-- every open port of every asset;
-- each HTTP service's response to `GET /`, the title of the page that it redirects to, and its favicon hash;
-- every same-origin URL within `MAX_DEPTH` links of `/`, with any status, where redirects and the entries of
-  robots.txt and sitemap.xml count as one link;
-- a finding for each planted page, default login (if the scan tries them), bad certificate, transferable zone,
-  and HTML root page with status 200 that lacks a security header.
+- every DNS name except wildcards, including CNAMEs and zone names that have no address;
+- every open port of each of those names;
+- for each HTTP service, its response to `GET /`, the page title after redirects, and the favicon hash;
+- every same-origin URL within `MAX_DEPTH` links of `/`, whatever its status (a redirect, or an entry in
+  robots.txt or sitemap.xml, counts as one link);
+- every deliberately vulnerable page, bad certificate and DNS zone that allows transfers;
+- every default password, if the scan tries them;
+- every HTML root page that has status 200 and lacks a security header.
 """
 
 import hashlib
@@ -99,7 +100,7 @@ def derive_manifest(scenario: Scenario, base: BaseNetwork) -> LabManifest:
 
 
 def _names(zone: Zone) -> list[DnsName]:
-    """Return the zone's names without wildcards. The apex is included even if it has no address."""
+    """Return the DNS names in a zone, except wildcards. The zone's own name is always included."""
     bare = [] if any(name.label == APEX for name in zone.names) else [DnsName(APEX)]
     return bare + [name for name in zone.names if name.label != WILDCARD]
 

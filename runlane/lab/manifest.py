@@ -60,7 +60,10 @@ class ExpectedFinding:
 
 @dataclass(slots=True)
 class Inventory:
-    """Scan results in a form that can be compared: sets of keys built by this module's `*_key` functions."""
+    """Scan results as sets of strings, so that actual and expected results can be compared.
+
+    The `*_key` functions of this module build the strings.
+    """
 
     assets: set[str] = field(default_factory=set)
     services: set[str] = field(default_factory=set)
@@ -114,7 +117,7 @@ class LabManifest:
 
 @dataclass(frozen=True, slots=True)
 class InventoryDiff:
-    """The differences between actual and expected scan results, as sorted keys. Falsy if there are none."""
+    """The items that a scan missed or found unexpectedly, as sorted strings. Falsy if there are none."""
 
     missing: list[str]
     unexpected: list[str]

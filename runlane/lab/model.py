@@ -1,7 +1,7 @@
-"""The types that describe a test network (lab): DNS zones, machines, listeners, sites and pages.
+"""The types that describe a test network (lab): DNS zones, machines, open ports, sites and pages.
 
-An address is given as a host number, its offset within a loopback CIDR range (the "base network"), so that
-the same description can run on any such range.
+Machines have numbers instead of IP addresses, so that a network can run on any loopback range. For example,
+machine 5 in the range `127.8.0.0/24` has the address `127.8.0.5`.
 """
 
 from collections.abc import Mapping
@@ -33,7 +33,7 @@ class CertificateKind(StrEnum):
 
 
 class LinkSource(StrEnum):
-    """How a crawler discovers a URL. The values match a URL record's `source`."""
+    """Where a crawler finds a URL, such as in a form. Crawl results use the same values in `source`."""
 
     LINK = "link"
     FORM = "form"
@@ -43,10 +43,7 @@ class LinkSource(StrEnum):
 
 
 class PlantedFinding(StrEnum):
-    """A vulnerability that a test page deliberately contains.
-
-    The values are the IDs of the matching checks.
-    """
+    """A vulnerability that a test page deliberately contains. Its value is the ID of the matching check."""
 
     EXPOSED_GIT = "exposed-git"
     EXPOSED_ENV = "exposed-env"
@@ -116,7 +113,7 @@ class WebConfig:
 
 @dataclass(frozen=True, slots=True)
 class Banner:
-    """A service that sends only a fixed greeting and a fixed reply, both given without line endings."""
+    """A test service that sends a fixed greeting and then a fixed reply. Neither includes a line ending."""
 
     greeting: str | None
     """Sent on connect. None for a service that waits for the client."""
@@ -155,9 +152,10 @@ class DnsName:
 
 @dataclass(frozen=True, slots=True)
 class Zone:
-    """A DNS zone. SOA and NS records and delegations to child zones are generated.
+    """A DNS zone of the test network.
 
-    `origin` and `nameserver` are fully qualified names without the trailing dot.
+    Its SOA and NS records, and its delegations to child zones, are added automatically. `origin` and
+    `nameserver` are fully qualified names without the trailing dot.
     """
 
     origin: str

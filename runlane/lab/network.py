@@ -1,4 +1,4 @@
-"""The test network's loopback address range, and error messages for failures to bind it."""
+"""The test network's range of loopback addresses, and the errors for addresses that cannot be bound."""
 
 import errno
 import ipaddress
@@ -75,9 +75,10 @@ def parse_base(text: str) -> BaseNetwork:
 
 
 def bind_failure(error: OSError, endpoint: str, addresses: list[str]) -> Unavailable:
-    """Build the error, with a remedy, for an address of the test network that could not be bound.
+    """Build an error that says why a test server could not listen on an address, and how to fix that.
 
-    `addresses` lists all addresses of the test network, for the hint on how to add them on macOS.
+    On macOS, loopback addresses must be added by hand. The error's instructions for that use `addresses`, the
+    list of all addresses in the test network.
     """
     match error.errno:
         case errno.EADDRNOTAVAIL:

@@ -1,4 +1,7 @@
-"""The test network's websites: ordinary, deliberately vulnerable, or only seemingly vulnerable."""
+"""The test network's websites.
+
+Some are ordinary, some are deliberately vulnerable, and some only look vulnerable, to expose false positives.
+"""
 
 from runlane.lab.model import SECURITY_HEADERS, PlantedFinding, Site, SitePage
 
@@ -17,7 +20,7 @@ def _env_file(*lines: str) -> SitePage:
 
 
 def _icon(number: int) -> bytes:
-    """Build a one-pixel gray icon whose hash differs for each number."""
+    """Build a one-pixel gray favicon. Each number gives an icon with a different hash."""
     size, pixel = b"\x01\x00\x01\x00", bytes((number, number, number, 255))
     head = (
         b"\x00\x00\x01\x00\x01\x00\x01\x01\x00\x00" + size[:2] + b"\x20\x00\x30\x00\x00\x00\x16\x00\x00\x00"

@@ -1,5 +1,5 @@
-"""Periodic maintenance jobs (sweeps), data invariants and database health checks.
+"""Periodic maintenance jobs (sweeps), data consistency checks and database health checks.
 
-Most maintenance tasks pair a `find_*` function, which returns a page of ids after a cursor, with a function
-that changes those rows. The change rechecks the condition, which makes sweeps idempotent.
+Most maintenance tasks consist of two functions. A `find_*` function returns a page of row ids, and a second
+function repairs or deletes those rows. The second function checks each row again, so it is safe to repeat.
 """

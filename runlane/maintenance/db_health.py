@@ -57,7 +57,7 @@ WHERE rolname = current_user
 
 @dataclass(frozen=True, slots=True)
 class SessionRole:
-    """The server version and role privileges of a session."""
+    """The PostgreSQL server's version, and the privileges of the role that a connection uses."""
 
     server_major: int
     server_version: str

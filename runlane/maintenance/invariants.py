@@ -30,7 +30,7 @@ _PAGE_SIZE: Final = 1_000
 
 
 class InvariantScope(StrEnum):
-    """The situations in which a data consistency rule (invariant) must hold."""
+    """Whether a data consistency rule must hold at all times, or only while the system is idle."""
 
     ALWAYS = "always"  # In every committed snapshot.
     AT_REST = "rest"  # Once no work is in progress and all events have been consumed.
@@ -453,9 +453,9 @@ async def check(
 ) -> list[Violation]:
     """Check the data consistency rules without changing anything, and return the violations.
 
-    `at_rest` adds the rules that hold only when the system is idle. If `redis` is given as well, the Redis
-    event streams are checked too, and exactly `dead_letters` failed events are expected in the dead-letter
-    streams.
+    Set `at_rest` if the system is idle, to also check the rules that hold only then. These include rules for
+    the event streams in Redis, unless `redis` is None. `dead_letters` is the number of failed events that
+    Redis is expected to hold.
     """
     violations: list[Violation] = []
     for invariant in INVARIANTS:
@@ -467,7 +467,10 @@ async def check(
 
 
 async def check_stream(conn: Connection, redis: Redis, *, dead_letters: int = 0) -> list[Violation]:
-    """Check the Redis stream and its consumer groups. Valid only while the system is idle."""
+    """Check that the Redis event stream is complete and fully processed, and return any violations.
+
+    Call this only while the system is idle. `dead_letters` is the expected number of failed events.
+    """
     newest: int | None = await query.fetch_value(conn, select(func.max(tables.outbox_batches.c.last_seq)))
     violations = await _check_bus(redis, newest)
     pending = [lane for lane in Lane if newest is not None and await _is_pending(redis, lane)]

@@ -14,7 +14,7 @@ from runlane.work.states import AgingPolicy
 
 
 class SweepPart(StrEnum):
-    """One periodic maintenance task. A scheduled maintenance job (sweep) runs several of them in order."""
+    """One maintenance task, such as deleting old jobs. A scheduled job (sweep) runs several in order."""
 
     SILENT_WORKERS = "silent_workers"
     MISSING_POLLS = "missing_polls"
@@ -116,7 +116,7 @@ SWEEPS: Final[Mapping[str, Sweep]] = MappingProxyType({sweep.name: sweep for swe
 
 @dataclass(frozen=True, slots=True)
 class SweepCounts:
-    """The numbers of rows that a maintenance task examined, changed and failed on. Failures are retried."""
+    """How many rows a maintenance task examined, changed and failed to change. Failed rows are retried."""
 
     examined: int = 0
     changed: int = 0

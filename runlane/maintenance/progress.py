@@ -49,10 +49,8 @@ class Progress:
 
 
 async def get_progress(conn: Connection) -> Progress:
-    """Read how far the background processes are behind, across all workspaces.
-
-    Indexes: outbox_by_sequence, outbox_unsequenced, commands_open.
-    """
+    """Measure the backlog of the background processes, such as unpublished events, across all workspaces."""
+    # Uses the indexes outbox_by_sequence, outbox_unsequenced and commands_open.
     return await query.fetch_one(
         conn, _PROGRESS, Progress, 0.4 * leadership.LEASE, DELAYED_AFTER, checkpoints.DOWN_AFTER_S
     )

@@ -1,11 +1,13 @@
 # ruff: noqa: S608  # SQL interpolates only constants; values are bound parameters.
 """Periodic recovery of stuck scan runs and jobs.
 
-It handles results that could not be added to the inventory, due times far in the future, lost workflows and
-stalled runs.
+It handles these problems:
 
-Stuck runs are recovered without changing their jobs directly: a running workflow is signaled, a lost one is
-restarted, and job batches without a workflow have their outcomes recorded.
+- A job's result could not be added to the inventory.
+- A clock jump left a job due far in the future.
+- A run's Temporal workflow is missing, or has stopped making progress.
+
+A stuck run is recovered through its workflow, which is signaled or started again.
 
 Source: job registry specification, "When something goes wrong".
 """
@@ -88,19 +90,17 @@ FROM run_steps WHERE run_id = $1 AND step_id = $2
 
 
 async def find_failed_merges(conn: Connection, after: UUID, limit: int) -> list[UUID]:
-    """Find jobs whose results could not be added to the inventory and that have retries left.
-
-    Index: `jobs_retryable`.
-    """
+    """Find jobs whose results could not be added to the inventory and that have retries left."""
+    # Uses the index jobs_retryable.
     return await query.fetch_values(conn, _FIND_FAILED_MERGES, after, limit)
 
 
 async def rerun_failed_merges(conn: Connection, job_ids: Sequence[UUID]) -> list[UUID]:
     """Retry jobs whose results could not be added to the inventory, and return the ids of those jobs.
 
-    Each job is copied to a new pending job in the same step, with the same failure count. If the step has
-    finished, a new run is created for the copies. Jobs of cancelled runs and steps are skipped. Idempotent,
-    because the original jobs are marked as no longer retryable.
+    Each job is copied to a new pending job, which keeps the failure count. The copy joins the same step of
+    the same scan run, or a new run if that step has finished. Jobs of cancelled runs and steps are skipped. A
+    job is never copied twice, because the original is marked as no longer retryable.
     """
     # Lock runs before jobs, in the same order as a manual rerun.
     run_ids = select(jobs.c.run_id).where(query.any_of(jobs.c.id, job_ids))
@@ -196,10 +196,8 @@ WHERE id IN (
 
 
 async def find_far_future_runs(conn: Connection, after: UUID, limit: int) -> list[UUID]:
-    """Find unfinished runs with jobs that are due implausibly far in the future.
-
-    Indexes: `job_histories_open`, `jobs_dispatchable`.
-    """
+    """Find unfinished scan runs with jobs that are due too far in the future, as after a clock jump."""
+    # Uses the indexes job_histories_open and jobs_dispatchable.
     return await query.fetch_values(conn, _FIND_FAR_FUTURE, after, limit)
 
 
@@ -224,9 +222,9 @@ async def reschedule_jobs(conn: Connection, run_ids: Sequence[UUID]) -> list[UUI
 
 
 async def reschedule_commands(conn: Connection, limit: int) -> int:
-    """Reschedule queued Temporal requests that are due implausibly far in the future, making them due now.
+    """Repair queued requests to Temporal that a clock jump made due far in the future.
 
-    Returns their number, which is at most `limit`.
+    Up to `limit` requests become due now. Returns how many were changed.
     """
     return await query.execute(conn, _RESCHEDULE_COMMANDS, limit)
 
@@ -338,19 +336,17 @@ ORDER BY random() LIMIT {MAX_STALLED_RUNS}
 
 
 async def repeat_nudges(conn: Connection, limit: int) -> int:
-    """Signal again the workflows that were told to reload their state but have not done so in time.
+    """Resend the "reload your state" signal to workflows that have not acted on it in time.
 
-    A workflow is skipped if its earlier signal has not been sent yet. `limit` applies separately to the
-    workflows of runs and to their child workflows. Returns the number of signals queued.
+    Returns the number of signals queued. A workflow is skipped if the earlier signal is still waiting to be
+    sent. At most `limit` workflows of scan runs are signaled, and at most `limit` of their child workflows.
     """
     return int(await conn.fetchval(_REPEAT_NUDGES, limit))
 
 
 async def find_open_runs(conn: Connection, after: UUID, limit: int) -> list[UUID]:
-    """Find unfinished runs that are old enough that their workflow should have started.
-
-    Index: `job_histories_open`.
-    """
+    """Find unfinished scan runs that are old enough that their Temporal workflow should have started."""
+    # Uses the index job_histories_open.
     return await query.fetch_values(conn, _FIND_OPEN_RUNS, after, limit)
 
 
@@ -363,16 +359,18 @@ async def restart_runs(conn: Connection, run_ids: Sequence[UUID]) -> list[UUID]:
 
 
 async def nudge_unowned(conn: Connection, limit: int) -> int:
-    """Signal the workflows whose jobs are on a scan worker that is gone, so that they recover those jobs.
+    """Signal the workflows that are waiting for jobs on a lost scan worker, so that they recover the jobs.
 
-    Returns the number of signals queued. Index: `jobs_dispatched`.
+    Returns the number of signals queued.
     """
+    # Uses the index jobs_dispatched.
     rows = await conn.fetch(_UNOWNED, limit)
     return await commands.nudge(conn, [row["workflow_id"] for row in rows]) if rows else 0
 
 
 async def find_orphaned(conn: Connection, after: UUID, limit: int) -> list[UUID]:
-    """Find batches with unfinished jobs that no workflow is waiting for. Index: `jobs_dispatched`."""
+    """Find job batches that still have unfinished jobs, although no workflow is waiting for the batch."""
+    # Uses the index jobs_dispatched.
     return await query.fetch_values(conn, _ORPHANED, after, limit)
 
 
@@ -383,19 +381,19 @@ async def find_dispatch_runs(conn: Connection, dispatch_ids: Sequence[UUID]) -> 
 
 
 async def find_stalled(conn: Connection) -> list[UUID]:
-    """Return the ids of some recent scan runs that are unfinished although they have no unfinished jobs.
+    """Find recent scan runs that are still open although all of their jobs have finished.
 
-    The runs are chosen at random, up to `MAX_STALLED_RUNS`.
-
-    Indexes: `job_histories_open`, `jobs_live`.
+    Returns the ids of up to `MAX_STALLED_RUNS` such runs, chosen at random.
     """
+    # Uses the indexes job_histories_open and jobs_live.
     return await query.fetch_values(conn, _STALLED)
 
 
 async def nudge_runs(conn: Connection, run_ids: Sequence[UUID]) -> list[UUID]:
     """Signal the workflows of these scan runs to reload their state from the database.
 
-    Only the length of the returned list is meaningful: it is the number of newly queued signals.
+    Returns a list with one element per newly queued signal. Use only its length: the ids in it are not
+    necessarily those of the signaled runs.
     """
     nudged = await commands.nudge(conn, [names.run_workflow_id(run_id) for run_id in run_ids])
     return list(run_ids[:nudged])

@@ -85,10 +85,10 @@ async def prune_default_partition(conn: Connection, limit: int) -> int:
 
 
 async def find_old_audit_events(conn: Connection, limit: int, days: int) -> list[AuditEventRow]:
-    """Return up to `limit` audit events that are older than `days` days, oldest first.
+    """Return up to `limit` audit events that are older than `days` days, in id order.
 
-    Events are read in id order, stopping at the first that is too recent. The returned events can therefore
-    be deleted as one range of ids.
+    The list ends before the first event that is too recent. It therefore skips no events, and the caller can
+    delete them as one range of ids.
     """
     rows = await conn.fetch(_OLDEST_AUDIT_EVENTS, limit, days)
     old_count = next((index for index, row in enumerate(rows) if not row["is_old"]), len(rows))
@@ -96,7 +96,9 @@ async def find_old_audit_events(conn: Connection, limit: int, days: int) -> list
 
 
 async def delete_audit_events(conn: Connection, archive: AuditArchive, count: int) -> None:
-    """Delete the `count` audit events that were copied to `archive`, and record where that file is stored.
+    """Delete audit events after they have been copied to an archive file, and record the file's location.
+
+    `count` is the number of events in the archive.
 
     Raises:
         asyncpg.PostgresError: The rows do not match the archive, or are too recent to delete.
@@ -116,15 +118,16 @@ ORDER BY id LIMIT $2
 
 
 async def find_old_jobs(conn: Connection, after: UUID, limit: int, days: int) -> list[UUID]:
-    """Find jobs that finished more than `days` ago, oldest first. Index: the primary key."""
+    """Find jobs that finished more than `days` days ago, oldest first."""
+    # Uses the primary key index.
     return await query.fetch_values(conn, _OLD_JOBS, after, limit, days)
 
 
 async def prune_jobs(conn: Connection, job_ids: Sequence[UUID], days: int) -> list[UUID]:
-    """Delete those of the jobs that finished over `days` days ago, and return their ids.
+    """Delete the jobs in `job_ids` that finished more than `days` days ago, and return their ids.
 
-    Their attempts and error logs are deleted too. A finished run that loses its last job is marked with
-    `jobs_pruned_at`, which hides it from lists of runs.
+    Their attempts and error logs are deleted too. When a finished run has no jobs left, its `jobs_pruned_at`
+    is set, which hides it from lists of runs.
     """
     old = delete(jobs).where(query.any_of(jobs.c.id, job_ids), jobs.c.completed_at < _cutoff(days))
     rows = await query.fetch_records(conn, old.returning(jobs.c.id, jobs.c.run_id))
@@ -149,7 +152,10 @@ class PruneRule:
 
 
 def build_prune_rules(periods: Retention) -> tuple[PruneRule, ...]:
-    """Return a deletion rule for every growing table that has no maintenance task of its own."""
+    """Return the rules for deleting expired rows from tables such as `commands` and `notifications`.
+
+    Jobs, job results, audit events and the outbox are not included, because separate functions delete them.
+    """
 
     def older(column: str, days: int) -> str:
         return f"r.{column} < clock_timestamp() - interval '{days} days'"
@@ -194,10 +200,10 @@ async def prune_rows(conn: Connection, rule: PruneRule, limit: int) -> int:
 
 
 async def find_orphaned_results(conn: Connection, after: UUID, limit: int, days: int) -> list[UUID]:
-    """Find old raw job results that are no longer needed.
+    """Find the stored scanner output of jobs that is older than `days` days and no longer needed.
 
-    A result is needed while its attempt is running, or if adding it to the inventory failed and can be
-    retried.
+    Output is still needed while the job attempt that produced it is running. It is also needed if adding it
+    to the inventory failed and can be retried.
     """
     result = job_results.c
     statement = select(result.id).where(result.id > after, _is_orphaned(days))
@@ -205,10 +211,10 @@ async def find_orphaned_results(conn: Connection, after: UUID, limit: int, days:
 
 
 async def delete_results(conn: Connection, result_ids: Sequence[UUID], days: int) -> list[str]:
-    """Delete job results that are no longer needed, and emit their events.
+    """Delete job results that are no longer needed, and emit a `job.result.cleaned` event for each.
 
-    Returns:
-        One object key per result, or "" if it was stored inline. Delete the objects after committing.
+    Returns each deleted result's key in object storage, or "" if the result was stored in the database. The
+    caller must delete those objects after committing.
     """
     result = job_results.c
     orphans = delete(job_results).where(query.any_of(result.id, result_ids), _is_orphaned(days))

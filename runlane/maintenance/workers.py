@@ -1,10 +1,14 @@
 # ruff: noqa: S608  # SQL interpolates only constants; values are bound parameters.
 """Periodic detection of scan workers that have stopped polling for jobs or sending heartbeats.
 
-A worker that sends heartbeats but leaves eligible work unclaimed is told to restart its polling. If that does
-not help, it is marked offline until it polls again. API replicas usually detect silent workers first; this
-sweep catches the ones they missed. Neither check applies while no gateway or API replica has been healthy
-enough to observe workers.
+If a worker sends heartbeats but does not pick up waiting jobs, it is told to restart its polling. If that
+does not help, it is marked as offline until it polls again.
+
+A worker that sends no heartbeats is marked as offline too. The API processes usually notice that first, so
+this module is a fallback.
+
+Both checks need a healthy observer: the first needs a gateway (the proxy through which workers poll
+Temporal), and the second an API process. This keeps workers from being blamed for a server outage.
 
 Source: job registry specification, "When something goes wrong".
 """
@@ -87,9 +91,10 @@ _NOTIFY_WORKERS: Final = f"SELECT pg_notify('{names.CONTROL_CHANNEL}', n) FROM u
 async def find_not_polling(conn: Connection, after: UUID, limit: int, poll_s: float) -> list[UUID]:
     """Find scan workers that appear to have stopped polling Temporal for jobs.
 
-    They have left jobs unclaimed for `poll_s` seconds, or were marked as `not_polling` by an earlier check.
-    Index: `dispatches_queued`.
+    A worker is returned if it has not polled for `poll_s` seconds although it has free capacity and jobs are
+    waiting, or if an earlier check marked it as `not_polling`.
     """
+    # Uses the index dispatches_queued.
     return await query.fetch_values(conn, _FIND_NOT_POLLING, after, limit, poll_s)
 
 
@@ -138,9 +143,9 @@ RETURNING *, clock_timestamp() AS gone_at
 
 
 async def record_replica_health(conn: Connection, replica: str, healthy_s: float) -> None:
-    """Record that an API process has monitored scan workers without failure for `healthy_s` seconds.
+    """Record that an API process has been able to receive worker heartbeats for the last `healthy_s` seconds.
 
-    Workers are marked as offline only while some API process is healthy enough to observe them.
+    Maintenance uses this record to avoid marking scan workers as offline when the API itself was down.
     """
     now = query.clock_timestamp()
     new = insert(api_replicas).values(replica=replica, healthy_since=now - timedelta(seconds=healthy_s))
@@ -149,7 +154,8 @@ async def record_replica_health(conn: Connection, replica: str, healthy_s: float
 
 
 async def find_silent(conn: Connection, after: UUID, limit: int) -> list[UUID]:
-    """Find connected scan workers that have not been heard from recently. Index: `workers_live`."""
+    """Find scan workers that are marked as connected but have sent no recent heartbeat."""
+    # Uses the index workers_live.
     return await query.fetch_values(conn, _FIND_SILENT, after, limit)
 
 

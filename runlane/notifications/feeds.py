@@ -1,9 +1,9 @@
 # ruff: noqa: S608  # SQL interpolates only constants; values are bound parameters.
-"""Events and notifications as ordered sequences (feeds), for streaming to subscribers.
+"""Feeds: the ordered sequences of events and of notifications that are streamed to clients.
 
-Each entry has an increasing number, its position. Once a position is visible to readers, so are all lower
-ones, because each feed has a single writer that holds a lock until it commits. The writer is the outbox relay
-for events, and the notifications consumer for notifications.
+Each entry has an increasing sequence number, called its position. Entries become visible in that order, so a
+reader can resume after the last position that it saw without missing any. The order is guaranteed because
+each feed has only one writer, which holds a lock until it commits.
 """
 
 from collections.abc import Sequence
@@ -37,7 +37,7 @@ class FeedItem:
 
 @dataclass(frozen=True, slots=True)
 class FeedRange:
-    """The sequence numbers `first` to `last` of the events or notifications that are still stored.
+    """The range of sequence numbers, `first` to `last`, of the events or notifications that are still stored.
 
     `newest` is the highest number ever assigned. It is greater than `last` if the newest entry was deleted.
     """
@@ -70,7 +70,7 @@ class Feed(Protocol):
 
     @property
     def name(self) -> str:
-        """The server-sent event name under which this feed's entries are streamed."""
+        """The value of the `event:` field when this feed's entries are sent as server-sent events."""
 
     async def get_range(self, conn: Connection) -> FeedRange:
         """Return the range of sequence numbers of the events or notifications that are still stored.
@@ -114,7 +114,9 @@ ORDER BY seq
 
 
 class BusFeed:
-    """The feed of all published events, ordered by sequence number. Index: `outbox_by_sequence`."""
+    """The sequence of all published events, which clients can stream in order of sequence number."""
+
+    # Uses the index outbox_by_sequence.
 
     name = "event"
 
@@ -129,11 +131,12 @@ class BusFeed:
 
 
 class NotificationFeed:
-    """The feed of notifications, ordered by their latest change.
+    """The sequence of all notifications, which clients can stream in order of last change.
 
-    A summary notification (digest) therefore appears again whenever an event is added to it. Index:
-    `notifications_changes`.
+    A notification that summarizes several events is streamed again each time an event is added to it.
     """
+
+    # Uses the index notifications_changes.
 
     name = "notification"
 

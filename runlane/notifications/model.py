@@ -106,7 +106,7 @@ class Audience:
 
 
 def with_default_rule(rules: Sequence[RoutingRule]) -> tuple[RoutingRule, ...]:
-    """Prepend the built-in default rule, unless `rules` replace it."""
+    """Return `rules` preceded by the built-in notification rule, unless one of them is named `default`."""
     is_replaced = any(rule.name == DEFAULT_RULE for rule in rules)
     return tuple(rules) if is_replaced else (RoutingRule(DEFAULT_RULE), *rules)
 
@@ -127,7 +127,7 @@ def is_known_pattern(pattern: str) -> bool:
 
 
 def is_own_dead_letter(event: BusEvent) -> bool:
-    """Return whether an event reports that creating the notifications for another event failed.
+    """Return whether this event reports a failure to create notifications.
 
     Users are not notified of such an event, because that could fail too and cause an endless loop.
     """
@@ -154,9 +154,9 @@ def select_recipients(facts: EventFacts, audience: Audience) -> frozenset[str]:
 
 
 def digest_key(event: BusEvent) -> str:
-    """Return the key under which similar events are combined into one summary notification.
+    """Return the key that groups similar events, so that they can share one summary notification.
 
-    It consists of the event's type, its run and the bulk action that caused it.
+    Events get the same key if they have the same type, scan run and cause, such as the cancellation of a run.
     """
     return f"{event.envelope.type}/{event.envelope.data.get('run_id') or ''}/{get_cause(event) or ''}"
 
@@ -167,11 +167,12 @@ def get_cause(event: BusEvent) -> str | None:
 
 
 def count_within_row_limit(events: Sequence[BusEvent], sizes: Mapping[UUID, int], max_rows: int) -> int:
-    """Return how many of the first `events` can be processed without exceeding `max_rows` notifications.
+    """Return how many events, from the start of `events`, can be handled within `max_rows` notifications.
 
-    The first event is always included. `sizes` has the number of recipients per workspace. An event that is
-    added to an existing summary notification does not count toward the limit.
+    The first event is always counted, even if it exceeds the limit. `sizes` has the number of recipients in
+    each workspace.
     """
+    # An event that is added to an existing summary notification creates no rows.
     if len(events) * max(sizes.values(), default=0) <= max_rows:
         return len(events)
     rows, counts = 0, Counter[tuple[UUID, str]]()

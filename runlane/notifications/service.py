@@ -1,8 +1,9 @@
 # ruff: noqa: S608  # SQL interpolates only constants; values are bound parameters.
-"""Notification inboxes: one row per recipient and event, or per recipient and summary of events (digest).
+"""Storage of each recipient's notifications (their inbox).
 
-A recipient is a member or an API key name (see `Principal.inbox`) and sees only its own rows. Only the event
-consumer for notifications creates rows.
+A recipient is a workspace member or the name of an API key (see `Principal.inbox`). Each row belongs to one
+recipient, and describes either one event or a summary of similar events (a digest). Rows are created only by
+the background consumer that turns events into notifications.
 """
 
 from collections import defaultdict
@@ -133,7 +134,8 @@ JOIN target_groups w ON w.workspace_id = t.workspace_id AND w.id = ANY($2::uuid[
 WHERE t.id = ANY($1::uuid[]) AND {in_group_sql("t", "w.id")}
 """
 
-# Per group, the number of recent notifications and the open digest. Index: `notifications_by_digest_key`.
+# Per group, the number of recent notifications and the open digest.
+# Uses the index notifications_by_digest_key.
 _DIGEST_STATE: Final = """
 SELECT r.recent::int, d.id AS digest_id
 FROM unnest($1::uuid[], $2::text[], $3::text[], $4::interval[])
@@ -185,7 +187,8 @@ WHERE n.id = u.id
 async def list_inbox(
     conn: Connection, workspace_id: UUID, recipient: str, page: PageRequest, *, only_unread: bool
 ) -> Page[NotificationRow]:
-    """List a recipient's notifications. Indexes: `notifications_list`, `notifications_unread`."""
+    """List a recipient's notifications."""
+    # Uses the indexes notifications_list and notifications_unread.
     statement = select(notifications).where(_in_inbox(workspace_id, recipient))
     if only_unread:
         statement = statement.where(_IS_UNREAD)
@@ -193,7 +196,8 @@ async def list_inbox(
 
 
 async def count_unread(conn: Connection, workspace_id: UUID, recipient: str) -> int:
-    """Count unread notifications, stopping at `MAX_UNREAD_COUNT`. Index: `notifications_unread`."""
+    """Count a recipient's unread notifications, stopping at `MAX_UNREAD_COUNT`."""
+    # Uses the index notifications_unread.
     unread = select(1).where(_in_inbox(workspace_id, recipient), _IS_UNREAD).limit(MAX_UNREAD_COUNT)
     return await query.count(conn, unread.subquery())
 
@@ -224,16 +228,16 @@ async def mark_notifications(
 
 
 async def choose_batch_size(conn: Connection, events: Sequence[BusEvent]) -> int:
-    """Return how many of the first `events` can be processed in one transaction.
+    """Return how many events, from the start of `events`, to turn into notifications in one transaction.
 
-    Together they may create at most `MAX_ROWS_PER_BATCH` notifications.
+    The number is chosen so that the transaction creates at most `MAX_ROWS_PER_BATCH` notifications.
     """
     sizes = await count_recipients(conn, sorted({event.envelope.workspace_id for event in events}))
     return count_within_row_limit(events, sizes, MAX_ROWS_PER_BATCH)
 
 
 async def select_notifiable(conn: Connection, events: Sequence[BusEvent]) -> list[BusEvent]:
-    """Filter out the events that cannot cause a notification under any rule.
+    """Return the events that might cause a notification, as a quick check before the rules are evaluated.
 
     An event is kept if it is severe enough for the built-in default rule, or if its workspace already had a
     custom rule when it occurred.
@@ -249,9 +253,10 @@ async def select_notifiable(conn: Connection, events: Sequence[BusEvent]) -> lis
 
 
 async def create_notifications(conn: Connection, events: Sequence[BusEvent]) -> None:
-    """Write the notifications for events, in chunks of recipients.
+    """Create a notification of each event for every recipient that the notification rules select.
 
-    The caller must hold the lock of the notifications event consumer, which is the only writer.
+    Similar events may be combined into one summary. The caller must hold the lock of the event consumer for
+    notifications, so that there is only one writer.
     """
     events = [event for event in events if not is_own_dead_letter(event)]
     audiences = await load_audiences(conn, sorted({event.envelope.workspace_id for event in events}))
@@ -322,7 +327,7 @@ async def _load_facts(
 
 
 async def _write_groups(conn: Connection, groups: dict[_DigestGroup, list[_RoutedEvent]]) -> None:
-    """Store the notifications for each group of similar events and one recipient.
+    """Store notifications for groups of events. Each group has similar events for one recipient.
 
     The first few events of a group become separate notifications, and the rest are combined into one summary.
     """

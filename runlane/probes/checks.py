@@ -27,11 +27,11 @@ class Check:
     cwe: tuple[str, ...]
 
     def finding(self, url: Url, evidence: str) -> dict[str, object]:
-        """Build the finding record for a match of this check at `url`."""
+        """Build the record that reports this vulnerability at `url`."""
         return {**self.describe(evidence), "url": str(url), "host": url.host, "port": url.port}
 
     def describe(self, evidence: str) -> dict[str, object]:
-        """Build the scan record for a vulnerability that this check found. The caller adds its location."""
+        """Build the record that reports this vulnerability, without its location (host, port or URL)."""
         return {
             "check": self.id,
             "name": self.name,
@@ -143,9 +143,10 @@ def find_exposed_git(response: WebResponse) -> str | None:
 
 
 def find_exposed_env(response: WebResponse) -> str | None:
-    """Return the variables of an exposed `.env` file with masked values, or None if it is not one.
+    """If the response is a `.env` file, return its variables as `NAME=***` lines. Otherwise return None.
 
-    A response counts as such a file if at least two thirds of its statements assign variables.
+    The response counts as a `.env` file if at least two thirds of its entries, ignoring comments, are
+    variable assignments.
     """
     if response.status != 200 or response.text.lstrip().startswith(("<", "{")):
         return None
@@ -162,7 +163,7 @@ def find_exposed_env(response: WebResponse) -> str | None:
 
 
 def find_listing(response: WebResponse) -> str | None:
-    """Return evidence if the response is a listing of the requested directory, or else None.
+    """Detect a web server's directory listing. Return its title and entries as evidence, or else None.
 
     A title such as "Index of /files" is not enough, because an article could have it too. The path in the
     title must match the end of the requested path, and most links must lead to the directory's entries or
@@ -185,7 +186,10 @@ def find_listing(response: WebResponse) -> str | None:
 
 
 def find_missing_headers(response: WebResponse) -> str | None:
-    """Return the security headers that an HTML response with status 200 lacks, as evidence, or else None."""
+    """Return the names of the security headers that an HTML page lacks, or None if it lacks none.
+
+    Also returns None if the response is not HTML or its status is not 200.
+    """
     if response.status != 200 or not response.is_html:
         return None
     missing = [name for name in _HEADERS if not response.headers.get(name)]

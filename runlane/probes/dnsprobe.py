@@ -165,8 +165,8 @@ class _ZoneScan:
     async def _report_copy(self, copy: ZoneTransfer) -> None:
         """Report the host names that a DNS zone transfer returned.
 
-        Names that are delegated to other DNS servers are looked up individually. If the transfer is complete,
-        names that earlier scans found but that are missing from the transfer are also looked up.
+        Two kinds of name need a separate DNS lookup: names that are delegated to other servers, and names
+        that an earlier scan found but that are missing from a complete transfer.
         """
         delegations = copy.delegations()
         delegated = {name for name in (*copy.names, *self._known) if is_below_any(name, delegations)}
@@ -179,10 +179,10 @@ class _ZoneScan:
                 await self._report(name, {} if answer and await self._is_wildcard(name, answer) else answer)
 
     async def _guess_names(self, words: Sequence[str]) -> list[str]:
-        """Look up each word as a subdomain, and return the names that exist.
+        """Try each word as a subdomain, as in `mail.example.com`, and return the names that exist.
 
-        Names that resolve only through a wildcard DNS record are left out, except for one example. That
-        example is returned so that the host that the wildcard points to is still scanned.
+        A wildcard DNS record makes every name resolve. Only one name that matches the wildcard is returned,
+        so that the host behind the wildcard is scanned once.
         """
         await self._get_wildcard(self._zone)  # Sample first, because the guesses may use up the time.
         answers = await self._resolve(f"{word}.{self._zone}" for word in words)
@@ -213,7 +213,11 @@ class _ZoneScan:
         return self._wildcards[parent]
 
     async def _scan_names(self, names: Iterable[str]) -> None:
-        """Resolve and report these DNS names, and then the names in the zone that their records point to."""
+        """Resolve and report these DNS names.
+
+        If a record, such as a CNAME, points to another name in the zone, that name is resolved and reported
+        too.
+        """
         while answers := await self._resolve(sorted(set(names) - self._reported)):
             for name, records in answers.items():
                 await self._report(name, records)

@@ -126,8 +126,8 @@ class Egress:
 class Scope:
     """The hosts that a web scan may contact when it follows redirects and links.
 
-    They are the keys of `addresses` and, if `domain` is given, the names in that domain. Each host is
-    resolved at most once, and all requests to it go to that IP address.
+    `addresses` maps the allowed host names to their IP addresses. If `domain` is given, all names in that
+    domain are allowed too. Each host is resolved at most once, and all requests to it go to that IP address.
     """
 
     def __init__(self, egress: Egress, addresses: Mapping[str, str], domain: str | None = None) -> None:
@@ -136,10 +136,13 @@ class Scope:
         self._domain = domain
 
     async def resolve(self, host: str, port: int) -> str:
-        """Return the address to which requests for a normalized host and a port may be sent.
+        """Check that the scan may contact this host and port, and return the IP address to connect to.
+
+        `host` must already be normalized.
 
         Raises:
-            EgressDenied: The destination is out of scope, excluded or a printer port.
+            EgressDenied: The destination is out of scope or excluded, or the port is used by printers, which
+                would print the request.
             DnsLookupError: The DNS query failed.
             OSError: The host has no address.
         """

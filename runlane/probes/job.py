@@ -1,6 +1,7 @@
-"""The input and outcome of a built-in scanner (probe), and the parsing of its JSON Lines input.
+"""The types for the jobs and results of the built-in scanners (probes), and the parsing of jobs from JSON.
 
-The dataclasses are created for every job, so they are not frozen, which would triple that cost.
+The dataclasses are not frozen, because they are created for every job and frozen ones take three times as
+long to create.
 """
 
 from collections.abc import Awaitable, Callable, Mapping
@@ -52,7 +53,7 @@ class ProbeResult:
     """The number of records that were read but not reported, by reason."""
 
     def as_json(self) -> dict[str, object]:
-        """Return this result as the JSON object that is written, under `done`, as the job's last output."""
+        """Return this result as JSON data, for the `done` field of the job's last output line."""
         return {
             "outcome": str(self.outcome),
             "error": self.error[:MAX_ERROR_LENGTH] if self.error else None,
@@ -88,9 +89,10 @@ class ProbeTarget:
 
 @dataclass(slots=True)
 class ProbeOptions:
-    """A scan job's options: common ones as typed fields, and those specific to the tool in `values`.
+    """A scan job's options.
 
-    The methods that read an option from `values` raise `BadInput` if it is invalid.
+    Options that all scanners share, such as the timeout, are fields. Options of a particular scanner are in
+    `values`; the methods that read them raise `BadInput` for an invalid value.
     """
 
     timeout_s: float

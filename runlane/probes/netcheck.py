@@ -45,7 +45,7 @@ _STARTTLS: Final = {
 async def run_job(job: ProbeJob, emit: Emit) -> ProbeResult:
     """Run the security checks on one port of one host.
 
-    A check that gave no definite answer is left out of the result's list of completed checks (`coverage`).
+    The result's `coverage` field lists the checks that reached a definite answer.
     """
     host, port = target_host(job.target), job.target.port
     if port is None:
@@ -74,7 +74,7 @@ async def run_job(job: ProbeJob, emit: Emit) -> ProbeResult:
 
 
 class _ServiceChecker:
-    """A runner of the network checks on one TCP service.
+    """The security checks of one TCP service, such as those of its TLS certificate.
 
     If a check raises `OSError`, the results of the earlier checks remain in `results`.
     """

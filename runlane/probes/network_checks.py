@@ -1,4 +1,4 @@
-"""The catalog of checks that `dnscheck` and `netcheck` run, and the rules for certificates."""
+"""The definitions of the security checks that `dnscheck` and `netcheck` run, and the certificate checks."""
 
 from collections.abc import Mapping
 from datetime import datetime, timedelta
@@ -94,10 +94,10 @@ CheckResults = dict[Check, str | None]
 async def emit_findings(
     results: CheckResults, location: Mapping[str, object], emit: Emit
 ) -> dict[str, object]:
-    """Emit a finding for each security check in `results` that found evidence of a problem.
+    """Emit a finding for each security check in `results` that found a problem.
 
-    `location` has the `host`, and optionally the `port`, that was checked. Returns the job's report of what
-    it examined: `location`, plus the ids of all the checks under the key `checks`.
+    `location` has the `host`, and optionally the `port`, that was checked. Returns a summary of what was
+    checked, in the form `{"host": ..., "port": ..., "checks": [check ids]}`.
     """
     for check, evidence in results.items():
         if evidence is not None:
@@ -106,7 +106,11 @@ async def emit_findings(
 
 
 def check_certificate(session: TlsSession, host: str, now: datetime) -> CheckResults:
-    """Check the certificate that `host` presented. The result is empty if it is missing or unreadable."""
+    """Check whether a TLS certificate has expired, expires soon, is self-signed or does not match `host`.
+
+    Returns the evidence for each failed check, and None for each passed one. The result is empty if the
+    certificate is missing or unreadable.
+    """
     fields: dict[str, Any] = describe_session(session, now)
     if not fields.get("not_after"):
         return {}

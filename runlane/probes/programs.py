@@ -1,4 +1,4 @@
-"""The entry point of a process that imports all built-in scanners (probes) and forks to run them.
+"""The entry point of a parent process that imports all built-in scanners once, then forks to run each.
 
 Importing this module starts no threads and opens no files, so it is safe to fork afterwards.
 """

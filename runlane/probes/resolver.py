@@ -125,7 +125,7 @@ class ZoneTransfer:
         return any(kind != "SOA" for records in self.names.values() for kind in records)
 
     def delegations(self) -> frozenset[str]:
-        """Return the names delegated to other servers, for which this zone is not authoritative."""
+        """Return the subdomains that this zone delegates to other DNS servers with NS records."""
         return frozenset(
             name for name, records in self.names.items() if "NS" in records and name != self.zone
         )

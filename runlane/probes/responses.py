@@ -63,7 +63,7 @@ Only error responses are searched, as other pages may contain it.
 
 @dataclass(frozen=True, slots=True)
 class Inconclusive:
-    """The reason why a response cannot be trusted to show that a page or vulnerability is absent."""
+    """The reason why an HTTP response may not show the real page, such as a firewall block."""
 
     reason: JobReason
     detail: str

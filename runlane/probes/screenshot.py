@@ -1,7 +1,7 @@
 """Screenshots of web services, taken by the system's Chromium under Playwright's control.
 
-The jobs of a batch share one browser. Each gets its own browser context, whose connections all pass through
-the job's egress proxy.
+The jobs of a batch share one browser, but each has its own browser context. Its connections pass through a
+proxy that blocks the hosts that the job may not contact.
 """
 
 import asyncio
@@ -129,9 +129,10 @@ def _find_browser() -> str:
 
 
 async def _filter_request(session: "CDPSession", event: dict[str, Any], exclusions: PathExclusions) -> None:
-    """Block browser requests for excluded paths, form submissions and methods that modify data.
+    """Allow or block one request that the browser is about to send.
 
-    Scripts may still send POST requests, because GraphQL needs them.
+    Requests for excluded paths are blocked, as are methods other than GET, HEAD and OPTIONS. As an exception,
+    scripts may send POST requests, because GraphQL pages need them to load.
     """
     from playwright.async_api import Error
 
@@ -154,7 +155,10 @@ async def _filter_request(session: "CDPSession", event: dict[str, Any], exclusio
 
 
 async def _capture(browser: "Browser", proxy: EgressProxy, job: ProbeJob, url: Url, deadline: float) -> str:
-    """Return the page as a base64 PNG, or raise `NoScreenshot`. Other errors are the browser's own."""
+    """Take a screenshot of `url` and return it as a base64 PNG.
+
+    Raises `NoScreenshot` if the page cannot be displayed. Any other exception means that the browser failed.
+    """
     from playwright.async_api import Error
 
     page_s = job.options.integer("page_s", 20, 1, 60)
@@ -225,7 +229,7 @@ class _PageVisit:
         return png
 
     def proxy_error(self) -> str | None:
-        """Return why the job's proxy could not connect to the URL that the browser last opened, or None."""
+        """If the proxy could not connect to the URL that the browser last opened, return the reason."""
         try:
             url = parse_url(self._navigation.url if self._navigation else "")
         except MalformedUrl:

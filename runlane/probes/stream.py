@@ -1,8 +1,8 @@
 """The main loop of the built-in scanners (probes), which exchange JSON Lines with the scan worker.
 
-They read jobs and cancellations, and write scan records and outcomes. A cancellation stops its job
-immediately, and the `done` line is always a job's last. An error affects only its own job. Periodic `tick`
-lines show that the event loop is responsive.
+A scanner reads jobs and cancellations. For each job it writes the scan results, followed by a final `done`
+line. A cancellation stops its job immediately, and an error affects only its own job. The scanner also writes
+periodic `tick` lines to show that its event loop is responsive.
 """
 
 import asyncio
@@ -67,11 +67,10 @@ class _RunningJob:
 
 
 class _Stream:
-    """Runs jobs in order on up to `tool.parallelism` tasks.
+    """A loop that reads scan jobs and runs up to `tool.parallelism` of them at once, in order of arrival."""
 
-    Jobs share these tasks and one timer, because a task and a timer of its own would cost each job more than
-    parsing its input and writing its result.
-    """
+    # Tasks and the timeout timer are reused across jobs. Creating them for each job would cost more than
+    # parsing its input and writing its result.
 
     def __init__(self, tool: Tool, run_job: RunJob, sink: int, on_mark: Callable[[str], None]) -> None:
         self._tool = tool
@@ -128,7 +127,7 @@ class _Stream:
         self._output.put({"job": job_id, "done": {"outcome": "cancelled"}})
 
     async def _run_jobs(self) -> None:
-        """Add tasks while jobs are waiting, and return when the input has ended and all jobs are done."""
+        """Run the incoming jobs concurrently, until the input has ended and all jobs are done."""
         slots = asyncio.Semaphore(self._tool.parallelism)
         async with asyncio.TaskGroup() as group:
             while self._waiting or not self._has_input_ended:
@@ -238,7 +237,7 @@ def _classify_error(error: Exception) -> ProbeResult:
 
 
 class _Output:
-    """A non-blocking line writer that batches the lines of each event loop iteration."""
+    """A non-blocking writer of lines. Lines queued in one event loop iteration are written together."""
 
     def __init__(self, fd: int, max_line_bytes: int) -> None:
         self._fd = fd
@@ -254,7 +253,7 @@ class _Output:
 
     @property
     def is_broken(self) -> bool:
-        """Whether the process that reads this output has closed it, in which case every write raises."""
+        """Whether writing has failed because the reader closed the pipe. All further writes then raise."""
         return self._error is not None
 
     async def write(self, message: Mapping[str, object]) -> bool:
@@ -306,7 +305,7 @@ class _Output:
 
 
 async def _read_lines(fd: int) -> AsyncIterator[list[bytes]]:
-    """Yield the lines that each read completes."""
+    """Read from a file descriptor, and after each read yield a list of the new complete lines."""
     rest = b""
     async for chunk in _read_chunks(fd):
         *lines, rest = (rest + chunk).split(b"\n")

@@ -1,7 +1,7 @@
-"""Fingerprinting of server software and frameworks from an HTTP response.
+"""Detection of server software and frameworks, such as nginx, from an HTTP response.
 
-A rule's capture group, if any, is the version. To bound matching time, inputs are truncated and patterns have
-no nested repetition.
+Each detection rule has a regular expression, which may capture the software's version in a group. To keep
+matching fast, inputs are truncated and the expressions have no nested repetition.
 """
 
 import re

@@ -72,7 +72,10 @@ class OtherProtocol(NoHttpResponse):
 
 
 def candidate_urls(target: ProbeTarget) -> list[Url]:
-    """Return the URLs to try, in order: the target's URL, or else the root URL for each possible scheme.
+    """Return the URLs at which to look for a target's web service, in the order to try them.
+
+    If the target has a URL, only that is returned. Otherwise they are `https://host:port/` and
+    `http://host:port/`, or just one of these if it is known whether the port uses TLS.
 
     Raises:
         BadInput: The target has neither a port nor a valid URL.
@@ -93,10 +96,10 @@ def candidate_urls(target: ProbeTarget) -> list[Url]:
 def web_result(
     coverage: Mapping[str, object], problem: Inconclusive | None, *, reachable: bool
 ) -> ProbeResult:
-    """Build the outcome of a finished web scan job. `coverage` reports what was scanned.
+    """Build the result of a finished web scan job.
 
-    `problem` is the reason, if any, why some responses could not be trusted, such as a firewall block. It
-    marks the outcome as incomplete.
+    `coverage` describes what was scanned. Pass `problem` if something, such as a firewall, may have hidden
+    pages from the scan. The result is then marked as incomplete.
     """
     if problem is None:
         return ProbeResult(reachable=reachable, coverage=coverage)
@@ -106,9 +109,10 @@ def web_result(
 
 
 class WebClient:
-    """The HTTP connections of one job. Custom headers are sent only to the job's own host and port.
+    """An HTTP client for one scan job, used with `async with`.
 
-    Entering the context resolves the target, and raises `EgressDenied` if it may not be requested.
+    Entering the block resolves the target's host name, and raises `EgressDenied` if the job may not contact
+    the target. The job's custom headers are sent only to the target's own host and port.
     """
 
     def __init__(self, job: ProbeJob) -> None:
@@ -164,10 +168,10 @@ class WebClient:
         return response
 
     async def find_ban(self, response: WebResponse) -> Inconclusive | None:
-        """Check whether an error response means that the site has blocked the scanner altogether.
+        """Check whether an error response, such as a 403, means that the whole site has blocked the scanner.
 
-        If the site refuses other paths too, returns an `Inconclusive` with the reason `BLOCKED`. Otherwise
-        returns None.
+        This requests other paths on the site. If those fail too, it returns an `Inconclusive` with the reason
+        `BLOCKED`. Otherwise it returns None.
         """
         if not response.is_refusal or await self.serves_other_paths(response.url):
             return None

@@ -163,7 +163,7 @@ class _Checker:
             self._covered.append(check)
 
     async def _is_conclusive(self, response: WebResponse) -> bool:
-        """Return whether a response is usable, rather than a server error or a block of the scanner."""
+        """Return whether a response shows the real page, rather than a server error or a firewall block."""
         problem = response.inconclusive
         if problem is None and response.redirect is not None:
             _, problem = await follow_redirects(self._client, response, same_origin=True)
@@ -185,9 +185,9 @@ class _Checker:
     async def _request(self, url: Url, headers: Mapping[str, str]) -> WebResponse:
         """Request a URL, retrying once if the server closes the connection without responding.
 
-        The retry happens only if the server responds on other paths and the request is not a login attempt.
-        If the retry is closed too, the server is taken to refuse this URL, and an empty placeholder response
-        is returned.
+        If the server closes the connection again, it is assumed to block this URL on purpose, and an empty
+        response is returned. Login attempts are not retried, nor are requests to a server that answers no
+        other path.
         """
         try:
             return await self._client.get(url, _MAX_BODY_BYTES, headers)
@@ -204,7 +204,10 @@ class _Checker:
 
 
 def _finding_directory(url: Url) -> str:
-    """Return the URL directory to scan in order to check an earlier finding at `url` again."""
+    """Return the directory to scan in order to recheck a vulnerability that was found at `url`.
+
+    For example, both `/app/.env` and `/app/.git/HEAD` give `/app/`.
+    """
     return url.path.removesuffix(".git/HEAD").rpartition("/")[0] + "/"
 
 

@@ -125,7 +125,7 @@ class Crawler:
             yield replace(link, depth=depth)
 
     async def _visit(self, links: Sequence[Link]) -> list[Link]:
-        """Request the links concurrently, report them in order and return the links on their pages."""
+        """Request the links concurrently, pass each response to `on_url`, and return the pages' links."""
         async with asyncio.TaskGroup() as group:
             visits = [group.create_task(self._follow(link)) for link in links]
         found: list[Link] = []
@@ -204,7 +204,7 @@ class Crawler:
 
 
 def find_links(response: WebResponse) -> list[Link]:
-    """Return the page's scripts, links and forms in document order, then any redirect target."""
+    """Return a page's links, scripts and forms in document order, followed by its redirect URL, if any."""
     links = []
     base = response.url
     for tag in response.page.tags:

@@ -86,7 +86,8 @@ async def follow_redirects(
 ) -> tuple[list[WebResponse], Inconclusive | None]:
     """Follow the redirects from the response `first` as long as they stay on hosts that may be scanned.
 
-    Returns all responses, starting with `first`, and the reason why the result is inconclusive, or None.
+    Returns `(responses, problem)`. `responses` starts with `first`. `problem` says what prevented reaching
+    the real page, such as a firewall block or a server error, and is None if nothing did.
     """
     chain = [first]
     while len(chain) <= MAX_REDIRECTS and (location := _next_location(chain[-1])) is not None:

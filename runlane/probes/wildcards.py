@@ -1,4 +1,7 @@
-"""Detection of DNS wildcards by sampling random names, including wildcards whose answers vary."""
+"""Detection of wildcard DNS records, such as `*.example.com`, by looking up random subdomains.
+
+Several names are tried, because some wildcards give different answers to different queries.
+"""
 
 import asyncio
 import secrets
@@ -36,14 +39,14 @@ class Wildcard:
     is_unbounded: bool = False
 
     def matches(self, records: Records) -> bool:
-        """Return whether these DNS records could be the wildcard's answer rather than a real subdomain's."""
+        """Return whether a subdomain's DNS records could come from this wildcard record."""
         if self.is_unbounded:
             return records.keys() <= {kind for kind, _ in self.values}
         return flatten(records) <= self.values
 
 
 def flatten(records: Records) -> frozenset[tuple[str, str]]:
-    """Return DNS records, given by type, as `(type, value)` pairs."""
+    """Convert a mapping of DNS record types to values into a set of `(type, value)` pairs."""
     return frozenset((kind, value) for kind, values in records.items() for value in values)
 
 

@@ -1,1 +1,1 @@
-"""Projects: rule-based sets of assets."""
+"""Projects: named sets of assets (hosts), whose members are selected by rules."""

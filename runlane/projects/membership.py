@@ -1,9 +1,9 @@
 # ruff: noqa: S608  # SQL interpolates only constants; values are bound parameters.
 """Evaluation of which assets belong to which projects, and triggering of scans for newly added assets.
 
-An event consumer evaluates the assets that events mention; a background task evaluates all assets in chunks.
-Both lock the project rows, so they cannot run at the same time as each other or as a rule change. Both derive
-membership from the current rules and inventory, so they are idempotent.
+Membership is updated in two ways. An event consumer checks each asset that has changed, and a background task
+checks all assets after a project's rules change. Both lock the project's row, so they never overlap with each
+other or with a rule change. Both use only the current rules and assets, so they are safe to repeat.
 """
 
 from collections import defaultdict
@@ -232,21 +232,21 @@ async def apply_asset_changes(conn: Connection, workspace_id: UUID, changes: Seq
 async def request_reevaluation(
     conn: Connection, workspace_id: UUID, project_ids: Sequence[UUID], kinds: Sequence[str]
 ) -> None:
-    """Schedule a check of all assets against the rules of some projects.
+    """Schedule a background check of which assets belong to certain projects.
 
-    These are the projects in `project_ids` and every project that has a rule of one of the `kinds`.
+    The check covers the projects in `project_ids`, and every project that has a membership rule whose kind is
+    in `kinds`.
     """
     await conn.execute(_REQUEST_REEVALUATION, workspace_id, list(project_ids), list(kinds))
 
 
 async def evaluate_next_chunk(conn: Connection) -> bool:
-    """Re-evaluate a batch of assets against one project's membership rules.
+    """Check the next batch of assets against one project's membership rules, and update its members.
 
-    Of the projects that are waiting for a re-evaluation, the one that has waited longest is chosen.
-    Concurrent callers get different projects. Returns False if no project is waiting.
-
-    Indexes: `projects_due`, and `assets` by workspace and id.
+    The project that has waited longest for such a check is chosen. Concurrent callers get different projects.
+    Returns False if no project is waiting.
     """
+    # Uses the index projects_due, and the index of assets by workspace and id.
     project = await conn.fetchrow(NEXT_DUE)
     if project is None:
         return False

@@ -1,7 +1,7 @@
-"""Project membership rules and their normalization. This module does no I/O.
+"""The rules that select a project's assets, and their normalization. This module does no I/O.
 
-An asset belongs to a project if it matches any rule. SQL compares rule values as text, so equivalent values
-must have one canonical form.
+An asset belongs to a project if it matches any of the project's rules. Rule values are compared as text in
+SQL, so different spellings of the same value must be normalized to one.
 """
 
 import re

@@ -1,8 +1,10 @@
-"""Project creation, updates and queries.
+"""Creation, updates and queries of projects, which are sets of assets selected by rules.
 
-Membership is evaluated in the background (`runlane.projects.membership`), so changing rules is cheap however
-many assets there are. Deleted projects keep their row, because runs refer to it. Functions that take a
-project id raise `project.not_found` unless they return a page.
+Assets are added and removed in the background (`runlane.projects.membership`), so changing the rules is fast
+even with many assets. A deleted project keeps its row, because scan runs refer to it.
+
+An unknown project id raises `NotFound` (`project.not_found`), except in functions that return a paginated
+list.
 """
 
 from collections.abc import Sequence
@@ -43,7 +45,10 @@ _IS_LIVE: Final = projects.c.deleted_at.is_(None)
 
 @dataclass(frozen=True, slots=True)
 class ProjectUpdate:
-    """Changes to a project. `version` must match the stored one; None leaves a field unchanged."""
+    """Changes to a project. A field that is None is left unchanged.
+
+    `version` must equal the project's current version, so that concurrent edits are detected.
+    """
 
     version: int
     name: str | None = None

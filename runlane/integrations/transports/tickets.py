@@ -1,7 +1,9 @@
-"""Synchronization of findings to issue trackers: one ticket per finding, closed and reopened with it.
+"""Creation of an issue tracker ticket for each security finding.
 
-Each ticket carries a marker derived from the finding's id. Every attempt first searches for that marker, so a
-retry after a lost response does not create a duplicate.
+The ticket is closed when the finding is resolved, and reopened if the finding reappears.
+
+Each ticket carries a marker derived from the finding's id. Every delivery attempt first searches for that
+marker, so a retry after a lost response does not create a duplicate ticket.
 """
 
 import re
@@ -71,9 +73,10 @@ class TicketContent:
 
 @dataclass(frozen=True, slots=True)
 class Ticket:
-    """An existing ticket. `key` identifies it in the tracker's API, and `ref` is its link for users.
+    """An existing ticket in an issue tracker.
 
-    `is_new` means that the ticket was created for the event being delivered, possibly by an earlier attempt.
+    `key` identifies the ticket in the tracker's API, and `ref` is its link for users. `is_new` is true if the
+    event that is being delivered caused the ticket's creation, in this delivery attempt or an earlier one.
     """
 
     key: str
@@ -92,7 +95,7 @@ class Tracker(Protocol):
         """Create the finding's ticket."""
 
     async def has_comment(self, ticket: Ticket, finding: TicketContent) -> bool:
-        """Return whether the ticket already has a comment for this event."""
+        """Return whether an earlier delivery attempt added the comment that the finding reappeared."""
 
     async def comment(self, ticket: Ticket, finding: TicketContent) -> None:
         """Add a comment that the finding has reappeared."""
@@ -105,7 +108,7 @@ class Tracker(Protocol):
 
 
 class TrackerError(Exception):
-    """An error response from an issue tracker. It ends the delivery attempt and is recorded as its result."""
+    """An error response from an issue tracker. The delivery attempt stops and records this response."""
 
     def __init__(self, result: SendResult) -> None:
         super().__init__(f"The tracker responded with {result.status}.")
@@ -114,9 +117,9 @@ class TrackerError(Exception):
 
 @dataclass(frozen=True, slots=True)
 class TrackerClient:
-    """An HTTP client for an issue tracker's JSON API, used for one delivery attempt.
+    """An HTTP client for an issue tracker's JSON API, used for one attempt to deliver an event.
 
-    `to_result` converts the tracker's error responses to delivery results.
+    `to_result` converts an HTTP error response to the `SendResult` that is recorded for the attempt.
     """
 
     client: AsyncClient
@@ -173,7 +176,7 @@ class TicketTransport(BaseTransport[ConfigT, SecretsT]):
     async def send(
         self, client: AsyncClient, endpoint: Endpoint, message: OutboundMessage, at: datetime
     ) -> SendResult:
-        """Create, close or reopen the ticket of the finding that the message is about.
+        """Create, close or reopen the ticket of the security finding that the message is about.
 
         A retry completes the steps that an earlier attempt left undone. A test message only searches for a
         ticket, which verifies the tracker's URL, credentials and project.

@@ -1,6 +1,7 @@
-"""The transport interface: send one message to one endpoint, once, and report the response.
+"""The interface for sending a message to an external service, such as a webhook or an issue tracker.
 
-`runlane.integrations.model` classifies the response and decides when to retry.
+A transport makes a single attempt and reports the response. `runlane.integrations.model` decides whether and
+when to retry.
 """
 
 from collections.abc import Mapping
@@ -34,10 +35,10 @@ class DeliveryRejected(Refused):
 
 
 class EndpointGone(Refused):
-    """An error for an integration whose endpoint says that it no longer exists, so it must be disabled.
+    """An error for an endpoint that reports that it no longer exists. Its integration must be disabled.
 
-    `excerpt` is the start of the response body. It is kept out of the error message because some users who
-    can see the message may not see response bodies.
+    `excerpt` is the start of the response body. It is separate from the error message because some users may
+    read error messages but not response bodies.
     """
 
     default_code = "integration.gone"
@@ -49,7 +50,10 @@ class EndpointGone(Refused):
 
 @dataclass(frozen=True, slots=True)
 class Endpoint:
-    """A delivery destination. `signing_keys` are ordered newest first; there are several during rotation."""
+    """An external service to send messages to, such as a webhook.
+
+    `signing_keys` lists the newest key first. It has several keys while an old one is being replaced.
+    """
 
     kind: IntegrationKind
     config: Mapping[str, object]
@@ -59,10 +63,10 @@ class Endpoint:
 
 @dataclass(frozen=True, slots=True)
 class OutboundMessage:
-    """A message to send. `event_id` and `body` are the same on every attempt.
+    """A notice of an event, to be sent to an external service such as a webhook.
 
-    `sequence` is the event's sequence number, and `digest_count` is the number of events that the message
-    summarizes.
+    `event_id` and `body` are the same on every attempt. `sequence` is the event's sequence number. If the
+    message summarizes several events, `digest_count` says how many.
     """
 
     event_id: UUID
@@ -74,9 +78,11 @@ class OutboundMessage:
 
 @dataclass(frozen=True, slots=True)
 class SendResult:
-    """An endpoint's response. If a service reports an error in the body, `status` is its HTTP equivalent.
+    """An external service's response to a message.
 
-    `excerpt` is the redacted start of the body, and `ticket_ref` is the URL or key of the finding's ticket.
+    `status` is the HTTP status. Some services answer 200 and report an error in the body; `status` is then
+    the HTTP status that best describes that error. `excerpt` is the start of the body, with secrets masked.
+    `ticket_ref` is the URL or key of the finding's ticket in an issue tracker.
     """
 
     status: int
@@ -88,10 +94,10 @@ class SendResult:
 
 
 class Transport(Protocol):
-    """A sender for one kind of integration."""
+    """A sender of messages to one kind of external service, such as webhooks or Jira."""
 
     def validate(self, config: Mapping[str, object], secrets: Mapping[str, str] | None) -> None:
-        """Validate an integration's settings. If `secrets` is None, the stored secrets are not checked.
+        """Validate an integration's settings and secrets. Pass `secrets=None` to validate only the settings.
 
         Raises:
             Invalid: `integration.config`, with all errors keyed by field path.

@@ -64,7 +64,7 @@ class WebhookTransport(BaseTransport[WebhookConfig, WebhookSecrets]):
     async def send(
         self, client: AsyncClient, endpoint: Endpoint, message: OutboundMessage, at: datetime
     ) -> SendResult:
-        """Post the message, signing exactly the bytes that are sent."""
+        """POST the message to the webhook's URL, with headers that carry a signature of the body."""
         config, secrets = self.parse_settings(endpoint)
         if not endpoint.signing_keys:
             raise DeliveryRejected("The webhook has no signing key. Rotate its key to create one.")
